@@ -25,7 +25,7 @@ from common import circumstances, write
 from atoll.common.thread_pool import ThreadPool
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import ContributionId, SessionId, Version
-from atoll.syncer.machine.events import Input, Merge
+from atoll.syncer.machine.events import Input, Merge, OuterRates
 from atoll.syncer.shard.arrivals import inspect_range, tensor_norms
 from atoll.syncer.shard.merger import Merger, Sent
 from atoll.tensors import kernels, kernels_numpy
@@ -80,7 +80,7 @@ class Bench:
     def merge(self, sent: list[Sent]) -> None:
         """To the bytes of a new version, which is then forgotten."""
         inputs = tuple(Input(ContributionId(SessionId(f"l{i}", 1), 0, 1), each.weight) for i, each in enumerate(sent))
-        done = self.merger.merge(Merge(1, 0, Version(1, 0), Version(1, 1), inputs, "b"), sent)
+        done = self.merger.merge(Merge(1, 0, Version(1, 0), Version(1, 1), inputs, "b", OuterRates(0.7, 0.5)), sent)
         assert done.finite
 
 

@@ -21,8 +21,9 @@ from common import circumstances, write
 
 from atoll.plan.simulator.world import World
 from research.recipe.data import load_corpus
-from research.tasks import task_of
-from research.trial import STEP_NS, Trial, in_virtual_time
+from research.recipe.training import PRESETS
+from research.tasks import Text
+from research.trial import STEP_NS, Machine, Trial, decoupled
 
 LEARNERS = 2
 LOSSES_OF_FILES = 3
@@ -37,10 +38,9 @@ def trained(way: str, seed: int, steps: int, count: int, away: float) -> tuple[f
             die = partial(world.syncer.die, int(away * STEP_NS), lost=way == "files lost")
             world.at(int(number * steps / (count + 1) * STEP_NS), die)  # type: ignore[arg-type]
 
-    task = task_of("tiny", load_corpus("stdlib"))
-    trial = Trial(learners=LEARNERS, steps=steps, seed=seed, inner="muon", lr=2e-3, settings={"merge": "average"})
-    model, _, figures = in_virtual_time(trial, task, disturb)
-    return task.loss(model), figures["tokens"]
+    trial = Trial(machines=(Machine(),) * LEARNERS, steps=steps, seed=seed, lr=2e-3, settings={"merge": "average"})
+    outcome = decoupled(trial, Text("tiny", load_corpus("stdlib"), inner="muon"), disturb)
+    return outcome.loss, outcome.tokens
 
 
 def pair(way: str, seed: int, steps: int, kills: int, away: float) -> dict[str, float]:
@@ -48,7 +48,7 @@ def pair(way: str, seed: int, steps: int, kills: int, away: float) -> dict[str, 
     torch.set_num_threads(1)
     count = kills if way == "killed" else LOSSES_OF_FILES
     loss, tokens = trained(way, seed, steps, count, min(away, steps / count / 2))
-    per_step = LEARNERS * task_of("tiny", load_corpus("stdlib")).tokens
+    per_step = LEARNERS * PRESETS["tiny"].batch * PRESETS["tiny"].length
     calm, calm_tokens = trained("", seed, round(tokens / per_step), 0, 0.0)
     change = round(100 * (loss / calm - 1), 2)
     return {"loss": round(loss, 4), "calm": round(calm, 4), "%": change, "tokens": tokens, "calm tokens": calm_tokens}

@@ -19,8 +19,6 @@ CHANGE_STEPS = 2
 """An elastic job stands still so long when it loses a learner, and when it gets one back."""
 RESTART_STEPS = 10
 """A synchronous one, after all are back, until it has caught up with where it was."""
-AWAY_STEPS = 12
-"""Where only the share of time is given for which a learner is there."""
 
 Failures = list[tuple[float, int]]
 """(when, who), in order."""
@@ -40,11 +38,6 @@ class Law:
             raise ConfigError(f"every={self.every:g} must be at least 1 step")
         if self.away < 1:
             raise ConfigError(f"away={self.away} must be at least 1 step")
-
-    @classmethod
-    def of_share(cls, available: float) -> Law:
-        """A learner is there for this share of the time, below 1, and each time away for AWAY_STEPS."""
-        return cls(every=AWAY_STEPS * available / (1 - available), away=AWAY_STEPS)
 
 
 def failures(law: Law, learners: int, steps: float, seed: int) -> Failures:

@@ -25,7 +25,7 @@ class Train:
     """
 
     model: str = "tiny"
-    """tiny (text, 0.9M parameters) or vit-digits (pictures; needs scikit-learn)."""
+    """micro, mini or tiny: 0.04M, 0.13M or 0.9M parameters."""
     learners: int = 4
     steps: int = 200
     """Of each learner, without failures."""
@@ -84,15 +84,15 @@ def _rows(options: Train) -> list[dict[str, Any]]:
     from research.absences import Law
     from research.failing import compare, quorums
     from research.recipe.data import load_corpus
-    from research.tasks import task_of
-    from research.trial import Trial
+    from research.tasks import Text
+    from research.trial import Machine, Trial
 
     law = Law(every=options.every, away=options.away)
-    task = task_of(options.model, load_corpus("stdlib"))
+    task = Text(options.model, load_corpus("stdlib"))
     settings: dict[str, Any] = {"quorum": options.quorum}
     if options.no_grace:
         settings["grace_factor"] = 0.0
-    trial = Trial(model=options.model, learners=options.learners, steps=options.steps, settings=settings)
+    trial = Trial(machines=(Machine(),) * options.learners, steps=options.steps, settings=settings)
     torch.set_num_threads(1)
     found: dict[str, list[Any]] = {}
     seeds = range(options.seed, options.seed + options.seeds)

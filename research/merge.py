@@ -96,12 +96,14 @@ def _weighted_sum(deltas: Sequence[Tensor], coefficients: Sequence[float]) -> Te
     return out
 
 
-def average(deltas: Sequence[Tensor], shares: Sequence[float]) -> Tensor:
+def average(deltas: Sequence[Tensor], shares: Sequence[float], scale: float = 1.0) -> Tensor:
     """sum_l wn_l * delta_l: fp32 [n] each, shares wn_l add up to 1; fp64 inside, fp32 [n] out (step 4)."""
-    return _weighted_sum(deltas, shares).to(torch.float32)
+    return (_weighted_sum(deltas, shares) * scale).to(torch.float32)
 
 
-def rda(deltas: Sequence[Tensor], shares: Sequence[float], norms: Sequence[float] | None = None) -> Tensor:
+def rda(
+    deltas: Sequence[Tensor], shares: Sequence[float], norms: Sequence[float] | None = None, scale: float = 1.0
+) -> Tensor:
     """(sum_l wn_l |delta_l|) * phi(sum_l wn_l phi(delta_l)), phi(x) = x/|x|, phi(0) = 0 (step 5).
 
     One tensor, fp32 [n] each, fp64 inside -> fp32 [n]. Radial-directional averaging of arXiv 2604.21428.
@@ -116,7 +118,7 @@ def rda(deltas: Sequence[Tensor], shares: Sequence[float], norms: Sequence[float
     length = fragment_norm(direction)
     if length < CANCELLED_BELOW:
         return torch.zeros(len(direction), dtype=torch.float32, device="cpu")
-    return (direction * (magnitude / length)).to(torch.float32)
+    return (direction * (magnitude / length * scale)).to(torch.float32)
 
 
 def tensor_norms(flat: Tensor, fragment: Fragment) -> list[float]:
@@ -141,11 +143,15 @@ def merge_fragment(
     fragment: Fragment,
     method: str = "rda",
     norms: Sequence[Sequence[float]] | None = None,
+    *,
+    scale: float = 1.0,
+    embedding_gain: float = 1.0,
 ) -> Tensor:
     """The merged delta of a fragment: fp32 [P] each, one weight > 0 each, in learner id order -> fp32 [P].
 
     Under "rda" tensors merge by `rda`, embedding-like ones by `average`; under "average" all by `average`.
     Finite input is the caller's duty (`is_finite`, protocol R25). norms: `tensor_norms` of each delta, where known.
+    scale, embedding_gain: factors of the result, as in `OuterRates`.
     """
     choice("merge", method, ("rda", "average"))
     _check_deltas(deltas, weights, fragment)
@@ -154,8 +160,8 @@ def merge_fragment(
     for index, (spec, start, stop) in enumerate(fragment.offsets()):
         parts = [delta[start:stop] for delta in deltas]
         if method == "average" or spec.averaged:
-            merged[start:stop] = average(parts, shares)
+            merged[start:stop] = average(parts, shares, (embedding_gain if method == "rda" else 1.0) * scale)
         else:
             known = None if norms is None else [row[index] for row in norms]
-            merged[start:stop] = rda(parts, shares, known)
+            merged[start:stop] = rda(parts, shares, known, scale)
     return merged

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor, nn
 
 from atoll.learner.model_fragments import ModelFragments
 from atoll.protocol.config import RunConfig
+from atoll.protocol.int4 import coarsen
 from atoll.protocol.messages import Announce
+from atoll.syncer.machine.events import OuterRates
 from atoll.tensors.codec import decode, encode
-from atoll.tensors.layout import Fragment, Layout
-from research.few_bits import decode_few, encode_few, follow
-from research.merge import merge_fragment
+from atoll.tensors.layout import Layout
+from atoll.tensors.merge_weights import normalised
+from atoll.tensors.ranges import Grid
+from research.merge import average, merge_fragment
 from research.outer import nesterov
 
 
@@ -39,11 +41,10 @@ class ModelBody(ABC):
     """One learner's model (plan.simulator.fake_models.SimulatedModel), with a real learner's fragments. What a step
     does is the subclass's."""
 
-    def __init__(self, model: nn.Module, layout: Layout, payload: str, code: str = "") -> None:
-        """code: what is sent is made so coarse (research.few_bits); payload is fp32 then, and carries it as it is."""
+    def __init__(self, model: nn.Module, layout: Layout, payload: str, codec: str = "none") -> None:
         self.model = model
         self._layout = layout
-        self._code = code
+        self._codec = codec
         self._heap = Heap(layout, payload)
         self._fragments = ModelFragments(model, layout, payload, self._heap)
 
@@ -65,15 +66,11 @@ class ModelBody(ABC):
     def capture(self, announce: Announce) -> Tensor:
         """theta - A of a fragment, encoded."""
         self._fragments.capture(announce.fragment)
-        if self._code:
-            self._coarsen(announce.fragment)
+        if self._codec == "int4":
+            grid = Grid(self._layout.fragments[announce.fragment], "bf16")
+            for index in range(len(grid)):
+                coarsen(self._heap.upload(announce.fragment), grid, index)
         return self._uploaded(announce.fragment)
-
-    def _coarsen(self, fragment: int) -> None:
-        """What is sent is what the code leaves of it; the rest stays in the displacement (protocol R20)."""
-        size = self._layout.fragments[fragment].parameters.size
-        sent = torch.frombuffer(self._heap.upload(fragment), dtype=torch.float32)[:size]
-        sent.copy_(decode_few(encode_few(sent, self._code), self._code, size))
 
     def capture_seed(self, *, anchors: bool) -> list[Tensor]:
         """Version 0 of every fragment, encoded."""
@@ -105,21 +102,11 @@ class ModelBody(ABC):
 class TensorMerger:
     """The syncer's tensors (plan.simulator.fake_models.Merger), with the functions that the real syncer uses."""
 
-    carries_moments = False
-    """Payloads are research.moments.Carried."""
-    momentum_inside = False
-    """Learners apply the outer momentum in their steps (research.direction)."""
-
     def __init__(self, config: RunConfig, layout: Layout) -> None:
         self._config = config
         self._layout = layout
         self.theta: dict[int, Tensor] = {}
         self._momentum: dict[int, Tensor] = {}
-        self.code = ""
-        """Updates go out as differences in this code of few bits (research.few_bits), where there is one."""
-        self._shadow: dict[int, Tensor] = {}
-        self.on_merge: Callable[[int, list[Tensor], Tensor], None] | None = None
-        """For those who measure: fragment, contributions, and what came of them; fp32 [P] each."""
 
     def seed(self, fragment: int, payload: Tensor) -> None:
         """Version 0 of a fragment."""
@@ -127,43 +114,26 @@ class TensorMerger:
         self._momentum[fragment] = torch.zeros_like(self.theta[fragment])
 
     def _decode(self, data: Tensor, fragment: int) -> Tensor:
-        return decode(data, self._config.payload, self._layout.fragments[fragment].size)
+        """Return parameters and buffers as fp32 [P]. Buffers travel in fp32 (R29)."""
+        whole = self._layout.fragments[fragment]
+        cut = whole.parameters.payload_bytes(self._config.payload)
+        parameters = decode(data[:cut], self._config.payload, whole.parameters.size)
+        return torch.cat([parameters, data[cut:].clone().view(torch.float32)])
 
-    def merge(self, fragment: int, payloads: list[Tensor], weights: list[float], lr: float) -> None:
-        """Outer gradient of the contributions, then the outer step."""
-        deltas = [-self._decode(payload, fragment) for payload in payloads]
-        delta = self.joined(deltas, weights, self._layout.fragments[fragment])
-        if self.on_merge is not None:
-            self.on_merge(fragment, deltas, delta)
-        self.theta[fragment], self._momentum[fragment] = nesterov(
-            self.theta[fragment],
-            self._momentum[fragment],
-            delta,
-            lr=lr,
-            mu=self.mu(fragment),
+    def merge(self, fragment: int, payloads: list[Tensor], weights: list[float], rates: OuterRates) -> None:
+        """Merge the parameters and take the outer step; average the buffers."""
+        parameters = self._layout.fragments[fragment].parameters
+        size, sent = parameters.size, [self._decode(payload, fragment) for payload in payloads]
+        deltas, rule = [-each[:size] for each in sent], self._config.merge
+        delta = merge_fragment(
+            deltas, weights, parameters, rule, scale=rates.scale, embedding_gain=rates.embedding_gain
         )
-
-    def joined(self, deltas: Sequence[Tensor], weights: Sequence[float], fragment: Fragment) -> Tensor:
-        """The outer gradient, fp32 [P]."""
-        return merge_fragment(deltas, weights, fragment, self._config.merge)
-
-    def mu(self, fragment: int) -> float:
-        """Outer momentum of the merge that is under way."""
-        return self._config.outer_momentum
+        theta, self._momentum[fragment] = nesterov(
+            self.theta[fragment][:size], self._momentum[fragment][:size], delta, lr=rates.lr, mu=rates.momentum
+        )
+        self.theta[fragment] = torch.cat([theta, average([each[size:] for each in sent], normalised(weights))])
 
     def published(self, fragment: int) -> Tensor:
-        """What goes out of the newest version; under a code of few bits, what learners then hold (protocol R19)."""
-        theta = self.theta[fragment]
-        if not self.code:
-            return self.encoded(theta)
-        _, self._shadow[fragment] = follow(theta, self._shadow.get(fragment, theta), self.code)
-        return self.encoded(self._shadow[fragment])
-
-    def encoded(self, theta: Tensor) -> Tensor:
-        """As it goes over the wire."""
-        return encode(theta, self._config.payload)
-
-    def finish(self, body: ModelBody) -> None:
-        """After the run: make the final model of that of a learner, which has the final version."""
-        for fragment in self._shadow:
-            body.apply(fragment, self.encoded(self.theta[fragment]), "adopt", subtract_sent=False)
+        """Return the payload of the newest version."""
+        theta, size = self.theta[fragment], self._layout.fragments[fragment].parameters.size
+        return torch.cat([encode(theta[:size], self._config.payload), theta[size:].view(torch.uint8)])

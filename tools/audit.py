@@ -104,14 +104,14 @@ def weighted_sum(deltas, coefficients):
     return sum(rest, start=first)
 
 
-def rda(deltas, shares):
+def rda(deltas, shares, scale):
     norms = [norm(d) for d in deltas]
     d = weighted_sum(deltas, [s / n if n else 0.0 for s, n in zip(shares, norms)])
     m, length = add(share * n for share, n in zip(shares, norms)), norm(d)
-    return torch.zeros(len(d)) if length < CANCELLED else (d * (m / length)).float()
+    return torch.zeros(len(d)) if length < CANCELLED else (d * (m / length * scale)).float()
 
 
-def merge(deltas, weights, layout, method):
+def merge(deltas, weights, layout, method, scale=1.0, gain=1.0):
     """Of the tensors of a layout that the deltas have: those after them are buffers."""
     shares, parts, start = [w / add(weights) for w in weights], [], 0
     for _, size, averaged in layout:
@@ -119,7 +119,8 @@ def merge(deltas, weights, layout, method):
         if start == len(deltas[0]):
             break
         must(method in ("average", "rda"), f"this audit lacks the merge rule {method}: add it to `merge`")
-        parts.append(weighted_sum(cut, shares).float() if averaged or method == "average" else rda(cut, shares))
+        mean = weighted_sum(cut, shares) * ((gain if method == "rda" else 1.0) * scale)
+        parts.append(mean.float() if averaged or method == "average" else rda(cut, shares, scale))
         start += size
     return torch.cat(parts)
 
@@ -154,7 +155,7 @@ class Run:
         head, self.lines = read_tape(self.dir / "tape")
         must([x["i"] for x in self.lines] == list(range(len(self.lines))), "lines of the tape are missing")
         self.run, self.set = self.lines[0], self.lines[0]["settings"]
-        must(self.run["kind"] == "runline" and head["schema"] == 3, "the tape does not begin a run, in schema 3")
+        must(self.run["kind"] == "runline" and head["schema"] == 4, "the tape does not begin a run, in schema 4")
         self.P, self.s = self.set["fragments"], self.set["interval"] // self.set["fragments"]
         self.trained = self.run["fragment_sizes"]
         self.cuts = [cuts([n for _, n, _ in rows], t) for rows, t in zip(self.run["layout"], self.trained)]
@@ -179,18 +180,72 @@ class Run:
         """Settings that held when this slot was begun: an operator may have changed some."""
         return self.set | {k: v for x in self.tuned if x["slot"] <= slot for k, v in x["changes"]}
 
-    def ready(self):
-        """The sessions that were ready when each slot closed."""
-        found, state = {}, {}
-        for x in self.lines:
-            if x["kind"] == "memberline":
-                state[tuple(x["session"])] = x["state"]
-            elif x["kind"] == "closedline":
-                found[x["slot"]] = [session for session, now in state.items() if now == "ready"]
-        return found
-
     def kind(self, name):
         return [x for x in self.lines if x["kind"] == name]
+
+
+def weigh(works, absent, batch, run_rounds):
+    """(weights, scale, gain, lr, momentum) by section 4. A work is (steps, tokens, rounds, data weight)."""
+    count, private, everyone = len(works), works[0][3], works + [work for work, _ in absent]
+    pace, weights = max(min(n, t / (batch or 1.0)) / a for n, t, a, _ in everyone), []
+    for n, t, a, data in everyone:
+        worth, fresh = batch / (t / n) if t / n > 50 * batch > 0 else 1.0, min(1.0, 6 / a)
+        weights.append((data or worth * (t / a) * min(1.0, n / a / pace)) * (fresh * fresh))
+    spans = [work[2] for work in works] + [max(work[2], waited) for work, waited in absent]
+    influences = weights if private else [(w / a) * (w / a) for w, a in zip(weights, spans)]
+    weights, scale = weights[:count], math.fsum(influences[:count]) / math.fsum(influences)
+    if not private:
+        n, _, a, _ = works[weights.index(max(weights))]
+        mean_steps = math.fsum(w * work[0] for w, work in zip(weights, works)) / math.fsum(weights)
+        scale *= math.sqrt(max(1.0, n / a / mean_steps))
+    root, warm = math.fsum(weights) / math.sqrt(math.fsum(w * w for w in weights)), min(1.0, run_rounds / 8)
+    return weights, scale, min(1.5, root), 0.8 + warm * (0.6 - 0.8), warm * min(0.8, 1 - (1 - 0.55) / math.sqrt(root))
+
+
+def redo_weights(run):
+    """Check the weights and rates of every merge against the lines before it; return each slot's embedding gain."""
+    state, ready, first, last, gains, reached = {}, {}, {}, {}, {}, 0
+    batches = {0.0} | {x["batch_tokens"] for x in run.kind("fleetline")} | {run.set["batch_tokens"]}
+    batches |= {dict(x["changes"]).get("batch_tokens") for x in run.tuned}
+    for x in run.lines:
+        if x["kind"] == "memberline":
+            state[tuple(x["session"])] = x["state"]
+        elif x["kind"] == "quorumline":
+            reached = x["slot"]
+        elif x["kind"] == "grantline":
+            first[tuple(x["session"])] = reached
+        elif x["kind"] == "resumedline":
+            first, last = dict.fromkeys(first, x["slot"]), {}
+        elif x["kind"] == "closedline":
+            ready[x["slot"]] = [session for session, now in state.items() if now == "ready"]
+        elif x["kind"] == "slotline" and x["merged"]:
+            must(x["batch_tokens"] in batches, f"slot {x['slot']}: the run never had a batch of {x['batch_tokens']}")
+            gains[x["slot"]] = check_weights(run, x, ready[x["slot"]], first, last.setdefault(x["fragment"], {}))
+    return gains
+
+
+def check_weights(run, line, ready, first, last):
+    """first: the slot at which each session joined. last: slot and work of its newest merge into this fragment."""
+    slot, paper, works = line["slot"], run.set["weighting"] == "paper", {}
+
+    def rounds(k):
+        return max(1.0, (slot - (last[k][0] if k in last else first[k])) / run.P)
+
+    for m in line["merged"]:
+        k = tuple(m["id"][0])
+        remainder = line["exact"] and rounds(k) == 1 and k in last and not paper
+        works[k] = last[k][1] if remainder else (m["c_steps"], m["c_tokens"], rounds(k), m["data_weight"])
+    absent = [(last[k][1], rounds(k) + 1) for k in ready if k in last and k not in works]
+    weights, scale, gain, lr, mu = weigh([*works.values()], absent, line["batch_tokens"], slot / run.P)
+    if paper:
+        weights = [t * (t / n) for n, t, _, _ in works.values()]
+        scale, gain, lr, mu = len(works) / (len(works) + len(absent)), 1.0, 0.7, 0.5
+    given = run.at(slot)["outer_lr"], run.at(slot)["outer_momentum"]
+    rates = [scale, *(auto if value == -1 else value for auto, value in zip((lr, mu), given))]
+    must(weights == [m["weight"] for m in line["merged"]], f"slot {slot}: a weight is wrong, they must be {weights}")
+    must(rates == [line["scale"], line["lr"], line["momentum"]], f"slot {slot}: scale and rates must be {rates}")
+    last |= {k: (slot, work) for k, work in works.items()}
+    return gain
 
 
 def read_seed(run, kept, line, payload):
@@ -207,7 +262,7 @@ def redo_merges(run):
     """Every merge from version 0; returns each fragment's final theta, and merged tokens per session and fragment."""
     kept, payload = run.dir / "contributions", {"bf16": torch.bfloat16, "fp32": torch.float32}[run.set["payload"]]
     slot_of, seen, made, merged, spans, version = [0] * run.P, set(), 0, defaultdict(int), run.spans(), [(0, -1)]
-    ready = run.ready()
+    gains = redo_weights(run)
     for line in [x for x in run.lines if x["kind"] in ("seedline", "slotline", "restoredline")]:
         if line["kind"] == "seedline":  # the first, or all values anew from a learner, after their files were lost
             must(tuple(line["version"]) > max(version), "values that a learner uploaded are an older version")
@@ -237,14 +292,12 @@ def redo_merges(run):
         ids = [tuple(m["id"][0]) for m in line["merged"]]
         must(ids == sorted(set(ids)), f"slot {slot}: inputs are not in id order")
         n, weights = run.trained[p], [m["weight"] for m in line["merged"]]
-        others = [k for k in ready[slot] if k not in ids and merged.get((*k, p))]
-        share = len(ids) / (len(ids) + len(others))
-        must(line["share"] == share, f"slot {slot}: its outer rate was scaled by {line['share']}, not by {share}")
         sent = [check_input(run, kept, slot, p, m, version[p][1] - 1, payload, seen) for m in line["merged"]]
         for m in line["merged"]:
             merged[(*m["id"][0], p)] += m["c_tokens"]
-        delta = merge([-flat for flat, _ in sent], weights, run.run["layout"][p], run.set["merge"])
-        lr, mu, old = run.at(slot)["outer_lr"] * share, run.at(slot)["outer_momentum"], momentum[p]
+        deltas, layout = [-flat for flat, _ in sent], run.run["layout"][p]
+        delta = merge(deltas, weights, layout, run.set["merge"], line["scale"], gains[slot])
+        lr, mu, old = line["lr"], line["momentum"], momentum[p]
         stepped, buf = nesterov(theta[p][:n], old[:n], delta, lr, mu)
         buffers = weighted_sum([held for _, held in sent], [w / add(weights) for w in weights]).float()
         theta[p], momentum[p] = torch.cat((stepped, buffers)), torch.cat((buf, old[n:]))
@@ -270,7 +323,8 @@ def check_input(run, kept, slot, p, m, base_n, payload, seen):
     told = {"fragment": p, "slot": slot, "seq": m["id"][2], "anchor": m["anchor"], "own_step": m["own_step"]}
     told |= {"c_steps": m["c_steps"], "c_tokens": m["c_tokens"]}
     must({k: head[k] for k in told} == told, f"{path}: header {head} does not match the tape")
-    must(m["weight"] == m["c_tokens"] * (m["c_tokens"] / m["c_steps"]) > 0, f"{path}: weight is wrong")
+    private = head.get("counters", {}).get("private") and run.set["weighting"] != "paper"
+    must(m["data_weight"] == (head["counters"].get("data_weight") or 1 if private else 0), f"{path}: data weight")
     must(0 <= base_n - m["anchor"][1] <= run.set["stale_max"], f"{path}: anchor {m['anchor']} is stale")
     key, flat = (*m["id"][0], m["id"][2]), sent.float()
     finite = bool(torch.isfinite(flat).all() and torch.isfinite(held).all())
@@ -300,6 +354,7 @@ def check_pace(run):
     """Clocks from reports, quorums from clocks, waits from the tape (R2, R3, R5)."""
     conf, locked = run.set, run.set["mode"] != "decoupled"
     clock, steps, state, back, reached, quorum = {}, {}, {}, {}, 0, {}
+    lead_batch, set_batch, progress = 0.0, conf["batch_tokens"], 0.0
     for x in run.lines:
         session, ready = tuple(x.get("session", ())), [k for k, v in state.items() if v == "ready"]
         received = [session] if x.get("before") == "away" else list(clock) if x["kind"] == "clockjumpline" else []
@@ -311,8 +366,14 @@ def check_pace(run):
         elif x["kind"] == "memberline":
             must(state.get(session, "joining") == x["before"], f"line {x['i']}: {session} was {state.get(session)}")
             state[session] = x["state"]
+        elif x["kind"] == "fleetline":
+            lead_batch = x["batch_tokens"]
+        elif x["kind"] == "settingsline" and not x["refused"]:
+            set_batch = dict(x["changes"]).get("batch_tokens", set_batch)
         elif x["kind"] == "reportline":
-            new, steps[session] = x["steps"] - steps[session], x["steps"]
+            own, batch = x["steps"] and x["tokens"] / x["steps"], set_batch or lead_batch
+            stride = math.ceil(batch / own) if own and batch >= 1.5 * own else 1
+            new, steps[session] = x["steps"] // stride - steps[session] // stride, x["steps"]
             low, high = reached * run.s, (reached + 1) * run.s
             clock[session] = low if session in back else min(max(clock[session] + new, low), high)
             must(new >= 0 and x["clock"] == clock[session], f"line {x['i']}: clock {x['clock']}, not {clock[session]}")
@@ -320,6 +381,11 @@ def check_pace(run):
         elif x["kind"] == "quorumline":
             conf = run.at(x["slot"])
             needed = len(ready) if locked else max(1, min(conf["quorum"] or (len(ready) + 1) // 2, len(ready)))
+            if not (locked or conf["quorum"]):  # learners that are behind do not count
+                needed = min(needed, x["needed"])
+            by_steps = x["slot"] * run.s / conf["steps"] if conf["steps"] else x["progress"]
+            must(progress < 1 and progress <= x["progress"] == by_steps, f"progress of slot {x['slot']}")
+            progress = x["progress"]
             needed *= x["needed"] > 0  # 0: the run pauses
             must((x["slot"], x["needed"], x["ready"]) == (reached + 1, needed, len(ready)), f"quorum of {x['slot']}")
             votes = sum(clock[k] >= x["slot"] * run.s for k in ready)

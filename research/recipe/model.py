@@ -52,6 +52,7 @@ class ModelConfig:
 
 
 MODELS = {
+    "micro": ModelConfig(layers=2, width=32, heads=2, hidden=88, context=256),
     "mini": ModelConfig(layers=2, width=64, heads=2, hidden=168, context=256),
     "tiny": ModelConfig(layers=4, width=128, heads=4, hidden=336, context=256),
     "tiny-moe": ModelConfig(layers=4, width=128, heads=4, hidden=168, context=256, experts=4, active=2),
@@ -71,13 +72,10 @@ def rotate(x_BNTD: Tensor) -> Tensor:
 
 
 class Attention(nn.Module):
-    """Self-attention with RMS-normalized queries and keys. causal: each position attends only to itself and earlier
-    ones.
-    """
+    """Causal self-attention with RMS-normalized queries and keys."""
 
-    def __init__(self, config: ModelConfig, *, causal: bool = True) -> None:
+    def __init__(self, config: ModelConfig) -> None:
         super().__init__()
-        self.causal = causal
         self.heads = config.heads
         self.query = nn.Linear(config.width, config.width, bias=False)
         self.key = nn.Linear(config.width, config.width, bias=False)
@@ -91,7 +89,7 @@ class Attention(nn.Module):
         )
         size = (query.shape[-1],)
         query, key = rotate(F.rms_norm(query, size)), rotate(F.rms_norm(key, size))
-        mixed_BNTD = F.scaled_dot_product_attention(query, key, value, is_causal=self.causal)
+        mixed_BNTD = F.scaled_dot_product_attention(query, key, value, is_causal=True)
         return self.out(mixed_BNTD.transpose(1, 2).flatten(2))
 
 
@@ -141,10 +139,10 @@ class Experts(nn.Module):
 class Block(nn.Module):
     """Pre-norm residual block."""
 
-    def __init__(self, config: ModelConfig, *, causal: bool = True) -> None:
+    def __init__(self, config: ModelConfig) -> None:
         super().__init__()
         self.attention_norm = nn.RMSNorm(config.width)
-        self.attention = Attention(config, causal=causal)
+        self.attention = Attention(config)
         self.mlp_norm = nn.RMSNorm(config.width)
         self.mlp = SwiGLU(config) if config.experts == 1 else Experts(config)
 

@@ -37,6 +37,7 @@ class Preset:
 
 
 PRESETS = {
+    "micro": Preset(batch=8, length=32, lr=1.6e-2),
     "mini": Preset(batch=8, length=64, lr=4e-3),
     "tiny": Preset(batch=8, length=128, lr=4e-3),
     "tiny-moe": Preset(batch=8, length=128, lr=4e-3),
@@ -55,7 +56,7 @@ def make_optimizer(
         {"params": [p for p in parameters if p.dim() >= 2], "weight_decay": weight_decay},
         {"params": [p for p in parameters if p.dim() < 2], "weight_decay": 0.0},
     ]
-    adamw = torch.optim.AdamW([g for g in groups if g["params"]], lr=lr, betas=(0.9, 0.95))
+    adamw = torch.optim.AdamW([g for g in groups if g["params"]], lr=lr, betas=(0.9, 0.95), fused=True)
     if inner != "muon":
         return adamw
     return MuonAdamW(make_muon(matrices, lr=lr, muon_lr=muon_lr or MUON_LR, weight_decay=weight_decay), adamw)
@@ -81,7 +82,7 @@ def train_step(
 
     Raises DivergedError before a non-finite step is applied.
     """
-    loss = F.cross_entropy(model(inputs).flatten(0, 1), targets.flatten())
+    loss = F.cross_entropy(model(inputs).flatten(0, -2), targets.flatten())
     value: float = loss.item()  # device sync
     optimizer.zero_grad(set_to_none=True)
     plain = getattr(model, "module", model)

@@ -100,6 +100,14 @@ class DivergedError(AtollError):
     """The loss of this learner is not finite."""
 
 
+class DataKindError(ConfigError):
+    """Raised by `step`: `shared` or `data_weight` of this learner does not fit the run, which goes on without it."""
+
+
+END_ERRORS = {"syncer lost": SyncerLostError, "evicted": EvictedError, "refused": DataKindError}
+"""The error that `step` raises for each way in which a session fails."""
+
+
 # ---------------------------------------------------------------- parts of a message
 
 

@@ -17,7 +17,6 @@ from atoll.monitor.summary import fold
 from atoll.plan.simulator.specs import S
 from atoll.protocol.config import Method, RunConfig, settings_of
 from atoll.protocol.messages import PROTOCOL_VERSION, Heartbeat, Hello
-from atoll.protocol.notice_rules import larger_quorum
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.records import (
     GrantLine,
@@ -98,8 +97,8 @@ TOLD = {
     refused: r"4 contributions of l1 refused, \d\.\d% of its computed tokens in these sessions; the last: its norm is "
     r"far above the usual for its fragment \(31\); its gradients spike: clip them; or its learning ",
     missed_round: r"l1 missed a whole round, with no fragment merged in between; the last: its slot "
-    r"had closed \(slot 9\); its link or its steps are too slow for the run's pace: raise `interval`",
-    other_units: r"l1 counts 64000 tokens per step, the others 1000\. Tokens are merge weights: if",
+    r"had closed \(slot 9\); its round trip is too long",
+    other_units: r"l1 reports 64,000 tokens per step, but the run's batch is 1,000, so each of its steps counts as",
     astray: r"the work of l1 points away from the others' \(cosine with the merged work -0\.30, the others 0\.70\)",
     left: r"l1 ended before the run \(its script ended before the run\) with 50\.0% of its work not merged: [\d,]+ ",
 }
@@ -193,18 +192,6 @@ def test_advice__names_only_settings_that_there_are() -> None:
     for text in (*(reason.remedy for reason in ReasonCode), code):
         named = set(re.findall(r"`([^`\s]+)`", text))
         assert named <= known, named - known
-
-
-@pytest.mark.parametrize(("learners", "quorum"), [(1, 1), (2, 1), (2, 2), (4, 3), (4, 4)])
-def test_advice__a_larger_quorum_is_taken_as_it_is_told(learners: int, quorum: int) -> None:
-    """`--quorum 2` was recommended, and refused because of `--min-ready 1`."""
-    config = RunConfig(run_id="r", steps=24, interval=8, fragments=4, learners=learners)
-    words = larger_quorum(config, quorum).split()
-    told = {name.lstrip("-").replace("-", "_"): int(value) for name, value in zip(words[::2], words[1::2], strict=True)}
-    expected = told.get("min_ready", learners)
-    assert told["quorum"] == quorum + 1
-    settings = settings_of(Method(quorum=told["quorum"]), learners=expected, counted_as="min_ready")
-    assert settings["quorum"] == quorum + 1
 
 
 def test_quorum__above_what_is_expected_is_refused_with_the_remedy() -> None:

@@ -32,7 +32,7 @@ SESSION = core.SessionId("berlin-1", 2**32 + 5)
 ID = core.ContributionId(SESSION, 1, 7)
 V1, V2 = core.Version(1, 8), core.Version(1, 9)
 MERGED = core.Merged(SESSION.generation, 6)
-COUNTERS = core.Counters(40, 81920, 245760.5, (0, 512), (1024, 0), core.RowsRead(320, 8))
+COUNTERS = core.Counters(40, 81920, 245760.5, (0, 512), (1024, 0), core.RowsRead(320, 8), True, 2.5)
 TIMINGS = core.Timings((("parameters", 5_000_000), ("apply", 70_000)), 900_000, 50_000, 120_000_000)
 TENSORS = (
     TensorSpec("embed.weight", (16, 4), "float32", True, ("head.weight",)),
@@ -41,8 +41,8 @@ TENSORS = (
 CHUNK = bulk_messages.Chunk(memoryview(b"\x00\x01\x02\xff"), (bulk_messages.Interval(0, 2),), "int4", HASH)
 
 EXAMPLES: tuple[Any, ...] = (
-    core.Hello(5, "run-1", "berlin-1", 0, HASH, TENSORS, "relu", 1, (core.Anchor(V1, HASH),) * 2, 0, 1),
-    core.Report(COUNTERS, TIMINGS, 123_456_789, (1, 2**32 - 1), (0.5, -1.25), (("train/grad_norm", 1.5),)),
+    core.Hello(6, "run-1", "berlin-1", 0, HASH, TENSORS, "relu", 1, (core.Anchor(V1, HASH),) * 2, 0, 1),
+    core.Report(COUNTERS, TIMINGS, 123_456_789, (1, 2**32 - 1), (0.5, -1.25), (("train/grad_norm", 1.5),), 1.25),
     core.Heartbeat(41, True, 10**9),
     core.Announce(7, 1, 12, V1, 40, 4, 8192, COUNTERS, 128, True, (core.AppliedVersion(38, 0, V2),)),
     core.Declare(),
@@ -57,7 +57,7 @@ EXAMPLES: tuple[Any, ...] = (
     core.ShardsAt((":7702", "[::1]:7703", "")),
     core.Refuse("name", "the name 'berlin-1' is in use"),
     core.SeedRequest(),
-    core.Pace(12, 10**8, 10**6, 123_456_789, 2000),
+    core.Pace(12, 10**8, 10**6, 123_456_789, 2000, core.Progress(0.48, 0.04, 0.01)),
     core.Outcome(1, 7, 12, "missed", Reason(ReasonCode.BYTES_LATE)),
     core.Admitted(1, 7),
     core.UpdateReady(1, V2, 12, 128, HASH, MERGED, V1),

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import replace
-from typing import cast
 from xml.etree import ElementTree
 
 import numpy as np
@@ -14,36 +11,35 @@ from torch import Tensor, nn
 
 from atoll.errors import ConfigError
 from research import failures_command
-from research import trial as trial_module
 from research.__main__ import main
 from research.absences import AWAY_STEPS, CHANGE_STEPS, RESTART_STEPS, Law, elastic, failures, synchronous
 from research.failing import compare, quorums
 from research.picture import Dot, dots
-from research.recipe.data import Corpus
 from research.tasks import Task
-from research.trial import CHECKPOINT_STEPS, WARMUP_STEPS, Trainee, Trial, run_trial
+from research.trial import Machine, Trial
 
 LAW = Law(every=30, away=10)
-NO_TEXT = Corpus(name="none", train=np.empty(0, np.uint8), heldout=np.empty(0, np.uint8))
+INPUTS = torch.randn(4096, 8, generator=torch.Generator().manual_seed(0))
 
 
-class Halves:
+class Halves(Task):
     """Which half of the inputs is larger: a task that costs nothing."""
 
-    tokens = 16
+    rows = 16
 
     def build(self, seed: int) -> nn.Module:
         torch.manual_seed(seed)
         return nn.Sequential(nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 2), nn.Unflatten(1, (1, 2)))
 
-    def batches(self, *, learner_index: int, learners: int, seed: int) -> Iterator[tuple[Tensor, Tensor]]:
-        chance = torch.Generator().manual_seed(1000 * seed + learner_index)
-        while True:
-            inputs = torch.randn(self.tokens, 8, generator=chance)
-            yield inputs, (inputs[:, :4].sum(1) > inputs[:, 4:].sum(1)).long()
+    def row_ids(self, site: int | None) -> range:
+        return range(self.rows, len(INPUTS))
 
-    def loss(self, model: nn.Module, *, whole: bool = False) -> float:
-        inputs, targets = next(self.batches(learner_index=99, learners=1, seed=0))
+    def batch(self, row_ids: np.ndarray) -> tuple[Tensor, Tensor]:
+        inputs = INPUTS[row_ids]
+        return inputs, (inputs[:, :4].sum(1) > inputs[:, 4:].sum(1)).long()
+
+    def loss(self, model: nn.Module) -> float:
+        inputs, targets = self.batch(np.arange(self.rows))
         with torch.no_grad():
             return float(nn.functional.cross_entropy(model(inputs).flatten(0, 1), targets))
 
@@ -80,7 +76,7 @@ def test_laws_that_cannot_be(every: float, away: int) -> None:
 def test_all_ways_train() -> None:
     """Few steps: that each way runs, counts its tokens and learns something."""
     task = Halves()
-    trial = Trial(learners=2, steps=96, lr=0.05, settings={"interval": 8, "fragments": 2})
+    trial = Trial(machines=(Machine(),) * 2, steps=96, lr=0.05, settings={"interval": 8, "fragments": 2})
     rows = {row.name: row for row in compare(trial, Law(every=40, away=4), task)}
     assert len(rows) == 8
     calm, failing = rows["decoupled, no failures"], rows["decoupled, equal time"]
@@ -93,49 +89,8 @@ def test_all_ways_train() -> None:
     assert calm.loss < 0.6, "guessing gives 0.69"
 
 
-@pytest.mark.slow("tests/research/test_failing.py::test_all_ways_train")
-def test_trials_with_learners_that_are_away__have_fewer_tokens_in_the_same_time(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """The job that waits for all has the fewest."""
-    monkeypatch.setattr(trial_module, "task_of", lambda *given, **how: Halves())
-    shares = {}
-    for method, settings in (("atoll", {"interval": 8, "fragments": 2}), ("data-parallel", {})):
-        trial = Trial(method=method, learners=3, steps=300, lr=0.05, settings=settings)
-        calm, failing = (run_trial(replace(trial, available=share), NO_TEXT) for share in (1.0, 0.9))
-        shares[method] = failing.tokens / calm.tokens
-        assert failing.loss < 0.6, "guessing gives 0.69"
-    assert 0.85 < shares["atoll"] < 0.95
-    assert shares["data-parallel"] < 0.8
-
-
-@pytest.mark.parametrize("returning", ["warm-up", "checkpoint"])
-def test_the_optimizer_of_a_learner_that_comes_back(returning: str) -> None:
-    task = cast(Task, Halves())
-    trial = Trial(lr=0.1, returning=returning)
-    killed, back = Trainee(trial, task, 0), Trainee(trial, task, 0)
-    for _ in range(CHECKPOINT_STEPS):
-        killed.train(0.5)
-    back.come_back(killed, returning)
-    averages = str(back.optimizer.state_dict()["state"])
-    back.train(0.5)
-    rates = [trainee.optimizer.param_groups[0]["lr"] for trainee in (killed, back)]
-    if returning == "checkpoint":
-        assert averages == str(killed.optimizer.state_dict()["state"])
-        assert rates[1] == rates[0]
-    else:
-        assert averages == "{}"
-        assert rates[1] == pytest.approx(rates[0] / WARMUP_STEPS)
-
-
-@pytest.mark.parametrize(("method", "available"), [("alone", 0.9), ("atoll", 0.2), ("data-parallel", 1.1)])
-def test_trials_whose_learners_cannot_be_away_so_long(method: str, available: float) -> None:
-    with pytest.raises(ConfigError, match=f"available={available}"):
-        Trial(method=method, available=available)
-
-
 def test_every_quorum_is_tried__with_and_without_grace__under_the_same_failures() -> None:
-    trial = Trial(learners=2, steps=48, lr=0.05, settings={"interval": 8, "fragments": 2})
+    trial = Trial(machines=(Machine(),) * 2, steps=48, lr=0.05, settings={"interval": 8, "fragments": 2})
     rows = list(quorums(trial, Law(every=20, away=4), Halves()))
     assert [row.name for row in rows] == ["K=1", "K=1 without grace", "K=2", "K=2 without grace"]
     assert all(0.8 < row.tokens <= 1 for row in rows)

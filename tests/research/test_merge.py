@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from atoll.errors import ConfigError
 from atoll.tensors.kernels_numpy import BLOCK_VALUES
 from atoll.tensors.layout import Fragment, TensorSpec
-from atoll.tensors.merge_weights import normalised, weight
+from atoll.tensors.merge_weights import normalised
 from research.merge import BAND_VALUES, fragment_norm, is_finite, merge_fragment
 
 BORDER_SIZES = [1, 2, 3, 1000, BLOCK_VALUES - 1, BLOCK_VALUES, BLOCK_VALUES + 1, 3 * BLOCK_VALUES + 17]
@@ -233,13 +233,6 @@ def test_merge__wrong_shapes_and_counts_are_refused(deltas, weights):
 def test_merge__unknown_rule_is_refused():
     with pytest.raises(ConfigError, match="merge='median' is unknown; choose one of rda, average"):
         merge_fragment([torch.zeros(4)], [1.0], fragment_of(4), "median")
-
-
-def test_weight__is_tokens_times_tokens_per_step():
-    assert weight(3000, 6) == 3000 * 500.0
-    for tokens, steps in [(0, 1), (10, 0), (-5, 2)]:
-        with pytest.raises(ConfigError, match="must be above 0"):
-            weight(tokens, steps)
 
 
 @pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])

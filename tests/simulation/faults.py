@@ -85,7 +85,7 @@ class FaultWorld(World):
         steps, long = announce.c_steps, self.config.norm_steps_max
         usual = self._chance.uniform(0.5, 2.0) * (sqrt(steps) if steps <= long else steps / sqrt(long))
         rise = self.plan.norms_rise
-        late = bool(rise) and 2 * self.syncer.core.slots.reached > self.config.slots
+        late = bool(rise) and self.syncer.core.slots.progress.done > 0.5
         if late and (rise > 1 or self._chance.random() >= BURSTS):
             usual *= rise
         if self._chance.random() >= self.plan.bad_share:

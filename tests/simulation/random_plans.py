@@ -37,6 +37,8 @@ TUNED = 0.3
 """Share of plans in which an operator changes settings."""
 SPREAD = 0.35
 """Share of plans with several shards, which die now and then."""
+BUDGET = 0.4
+"""Share of plans that end by a token budget."""
 CALM = 0.2
 """Share of plans with hardly any fault, in which learners are held to R4's bound."""
 
@@ -71,6 +73,7 @@ def draw(seed: int) -> Plan:
     faults.sort(key=lambda fault: fault.at_ns)
     if random.Random(f"copies/{seed}").random() < COPIES:
         learners = tuple(replace(spec, copy_ns=int(spec.step_ns * chance.uniform(0.1, 2.5))) for spec in learners)
+    learners = _unequal(random.Random(f"fleet/{seed}"), settings, learners, expected_ns)
     narrow = random.Random(f"room/{seed}")  # its own chance: what else a seed draws stays as it was
     return Plan(
         seed=seed,
@@ -93,6 +96,28 @@ def draw(seed: int) -> Plan:
         heal_at_ns=int(HEAL_AT * expected_ns),
         limit_ns=LIMIT_FACTOR * expected_ns + 600 * S,
     )
+
+
+def _unequal(
+    chance: random.Random, settings: dict[str, Any], learners: tuple[LearnerSpec, ...], expected_ns: int
+) -> tuple[LearnerSpec, ...]:
+    """Draw batches, units and kinds of data; change `settings` to a token budget or the paper's weights at times."""
+    batch = learners[0].tokens
+    learners = tuple(replace(spec, tokens=batch * chance.choice((1, 2, 2, 2, 2, 8))) for spec in learners)
+    if chance.random() < BUDGET:
+        tokens = sum(spec.tokens * expected_ns // spec.step_ns for spec in learners)
+        most = 2 * settings["steps"] * min(spec.tokens for spec in learners)  # any one of them may have to finish it
+        settings |= {"steps": 0, "tokens": min(tokens, most)}
+    if chance.random() < 0.1:
+        settings["batch_tokens"] = 2 * batch
+        learners = (*learners[:-1], replace(learners[-1], tokens=500 * batch))
+    kind = chance.choice(("shared",) * 5 + ("paper", "private", "weighted"))
+    if kind == "paper":
+        settings["weighting"] = "paper"
+    elif kind != "shared":
+        weights = [chance.choice((0.5, 1.0, 4e4)) if kind == "weighted" else 0.0 for _ in learners]
+        learners = tuple(replace(s, private=True, data_weight=w) for s, w in zip(learners, weights, strict=True))
+    return learners
 
 
 def _outage(chance: random.Random, seed: int) -> Plan:

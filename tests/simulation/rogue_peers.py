@@ -124,20 +124,23 @@ class Rogue(Stranger):
             say = lambda message=message: self._world.syncer.received(self.stream, message())  # noqa: E731
             self._world.clock.call_after(at_ns, say)
 
+    def _counters(self, steps: int, tokens: int) -> Counters:
+        """Counters with the kind of data that the honest learners have."""
+        zeros, honest = (0,) * self._world.config.fragments, self._world.learners[0]
+        return Counters(steps, tokens, 0.0, zeros, zeros, private=honest.private, data_weight=honest.data_weight)
+
     def _announce(self, *, seq: int = 1, fragment: int = 0, tokens: int = 10) -> Announce:
         """A contribution to the next slot of `fragment` that is right but for what is asked for."""
         slots, config = self._world.syncer.core.slots, self._world.config
         known = min(fragment, config.fragments - 1)
         slot = config.next_slot_of(known, slots.closed)
-        zeros = (0,) * config.fragments
-        counters = Counters(1, 10, 0.0, zeros, zeros)
+        counters = self._counters(1, 10)
         version = self._world.syncer.core.fragments[known].version
         return Announce(seq, fragment, slot, version, 1, 1, tokens, counters, self._world.fragment_bytes[known])
 
     def _lies(self, welcome: Welcome) -> list[Callable[[], object]]:
         fragments = self._world.config.fragments
-        zeros = (0,) * fragments
-        ready = Report(Counters(0, 0, 0.0, zeros, zeros))
+        ready = Report(self._counters(0, 0))
         honest: list[Callable[[], object]] = [lambda: ready]
         match self.lie:
             case "weight":
@@ -155,8 +158,8 @@ class Rogue(Stranger):
             case "ran backwards":
                 return [
                     *honest,
-                    lambda: Report(Counters(5, 50, 0.0, zeros, zeros)),
-                    lambda: Report(Counters(4, 60, 0.0, zeros, zeros)),
+                    lambda: Report(self._counters(5, 50)),
+                    lambda: Report(self._counters(4, 60)),
                 ]
             case "not ready":
                 return [*honest, lambda: replace(self._announce(), own_step=0)]

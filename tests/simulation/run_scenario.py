@@ -95,7 +95,9 @@ def _progress_told() -> Iterator[Callable[[FaultWorld], None]]:
 
     def send(world: FaultWorld) -> None:
         while not over.wait(PROGRESS_S):
-            reached = f"slot {world.syncer.core.slots.reached:,} of {world.config.slots:,}"
+            reached = (
+                f"slot {world.syncer.core.slots.reached:,}, {world.syncer.core.slots.progress.done:.0%} of the run"
+            )
             print(f"{reached}, {world.clock.now_ns / S:,.1f} s of virtual time", file=sys.stderr, flush=True)
 
     def on_start(world: FaultWorld) -> None:

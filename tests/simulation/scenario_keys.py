@@ -122,6 +122,8 @@ LEARNER = (
     Key("jitter", "jitter", "number", "largest deviation of a step, as a share of it", high=1, high_is_out=True),
     Key("tail", "tail", "number", "share of steps that take 8 times as long", high=1),
     Key("tokens", "tokens", "whole", "tokens per step", low=1),
+    Key("private", "private", "flag", "whether it declares private data"),
+    Key("data_weight", "data_weight", "number", "weight of its private data; 0: not given"),
     Key("latency_ms", "latency_ns", "ms", "latency of its link, one way"),
     Key("copy_ms", "copy_ns", "ms", "duration of a copy between its model and its buffers"),
     Key("up_bytes_per_s", "up_bytes_per_s", "rate", "rate of its link to the syncer; 0: no limit"),

@@ -159,10 +159,11 @@ class _Shrinker:
 
     def _shorter(self) -> Iterator[Plan]:
         config = config_of(self.plan)
-        slots = config.slots
+        slots = config.tokens or config.slots
         for fewer in dict.fromkeys((slots // 4, slots // 2, slots * 3 // 4, slots * 7 // 8, slots - 1)):
             if 0 < fewer < slots:
-                yield self._with_settings(steps=fewer * config.slot_steps)
+                length = {"tokens": fewer} if config.tokens else {"steps": fewer * config.slot_steps}
+                yield self._with_settings(**length)
 
     # ------------------------------------------------------------ plainer ones
 
@@ -185,7 +186,7 @@ class _Shrinker:
     def _fewer_fragments(self) -> None:
         """P and s towards 1; the number of slots stays."""
         config = config_of(self.plan)
-        slots = config.slots
+        slots = config.steps // config.slot_steps  # 0 with a token budget
 
         def with_shape(fragments: int, slot_steps: int) -> Plan:
             return self._with_settings(fragments=fragments, interval=fragments * slot_steps, steps=slots * slot_steps)

@@ -16,7 +16,7 @@ from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import ContributionId, SessionId, Version
 from atoll.storage import tensor_file
 from atoll.storage.staged_files import read_staged, remove_older
-from atoll.syncer.machine.events import Input, Merge, Publish
+from atoll.syncer.machine.events import Input, Merge, OuterRates, Publish
 from atoll.syncer.shard import versions as shard_state
 from atoll.syncer.shard.arrivals import inspect_range, tensor_norms
 from atoll.syncer.shard.merger import Merger, Sent
@@ -36,6 +36,7 @@ SPECS = (
     TensorSpec("statistic", (7,), "float32", kind=BUFFER),
 )
 WEIGHTS = (3.0, 1.0, 2.5)
+RATES = OuterRates(0.7, 0.5, 0.9, 1.3)
 
 
 def config(**settings: object) -> RunConfig:
@@ -67,9 +68,9 @@ class Bench:
         looked = [inspect_range(payload, grid, index, kind) for index in range(len(grid))]
         return Sent(payload, tensor_norms(grid.ranges, looked), weight)
 
-    def merge(self, sent: list[Sent], n: int = 1, *, exact: bool = False):
+    def merge(self, sent: list[Sent], n: int = 1, *, exact: bool = False, rates: OuterRates = RATES):
         inputs = tuple(Input(ContributionId(SessionId(f"l{i}", 1), 0, 1), each.weight) for i, each in enumerate(sent))
-        action = Merge(n, 0, Version(1, n - 1), Version(1, n), inputs, "ab"[n % 2], exact)
+        action = Merge(n, 0, Version(1, n - 1), Version(1, n), inputs, "ab"[n % 2], rates, exact)
         return self.merger.merge(action, sent)
 
 
@@ -79,9 +80,14 @@ def by_torch(layout: Layout, settings: RunConfig, theta, momentum, sent: list[Se
     cut = fragment.parameters.size
     flats = [decode_fragment(each.payload.tobytes(), fragment, settings.payload) for each in sent]
     delta = merge_fragment(
-        [-flat[:cut] for flat in flats], [s.weight for s in sent], fragment.parameters, settings.merge
+        [-flat[:cut] for flat in flats],
+        [s.weight for s in sent],
+        fragment.parameters,
+        settings.merge,
+        scale=RATES.scale,
+        embedding_gain=RATES.embedding_gain,
     )
-    stepped, kept = nesterov(theta[:cut], momentum[:cut], delta, lr=settings.outer_lr, mu=settings.outer_momentum)
+    stepped, kept = nesterov(theta[:cut], momentum[:cut], delta, lr=RATES.lr, mu=RATES.momentum)
     held = average([flat[cut:] for flat in flats], normalised([s.weight for s in sent]))
     return torch.cat((stepped, held)), torch.cat((kept, momentum[cut:]))
 
@@ -113,7 +119,7 @@ def test_two_merges__have_the_bits_of_plain_torch__whatever_the_threads(tmp_path
 def test_figures__of_equal_contributions__say_that_they_agree(tmp_path) -> None:
     bench = Bench(tmp_path, specs=SPECS[:3], payload="fp32")
     flat = bench.flat(5)
-    done = bench.merge([bench.sent(0, weight, flat) for weight in (1.0, 1.0)])
+    done = bench.merge([bench.sent(0, weight, flat) for weight in (1.0, 1.0)], rates=OuterRates(0.7, 0.5))
     assert done.cosines == pytest.approx((1.0, 1.0), abs=1e-9)
     assert done.follows is None, "there was no momentum"
     assert done.delta_norm == pytest.approx(float(flat.double().norm()), rel=1e-6)

@@ -17,7 +17,7 @@ from atoll.storage.committed import Committed
 from atoll.storage.records import MergedContribution, SeedLine, SlotLine
 from atoll.storage.staged_files import read_staged
 from atoll.storage.tape import Tape, read_tape
-from atoll.syncer.machine.events import Input, Merge
+from atoll.syncer.machine.events import Input, Merge, OuterRates
 from atoll.syncer.machine.fragments import staged_name
 from atoll.tensors.ranges import Grid
 from tests.storage.forgetful import ForgetfulDisk
@@ -44,7 +44,7 @@ class Syncer:
         for n in range(1, MERGES + 1):
             sent = [self.bench.sent(n, 1.0)]
             version, file = Version(1, n), staged_name(0, Version(1, n))
-            merger.merge(Merge(n, 0, Version(1, n - 1), version, (Input(WORK, 1.0),), file), sent)
+            merger.merge(Merge(n, 0, Version(1, n - 1), version, (Input(WORK, 1.0),), file, OuterRates(0.7, 0.5)), sent)
             self._look(n - 1)
             staged = merger.stage(0)
             self._look(n - 1)

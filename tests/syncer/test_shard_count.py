@@ -11,7 +11,7 @@ from atoll.common.thread_pool import ThreadPool
 from atoll.protocol.messages import ContributionId, SessionId, Version
 from atoll.storage.staged_files import read_label
 from atoll.storage.staged_fragments import StagedFragments
-from atoll.syncer.machine.events import Input, Merge, MergeDone
+from atoll.syncer.machine.events import Input, Merge, MergeDone, OuterRates
 from atoll.syncer.remote_shards import joined_by
 from atoll.syncer.shard.arrivals import inspect_range, tensor_norms
 from atoll.syncer.shard.merger import Merger, Sent
@@ -56,7 +56,9 @@ class Part:
             payload = self.cut(each.payload, "bf16")
             looked = [inspect_range(payload, grid, index, "bf16") for index in range(len(grid))]
             own.append(Sent(payload, tensor_norms(grid.ranges, looked), each.weight))
-        done = self.merger.merge(Merge(1, 0, Version(1, 0), Version(1, 1), INPUTS, "b"), own)
+        done = self.merger.merge(
+            Merge(1, 0, Version(1, 0), Version(1, 1), INPUTS, "b", OuterRates(0.7, 0.5, 0.9, 1.3)), own
+        )
         return done, (self.merger.stage(0),)
 
 

@@ -17,13 +17,12 @@ from typing import get_type_hints
 
 from atoll.cli.arguments import parse
 from atoll.cli.console import Console, Shown, console_for, remember, warn
-from atoll.cli.syncer import checked_credentials, how_to_join
-from atoll.common.limits import COUNT_MAX
+from atoll.cli.syncer import check_length, checked_credentials, how_to_join
 from atoll.errors import ConfigError
 from atoll.integrations.trackers import check_tracker, is_installed
 from atoll.launcher.environment import sharing_notice
 from atoll.launcher.local_run import EXIT_OVER, LocalRun
-from atoll.launcher.options import STEPS, RunOptions
+from atoll.launcher.options import RunOptions, length_text
 from atoll.launcher.preflight import check_run_dir, claim_run, is_over, wait_for_last_syncer, where_to_listen
 from atoll.launcher.processes import Processes, forwarded
 from atoll.monitor.console_lines import count
@@ -74,7 +73,7 @@ def main(argv: Sequence[str]) -> int:
         raise ConfigError("the script is missing; give it last, such as: atoll run --learners 2 train.py")
     between("learners", options.learners, 1, LEARNERS_MAX)
     between("shards", options.shards or 1, 1, SHARDS_MAX)
-    between("steps", STEPS if options.steps is None else options.steps, 1, COUNT_MAX)
+    options.length()
     if not 0 <= options.notice <= 3600:
         raise ConfigError(f"notice={options.notice} must be between 0 and 3600 seconds")
     command = runnable(command)
@@ -162,6 +161,8 @@ def start_run(options: Run, run_dir: Path, command: Sequence[str]) -> int:
     elif is_over(run_dir):
         print(f"the run in {run_dir} is over; its model is in {run_dir / 'model'}")
         return 0
+    else:
+        check_length(options, run_dir)
     if options.track and not is_installed(options.track):
         warn(
             f"{options.track} is not installed, so the run goes on without it; to send all figures later: "
@@ -180,7 +181,8 @@ def start_run(options: Run, run_dir: Path, command: Sequence[str]) -> int:
         # Learners start together with the syncer, which takes a few seconds. So the ticket must be there before.
         credentials, address = checked_credentials(run_dir, host), reachable_address(host, port, options.address)
         ticket = write_ticket(run_dir, str(owner_of(run_dir)), address, credentials)
-        began = f"continues at slot {console.view.slots_closed}" if known else f"starts, {options.steps or STEPS} steps"
+        length = length_text(options.length())
+        began = f"continues at slot {console.view.slots_closed}" if known else f"starts, {length}"
         where = ticket.address + (f" (port {port} here)" if options.address else "")
         console.show(f"run {run_dir} {began}: syncer at {where}, {count(options.learners, 'learner')}")
         words = ["python" if word == sys.executable else word for word in command]
@@ -240,7 +242,7 @@ def local_run(
         for line in read_evals(run_dir)[shown[0] :] if evaluation else ():
             shown[0] += 1
             console.view.evaluated = line.loss
-            slots = console.view.config.slots if console.view.config else line.slot  # the finish has slots of its own
+            slots = console.view.slots_last or line.slot  # the finish has slots of its own
             console.show(f"evaluation at slot {min(line.slot, slots)}: {line.loss:g}")
 
     return LocalRun(

@@ -7,7 +7,9 @@ from pathlib import Path
 from typing import Any
 
 from atoll.cli.console import warn
+from atoll.monitor.bottlenecks import bottlenecks
 from atoll.monitor.console_lines import count
+from atoll.monitor.learner_problems import first_ones
 from atoll.monitor.reader import Follower
 from atoll.monitor.run_view import RunView
 from atoll.monitor.summary import fold, summarise
@@ -41,6 +43,7 @@ def closing_lines(run_dir: Path, summary: Mapping[str, Any], view: RunView) -> l
         f"run        {run_dir}: {_state(summary, view)} after {summary['wall_s']:.0f} s",
         f"learners   {len(summary['sessions'])}{again}",
         f"tokens     {summary['tokens']['computed']:,}{'' if rate is None else f' at {rate:,.0f}/s'}{_shares(summary)}",
+        *(f"limit      {text}" for text in first_ones(each.text for each in bottlenecks(view))),
         f"loss       {'-' if loss is None else f'{loss:.4f} training'}{_evaluated(summary)}",
         f"model      {model if model.exists() else 'none'}",
     ]
@@ -49,8 +52,7 @@ def closing_lines(run_dir: Path, summary: Mapping[str, Any], view: RunView) -> l
 def _state(summary: Mapping[str, Any], view: RunView) -> str:
     if summary["phase"] == "over" and not view.stopped:
         return "over"
-    assert view.config is not None
-    return f"{'stopped' if view.stopped else 'paused'} at slot {summary['slots']} of {view.config.slots}"
+    return f"{'stopped' if view.stopped else 'paused'} at {view.position}"
 
 
 def _shares(summary: Mapping[str, Any]) -> str:

@@ -17,21 +17,23 @@ from atoll.storage.records import SettingsLine
 from atoll.storage.run_directory import TAPE_FOLDER
 from atoll.storage.tape import TapeReader, is_written, past_of
 from atoll.syncer.bootstrap import resumed_run
-from atoll.syncer.machine.tuning import PACE, RATES, tuned
+from atoll.syncer.machine.tuning import TUNABLE, tuned
 
 POLL_S = 0.1
 ANSWER_S = 30.0
 NAMES = {"grace": "grace_factor"}
 """Names on the command line that differ from those of the settings."""
+WHOLE = ("quorum", "batch_tokens")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Set:
     """Change settings of a run in progress, from its next slot on.
 
-    outer-lr and outer-momentum: the outer Nesterov step. quorum: learners needed for a merge; 0: half of the ready
-    ones. grace: share of the spare time for which a slot waits for slower learners; 0: none. The change is recorded on
-    the tape and survives a restart of the syncer; run.toml keeps the initial settings.
+    outer-lr and outer-momentum: the outer Nesterov step. quorum: learners needed for a merge; 0: the default.
+    grace: share of the spare time for which a slot waits for slower learners; 0: none. batch-tokens: tokens in one
+    step of the run. The change is recorded on the tape and survives a restart of the syncer; run.toml keeps the
+    initial settings.
     """
 
     run: tyro.conf.Positional[Path]
@@ -73,12 +75,12 @@ def changes_of(words: Sequence[str]) -> dict[str, int | float]:
         given, _, text = word.partition("=")
         name = NAMES.get(given, given.replace("-", "_"))
         try:
-            changes[name] = int(text) if name == "quorum" else float(text)
+            changes[name] = int(text) if name in WHOLE else float(text)
         except ValueError:
-            kind = "a whole number" if name == "quorum" else "a number"
+            kind = "a whole number" if name in WHOLE else "a number"
             raise ConfigError(f"{word!r} must be NAME=VALUE with {kind}, like outer-lr=0.5") from None
     if not changes:
-        names = ", ".join(name.replace("_", "-") for name in (*RATES, PACE[0], "grace"))
+        names = ", ".join(name.removesuffix("_factor").replace("_", "-") for name in TUNABLE)
         raise ConfigError(f"nothing to change; give NAME=VALUE, like outer-lr=0.5, for {names}")
     return changes
 

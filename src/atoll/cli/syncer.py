@@ -16,7 +16,7 @@ from atoll.common.atomic_files import write_atomic
 from atoll.common.priority import yield_to_training
 from atoll.common.units import quantity
 from atoll.errors import ConfigError
-from atoll.launcher.options import STEPS, RunOptions
+from atoll.launcher.options import RunOptions, length_text
 from atoll.launcher.preflight import check_port, check_run_dir, is_over, wait_for_last_syncer, where_to_listen
 from atoll.launcher.process_registry import register_syncer, report_listening
 from atoll.protocol.channel import format_address, is_loopback, parse_address
@@ -92,9 +92,18 @@ def check_settings(options: SyncerCommand) -> None:
         value = getattr(options, option)
         if name in began and value not in (getattr(SyncerCommand, option), began[name]):
             raise ConfigError(f"{option}={value} differs from {began[name]} in {options.run}/run.toml; omit it")
-    steps, given = began.get("steps"), options.steps
-    if given is not None and isinstance(steps, int) and slots_of(given, began) != slots_of(steps, began):
-        raise ConfigError(f"steps={given} differs from {steps} in {options.run}/run.toml; omit it")
+    check_length(options, options.run)
+
+
+def check_length(options: RunOptions, run: Path) -> None:
+    """Raise ConfigError if --steps or --tokens contradicts the length with which the run began."""
+    began, given = read_settings(run), options.length()
+    steps = began.get("steps")
+    if (options.steps is None and options.tokens is None) or not isinstance(steps, int):
+        return
+    if given["tokens"] != began.get("tokens", 0) or slots_of(given["steps"], began) != slots_of(steps, began):
+        option = f"tokens={options.tokens}" if given["tokens"] else f"steps={options.steps}"
+        raise ConfigError(f"{option} differs from {length_text(began)} in {run}/run.toml; omit it")
 
 
 def slots_of(steps: int, settings: Mapping[str, Any]) -> int:
@@ -104,7 +113,7 @@ def slots_of(steps: int, settings: Mapping[str, Any]) -> int:
 
 def syncer_options_of(options: SyncerCommand, console: Console, *, resume: bool) -> SyncerOptions:
     """Convert the command line to options of the syncer. Raises ConfigError if no model could work with them."""
-    settings = settings_of(options, learners=options.min_ready, counted_as="min_ready")
+    settings = settings_of(options, learners=options.min_ready, counted_as="min_ready") | options.length()
     host, port = where_to_listen(options.run, options.listen)
     if port and port == options.bulk_port:
         raise ConfigError(f"bulk_port={port} is also the port of --listen; give another one, or 0")
@@ -130,12 +139,11 @@ def syncer_options_of(options: SyncerCommand, console: Console, *, resume: bool)
 
     run_id = owner_of(options.run)
     settings |= {} if run_id is None else {"run_id": run_id}
-    steps = STEPS if options.steps is None else options.steps
     return SyncerOptions(
         run_dir=options.run,
         resume=resume,
         from_learners=options.from_learners,
-        settings=settings | {"steps": steps, "shards": 1 if options.shards is None else options.shards},
+        settings=settings | {"shards": 1 if options.shards is None else options.shards},
         host=host,
         credentials=credentials,
         port=port,

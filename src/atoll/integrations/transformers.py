@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import logging
 import math
@@ -38,6 +39,8 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         self._join_arguments = {"address": address, **join_arguments}
         self._initialized = self._schedule_is_ours = self._over = False
         self._asked_steps = 0
+        self._steps = ENDLESS_STEPS
+        """Length of the run. For a token budget, the steps that this learner would need alone, once it has made one."""
         self.learner: Any = None
         """The learner that `atoll.join` returned; None before training."""
         self._metrics: dict[str, Any] = {}
@@ -68,18 +71,20 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
             self.learner.close()
         self.learner = learner = atoll.join(model, optimizer, **self._join_arguments)
         self._counter = BatchCounter(model)
-        steps = learner.settings.steps
+        steps, tokens = learner.settings.steps, learner.settings.tokens
         if 0 < self._asked_steps < ENDLESS_STEPS and self._asked_steps != steps:
-            _log.warning("the run decides its length: %s steps (--steps), not max_steps=%s", steps, self._asked_steps)
-        state.compute_steps(args, steps)
+            length = f"{tokens:,} tokens (--tokens)" if tokens else f"{steps} steps (--steps)"
+            _log.warning("the run decides its length: %s, not max_steps=%s", length, self._asked_steps)
+        self._steps = steps or ENDLESS_STEPS
+        state.compute_steps(args, self._steps)
         self._move_end(state)
         if self._schedule_is_ours:
             warmup_steps = WARMUP_STEPS if learner.progress > 0 and not state.global_step else 0
-            follow_run(objects["lr_scheduler"], args, learner, warmup_steps)
+            follow_run(objects["lr_scheduler"], args, learner, warmup_steps, lambda: self._steps)
         loader = objects["train_dataloader"]
         if not has_length(loader):
             repeat(loader)
-        if not reorder(loader, learner.data_seed):
+        if not reorder(loader, learner.data_seed) and learner.data_choice.shared:
             _log.warning(
                 "Atoll cannot shuffle this training data, so learners may read the same rows at the same time; give "
                 "each learner its own part or its own seed (the environment variable ATOLL_NAME holds its name)"
@@ -98,6 +103,9 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         skipped = getattr(objects["optimizer"], "step_was_skipped", False)
         running = self.learner.step(tokens, loss, skipped, metrics=self._metrics)
         self._metrics = {}
+        if self.learner.settings.tokens and self._steps == ENDLESS_STEPS:
+            self._steps = math.ceil(self.learner.settings.tokens / sum_over_ranks(tokens, args))
+            state.compute_steps(args, self._steps)
         self._move_end(state)
         if not running:
             self._over = True
@@ -107,7 +115,7 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
 
     def _move_end(self, state: TrainerState) -> None:
         """Show the Trainer where the run will end. It must not get there by itself."""
-        remaining = math.ceil(self.learner.settings.steps * (1 - self.learner.progress))
+        remaining = math.ceil(self._steps * (1 - self.learner.progress))
         state.max_steps = state.global_step + max(2, remaining)
 
     def on_log(
@@ -129,6 +137,14 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         """Leave the run, if another callback ended training early."""
         self._counter.remove()
         self.learner.close()
+
+
+def sum_over_ranks(tokens: int, args: TrainingArguments) -> int:
+    """Return the tokens of all ranks. Padding makes them differ, but all ranks need the same schedule."""
+    total = torch.tensor(tokens, device=args.device)
+    if args.world_size > 1:
+        torch.distributed.all_reduce(total)
+    return int(total)
 
 
 def check_arguments(args: TrainingArguments) -> None:
@@ -179,8 +195,10 @@ def repeat(loader: Any) -> None:
     loader.__class__ = type(kind.__name__, (kind,), {"__iter__": batches})
 
 
-def follow_run(schedule: Any, args: TrainingArguments, learner: Any, warmup_steps: int) -> None:
-    """Let the Trainer's schedule follow the progress of the run."""
+def follow_run(
+    schedule: Any, args: TrainingArguments, learner: Any, warmup_steps: int, steps: Callable[[], int]
+) -> None:
+    """Let the Trainer's schedule follow the progress of the run. steps: returns the length of the run."""
     if ENDLESS_STEPS in vars(schedule).values():
         _log.warning(
             "the schedule of your create_scheduler takes the run for %d steps long, so the learning rate hardly "
@@ -189,13 +207,12 @@ def follow_run(schedule: Any, args: TrainingArguments, learner: Any, warmup_step
         )
     if not isinstance(schedule, LambdaLR):
         return  # it reacts to the loss, not to steps
-    steps = learner.settings.steps
-    factor_at = factor_of(args, steps)
-    if kind_of(schedule.lr_lambdas[0]) != kind_of(factor_at):
+    shape = functools.cache(functools.partial(factor_of, args))
+    if kind_of(schedule.lr_lambdas[0]) != kind_of(shape(steps())):
         return  # the user's own, from an overridden `create_scheduler`
 
     def factor(own_step: int) -> float:
-        return factor_at(learner.progress * steps) * min(1.0, (own_step + 1) / (warmup_steps or 1))
+        return shape(steps())(learner.progress * steps()) * min(1.0, (own_step + 1) / (warmup_steps or 1))
 
     schedule.lr_lambdas = [factor] * len(schedule.lr_lambdas)
     for group, base_lr in zip(schedule.optimizer.param_groups, schedule.base_lrs, strict=True):

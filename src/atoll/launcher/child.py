@@ -21,9 +21,11 @@ EXIT_PYTHON = 1
 ERROR = re.compile(r"atoll: (.+)|(?:\[rank\d+\]: )?([\w.]*(?:Error|Exception): .+)")
 """A line that explains an end: one of Atoll's, or the last one of a traceback."""
 WRONG_SCRIPT = re.compile(
-    r"(atoll\.errors\.Config|Syntax|Indentation|Name|Attribute|Type|Import|ModuleNotFound)Error: "
+    r"(atoll\.errors\.(Config|DataKind)|Syntax|Indentation|Name|Attribute|Type|Import|ModuleNotFound)Error: "
 )
 """How the last line of a traceback begins if the script is wrong, so that it would fail again."""
+WRONG_DATA = "atoll.errors.DataKindError: "
+"""The only such error that is expected after the first step."""
 REFUSED = re.compile(r"atoll\.errors\.JoinError: .* refused: ")
 """The same if the run does not take this learner, which waiting may change."""
 
@@ -116,7 +118,8 @@ class Child:
 
     def schedule_restart(self, *, has_worked: bool = True) -> float | None:
         """Return the seconds until the next start, after which `start` is due; None if the command is given up."""
-        error = "" if has_worked or self.code != EXIT_PYTHON else self.last_error()
+        error = self.last_error() if self.code == EXIT_PYTHON else ""
+        error = "" if has_worked and not error.startswith(WRONG_DATA) else error
         lived_s = 0.0 if REFUSED.match(error) else time.monotonic() - self.started_s
         delay_s = None if WRONG_SCRIPT.match(error) else self.backoff.after(lived_s)
         self.restart_at_s = None if delay_s is None else time.monotonic() + delay_s

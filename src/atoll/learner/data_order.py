@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import itertools
+import numbers
 import zlib
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
 import torch
 from torch.utils.data import BatchSampler, RandomSampler, SequentialSampler
@@ -13,6 +14,7 @@ from torch.utils.data.distributed import DistributedSampler
 
 from atoll.errors import ConfigError
 from atoll.learner.sampler import DataReader, Sampler
+from atoll.protocol.messages import DATA_WEIGHT_MAX, DATA_WEIGHT_MIN
 
 SEED_MAX = 2**31
 Batch = TypeVar("Batch")
@@ -20,12 +22,39 @@ ORDERS = (RandomSampler, SequentialSampler, DistributedSampler)
 """Samplers that draw each row once."""
 
 
+class DataChoice(NamedTuple):
+    """The arguments `shared` and `data_weight` of `atoll.join`. A weight of 0 means that none was given."""
+
+    shared: bool = True
+    weight: float = 0.0
+
+
+def data_choice_of(shared: object, weight: object) -> DataChoice:
+    """Check the arguments `shared` and `data_weight`. Raises ConfigError."""
+    if not isinstance(shared, bool):
+        raise ConfigError(f"shared={shared!r:.60} must be True or False")
+    if weight is None:
+        return DataChoice(shared)
+    is_number = isinstance(weight, numbers.Real) and not isinstance(weight, bool)
+    if not is_number or not DATA_WEIGHT_MIN <= cast(float, weight) <= DATA_WEIGHT_MAX:
+        raise ConfigError(
+            f"data_weight={weight!r:.60} must be a number between {DATA_WEIGHT_MIN:g} and {DATA_WEIGHT_MAX:g}, such "
+            "as len(dataset)"
+        )
+    if shared:
+        raise ConfigError(f"data_weight={weight} is for private data; also pass shared=False, or omit it")
+    return DataChoice(shared, float(cast(float, weight)))
+
+
 class DataOrder:
     """The part of a learner that concerns its data. Equal on all its ranks."""
 
     name: str
     generation: int
+    data_choice = DataChoice()
     _data: Any = None
+    _own_loader = False
+    """Whether `batches` was called with shared=False."""
     _sharing = False
     """Whether a loop over shared data is in progress."""
     _run_over = False
@@ -36,6 +65,10 @@ class DataOrder:
         """Seed for shuffling: different for each learner and after a restart, equal on all ranks of a learner."""
         return zlib.crc32(f"{self.name} {self.generation}".encode()) % SEED_MAX
 
+    def _reads_private_data(self) -> bool:
+        """Return whether the script declared private data. A second loader beside a shared one does not count."""
+        return not self.data_choice.shared or (self._own_loader and not self._data.rows.dataset_rows)
+
     def batches(self, loader: Iterable[Batch], *, shared: bool = True) -> Iterator[Batch]:
         """Yield batches of the loader until the run is over, then none.
 
@@ -45,10 +78,13 @@ class DataOrder:
 
         Args:
             loader: A `DataLoader`, or anything else that yields batches.
-            shared: Set this to False if each learner has its own data.
+            shared: Set this to False if each learner has its own data. Before the first step, this has the same
+                effect as `shared=False` in `atoll.join`.
         """
         if self._run_over:  # a loop over epochs goes around this one
             return
+        self._own_loader |= not shared
+        shared = shared and self.data_choice.shared
         restore = share(loader, self._data) if shared and not self._sharing else None
         if restore is not None:
             self._sharing = True

@@ -26,7 +26,7 @@ from torch import Tensor, nn
 
 from atoll.common.script_state import OVER, TRAINED, report_state
 from atoll.common.state_machine import Wake
-from atoll.errors import DivergedError, EvictedError, FinishedError, JoinError, RunError, SyncerLostError
+from atoll.errors import END_ERRORS, DivergedError, FinishedError, JoinError, RunError
 from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.argument_checks import loss_of, tokens_of
 from atoll.learner.connection import Connection, run_over
@@ -36,6 +36,7 @@ from atoll.learner.data_order import DataOrder
 from atoll.learner.deferred_interrupt import DeferredInterrupt
 from atoll.learner.exit_warnings import pending_tokens, warn_at_the_end, warn_of_leaving
 from atoll.learner.leased_data import LeasedData
+from atoll.learner.loss_jumps import LossJumps
 from atoll.learner.loss_sum import LossSum
 from atoll.learner.machine.events import (
     ApplyUpdate,
@@ -123,8 +124,11 @@ class JoinedLearner(DataOrder, OptimizerState):
         self._optimizer_weights = OptimizerWeights(optimizer_steps.given)
         self._offline_timeout_ns = int(offline_timeout_s * 1e9)
         self._losses = LossSum()
+        self._jumps = LossJumps()
         self._data = LeasedData(self.settings.run_id, self._client)
         self._metrics = StepMetrics()
+        self._private = False
+        """Decided at the first step, when the script has begun to read its data."""
         self._empty_steps = 0
         self._end: End | None = None
         self._interrupt = DeferredInterrupt()
@@ -202,6 +206,7 @@ class JoinedLearner(DataOrder, OptimizerState):
         own = self._metrics.check(metrics, first=first)
         if first:
             report_state(TRAINED)
+            self._private = self._reads_private_data()
         self._batch_marks.stepped()
         self._frozen_marks.stepped(compiled=self._batch_marks.compiled)
         whole_step = self._optimizer_steps.add(tokens_of(tokens), loss_of(loss), skipped)
@@ -232,7 +237,7 @@ class JoinedLearner(DataOrder, OptimizerState):
         elif end.ok:
             warn_at_the_end(self.name, self._executor.fragments.sizes, self._machine.ledger)
         if not end.ok:
-            raise (SyncerLostError if end.kind == "syncer lost" else EvictedError)(end.reason)
+            raise END_ERRORS[end.kind](end.reason)
         self._run_over = True
         return False
 
@@ -327,6 +332,7 @@ class JoinedLearner(DataOrder, OptimizerState):
         if counts:
             self._logs.write(tokens, loss)  # before it is reported: a crash leaves no reported step without its line
             self._metrics.add(metrics)
+            self._jumps.stepped(loss)
         # `_send` puts the loss sum into messages: the machine does not need it at each step.
         self._client.memory.steps = self._machine.ledger.steps + int(counts)
         self._check_termination()
@@ -445,7 +451,7 @@ class JoinedLearner(DataOrder, OptimizerState):
         self._timers.restart()
         self._client.memory.steps = 0
         self._executor.end(self._executor.begun)  # completes the model; the new session ignores these copies
-        self._machine = self._new_machine(in_place=True, progress_steps=old.progress_steps)
+        self._machine = self._new_machine(in_place=True, progress=old.progress)
         self._client.send(SessionBegun(self.generation))
         for staging in old.staged():
             self._client.send(StagingFreed(staging))
@@ -455,6 +461,8 @@ class JoinedLearner(DataOrder, OptimizerState):
             match action:
                 case Capture() | ApplyUpdate() | Revert():
                     self._executor.do(action)
+                    if isinstance(action, ApplyUpdate):
+                        self._jumps.updated()
                 case SendMessage():
                     self._send(action.message)
                 case Free():
@@ -470,12 +478,13 @@ class JoinedLearner(DataOrder, OptimizerState):
         """Add the timings and the loss sum, which only the driver has."""
         loss_sum = self._losses.settle() if isinstance(message, Leave) else self._losses.read()
         if isinstance(message, Report | Announce | Leave):
-            message = replace(message, counters=replace(message.counters, loss_sum=loss_sum, rows=self._data.rows.read))
+            data = {"rows": self._data.rows.read, "private": self._private, "data_weight": self.data_choice.weight}
+            message = replace(message, counters=replace(message.counters, loss_sum=loss_sum, **data))
         if isinstance(message, Report | Leave):
             message = replace(message, timings=self._timers.timings())
         if isinstance(message, Report):
-            marks, frozen = self._batch_marks.marks, self._frozen_marks.marks
-            message = replace(message, batches=marks, frozen=frozen, metrics=self._metrics.read())
+            marks, frozen, metrics = self._batch_marks.marks, self._frozen_marks.marks, self._metrics.read()
+            message = replace(message, batches=marks, frozen=frozen, metrics=metrics, loss_jump=self._jumps.ratio)
         self._client.send(FromLearner(message))
 
 

@@ -32,6 +32,7 @@ from atoll.learner.argument_checks import (
     warn_of_precision,
 )
 from atoll.learner.connection import Connection, connect, run_over
+from atoll.learner.data_order import data_choice_of
 from atoll.learner.default_name import hold_default_name
 from atoll.learner.driver import JoinedLearner, joined_learners
 from atoll.learner.gpu.fragment_copies import gpu_copies_of
@@ -98,6 +99,8 @@ def join(
     address: str | None = None,
     *,
     name: str | None = None,
+    shared: bool = True,
+    data_weight: float | None = None,
     process_group: Any = None,
     timeout_s: float = 60.0,
     options: JoinOptions = DEFAULTS,
@@ -112,6 +115,10 @@ def join(
             certificate. For HOST:PORT they come from `ATOLL_TOKEN` or `ATOLL_TOKEN_FILE`, and
             `ATOLL_TLS_CERT`.
         name: Name of this learner in the run. Default: `ATOLL_NAME`, or one made of the host's name.
+        shared: Set this to False on all learners if each has its own data. They then have equal weights in the merges,
+            however fast they are.
+        data_weight: With `shared=False`, this learner's weight relative to the others, such as `len(dataset)`. Pass it
+            on all learners or on none.
         process_group: The ranks of this learner, as a process group or a mesh of one dimension. Default: all ranks of
             `torch.distributed`. All of them call `join` and are one learner (docs/RANKS.md).
         timeout_s: Seconds to wait for the syncer and the parameters.
@@ -130,6 +137,7 @@ def join(
         raise ConfigError(f"options={options!r:.60} must be atoll.JoinOptions(...)")
     if options.one_learner_per_rank and process_group is not None:
         raise ConfigError("process_group= and one_learner_per_rank=True contradict each other; give one of them")
+    data_choice = data_choice_of(shared, data_weight)
     group = None if options.one_learner_per_rank else group_of(process_group)
     source = source_of(address)
     named = name is not None
@@ -184,9 +192,13 @@ def join(
         )
         return Prepared(setup, timeout_s + name_wait_s, logs, options, OptimizerSteps(optimizers_of(optimizer)))
 
-    if group is None:
-        return _join_alone(model, prepare())
-    return _join_as_one(group, model, optimizers_of(optimizer), prepare, name or "")
+    learner = (
+        _join_alone(model, prepare())
+        if group is None
+        else _join_as_one(group, model, optimizers_of(optimizer), prepare, name or "")
+    )
+    learner.data_choice = data_choice
+    return learner
 
 
 def _start(prepared: Prepared, build: Callable[[Connection, Timers], JoinedLearner]) -> JoinedLearner:

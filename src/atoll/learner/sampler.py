@@ -101,8 +101,8 @@ class Sampler(torch.utils.data.Sampler[int]):  # type: ignore[misc]
         rank, ranks = (0, 1) if split_again else (reader.rank, reader.ranks)
         if not ranks:
             raise ConfigError(
-                "data cannot be shared by a learner that combines tensor parallelism with another kind; use "
-                "learner.batches(loader, shared=False)"
+                "data cannot be shared by a learner that combines tensor parallelism with another kind; loop over "
+                "the loader itself, and shuffle with learner.data_seed"
             )
         index = reader.drawn = rows.begin_pass(ahead)
         while True:

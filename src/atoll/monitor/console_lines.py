@@ -140,7 +140,7 @@ class ConsoleLines:
         part = f"{100 * sum(shares) / len(shares):.0f}%" if shares else "none"
         # merges may be recorded before the reports of their steps
         merged_share = min(1.0, view.merged_fragments / max(1, view.fragments * view.tokens))
-        last, total = slots[-1].slot, view.config.slots
+        position = f"{slots[-1].slot}/{view.slots}" if view.slots else slots[-1].slot
         waits = ", ".join(
             f"{name} {sum(values) / len(values) / 1e6:.0f} ms"
             for name, values in (
@@ -150,6 +150,6 @@ class ConsoleLines:
         )
         ready = f"{len(view.ready())} of {view.learners}"
         return (
-            f"{100 * last / total:3.0f}%  slot {last}/{total}  {work}  ready {ready}  "
+            f"{100 * view.progress:3.0f}%  slot {position}  {work}  ready {ready}  "
             f"participation {part}  merged {100 * merged_share:.0f}%  {waits}"
         )

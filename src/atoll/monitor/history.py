@@ -33,8 +33,7 @@ class Part(NamedTuple):
 
     name: str
     c_tokens: int
-    weight: float
-    norm: float
+    upload_ns: int
     cosine: float | None
 
 
@@ -62,9 +61,7 @@ class SlotRow:
     """Time for which a contribution waited for free memory in the syncer."""
     settled_ns: int = 0
     merged: tuple[Part, ...] = ()
-    delta_norm: float = 0.0
-    step_norm: float = 0.0
-    follows: float | None = None
+    progress: float = 0.0
 
     @property
     def quorum_wait_ns(self) -> int:
@@ -137,6 +134,7 @@ class History:
     def quorum(self, line: QuorumLine, fragment: int) -> None:
         row = self.row(line.slot, fragment)
         row.first_ns, row.quorum_ns = line.first_ns, line.now_ns
+        row.progress = line.progress
         row.needed, row.grace_ns, row.ready = line.needed, line.grace_ns, line.ready
 
     def closed(self, line: ClosedLine) -> None:
@@ -149,7 +147,6 @@ class History:
         row.settled_ns, row.collect_ns, row.merge_ns = line.now_ns, line.collect_ns, line.merge_ns
         row.held_ns = line.held_ns
         row.merged = tuple(_part(merge) for merge in line.merged)
-        row.delta_norm, row.step_norm, row.follows = line.delta_norm, line.step_norm, line.follows
 
     def state(self, line: MemberLine) -> None:
         spans = self.spans.setdefault(line.session.name, [])
@@ -208,4 +205,4 @@ class History:
 
 
 def _part(merge: MergedContribution) -> Part:
-    return Part(merge.id.session.name, merge.c_tokens, merge.weight, merge.norm, merge.cosine)
+    return Part(merge.id.session.name, merge.c_tokens, merge.upload_ns, merge.cosine)

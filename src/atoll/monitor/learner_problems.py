@@ -12,9 +12,9 @@ from atoll.monitor.counters import SessionView
 from atoll.monitor.recent import newest
 from atoll.monitor.run_view import RunView
 from atoll.monitor.summary import weighted
-from atoll.protocol import notice_rules
-from atoll.protocol.notice_rules import LOST_SHARE_MIN, STEPS_MIN
+from atoll.protocol.notice_rules import LOST_SHARE_MIN
 from atoll.protocol.reasons import GOOD_ENDS, Reason
+from atoll.protocol.token_units import units_problem
 
 ASTRAY_LEARNERS, ASTRAY_MERGES, ASTRAY_OTHERS = 3, 8, 0.2
 """Learners in a merge, merges of a learner, and cosine of the others from which a direction is judged."""
@@ -42,16 +42,11 @@ def missed(view: RunView) -> Iterator[str]:
 
 
 def other_units(view: RunView) -> Iterator[str]:
-    """Report learners whose tokens per step differ strongly from the others'. Only the newest session counts."""
-    newest = {name: session for (name, _), session in sorted(view.sessions.items()) if session.steps >= STEPS_MIN}
-    per_step = {name: session.tokens / session.steps for name, session in newest.items()}
-    for name, tokens_per_step in per_step.items():
-        median = notice_rules.other_units(tokens_per_step, [each for other, each in per_step.items() if other != name])
-        if median is not None:
-            yield (
-                f"{name} counts {tokens_per_step:.6g} tokens per step, the others {median:.6g}. Tokens are merge "
-                "weights: if the batches are alike, pass the same unit to `step(tokens)` everywhere"
-            )
+    """Report learners whose tokens per step differ strongly from the run's batch. Only the newest session counts."""
+    newest = {name: session for (name, _), session in sorted(view.sessions.items()) if session.steps}
+    for name, session in newest.items():
+        if text := units_problem(name, session.tokens / session.steps, view.batch_tokens):
+            yield text
 
 
 def astray(view: RunView) -> Iterator[str]:

@@ -18,8 +18,8 @@ from atoll.monitor.status import LearnerStatus, ShardStatus, Status, recent_wait
 from atoll.storage.records import Record
 
 REDRAW_S = 0.25
-NARROW = 110
-"""Width in columns below which last outcomes and sessions are omitted."""
+NARROW = 120
+"""Width in columns below which the table has only its main columns."""
 COLOURS = {"ready": "green", "idle": "yellow", "joining": "cyan", "away": "red", "ended": "dim"}
 DASH = "-"
 
@@ -67,7 +67,7 @@ def _bar(now: Status, width: int) -> RenderableType:
     row = Table.grid(padding=(0, 1))
     row.add_row(
         ProgressBar(total=1.0, completed=now.progress, width=max(10, min(40, width // 3))),
-        f"slot {now.slot} of {now.slots}",
+        now.position,
         f"{duration(now.elapsed_s)} elapsed",
         f"{duration(now.left_s)} left" if now.left_s is not None else "",
     )
@@ -77,23 +77,26 @@ def _bar(now: Status, width: int) -> RenderableType:
 def _learners(rows: list[LearnerStatus], width: int) -> Table:
     wide = width >= NARROW
     table = Table(box=None, pad_edge=False, header_style="dim", expand=False)
-    for name in ("learner", "state", "for", "step", "tokens/s", "lag", "took part"):
+    for name in ("learner", "state", "step", "tokens/s", "took part", "tokens", "weight", "steps/merge"):
         table.add_column(name, justify="left" if name in ("learner", "state") else "right", no_wrap=True)
     if wide:
-        table.add_column("sessions", justify="right", no_wrap=True)
+        for name in ("for", "lag", "sessions"):
+            table.add_column(name, justify="right", no_wrap=True)
         table.add_column("last contribution", no_wrap=True, overflow="ellipsis")
     for row in rows:
         cells: list[RenderableType] = [
             row.name,
             Text(row.state, style=COLOURS.get(row.state, "")),
-            duration(row.since_s),
             figure(None if row.step_s is None else 1000 * row.step_s, ",.0f", " ms"),
             figure(row.tokens_per_s, ",.0f"),
-            DASH if row.lag_slots is None else f"{row.lag_slots}",
             share(row.merged),
+            share(row.token_share),
+            share(row.weight_share),
+            figure(row.merge_steps, ",.0f"),
         ]
         if wide:
-            cells += [str(row.sessions), row.last_outcome if row.state == "ready" else row.reason]
+            last = row.last_outcome if row.state == "ready" else row.reason
+            cells += [duration(row.since_s), figure(row.lag_slots, "d"), str(row.sessions), last]
         table.add_row(*cells)
     return table
 

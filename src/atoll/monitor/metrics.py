@@ -46,6 +46,7 @@ def _of_run(view: RunView, now: Status) -> Iterator[Metric]:
     yield CounterMetricFamily("atoll_slots_closed", "Closed slots", now.slot)
     for name, text, value in (
         ("atoll_slots", "Slots of the whole run", now.slots),
+        ("atoll_progress_ratio", "Progress of the run", now.progress),
         ("atoll_training_loss", "Training loss over the newest tenth of all tokens", now.loss),
         ("atoll_evaluated_loss", "Newest number of --eval", now.evaluated),
         ("atoll_merged_work_ratio", "Share of all work that has been merged", now.kept),

@@ -10,6 +10,7 @@ from atoll.monitor.console_lines import count
 from atoll.monitor.history import LONG_RUN_NS, Absence
 from atoll.monitor.run_view import ENDED, RunView
 from atoll.monitor.summary import fragment_ledgers, weighted, weighted_tokens
+from atoll.protocol.config import AUTO_RATE
 from atoll.protocol.reasons import GOOD_ENDS
 
 LISTED_MAX = 3
@@ -49,8 +50,8 @@ def setting(name: str, value: object) -> tuple[str, object]:
     """Return name and value of a setting as displayed."""
     if name.endswith("_ns") and isinstance(value, int):
         return name.removesuffix("_ns"), duration(value / 1e9)
-    if name == "quorum" and not value:
-        return name, "half of the ready learners"
+    if (name, value) in (("quorum", 0), ("batch_tokens", 0)) or (name.startswith("outer_") and value == AUTO_RATE):
+        return name, "auto"
     return ("learners before slots begin" if name == "learners" else name), value
 
 
@@ -66,14 +67,12 @@ def _headline(view: RunView, eval_loss: float | None, slow: Collection[str]) -> 
     names = {name for name, _ in view.sessions}
     wall = duration((view.last_ns - view.first_ns) / 1e9)
     outcome = "was stopped at" if view.stopped else f"was {view.phase} at" if view.phase in ENDED[1:] else "has reached"
-    progress = "finished at" if view.slots_closed >= view.config.slots else outcome
+    progress = "finished at" if view.progress >= 1 else outcome
     tokens = weighted_tokens(view, fragment_ledgers(view))
-    part = (
-        f"{100 * tokens['merged'] / tokens['computed']:.1f}% of that work is in the model" if tokens["computed"] else ""
-    )
+    part = f"{100 * tokens['merged'] / tokens['computed']:.1f}% of that work was merged" if tokens["computed"] else ""
     sentences = [
-        f"{count(len(names), 'learner')} trained in mode {view.config.mode} for {wall}; the run {progress} slot "
-        f"{view.slots_closed} of {view.config.slots}.",
+        f"{count(len(names), 'learner')} trained in mode {view.config.mode} for {wall}; the run {progress} "
+        f"{view.position}.",
         f"They computed {view.tokens:,} tokens; {part}." if part else "",
         _losses(view, eval_loss),
         _faults(view, slow),

@@ -7,8 +7,10 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import Any
 
+from atoll.monitor.bottlenecks import bottlenecks
 from atoll.monitor.diagnostics import UNMERGED_ROUNDS, advice
 from atoll.monitor.history import Span
+from atoll.monitor.learner_problems import other_units
 from atoll.monitor.narrative import duration, setting, story
 from atoll.monitor.run_view import ENDED, RunView
 from atoll.monitor.status import LearnerStatus, Status, status
@@ -40,7 +42,7 @@ def page_data(view: RunView, evals: Sequence[EvalLine] = ()) -> dict[str, Any]:
         "verdict": verdict,
         "progress": now.progress,
         "slot": now.slot,
-        "slots": now.slots,
+        "position": now.position,
         "elapsed": duration(now.elapsed_s),
         "left": None if now.left_s is None else duration(now.left_s),
         "tokens": now.tokens,
@@ -77,14 +79,28 @@ def verdict_of(view: RunView, now: Status) -> tuple[str, str]:
         if early and now.phase == "over":
             return "busy", f"{how}. {_named(early)} left before its end."
         level = "good" if now.phase == "over" else "busy" if now.phase == "paused" else "bad"
-        return level, f"{how}. {_everyone(len(names))} took part."
+        return _qualified(view, level, f"{how}. {_everyone(len(names))} took part")
     out = [learner for learner in now.learners if not takes_part(view, learner)]
     if not out:
         everyone = f"{_everyone(len(names))} {'takes' if len(names) == 1 else 'take'} part"
-        return ("busy", f"{everyone}, but some work is wasted.") if view.wasted else ("good", f"{everyone}.")
+        return _qualified(view, "good", everyone)
     why = "; ".join(f"{learner.name} {_why(learner)}" for learner in out[:NAMED_MAX])
     more = f"; and {len(out) - NAMED_MAX} more" if len(out) > NAMED_MAX else ""
     return "bad", f"{len(names) - len(out)} of {len(names)} learners take part: {why}{more}."
+
+
+def _qualified(view: RunView, level: str, sentence: str) -> tuple[str, str]:
+    """End the sentence. It is not good news if learners take part but add little."""
+    if limited := bottlenecks(view):
+        names = [each.name for each in limited if each.cause == limited[0].cause]
+        problem = f"{_named(names)} missed many merges because of {limited[0].cause}"
+    elif view.wasted:
+        problem = "some work is wasted"
+    elif any(other_units(view)):
+        problem = "their token counts are far apart"
+    else:
+        return level, f"{sentence}."
+    return "busy" if level == "good" else level, f"{sentence}, but {problem}."
 
 
 def takes_part(view: RunView, learner: LearnerStatus) -> bool:
@@ -231,6 +247,9 @@ def _learner(view: RunView, learner: LearnerStatus, bins: Bins) -> dict[str, Any
         "state": learner.state,
         "in": view.phase in ENDED or takes_part(view, learner),
         "merged": learner.merged,
+        "token_share": learner.token_share,
+        "weight_share": learner.weight_share,
+        "merge_steps": learner.merge_steps,
         "steps": learner.steps,
         "tokens_s": learner.tokens_per_s,
         "sessions": learner.sessions,

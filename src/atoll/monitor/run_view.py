@@ -9,6 +9,7 @@ from array import array
 from collections import Counter, defaultdict
 from typing import get_args
 
+from atoll.common.units import format_quantity
 from atoll.monitor.counters import IntervalUnion, RecentLoss, SessionView, Settled, Share
 from atoll.monitor.history import History
 from atoll.protocol.config import RunConfig
@@ -18,6 +19,7 @@ from atoll.storage.records import (
     SEEDING,
     WASTED,
     ClosedLine,
+    FleetLine,
     GrantLine,
     HeadLine,
     MemberLine,
@@ -83,6 +85,11 @@ class RunView:
         self.drain_ns: int | None = None
         self.slots_last: int | None = None
         self.slots_closed = 0
+        self.progress = 0.0
+        """Progress at the newest closed slot, from 0 to 1 (R33)."""
+        self._lead_batch_tokens = 0.0
+        self.weights: defaultdict[str, float] = defaultdict(float)
+        """Each learner's share of the weight, summed over all merges."""
         self.sessions: dict[SessionId, SessionView] = {}
         self.merged_ns = array("q")
         self.versions: dict[int, Version] = {}
@@ -154,6 +161,8 @@ class RunView:
                 self._on_run(record)
             case SeedLine():
                 self._on_seed(record)
+            case FleetLine():
+                self._lead_batch_tokens = record.batch_tokens
             case StartLine():
                 self._on_start(record)
 
@@ -179,6 +188,23 @@ class RunView:
         """Number of learners seen so far, but at least the expected number."""
         expected = self.config.learners if self.config is not None else 0
         return max(expected, len({name for name, _ in self.sessions}))
+
+    @property
+    def batch_tokens(self) -> float:
+        """Tokens in one step of the run (R32); 0 while unknown."""
+        return (self.config.batch_tokens if self.config is not None else 0) or self._lead_batch_tokens
+
+    @property
+    def slots(self) -> int | None:
+        """Number of slots of the whole run; None if a token budget sets its length."""
+        return self.config.slots if self.config is not None and self.config.steps else None
+
+    @property
+    def position(self) -> str:
+        """The progress as `slot 12 of 100` or `34% of 2B tokens`."""
+        if self.config is not None and self.config.tokens:
+            return f"{int(100 * self.progress)}% of {format_quantity(self.config.tokens, 'count')} tokens"
+        return f"slot {self.slots_closed} of {self.slots or 0}"
 
     def ready(self) -> list[str]:
         """Return the names of the ready learners."""
@@ -302,6 +328,7 @@ class RunView:
         self._closed[line.slot] = (line, frozenset(self.ready()))
         if self.regular(line.slot):
             self.slots_closed = max(self.slots_closed, line.slot)
+            self.progress = max(self.progress, self.history.slots[line.slot].progress)
 
     def _on_slot(self, line: SlotLine) -> None:
         self.history.settled(line)
@@ -312,7 +339,12 @@ class RunView:
             self.totals["updates", line.fragment] += self.history.slots[line.slot].ready
             if self.regular(line.slot):
                 self.merged_ns.append(line.now_ns)
+        weight = sum(merge.weight for merge in line.merged)
         for merge in line.merged:
+            name = merge.id.session.name
+            self.weights[name] += line.scale * merge.weight / weight
+            self.totals["merged contributions", name] += 1
+            self.totals["merged steps", name] += merge.c_steps
             self._session(merge.id.session).count_merged(line.slot, line.fragment, merge.c_tokens)
             self.merged_fragments += merge.c_tokens
         self._settle(line, {merge.id.session.name for merge in line.merged})

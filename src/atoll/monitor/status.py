@@ -35,6 +35,12 @@ class LearnerStatus:
     merged: float | None
     """Share of merges that included this learner while it was ready."""
     last_outcome: str
+    token_share: float | None
+    """Its share of all computed tokens."""
+    weight_share: float | None
+    """Its share of the weight of all merges."""
+    merge_steps: float | None
+    """Mean number of its own steps between two merges of a fragment."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,8 +62,11 @@ class Status:
     mode: str
     phase: str
     slot: int
-    slots: int
+    slots: int | None
+    """None if a token budget sets the length."""
     progress: float
+    position: str
+    """The progress in words."""
     elapsed_s: float
     left_s: float | None
     tokens: int
@@ -80,19 +89,19 @@ class Status:
 
 def status(view: RunView) -> Status:
     """Return the status after the newest line of the view."""
-    config = view.config
-    slots = config.slots if config else 0
+    weight = sum(view.weights.values())
     computed = view.tokens * view.fragments
-    learners = [_learner(view, name) for name in sorted({name for name, _ in view.sessions})]
+    learners = [_learner(view, name, weight) for name in sorted({name for name, _ in view.sessions})]
     return Status(
         view.run_id,
         view.mode,
         view.phase,
         view.slots_closed,
-        slots,
-        view.slots_closed / slots if slots else 0.0,
+        view.slots,
+        view.progress,
+        view.position,
         seconds(view.first_ns, view.last_ns),
-        _left_s(view, slots),
+        _left_s(view),
         view.tokens,
         _tokens_per_s(view, learners),
         view.recent.mean,
@@ -121,15 +130,15 @@ def _tokens_per_s(view: RunView, learners: list[LearnerStatus]) -> float | None:
     return sum(rates) if rates else None
 
 
-def _left_s(view: RunView, slots: int) -> float | None:
+def _left_s(view: RunView) -> float | None:
     """Estimate the remaining time from the pace of the newest slots."""
-    slot_ns = window(view).slot_ns
-    if slot_ns is None or view.phase != "running":
+    rows = [row for row in window(view).rows if row.closed_ns]
+    if view.phase != "running" or not rows or rows[-1].progress <= rows[0].progress:
         return None
-    return max(0, slots - view.slots_closed) * slot_ns / 1e9
+    return (1 - view.progress) / (rows[-1].progress - rows[0].progress) * seconds(rows[0].closed_ns, rows[-1].closed_ns)
 
 
-def _learner(view: RunView, name: str) -> LearnerStatus:
+def _learner(view: RunView, name: str, all_weight: float) -> LearnerStatus:
     sessions = sorted(key for key in view.sessions if key[0] == name)
     session = view.sessions[sessions[-1]]
     spans = view.history.spans.get(name, [])
@@ -150,6 +159,9 @@ def _learner(view: RunView, name: str) -> LearnerStatus:
         unmerged_slots(view, session) if state == "ready" else None,
         share.mean if share is not None else None,
         session.last_outcome,
+        ratio(view.totals["tokens", name], view.tokens),
+        ratio(view.weights.get(name, 0.0), all_weight),
+        ratio(view.totals["merged steps", name], view.totals["merged contributions", name]),
     )
 
 
@@ -170,7 +182,7 @@ def slots_now(view: RunView) -> list[str]:
     current = view.history.slots.get(view.reached)
     if current is not None and not current.closed_ns:
         lines.append(_grace(current))
-    elif view.reached < view.config.slots:
+    elif view.progress < 1:
         lines.append(_open(view, view.reached + 1))
     return lines
 

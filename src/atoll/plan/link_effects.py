@@ -108,7 +108,7 @@ def simulate(learners: Sequence[Learner], exchange: Exchange) -> Found:
     sampled = [one for of_site in sites.values() for one in of_site]
     learners_per_sample = len(learners) / len(sampled)
     merged_steps = _steps_per_simulated_step(exchange)
-    pace_s = sorted(one.step_s for one in sampled)[min(exchange.quorum or (len(sampled) + 1) // 2, len(sampled)) - 1]
+    pace_s = sorted(one.step_s for one in sampled)[min(exchange.quorum or 1, len(sampled)) - 1]
     sampled = [replace(one, step_s=max(one.step_s, pace_s / SPEEDUP_MAX)) for one in sampled]
     scale = 1 / pace_s / merged_steps
     sent: Counter[str] = Counter()

@@ -152,9 +152,8 @@ def load(sites: Sites, groups: tuple[Group, ...], interval: int, codec: str) -> 
 
 
 def pace_s(groups: tuple[Group, ...]) -> float:
-    """Return the step time of the learner that sets the pace: the slowest of the faster half (R3)."""
-    steps_s = sorted(group.step_s for group in groups for _ in range(group.learners))
-    return steps_s[(len(steps_s) + 1) // 2 - 1]
+    """Return the step time of the learner that sets the pace: the fastest (R3)."""
+    return min(group.step_s for group in groups)
 
 
 def _fullest(sites: Sites, groups: tuple[Group, ...], interval: int, codec: str) -> tuple[str, float]:
@@ -236,9 +235,7 @@ def _quorum(sites: Sites, groups: tuple[Group, ...], choices: list[Choice]) -> i
         if requested:
             choices.append(Choice("quorum", requested, "set in the file"))
             return requested
-    half = (count + 1) // 2
-    reason = f"the default, half of the ready learners: {half} of {count}, so one that is offline delays nobody"
-    choices.append(Choice("quorum", half, reason if count > 2 else "the default, half of the ready learners"))
+    choices.append(Choice("quorum", "auto", "the default: the fastest learners set the pace"))
     return 0
 
 

@@ -69,7 +69,7 @@ RUN = (
     Key("interval", "whole", "H: steps between two merges of a fragment", zero=False),
     Key("fragments", "whole", "P: number of parts of the model", zero=False),
     Key("overlap", "whole", "tau: steps that a transfer may take"),
-    Key("quorum", "whole", "K: learners needed for a merge; 0: half of the ready ones"),
+    Key("quorum", "whole", "K: learners needed for a merge; 0: the fastest ones set the pace"),
     Key("codec", "text", "int4: contributions take a quarter of the bytes; none: bf16"),
 )
 TABLES = {"model": MODEL, "sites": SITE, "syncer": SYNCER, "run": RUN}

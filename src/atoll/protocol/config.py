@@ -6,6 +6,7 @@ from dataclasses import asdict, dataclass, field, fields
 from math import ceil
 from typing import Any
 
+from atoll.common.limits import COUNT_MAX
 from atoll.errors import ConfigError
 from atoll.tensors.layout import Fragment
 from atoll.tensors.merge_rules import MERGE_RULES
@@ -15,7 +16,14 @@ MODES = ("decoupled", "streaming", "diloco")
 APPLY_MODES = ("overwrite", "rebase")
 PAYLOADS = ("bf16", "fp32")
 CODECS = ("none", "int4")
-CHOICES = {"merge": tuple(MERGE_RULES), "apply": APPLY_MODES, "codec": CODECS, "payload": PAYLOADS}
+WEIGHTINGS = ("auto", "paper")
+CHOICES = {
+    "merge": tuple(MERGE_RULES),
+    "weighting": WEIGHTINGS,
+    "apply": APPLY_MODES,
+    "codec": CODECS,
+    "payload": PAYLOADS,
+}
 INTERVAL = 24
 """Default of H."""
 LEARNERS_MAX = 4096
@@ -27,6 +35,8 @@ SECOND_NS = 1_000_000_000
 WAIT_MAX_NS = 366 * 86_400 * SECOND_NS
 OUTER_LR_MAX = 100.0
 """Far above useful values (about 1). Catches a typing error that would spoil the model at the first merge."""
+AUTO_RATE = -1.0
+"""Value of `outer_lr` or `outer_momentum` with which the syncer chooses it for each merge (R17)."""
 STAGING_BUFFERS = 4
 JUDGED_INTERVALS = 4
 
@@ -70,7 +80,10 @@ class Method:
     mode: str = "decoupled"
     """decoupled waits for nobody; streaming and diloco wait for all learners."""
     quorum: int | None = None
-    """K: number of learners that a merge needs. Default: half of those that are ready, rounded up."""
+    """K: number of learners that a merge needs. Default: half of those that keep up with the fastest."""
+    batch_tokens: int | None = None
+    """Tokens in one step of the run. Smaller batches count as part of a step. Default: the batch of the strongest
+    learner at the start."""
     fragments: int | None = None
     """P: parts of the model, merged in turn. Default: 1 for diloco, otherwise a number that splits
     the model evenly."""
@@ -79,15 +92,18 @@ class Method:
     overlap: int | None = None
     """tau: steps that a transfer may take. Always 0 for diloco."""
     merge: str | None = None
-    """Merge rule. rda averages directions and lengths separately; average is better with Muon or SGD."""
+    """Merge rule. rda averages directions and lengths separately; average takes the weighted mean."""
+    weighting: str | None = None
+    """auto weights learners by their throughput, or by their data if it is private; paper uses tokens times tokens
+    per step."""
     apply: str | None = None
     """rebase keeps work that was done while an update was on its way; overwrite drops it, as in the paper."""
     codec: str | None = None
     """int4 makes uploads a quarter as large. Rounding errors are sent with a later contribution."""
     outer_lr: float | None = None
-    """Learning rate of the outer Nesterov step."""
+    """Learning rate of the outer Nesterov step. Default: 0.8 at first, then 0.6."""
     outer_momentum: float | None = None
-    """Momentum of the outer Nesterov step."""
+    """Momentum of the outer Nesterov step. Default: 0 at first, then 0.55 to 0.8, more with more learners."""
 
 
 def settings_of(method: Method, *, learners: int, counted_as: str = "learners") -> dict[str, Any]:
@@ -112,7 +128,9 @@ class RunConfig(Method):
     run_id: str
     """Random name of the run. Learners of other runs are refused."""
     steps: int
-    """Length of the run in learner steps. Rounded up to whole slots when constructed."""
+    """Length of the run in steps, rounded up to whole slots when constructed; 0 if `tokens` sets the length."""
+    tokens: int = 0
+    """Length of the run in tokens of all learners together; 0 if `steps` sets the length."""
     learners: int = 1
     """M: slots begin when this many are ready, or `start_wait_ns` after the first one."""
     seed: int = 0
@@ -121,12 +139,14 @@ class RunConfig(Method):
     fragments: int = field()
     interval: int = field()
     quorum: int = 0
+    batch_tokens: int = 0
     overlap: int = 2
     merge: str = "rda"
+    weighting: str = "auto"
     apply: str = "rebase"
     codec: str = "none"
-    outer_lr: float = 0.7
-    outer_momentum: float = 0.5
+    outer_lr: float = AUTO_RATE
+    outer_momentum: float = AUTO_RATE
     # Settings that no command offers.
     shards: int = 1
     """Processes that hold the run's bytes (R21). With 1 it is the syncer itself."""
@@ -160,7 +180,11 @@ class RunConfig(Method):
         object.__setattr__(self, "steps", slots * self.slot_steps)
 
     def _check_counts(self) -> None:
-        between("steps", self.steps, 1, STEPS_MAX)
+        if self.steps and self.tokens:
+            raise ConfigError(f"steps={self.steps} and tokens={self.tokens} both set the run's length; give only one")
+        between("steps", self.steps, 0 if self.tokens else 1, STEPS_MAX)
+        between("tokens", self.tokens, 0, COUNT_MAX)
+        between("batch_tokens", self.batch_tokens, 0, COUNT_MAX)
         between("seed", self.seed, -SEED_MAX, SEED_MAX)
         between("fragments", self.fragments, 1, FRAGMENTS_MAX)
         if self.interval < 1 or self.interval % self.fragments:
@@ -191,9 +215,9 @@ class RunConfig(Method):
         between("start_wait_ns", self.start_wait_ns, 0, WAIT_MAX_NS)
 
     def _check_rates(self) -> None:
-        if not 0 < self.outer_lr <= OUTER_LR_MAX:
+        if not 0 < self.outer_lr <= OUTER_LR_MAX and self.outer_lr != AUTO_RATE:
             raise ConfigError(f"outer_lr={self.outer_lr} must be above 0 and at most {OUTER_LR_MAX:g}")
-        if not 0 <= self.outer_momentum < 1:
+        if not 0 <= self.outer_momentum < 1 and self.outer_momentum != AUTO_RATE:
             raise ConfigError(f"outer_momentum={self.outer_momentum} must be at least 0 and below 1")
         if not 0 <= self.grace_factor < 1:
             raise ConfigError(f"grace_factor={self.grace_factor} must be at least 0 and below 1")
@@ -231,8 +255,8 @@ class RunConfig(Method):
 
     @property
     def slots(self) -> int:
-        """N: regular slots of the run. The finish adds P more (R22)."""
-        return self.steps // self.slot_steps
+        """Upper limit of the regular slots. A token budget or a stop ends the run at an earlier one (R33)."""
+        return (self.steps or STEPS_MAX) // self.slot_steps
 
     def fragment_of(self, slot: int) -> int:
         """Return the fragment that a slot serves: t mod P."""
@@ -246,11 +270,11 @@ class RunConfig(Method):
         """Return the last slot up to `reached` that serves `fragment`; 0: none."""
         return max(0, reached - (reached - fragment) % self.fragments)
 
-    def quorum_of(self, ready: int) -> int:
-        """Return max(1, min(K, ready)). The default of K is half of `ready`, rounded up (R3)."""
+    def quorum_of(self, ready: int, behind: int = 0) -> int:
+        """Return max(1, min(K, ready)). The default of K is half of the ready learners that are not `behind` (R3)."""
         if self.locked:
             return max(1, ready)
-        wanted = self.quorum if self.quorum else (ready + 1) // 2
+        wanted = self.quorum if self.quorum else (ready - behind + 1) // 2
         return max(1, min(wanted, ready))
 
     def to_dict(self) -> dict[str, Any]:

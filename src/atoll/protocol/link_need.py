@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import math
-from dataclasses import replace
-
 from atoll.protocol.config import RunConfig, sent_bytes
 from atoll.tensors.layout import Layout
 
@@ -53,21 +50,17 @@ def slow_link(bytes_per_s: float, config: RunConfig, layout: Layout, slot_interv
     share = bytes_per_s / needed
     if share >= ENOUGH:
         return None
-    remedies = [f"`--interval {_interval(config, share)}`"]
-    if config.codec == "none":
-        packed = replace(config, codec="int4")
-        packed_share = bytes_per_s / needed_bytes_per_s(packed, layout, slot_interval_ns)
-        more = "" if packed_share >= ENOUGH else f" --interval {_interval(config, packed_share)}"
-        remedies.insert(0, f"`--codec int4{more}`")
     return (
         f"this learner uploads only {_rate(bytes_per_s)} MB/s, but the run needs {_rate(needed)} MB/s, so only about "
-        f"{share:.0%} of the merges can include it; start the next run with {' or '.join(remedies)}"
+        f"{share:.0%} of the merges can include it; {link_remedy(config)}"
     )
 
 
-def _interval(config: RunConfig, share: float) -> int:
-    """Return the interval for which this share of the current need is enough."""
-    return math.ceil(config.interval / share / config.fragments) * config.fragments
+def link_remedy(config: RunConfig) -> str:
+    """Return the remedy for a slow uplink. A longer interval is none: it costs the fast learners as much."""
+    if (config.codec, config.apply, config.payload) == ("none", "rebase", "bf16"):
+        return "start the next run with `--codec int4`, which makes uploads a quarter as large"
+    return "only a faster link helps"
 
 
 def _rate(bytes_per_s: float) -> str:

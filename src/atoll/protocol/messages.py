@@ -32,12 +32,13 @@ from atoll.protocol.config import SHARDS_MAX
 from atoll.protocol.reasons import Reason
 from atoll.tensors.layout import CONSTANTS_BYTES_MAX, EXTRA_LENGTH_MAX, TENSORS_MAX, TensorName, TensorSpec
 
-PROTOCOL_VERSION = 5
+PROTOCOL_VERSION = 6
 PORT_MAX = 65_535
 ADDRESS_LENGTH_MAX = 300
 APPLIED_MAX = 100_000
 ROWS_MAX = 2**40
 RANGES_MAX = 16
+DATA_WEIGHT_MIN, DATA_WEIGHT_MAX = 1e-9, 1e18
 SETTINGS_MAX = 256
 Setting = tuple[Word, str | int | float]
 Constant = tuple[TensorName, Annotated[bytes, Longest(CONSTANTS_BYTES_MAX)]]
@@ -115,6 +116,18 @@ class RowsRead(NamedTuple):
 NO_ROWS = RowsRead()
 
 
+class Progress(NamedTuple):
+    """[done, per_slot, per_step]: the run's progress from 0 to 1, and its growth per slot and per step of the receiver
+    (R33)."""
+
+    done: float = 0.0
+    per_slot: float = 0.0
+    per_step: float = 0.0
+
+
+NO_PROGRESS = Progress()
+
+
 @dataclass(frozen=True, slots=True)
 class Counters:
     """Counters since the session began. Per fragment: tokens that were overwritten and lost (R8)."""
@@ -127,6 +140,10 @@ class Counters:
     """Empty means 0 for every fragment; so for `lost`."""
     lost: PerFragment[int] = ()
     rows: RowsRead = NO_ROWS
+    private: bool = False
+    """Whether these steps read private data (R34). Must not change after the first step."""
+    data_weight: float = 0.0
+    """Weight of the private data; 0: all sites have equal weights."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,6 +210,8 @@ class Report:
     """Which frozen parameters the model uses, then figures of them, nearly equal for equal weights. Empty: none."""
     metrics: Metrics = ()
     """Newest values of the script's own metrics since the previous report, by name."""
+    loss_jump: float = 0.0
+    """Factor by which recent updates raised the learner's loss; 0 if they did not."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -294,6 +313,7 @@ class Welcome:
     """Number of processes that hold the run's bytes (R21)."""
     holder: Word = ""
     """Random name of the epoch's holder (R13). Set by the driver."""
+    progress: Progress = NO_PROGRESS
 
 
 @dataclass(frozen=True, slots=True)
@@ -312,7 +332,7 @@ class Refuse:
     """The learner may not join, or not stay. The stream ends.
 
     kind: run | protocol | layout | name | token | settings | finished | replaced (a newer session has its name) |
-    evicted (this session was ended; a new one may be requested).
+    evicted (this session was ended; a new one may be requested) | data (its kind of data is not the run's, R34).
     """
 
     kind: Word
@@ -340,6 +360,7 @@ class Pace:
     echo_ns: int = 0
     """`sent_ns` of the receiver's newest report, and how long ago the syncer read it; 0: none yet."""
     echo_age_ns: int = 0
+    progress: Progress = NO_PROGRESS
 
 
 @dataclass(frozen=True, slots=True)

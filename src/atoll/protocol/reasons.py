@@ -36,18 +36,18 @@ class ReasonCode(StrEnum):
     SLOT_CLOSED = (
         "slot_closed",
         "its slot had closed",
-        "its link or its steps are too slow for the run's pace: raise `interval`",
+        "its round trip is too long, or its steps are too irregular, for the run's pace",
     )
     BYTES_LATE = (
         "bytes_late",
         "its bytes had not arrived when collecting ended",
-        "its uplink is too slow: raise `interval` (or `overlap`, except in mode diloco), or take `codec` int4",
+        "its uplink is too slow: `codec` int4 makes uploads a quarter as large",
     )
     BYTES_LOST = "bytes_lost", "a shard lost its bytes, and its learner is gone"
     STALE = (
         "stale",
         "its anchor is too old",
-        "its downlink is too slow for a round: raise `interval`",
+        "its downlink is too slow to receive the model once per round",
     )
     NOT_READY = "not_ready", "its learner was not ready"
     LEARNER_GONE = "learner_gone", "its learner is gone"
@@ -92,6 +92,11 @@ class ReasonCode(StrEnum):
     DIVERGED = "diverged", "diverged", "look at its data, lower its learning rate, clip gradients"
     REPLACED = "replaced", "replaced by a newer session"
     EVICTED = "evicted", "evicted"
+    OTHER_DATA = (
+        "other_data",
+        "refused, because its kind of data differs from the run's",
+        "pass the same shared= on all learners, and data_weight= on all or none",
+    )
     NO_PLACE = "no_place", "the list of learners was full, and a new learner replaced it"
 
     # a slot closed

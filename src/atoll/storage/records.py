@@ -18,7 +18,7 @@ from atoll.protocol.messages import ContributionId, RowRange, RowsRead, SessionI
 from atoll.protocol.reasons import Reason
 from atoll.storage.data_state import NO_DATA, DataState
 
-TAPE_SCHEMA = 3
+TAPE_SCHEMA = 4
 TENSORS_OF_A_FILE = 8
 
 
@@ -88,6 +88,22 @@ class SeenNorms(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
+class FleetLine:
+    """The run's batch (R32) or its kind of data (R34) was set. Values are empty until a learner has trained."""
+
+    now_ns: int
+    lead: str = ""
+    """Learner whose batch is the run's."""
+    batch_tokens: float = 0.0
+    """Mean tokens per step of the lead. The setting of this name overrides it."""
+    data: str = ""
+    """shared | private | weighted (private, with data weights)"""
+
+
+NO_FLEET = FleetLine(0)
+
+
+@dataclass(frozen=True, slots=True)
 class RunState:
     """State of the run up to this line, except for the committed fragments."""
 
@@ -106,6 +122,11 @@ class RunState:
     changes: tuple[tuple[str, int | float], ...] = ()
     """Settings in force that operators changed during the run."""
     data: DataState = NO_DATA
+    fleet: FleetLine = NO_FLEET
+    progress: float = 0.0
+    """Progress at the newest quorum (R33)."""
+    ended_tokens: float = 0.0
+    """Sum of `budget_tokens` over all ended sessions."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -233,6 +254,8 @@ class ReportLine:
     tokens: int
     loss_sum: float
     clock: int
+    stride: int = 1
+    """Steps of this learner that advance its clock by one (R32)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -261,6 +284,8 @@ class QuorumLine:
     """Moving average of xi_quorum."""
     sync_ns: int
     """Moving average of xi_sync."""
+    progress: float = 0.0
+    """Progress of the run, from 0 to 1. At 1, this slot is the last (R33)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -304,6 +329,10 @@ class MergedContribution:
     """Cosine between this delta and the merged one."""
     computed: Computed = NOTHING
     """The learner's totals at the announcement, since its next report may never arrive."""
+    data_weight: float = 0.0
+    """Weight of the learner's private data; 0: shared data (R34)."""
+    upload_ns: int = 0
+    """Time from the request for its bytes to their arrival."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -332,8 +361,13 @@ class SlotLine:
     """Whether the update is in fp32, as the last one is (R22)."""
     usual_norm: float = 0.0
     """Usual norm of a contribution per root step when this slot was checked (R25); 0: not known yet."""
-    share: float = 1.0
-    """Part of the active learners that it merged. The outer rate was multiplied by it (R17)."""
+    scale: float = 1.0
+    """Factor of the merged delta (R17)."""
+    lr: float = 0.0
+    momentum: float = 0.0
+    """Rate and momentum of its outer step."""
+    batch_tokens: float = 0.0
+    """The run's batch when the weights were computed (R32)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -396,6 +430,8 @@ class SessionEndLine:
     step_ns: int
     step_ns_max: int
     gap_ns_max: int
+    budget_tokens: float = 0.0
+    """Tokens of this session that count toward a token budget (R33)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -457,6 +493,7 @@ Record = (
     | SeedLine
     | RestoredLine
     | StartLine
+    | FleetLine
     | ReportLine
     | MetricsLine
     | QuorumLine

@@ -20,6 +20,7 @@ from atoll.storage.records import (
     NOTHING,
     ClosedLine,
     Computed,
+    FleetLine,
     GrantLine,
     HeadLine,
     KnownSession,
@@ -72,6 +73,7 @@ class RunSnapshot:
         self._usual: dict[int, float] = {}
         self._changes: dict[str, int | float] = {}
         self._data = DataLedger()
+        self._fleet, self._progress, self._ended_tokens = INITIAL.fleet, 0.0, 0.0
 
     def feed(self, record: Record) -> None:
         """Process one record; most kinds change little."""
@@ -93,6 +95,11 @@ class RunSnapshot:
             case QuorumLine() | ClosedLine():
                 self._reached = max(self._reached, record.slot)
                 self._unsettled.setdefault(record.slot, record.now_ns)
+                if isinstance(record, QuorumLine):
+                    self._progress = record.progress
+                    self._last = record.slot if record.progress >= 1 else self._last
+            case FleetLine():
+                self._fleet = record
             case SlotLine():
                 self._feed_slot(record)
             case OutcomeLine():
@@ -106,6 +113,7 @@ class RunSnapshot:
                 self._changes |= {} if record.refused else dict(record.changes)
             case SessionEndLine():
                 self._sessions.pop(record.session, None)
+                self._ended_tokens += record.budget_tokens
 
     def _session(self, session: SessionId) -> _Session:
         return self._sessions.setdefault(session, _Session())
@@ -138,6 +146,7 @@ class RunSnapshot:
         self._usual = {i: row.usual_most for i, row in enumerate(found.seen)}
         self._changes = dict(found.changes)
         self._data = DataLedger(found.data)
+        self._fleet, self._progress, self._ended_tokens = found.fleet, found.progress, found.ended_tokens
         self._sessions = {
             row.session: _Session(
                 row.state,
@@ -177,4 +186,7 @@ class RunSnapshot:
             tuple(SeenNorms(tuple(self._norms.get(i, ())), self._usual.get(i, 0.0)) for i in fragments),
             tuple(sorted(self._changes.items())),
             self._data.state(),
+            self._fleet,
+            self._progress,
+            self._ended_tokens,
         )

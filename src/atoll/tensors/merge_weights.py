@@ -1,4 +1,4 @@
-"""The weight of a contribution in a merge."""
+"""Normalizes the weights of a merge. syncer/machine/weighting.py chooses them."""
 
 from __future__ import annotations
 
@@ -6,13 +6,6 @@ import math
 from collections.abc import Sequence
 
 from atoll.errors import ConfigError
-
-
-def weight(c_tokens: int, c_steps: int) -> float:
-    """Return c_tokens * (c_tokens / c_steps): tokens times tokens per step (arXiv 2604.21428). Both must be > 0."""
-    if c_tokens <= 0 or c_steps <= 0:
-        raise ConfigError(f"c_tokens={c_tokens}, c_steps={c_steps} must be above 0; omit idle learners")
-    return c_tokens * (c_tokens / c_steps)
 
 
 def normalised(weights: Sequence[float]) -> list[float]:

@@ -9,6 +9,7 @@
 * `sessions.py`     how sessions end and follow one another
 * `transfers.py` what agents move, in which order
 * `waits.py`     what learners do: captures, waits, first parameters
+* `budget.py`    progress, the token budget and the kind of data
 * `rows.py`       every row of the shared data has one outcome
 * `progress.py`  R4's bound, and what must hold when the run is over
 
@@ -32,6 +33,7 @@ from atoll.syncer.machine.events import (
     StopRequested,
     SyncerEvent,
 )
+from tests.simulation.checkers.budget import Budget
 from tests.simulation.checkers.memory import Room
 from tests.simulation.checkers.pace import Pace
 from tests.simulation.checkers.progress import Progress
@@ -66,6 +68,7 @@ class Checkers:
         self.transfers = Transfers(world)
         self.progress = Progress(world)
         self.memory = Room(world)
+        self.budget = Budget(world)
         self.rows = Rows(world)
 
     def _read_tape(self) -> None:
@@ -77,6 +80,7 @@ class Checkers:
             self.settings.read(record)
             self.tape.read(record)
             self.sessions.read(record)
+            self.budget.read(record)
             self.pace.read(record)
             self.shadow.read(record)
 
@@ -182,6 +186,7 @@ class Checkers:
         """This learner has passed a boundary."""
         self.ledgers.check()
         self.waits.passed(learner)
+        self.budget.passed(learner)
         self.transfers.staging_buffers(learner.agent)
 
     # ------------------------------------------------------------ the end

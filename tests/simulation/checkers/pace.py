@@ -61,7 +61,7 @@ class Pace:
         self._phase_ns = 0
         self._first_ready_ns: int | None = None
         slot_steps = world.config.interval // world.config.fragments
-        self._last = -(-world.asked_steps // slot_steps)
+        self._last = -(-world.asked_steps // slot_steps) or world.config.slots
         """N: steps are rounded up to whole slots (R1, R22)."""
         self._stopped = False
         self._quorum_wait = _Mean(world.config.average_rate)
@@ -136,6 +136,8 @@ class Pace:
         self._grace(record)
         self._slots[number] = _Slot(number, number % self._config.fragments, record.now_ns, record.grace_ns)
         shadow.reached, shadow.first_ns = number, None
+        if self._config.tokens and record.progress >= 1:
+            self._last = number
 
     def _grace(self, record: QuorumLine) -> None:
         """Eq. 3, strictly below one step."""
@@ -207,6 +209,9 @@ class Pace:
         """R22: whoever may yet upload is waited for, while bytes of theirs move, for at most 10 bounds."""
         assert self._phase == "final", "the last slots close in the finish"
         now_ns, lease_ns = record.now_ns, self._config.lease_interval_ns
+        may_hurry = self._config.steps and not self._config.locked and not self._world.checkers.budget.private
+        if may_hurry and now_ns >= self._phase_ns + lease_ns and any(m.declared for m in self._shadow.members.values()):
+            return
         for member in self._shadow.members.values():
             received = member.present or (member.state == "away" and now_ns < member.last_sign_ns + lease_ns)
             if not (received and member.adopted) or member.declared:
@@ -239,7 +244,7 @@ class Pace:
         if now_ns >= start_ns + max(config.interval * step_ns // 2, 1):
             return True
         complete = sum(c.complete and not c.settled for c in slot.participants)
-        enough = complete >= min(self._shadow.needed(), len(slot.participants))
+        enough = complete >= min(self._shadow.needed(uploads=True), len(slot.participants))
         return enough and now_ns >= start_ns + config.overlap * step_ns
 
     def _outcome(self, record: OutcomeLine) -> None:

@@ -83,7 +83,8 @@ class Progress:
     def _bound(self, calm: Calm) -> None:
         """Merged into each fragment once in 2 * ceil(1/f) + 2 rounds, all fragments alike (R4)."""
         world, fragments = self._world, self._world.config.fragments
-        closings = [r for r in world.records(ClosedLine) if calm.since_ns <= r.now_ns and r.slot <= world.config.slots]
+        last_slot = world.syncer.core.slots.last
+        closings = [r for r in world.records(ClosedLine) if calm.since_ns <= r.now_ns and r.slot <= last_slot]
         if len(closings) < 3:
             return
         first, last = closings[0].slot, closings[-1].slot

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from atoll.protocol.config import AUTO_RATE
 from atoll.protocol.messages import SessionId
-from atoll.storage.records import ClosedLine, MemberLine, Record, SettingsLine, SlotLine
+from atoll.storage.records import ClosedLine, MemberLine, Record, ResumedLine, SettingsLine, SlotLine
 from atoll.syncer.machine.events import Merge, OuterRates, SettingsRequested
+from atoll.syncer.machine.tuning import TUNABLE
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -18,10 +20,10 @@ class Settings:
     def __init__(self, world: World) -> None:
         self._world = world
         config = world.config
-        self._began = {name: getattr(config, name) for name in ("outer_lr", "outer_momentum", "quorum", "grace_factor")}
+        self._began = {name: getattr(config, name) for name in TUNABLE}
         self._lines: list[SettingsLine] = []
         self._asked: dict[str, SettingsRequested] = {}
-        self._rates: dict[int, OuterRates | None] = {}
+        self._rates: dict[int, OuterRates] = {}
         self._states: dict[SessionId, str] = {}
         self._ready: dict[int, list[SessionId]] = {}
         """Sessions that were ready when a slot closed."""
@@ -51,6 +53,8 @@ class Settings:
         elif isinstance(record, SlotLine):
             if record.merged:
                 self._read_merge(record)
+        elif isinstance(record, ResumedLine):
+            self._merged.clear()
         elif isinstance(record, SettingsLine):
             self._read_change(record)
 
@@ -69,10 +73,17 @@ class Settings:
         """With the rates of its slot, not of the moment, and its part of the active learners (R17)."""
         wanted, now = self.at(line.slot), {each.id.session for each in line.merged}
         active = now | {each for each in self._ready[line.slot] if (each, line.fragment) in self._merged}
-        rates = wanted["outer_lr"] * (len(now) / len(active)), wanted["outer_momentum"]
-        assert self._rates[line.slot] == rates, (
-            f"slot {line.slot} was merged with {self._rates[line.slot]}, not {rates}"
-        )
+        rates = self._rates[line.slot]
+        assert rates[:3] == (line.lr, line.momentum, line.scale), f"slot {line.slot} was merged with {rates}"
+        for name, value in (("outer_lr", rates.lr), ("outer_momentum", rates.momentum)):
+            fits = 0 <= value <= 0.8 if wanted[name] == AUTO_RATE else value == wanted[name]
+            assert fits, f"slot {line.slot} was merged with {name}={value}, not {wanted[name]}"
+        if self._world.config.weighting == "paper":
+            assert rates.scale == len(now) / len(active), f"slot {line.slot} has the scale {rates.scale}"
+            assert all(m.weight == m.c_tokens * (m.c_tokens / m.c_steps) for m in line.merged), "the paper's weights"
+        else:
+            assert 0 < rates.scale <= len(now) ** 0.5 + 1e-9, f"slot {line.slot} has the scale {rates.scale}"
+            assert rates.scale >= 1 or active != now, f"slot {line.slot} merges all learners, and is scaled down"
         self._merged |= {(session, line.fragment) for session in now}
 
     def check_end(self) -> None:

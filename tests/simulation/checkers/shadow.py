@@ -7,6 +7,7 @@ each of them.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from math import ceil
 from typing import TYPE_CHECKING
 
 from atoll.protocol.messages import (
@@ -26,6 +27,7 @@ from atoll.protocol.reasons import ReasonCode
 from atoll.storage.records import (
     ClockJumpLine,
     ClosedLine,
+    FleetLine,
     GrantLine,
     MemberLine,
     OutcomeLine,
@@ -100,6 +102,8 @@ class ShadowMember:
     """What is reported before does not count, nor does the first report after (it was away)."""
     surplus: bool = False
     step_ns: float | None = None
+    mean_step_ns: float = 0.0
+    stride: int = 1
     samples: int = 0
     open: dict[int, ShadowContribution] = field(default_factory=dict)
     heard_seq: dict[int, int] = field(default_factory=dict)
@@ -132,6 +136,7 @@ class Shadow:
         """Of each contribution with an outcome: what came too late."""
         self.written: set[ContributionId] = set()
         """All shards have staged what they are merged into: their bytes are needed no more (R21)."""
+        self._lead_batch = 0.0
         self.reached = 0
         self.first_ns: int | None = None
         """When the first clock reached (T + 1) * s."""
@@ -162,17 +167,24 @@ class Shadow:
         """c_steps of an accepted contribution."""
         return self._steps[key]
 
-    def needed(self) -> int:
-        """K_eff (R3)."""
+    @property
+    def batch_tokens(self) -> float:
+        """The run's batch (R32)."""
+        return self._world.checkers.settings.now("batch_tokens") or self._lead_batch
+
+    def needed(self, *, uploads: bool = False) -> int:
+        """K_eff (R3). uploads: for collecting, where slow learners count too (R5)."""
         ready, config = len(self.ready()), self._config
         if config.mode != "decoupled":
             return max(1, ready)
         quorum = int(self._world.checkers.settings.now("quorum"))
-        return max(1, min(quorum or -(-ready // 2), ready))
+        paces = [m.mean_step_ns * m.stride for m in self.ready() if m.samples]
+        counted = ready if uploads else sum(pace <= 1.04 * min(paces) for pace in paces)
+        return max(1, min(quorum or -(-counted // 2), ready))
 
     def kth_step_ns(self) -> float | None:
         """Step time of the K-th fastest ready learner."""
-        known = sorted(m.step_ns for m in self.ready() if m.step_ns is not None)
+        known = sorted(m.step_ns * m.stride for m in self.ready() if m.step_ns is not None)
         return known[min(self.needed(), len(known)) - 1] if known else None
 
     def idle_after_ns(self, member: ShadowMember) -> int:
@@ -335,6 +347,8 @@ class Shadow:
         match record:
             case GrantLine():
                 self._granted(record)
+            case FleetLine():
+                self._lead_batch = record.batch_tokens
             case MemberLine():
                 self._moved(record)
             case ReportLine():
@@ -408,6 +422,9 @@ class Shadow:
         new = record.steps - member.reported_steps
         if new > 0 and member.reported_at_ns is not None and not member.surplus:
             self._sample(member, (record.now_ns - member.reported_at_ns) / new)
+        own = record.tokens / record.steps if record.steps else 0
+        member.stride = ceil(self.batch_tokens / own) if own and self.batch_tokens >= 1.5 * own else 1
+        new = record.steps // member.stride - member.reported_steps // member.stride
         member.adopted = True
         member.reported_steps, member.reported_at_ns = record.steps, record.now_ns
         steps = self._config.slot_steps
@@ -422,6 +439,9 @@ class Shadow:
         assert record.clock == member.clock, f"{member.session}: clock {record.clock}, by R2 {member.clock}"
 
     def _sample(self, member: ShadowMember, sample_ns: float) -> None:
+        mean_ns = member.mean_step_ns if member.samples else sample_ns
+        capped_ns = min(sample_ns, 4 * mean_ns) if member.samples >= AVERAGE_YOUNG else sample_ns
+        member.mean_step_ns = mean_ns + 1 / min(max(1, member.samples), 100) * (capped_ns - mean_ns)
         if member.samples >= AVERAGE_YOUNG:
             sample_ns = min(sample_ns, IDLE_STEPS * (member.step_ns or 0.0))
         member.samples += 1

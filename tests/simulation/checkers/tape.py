@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, deque
-from math import sqrt
+from math import inf, sqrt
 from statistics import median
 from typing import TYPE_CHECKING
 
@@ -147,7 +147,7 @@ class Tape:
         assert ok, f"{key} was merged, and was not whole and finite"
         age = record.base[1] - merged.anchor[1]
         assert 0 <= age <= self._world.config.stale_max, f"anchor of {key} is {age} versions old"
-        assert merged.weight == merged.c_tokens * (merged.c_tokens / merged.c_steps), f"weight of {key}"
+        assert 0 < merged.weight < inf, f"weight of {key}"
         self.merged_in[key] = (fragment, record.version[1])
         assert seq > self._newest_seq.get((session, fragment), 0), f"{key}: seqs of one session grow"
         self._newest_seq[session, fragment] = seq

@@ -73,8 +73,8 @@ NAME_RETRY_NS = 500_000_000
 HOLDER_WAIT_NS = 10_000_000_000
 """Another syncer with the same epoch is obeyed after this time: the run may have been restarted after a lost disk."""
 FAREWELL_NS = 2_000_000_000
-FINAL_REFUSALS = ("finished", "replaced")
-"""Refusals that end a granted session: its run is over, or its name has a newer session."""
+FINAL_REFUSALS = ("finished", "replaced", "data")
+"""Refusals that end a granted session: its run is over, its name has a newer session, or its data does not fit."""
 
 
 @dataclass(slots=True)
@@ -347,7 +347,7 @@ class Agent:
             self._finish()
 
     def _refused(self, refusal: Refuse) -> None:
-        """Handle a refusal. Before the first session it is final; afterwards only two kinds are (R28)."""
+        """Handle a refusal. Before the first session it is final; afterwards only some kinds are (R28)."""
         assert self._started_ns is not None
         self._connected = False
         waits_for_name = refusal.kind == "name" and self._now_ns < self._started_ns + self._name_wait_ns

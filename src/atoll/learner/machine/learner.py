@@ -92,7 +92,7 @@ class Learner:
     offline_timeout_ns: how long it trains without a syncer (R28).
     in_place: the syncer lost the session before this one. Training goes on, and its steps do not count until the first
         parameters have arrived.
-    progress_steps: progress of the session before, in steps of the run.
+    progress: progress of the session before, 0 to 1.
     copies_take_time: captures and updates end with an event of their own, later than the action.
     """
 
@@ -105,7 +105,7 @@ class Learner:
         *,
         offline_timeout_ns: int = SYNCER_WAIT_NS,
         in_place: bool = False,
-        progress_steps: int = 0,
+        progress: float = 0.0,
         copies_take_time: bool = False,
     ) -> None:
         self._config = config
@@ -125,7 +125,7 @@ class Learner:
             config, self.fragments, self.ledger, self._actions.append, copies_take_time=copies_take_time
         )
         self._in_place = in_place
-        self._offline = OfflineProgress(config, wait_ns=offline_timeout_ns, progress_steps=progress_steps)
+        self._offline = OfflineProgress(config, wait_ns=offline_timeout_ns, progress=progress)
         self._received_at_ns = 0
         self._step_ns = Average(config.average_rate)
         self._forecast = Forecast(config, self.ledger, self._step_ns)
@@ -187,11 +187,6 @@ class Learner:
         """Progress of the run, 0 to 1, for schedules (R22). Never decreases."""
         return self._offline.progress
 
-    @property
-    def progress_steps(self) -> int:
-        """Progress in steps of the run."""
-        return self._offline.progress_steps
-
     def past(self) -> AgentHistory:
         """Return the state that a new agent of this session needs (R28). `AgentRestarted` sends it the rest."""
         held = tuple((fragment, own.held) for fragment, own in enumerate(self.fragments) if own.held is not None)
@@ -222,7 +217,7 @@ class Learner:
             self._dispatch(event)
             if isinstance(event, Stepped):
                 self._standing = True
-            self._offline.look(self._forecast.closed, self._own_steps, now_ns)
+            self._offline.look(self.ledger.steps, now_ns)
             if self.state != "over" and self._standing and self.waiting is not None:
                 self._while_waiting()
             self._standing = self._standing and self.waiting is not None
@@ -289,12 +284,14 @@ class Learner:
         assert message.generation == self._generation
         self._epoch, self._holder, self._merged = message.epoch, message.holder, message.merged
         self._offline.back()
+        self._offline.receive(message.progress, self.ledger.steps)
         if self.state == "joining":
             self._joined_at = message.slot
         self._forecast.receive_slot(message.slot, message.slot_interval_ns, self._received_at_ns)
 
     def _on_pace(self, message: Pace) -> None:
         self._forecast.receive_slot(message.slot, message.slot_interval_ns, self._received_at_ns)
+        self._offline.receive(message.progress, self.ledger.steps)
         self._forecast.receive_pace(message, self._received_at_ns)
 
     def _on_update_ready(self, message: UpdateReady) -> None:
@@ -331,12 +328,11 @@ class Learner:
         self._actions.append(CaptureSeed(anchors=True))
 
     def _on_refuse(self, message: Refuse) -> None:
-        """End the session. The agent forwards only refusals that end it: the run is over, or the name has a newer
-        session."""
+        """End the session. The agent forwards only refusals that end it."""
         if message.kind == "finished":
             self._end(True, message.message, "run over")
         else:
-            self._end(False, message.message, "evicted")
+            self._end(False, message.message, "refused" if message.kind == "data" else "evicted")
 
     def _on_interrupted(self, event: Interrupted) -> None:
         self._leave(event.reason)
@@ -376,7 +372,7 @@ class Learner:
 
     def _check_offline(self) -> None:
         """Give up when the syncer has been away too long (R28)."""
-        self._offline.look(self._forecast.closed, self._own_steps, self._now_ns)
+        self._offline.look(self.ledger.steps, self._now_ns)
         reason = self._offline.gave_up(self._now_ns)
         if reason:
             unmerged = f"{self._own_steps} steps that this learner trained meanwhile are not merged: save the model"

@@ -1,34 +1,36 @@
-"""Progress while the syncer is unreachable, and when to give up."""
+"""Progress between two slots and while the syncer is unreachable, and when to give up."""
 
 from __future__ import annotations
 
 from atoll.protocol.config import SYNCER_WAIT_NS, RunConfig
+from atoll.protocol.messages import NO_PROGRESS, Progress
+
+DECIMALS = 14
+"""Rounding removes the error of floating-point sums, so that the last step reaches exactly 1."""
 
 
 class OfflineProgress:
     """Tracks whether the syncer is reachable and how far the run is. Steps are learner steps."""
 
-    def __init__(self, config: RunConfig, *, wait_ns: int = SYNCER_WAIT_NS, progress_steps: int = 0) -> None:
+    def __init__(self, config: RunConfig, *, wait_ns: int = SYNCER_WAIT_NS, progress: float = 0.0) -> None:
         self._config = config
         self._wait_ns = wait_ns
         self._lost_at_ns: int | None = None
         self._at_end_since_ns: int | None = None
-        self._progress_steps = progress_steps
+        self._received, self._received_at_step = NO_PROGRESS, 0
+        self.progress = progress
+        """Progress of the run, 0 to 1. Never decreases."""
 
     @property
     def connected(self) -> bool:
         """Whether the agent has a connection."""
         return self._lost_at_ns is None
 
-    @property
-    def progress(self) -> float:
-        """Progress of the run, 0 to 1. Never decreases."""
-        return min(1.0, self._progress_steps / self._config.steps)
-
-    @property
-    def progress_steps(self) -> int:
-        """Progress in steps of the run."""
-        return self._progress_steps
+    def receive(self, progress: Progress, steps: int) -> None:
+        """Record the syncer's progress. steps: own steps so far."""
+        if progress.done > self._received.done:
+            self._received_at_step = steps
+        self._received = progress
 
     def lost(self, now_ns: int) -> None:
         """Record a lost connection. Later failed attempts change nothing."""
@@ -39,16 +41,17 @@ class OfflineProgress:
         """Record that the syncer is back."""
         self._lost_at_ns = self._at_end_since_ns = None
 
-    def look(self, closed: int, own_steps: int, now_ns: int) -> None:
-        """Update the progress. closed: newest closed slot. own_steps: steps since then.
+    def look(self, steps: int, now_ns: int) -> None:
+        """Update the progress. steps: own steps so far.
 
         With a syncer, own steps count up to the length of one slot, so that schedules wait for the slots. After a lease
         without a syncer they all count, and when it returns, progress stands still until the slots have caught up.
         """
-        steps = self._config.slot_steps
-        counted = own_steps if self._lost_for(now_ns, self._config.lease_interval_ns) else min(own_steps, steps)
-        self._progress_steps = max(self._progress_steps, closed * steps + counted)
-        at_end = not self.connected and closed * steps + own_steps >= self._config.steps
+        done, per_slot, per_step = self._received
+        own = (steps - self._received_at_step) * per_step
+        counted = own if self._lost_for(now_ns, self._config.lease_interval_ns) else min(own, per_slot)
+        self.progress = min(1.0, max(self.progress, round(done + counted, DECIMALS)))
+        at_end = not self.connected and round(done + own, DECIMALS) >= 1
         if at_end and self._at_end_since_ns is None:
             self._at_end_since_ns = now_ns
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from atoll.errors import ConfigError, EvictedError, FinishedError, RunError, SyncerLostError
+from atoll.errors import END_ERRORS, ConfigError, FinishedError, RunError
 from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.argument_checks import loss_of, tokens_of
 from atoll.learner.data_order import DataOrder
@@ -200,7 +200,7 @@ class FollowingLearner(DataOrder, OptimizerState):
         if answer.kind == "terminated":
             raise SystemExit(EXIT_TERMINATED)
         if not answer.ok:
-            raise (SyncerLostError if answer.kind == "syncer lost" else EvictedError)(answer.reason)
+            raise END_ERRORS[answer.kind](answer.reason)
         self._run_over = True
         return False
 

@@ -74,7 +74,8 @@ function drawLoss(runs) {
 
 function drawLearners(run) {
   const table = byId("learners"), head = element("tr"), body = element("tbody");
-  for (const [text, kind] of [["", ""], ["from start to now", "strip"], ["took part", "number"], ["tokens/s", "number"], ["steps", "number wide"], ["now", "wide"]]) {
+  for (const [text, kind] of [["", ""], ["from start to now", "strip"], ["took part", "number"], ["tokens", "number"], ["weight", "number"],
+    ["steps/merge", "number wide"], ["tokens/s", "number wide"], ["steps", "number wide"], ["now", "wide"]]) {
     head.append(element("th", text, kind));
   }
   for (const one of run.learners) {
@@ -85,7 +86,8 @@ function drawLearners(run) {
     canvas.title = one.last ? "newest contribution: " + one.last : "";
     strip.append(canvas);
     const now = (STATES[one.state] || one.state) + (one.sessions > 1 ? `, back ${one.sessions - 1}×` : "");
-    row.append(element("td", one.name), strip, element("td", percent(one.merged), "number"), element("td", short(one.tokens_s), "number"),
+    row.append(element("td", one.name), strip, element("td", percent(one.merged), "number"), element("td", percent(one.token_share), "number"),
+      element("td", percent(one.weight_share), "number"), element("td", short(one.merge_steps && Math.round(one.merge_steps)), "number wide"), element("td", short(one.tokens_s), "number wide"),
       element("td", one.steps.toLocaleString("en"), "number wide"), element("td", now, "wide"));
     body.append(row);
     const pen = canvas.getContext("2d");
@@ -157,7 +159,7 @@ function draw() {
   buttons("runs", runs.length > 1 ? runs.map((one) => one.name) : [], (index) => index === chosen, (index) => { chosen = index; });
   buttons("over", [...Object.values(OVER), "each learner"], (index) => index === 2 ? each : Object.keys(OVER)[index] === over,
     (index) => { if (index === 2) { each = !each; over = "t"; } else { over = Object.keys(OVER)[index]; } });
-  byId("progress").textContent = [run.phase, `slot ${run.slot.toLocaleString("en")} of ${run.slots.toLocaleString("en")}`, run.elapsed,
+  byId("progress").textContent = [run.phase, run.position, run.elapsed,
     run.left && `${run.left} left`].filter(Boolean).join(" · ");
   byId("bar").firstElementChild.style.width = percent(run.progress);
   byId("verdict").textContent = run.verdict;

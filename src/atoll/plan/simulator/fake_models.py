@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Protocol
 
 from atoll.protocol.messages import Announce, SessionId
+from atoll.syncer.machine.events import OuterRates
 
 if TYPE_CHECKING:
     from atoll.plan.simulator.world import World
@@ -50,8 +51,8 @@ class Merger(Protocol):
     def seed(self, fragment: int, payload: Any) -> None:
         """Set version 0 of a fragment."""
 
-    def merge(self, fragment: int, payloads: list[Any], weights: list[float], lr: float) -> None:
-        """Merge contributions and stage the result. lr: outer rate of this merge."""
+    def merge(self, fragment: int, payloads: list[Any], weights: list[float], rates: OuterRates) -> None:
+        """Merge contributions and stage the result."""
 
     def published(self, fragment: int) -> Any:
         """Publish the staged version and return its payload."""
@@ -119,7 +120,7 @@ class FakeMerger:
         assert payload == 0 or self._theta[fragment], "version 0 already contains work"
         self._staged[fragment] = payload
 
-    def merge(self, fragment: int, payloads: list[Any], weights: list[float], lr: float) -> None:
+    def merge(self, fragment: int, payloads: list[Any], weights: list[float], rates: OuterRates) -> None:
         assert all(weight > 0 for weight in weights)
         self._staged[fragment] = self._theta[fragment] + sum(payloads)
 

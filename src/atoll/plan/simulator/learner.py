@@ -61,7 +61,7 @@ class SimLearner:
             session.name,
             session.generation,
             in_place=before is not None,
-            progress_steps=0 if before is None else before.core.progress_steps,
+            progress=0.0 if before is None else before.core.progress,
             copies_take_time=agent.spec.copy_ns > 0,
         )
         self._copies: deque[tuple[int, Callable[[], None]]] = deque()
@@ -263,7 +263,9 @@ class SimLearner:
     def _send(self, action: SendMessage) -> None:
         message = action.message
         if isinstance(message, Report | Announce | Leave):
-            message = replace(message, counters=replace(message.counters, rows=self.reader.rows.read))
+            spec, rows = self.agent.spec, self.reader.rows.read
+            counters = replace(message.counters, rows=rows, private=spec.private, data_weight=spec.data_weight)
+            message = replace(message, counters=counters)
         if isinstance(message, Report):
             message = Report(message.counters, Timings(tuple(sorted(self.blocked_ns.items()))))
         self.agent.feed(FromLearner(message))

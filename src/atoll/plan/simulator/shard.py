@@ -211,8 +211,7 @@ class SimShard:
             self._later(self._merge_ns, lambda: self._answer(DiskFailed(action.slot, NO_SPACE)))
             return
         payloads = [self._arrived[each.id] for each in action.inputs]
-        lr = world.config.outer_lr if action.rates is None else action.rates.lr
-        self._merger.merge(action.fragment, payloads, [each.weight for each in action.inputs], lr)
+        self._merger.merge(action.fragment, payloads, [each.weight for each in action.inputs], action.rates)
         self._files[action.fragment] = self._name(action.file), action.version
         size_bytes = self.part_bytes(world.fragment_bytes[action.fragment]) * (2 if action.exact else 1)
         done = MergeDone(action.slot, world.merge_is_finite(), "update", size_bytes, 1.0)

@@ -23,6 +23,9 @@ class LearnerSpec:
     """Share of steps that take TAIL_FACTOR times as long."""
     tokens: int = 1000
     """Tokens per step."""
+    private: bool = False
+    data_weight: float = 0.0
+    """Weight of its private data; 0: not given."""
     rows: int = 4
     """Rows per step, if the run shares its data."""
     batches_ahead: int = 0

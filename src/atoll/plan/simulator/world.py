@@ -82,6 +82,7 @@ class World:
         **settings: Any,
     ) -> None:
         self.seed = seed
+        self.learners = learners
         self.make_body = make_body
         self.make_merger = make_merger
         self.linger_ns = linger_ns
@@ -102,8 +103,7 @@ class World:
             **settings,
         )
         self.layout = layout if layout is not None else even_layout(fragments, fragment_values)
-        width = 2 if self.config.payload == "bf16" else 4
-        self.fragment_bytes = [size * width for size in self.layout.fragment_sizes]
+        self.fragment_bytes = list(self.layout.payload_sizes(self.config.payload))
         self.sent_bytes = [sent_bytes(fragment, self.config) for fragment in self.layout.fragments]
         """Size of a fragment's contribution on the wire."""
         self.clock = Clock()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import RowsRead, SessionId, SyncerMessage
 from atoll.storage.data_ledger import DataLedger
-from atoll.storage.records import DataReadLine, NoticeLine, Record
+from atoll.storage.records import NO_FLEET, DataReadLine, NoticeLine, Record
 from atoll.syncer.machine.events import Notice, Send, SyncerAction, Write
 from atoll.tensors.layout import Layout
 
@@ -15,11 +15,24 @@ class Context:
 
     def __init__(self, config: RunConfig, layout: Layout) -> None:
         self.config = config
+        self.tuned = config
+        """The settings with the operators' changes, for slots without a quorum so far."""
+        self.fleet = NO_FLEET
         self.layout = layout
         self.now_ns = 0
         self.data = DataLedger()
         """Follows the tape."""
         self._actions: list[SyncerAction] = []
+
+    @property
+    def batch_tokens(self) -> float:
+        """Tokens in one step of the run (R32); 0 before the first report."""
+        return self.tuned.batch_tokens or self.fleet.batch_tokens
+
+    @property
+    def private(self) -> bool:
+        """Whether the learners have private data (R34)."""
+        return self.fleet.data in ("private", "weighted")
 
     def begin(self, now_ns: int) -> None:
         assert now_ns >= self.now_ns, "the driver's clock is monotonic"

@@ -57,6 +57,8 @@ class Contribution:
     hash: str = ""
     norm: float = 0.0
     """|Delta|, set when the contribution is complete."""
+    upload_ns: int = 0
+    """Time from the request for its bytes to their arrival."""
     merging: bool = False
     """Whether a merge is reading its bytes."""
     aside: bool = False
@@ -83,11 +85,6 @@ class Contribution:
     def kept_back_ns(self) -> int:
         """Time that is added to its deadlines because it waited for memory (R27) or for a shard (R21)."""
         return 0 if self.admitted_at_ns is None else self.admitted_at_ns - self.announced_at_ns
-
-    @property
-    def weight(self) -> float:
-        """c_tokens * (c_tokens / c_steps) (method.md, One sync slot)."""
-        return self.announce.c_tokens * (self.announce.c_tokens / self.announce.c_steps)
 
     def step_norm(self, steps_max: int) -> float:
         """Return |Delta| / sqrt(c_steps), which is comparable between contributions of different length (R25).

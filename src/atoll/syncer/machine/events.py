@@ -264,6 +264,10 @@ class OuterRates(NamedTuple):
 
     lr: float
     momentum: float
+    scale: float = 1.0
+    """Factor of the merged delta. It is below 1 if learners are missing (R17)."""
+    embedding_gain: float = 1.0
+    """Further factor under RDA for embedding-like tensors, whose plain mean shrinks with the number of learners."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,10 +285,9 @@ class Merge:
     version: Version
     inputs: Annotated[tuple[Input, ...], Longest(SESSIONS_MAX)]
     file: str
+    rates: OuterRates
     exact: bool = False
     """Whether the update is sent in fp32, because it is the last one (R22)."""
-    rates: OuterRates | None = None
-    """None stands for the rates with which the run began."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,6 +14,7 @@ from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.records import PhaseLine, RunState, SettingsLine, StartLine, StopLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import RunOver, SettingsRequested
+from atoll.syncer.machine.fleet import STRONG_SHARE
 from atoll.syncer.machine.fragments import CommittedFragments
 from atoll.syncer.machine.members import Member, Roster
 from atoll.syncer.machine.outcomes import Outcomes
@@ -24,6 +25,8 @@ from atoll.syncer.machine.tuning import ENDED
 FINISH_TRANSFERS = 4
 PATIENCE = 10
 """Moving bytes extend the finish, but to at most this many times its regular limit."""
+STRAGGLER_SHARE = 0.03
+"""Share of the run's duration for which the final round waits for slow and distant learners."""
 
 PHASE = Table(
     name="run",
@@ -64,6 +67,9 @@ class Finish:
         self._first_ready_ns: int | None = None
         self._deadline_ns: int | None = None
         self._latest_ns = 0
+        self._began_ns = 0
+        self._strongest: list[Member] = []
+        """Learners with about the highest throughput when the final round began."""
         self.stopping = False
         """Whether the run ends early."""
 
@@ -74,7 +80,7 @@ class Finish:
 
     def restore(self, standing: RunState) -> None:
         """Resume in the phase that the run had before the syncer's restart."""
-        self.phase, self.stopping = standing.phase, standing.last >= 0
+        self.phase, self.stopping = standing.phase, standing.last >= 0 and standing.progress < 1
         if self.phase in ("final", "finished"):
             self._set_deadline()
         if self.phase == "final":
@@ -180,12 +186,33 @@ class Finish:
         bound_ns = self._bound_ns()
         self._deadline_ns = self._ctx.now_ns + bound_ns
         self._latest_ns = self._ctx.now_ns + PATIENCE * bound_ns
+        self._began_ns = self._ctx.now_ns
+
+    def _find_strongest(self) -> list[Member]:
+        """Return the learners after whom the finish may hurry. A budget or private data needs the work of all."""
+        if self._config.tokens or self._config.locked or self._ctx.private:
+            return []
+        speeds = [(m, self._roster.token_worth(m) * m.tokens_per_ns) for m in self._roster.ready()]
+        highest = max((speed for _, speed in speeds), default=0.0)
+        return [member for member, speed in speeds if speed > STRONG_SHARE * highest]
+
+    def _hurry(self) -> None:
+        """Limit the wait for the others, because a strong learner has uploaded its last work (R22).
+
+        They get as much time again as it needed, and at least a lease and a small share of the run.
+        """
+        assert self._deadline_ns is not None
+        now_ns, share_ns = self._ctx.now_ns, int(STRAGGLER_SHARE * self._slots.last * self._slots.interval_ns)
+        wait_ns = max(now_ns - self._began_ns, self._config.lease_interval_ns, share_ns)
+        self._latest_ns = min(self._latest_ns, now_ns + wait_ns)
+        self._slots.final_deadline_ns = self._deadline_ns = min(self._deadline_ns, self._latest_ns)
 
     def _final(self) -> bool:
         self.move("settled", ReasonCode.ALL_SLOTS_SETTLED)
         self._set_deadline()
         self._slots.final_deadline_ns = self._deadline_ns
         self._slots.open_final()
+        self._strongest = self._find_strongest()
         for member in self._roster.present():
             self._ctx.send(member.stream, FinalRound(self._fragments.versions()))
         return True
@@ -197,6 +224,8 @@ class Finish:
             for member in self._roster.present():
                 self._ctx.send(member.stream, Finished(self._fragments.versions()))
             return True
+        if any(m.declared and all(c.complete for c in m.open.values()) for m in self._strongest):
+            self._hurry()
         if not any(slot.state == "final" for slot in self._slots.live.values()):
             return False
         assert self._deadline_ns is not None

@@ -149,7 +149,8 @@ class IncomingContributions:
             if len(contribution.parts) == self._shards.count:
                 arrived(contribution, self._shards.join)
                 requested_ns = contribution.announced_at_ns + contribution.kept_back_ns
-                member.transfer_ns.add(self._ctx.now_ns - requested_ns)
+                contribution.upload_ns = self._ctx.now_ns - requested_ns
+                member.transfer_ns.add(contribution.upload_ns)
 
     def abandon(self, member: Member, reason: Reason) -> None:
         """End the incomplete contributions of a learner that left. Complete ones are still merged (R6, R14)."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
-from atoll.protocol.messages import Counters
+from atoll.protocol.messages import DATA_WEIGHT_MAX, DATA_WEIGHT_MIN, Counters
 
 
 @dataclass(slots=True)
@@ -37,6 +37,8 @@ class SessionAccount:
             counters = replace(counters, overwritten=counters.overwritten or zeros, lost=counters.lost or zeros)
         if len(counters.overwritten) != len(self.merged) or len(counters.lost) != len(self.merged):
             return "its cumulative counters do not have the fragments of this run"
+        if counters.data_weight and not DATA_WEIGHT_MIN <= counters.data_weight <= DATA_WEIGHT_MAX:
+            return f"its data weight {counters.data_weight:g} is out of range"
         monotone = counters.steps >= old.steps and counters.tokens >= old.tokens
         monotone = monotone and all(map(int.__ge__, counters.overwritten, old.overwritten))
         monotone = monotone and all(map(int.__ge__, counters.lost, old.lost))

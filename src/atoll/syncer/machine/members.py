@@ -19,16 +19,22 @@ from atoll.protocol.config import LEARNERS_MAX, RunConfig
 from atoll.protocol.messages import Counters, Outcome, SessionId, Timings
 from atoll.protocol.notice_rules import LOST_SHARE_MIN
 from atoll.protocol.reasons import NO_REASON, Reason, ReasonCode
+from atoll.protocol.token_units import token_worth
 from atoll.storage.records import KnownSession, MemberLine, SessionEndLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.contributions import Contribution
 from atoll.syncer.machine.ledger import SessionAccount
+from atoll.syncer.machine.weighting import Work
 
 GENERATION_SHIFT = 32
 NAMES_MAX = 2 * LEARNERS_MAX
 """Number of names whose newest session is remembered, so that an older one that reconnects can be refused."""
 IDLE_STEPS = 4
 """A learner is idle after this many of its own steps, and at least a lease, without a new one (R10)."""
+KEEPING_UP = 1.04
+"""Largest ratio of a learner's step time to the fastest one's at which slots wait for it by default (R3)."""
+MEAN_REPORTS = 100
+"""Number of reports over which step times are averaged to compare learners."""
 
 MEMBER = Table(
     name="member",
@@ -71,6 +77,14 @@ class Member:
     """True once it has reported with its first parameters."""
     trained: bool = False
     """Whether it had an earlier session in this run, and so holds values of the model instead of fresh ones."""
+    first_slot: int = 0
+    """T when it joined, or when the syncer restarted."""
+    last_work: dict[int, tuple[int, Work]] = field(default_factory=dict)
+    """Slot and size of its newest merged contribution to each fragment since then."""
+    stride: int = 1
+    """Number of its steps that make one step of the run (R32)."""
+    mean_step_ns: Average = field(default_factory=lambda: Average(1.0))
+    """Long-term step time, which jitter hardly changes."""
     steps_seen: int = 0
     reported_steps: int = 0
     reported_at_ns: int | None = None
@@ -97,8 +111,7 @@ class Member:
     idle_merges: int = 0
     """How many merges in a row its work hardly changed."""
     units_warned: bool = False
-    units_from_steps: int = 0
-    """Number of steps at which its tokens per step are compared with the others' again."""
+    jumps_warned: bool = False
     refusals: int = 0
     raised: int = 0
     """Number of merged contributions whose norms were far above the usual."""
@@ -115,6 +128,30 @@ class Member:
     @property
     def ready(self) -> bool:
         return self.state == "ready"
+
+    @property
+    def founder(self) -> bool:
+        """Whether it joined before the first slot, and so may become the lead (R32)."""
+        return self.first_slot == 0
+
+    @property
+    def batch_tokens(self) -> float:
+        """Mean tokens per step; 0 before the first step."""
+        received = self.account.received
+        return received.tokens / received.steps if received.steps else 0.0
+
+    @property
+    def tokens_per_ns(self) -> float:
+        """Long-term throughput; 0 before its steps are timed."""
+        return self.batch_tokens / max(1.0, self.mean_step_ns.get()) if self.mean_step_ns.count else 0.0
+
+    def timed(self, step_ns: float) -> None:
+        """Record the mean step time of one report."""
+        self.step_ns.add_steady(step_ns)
+        count = self.mean_step_ns.count
+        # The second report replaces the first, which includes compilation and warm-up.
+        self.mean_step_ns.rate = 1 / min(max(1, count), MEAN_REPORTS)
+        self.mean_step_ns.add_steady(step_ns)
 
 
 class Roster:
@@ -136,6 +173,8 @@ class Roster:
         self._soonest_ns: int | None = None
         """Earliest time at which a member can be silent or stalled. With many learners, most events come before it."""
         self.epoch = 0
+        self.ended_tokens = 0.0
+        """Tokens of ended sessions that count toward a token budget (R33)."""
 
     # ------------------------------------------------------------ look-ups
 
@@ -206,9 +245,31 @@ class Roster:
         return min((m for m in self if not m.present), key=lambda m: (m.last_sign_ns, m.session))
 
     def kth_step_ns(self, k: int) -> float | None:
-        """Return the step time of the k-th fastest ready learner whose average is known (R5)."""
-        steps = sorted(m.step_ns.value for m in self.ready() if m.step_ns.value is not None)
+        """Return the time that the k-th fastest ready learner needs for a step of the run, if any is timed (R5)."""
+        steps = sorted(m.step_ns.value * m.stride for m in self.ready() if m.step_ns.value is not None)
         return steps[min(k, len(steps)) - 1] if steps else None
+
+    def behind(self) -> int:
+        """Return the number of ready learners that are slower than the fastest, or not timed yet (R3)."""
+        ready = self.ready()
+        steps = [m.mean_step_ns.value * m.stride for m in ready if m.mean_step_ns.value is not None]
+        slowest_ns = KEEPING_UP * min(steps, default=0.0)
+        return len(ready) - sum(step_ns <= slowest_ns for step_ns in steps)
+
+    def token_worth(self, member: Member) -> float:
+        """Return the factor of a member's tokens in weights and budget (R32)."""
+        return token_worth(member.batch_tokens, self._ctx.batch_tokens)
+
+    def budget_tokens(self, member: Member) -> float:
+        """Return a member's tokens that count toward a token budget, averaged over the fragments (R33).
+
+        Unmerged work counts only while the member is ready. Otherwise it may be lost, and others must train it again.
+        """
+        account, fragments = member.account, self._config.fragments
+        unmerged = sum(map(account.unsettled, range(fragments))) if member.ready else 0
+        return (
+            self.token_worth(member) * (sum(account.merged) + sum(account.received.overwritten) + unmerged) / fragments
+        )
 
     # ------------------------------------------------------------ session cycle
 
@@ -228,6 +289,7 @@ class Roster:
             last_advance_ns=now_ns,
             clock=clock,
             trained=trained,
+            first_slot=clock // self._config.slot_steps,
         )
         self._current[name] = member
         self._newest[name] = session.generation
@@ -263,6 +325,7 @@ class Roster:
             steps_seen=previous.reported_steps,
             reported_steps=previous.reported_steps,
             clock=clock,
+            first_slot=clock // self._config.slot_steps,
             newest_seq=dict(merged) | newest,
             last_outcome=outcomes,
         )
@@ -321,6 +384,8 @@ class Roster:
         warn_of_unmerged_work(self._ctx, member)
         received, timings = member.account.received, member.timings
         self._ctx.write_rows(member.session, received.rows)
+        budget_tokens = self.budget_tokens(member)
+        self.ended_tokens += budget_tokens
         self._ctx.write(
             SessionEndLine(
                 self._ctx.now_ns,
@@ -336,6 +401,7 @@ class Roster:
                 timings.step_ns,
                 timings.step_ns_max,
                 timings.gap_ns_max,
+                budget_tokens,
             )
         )
 
@@ -372,7 +438,7 @@ class Roster:
         new = steps - member.reported_steps
         now_ns = self._ctx.now_ns
         if new > 0 and member.reported_at_ns is not None and not member.clock_restarts:
-            member.step_ns.add_steady((now_ns - member.reported_at_ns) / new)
+            member.timed((now_ns - member.reported_at_ns) / new)
         member.reported_steps, member.reported_at_ns = steps, now_ns
         self.adopt(member)
         self._watch(member)

@@ -14,11 +14,12 @@ from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.contributions import Contribution
 from atoll.syncer.machine.events import Commit, CommitDone, DiskFailed, Input, Merge, MergeDone, Stage, StageDone
 from atoll.syncer.machine.fragments import CommittedFragments, staged_name
-from atoll.syncer.machine.members import Roster
+from atoll.syncer.machine.members import Member, Roster
 from atoll.syncer.machine.notices import warn_of_idle
 from atoll.syncer.machine.outcomes import Outcomes
 from atoll.syncer.machine.shards import Shards, merged
 from atoll.syncer.machine.slot import Slot, slot_line
+from atoll.syncer.machine.weighting import Absent, Weighted, Work, weigh, weigh_as_paper
 
 DISK_RETRY_NS = 2_000_000_000
 
@@ -68,22 +69,43 @@ class Merging:
         fragment, base = slot.fragment, self._fragments[slot.fragment].version
         for contribution in slot.inputs:
             contribution.merging = True
-        inputs = tuple(Input(c.id, c.weight) for c in slot.inputs)
+        assert slot.rates is not None
+        weights, rates = slot.weighted = self._weigh(slot).with_settings(slot.rates)
+        inputs = tuple(Input(c.id, weight) for c, weight in zip(slot.inputs, weights, strict=True))
         version = self._fragments.next_version(fragment)
         file = staged_name(fragment, version)
-        slot.share = self._share(slot)
-        rates = None if slot.rates is None else slot.rates._replace(lr=slot.rates.lr * slot.share)
-        self._ctx.act(Merge(slot.number, fragment, base, version, inputs, file, slot.exact, rates))
+        self._ctx.act(Merge(slot.number, fragment, base, version, inputs, file, rates, slot.exact))
 
-    def _share(self, slot: Slot) -> float:
-        """Return which part of the learners that are merged into this fragment now and then is merged now.
+    def _weigh(self, slot: Slot) -> Weighted:
+        """Weight the inputs, beside the ready learners that are missing and were merged into this fragment before."""
+        slot.works, slot.batch_tokens = [self._work(c, slot) for c in slot.inputs], self._ctx.batch_tokens
+        present = {c.session for c in slot.inputs}
+        absent = [
+            Absent(member.last_work[slot.fragment][1], self._rounds(member, slot) + 1)
+            for member in slot.ready
+            if member.session not in present and slot.fragment in member.last_work
+        ]
+        if self._config.weighting == "paper":
+            return weigh_as_paper(slot.works, absent)
+        return weigh(slot.works, absent, slot.batch_tokens, slot.number / self._config.fragments)
 
-        Learners that take turns have each made the steps of several rounds. If each of them got the whole outer rate,
-        their sum would overshoot.
-        """
-        now, before = {c.session for c in slot.inputs}, self._fragments[slot.fragment].newest_merged
-        others = sum(session in before and session not in now for session in slot.ready)
-        return len(now) / (len(now) + others)
+    def _work(self, contribution: Contribution, slot: Slot) -> Work:
+        announce, member = contribution.announce, self._member(contribution)
+        rounds = self._rounds(member, slot)
+        if slot.exact and rounds == 1 and slot.fragment in member.last_work and self._config.weighting == "auto":
+            # Only a few steps are left in the final round. By their size, old work of others would outweigh them.
+            return member.last_work[slot.fragment][1]
+        data_weight = (announce.counters.data_weight or 1.0) if self._ctx.private else 0.0
+        return Work(announce.c_steps, announce.c_tokens, rounds, data_weight)
+
+    def _rounds(self, member: Member, slot: Slot) -> float:
+        since, _ = member.last_work.get(slot.fragment, (member.first_slot, None))
+        return max(1.0, (slot.number - since) / self._config.fragments)
+
+    def _member(self, contribution: Contribution) -> Member:
+        member = self._roster.by_session(contribution.session)
+        assert member is not None, "a session outlives its open contributions"
+        return member
 
     def _check_norms(self, slot: Slot) -> list[Contribution]:
         """Return the contributions that may be merged, in id order, and end the others."""
@@ -211,7 +233,8 @@ class Merging:
             session: newest[session] for session in sorted(newest) if self._roster.by_session(session)
         }
         self._warn_of_idle(slot.inputs)
-        for contribution in slot.inputs:
+        for contribution, work in zip(slot.inputs, slot.works, strict=True):
+            self._member(contribution).last_work[slot.fragment] = slot.number, work
             self._outcomes.merged(contribution)
         self._fragments.publish(slot.fragment)
         self._fragments.send_everyone(slot.fragment)
@@ -220,9 +243,7 @@ class Merging:
     def _warn_of_idle(self, merged: Sequence[Contribution]) -> None:
         norms = [contribution.step_norm(self._config.norm_steps_max) for contribution in merged]
         for index, contribution in enumerate(merged):
-            member = self._roster.by_session(contribution.session)
-            assert member is not None, "a session outlives its open contributions"
-            warn_of_idle(self._ctx, member, norms[index], norms[:index] + norms[index + 1 :])
+            warn_of_idle(self._ctx, self._member(contribution), norms[index], norms[:index] + norms[index + 1 :])
 
     def _failed(self, slot: Slot, event: DiskFailed) -> None:
         if slot.state == "staging":

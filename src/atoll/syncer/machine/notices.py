@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from atoll.protocol.messages import Advice
-from atoll.protocol.notice_rules import STEPS_MIN, is_idle, other_units, other_weights, same_order
+from atoll.protocol.notice_rules import LOSS_JUMP_MIN, is_idle, other_weights, same_order
 from atoll.storage.records import WASTED
 from atoll.syncer.machine.context import Context
 
@@ -14,30 +14,18 @@ if TYPE_CHECKING:
     from atoll.syncer.machine.members import Member, Roster
 
 
-def _tokens_per_step(member: Member) -> float | None:
-    received = member.account.received
-    return received.tokens / received.steps if received.steps >= STEPS_MIN else None
-
-
-def warn_of_units(ctx: Context, roster: Roster, member: Member) -> None:
-    """Warn once per session if it counts far more or far fewer tokens per step than the others."""
-    own, steps = _tokens_per_step(member), member.account.received.steps
-    if own is None or member.units_warned or steps < member.units_from_steps:
+def warn_of_loss_jumps(ctx: Context, roster: Roster, member: Member, ratio: float) -> None:
+    """Warn once per session if updates raise a learner's loss by `ratio`, although the data is declared as shared."""
+    if ratio < LOSS_JUMP_MIN or member.jumps_warned or ctx.fleet.data != "shared" or len(roster.ready()) < 2:
         return
-    member.units_from_steps = steps + steps // 4
-    others = [(m, each) for m in roster if m is not member and (each := _tokens_per_step(m)) is not None]
-    middle = other_units(own, [each for _, each in others])
-    if middle is None:
-        return
-    member.units_warned = True
-    reference = "the others"
-    if len(others) == 1:  # either of the two may be wrong, so one notice covers both
-        [(other, _)] = others
-        other.units_warned, reference = True, f"learner {other.session.name}"
-    ctx.notice(
-        f"learner {member.session.name} counts {own:.6g} tokens per step, {reference} {middle:.6g}; tokens are merge "
-        "weights, so with similar batches all learners must pass the same unit to `step(tokens)`"
+    member.jumps_warned = True
+    text = (
+        f"the loss of learner {member.session.name} jumps by {ratio - 1:.0%} after each update, so its data probably "
+        "differs from the others'. If each site has its own data, start a new run with shared=False in atoll.join or "
+        "AtollCallback on all sites; otherwise the model neglects the data of weaker machines"
     )
+    ctx.notice(text, WASTED)
+    ctx.send(member.stream, Advice(text))
 
 
 def warn_of_same_data(ctx: Context, roster: Roster, member: Member) -> None:

@@ -12,12 +12,14 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from atoll.common.state_machine import Table
-from atoll.protocol.messages import SessionId, Version
+from atoll.protocol.messages import Version
 from atoll.protocol.reasons import Reason
 from atoll.storage.records import ClosedLine, Computed, MergedContribution, SlotLine, StagedFile
 from atoll.syncer.machine.contributions import Contribution
 from atoll.syncer.machine.events import MergeDone, OuterRates
+from atoll.syncer.machine.members import Member
 from atoll.syncer.machine.shards import Answer
+from atoll.syncer.machine.weighting import Weighted, Work
 
 COSINE_DECIMALS = 4
 """Precision of cosines on the tape."""
@@ -83,10 +85,13 @@ class Slot:
     """Whether it belongs to the final round, whose updates are in fp32 (R22)."""
     rates: OuterRates | None = None
     """Rates that were set when the slot reached its quorum."""
-    ready: tuple[SessionId, ...] = ()
+    ready: tuple[Member, ...] = ()
     """Learners that were ready when it closed."""
-    share: float = 1.0
-    """Part of the active learners that it merges."""
+    works: list[Work] = field(default_factory=list)
+    """Size of each input."""
+    weighted: Weighted | None = None
+    batch_tokens: float = 0.0
+    """The run's batch when the inputs were weighted."""
 
     @property
     def written(self) -> bool:
@@ -119,6 +124,8 @@ def slot_line(slot: Slot, before: Version, version: Version, now_ns: int) -> Slo
             held_ns=slot.held_ns,
             usual_norm=slot.usual_norm,
         )
+    assert slot.weighted is not None
+    weights, rates = slot.weighted
     cosines = [_rounded(each) for each in done.cosines] or [None] * len(slot.inputs)
     return SlotLine(
         now_ns,
@@ -126,7 +133,7 @@ def slot_line(slot: Slot, before: Version, version: Version, now_ns: int) -> Slo
         slot.fragment,
         before,
         version,
-        tuple(_merged(c, cosine) for c, cosine in zip(slot.inputs, cosines, strict=True)),
+        tuple(_merged(*each) for each in zip(slot.inputs, slot.works, weights, cosines, strict=True)),
         slot.staged,
         done.update_hash,
         done.delta_norm,
@@ -137,7 +144,10 @@ def slot_line(slot: Slot, before: Version, version: Version, now_ns: int) -> Slo
         slot.held_ns,
         slot.exact,
         slot.usual_norm,
-        slot.share,
+        rates.scale,
+        rates.lr,
+        rates.momentum,
+        slot.batch_tokens,
     )
 
 
@@ -145,16 +155,18 @@ def _rounded(cosine: float | None) -> float | None:
     return None if cosine is None else round(cosine, COSINE_DECIMALS)
 
 
-def _merged(c: Contribution, cosine: float | None) -> MergedContribution:
+def _merged(c: Contribution, work: Work, weight: float, cosine: float | None) -> MergedContribution:
     return MergedContribution(
         c.id,
         c.announce.anchor,
         c.announce.c_steps,
         c.announce.c_tokens,
         c.announce.own_step,
-        c.weight,
+        weight,
         c.hash,
         c.norm,
         cosine,
         Computed(c.announce.counters.steps, c.announce.counters.tokens, c.announce.counters.loss_sum),
+        work.data_weight,
+        c.upload_ns,
     )

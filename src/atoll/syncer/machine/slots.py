@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from atoll.common.state_machine import Average
-from atoll.protocol.messages import Finishing, Pace, SessionId
-from atoll.protocol.notice_rules import is_power_of_two, larger_quorum
+from atoll.protocol.messages import Finishing, Pace, Progress, SessionId
+from atoll.protocol.notice_rules import is_power_of_two
 from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.protocol.token_units import stride_of
 from atoll.storage.records import QuorumLine, RunState
 from atoll.syncer.machine import slot_rules
 from atoll.syncer.machine.context import Context
@@ -21,6 +22,7 @@ from atoll.syncer.machine.fragments import CommittedFragments
 from atoll.syncer.machine.members import Member, Roster
 from atoll.syncer.machine.merging import Merging
 from atoll.syncer.machine.outcomes import Outcomes
+from atoll.syncer.machine.progress import RunProgress
 from atoll.syncer.machine.shards import Shards
 from atoll.syncer.machine.slot import Slot, closed_line, slot_line
 from atoll.syncer.machine.tuning import tuned
@@ -47,8 +49,8 @@ class SlotEngine:
         """The newest slot that has closed."""
         self.last = config.slots
         """N: the run ends after this slot."""
-        self.tuned = config
-        """The settings with the operators' changes, for slots without a quorum so far."""
+        self.progress = RunProgress(ctx, roster)
+        self._closed_progress = 0.0
         self.live: dict[int, Slot] = {}
         """Unsettled slots by number."""
         self.merging = Merging(ctx, self.live, roster, fragments, outcomes, shards)
@@ -72,8 +74,9 @@ class SlotEngine:
         Slots that had begun are recorded as empty, and no slot number is used twice (R11).
         """
         self.last = self.last if standing.last < 0 else standing.last
-        self.tuned = tuned(self._config, dict(standing.changes)) if standing.changes else self._config
+        self._ctx.tuned = tuned(self._config, dict(standing.changes)) if standing.changes else self._config
         self.reached = self.closed = min(standing.reached, self.last)
+        self.progress.done = self._closed_progress = standing.progress
         for number in standing.unsettled:
             if number <= self.last:
                 slot = Slot(number, self._config.fragment_of(number))
@@ -82,7 +85,7 @@ class SlotEngine:
 
     def tune(self, changes: Mapping[str, int | float]) -> None:
         """Change the settings of slots without a quorum so far. Raises ConfigError if they contradict each other."""
-        self.tuned, self._without_quorum = tuned(self.tuned, changes), None
+        self._ctx.tuned, self._without_quorum = tuned(self._ctx.tuned, changes), None
 
     # ------------------------------------------------------------ figures
 
@@ -97,10 +100,10 @@ class SlotEngine:
         return not self.live
 
     def quorum_size(self) -> int:
-        return self.tuned.quorum_of(len(self._roster.ready()))
+        return self._ctx.tuned.quorum_of(len(self._roster.ready()), self._roster.behind())
 
     def _rates(self) -> OuterRates:
-        return OuterRates(self.tuned.outer_lr, self.tuned.outer_momentum)
+        return OuterRates(self._ctx.tuned.outer_lr, self._ctx.tuned.outer_momentum)
 
     def _step_ns(self) -> int:
         """Return the step time of the K-th fastest ready learner, or a lease while none is known."""
@@ -112,10 +115,14 @@ class SlotEngine:
     def tick(self, member: Member, new_steps: int) -> None:
         """Advance a learner's clock by a report: c = min(max(c + n, T*s), (T+1)*s).
 
+        n counts steps of the run, so that quick steps on small batches do not shorten the run (R32).
+
         The first reports after an absence set it to T*s, like a newcomer's. While few learners are back K_eff is small,
         and the surplus of each one that returns would otherwise fill a slot of its own.
         """
         steps, self._without_quorum = self._config.slot_steps, None
+        stride = member.stride = stride_of(member.batch_tokens, self._ctx.batch_tokens)
+        new_steps = member.reported_steps // stride - (member.reported_steps - new_steps) // stride
         if member.clock_restarts:
             # Reports that were queued during the outage arrive together.
             queued_ns = self._config.heartbeat_interval_ns
@@ -188,6 +195,9 @@ class SlotEngine:
         self.live[number] = slot
         self.reached = number
         self._first_clock_ns = None
+        self.progress.reach(number, self._step_ns())
+        if self.progress.done >= 1:
+            self.last = number
         self._ctx.write(
             QuorumLine(
                 now_ns,
@@ -199,7 +209,9 @@ class SlotEngine:
                 self._step_ns(),
                 int(self._xi_quorum.get()),
                 int(self._xi_sync.get()),
-            )
+                self.progress.done,
+            ),
+            sync=number == self.last,  # learners stop training, so the next syncer must end with this slot too
         )
 
     def _grace_ns(self) -> int:
@@ -209,7 +221,7 @@ class SlotEngine:
         if config.locked or step_ns is None:
             return 0
         waits_ns = self._xi_quorum.get() + self._xi_sync.get()
-        return int(slot_rules.grace_ns(step_ns, waits_ns, factor=self.tuned.grace_factor, overlap=config.overlap))
+        return int(slot_rules.grace_ns(step_ns, waits_ns, factor=self._ctx.tuned.grace_factor, overlap=config.overlap))
 
     def _contribution_to(self, member: Member, number: int) -> Contribution | None:
         """Return the member's open contribution to slot `number`, if there is one."""
@@ -260,7 +272,7 @@ class SlotEngine:
         regular = slot.state == "grace"
         slot.move("closed")
         slot.closed_ns = now_ns
-        slot.ready = tuple(member.session for member in self._roster.ready())
+        slot.ready = tuple(self._roster.ready())
         self.closed = max(self.closed, slot.number)
         self._ctx.write(closed_line(slot, Reason(reason), len(self._roster.present())))
         if regular:
@@ -271,7 +283,7 @@ class SlotEngine:
         now_ns = self._ctx.now_ns
         if self._closed_at_ns:  # a restarted syncer has closed none yet
             self._interval.add_steady(now_ns - self._closed_at_ns, self._step_ns())
-        self._closed_at_ns = now_ns
+        self._closed_at_ns, self._closed_progress = now_ns, self.progress.done
         slack_ns = max(0, slot.quorum_ns + slot.grace_ns - now_ns)
         for member in self._roster.present():
             self._send_pace(member, slot.number, slack_ns)
@@ -290,7 +302,7 @@ class SlotEngine:
         if count == SAME_LEARNER_ROUNDS * self._config.fragments:
             self._ctx.notice(
                 f"learner {session.name} alone filled the last {count} slots although others are ready; check their "
-                f"links, or start the next run with {larger_quorum(self._config, self.quorum_size())}"
+                "links and step times in `atoll status`"
             )
 
     def _all_open(self) -> list[Contribution]:
@@ -331,7 +343,8 @@ class SlotEngine:
                 return False
             enough_ns, end_ns = self._collect_deadlines(slot)
             complete = sum(c.complete for c in slot.participants)
-            enough = complete >= min(self.quorum_size(), len(slot.participants))
+            # Slow learners count here: they do not delay the pace, but their uploads get the usual time.
+            enough = complete >= min(self._ctx.tuned.quorum_of(len(self._roster.ready())), len(slot.participants))
             now_ns = self._ctx.now_ns
             if now_ns < end_ns and not (enough and now_ns >= enough_ns):
                 return False
@@ -365,7 +378,12 @@ class SlotEngine:
 
     def _send_pace(self, member: Member, slot: int, slack_ns: int) -> None:
         age_ns = self._ctx.now_ns - member.echo_at_ns
-        self._ctx.send(member.stream, Pace(slot, self.interval_ns, slack_ns, member.echo_ns, age_ns))
+        pace = Pace(slot, self.interval_ns, slack_ns, member.echo_ns, age_ns, self.progress_for(member))
+        self._ctx.send(member.stream, pace)
+
+    def progress_for(self, member: Member) -> Progress:
+        """Return the progress at the newest closed slot."""
+        return self.progress.message(member, self._closed_progress)
 
     def next_deadline_ns(self) -> int | None:
         """Return when a slot may next change because of time alone."""

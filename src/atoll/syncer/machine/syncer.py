@@ -2,8 +2,8 @@
 
 The parts are members (members.py), contributions and their outcomes (incoming.py, outcomes.py), fragments
 (fragments.py), version 0 (seeding.py), slots (slots.py, merging.py) and the phases of the run (finish.py). handshake.py
-decides who may join. This file handles sessions and the remaining messages of learners, and has the loop that advances
-every part until nothing changes.
+decides who may join, and fleet.py compares unequal learners. This file handles sessions and the remaining messages of
+learners, and has the loop that advances every part until nothing changes.
 """
 
 from __future__ import annotations
@@ -66,11 +66,12 @@ from atoll.syncer.machine.events import (
     SyncerEvent,
 )
 from atoll.syncer.machine.finish import Finish
+from atoll.syncer.machine.fleet import Fleet
 from atoll.syncer.machine.fragments import CommittedFragments
 from atoll.syncer.machine.handshake import Handshake
 from atoll.syncer.machine.incoming import IncomingContributions
 from atoll.syncer.machine.members import Member, Roster
-from atoll.syncer.machine.notices import warn_of_another_base, warn_of_same_data, warn_of_units
+from atoll.syncer.machine.notices import warn_of_another_base, warn_of_loss_jumps, warn_of_same_data
 from atoll.syncer.machine.outcomes import Outcomes
 from atoll.syncer.machine.seeding import Seeding
 from atoll.syncer.machine.shards import Join, Shards, only
@@ -100,6 +101,7 @@ class Syncer:
         self._config = config
         self._layout = layout
         self.roster = Roster(self._ctx)
+        self._fleet = Fleet(self._ctx, self.roster)
         self.fragments = CommittedFragments(self._ctx, self.roster)
         self._admission = Admission(self._ctx, self.roster, memory_bytes)
         outcomes = Outcomes(self._ctx, self.roster, self._admission)
@@ -233,6 +235,7 @@ class Syncer:
     def _resume_run(self, standing: RunState, committed: Sequence[CommittedFragment], *, lost: bool) -> None:
         """Continue the run after a restart of the syncer. Averages of waits and steps start again."""
         self.data.restore(standing.data)
+        self._ctx.fleet, self.roster.ended_tokens = standing.fleet, standing.ended_tokens
         last = self._config.slots if standing.last < 0 else standing.last
         reached = min(standing.reached, last)
         self._ctx.write(ResumedLine(self._ctx.now_ns, self.roster.epoch, reached))
@@ -305,6 +308,7 @@ class Syncer:
                 self.fragments.newest_merged(member.session),
                 () if resumed else tuple((tensor.name, tensor.value) for tensor in self._layout.constants),
                 shards=self.shards.count,
+                progress=self.slots.progress_for(member),
             ),
         )
         if self.seeded:
@@ -390,23 +394,32 @@ class Syncer:
             self._expel(member, fault)
         return not fault
 
+    def _check_data(self, member: Member, counters: Counters) -> bool:
+        """Refuse a learner for good if its kind of data is not the run's (R34). Return whether it may stay."""
+        fault = self._fleet.data_fault(member.session.name, counters)
+        if fault:
+            self._ctx.notice(fault)
+            self._end_session(member, Reason(ReasonCode.OTHER_DATA), Refuse("data", fault))
+        return not fault
+
     def _on_report(self, member: Member, message: Report) -> None:
         if not (self.seeded or self._seeding.recovering):
             self._expel(member, "it reported before version 0 was committed")
             return
-        if not self._receive(member, message.counters):
+        if not self._receive(member, message.counters) or not self._check_data(member, message.counters):
             return
         member.timings = message.timings
         member.echo_ns, member.echo_at_ns = message.sent_ns, self._ctx.now_ns
         self.roster.advance(member, message.counters.steps, waiting=False)
         new_steps = self.roster.reported(member, message.counters.steps)
+        self._fleet.reported(member, new_steps)
         self.slots.tick(member, new_steps)
         self._write_report(member)
         self._ctx.write_rows(member.session, message.counters.rows)
         if message.metrics:
             self._ctx.write(MetricsLine(self._ctx.now_ns, member.session, dict(message.metrics)))
         member.batches, member.frozen = message.batches, message.frozen
-        warn_of_units(self._ctx, self.roster, member)
+        warn_of_loss_jumps(self._ctx, self.roster, member, message.loss_jump)
         warn_of_same_data(self._ctx, self.roster, member)
         warn_of_another_base(self._ctx, self.roster, member)
 
@@ -420,6 +433,7 @@ class Syncer:
                 received.tokens,
                 received.loss_sum,
                 member.clock,
+                member.stride,
             )
         )
 
@@ -434,6 +448,8 @@ class Syncer:
             self._ctx.act(CloseStream(stream))
 
     def _on_announce(self, member: Member, message: Announce) -> None:
+        if not self._check_data(member, message.counters):
+            return
         fault = self._incoming.announced(member, message)
         if fault:
             self._expel(member, fault)

@@ -22,7 +22,7 @@ from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Version
 from atoll.storage.records import StagedFile
 from atoll.storage.staged_files import Staging, open_staged, remove_older
-from atoll.syncer.machine.events import Merge, MergeDone, Publish, SeedStaged
+from atoll.syncer.machine.events import Merge, MergeDone, OuterRates, Publish, SeedStaged
 from atoll.syncer.shard.arrivals import norm, values_of
 from atoll.syncer.shard.versions import NOTHING, CommittedVersion, TemporaryFile, Update
 from atoll.tensors import kernels, kernels_numpy
@@ -171,8 +171,8 @@ class Merger:
         state, grid, kind = self.states[action.fragment], self.grids[action.fragment], self._config.payload
         assert state.version == action.base, f"fragment {action.fragment} is at {state.version}, not {action.base}"
         shares = normalised([each.weight for each in sent])
-        mixes = self._mixes(action.fragment, sent, shares)
-        rates = action.rates or (self._config.outer_lr, self._config.outer_momentum)
+        mixes = self._mixes(action.fragment, sent, shares, action.rates)
+        rates = action.rates.lr, action.rates.momentum
 
         def step(index: int) -> _Values:
             found = grid.ranges[index]
@@ -189,7 +189,7 @@ class Merger:
             return MergeDone(action.slot, False, update_hash, len(update.data), 0.0)
         return _figures(MergeDone(action.slot, True, update_hash, len(update.data), 0.0), rows, sent)
 
-    def _mixes(self, fragment: int, sent: Sequence[Sent], shares: Sequence[float]) -> list[Mix]:
+    def _mixes(self, fragment: int, sent: Sequence[Sent], shares: Sequence[float], rates: OuterRates) -> list[Mix]:
         """Apply the merge rule to every parameter of the fragment (docs/ARITHMETIC.md, section 6)."""
         tensors = self._layout.fragments[fragment].parameters.tensors
         norms = [tuple(each.norms[index] for each in sent) for index in range(len(tensors))]
@@ -197,14 +197,15 @@ class Merger:
         factors = [rule.coefficients(shares, own) for rule, own in zip(rules, norms, strict=True)]
         scaled = {index: factors[index] for index, rule in enumerate(rules) if rule.scale is not None}
         lengths = self._lengths(fragment, sent, scaled)
+        gain = rates.embedding_gain if MERGE_RULES[self._config.merge].scale else 1.0
         mixes = []
         for index, rule in enumerate(rules):
             if rule.scale is None:
-                mixes.append(Mix(factors[index], 1.0))
+                mixes.append(Mix(factors[index], gain * rates.scale))
             elif lengths[index] < kernels_numpy.CANCELLED_BELOW:
                 mixes.append(Mix((), 0.0))
             else:
-                mixes.append(Mix(factors[index], rule.scale(shares, norms[index], lengths[index])))
+                mixes.append(Mix(factors[index], rule.scale(shares, norms[index], lengths[index]) * rates.scale))
         return mixes
 
     def _lengths(self, fragment: int, sent: Sequence[Sent], factors: dict[int, tuple[float, ...]]) -> dict[int, float]:

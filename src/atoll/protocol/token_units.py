@@ -1,0 +1,36 @@
+"""Compares a learner's tokens per step with the run's batch (R32). A batch of 0 is not known yet."""
+
+from __future__ import annotations
+
+from math import ceil
+
+UNITS_FACTOR = 50
+"""Ratio of two batches that suggests different units, such as tokens and rows."""
+SIMILAR_FACTOR = 1.5
+"""Ratio below which two batches count as equal, because padding makes them vary."""
+
+
+def stride_of(own_tokens: float, batch_tokens: float) -> int:
+    """Return how many of a learner's steps make one step of the run: several if its batch is smaller."""
+    if not own_tokens or batch_tokens < SIMILAR_FACTOR * own_tokens:
+        return 1
+    return ceil(batch_tokens / own_tokens)
+
+
+def token_worth(own_tokens: float, batch_tokens: float) -> float:
+    """Return the factor of a learner's tokens in weights and budget: 1, unless it seems to count another unit."""
+    return batch_tokens / own_tokens if own_tokens > UNITS_FACTOR * batch_tokens > 0 else 1.0
+
+
+def units_problem(name: str, own_tokens: float, batch_tokens: float) -> str:
+    """Return a warning with remedies if a learner seems to count another unit; otherwise ""."""
+    if not (own_tokens and batch_tokens) or 1 / UNITS_FACTOR <= own_tokens / batch_tokens <= UNITS_FACTOR:
+        return ""
+    seen = f"learner {name} reports {own_tokens:,.0f} tokens per step, but the run's batch is {batch_tokens:,.0f}"
+    remedy = "check that all learners pass the same unit to step(tokens)"
+    if own_tokens < batch_tokens:
+        return f"{seen}, so its steps count for little; {remedy}"
+    return (
+        f"{seen}, so each of its steps counts as one batch; {remedy}. If its batch really is that large, run "
+        f"`atoll set RUN batch-tokens={own_tokens:.0f}`"
+    )

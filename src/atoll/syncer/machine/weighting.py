@@ -1,0 +1,121 @@
+"""Weights of the contributions in a merge, and the size of its outer step (R17).
+
+The aim is that no machine makes the model worse. docs/QUALITY.md has the trials behind each choice, and
+docs/ARITHMETIC.md the order of the operations.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import fsum, sqrt
+from typing import NamedTuple
+
+from atoll.protocol.config import AUTO_RATE
+from atoll.protocol.token_units import token_worth
+from atoll.syncer.machine.events import OuterRates
+
+FRESH_ROUNDS = 6
+"""Work of more rounds loses weight, so that a learner that was offline does not repeat the others' progress."""
+WARMUP_ROUNDS = 8
+"""Rounds in which the outer momentum grows from 0. The first deltas are large, and momentum would overshoot."""
+LR_FIRST, LR = 0.8, 0.6
+"""Outer rate before and after the warm-up. It starts higher, or short runs would fall behind a single machine."""
+MOMENTUM_ONE, MOMENTUM_MAX = 0.55, 0.8
+"""Outer momentum after the warm-up for one learner, and its limit for many."""
+PAPER_LR, PAPER_MOMENTUM = 0.7, 0.5
+"""Outer rates that were tuned with the paper's weights."""
+EMBEDDING_GAIN_MAX = 1.5
+
+
+class Work(NamedTuple):
+    """The size of one contribution."""
+
+    steps: int
+    tokens: int
+    rounds: float
+    """Rounds since its learner was last merged into this fragment, or joined; at least 1."""
+    data_weight: float = 0.0
+    """Weight of its private data; 0: shared data."""
+
+    @property
+    def freshness(self) -> float:
+        """Factor of its weight for its age. It falls faster than the length of a delta can grow."""
+        ratio = min(1.0, FRESH_ROUNDS / self.rounds)
+        return ratio * ratio
+
+
+class Absent(NamedTuple):
+    """A ready learner that is missing from a merge."""
+
+    last: Work
+    """Its newest merged contribution to this fragment."""
+    rounds: float
+    """Rounds that its next contribution will span at least."""
+
+
+class Weighted(NamedTuple):
+    """The numbers of one merge."""
+
+    weights: list[float]
+    rates: OuterRates
+
+    def with_settings(self, settings: OuterRates) -> Weighted:
+        """Return these numbers with the outer rate and momentum that the user has set, if any."""
+        lr = self.rates.lr if settings.lr == AUTO_RATE else settings.lr
+        momentum = self.rates.momentum if settings.momentum == AUTO_RATE else settings.momentum
+        return self._replace(rates=self.rates._replace(lr=lr, momentum=momentum))
+
+
+def weigh(present: Sequence[Work], absent: Sequence[Absent], batch_tokens: float, run_rounds: float) -> Weighted:
+    """Return the default weights and rates. batch_tokens: the run's batch, or 0. run_rounds: rounds so far.
+
+    Learners that take turns each bring the steps of several rounds, and their sum would overshoot. So the merged delta
+    is scaled by this merge's share of the fleet's *influence*. Weak and rarely merged learners have little influence,
+    so their absence does not shorten the step of the others.
+    """
+    works = [*present, *(each.last for each in absent)]
+    if present[0].data_weight:
+        weights = influences = [work.data_weight * work.freshness for work in works]
+    else:
+        weights = _machine_weights(works, batch_tokens)
+        rounds = [work.rounds for work in present] + [max(each.last.rounds, each.rounds) for each in absent]
+        influences = [(weight / span) * (weight / span) for weight, span in zip(weights, rounds, strict=True)]
+    weights = weights[: len(present)]
+    share = fsum(influences[: len(present)]) / fsum(influences)
+    # The mean of n independent deltas has 1/sqrt(n) of their noise, which leaves room for longer steps.
+    root_n = fsum(weights) / sqrt(fsum(weight * weight for weight in weights))
+    warm = min(1.0, run_rounds / WARMUP_ROUNDS)
+    lr = LR_FIRST + warm * (LR - LR_FIRST)
+    momentum = warm * min(MOMENTUM_MAX, 1 - (1 - MOMENTUM_ONE) / sqrt(root_n))
+    scale = share if present[0].data_weight else share * _stretch(present, weights)
+    return Weighted(weights, OuterRates(lr, momentum, scale, min(EMBEDDING_GAIN_MAX, root_n)))
+
+
+def _stretch(present: Sequence[Work], weights: Sequence[float]) -> float:
+    """Return the factor that restores the length of the heaviest delta after averaging it with shorter ones."""
+    mean_steps = fsum(weight * work.steps for weight, work in zip(weights, present, strict=True)) / fsum(weights)
+    heaviest = present[weights.index(max(weights))]
+    return sqrt(max(1.0, heaviest.steps / heaviest.rounds / mean_steps))
+
+
+def _machine_weights(works: Sequence[Work], batch_tokens: float) -> list[float]:
+    """Return tokens per round, reduced for old work and for learners that make fewer steps than the fastest.
+
+    A slow learner's delta is short. With a weight that only followed its tokens, it would shorten the merged delta by
+    more than it improves the direction.
+    """
+    pace = max(min(work.steps, work.tokens / (batch_tokens or 1.0)) / work.rounds for work in works)
+    return [
+        token_worth(work.tokens / work.steps, batch_tokens)
+        * (work.tokens / work.rounds)
+        * min(1.0, work.steps / work.rounds / pace)
+        * work.freshness
+        for work in works
+    ]
+
+
+def weigh_as_paper(present: Sequence[Work], absent: Sequence[Absent]) -> Weighted:
+    """Return the weights of arXiv 2604.21428: tokens times tokens per step. All learners have equal influence."""
+    weights = [work.tokens * (work.tokens / work.steps) for work in present]
+    share = len(present) / (len(present) + len(absent))
+    return Weighted(weights, OuterRates(PAPER_LR, PAPER_MOMENTUM, share))

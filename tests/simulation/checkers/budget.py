@@ -1,0 +1,79 @@
+"""Progress never falls, a budget is spent neither early nor late, and a run has one kind of data (R33, R34)."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING
+
+from atoll.protocol.messages import SessionId
+from atoll.storage.records import FleetLine, QuorumLine, Record, SessionEndLine, SlotLine
+
+if TYPE_CHECKING:
+    from atoll.plan.simulator.learner import SimLearner
+    from tests.simulation.world import World
+
+
+class Budget:
+    """Compares the progress on the tape with the merged tokens and with the learners' own counters."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._data = ""
+        self._progress = 0.0
+        self._merged: Counter[SessionId] = Counter()
+        """Tokens of each open session, summed over the fragments."""
+        self._ended = 0.0
+        self._floors = [0.0]
+        """Merged share of the budget at each quorum."""
+        self._seen: dict[SessionId, float] = {}
+
+    @property
+    def private(self) -> bool:
+        return self._data in ("private", "weighted")
+
+    def read(self, record: Record) -> None:
+        match record:
+            case FleetLine():
+                assert self._data in ("", record.data), f"the run's data was {self._data}, and is {record.data}"
+                self._data = record.data
+            case SlotLine():
+                for merged in record.merged:
+                    assert bool(merged.data_weight) == self.private, f"{merged.id} has the wrong kind of weight"
+                    self._merged[merged.id.session] += merged.c_tokens
+            case SessionEndLine():
+                worth = self._worth(record.tokens / max(1, record.steps))
+                trained = self._merged.pop(record.session, 0) + sum(record.overwritten)
+                self._ended += worth * trained / self._world.config.fragments
+            case QuorumLine():
+                assert self._progress <= record.progress <= 1, f"progress {record.progress} after {self._progress}"
+                if self._world.config.tokens:
+                    self._check_spent(record)
+                self._progress = record.progress
+
+    def _worth(self, own_batch: float) -> float:
+        batch = self._world.checkers.shadow.batch_tokens
+        return batch / own_batch if own_batch > 50 * batch > 0 else 1.0
+
+    def _check_spent(self, line: QuorumLine) -> None:
+        config, ready = self._world.config, {member.session for member in self._world.checkers.shadow.ready()}
+        least = most = self._ended
+        for learner in self._world.sessions:
+            worth, merged = self._worth(learner.agent.spec.tokens), self._merged[learner.session] / config.fragments
+            least += worth * merged
+            ledger = learner.core.ledger
+            overwritten = sum(each.overwritten for each in ledger.fragments) / config.fragments
+            most += worth * (ledger.tokens if learner.session in ready else merged + overwritten)
+            ready.discard(learner.session)
+        if not ready:  # otherwise a rogue peer reports tokens that no learner has computed
+            limit = max(self._progress, most / config.tokens) + 1e-9
+            assert line.progress <= limit, f"progress {line.progress} counts lost work; at most {limit}"
+        # A merge counts when its commit is confirmed, which is at most a round after its line was written.
+        self._floors.append(min(1.0, least / config.tokens))
+        if line.slot > 2 * config.fragments:
+            floor = self._floors[-1 - config.fragments]
+            assert line.progress >= floor - 1e-9, f"progress {line.progress}, but {floor} of the budget is merged"
+
+    def passed(self, learner: SimLearner) -> None:
+        """Check a learner's progress after a step."""
+        before, self._seen[learner.session] = self._seen.get(learner.session, 0.0), learner.core.progress
+        assert before <= learner.core.progress <= 1, f"{learner.session}: progress fell from {before}"
