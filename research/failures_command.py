@@ -34,7 +34,7 @@ class Train:
     away: int = 20
     """Steps until it is back."""
     quorum: int = 0
-    """K: learners that a merge needs; 0: half of those that are ready."""
+    """K: learners that a merge needs; 0: the default."""
     no_grace: bool = False
     """Slots close at once when they have their quorum."""
     sweep: bool = False

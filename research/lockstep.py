@@ -16,15 +16,17 @@ from collections.abc import Callable, Iterator
 from copy import deepcopy
 from dataclasses import dataclass
 
+import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
 from atoll.protocol.config import INTERVAL, RunConfig
+from atoll.syncer.machine.weighting import Work, weigh
 from atoll.tensors.layout import Layout, fragments_of, make_layout
 from atoll.tensors.names import parameters_by_name, specs_of
 from research.outer import nesterov
-from research.recipe.data import Corpus, generator_of, shard_of
+from research.recipe.data import Corpus
 from research.recipe.evaluate import evaluate
 from research.recipe.model import ByteModel
 from research.recipe.muon import ADAMW_SHARE, MUON_LR, hidden_matrices, orthogonal
@@ -191,10 +193,12 @@ class Syncer:
             start = self._fragments[-1].stop if self._fragments else 0
             self._fragments.append(slice(start, start + fragment.size))
         self._sent: tuple[slice, Tensor] | None = None
+        self._steps = 0
 
     def after_step(self, steps: int) -> None:
         """Apply the update that is on its way, and merge the fragment that is due. steps: done so far."""
         self._apply()
+        self._steps = steps
         slot, rest = divmod(steps, self._config.slot_steps)
         if not rest:
             self._merge(self._fragments[self._config.fragment_of(slot)])
@@ -207,8 +211,9 @@ class Syncer:
     def _merge(self, part: slice) -> None:
         sent_MP = wire(self._theta_MP[:, part] - self._anchor_P[part])
         delta_P = -sent_MP.mean(0)
-        rates = {"lr": self._config.outer_lr, "mu": self._config.outer_momentum}
-        merged = nesterov(self.model_P[part], self._momentum_P[part], delta_P, **rates)
+        works = [Work(steps=1, tokens=1, rounds=1.0)] * len(sent_MP)
+        rates = weigh(works, [], 0.0, self._steps / self._config.interval).rates
+        merged = nesterov(self.model_P[part], self._momentum_P[part], delta_P, lr=rates.lr, mu=rates.momentum)
         self.model_P[part], self._momentum_P[part] = merged
         self._sent = part, sent_MP
 
@@ -237,18 +242,13 @@ def copy_into(values_P: Tensor, model: ByteModel, layout: Layout) -> ByteModel:
 
 
 def draw(corpus: Corpus, plan: Plan) -> tuple[Tensor, Tensor]:
-    """All shards end to end, uint8 [n], and each learner's window starts, int64 [M, S, B].
+    """The training text, uint8 [n], and each learner's window starts, int64 [M, S, B].
 
-    The windows are those of `recipe.data.batches` for seed 0.
+    The windows are those of `trial.Reader` for seed 0.
     """
-    shards = [shard_of(corpus, learner_index=index, learners=plan.learners) for index in range(plan.learners)]
-    starts, offset = [], 0
-    for index, shard in enumerate(shards):
-        chance = generator_of(0, f"l{index}", 1)
-        drawn = chance.integers(0, len(shard) - plan.length, size=(plan.steps, plan.windows))
-        starts.append(torch.from_numpy(offset + drawn))
-        offset += len(shard)
-    return torch.cat([torch.from_numpy(shard) for shard in shards]), torch.stack(starts)
+    count, shape = len(corpus.train) - plan.length, (plan.steps, plan.windows)
+    starts = [np.random.default_rng([0, index, 0]).integers(0, count, shape) for index in range(plan.learners)]
+    return torch.tensor(corpus.train), torch.from_numpy(np.stack(starts))
 
 
 def train(plan: Plan, model: ByteModel, corpus: Corpus) -> Iterator[float]:

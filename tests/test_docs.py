@@ -93,8 +93,7 @@ def test_no_placeholder_is_left_in_what_people_read() -> None:
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("[!L]*.md"))]
 MEANINGS = {
-    "QUALITY.md": {"RDA": "radial-directional averaging", "H = 24": "merged every"},
-    "WATCH.md": {"rda": "radial-directional averaging"},
+    "QUALITY.md": {"RDA": "radial-directional averaging"},
     "ARCHITECTURE.md": {"anchor": "as it last received it", "quorum": "enough learners", "fragments": "cut into"},
 }  # fmt: skip
 NOT_UNDERSTOOD = (

@@ -1,25 +1,19 @@
-"""docs/quality.sh has the command of every trial, none too many, and docs/QUALITY.md the tables that follow."""
+"""benchmarks/speedup.py computes speedup correctly, and the pages show its stored results."""
 
 from __future__ import annotations
 
 import importlib
 import math
-import shlex
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import ModuleType
 
 import pytest
-import tyro
+
+from research.trial import Outcome
 
 ROOT = Path(__file__).parent.parent
-PAGE = (ROOT / "docs" / "QUALITY.md").read_text()
-COMMANDS = (ROOT / "docs" / "quality.sh").read_text()
-
-
-@pytest.fixture(scope="module")
-def quality() -> ModuleType:
-    return benchmark("quality")
 
 
 def benchmark(name: str) -> ModuleType:
@@ -30,62 +24,51 @@ def benchmark(name: str) -> ModuleType:
     return module
 
 
-def commands() -> list[list[str]]:
-    """The arguments of each command."""
-    lines = COMMANDS.replace("\\\n", " ").splitlines()
-    return [shlex.split(line, comments=True)[2:] for line in lines if line.startswith("python ")]
+speedup, published = benchmark("speedup"), benchmark("published")
 
 
-def test_commands__make_the_trials_of_the_file(quality: ModuleType) -> None:
-    made = [trial for words in commands() for trial in quality.trials(tyro.cli(quality.Options, args=words))]
-    known = [quality.Trial(**line["trial"]) for line in quality.known(quality.RESULTS)]
-    assert [trial for trial in made if trial not in known] == []
-    assert [trial for trial in known if trial not in made] == []
-    assert len(known) == len({str(trial) for trial in known}), "a trial stands in the file once"
+@pytest.mark.parametrize(("loss", "expected"), [(3.0, 1), (2.5, 2**0.5), (1.75, 8**0.5), (4.0, 0.5), (1.0, 8)])
+def test_speedup__interpolates_in_the_logarithm_of_the_length(loss: float, expected: float) -> None:
+    assert speedup.speedup(loss, {1: 3.0, 2: 2.0, 4: 1.5}) == pytest.approx(expected)
 
 
-def test_page__its_table_is_that_of_the_file(quality: ModuleType) -> None:
-    wanted = "\n".join(quality.summary(quality.rows(quality.known(quality.RESULTS))))
-    assert f"\n\n{wanted}\n\n" in f"{PAGE}\n"
+def test_speedup__is_unknown_if_the_machine_alone_overfits() -> None:
+    assert math.isnan(speedup.speedup(1.0, {1: 2.0, 2: 2.1}))
 
 
-def test_page__the_published_table_is_that_of_its_command(quality: ModuleType) -> None:
-    assert "\n".join(sys.modules["published"].table()) in (ROOT / "docs" / "EXPECT.md").read_text()
+def test_a_table__tunes_the_rate__and_continues_from_stored_trials(tmp_path: Path, monkeypatch) -> None:
+    jobs = []
+
+    def train(job, data: Path) -> Outcome:
+        jobs.append(job)
+        loss = 20 + math.log(job.lr / 0.004) ** 2 - math.log(job.steps * (1.5 if job.atoll else 1))
+        return Outcome(loss=loss, accuracies=[], tokens=1, time=job.steps, curve=[loss] * 4)
+
+    monkeypatch.setattr(speedup, "train", train)
+    for seeds in (1, 2):
+        options = speedup.Options(fleets=("2",), seeds=seeds, results=tmp_path / "results.jsonl")
+        with ThreadPoolExecutor(1) as pool:
+            table = "\n".join(speedup.Study("gpt", options, speedup.Results(options, pool)).table())
+    assert "at rate 0.004" in table
+    assert "| 2 equal | 1.50 ± 0.00 | 1.00 ± 0.00 |" in table
+    assert len(jobs) == len(set(jobs))
 
 
-def test_page__the_table_and_the_chart_of_the_batches_are_those_of_their_command() -> None:
-    batch_size = benchmark("batch_size")
-    found = batch_size.critical_batch(), batch_size.gaps()
-    assert "\n".join(batch_size.table(*found)) in (ROOT / "docs" / "EXPECT.md").read_text()
-    assert batch_size.picture(*found) == batch_size.PICTURE.read_text()
+def test_pages__show_the_stored_results() -> None:
+    options = speedup.Options()
+    results = speedup.Results(options, pool=None)  # nothing may be left to train
+    tables = {name: list(speedup.Study(name, options, results).table()) for name in options.recipes}
+    page, readme = (ROOT / "docs" / "QUALITY.md").read_text(), (ROOT / "README.md").read_text()
+    assert [line for table in tables.values() for line in table if line not in page] == []
+    rows = ["|".join(line.split("|")[:3]) for line in tables["gpt"][1:]]
+    assert [row for row in rows if row not in readme] == []
 
 
-def test_break_even__is_where_more_tokens_make_up_for_the_gap(quality: ModuleType) -> None:
+def test_page__the_published_table_is_that_of_its_command() -> None:
+    assert "\n".join(published.table()) in (ROOT / "docs" / "EXPECT.md").read_text()
+
+
+def test_break_even__is_where_more_tokens_make_up_for_the_gap() -> None:
     """By hand: M = 4, gap 3%, s = 0.1: tokens times a^-3 take a^0.3 off the loss."""
-    found = quality.break_even(0.03, 4, 0.1)
-    assert found**0.3 * 1.03 == pytest.approx(1)
-    assert quality.break_even(-0.01, 4, 0.1) == 1, "ahead at any availability"
-
-
-def test_lag__is_the_tokens_that_make_up_for_the_gap(quality: ModuleType) -> None:
-    """Ten times the steps halve the baseline's loss; so who is behind by a tenth needs 10^(log(1.1)/log(2)) as many."""
-
-    def row(steps: int, loss: float, *, synchronous: bool = True):
-        return quality.Row(("tiny", steps, 4), "x", synchronous, "muon", 1, 1e-3, {0: loss})
-
-    found = [row(100, 2.0), row(1000, 1.0), (behind := row(1000, 1.1, synchronous=False))]
-    assert quality.lag(found, behind) == pytest.approx(10 ** math.log2(1.1) - 1)
-    assert quality.lag(found[1:], behind) is None, "one length has no slope"
-    found.append(row(10_000, 0.9))
-    assert quality.lag(found, behind) == pytest.approx(10 ** math.log2(1.1) - 1), "what comes later is flatter"
-
-
-def test_gap__is_to_the_best_baseline_over_the_same_seeds(quality: ModuleType) -> None:
-    def row(*losses: float, synchronous: bool = False):
-        seeds = dict(enumerate(losses))
-        return quality.Row(("tiny", 600, 4), "x", synchronous, "muon", 1, 1e-3, seeds)
-
-    baselines = [row(1.0, 2.0, synchronous=True), row(1.1, synchronous=True)]
-    assert row(1.2).gap(baselines) == pytest.approx(0.2)
-    assert row(1.2, 2.1).gap(baselines) == pytest.approx(0.1)
-    assert row(1.2, 2.1, 3.0).gap(baselines) is None
+    assert published.break_even(0.03, 4, 0.1) ** 0.3 * 1.03 == pytest.approx(1)
+    assert published.break_even(-0.01, 4, 0.1) == 1, "ahead at any availability"

@@ -13,6 +13,7 @@ import transformers
 import atoll
 from atoll.errors import ConfigError
 from atoll.integrations.transformers import AtollCallback
+from atoll.learner.data_order import DataChoice
 from tests.scripts.tiny_gpt2 import LENGTH, loss_of, rows, tiny_gpt2, trainer_of
 
 WARMUP = "warmup_ratio" if transformers.__version__.startswith("4.") else "warmup_steps"
@@ -23,8 +24,9 @@ class FakeRun:
 
     name, generation, data_seed = "a", 1, 12345
 
-    def __init__(self, steps: int, progress: float = 0.0) -> None:
-        self.settings = SimpleNamespace(steps=steps)
+    def __init__(self, steps: int, progress: float = 0.0, tokens: int = 0) -> None:
+        self.settings = SimpleNamespace(steps=0 if tokens else steps, tokens=tokens)
+        self.length, self.data_choice = steps, DataChoice()
         self.first, self.progress = progress, progress
         self.calls: list[tuple[int, float | None, bool]] = []
         self.metrics: list[dict[str, float]] = []
@@ -35,7 +37,7 @@ class FakeRun:
         self.metrics.append(metrics)
         self.calls.append((tokens, None if loss is None else float(loss), skipped))
         self.rates.append(self.optimizer.param_groups[0]["lr"])
-        self.progress = min(1.0, self.first + len(self.calls) / self.settings.steps)
+        self.progress = min(1.0, self.first + len(self.calls) / self.length)
         return self.progress < 1
 
     def close(self) -> None:
@@ -92,6 +94,15 @@ def test_the_learning_rate_follows_the_run(join, tmp_path: Path, kind: str) -> N
     assert peak in (10, 11)
     assert run.rates[1] < 0.2 * run.rates[peak]
     assert run.rates[-1] == run.rates[peak] if kind == "constant_with_warmup" else run.rates[-1] < 0.1 * 0.01
+
+
+def test_with_a_token_budget__the_warmup_covers_as_many_tokens_as_alone(join, tmp_path: Path) -> None:
+    """Alone, it would need 80 steps. With a second learner, it makes 40."""
+    run = join(FakeRun(steps=40, tokens=80 * 4 * LENGTH))
+    trainer_of(tmp_path, AtollCallback(shared=False), lr_scheduler_type="linear", warmup_steps=20).train()
+    assert run.rates.index(max(run.rates)) in (10, 11)
+    assert run.rates[-1] < 0.1 * max(run.rates)
+    assert (len(run.calls), run.arguments["shared"]) == (40, False)
 
 
 def test_a_learner_that_joins_late__warms_up(join, tmp_path: Path) -> None:

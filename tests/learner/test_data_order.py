@@ -19,7 +19,7 @@ from torch.utils.data import (
 
 from atoll.errors import ConfigError
 from atoll.learner import sampler as sampler_module
-from atoll.learner.data_order import DataOrder, reorder, share
+from atoll.learner.data_order import DataOrder, data_choice_of, reorder, share
 from atoll.learner.permutation import rows_at
 from tests.learner.test_shared_rows import Reader
 
@@ -178,3 +178,15 @@ def test_learners_among_which_accelerate_divides_a_loader__are_refused(monkeypat
 def test_rows_drawn_with_replacement__are_not_shared() -> None:
     loader = DataLoader(ROWS, batch_size=4, sampler=RandomSampler(ROWS, replacement=True))
     assert not share(loader, Reader())
+
+
+@pytest.mark.parametrize("weight", [0, -1, float("nan"), float("inf"), 10**400, True, "3", torch.ones(2)])
+def test_data_weight__must_be_a_positive_number(weight: object) -> None:
+    with pytest.raises(ConfigError, match="must be a number between"):
+        data_choice_of(False, weight)
+
+
+def test_data_weight__needs_private_data() -> None:
+    assert data_choice_of(False, 5000) == (False, 5000.0)
+    with pytest.raises(ConfigError, match="also pass shared=False"):
+        data_choice_of(True, 5000)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -30,6 +31,7 @@ from atoll.protocol.messages import (
     Merged,
     Outcome,
     Pace,
+    Progress,
     Refuse,
     Report,
     Version,
@@ -66,7 +68,7 @@ class Hand:
             7,
             offline_timeout_ns=offline_timeout_ns,
             in_place=in_place,
-            progress_steps=progress_steps,
+            progress=progress_steps / self.config.steps,
             copies_take_time=copies_take_time,
         )
         self.now_ns = 1
@@ -80,6 +82,9 @@ class Hand:
         return self.core.handle(event, now_ns=self.now_ns)
 
     def receive(self, message: Any) -> list[Any]:
+        if isinstance(message, Welcome | Pace):
+            slots = self.config.slots
+            message = replace(message, progress=Progress(message.slot / slots, 1 / slots, 1 / self.config.steps))
         return self.feed(MessageReceived(message, self.now_ns))
 
     def update(self, fragment: int, n: int, seq: int = 0, slot: int = 0) -> list[Any]:
@@ -232,14 +237,14 @@ def test_progress__goes_on_without_a_syncer_and_waits_for_the_slots_when_it_is_b
     hand.feed(StreamLost("reset"))
     for _ in range(51):
         hand.step()
-    alone = hand.core.progress_steps
+    alone = round(hand.core.progress * hand.config.steps)
     assert alone == 51
     hand.receive(Welcome(7, 1, True, (), 3, 0, "running", (Merged(), Merged())))
     hand.step()
-    assert hand.core.progress_steps == alone, "it never falls"
+    assert round(hand.core.progress * hand.config.steps) == alone, "it never falls"
     hand.receive(Welcome(7, 1, True, (), 25, 0, "running", (Merged(), Merged())))
     hand.step()
-    assert hand.core.progress_steps == min(51, 51)
+    assert hand.core.progress == 1
 
 
 def test_new_agent__is_told_what_is_unsettled_and_which_places_are_free() -> None:
@@ -277,7 +282,7 @@ def test_session_in_place__trains_on_and_counts_from_its_first_parameters() -> N
     assert hand.core.counts
     hand.step()
     assert hand.core.ledger.steps == 1
-    assert hand.core.progress_steps >= 9
+    assert round(hand.core.progress * hand.config.steps) >= 9
 
 
 def test_finish__takes_all_sends_each_fragment_once_and_leaves_with_the_final_version() -> None:

@@ -88,7 +88,7 @@ def test_saved__one_file_that_fetches_nothing__with_all_runs(tmp_path: Path) -> 
 def test_learners__their_cells_tell_when_they_were_merged_and_when_offline() -> None:
     data = page_data(fold(tape_of(crashed())))
     cells = {learner["name"]: learner["cells"] for learner in data["learners"]}
-    assert {len(row) for row in cells.values()} == {data["slots"] // 2} <= set(range(BINS_MAX + 1))
+    assert {len(row) for row in cells.values()} == {data["slot"] // 2} <= set(range(BINS_MAX + 1))
     assert min(cells["l0"][2:]) >= 75
     away = [number for number, cell in enumerate(cells["l1"]) if cell == OFFLINE]
     length_s = data["seconds"] / len(cells["l1"])

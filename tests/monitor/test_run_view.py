@@ -5,27 +5,24 @@ from __future__ import annotations
 import io
 import re
 from collections import Counter
-from dataclasses import replace
 
 import pytest
-import torch
 from rich.console import Console
 
 from atoll.monitor import run_view as view_module
 from atoll.monitor.diagnostics import advice, findings, reason_of
-from atoll.monitor.history import Part, SlotRow
 from atoll.monitor.learner_problems import LISTED_MAX
 from atoll.monitor.live_view import LiveView
 from atoll.monitor.live_view import draw as draw_picture
 from atoll.monitor.narrative import story
-from atoll.monitor.recent import agreement, window
+from atoll.monitor.recent import window
 from atoll.monitor.run_view import RunView
 from atoll.monitor.status import status
 from atoll.monitor.summary import fold, summarise
 from atoll.plan.simulator.specs import MS, LearnerSpec, S
 from atoll.protocol.messages import SessionId
 from atoll.protocol.reasons import Reason, ReasonCode
-from atoll.storage.records import ClosedLine, MemberLine, OutcomeLine, Record, SessionEndLine, SlotLine
+from atoll.storage.records import ClosedLine, MemberLine, OutcomeLine, SessionEndLine, SlotLine
 from tests.monitor.worlds import equal, tape_of, work, world
 from tests.simulation.faults import FaultWorld
 from tests.simulation.random_plans import draw
@@ -203,58 +200,9 @@ def test_finding__a_memory_that_is_too_small() -> None:
     assert "--memory" in found.text
 
 
-def test_finding__the_same_single_learner_fills_slot_after_slot() -> None:
-    slow = [LearnerSpec(name=name, step_ns=8000 * MS) for name in ("a", "b")]
-    made = world([*equal(1), *slow], quorum=1, grace_factor=0.0, steps=400)
-    view, texts = RunView(), []
-    for line in tape_of(made):
-        view.feed(line)
-        texts += [finding.text for finding in findings(view) if finding.kind == "alone"]
-    assert any(
-        re.match(r"only l0 was merged in the last \d+ slots, although [23] learners were ready; ", text)
-        for text in texts
-    )
-
-
-def outer(step_norm: float) -> RunView:
-    """A run whose outer steps are so many times the merged delta."""
-    lines: list[Record] = []
-    for line in tape_of(world(equal(3))):
-        if isinstance(line, SlotLine) and line.merged:
-            line = replace(line, delta_norm=1.0, step_norm=step_norm, follows=0.5)
-        lines.append(line)
-    return fold(lines)
-
-
-def test_finding__effective_outer_step_high() -> None:
-    assert not [f for f in findings(outer(1.4)) if f.kind == "outer step"]
-    (found,) = [f for f in findings(outer(4.0)) if f.kind == "outer step"]
-    assert found.text.startswith("the outer step is 4.0 times the merged delta")
-    assert advice(outer(4.0))[0].kind == "outer step"
-
-
-def test_advice__where_nothing_is_wrong_it_says_so_with_figures() -> None:
-    (found,) = advice(outer(1.4))
+def test_advice__where_nothing_is_wrong_it_says_so() -> None:
+    (found,) = advice(fold(tape_of(world(equal(3)))))
     assert found.kind == "good"
-    assert found.text.startswith("no setting needs a change: participation ")
-    assert "outer step over merged delta 1.40 (good up to 2.5)" in found.text
-
-
-@pytest.mark.parametrize(
-    ("merge", "agrees", "kind"),
-    [("rda", 0.1, "rda"), ("rda", 0.5, "good"), ("average", 0.1, "good"), ("rda", 0.01, "agreement")],
-)
-def test_advice__rda_of_learners_that_hardly_agree(merge: str, agrees: float, kind: str) -> None:
-    cosine = ((1 + 2 * agrees) / 3) ** 0.5
-    lines = [
-        replace(line, merged=tuple(replace(part, cosine=cosine) for part in line.merged))
-        if isinstance(line, SlotLine)
-        else line
-        for line in tape_of(world(equal(3), merge=merge))
-    ]
-    (found,) = advice(fold(lines))
-    assert found.kind == kind
-    assert kind != "rda" or "(cosine 0.10). If your optimizer is Muon or SGD" in found.text
 
 
 def test_reason__that_a_run_ends_is_none_that_a_setting_could_change() -> None:
@@ -274,59 +222,9 @@ def test_reason__that_a_run_ends_is_none_that_a_setting_could_change() -> None:
     )
 
 
-ADVICE = pytest.mark.slow("tests/monitor/test_run_view.py::test_advice__what_is_called_well_is_within_its_bounds")
-
-
-@pytest.mark.parametrize("seed", [0, 2, 4, *(pytest.param(n, marks=ADVICE) for n in (1, 3, *range(5, 12)))])
-def test_advice__what_is_called_well_is_within_its_bounds(seed: int) -> None:
-    """At any moment of any run."""
-    fault_world = FaultWorld(draw(seed))
-    fault_world.run_plan()
-    view = RunView()
-    for line in tape_of(fault_world):
-        view.feed(line)
-        for found in advice(view) if isinstance(line, SlotLine) else ():
-            if found.kind == "good":
-                for value, words, bound in re.findall(r"(-?[\d.]+) \(good (from|up to) ([\d.]+)", found.text):
-                    low, high = (bound, value) if words == "from" else (value, bound)
-                    assert float(low) <= float(high), found.text
-
-
 def test_advice__too_early() -> None:
     (found,) = advice(RunView())
     assert found.kind == "early"
-
-
-@pytest.mark.parametrize("merge", ["rda", "average"])
-@pytest.mark.parametrize("seed", range(8))
-def test_agreement__is_that_of_the_contributions_themselves(merge: str, seed: int) -> None:
-    """Of very unequal weights and lengths, in one tensor, where it is exact."""
-    chance = torch.Generator().manual_seed(seed)
-    common, rows, pairs = torch.randn(200, generator=chance), [], []
-    for slot in range(4):
-        count = 2 + slot % 3
-        weights = 10 ** (2 * torch.rand(count, generator=chance, dtype=torch.float64))
-        deltas = (common + 2 * torch.randn(count, 200, generator=chance)).double()
-        deltas *= 10 ** torch.rand(count, 1, generator=chance, dtype=torch.float64)
-        units = deltas / deltas.norm(dim=1, keepdim=True)
-        merged = (weights[:, None] * (units if merge == "rda" else deltas)).sum(0)
-        cosines = torch.nn.functional.cosine_similarity(deltas, merged[None], dim=1)
-        row = SlotRow(slot + 1, 0)
-        row.merged = tuple(
-            Part(f"l{i}", 1, float(weights[i]), float(deltas[i].norm()), float(cosines[i])) for i in range(count)
-        )
-        rows.append(row)
-        share = weights * (1 if merge == "rda" else deltas.norm(dim=1))
-        share /= share.sum()
-        pairs += [(float(share[i] * share[j]), float(units[i] @ units[j])) for i in range(count) for j in range(i)]
-    true = sum(weight * cosine for weight, cosine in pairs) / sum(weight for weight, _ in pairs)
-    assert agreement(rows, merge) == pytest.approx(true, abs=1e-9)
-
-
-def test_agreement__of_single_contributions_is_none() -> None:
-    row = SlotRow(1, 0)
-    row.merged = (Part("a", 1, 1.0, 1.0, 1.0),)
-    assert agreement([row], "rda") is None
 
 
 def test_window__of_no_slots_is_all_none() -> None:

@@ -23,6 +23,7 @@ from atoll.storage.records import (
     NoticeLine,
     OutcomeLine,
     PhaseLine,
+    QuorumLine,
     ReportLine,
     RunLine,
     SessionEndLine,
@@ -43,6 +44,10 @@ def merged_one(name, generation, c_tokens, fragment=0):
 
 def slot_line(now, slot, fragment, n, *merged):
     return SlotLine(now * SECOND, slot, fragment, (0, n - 1), (0, n), merged, (), "u", 1.0, 0, 0)
+
+
+def quorum(now, slot, progress):
+    return QuorumLine(now * SECOND, slot, 1, 1, now * SECOND, 0, 0, 0, 0, progress)
 
 
 def closed(now, slot, fragment, ready):
@@ -80,6 +85,7 @@ def tape():
     yield closed(2, 1, 1, 2)
     yield slot_line(2, 1, 1, 1, merged_one("a", A, 100), merged_one("b", B, 100))
     yield report(3, "a", A, 2, 200, 500.0)
+    yield quorum(3, 2, 0.5)
     yield closed(3, 2, 0, 2)
     yield slot_line(3, 2, 0, 1, merged_one("a", A, 200))
     yield MemberLine(4 * SECOND, SessionId("b", B), "ready", "idle", Reason(ReasonCode.STALLED))
@@ -87,6 +93,7 @@ def tape():
     yield closed(4, 3, 1, 1)
     yield SlotLine(4 * SECOND, 3, 1, (0, 1), (0, 1), (), (), "", 0.0, 0, 0)
     yield report(5, "a", A, 3, 300, 600.0)
+    yield quorum(5, 4, 1.0)
     yield closed(5, 4, 0, 1)
     yield slot_line(5, 4, 0, 2, merged_one("a", A, 100), merged_one("b", B, 100))
     yield PhaseLine(5 * SECOND, "draining", 4, Reason(ReasonCode.ALL_SLOTS_CLOSED))
@@ -281,6 +288,7 @@ def test_console__learners_that_nobody_expected_count_and_an_empty_interval_has_
         StartLine(1 * SECOND, ("a",), Reason(ReasonCode.ALL_READY)),
         PhaseLine(1 * SECOND, "running", 0, Reason(ReasonCode.ALL_READY)),
         ready(1, "b", B),
+        quorum(2, 1, 0.5),
         closed(2, 1, 0, 2),
         SlotLine(2 * SECOND, 1, 0, (0, 0), (0, 0), (), "", "", "", 0.0, 0, 0),
     ]

@@ -101,7 +101,7 @@ def test_the_command_for_the_syncer__is_one(change: str) -> None:
     chosen = setup(described)
     told = parse_words(SyncerCommand, "syncer", syncer_words(described, chosen))
     assert (told.interval, told.fragments, told.codec) == (chosen.interval, chosen.fragments, chosen.codec)
-    assert told.steps == described.model.tokens / described.model.batch
+    assert told.length() == {"steps": 0, "tokens": described.model.tokens}
 
 
 def test_learners_are_divided_where_failures_cost_much() -> None:

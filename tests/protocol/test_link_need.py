@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
-from typing import Any
 
 import pytest
 from hypothesis import given
@@ -30,22 +29,13 @@ def test_fast_link__is_no_problem() -> None:
 
 
 @given(share=st.floats(0.001, 0.89), codec=st.sampled_from(["none", "int4"]))
-def test_slow_link__with_any_of_the_recommended_settings__is_enough(share: float, codec: str) -> None:
+def test_slow_link__recommends_fewer_bits__never_a_longer_interval(share: float, codec: str) -> None:
     config = replace(CONFIG, codec=codec)
     bytes_per_s = share * needed_bytes_per_s(config, LAYOUT, 250 * MS)
     told = slow_link(bytes_per_s, config, LAYOUT, 250 * MS)
     assert told is not None
     assert f"about {share:.0%} of the merges" in told
-    commands = re.findall("`([^`]+)`", told)
-    assert len(commands) == 1 + (codec == "none")
-    for command in commands:
-        words = command.split()
-        given_settings: dict[str, Any] = dict(zip((word[2:] for word in words[::2]), words[1::2], strict=True))
-        interval = int(given_settings.get("interval", config.interval))
-        assert interval % config.fragments == 0
-        changed = replace(config, codec=given_settings.get("codec", codec), interval=interval)
-        slot_ns = 250 * MS * interval // config.interval  # the steps take as long as before
-        assert slow_link(bytes_per_s, changed, LAYOUT, slot_ns) is None
+    assert re.findall("`([^`]+)`", told) == ["--codec int4"] * (codec == "none")
 
 
 def test_learner__with_a_thin_uplink__knows_it__and_others_do_not() -> None:

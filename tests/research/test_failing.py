@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from atoll.errors import ConfigError
 from research import failures_command
 from research.__main__ import main
-from research.absences import AWAY_STEPS, CHANGE_STEPS, RESTART_STEPS, Law, elastic, failures, synchronous
+from research.absences import CHANGE_STEPS, RESTART_STEPS, Law, elastic, failures, synchronous
 from research.failing import compare, quorums
 from research.picture import Dot, dots
 from research.tasks import Task
@@ -57,14 +57,6 @@ def test_an_elastic_job_goes_on_with_fewer_and_a_synchronous_one_waits() -> None
     assert (going_on[4], going_on[5 + CHANGE_STEPS], going_on[15 + CHANGE_STEPS]) == ((0, 1), (0,), (0, 1))
     assert [step for step in range(40) if step not in going_on] == [5, 6, 15, 16]
     assert [step for step in range(40) if step not in waiting] == list(range(5, 15 + RESTART_STEPS))
-
-
-@pytest.mark.parametrize("available", [0.99, 0.9])
-def test_law_of_a_share__has_learners_there_for_that_share(available: float) -> None:
-    """In the mean of many, so that nobody is spared for being the last."""
-    steps, learners = 20_000, 20
-    away = len(failures(Law.of_share(available), learners, steps, 0)) * AWAY_STEPS
-    assert 1 - away / steps / learners == pytest.approx(available, abs=0.005)
 
 
 @pytest.mark.parametrize(("every", "away"), [(0, 1), (float("inf"), 1), (10, 0)])

@@ -72,7 +72,11 @@ class Schedule:
     """What a world's syncer met, and what it decided."""
 
     def __init__(self, seed: int) -> None:
-        self.world = FaultWorld(draw(seed))
+        # The goodput simulator models the paper: a given quorum, equal batches and a length in steps.
+        plan = draw(seed)
+        settings = plan.settings | {"tokens": 0, "batch_tokens": 1, "steps": plan.settings["steps"] or 240}
+        settings["quorum"] = settings.get("quorum") or (settings["learners"] + 1) // 2
+        self.world = FaultWorld(replace(plan, settings=settings))
         self.moments: list[Moment] = []
         self.sessions: dict[SessionId, int] = {}
         self._steps: dict[int, int] = {}

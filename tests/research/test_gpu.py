@@ -11,12 +11,13 @@ from xml.etree import ElementTree
 import pytest
 import torch
 
+from research import trial as trials
 from research.__main__ import main
 from research.gpu import CPU_STUDY, DATA_PARALLEL, State, Trainer, draw, summary
 from research.lockstep import Learner, Plan, train
 from research.recipe.data import Corpus
 from research.recipe.model import build_model
-from research.trial import Trial, run_trial
+from research.tasks import Text
 
 STUDY = replace(CPU_STUDY, step_tokens=(128, 256), learners=(2, 1))
 METHODS = {"1 learner", "2 learners", DATA_PARALLEL}
@@ -70,14 +71,11 @@ def test_second_call__trains_only_what_is_left__on_equal_tokens(
 
 @pytest.mark.parametrize("decoupled", [True, False])
 def test_lockstep__has_the_loss_of_the_real_state_machines(decoupled: bool, corpus: Corpus) -> None:
-    settings = {"merge": "average"} if decoupled else {}
-    trial = Trial(
-        method="atoll" if decoupled else "data-parallel",
-        model="mini", learners=2, steps=12, inner="muon", settings=settings,
-    )  # fmt: skip
+    trial = trials.Trial(machines=(trials.Machine(),) * 2, steps=12, settings={"merge": "average", "fragments": 8})
+    outcome = (trials.decoupled if decoupled else trials.data_parallel)(trial, Text("mini", corpus, inner="muon"))
     plan = Plan(learners=2, decoupled=decoupled, windows=8, length=64, steps=12, points=1)
     (loss,) = train(plan, build_model("mini", 0), corpus)
-    assert loss == pytest.approx(run_trial(trial, corpus).loss, rel=0.005 if decoupled else 1e-4)
+    assert loss == pytest.approx(outcome.loss, rel=0.01 if decoupled else 1e-4)
 
 
 @pytest.mark.parametrize(

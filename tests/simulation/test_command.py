@@ -357,4 +357,4 @@ def test_run__says_how_far_it_is(here: Path, capsys: Said, monkeypatch: pytest.M
     monkeypatch.setattr(run_scenario, "PROGRESS_S", 0.001)
     monkeypatch.setattr(run_scenario, "watched", slowly)
     assert main(["run", str(path)]) == 0
-    assert "".join(said).startswith("slot 0 of 8, 0.0 s of virtual time\n")
+    assert "".join(said).startswith("slot 0, 0% of the run, 0.0 s of virtual time\n")

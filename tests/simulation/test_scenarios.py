@@ -286,7 +286,7 @@ def test_thin_uplink__every_fragment_is_merged_within_the_bound(share: float) ->
     assert mean * world.config.fragments >= 0.7 * share * world.config.slots
     for name in ("l0", "l1", "l2"):
         assert merges_of(world, name) >= 0.95 * world.config.slots, "a thin link costs the others nothing"
-    assert yield_of(world) > 0.999
+    assert yield_of(world) > 0.99, "the final round does not wait long for its last work (R22)"
 
 
 def test_thin_uplink__is_wide_enough_for_int4() -> None:

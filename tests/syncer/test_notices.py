@@ -11,7 +11,7 @@ from atoll.syncer.machine.events import Notice
 from tests.syncer.helpers import MS, Bench
 
 
-@pytest.mark.parametrize(("tokens", "told"), [(64, 0), (100 * 8, 1), (100 * 7, 0), (13, 0), (12, 1)])
+@pytest.mark.parametrize(("tokens", "told"), [(64, 0), (100 * 51, 1), (100 * 8, 0), (3, 0), (1, 1)])
 def test_units__a_learner_that_counts_others_than_the_rest_is_named_once(tokens: int, told: int) -> None:
     bench = Bench(learners=3)
     for name in ("a", "b", "c"):
@@ -23,14 +23,11 @@ def test_units__a_learner_that_counts_others_than_the_rest_is_named_once(tokens:
         bench.say("c", Report(Counters(steps, steps * tokens, 0.0, zeros, zeros)))
     said = [a.text for a in bench.actions if isinstance(a, Notice) and "tokens per step" in a.text]
     assert len(said) == told
-    assert all(f"learner c counts {tokens} tokens per step, the others 100" in text for text in said)
+    assert all(f"learner c reports {tokens:,} tokens per step, but the run's batch is 100" in text for text in said)
 
 
-@pytest.mark.parametrize(("order", "words"), [
-    ((("c", 25_600), ("a", 100), ("b", 100)), "learner a counts 100 tokens per step, learner c 25600; tokens are"),
-    ((("a", 100), ("b", 100), ("c", 25_600)), "learner c counts 25600 tokens per step, the others 100; tokens are"),
-])  # fmt: skip
-def test_units__one_of_three_that_is_wrong_does_not_accuse_the_others(order, words) -> None:
+@pytest.mark.parametrize("order", [(("c", 25_600), ("a", 100), ("b", 100)), (("a", 100), ("b", 100), ("c", 25_600))])
+def test_units__one_of_three_that_is_wrong_does_not_accuse_the_others(order) -> None:
     bench = Bench(learners=3)
     for name in ("a", "b", "c"):
         bench.join(name)
@@ -40,7 +37,7 @@ def test_units__one_of_three_that_is_wrong_does_not_accuse_the_others(order, wor
             bench.say(name, Report(Counters(steps, steps * tokens, 0.0, zeros, zeros)))
     said = [a.text for a in bench.actions if isinstance(a, Notice) and "tokens per step" in a.text]
     assert len(said) == 1
-    assert words in said[0]
+    assert "learner c reports 25,600" in said[0]
 
 
 @pytest.mark.parametrize(
@@ -85,3 +82,16 @@ def test_work_that_hardly_changes_the_model__is_told_to_its_learner_after_two_ro
     assert bench.core.fragments[0].version.n == 2
     assert ["hardly changes the model" in advice.text for advice in bench.told("b", Advice)] == [True] * told
     assert not bench.told("a", Advice)
+
+
+@pytest.mark.parametrize(
+    ("names", "private", "ratio", "count"),
+    [("ab", False, 3, 1), ("ab", True, 3, 0), ("ab", False, 1.02, 0), ("a", False, 3, 0)],
+)
+def test_loss_jumps__suggest_private_data_once(names: str, private: bool, ratio: float, count: int) -> None:
+    bench = Bench(learners=len(names))
+    for name in names:
+        bench.join(name)
+    for steps in (2, 4):
+        bench.say("a", Report(Counters(steps, 100 * steps, private=private), loss_jump=ratio))
+    assert ["shared=False" in advice.text for advice in bench.told("a", Advice)] == [True] * count

@@ -44,20 +44,21 @@ from atoll.syncer.machine.syncer import Syncer
 from tests.syncer.helpers import MS, Bench, S
 
 
-def test_learners_that_take_turns__share_the_outer_rate() -> None:
-    bench = Bench(learners=2, grace_factor=0.0, quorum=1)
+@pytest.mark.parametrize("weighting", ["paper", "auto"])
+def test_learners_that_take_turns__share_the_outer_rate(weighting: str) -> None:
+    bench = Bench(learners=2, grace_factor=0.0, quorum=1, weighting=weighting)
     for name in ("a", "b"):
         bench.join(name)
-    for turn, names in enumerate(("a", "b", "a", "ab")):
+    for turn, names in enumerate(("a", "b", "a", "b", "a", "ab")):
         for name in names:
             sent = bench.announce(name, turn + 1, 2 * turn + 1, steps=4 * turn + 1, c_steps=1, anchor=Version(1, turn))
             bench.arrive(name, sent)
         bench.report("a", 4 * turn + 2)
         bench.report("a", 4 * turn + 4)
-    shares = [line.share for line in bench.written(SlotLine) if line.merged]
-    assert shares == [1, 0.5, 0.5, 1], "at first, nobody knows of b"
-    rates = [action.rates.lr for action in bench.actions if isinstance(action, Merge)]
-    assert rates == [bench.config.outer_lr * share for share in shares]
+    scales = [line.scale for line in bench.written(SlotLine) if line.merged]
+    assert scales[0] == 1, "at first, nobody knows of b"
+    assert scales[3:] == [0.5, 0.5, 1]
+    assert scales == [action.rates.scale for action in bench.actions if isinstance(action, Merge)]
 
 
 def test_version_0__whose_line_the_disk_does_not_take__is_said_and_written_again() -> None:

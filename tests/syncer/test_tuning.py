@@ -7,7 +7,7 @@ import pytest
 from atoll.errors import ConfigError
 from atoll.plan.simulator.specs import MS, LearnerSpec, S
 from atoll.protocol.config import RunConfig
-from atoll.storage.records import QuorumLine, SettingsLine
+from atoll.storage.records import QuorumLine, SettingsLine, SlotLine
 from atoll.syncer.machine.events import SettingsRequested
 from atoll.syncer.machine.tuning import tuned
 from tests.simulation.world import World
@@ -23,7 +23,7 @@ CONFIG = RunConfig(run_id="r", steps=100, fragments=2, interval=4, learners=3)
         ({"quorum": 4}, "quorum=4 must be between 1 and learners=3"),
         ({"quorum": 1.5}, "quorum=1.5 must be of type int"),
         ({"interval": 8}, "interval=8 cannot change during a run; choose from outer_lr"),
-        ({"outer_lr": 0.7}, "outer_lr=0.7 is already in effect"),
+        ({"grace_factor": 0.8}, "grace_factor=0.8 is already in effect"),
         ({}, "no setting was given"),
     ],
 )
@@ -54,9 +54,9 @@ def test_change__holds_from_the_next_slot_on__also_for_the_next_syncer() -> None
     assert "outer_lr=-1.0 must be above 0" in c.refused
     assert 1 < a.slot < b.slot
     needed = {line.slot: line.needed for line in world.records(QuorumLine) if line.ready == 3}
-    assert {count for slot, count in needed.items() if slot < a.slot} == {2}
+    assert {count for slot, count in needed.items() if 1 < slot < a.slot} == {2}
     assert {count for slot, count in needed.items() if slot >= a.slot} == {3}
-    assert world.syncer.core.slots.tuned.outer_lr == 0.5
+    assert world.records(SlotLine)[-1].lr == 0.5
 
 
 def test_change__of_a_quorum_that_is_there_already__opens_the_next_slot_at_once() -> None:

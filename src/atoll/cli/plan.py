@@ -15,7 +15,7 @@ from atoll.cli.tables import as_json, table, tracked
 from atoll.common.units import format_quantity
 from atoll.errors import ConfigError
 from atoll.plan.predict import Change, Impossible, Prediction, predict, worse
-from atoll.plan.recommend import ROOM, Choice, Setup, steps_of
+from atoll.plan.recommend import ROOM, Choice, Setup
 from atoll.plan.sites import Sites, read
 from atoll.plan.sites import parse as parse_sites
 
@@ -160,10 +160,7 @@ def _commands(sites: Sites, setup: Setup) -> str:
         each = "" if group.learners == 1 else f", {group.learners} times"
         start = "python" if group.chips == 1 else f"torchrun --nproc-per-node {min(group.chips, BOX_CHIPS):.0f}"
         lines.append(f"  ATOLL_JOIN=TICKET {start} train.py   # at {group.site.name}{each}")
-    lines.append(
-        "  The first command prints the ticket. train.py is your script with atoll.join (docs/JOIN.md). For learners "
-        "with Muon, add --merge average."
-    )
+    lines.append("  The first command prints the ticket. train.py is your script with atoll.join (docs/JOIN.md).")
     return "\n".join(lines)
 
 
@@ -173,7 +170,7 @@ def syncer_words(sites: Sites, setup: Setup) -> list[str]:
     options: dict[str, int | str] = {
         "run": "runs/first",
         "listen": "0.0.0.0:7700",
-        "steps": steps_of(sites),
+        "tokens": round(sites.model.tokens),
         "min-ready": setup.learners,
         "interval": setup.interval,
         "fragments": setup.fragments,

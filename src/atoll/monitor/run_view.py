@@ -86,7 +86,7 @@ class RunView:
         self.slots_last: int | None = None
         self.slots_closed = 0
         self.progress = 0.0
-        """Progress at the newest closed slot, from 0 to 1 (R33)."""
+        """Progress at the newest quorum, from 0 to 1 (R33)."""
         self._lead_batch_tokens = 0.0
         self.weights: defaultdict[str, float] = defaultdict(float)
         """Each learner's share of the weight, summed over all merges."""
@@ -318,7 +318,7 @@ class RunView:
 
     def _on_quorum(self, line: QuorumLine) -> None:
         assert self.config is not None
-        self.reached = line.slot
+        self.reached, self.progress = line.slot, line.progress
         self.history.quorum(line, self.config.fragment_of(line.slot))
         if self.loss_tokens:
             self.history.loss(line.now_ns, self.tokens, self.loss_sum)
@@ -328,7 +328,6 @@ class RunView:
         self._closed[line.slot] = (line, frozenset(self.ready()))
         if self.regular(line.slot):
             self.slots_closed = max(self.slots_closed, line.slot)
-            self.progress = max(self.progress, self.history.slots[line.slot].progress)
 
     def _on_slot(self, line: SlotLine) -> None:
         self.history.settled(line)

@@ -239,11 +239,6 @@ def _quorum(sites: Sites, groups: tuple[Group, ...], choices: list[Choice]) -> i
     return 0
 
 
-def steps_of(sites: Sites) -> int:
-    """Return the number of steps of each learner in the whole run."""
-    return ceil(sites.model.tokens / sites.model.batch)
-
-
 def _codec(sites: Sites, groups: tuple[Group, ...]) -> Choice:
     if sites.run.codec is not None:
         return Choice("codec", choice(f"{sites.name}: [run]: codec", sites.run.codec, CODECS), "set in the file")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields
 from math import ceil
 from typing import Any
@@ -106,6 +107,13 @@ class Method:
     """Momentum of the outer Nesterov step. Default: 0 at first, then 0.55 to 0.8, more with more learners."""
 
 
+def check_given_rates(given: Mapping[str, Any]) -> None:
+    """Raise ConfigError if a user's outer rate or momentum would be mistaken for AUTO_RATE."""
+    for name, rule in (("outer_lr", "above 0"), ("outer_momentum", "at least 0")):
+        if given.get(name) == AUTO_RATE:
+            raise ConfigError(f"{name}={AUTO_RATE} must be {rule}")
+
+
 def settings_of(method: Method, *, learners: int, counted_as: str = "learners") -> dict[str, Any]:
     """Return the fields of RunConfig that do not depend on the model. Raises ConfigError for an impossible quorum.
 
@@ -117,6 +125,7 @@ def settings_of(method: Method, *, learners: int, counted_as: str = "learners") 
         raise ConfigError(f"quorum={quorum} must be between 1 and {counted_as}={learners}{remedy}")
     if quorum is not None and mode != "decoupled":
         raise ConfigError(f"quorum={quorum} does nothing in mode={mode}, which waits for all; omit it")
+    check_given_rates(explicit_fields(method, Method))
     implied = {"fragments": 1, "overlap": 0} if mode == "diloco" else {}
     return {"learners": learners, "interval": INTERVAL} | implied | explicit_fields(method, Method)
 

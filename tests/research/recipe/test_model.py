@@ -87,7 +87,7 @@ def test_build_model__same_seed_same_bits_and_global_chance_is_left_alone():
 
 
 def test_model__wrong_names_lengths_and_shapes_are_refused():
-    with pytest.raises(ConfigError, match="model='huge' is unknown; use one of mini, tiny, "):
+    with pytest.raises(ConfigError, match="model='huge' is unknown; use one of micro, mini, tiny, "):
         build_model("huge", 0)
     with pytest.raises(ConfigError, match="length=13 must be at most the model's context=12"):
         nano()(torch.zeros(1, 13, dtype=torch.int64))

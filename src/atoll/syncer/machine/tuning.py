@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from atoll.errors import ConfigError
-from atoll.protocol.config import RunConfig
+from atoll.protocol.config import RunConfig, check_given_rates
 
 RATES = ("outer_lr", "outer_momentum")
 PACE = ("quorum", "grace_factor")
@@ -25,6 +25,7 @@ def tuned(config: RunConfig, changes: Mapping[str, int | float]) -> RunConfig:
             raise ConfigError(f"{name}={value} cannot change during a run; choose from {', '.join(TUNABLE)}")
         if name in PACE and config.locked:
             raise ConfigError(f"{name}={value} does nothing in mode={config.mode}, which waits for all; omit it")
+    check_given_rates(changes)
     changed = RunConfig.from_dict({**config.to_dict(), **changes})
     if changed == config:
         if not changes:

@@ -1,0 +1,141 @@
+"""Pace, budget and kind of data when machines differ (R3, R32, R33, R34)."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import permutations
+from typing import Any
+
+import pytest
+
+from atoll.monitor.status import status
+from atoll.monitor.summary import fold
+from atoll.plan.simulator.specs import MS, LearnerSpec, S
+from atoll.storage.records import FleetLine, QuorumLine, SlotLine
+from atoll.syncer.machine.events import SettingsRequested
+from tests.monitor.worlds import equal, tape_of
+from tests.simulation.world import World
+
+STRONG = LearnerSpec(name="strong")
+OTHER_UNIT = LearnerSpec(name="other", tokens=500_000, step_ns=99 * MS)
+BUDGET = 600_000
+ADDED: dict[str, dict[str, Any]] = {
+    "slow": {"step_ns": 500 * MS},
+    "a little slower": {"step_ns": 107 * MS},
+    "irregular": {"step_ns": 110 * MS, "jitter": 0.3, "tail": 0.05},
+    "eight times the batch": {"tokens": 8000, "step_ns": 700 * MS},
+    "tiny, quick steps": {"tokens": 50, "step_ns": 20 * MS},
+    "thin link": {"up_bytes_per_s": 80_000, "latency_ns": 80 * MS},
+}
+
+
+def world_of(*learners: LearnerSpec, **settings: Any) -> World:
+    length = {"steps": 0 if "tokens" in settings else 480}
+    return World(
+        seed=1, learners=learners, expected=1, **{"fragments": 4, "fragment_values": 100_000, **length, **settings}
+    )
+
+
+def training_s(world: World) -> float:
+    world.run()
+    return world.records(QuorumLine)[-1].now_ns / S
+
+
+def merged_tokens(world: World) -> float:
+    return sum(each.c_tokens for line in world.records(SlotLine) for each in line.merged) / world.config.fragments
+
+
+@pytest.mark.parametrize("joins_at_s", [0, 10])
+@pytest.mark.parametrize("added", ADDED)
+def test_added_machines__neither_lengthen_nor_shorten_a_run(added: str, joins_at_s: int) -> None:
+    others = [LearnerSpec(name=name, joins_at_ns=joins_at_s * S, **ADDED[added]) for name in "xy"]
+    world = world_of(STRONG, *others, fragments=8, fragment_values=50_000)
+    assert training_s(world) == pytest.approx(48, rel=0.05)
+    assert all(line.now_ns < 3 * S for line in world.records(FleetLine)), "the lead does not flap"
+
+
+def test_a_much_stronger_machine_with_slow_steps__does_not_lengthen_a_run_that_has_begun() -> None:
+    large = LearnerSpec(name="large", tokens=40_000, step_ns=700 * MS, joins_at_ns=2 * S)
+    assert training_s(world_of(STRONG, large)) == pytest.approx(48, rel=0.05)
+
+
+def test_tiny_steps__do_not_spend_the_run__while_the_lead_and_the_syncer_restart() -> None:
+    world = world_of(STRONG, LearnerSpec(name="tiny", **ADDED["tiny, quick steps"]))
+    world.at(10 * S, lambda: world.crash("strong", back_after_ns=10 * S))
+    world.at(12 * S, lambda: world.syncer.die(300 * MS))
+    assert 48 < training_s(world) < 58
+
+
+@pytest.mark.parametrize("straggler", [{"up_bytes_per_s": 3000}, {"step_ns": 400 * S}])
+def test_the_final_round__does_not_wait_long_for_a_straggler(straggler: dict[str, Any]) -> None:
+    world = world_of(replace(STRONG, step_ns=S), LearnerSpec(name="x", **{"step_ns": S, **straggler}))
+    world.run()
+    assert world.records(SlotLine)[-1].now_ns / S < 1.05 * 480
+
+
+def test_equal_learners__wait_for_half_of_them() -> None:
+    world = world_of(*equal(4, jitter=0.2))
+    world.run()
+    assert {line.needed for line in world.records(QuorumLine)[20:]} == {2}
+    assert fold(tape_of(world)).participation.mean > 0.99
+
+
+@pytest.mark.parametrize("mode", ["decoupled", "streaming"])
+@pytest.mark.parametrize("count", [1, 3])
+def test_budget__more_machines_finish_sooner(count: int, mode: str) -> None:
+    world = world_of(*equal(count), tokens=BUDGET, mode=mode)
+    assert training_s(world) == pytest.approx(60 / count, rel=0.06)
+    assert BUDGET <= merged_tokens(world) < 1.06 * BUDGET
+    assert {learner.core.progress for learner in world.sessions} == {1.0}
+    assert status(fold(tape_of(world))).position == "100% of 600k tokens"
+
+
+def test_budget__lost_tokens_are_trained_again__across_restarts_of_the_syncer() -> None:
+    world = world_of(*equal(2), tokens=BUDGET)
+    for second in range(3, 28, 3):
+        world.at(second * S, lambda: world.crash("l1", back_after_ns=S))
+    for second in (8, 20):
+        world.at(second * S, lambda: world.syncer.die(300 * MS))
+    world.run()
+    assert BUDGET <= merged_tokens(world) < 1.04 * BUDGET
+    assert sum(learner.core.ledger.tokens for learner in world.sessions) > 1.1 * BUDGET
+
+
+def test_budget__a_syncer_that_dies_in_the_last_slot__ends_with_that_slot() -> None:
+    world = world_of(*equal(2), tokens=100_000)
+    world.run_until(lambda: world.syncer.core.slots.progress.done == 1, limit_s=60)
+    last = world.syncer.core.slots.last
+    world.syncer.die(300 * MS)
+    world.run()
+    view = fold(tape_of(world))
+    assert (view.slots_last, view.stopped, view.progress) == (last, False, 1)
+
+
+@pytest.mark.parametrize("joins_at_s", [0, 2])
+@pytest.mark.parametrize("length", [{"steps": 300}, {"tokens": BUDGET}])
+def test_another_unit__takes_over_neither_weight_nor_pace_nor_budget(length: dict[str, int], joins_at_s: int) -> None:
+    world = world_of(replace(OTHER_UNIT, joins_at_ns=joins_at_s * S), STRONG, **length)
+    assert training_s(world) == pytest.approx(30.5, rel=0.05)
+    now = status(fold(tape_of(world)))
+    assert [learner.weight_share for learner in now.learners] == pytest.approx([0.5, 0.5], abs=0.07)
+    assert any("`atoll set RUN batch-tokens=500000`" in text for text in now.warnings)
+
+
+def test_a_very_large_batch__counts_with_the_operators_consent() -> None:
+    world = world_of(OTHER_UNIT, STRONG, tokens=100 * BUDGET)
+    world.at(5 * S, lambda: world.syncer.feed(SettingsRequested("r", (("batch_tokens", 500_000),))))
+    assert training_s(world) == pytest.approx(12, rel=0.1)
+    other, strong = world.records(SlotLine)[-6].merged
+    assert other.weight > 400 * strong.weight
+
+
+KINDS: list[dict[str, Any]] = [{}, {"private": True}, {"private": True, "data_weight": 3.0}]
+
+
+@pytest.mark.parametrize(("first", "second"), list(permutations(KINDS, 2)))
+def test_another_kind_of_data__is_refused__and_the_run_goes_on(first: dict[str, Any], second: dict[str, Any]) -> None:
+    world = world_of(replace(STRONG, **first), LearnerSpec(name="x", joins_at_ns=4 * S, **second), steps=96)
+    world.at(2 * S, lambda: world.syncer.die(300 * MS))
+    world.run_until(lambda: not any(x.alive for x in world.sessions) and world.syncer.over, limit_s=60)
+    assert [learner.core.ended.kind for learner in world.sessions] == ["finished", "refused"]
+    assert {each.id.session.name for line in world.records(SlotLine) for each in line.merged} == {"strong"}

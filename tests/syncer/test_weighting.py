@@ -1,0 +1,74 @@
+"""Weights and outer rates of a merge (R17)."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from atoll.common.limits import COUNT_MAX
+from atoll.protocol.config import AUTO_RATE
+from atoll.syncer.machine.events import OuterRates
+from atoll.syncer.machine.weighting import Absent, Work, weigh
+
+BATCH, LATE = 100.0, 50.0
+STRONG = Work(24, 2400, 1.0)
+
+
+@pytest.mark.parametrize(
+    ("other", "ratio"),
+    [
+        pytest.param(Work(24, 600, 1.0), 1 / 4, id="a quarter of the batch"),
+        pytest.param(Work(6, 600, 1.0), 1 / 16, id="a quarter of the speed"),
+        pytest.param(Work(96, 600, 1.0), 1 / 4, id="tiny, quick steps"),
+        pytest.param(Work(96, 9600, 4.0), 1, id="merged every fourth round"),
+        pytest.param(Work(1440, 144_000, 60.0), 1 / 100, id="back after 60 rounds"),
+        pytest.param(Work(24, 500 * 2400, 1.0), 1, id="another unit"),
+    ],
+)
+def test_weight__beside_a_strong_learner(other: Work, ratio: float) -> None:
+    strong, weight = weigh([STRONG, other], [], BATCH, LATE).weights
+    assert weight / strong == pytest.approx(ratio)
+
+
+def test_private_data__has_its_own_weight_on_any_machine() -> None:
+    assert weigh([Work(24, 2400, 1.0, 1.0), Work(6, 60, 1.0, 3.0)], [], BATCH, LATE).weights == [1, 3]
+
+
+def test_weak_learners__neither_shorten_the_step_when_absent__nor_take_one_alone() -> None:
+    weak = Work(24, 2400, 4.0)
+    assert weigh([STRONG], [Absent(weak, 2.0)] * 3, BATCH, LATE).rates.scale > 0.99
+    assert weigh([weak], [Absent(STRONG, 2.0)], BATCH, LATE).rates.scale < 0.01
+
+
+@given(st.integers(1, 32))
+def test_equal_learners_that_take_turns__make_one_step_together(count: int) -> None:
+    work = Work(24 * count, 2400 * count, count)
+    absent = [Absent(work, waited + 1) for waited in range(1, count)]
+    assert weigh([work], absent, BATCH, LATE).rates.scale == pytest.approx(1 / count)
+
+
+def test_momentum__warms_up__grows_with_the_fleet__and_yields_to_a_setting() -> None:
+    cases = ((1, 0.0), (1, 4.0), (1, LATE), (16, LATE), (1000, LATE))
+    merges = [weigh([STRONG] * count, [], BATCH, rounds) for count, rounds in cases]
+    assert [each.rates.momentum for each in merges] == pytest.approx([0, 0.275, 0.55, 0.775, 0.8])
+    assert merges[-1].with_settings(OuterRates(AUTO_RATE, 0.0)).rates[:2] == (0.6, 0.0)
+
+
+COUNTS, ROUNDS = st.integers(1, COUNT_MAX), st.floats(1, 1e12)
+WORKS = st.builds(Work, COUNTS, COUNTS, ROUNDS, st.just(0.0))
+
+
+@given(
+    st.lists(WORKS, min_size=1, max_size=4),
+    st.lists(st.builds(Absent, WORKS, ROUNDS), max_size=3),
+    st.integers(0, COUNT_MAX),
+)
+def test_any_counts_that_the_wire_allows__give_a_bounded_step(
+    present: list[Work], absent: list[Absent], batch: int
+) -> None:
+    weights, rates = weigh(present, absent, batch, LATE)
+    assert all(0 < weight < math.inf for weight in weights)
+    assert 0 <= rates.scale <= 2.001
