@@ -190,7 +190,7 @@ def weigh(works, absent, batch, run_rounds):
     pace, weights = max(min(n, t / (batch or 1.0)) / a for n, t, a, _ in everyone), []
     for n, t, a, data in everyone:
         worth, fresh = batch / (t / n) if t / n > 50 * batch > 0 else 1.0, min(1.0, 6 / a)
-        weights.append((data or worth * (t / a) * min(1.0, n / a / pace)) * (fresh * fresh))
+        weights.append((data or worth * (t / a) * math.sqrt(min(1.0, n / a / pace))) * (fresh * fresh))
     spans = [work[2] for work in works] + [max(work[2], waited) for work, waited in absent]
     influences = weights if private else [(w / a) * (w / a) for w, a in zip(weights, spans)]
     weights, scale = weights[:count], math.fsum(influences[:count]) / math.fsum(influences)

@@ -20,7 +20,7 @@ from atoll.tensors.names import parameters_by_name, specs_of
 MUON_LR = 0.02
 """Peak learning rate of Muon."""
 ADAMW_SHARE = 0.05
-"""Learning rate of AdamW relative to Muon's; tuned together (docs/QUALITY.md)."""
+"""Learning rate of AdamW relative to Muon's; tuned together."""
 TORCH_WITH_MUON = "2.9"
 RATE_SHARE = "rate_share"
 """Key of a parameter group: its learning rate relative to the optimizer's."""

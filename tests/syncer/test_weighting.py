@@ -21,7 +21,7 @@ STRONG = Work(24, 2400, 1.0)
     ("other", "ratio"),
     [
         pytest.param(Work(24, 600, 1.0), 1 / 4, id="a quarter of the batch"),
-        pytest.param(Work(6, 600, 1.0), 1 / 16, id="a quarter of the speed"),
+        pytest.param(Work(6, 600, 1.0), 1 / 8, id="a quarter of the speed"),
         pytest.param(Work(96, 600, 1.0), 1 / 4, id="tiny, quick steps"),
         pytest.param(Work(96, 9600, 4.0), 1, id="merged every fourth round"),
         pytest.param(Work(1440, 144_000, 60.0), 1 / 100, id="back after 60 rounds"),

@@ -6,10 +6,11 @@ from torch import Tensor
 
 from atoll.learner.loss_sum import LossSum
 
-UPDATES = 48
-"""Updates per measurement."""
-RISES_MIN = 0.75
-"""Share of the updates that must raise the loss. Noise between batches raises it after half of them."""
+UPDATES_FIRST, UPDATES_MAX = 20, 640
+"""Updates per measurement. The number doubles, so that large jumps show early and small ones later."""
+SIGMAS = 4
+"""Noise between batches raises the loss after half of the updates. Jumps must exceed that by this many standard
+deviations."""
 RATIO_MAX = 1e6
 """Keeps the ratio finite, as the wire requires."""
 
@@ -22,10 +23,10 @@ class LossJumps:
         """Mean loss after an update divided by the mean loss before it; 0 unless most updates raise the loss."""
         self._last: float | Tensor | None = None
         self._updated = False
-        self._begin()
+        self._begin(UPDATES_FIRST)
 
-    def _begin(self) -> None:
-        self._count = 0
+    def _begin(self, updates: int) -> None:
+        self._count, self._updates = 0, updates
         self._before, self._after, self._rises = LossSum(), LossSum(), LossSum()
 
     def updated(self) -> None:
@@ -44,10 +45,10 @@ class LossJumps:
         for total, value in ((self._before, before), (self._after, after), (self._rises, after > before)):
             total.add(1, value)
         self._count += 1
-        if self._count < UPDATES - 1:  # on a GPU, each reading returns the previous one
+        if self._count < self._updates - 1:  # on a GPU, each reading returns the previous one
             return
         before_sum, after_sum, rises = (total.read() for total in (self._before, self._after, self._rises))
-        if self._count == UPDATES:
-            jumps = rises >= RISES_MIN * UPDATES and 0 < before_sum < after_sum
+        if self._count == self._updates:
+            jumps = 2 * rises >= self._count + SIGMAS * self._count**0.5 and 0 < before_sum < after_sum
             self.ratio = min(after_sum / before_sum, RATIO_MAX) if jumps else 0.0
-            self._begin()
+            self._begin(min(2 * self._updates, UPDATES_MAX))

@@ -53,8 +53,8 @@ class SharedData:
         if other is not None and self.ledger.rows != message.dataset_rows:
             fault = (
                 f"learner {member.session.name} has {message.dataset_rows:,} rows of data, but learner "
-                f"{other.session.name} has {self.ledger.rows:,}; give all learners the same data set, or use "
-                "learner.batches(loader, shared=False)"
+                f"{other.session.name} has {self.ledger.rows:,}; give all learners the same data set, or start a "
+                "new run with shared=False on all of them"
             )
             self._ctx.notice(fault)
             self._ctx.send(member.stream, RowsGranted(message.number, fault=fault))

@@ -108,7 +108,7 @@ def _machine_weights(works: Sequence[Work], batch_tokens: float) -> list[float]:
     return [
         token_worth(work.tokens / work.steps, batch_tokens)
         * (work.tokens / work.rounds)
-        * min(1.0, work.steps / work.rounds / pace)
+        * sqrt(min(1.0, work.steps / work.rounds / pace))
         * work.freshness
         for work in works
     ]
