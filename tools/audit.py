@@ -189,7 +189,7 @@ def weigh(works, absent, batch, run_rounds):
     count, private, everyone = len(works), works[0][3], works + [work for work, _ in absent]
     pace, weights = max(min(n, t / (batch or 1.0)) / a for n, t, a, _ in everyone), []
     for n, t, a, data in everyone:
-        worth, fresh = batch / (t / n) if t / n > 50 * batch > 0 else 1.0, min(1.0, 6 / a)
+        worth, fresh = batch / (t / n) if t / n > 100 * batch > 0 else 1.0, min(1.0, 6 / a)
         weights.append((data or worth * (t / a) * math.sqrt(min(1.0, n / a / pace))) * (fresh * fresh))
     spans = [work[2] for work in works] + [max(work[2], waited) for work, waited in absent]
     influences = weights if private else [(w / a) * (w / a) for w, a in zip(weights, spans)]
@@ -354,7 +354,7 @@ def check_pace(run):
     """Clocks from reports, quorums from clocks, waits from the tape (R2, R3, R5)."""
     conf, locked = run.set, run.set["mode"] != "decoupled"
     clock, steps, state, back, reached, quorum = {}, {}, {}, {}, 0, {}
-    lead_batch, set_batch, progress = 0.0, conf["batch_tokens"], 0.0
+    lead_batch, tuned, progress = 0.0, dict(conf), 0.0
     for x in run.lines:
         session, ready = tuple(x.get("session", ())), [k for k, v in state.items() if v == "ready"]
         received = [session] if x.get("before") == "away" else list(clock) if x["kind"] == "clockjumpline" else []
@@ -369,10 +369,10 @@ def check_pace(run):
         elif x["kind"] == "fleetline":
             lead_batch = x["batch_tokens"]
         elif x["kind"] == "settingsline" and not x["refused"]:
-            set_batch = dict(x["changes"]).get("batch_tokens", set_batch)
+            tuned |= x["changes"]
         elif x["kind"] == "reportline":
-            own, batch = x["steps"] and x["tokens"] / x["steps"], set_batch or lead_batch
-            stride = math.ceil(batch / own) if own and batch >= 1.5 * own else 1
+            own, batch = x["steps"] and x["tokens"] / x["steps"], tuned["batch_tokens"] or lead_batch
+            stride = min(1000, math.ceil(batch / own)) if own and batch >= 1.5 * own and not tuned["quorum"] else 1
             new, steps[session] = x["steps"] // stride - steps[session] // stride, x["steps"]
             low, high = reached * run.s, (reached + 1) * run.s
             clock[session] = low if session in back else min(max(clock[session] + new, low), high)
@@ -402,6 +402,8 @@ def check_pace(run):
             pauses = quorum.get(x["slot"], {"needed": 1})["needed"] == 0
             must(pauses == (x["reason"][0] == "pausing"), f"slot {x['slot']} closed for a pause")
             must(set(ready) <= who if x["reason"][0] == "all_announced" else waited, f"slot {x['slot']} closed early")
+    computed = sum(end["tokens"] for end in run.ends.values())
+    must(progress * conf["tokens"] <= computed + 0.5, f"the progress of {progress} needs more than {computed} tokens")
     return reached
 
 

@@ -67,7 +67,7 @@ def missed_round(tape: list[Record]) -> list[Record]:
 def other_units(tape: list[Record]) -> list[Record]:
     def more(line: Record) -> Record:
         mine = isinstance(line, ReportLine | SessionEndLine) and line.session.name == "l1"
-        return replace(line, tokens=64 * line.tokens) if mine else line
+        return replace(line, tokens=128 * line.tokens) if mine else line
 
     return [more(line) for line in tape]
 
@@ -98,7 +98,7 @@ TOLD = {
     r"far above the usual for its fragment \(31\); its gradients spike: clip them; or its learning ",
     missed_round: r"l1 missed a whole round, with no fragment merged in between; the last: its slot "
     r"had closed \(slot 9\); its round trip is too long",
-    other_units: r"l1 reports 64,000 tokens per step, but the run's batch is 1,000, so each of its steps counts as",
+    other_units: r"l1 reports 128,000 tokens per step, but the run's batch is 1,000, so each of its steps counts as",
     astray: r"the work of l1 points away from the others' \(cosine with the merged work -0\.30, the others 0\.70\)",
     left: r"l1 ended before the run \(its script ended before the run\) with 50\.0% of its work not merged: [\d,]+ ",
 }

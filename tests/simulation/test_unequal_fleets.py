@@ -101,6 +101,46 @@ def test_budget__lost_tokens_are_trained_again__across_restarts_of_the_syncer() 
     assert sum(learner.core.ledger.tokens for learner in world.sessions) > 1.1 * BUDGET
 
 
+def test_budget__is_not_spent_by_uploads_that_never_arrive() -> None:
+    world = world_of(STRONG, LearnerSpec(name="thin", up_bytes_per_s=3000), tokens=BUDGET)
+    world.run()
+    assert merged_tokens(world) > BUDGET - 2.1 * 24 * 1000
+
+
+def test_budget__ends_even_if_no_upload_arrives_in_time() -> None:
+    world = world_of(replace(STRONG, up_bytes_per_s=25_000), tokens=BUDGET)
+    assert training_s(world) < 32 + 63, "version 0 takes 32 s to upload"
+    assert merged_tokens(world) >= BUDGET
+
+
+def test_budget__an_offline_learner_counts_only_its_own_tokens() -> None:
+    world = world_of(*equal(4), tokens=4 * BUDGET)
+    world.at(6 * S, lambda: world.syncer.die(60 * S))
+    world.run_until(lambda: world.clock.now_ns > 30 * S, limit_s=60)
+    assert world.sessions[0].core.progress == pytest.approx(0.2, abs=0.02)
+
+
+def test_budget__is_not_spent_by_another_unit_while_the_others_compile() -> None:
+    world = world_of(OTHER_UNIT, STRONG, tokens=BUDGET)
+    world.at(50 * MS, lambda: world.hang("strong", 8 * S))
+    assert training_s(world) == pytest.approx(34, rel=0.05)
+
+
+def test_an_explicit_quorum__counts_steps_of_any_batch() -> None:
+    world = World(seed=1, learners=[STRONG, LearnerSpec(name="small", tokens=250)], quorum=2)
+    assert training_s(world) == pytest.approx(24, rel=0.05)
+
+
+@pytest.mark.parametrize("lead_leaves", [False, True])
+def test_a_batch_that_does_not_fit_the_strongest_learner__is_reported(lead_leaves: bool) -> None:
+    lead = LearnerSpec(name="lead", **ADDED["eight times the batch" if lead_leaves else "tiny, quick steps"])
+    world = world_of(lead, replace(STRONG, joins_at_ns=5 * S), steps=2400)
+    if lead_leaves:
+        world.at(6 * S, lambda: world.crash("lead"))
+    world.run_until(lambda: world.clock.now_ns > 10 * S, limit_s=60)
+    assert any("batch-tokens=1000`" in text for text in status(fold(tape_of(world))).warnings)
+
+
 def test_budget__a_syncer_that_dies_in_the_last_slot__ends_with_that_slot() -> None:
     world = world_of(*equal(2), tokens=100_000)
     world.run_until(lambda: world.syncer.core.slots.progress.done == 1, limit_s=60)

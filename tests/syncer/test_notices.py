@@ -6,12 +6,13 @@ from typing import Any
 
 import pytest
 
-from atoll.protocol.messages import Advice, Counters, Report
+from atoll.protocol.messages import Advice, Counters, Refuse, Report
+from atoll.storage.records import FleetLine
 from atoll.syncer.machine.events import Notice
 from tests.syncer.helpers import MS, Bench
 
 
-@pytest.mark.parametrize(("tokens", "told"), [(64, 0), (100 * 51, 1), (100 * 8, 0), (3, 0), (1, 1)])
+@pytest.mark.parametrize(("tokens", "told"), [(64, 0), (100 * 101, 1), (100 * 8, 0), (1, 0)])
 def test_units__a_learner_that_counts_others_than_the_rest_is_named_once(tokens: int, told: int) -> None:
     bench = Bench(learners=3)
     for name in ("a", "b", "c"):
@@ -95,3 +96,16 @@ def test_loss_jumps__suggest_private_data_once(names: str, private: bool, ratio:
     for steps in (2, 4):
         bench.say("a", Report(Counters(steps, 100 * steps, private=private), loss_jump=ratio))
     assert ["shared=False" in advice.text for advice in bench.told("a", Advice)] == [True] * count
+
+
+@pytest.mark.parametrize("announced", [False, True])
+@pytest.mark.parametrize("counters", [Counters(0, 10**9), Counters(10**9, 1), Counters(2, 200, data_weight=-1.0)])
+def test_impossible_counters__evict_a_learner_before_they_define_the_run(counters: Counters, announced: bool) -> None:
+    bench = Bench(steps=0, tokens=1000)
+    bench.join("a")
+    if announced:
+        bench.announce("a", 1, 1, steps=2, counters=counters)
+    else:
+        bench.say("a", Report(counters))
+    assert [refusal.kind for refusal in bench.told("a", Refuse)] == ["evicted"]
+    assert not bench.written(FleetLine)

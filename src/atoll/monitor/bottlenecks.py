@@ -52,7 +52,8 @@ def bottlenecks(view: RunView) -> list[Bottleneck]:
         if 2 * slots >= length and len(parts) < MERGED_LEAST * slots and not session.refused:
             cause, evidence = _cause(view, name, session, parts, recent)
             seen = f"{name} took part in only {len(parts) / slots:.0%} of the last {slots} merges"
-            found.append(Bottleneck(name, cause, f"{seen}, because of {cause}: {evidence}"))
+            effect = ". The model may not learn its private data" if view.fleet.private else ""
+            found.append(Bottleneck(name, cause, f"{seen}, because of {cause}: {evidence}{effect}"))
     return found
 
 

@@ -86,6 +86,7 @@ def _learner_problems(view: RunView) -> Iterator[Finding]:
         ("refused", learner_problems.refused),
         ("wasted", lambda view: view.wasted),
         ("units", learner_problems.other_units),
+        ("pace", learner_problems.off_pace),
         ("astray", learner_problems.astray),
         ("missed round", learner_problems.missed),
         (PAST, learner_problems.left),

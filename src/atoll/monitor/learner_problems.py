@@ -14,7 +14,7 @@ from atoll.monitor.run_view import RunView
 from atoll.monitor.summary import weighted
 from atoll.protocol.notice_rules import LOST_SHARE_MIN
 from atoll.protocol.reasons import GOOD_ENDS, Reason
-from atoll.protocol.token_units import units_problem
+from atoll.protocol.token_units import SIMILAR_FACTOR, batch_remedy, stride_of, units_problem
 
 ASTRAY_LEARNERS, ASTRAY_MERGES, ASTRAY_OTHERS = 3, 8, 0.2
 """Learners in a merge, merges of a learner, and cosine of the others from which a direction is judged."""
@@ -47,6 +47,23 @@ def other_units(view: RunView) -> Iterator[str]:
     for name, session in newest.items():
         if text := units_problem(name, session.tokens / session.steps, view.batch_tokens):
             yield text
+
+
+def off_pace(view: RunView) -> Iterator[str]:
+    """Report if the run's batch makes the strongest learner train far more or far fewer steps than `--steps`."""
+    batch, config = view.batch_tokens, view.config
+    timed = {name: s for (name, _), s in view.sessions.items() if s.state == "ready" and s.steps and s.step_ns}
+    if not timed or config is None or config.tokens or config.quorum or config.locked:
+        return
+    name, strongest = max(timed.items(), key=lambda pair: pair[1].tokens_per_s)
+    own = strongest.tokens / strongest.steps
+    steps = min(s.step_ns * stride_of(s.tokens / s.steps, batch) for s in timed.values()) / strongest.step_ns
+    outpaced = SIMILAR_FACTOR * steps < 1 and own * steps > SIMILAR_FACTOR * batch
+    if (steps > SIMILAR_FACTOR or outpaced) and not units_problem(name, own, batch):
+        yield (
+            f"{name} is the strongest learner, but makes {steps:.2g} steps per step of the run, because its batch is "
+            f"{own:,.0f} tokens and the run's is {batch:,.0f}. {batch_remedy(own)}"
+        )
 
 
 def astray(view: RunView) -> Iterator[str]:

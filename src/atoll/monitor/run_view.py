@@ -16,6 +16,7 @@ from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import SessionId, Version
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.records import (
+    NO_FLEET,
     SEEDING,
     WASTED,
     ClosedLine,
@@ -87,7 +88,7 @@ class RunView:
         self.slots_closed = 0
         self.progress = 0.0
         """Progress at the newest quorum, from 0 to 1 (R33)."""
-        self._lead_batch_tokens = 0.0
+        self.fleet = NO_FLEET
         self.weights: defaultdict[str, float] = defaultdict(float)
         """Each learner's share of the weight, summed over all merges."""
         self.sessions: dict[SessionId, SessionView] = {}
@@ -162,7 +163,7 @@ class RunView:
             case SeedLine():
                 self._on_seed(record)
             case FleetLine():
-                self._lead_batch_tokens = record.batch_tokens
+                self.fleet = record
             case StartLine():
                 self._on_start(record)
 
@@ -192,7 +193,7 @@ class RunView:
     @property
     def batch_tokens(self) -> float:
         """Tokens in one step of the run (R32); 0 while unknown."""
-        return (self.config.batch_tokens if self.config is not None else 0) or self._lead_batch_tokens
+        return (self.config.batch_tokens if self.config is not None else 0) or self.fleet.batch_tokens
 
     @property
     def slots(self) -> int | None:

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 from math import ceil
 
-UNITS_FACTOR = 50
+UNITS_FACTOR = 100
 """Ratio of two batches that suggests different units, such as tokens and rows."""
 SIMILAR_FACTOR = 1.5
 """Ratio below which two batches count as equal, because padding makes them vary."""
+STRIDE_MAX = 1000
+"""Keeps the waits of a slot bounded, whatever a learner reports."""
 
 
 def stride_of(own_tokens: float, batch_tokens: float) -> int:
     """Return how many of a learner's steps make one step of the run: several if its batch is smaller."""
     if not own_tokens or batch_tokens < SIMILAR_FACTOR * own_tokens:
         return 1
-    return ceil(batch_tokens / own_tokens)
+    return min(STRIDE_MAX, ceil(batch_tokens / own_tokens))
 
 
 def token_worth(own_tokens: float, batch_tokens: float) -> float:
@@ -26,11 +28,13 @@ def units_problem(name: str, own_tokens: float, batch_tokens: float) -> str:
     """Return a warning with remedies if a learner seems to count another unit; otherwise ""."""
     if not (own_tokens and batch_tokens) or 1 / UNITS_FACTOR <= own_tokens / batch_tokens <= UNITS_FACTOR:
         return ""
-    seen = f"learner {name} reports {own_tokens:,.0f} tokens per step, but the run's batch is {batch_tokens:,.0f}"
-    remedy = "check that all learners pass the same unit to step(tokens)"
-    if own_tokens < batch_tokens:
-        return f"{seen}, so its steps count for little; {remedy}"
+    effect = "its steps count for little" if own_tokens < batch_tokens else "each of its steps counts as one batch"
     return (
-        f"{seen}, so each of its steps counts as one batch; {remedy}. If its batch really is that large, run "
-        f"`atoll set RUN batch-tokens={own_tokens:.0f}`"
+        f"learner {name} reports {own_tokens:,.0f} tokens per step, but the run's batch is {batch_tokens:,.0f}, so "
+        f"{effect}; check that all learners pass the same unit to step(tokens). {batch_remedy(own_tokens)}"
     )
+
+
+def batch_remedy(own_tokens: float) -> str:
+    """Return the sentence that explains how to make a learner's batch the run's."""
+    return f"To make its batch the run's, use `atoll set RUN batch-tokens={own_tokens:.0f}`"

@@ -99,6 +99,11 @@ class FleetLine:
     data: str = ""
     """shared | private | weighted (private, with data weights)"""
 
+    @property
+    def private(self) -> bool:
+        """Whether the learners have private data."""
+        return self.data in ("private", "weighted")
+
 
 NO_FLEET = FleetLine(0)
 

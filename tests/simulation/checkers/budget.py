@@ -23,6 +23,7 @@ class Budget:
         self._merged: Counter[SessionId] = Counter()
         """Tokens of each open session, summed over the fragments."""
         self._ended = 0.0
+        self._first_slot_ns = 0
         self._floors = [0.0]
         """Merged share of the budget at each quorum."""
         self._seen: dict[SessionId, float] = {}
@@ -36,6 +37,7 @@ class Budget:
             case FleetLine():
                 assert self._data in ("", record.data), f"the run's data was {self._data}, and is {record.data}"
                 self._data = record.data
+                self._floors = [0.0] * len(self._floors)  # another batch may change the worth of merged tokens
             case SlotLine():
                 for merged in record.merged:
                     assert bool(merged.data_weight) == self.private, f"{merged.id} has the wrong kind of weight"
@@ -52,7 +54,7 @@ class Budget:
 
     def _worth(self, own_batch: float) -> float:
         batch = self._world.checkers.shadow.batch_tokens
-        return batch / own_batch if own_batch > 50 * batch > 0 else 1.0
+        return batch / own_batch if own_batch > 100 * batch > 0 else 1.0
 
     def _check_spent(self, line: QuorumLine) -> None:
         config, ready = self._world.config, {member.session for member in self._world.checkers.shadow.ready()}
@@ -69,7 +71,8 @@ class Budget:
             assert line.progress <= limit, f"progress {line.progress} counts lost work; at most {limit}"
         # A merge counts when its commit is confirmed, which is at most a round after its line was written.
         self._floors.append(min(1.0, least / config.tokens))
-        if line.slot > 2 * config.fragments:
+        self._first_slot_ns = self._first_slot_ns or line.now_ns
+        if line.slot > config.fragments and line.now_ns >= self._first_slot_ns + config.start_wait_ns:
             floor = self._floors[-1 - config.fragments]
             assert line.progress >= floor - 1e-9, f"progress {line.progress}, but {floor} of the budget is merged"
 

@@ -423,7 +423,8 @@ class Shadow:
         if new > 0 and member.reported_at_ns is not None and not member.surplus:
             self._sample(member, (record.now_ns - member.reported_at_ns) / new)
         own = record.tokens / record.steps if record.steps else 0
-        member.stride = ceil(self.batch_tokens / own) if own and self.batch_tokens >= 1.5 * own else 1
+        small = own and self.batch_tokens >= 1.5 * own and not self._world.checkers.settings.now("quorum")
+        member.stride = min(1000, ceil(self.batch_tokens / own)) if small else 1
         new = record.steps // member.stride - member.reported_steps // member.stride
         member.adopted = True
         member.reported_steps, member.reported_at_ns = record.steps, record.now_ns

@@ -29,11 +29,6 @@ class Context:
         """Tokens in one step of the run (R32); 0 before the first report."""
         return self.tuned.batch_tokens or self.fleet.batch_tokens
 
-    @property
-    def private(self) -> bool:
-        """Whether the learners have private data (R34)."""
-        return self.fleet.data in ("private", "weighted")
-
     def begin(self, now_ns: int) -> None:
         assert now_ns >= self.now_ns, "the driver's clock is monotonic"
         self.now_ns = now_ns

@@ -190,7 +190,7 @@ class Finish:
 
     def _find_strongest(self) -> list[Member]:
         """Return the learners after whom the finish may hurry. A budget or private data needs the work of all."""
-        if self._config.tokens or self._config.locked or self._ctx.private:
+        if self._config.tokens or self._config.locked or self._ctx.fleet.private:
             return []
         speeds = [(m, self._roster.token_worth(m) * m.tokens_per_ns) for m in self._roster.ready()]
         highest = max((speed for _, speed in speeds), default=0.0)

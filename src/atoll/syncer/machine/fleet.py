@@ -31,11 +31,10 @@ DECLARED_BY = {
 def elect(candidates: Sequence[Member]) -> Member:
     """Return the lead: the strong learner with the quickest steps. All candidates must have a measured speed.
 
-    A learner far above the median in both batch and throughput probably counts another unit, and is not eligible.
+    A learner whose batch is far above the median probably counts another unit, and is not eligible.
     """
     batch_max = UNITS_FACTOR * median_low(m.batch_tokens for m in candidates)
-    speed_max = UNITS_FACTOR * median_low(m.tokens_per_ns for m in candidates)
-    eligible = [m for m in candidates if m.batch_tokens <= batch_max or m.tokens_per_ns <= speed_max]
+    eligible = [m for m in candidates if m.batch_tokens <= batch_max]
     strong = STRONG_SHARE * max(m.tokens_per_ns for m in eligible)
     return min((m for m in eligible if m.tokens_per_ns >= strong), key=lambda m: m.mean_step_ns.get())
 

@@ -37,6 +37,8 @@ class SessionAccount:
             counters = replace(counters, overwritten=counters.overwritten or zeros, lost=counters.lost or zeros)
         if len(counters.overwritten) != len(self.merged) or len(counters.lost) != len(self.merged):
             return "its cumulative counters do not have the fragments of this run"
+        if counters.tokens < counters.steps or (counters.tokens and not counters.steps):
+            return f"it reported {counters.tokens} tokens in {counters.steps} steps"
         if counters.data_weight and not DATA_WEIGHT_MIN <= counters.data_weight <= DATA_WEIGHT_MAX:
             return f"its data weight {counters.data_weight:g} is out of range"
         monotone = counters.steps >= old.steps and counters.tokens >= old.tokens

@@ -261,15 +261,9 @@ class Roster:
         return token_worth(member.batch_tokens, self._ctx.batch_tokens)
 
     def budget_tokens(self, member: Member) -> float:
-        """Return a member's tokens that count toward a token budget, averaged over the fragments (R33).
-
-        Unmerged work counts only while the member is ready. Otherwise it may be lost, and others must train it again.
-        """
-        account, fragments = member.account, self._config.fragments
-        unmerged = sum(map(account.unsettled, range(fragments))) if member.ready else 0
-        return (
-            self.token_worth(member) * (sum(account.merged) + sum(account.received.overwritten) + unmerged) / fragments
-        )
+        """Return a member's merged and overwritten tokens as a budget counts them, averaged over fragments (R33)."""
+        settled = sum(member.account.merged) + sum(member.account.received.overwritten)
+        return self.token_worth(member) * settled / self._config.fragments
 
     # ------------------------------------------------------------ session cycle
 

@@ -95,7 +95,7 @@ class Merging:
         if slot.exact and rounds == 1 and slot.fragment in member.last_work and self._config.weighting == "auto":
             # Only a few steps are left in the final round. By their size, old work of others would outweigh them.
             return member.last_work[slot.fragment][1]
-        data_weight = (announce.counters.data_weight or 1.0) if self._ctx.private else 0.0
+        data_weight = (announce.counters.data_weight or 1.0) if self._ctx.fleet.private else 0.0
         return Work(announce.c_steps, announce.c_tokens, rounds, data_weight)
 
     def _rounds(self, member: Member, slot: Slot) -> float:

@@ -5,12 +5,16 @@ Learners and monitors receive progress as a number from 0 to 1, and never derive
 
 from __future__ import annotations
 
+from statistics import fmean
+
 from atoll.protocol.messages import Progress
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.members import Member, Roster
 
-ELECTION_ROUNDS = 2
-"""Rounds for which a token budget waits for the first report of every founder."""
+UNELECTED_MAX = 0.01
+"""Share of a budget that may be spent before all founders have reported. The first one may count another unit."""
+UNMERGED_ROUNDS = 2
+"""Rounds of a learner's unmerged work that count toward a budget. Uploads of older work may never arrive."""
 
 
 class RunProgress:
@@ -22,25 +26,37 @@ class RunProgress:
         self._roster = roster
         self.done = 0.0
         """From 0 to 1. Never decreases."""
-        self._per_slot = 0.0 if ctx.config.tokens else 1 / ctx.config.slots
+        self._first_slot_ns = 0
+        self._electing = False
 
     def reach(self, slot: int, step_ns: int) -> None:
         """Measure the progress at a slot's quorum. step_ns: duration of one step of the run."""
-        config = self._config
+        config, roster = self._config, self._roster
         if not config.tokens:
             self.done = slot / config.slots
-        elif self._unit_is_known(slot):
-            trained = self._roster.ended_tokens + sum(map(self._roster.budget_tokens, self._roster.with_open()))
-            self.done = min(1.0, max(self.done, trained / config.tokens))
-            tokens_per_ns = sum(self._roster.token_worth(m) * m.tokens_per_ns for m in self._roster.ready())
-            # Reports that arrive in a burst overstate the speed, and learners never take progress back.
-            self._per_slot = min(tokens_per_ns * step_ns * config.slot_steps / config.tokens, 2 * self.done / slot)
+            return
+        self._first_slot_ns = self._first_slot_ns or self._ctx.now_ns
+        missing = any(m.founder and not m.reported_steps for m in roster.present())
+        self._electing = missing and self._ctx.now_ns < self._first_slot_ns + config.start_wait_ns
+        trained = roster.ended_tokens + sum(map(roster.budget_tokens, roster.with_open())) + self._unmerged(step_ns)
+        self.done = max(self.done, min(trained / config.tokens, UNELECTED_MAX if self._electing else 1.0))
 
-    def _unit_is_known(self, slot: int) -> bool:
-        """Return False at the start, when one report in another unit could spend the whole budget."""
-        missing = any(m.founder and not m.reported_steps for m in self._roster.present())
-        return not missing or slot > ELECTION_ROUNDS * self._config.fragments
+    def _unmerged(self, step_ns: int) -> float:
+        """Return the unmerged tokens that are expected to arrive. Those of offline learners are trained again."""
+        timed, fragments = [m for m in self._roster.ready() if m.tokens_per_ns], range(self._config.fragments)
+        lags_ns = [fmean(map(m.account.unsettled, fragments)) / m.tokens_per_ns for m in timed]
+        # If no upload arrives in time, the run must still reach the final round, which waits for them.
+        lag_max_ns = max(UNMERGED_ROUNDS * self._config.interval * step_ns, min(lags_ns, default=0.0))
+        speeds = [self._roster.token_worth(m) * m.tokens_per_ns for m in timed]
+        return sum(speed * min(lag_ns, lag_max_ns) for speed, lag_ns in zip(speeds, lags_ns, strict=True))
 
     def message(self, member: Member, done: float) -> Progress:
-        """Return the progress of a closed slot, with the rates at which this learner extrapolates it."""
-        return Progress(done, self._per_slot, self._per_slot / (self._config.slot_steps * member.stride))
+        """Return the progress of a closed slot, with the rates at which this learner extrapolates it.
+
+        It extrapolates a budget by its own tokens alone, because it cannot see whether the others still train.
+        """
+        config = self._config
+        if not config.tokens:
+            return Progress(done, 1 / config.slots, 1 / (config.steps * member.stride))
+        per_step = 0.0 if self._electing else self._roster.token_worth(member) * member.batch_tokens / config.tokens
+        return Progress(done, per_step * config.slot_steps * member.stride, per_step)

@@ -115,13 +115,14 @@ class SlotEngine:
     def tick(self, member: Member, new_steps: int) -> None:
         """Advance a learner's clock by a report: c = min(max(c + n, T*s), (T+1)*s).
 
-        n counts steps of the run, so that quick steps on small batches do not shorten the run (R32).
+        n counts steps of the run, so that quick steps on small batches do not shorten the run (R32). With an
+        explicit quorum, every step counts.
 
         The first reports after an absence set it to T*s, like a newcomer's. While few learners are back K_eff is small,
         and the surplus of each one that returns would otherwise fill a slot of its own.
         """
         steps, self._without_quorum = self._config.slot_steps, None
-        stride = member.stride = stride_of(member.batch_tokens, self._ctx.batch_tokens)
+        stride = member.stride = 1 if self._ctx.tuned.quorum else stride_of(member.batch_tokens, self._ctx.batch_tokens)
         new_steps = member.reported_steps // stride - (member.reported_steps - new_steps) // stride
         if member.clock_restarts:
             # Reports that were queued during the outage arrive together.

@@ -448,11 +448,12 @@ class Syncer:
             self._ctx.act(CloseStream(stream))
 
     def _on_announce(self, member: Member, message: Announce) -> None:
-        if not self._check_data(member, message.counters):
-            return
+        is_new = message.seq > member.newest_seq.get(message.fragment, 0)
         fault = self._incoming.announced(member, message)
         if fault:
             self._expel(member, fault)
+        elif is_new:
+            self._check_data(member, message.counters)
 
     # ------------------------------------------------------------ shards (R21)
 
