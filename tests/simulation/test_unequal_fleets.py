@@ -179,3 +179,4 @@ def test_another_kind_of_data__is_refused__and_the_run_goes_on(first: dict[str, 
     world.run_until(lambda: not any(x.alive for x in world.sessions) and world.syncer.over, limit_s=60)
     assert [learner.core.ended.kind for learner in world.sessions] == ["finished", "refused"]
     assert {each.id.session.name for line in world.records(SlotLine) for each in line.merged} == {"strong"}
+    assert any(text.startswith("x was refused") for text in status(fold(tape_of(world))).warnings)

@@ -88,7 +88,7 @@ def test_counters_of_another_shape_are_refused() -> None:
 def test_counters_that_do_not_add_up_are_refused(tokens: int, merged: int, overwritten: int, lost: int) -> None:
     account = SessionAccount.empty(1)
     account.merged[0] = merged
-    taken = not account.receive(Counters(1, tokens, 0.0, (overwritten,), (lost,)))
+    taken = not account.receive(Counters(min(1, tokens), tokens, 0.0, (overwritten,), (lost,)))
     assert taken == (merged + overwritten + lost <= tokens)
     if taken:
         assert account.unsettled(0) == tokens - merged - overwritten - lost

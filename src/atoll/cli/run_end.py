@@ -9,7 +9,7 @@ from typing import Any
 from atoll.cli.console import warn
 from atoll.monitor.bottlenecks import bottlenecks
 from atoll.monitor.console_lines import count
-from atoll.monitor.learner_problems import first_ones
+from atoll.monitor.learner_problems import first_ones, other_data
 from atoll.monitor.reader import Follower
 from atoll.monitor.run_view import RunView
 from atoll.monitor.summary import fold, summarise
@@ -37,13 +37,14 @@ def closing_lines(run_dir: Path, summary: Mapping[str, Any], view: RunView) -> l
     again = f", which came back {count(returns, 'time')}" if returns else ""
     rate = summary["tokens_per_s"] if summary["training_uptime"] else None  # none before the first round of reports
     loss = summary["train_loss"]
+    problems = [*other_data(view), *(each.text for each in bottlenecks(view))]
     model = run_dir / "model" / "model.safetensors"
     return [
         "",
         f"run        {run_dir}: {_state(summary, view)} after {summary['wall_s']:.0f} s",
         f"learners   {len(summary['sessions'])}{again}",
         f"tokens     {summary['tokens']['computed']:,}{'' if rate is None else f' at {rate:,.0f}/s'}{_shares(summary)}",
-        *(f"limit      {text}" for text in first_ones(each.text for each in bottlenecks(view))),
+        *(f"problem    {text}" for text in first_ones(problems)),
         f"loss       {'-' if loss is None else f'{loss:.4f} training'}{_evaluated(summary)}",
         f"model      {model if model.exists() else 'none'}",
     ]

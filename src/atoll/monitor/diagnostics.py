@@ -84,6 +84,7 @@ def _learner_problems(view: RunView) -> Iterator[Finding]:
     """Report problems of single learners."""
     for kind, problems_of in (
         ("refused", learner_problems.refused),
+        ("refused", learner_problems.other_data),
         ("wasted", lambda view: view.wasted),
         ("units", learner_problems.other_units),
         ("pace", learner_problems.off_pace),

@@ -13,7 +13,7 @@ from atoll.monitor.recent import newest
 from atoll.monitor.run_view import RunView
 from atoll.monitor.summary import weighted
 from atoll.protocol.notice_rules import LOST_SHARE_MIN
-from atoll.protocol.reasons import GOOD_ENDS, Reason
+from atoll.protocol.reasons import GOOD_ENDS, Reason, ReasonCode
 from atoll.protocol.token_units import SIMILAR_FACTOR, batch_remedy, stride_of, units_problem
 
 ASTRAY_LEARNERS, ASTRAY_MERGES, ASTRAY_OTHERS = 3, 8, 0.2
@@ -30,6 +30,13 @@ def refused(view: RunView) -> Iterator[str]:
         what = "contribution" if count == 1 else "contributions"
         why = _described(sessions[-1].last_refusal)
         yield f"{count} {what} of {name} refused, {share:.1%} of its computed tokens in these sessions; the last: {why}"
+
+
+def other_data(view: RunView) -> Iterator[str]:
+    """Report learners that were refused because of their kind of data, and have not come back (R34)."""
+    for name, spans in sorted(view.history.spans.items()):
+        if spans[-1].reason.code == ReasonCode.OTHER_DATA:
+            yield f"{name} was {spans[-1].reason.with_remedy()}"
 
 
 def missed(view: RunView) -> Iterator[str]:

@@ -54,6 +54,7 @@ def _shard(row: ShardStatus) -> str:
 def _head(now: Status) -> Text:
     text = Text(no_wrap=False)
     text.append(f"{now.run_id or 'run'}  {now.mode}  {now.phase}", style="bold")
+    text.append(f"  {now.data} data" if now.data else "")
     evaluated = "" if now.evaluated is None else f" (last evaluation {now.evaluated:.3f})"
     figures = (
         f"\n{now.tokens:,} tokens at {figure(now.tokens_per_s, ',.0f')}/s  loss {figure(now.loss, '.3f')}{evaluated}  "

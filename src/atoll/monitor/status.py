@@ -60,6 +60,8 @@ class Status:
 
     run_id: str
     mode: str
+    data: str
+    """shared | private | weighted; empty until a learner has trained."""
     phase: str
     slot: int
     slots: int | None
@@ -95,6 +97,7 @@ def status(view: RunView) -> Status:
     return Status(
         view.run_id,
         view.mode,
+        view.fleet.data,
         view.phase,
         view.slots_closed,
         view.slots,

@@ -56,7 +56,8 @@ class Fleet:
             return ""
         return (
             f"learner {name} passes {DECLARED_BY[kind]}, but this run began with "
-            f"{DECLARED_BY[self._ctx.fleet.data]}; pass the same in this learner's script, or start a new run"
+            f"{DECLARED_BY[self._ctx.fleet.data]}; correct this learner's script, or correct the others and start a "
+            "new run"
         )
 
     def reported(self, member: Member, new_steps: int) -> None:

@@ -11,8 +11,8 @@ from atoll.protocol.messages import Progress
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.members import Member, Roster
 
-UNELECTED_MAX = 0.01
-"""Share of a budget that may be spent before all founders have reported. The first one may count another unit."""
+UNELECTED_PER_STEP, UNELECTED_MAX = 1 / 300, 0.25
+"""Limits of the progress until all founders have reported, because the first one may count another unit."""
 UNMERGED_ROUNDS = 2
 """Rounds of a learner's unmerged work that count toward a budget. Uploads of older work may never arrive."""
 
@@ -39,7 +39,8 @@ class RunProgress:
         missing = any(m.founder and not m.reported_steps for m in roster.present())
         self._electing = missing and self._ctx.now_ns < self._first_slot_ns + config.start_wait_ns
         trained = roster.ended_tokens + sum(map(roster.budget_tokens, roster.with_open())) + self._unmerged(step_ns)
-        self.done = max(self.done, min(trained / config.tokens, UNELECTED_MAX if self._electing else 1.0))
+        limit = min(UNELECTED_MAX, slot * config.slot_steps * UNELECTED_PER_STEP) if self._electing else 1.0
+        self.done = max(self.done, min(trained / config.tokens, limit))
 
     def _unmerged(self, step_ns: int) -> float:
         """Return the unmerged tokens that are expected to arrive. Those of offline learners are trained again."""
@@ -58,5 +59,6 @@ class RunProgress:
         config = self._config
         if not config.tokens:
             return Progress(done, 1 / config.slots, 1 / (config.steps * member.stride))
-        per_step = 0.0 if self._electing else self._roster.token_worth(member) * member.batch_tokens / config.tokens
+        per_step = self._roster.token_worth(member) * member.batch_tokens / config.tokens
+        per_step = min(per_step, UNELECTED_PER_STEP) if self._electing else per_step
         return Progress(done, per_step * config.slot_steps * member.stride, per_step)
