@@ -5,8 +5,8 @@
     python benchmarks/speedup.py --recipes gpt --fleets thin --settings codec=int4
 
 Speedup is how many times longer the strongest machine would have to train by itself, without Atoll, to reach the same
-held-out loss. Every solo length has its own complete schedule. All fleets use the learning rate that is best for that
-machine. Trials are stored in benchmarks/speedup.jsonl and never repeated: use --again after changing Atoll.
+held-out loss. Every solo length has its own complete schedule and its own tuned learning rate. All fleets use the best
+rate of the shortest one. Trials are stored in benchmarks/speedup.jsonl: use --again after changing Atoll.
 """
 
 from __future__ import annotations
@@ -229,12 +229,13 @@ class Study:
         losses = [outcome.loss for outcome in self.outcomes(job)]
         solos: list[dict[int, float]] = [{} for _ in losses]
         for length in LENGTHS:
-            longer = self.outcomes(self.solo._replace(steps=length * self.solo.steps))
+            longer = self.outcomes(self._results.tuned(self.solo._replace(steps=length * self.solo.steps)))
             for solo, outcome in zip(solos, longer, strict=True):
                 solo[length] = outcome.loss
             if length > 1 and all(loss >= solo[length] for loss, solo in zip(losses, solos, strict=True)):
                 break
-        return spread(list(map(speedup, losses, solos)))
+        speedups = list(map(speedup, losses, solos))
+        return f"over {LENGTHS[-1]}" if fmean(speedups) > LENGTHS[-1] else spread(speedups)
 
     def _is_by_site(self, fleet: str) -> bool:
         return bool(self.outcomes(self.atoll(fleet))[0].accuracies)
