@@ -57,10 +57,10 @@ def slow_link(bytes_per_s: float, config: RunConfig, layout: Layout, slot_interv
 
 
 def link_remedy(config: RunConfig) -> str:
-    """Return the remedy for a slow uplink. A longer interval is none: it costs the fast learners as much."""
+    """Return the remedy for a slow uplink. A longer interval would also affect the learners with fast links."""
     if (config.codec, config.apply, config.payload) == ("none", "rebase", "bf16"):
         return "start the next run with `--codec int4`, which makes uploads a quarter as large"
-    return "only a faster link helps"
+    return "it needs a faster link to take part more often"
 
 
 def _rate(bytes_per_s: float) -> str:

@@ -37,4 +37,4 @@ def units_problem(name: str, own_tokens: float, batch_tokens: float) -> str:
 
 def batch_remedy(own_tokens: float) -> str:
     """Return the sentence that explains how to make a learner's batch the run's."""
-    return f"To make its batch the run's, use `atoll set RUN batch-tokens={own_tokens:.0f}`"
+    return f"To measure the run in this learner's batches, use `atoll set RUN batch-tokens={own_tokens:.0f}`"

@@ -189,7 +189,7 @@ class Finish:
         self._began_ns = self._ctx.now_ns
 
     def _find_strongest(self) -> list[Member]:
-        """Return the learners after whom the finish may hurry. A budget or private data needs the work of all."""
+        """Return the learners whose last upload shortens the final timeout; none if the run needs everyone's work."""
         if self._config.tokens or self._config.locked or self._ctx.fleet.private:
             return []
         speeds = [(m, self._roster.token_worth(m) * m.tokens_per_ns) for m in self._roster.ready()]
@@ -199,7 +199,7 @@ class Finish:
     def _hurry(self) -> None:
         """Limit the wait for the others, because a strong learner has uploaded its last work (R22).
 
-        They get as much time again as it needed, and at least a lease and a small share of the run.
+        The timeout is the longest of the final round's duration so far, a lease, and a small share of the run.
         """
         assert self._deadline_ns is not None
         now_ns, share_ns = self._ctx.now_ns, int(STRAGGLER_SHARE * self._slots.last * self._slots.interval_ns)
