@@ -109,3 +109,13 @@ def test_impossible_counters__evict_a_learner_before_they_define_the_run(counter
         bench.say("a", Report(counters))
     assert [refusal.kind for refusal in bench.told("a", Refuse)] == ["evicted"]
     assert not bench.written(FleetLine)
+
+
+def test_an_evicted_lead__does_not_leave_its_batch_behind() -> None:
+    bench = Bench()
+    bench.join("a")
+    for steps in (2, 1):
+        bench.say("a", Report(Counters(steps, steps)))
+    bench.join("b")
+    bench.report("b", 2)
+    assert [line.batch_tokens for line in bench.written(FleetLine) if line.lead] == [1, 100]

@@ -68,7 +68,7 @@ class Fleet:
         # First steps include compilation and warm-up, so each founder is compared once more after an interval.
         due = before == 0 or before < self._ctx.config.interval <= member.reported_steps
         if not fleet.lead:
-            self._lead(member)
+            self._lead(elect([m for m in self._roster if m.tokens_per_ns]))
         elif member.founder and due:
             self._elect()
         elif member.session.name == fleet.lead and member.reported_steps >= self._ctx.config.interval:
@@ -76,6 +76,11 @@ class Fleet:
             if abs(ratio - 1) > BATCH_DRIFT and ratio <= UNITS_FACTOR:
                 self._lead(member)
         self._warn_of_units(member)
+
+    def evicted(self, member: Member) -> None:
+        """Elect another lead at the next report if this one broke the protocol: its batch cannot be trusted."""
+        if member.session.name == self._ctx.fleet.lead:
+            self._change(replace(self._ctx.fleet, lead=""))
 
     def _elect(self) -> None:
         founders = [m for m in self._roster if m.founder and m.tokens_per_ns]

@@ -329,6 +329,7 @@ class Syncer:
     def _expel(self, member: Member, reason: str) -> None:
         """End the session of a peer that broke the protocol. It may ask for a new one."""
         self._ctx.notice(f"learner {member.session.name} was evicted: {reason}")
+        self._fleet.evicted(member)
         message = Refuse("evicted", f"the syncer evicted this learner: {reason}")
         self._end_session(member, Reason(ReasonCode.EVICTED, reason), message)
 
