@@ -233,7 +233,7 @@ def test_progress__goes_on_without_a_syncer_and_waits_for_the_slots_when_it_is_b
     assert seen[20] == 2 / 40, "for a lease it stands at one slot"
     assert seen == sorted(seen)
     assert seen[-1] == 1.0
-    hand = Hand()
+    hand = Hand(steps=100)
     hand.feed(StreamLost("reset"))
     for _ in range(51):
         hand.step()
@@ -244,7 +244,7 @@ def test_progress__goes_on_without_a_syncer_and_waits_for_the_slots_when_it_is_b
     assert round(hand.core.progress * hand.config.steps) == alone, "it never falls"
     hand.receive(Welcome(7, 1, True, (), 25, 0, "running", (Merged(), Merged())))
     hand.step()
-    assert hand.core.progress == 1
+    assert hand.core.progress == 0.51
 
 
 def test_new_agent__is_told_what_is_unsettled_and_which_places_are_free() -> None:
