@@ -48,3 +48,10 @@ def test_a_slow_learner_on_a_fast_link__is_no_problem__but_counts_less() -> None
     _, slow = status(view).learners
     assert (slow.token_share, slow.weight_share, slow.merge_steps) == pytest.approx((1 / 5, 1 / 9, 6), rel=0.1)
     assert page_data(view)["level"] == "good"
+
+
+def test_an_earlier_refusal__does_not_hide_a_slow_link() -> None:
+    view = fold(tape_of(world([*equal(1), LearnerSpec(name="weak", up_bytes_per_s=NEED / 4)], interval=24, steps=480)))
+    for session in view.sessions.values():
+        session.refused = 1
+    assert [each.cause for each in bottlenecks(view)] == ["a slow link"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import itertools
 from collections import defaultdict
+from dataclasses import replace
 from math import ceil
 from statistics import mean
 
@@ -276,7 +277,7 @@ def test_disk_full__merges_stop_learners_go_on_and_all_is_merged_later() -> None
 @pytest.mark.parametrize("share", [0.9, 0.4])
 def test_thin_uplink__every_fragment_is_merged_within_the_bound(share: float) -> None:
     thin = LearnerSpec(name="thin", up_bytes_per_s=share * NEED)
-    world = World(seed=15, learners=[*equal(3), thin], steps=960)
+    world = World(seed=15, learners=[replace(spec, private=True) for spec in (*equal(3), thin)], steps=960)
     world.run()
     rows = merged_slots(world)
     counts = [len(rows["thin", fragment]) for fragment in range(world.config.fragments)]
@@ -286,7 +287,7 @@ def test_thin_uplink__every_fragment_is_merged_within_the_bound(share: float) ->
     assert mean * world.config.fragments >= 0.7 * share * world.config.slots
     for name in ("l0", "l1", "l2"):
         assert merges_of(world, name) >= 0.95 * world.config.slots, "a thin link costs the others nothing"
-    assert yield_of(world) > 0.99, "the final round does not wait long for its last work (R22)"
+    assert yield_of(world) > 0.999, "with private data, the final round waits for its last work (R22)"
 
 
 def test_thin_uplink__is_wide_enough_for_int4() -> None:

@@ -1,6 +1,6 @@
 """Finds learners that miss many merges, and what limits them.
 
-Their tokens are all merged in the end, but work that arrives rarely improves the model less.
+Even if all their tokens are merged in the end, work that arrives rarely improves the model less.
 """
 
 from __future__ import annotations
@@ -49,7 +49,8 @@ def bottlenecks(view: RunView) -> list[Bottleneck]:
             continue
         slots = sum(row.closed_ns > since_ns for row in recent.rows)
         parts = [part for row, part in merged[name] if row.closed_ns > since_ns]
-        if 2 * slots >= length and len(parts) < MERGED_LEAST * slots and not session.refused:
+        refused = session.last_outcome.startswith("refused")  # reported with its own reason
+        if 2 * slots >= length and len(parts) < MERGED_LEAST * slots and not refused:
             cause, evidence = _cause(view, name, session, parts, recent)
             seen = f"{name} took part in only {len(parts) / slots:.0%} of the last {slots} merges"
             effect = ". The model may not learn its private data" if view.fleet.private else ""
