@@ -2,22 +2,26 @@
 
     python benchmarks/hostile.py --minutes 5
 
-The run has two learners, a token and TLS. At the same time come: 1,000 connections that say nothing, random bytes, TLS
-handshakes that stop halfway, calls with a wrong token, and, from somebody who has the token, uploads under the names of
-contributions that were merged long ago. The figures before the attack stand beside those during it.
+The run has two learners, TLS and a WebSocket port. At the same time come, on both ports: 1,000 connections that say
+nothing, random bytes, TLS handshakes that stop halfway, calls with a wrong token, and, from somebody who has the token,
+uploads under the names of contributions that were merged long ago. The WebSocket port also gets endless headers, huge
+messages and a flood of pings. A site's ticket is revoked again and again while its call is open, and then used anyway.
+The figures before the attack stand beside those during it.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import itertools
 import random
 import socket
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -28,18 +32,34 @@ from common import circumstances, running_job, write
 from atoll.launcher.process_registry import read_listening
 from atoll.monitor.reader import fold_run
 from atoll.monitor.recent import window
-from atoll.protocol import channel as wire_channel
-from atoll.protocol.bulk_messages import UPLOAD_STATE, UploadHeader, UploadPart
+from atoll.network.endpoint import Endpoint
+from atoll.network.route import HopError
+from atoll.protocol.bulk_messages import (
+    ANSWER,
+    Chunk,
+    OpenTransfer,
+    Request,
+    UploadPiece,
+    UploadState,
+)
+from atoll.protocol.channel import BULK_OPTIONS, websocket_port
 from atoll.protocol.codec import encode
-from atoll.protocol.connect import open_blocking_channel
+from atoll.protocol.sites import site_token
 from atoll.protocol.ticket import access_to
 from atoll.storage.operator_requests import ask_to_stop
+from atoll.storage.site_tickets import REVOKED, VALID, SiteTicket, digest_of, write_site_ticket
+from atoll.syncer.credentials import new_token
 from tests.launcher.looking import merges, pid_of
+from tests.ports import free_port_pair
 from tests.waiting import wait_for
 
 CONNECTIONS, SLOTS = 1000, 60
 HELLO = bytes.fromhex("16030102000100")
 """The first bytes of a TLS handshake."""
+UPGRADE = (
+    b"GET / HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: upgrade\r\nSec-WebSocket-Version: 13\r\n"
+    b"Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
+)
 BUSY = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.RESOURCE_EXHAUSTED)
 """Under attack, a call may fail in these ways too."""
 
@@ -50,23 +70,24 @@ class Attack:
     def __init__(self, run: Path) -> None:
         where = read_listening(run)
         assert where is not None
-        self._ports = {wire_channel.CONTROL: where.port, wire_channel.BULK: where.bulk_port}
+        self._run, self._ports = run, (where.port, websocket_port(where.port))
         self._access = access_to(str(run))
+        self.revocations_s: list[float] = []
         self._merged = [line.merged[0].id for line in merges(run)]
         self._over = threading.Event()
         self.count: Counter[str] = Counter()
-        kinds = (self.hold, self.garbage, self.half, self.wrong_token, self.replay)
+        kinds = (self.hold, self.garbage, self.half, self.wrong_token, self.replay, self.websocket, self.revoked)
         self._pool = ThreadPoolExecutor(len(kinds))
         self._attackers = [self._pool.submit(self._repeat, kind) for kind in kinds]
 
     def _repeat(self, kind: Callable[[], None]) -> None:
         while not self._over.is_set():
-            with contextlib.suppress(OSError):
+            with contextlib.suppress(OSError, HopError):
                 kind()
             self.count[kind.__name__] += 1
 
     def _connect(self) -> socket.socket:
-        return socket.create_connection(("127.0.0.1", random.choice(list(self._ports.values()))), timeout=5)
+        return socket.create_connection(("127.0.0.1", random.choice(self._ports)), timeout=5)
 
     def hold(self) -> None:
         """Open connections, and say nothing."""
@@ -87,25 +108,61 @@ class Attack:
             sock.sendall(HELLO)
             self._over.wait(0.1)
 
+    def websocket(self) -> None:
+        """Send more than the WebSocket port should keep, and read nothing."""
+        headers = UPGRADE[:-2] + (b"X: " + b"x" * 8000 + b"\r\n") * 100
+        huge = UPGRADE + b"\x82\xff" + (2**40).to_bytes(8, "big") + bytes(2**20)
+        pings = UPGRADE + (b"\x89\xfd" + bytes(4 + 125)) * 8000
+        with contextlib.ExitStack() as held:
+            for data in random.choices((UPGRADE, headers, huge, pings), k=100):
+                with contextlib.suppress(OSError):
+                    held.enter_context(socket.create_connection(("127.0.0.1", self._ports[1]), 5)).sendall(data)
+            self._over.wait(1)
+
     def wrong_token(self) -> None:
         """Call both services with a wrong token: refused."""
-        for service, method in ((wire_channel.CONTROL, "Observe"), (wire_channel.BULK, "UploadState")):
-            answer = self._call(service, method, "wrong", b"")
+        for method in ("Control/Observe", "Bulk/Transfer"):
+            answer = self._call(method, "wrong", [b""])
             assert answer in (grpc.StatusCode.UNAUTHENTICATED, *BUSY), f"{method}: {answer!r}"
 
     def replay(self) -> None:
         """Upload under the name of a merged contribution, with the right token: unwanted."""
-        header = UploadHeader(self._access.run_id, random.choice(self._merged), 1 << 20)
-        answer = self._call(wire_channel.BULK, "Upload", self._access.token, encode(UploadPart(header)))
-        assert answer in BUSY or UPLOAD_STATE.read(answer).unwanted, repr(answer)
+        session, fragment, seq = random.choice(self._merged)
+        piece = UploadPiece(fragment, seq, chunk=Chunk(memoryview(bytes(1000))))
+        messages = map(encode, (OpenTransfer(self._access.run_id, session), Request(piece)))
+        answer = self._call("Bulk/Transfer", self._access.token, messages)
+        assert answer in BUSY or ANSWER.read(answer).upload == UploadState(unwanted=True), repr(answer)
 
-    def _call(self, service: str, method: str, token: str, data: bytes) -> Any:
-        """Return the answer, or the status code of a failed call."""
-        address = f"127.0.0.1:{self._ports[service]}"
-        with open_blocking_channel(address, wire_channel.BULK_OPTIONS, self._access.tls) as channel:
-            call = channel.stream_unary(f"/{service}/{method}")
+    def revoked(self) -> None:
+        """Keep a call open while its ticket is revoked, and then send large messages with that ticket: refused."""
+        token, ended = site_token("evil", new_token()), threading.Event()
+        ticket = SiteTicket("evil", digest_of(token), False, 0.0, VALID)
+        write_site_ticket(self._run, ticket)
+        endpoint = self._endpoint(token)
+        with endpoint.blocking_channel(BULK_OPTIONS) as channel, contextlib.suppress(grpc.RpcError):
+            ping_and_wait = itertools.chain([encode(Request())], iter(ended.wait, True))
+            call = channel.stream_stream("/atoll.Bulk/Measure")(ping_and_wait, metadata=endpoint.metadata)
+            next(call)
+            write_site_ticket(self._run, replace(ticket, state=REVOKED))
+            revoked_s = time.monotonic()
+            assert call.code() is grpc.StatusCode.PERMISSION_DENIED
+            self.revocations_s.append(time.monotonic() - revoked_s)
+            for method in ("Control/Session", "Control/Observe", "Bulk/Transfer", "Bulk/Fetch", "Bulk/Measure"):
+                answer = self._call(method, token, [bytes(2**21)])
+                assert answer in (grpc.StatusCode.PERMISSION_DENIED, *BUSY), f"{method}: {answer!r}"
+        ended.set()
+
+    def _endpoint(self, token: str) -> Endpoint:
+        address = random.choice((f"127.0.0.1:{self._ports[0]}", self._access.address))
+        return Endpoint(self._access._replace(address=address, token=token))
+
+    def _call(self, method: str, token: str, messages: Iterable[bytes]) -> Any:
+        """Return the last answer, or the status code of a failed call."""
+        endpoint = self._endpoint(token)
+        with endpoint.blocking_channel(BULK_OPTIONS) as channel:
+            call = channel.stream_stream(f"/atoll.{method}")
             try:
-                return call(iter([data]), metadata=wire_channel.credentials_of(token), timeout=10)
+                return list(call(iter(messages), metadata=endpoint.metadata, timeout=10))[-1]
             except grpc.RpcError as error:
                 return error.code()
 
@@ -133,11 +190,16 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--minutes", type=float, default=5.0)
     minutes = parser.parse_args().minutes
-    with running_job("--learners", 2) as (run, process):
+    port = free_port_pair()
+    where = ("--listen", f"127.0.0.1:{port}", "--address", f"http://127.0.0.1:{websocket_port(port)}")
+    with running_job("--learners", 2, *where) as (run, process):
         wait_for(lambda: len(merges(run)) > SLOTS, "the first merges")
         syncer = psutil.Process(pid_of(run, "syncer"))
         before, attack = figures(run, syncer), Attack(run)
-        time.sleep(60 * minutes)
+        rss_mib = []
+        for _ in range(10):
+            time.sleep(6 * minutes)
+            rss_mib.append(syncer.memory_info().rss // 2**20)
         during = figures(run, syncer)
         attack.stop()
         ask_to_stop(run)
@@ -148,6 +210,7 @@ def main() -> None:
             "hostile",
             circumstances()
             | {"minutes": minutes, "attacks": dict(attack.count), "before": before, "during": during}
+            | {"syncer_rss_mib": rss_mib, "slowest_revocation_s": round(max(attack.revocations_s), 2)}
             | {"sessions": len(sessions), "longest_gap_s": round(max(gaps), 2)},
         )
 

@@ -18,9 +18,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 from common import circumstances, write
-from namespaces import link_of, machine, sh
 
 from tests.launcher.looking import SCRIPT, merges
+from tests.wan.links import HUB, LINKS, Machine, network
 
 PORT = 7711
 PATIENCE_S = 120.0
@@ -43,28 +43,29 @@ def merges_of(run: Path, name: str) -> int:
     return sum(any(each.id.session.name == name for each in line.merged) for line in merges(run))
 
 
-def measure(run: Path, namespace: str, address: str) -> dict[str, float]:
+def measure(run: Path, hub: Machine, site: Machine) -> dict[str, float]:
     """Return the figures of one run."""
     script = (str(SCRIPT), "--step-s", "0.05")
-    options = ("--run", str(run), "--address", f"{address}:{PORT}", "--listen", f"0.0.0.0:{PORT}", "--steps", "1000000")
-    local = subprocess.Popen([sys.executable, "-m", "atoll", "run", *options, *script], stdout=subprocess.DEVNULL)
+    options = ("--run", str(run), "--address", f"{HUB}:{PORT}", "--listen", f"0.0.0.0:{PORT}", "--steps", "1000000")
+    local = subprocess.Popen(
+        [*hub.prefix, sys.executable, "-m", "atoll", "run", *options, *script], stdout=subprocess.DEVNULL
+    )
     other = None
     try:
         seconds_until(lambda: len(merges(run)) > 3, "the first merges")
-        inside = ("ip", "netns", "exec", namespace)
         began_s = time.monotonic()
-        subprocess.run([*inside, sys.executable, "-c", "import torch, atoll"], check=True)
+        subprocess.run([*site.prefix, sys.executable, "-c", "import torch, atoll"], check=True)
         start_s = time.monotonic() - began_s
         ticket = (run / "ticket").read_text().strip()
         other = subprocess.Popen(
-            [*inside, sys.executable, *script], env=os.environ | {"ATOLL_JOIN": ticket, "ATOLL_NAME": "other"}
+            [*site.prefix, sys.executable, *script], env=os.environ | {"ATOLL_JOIN": ticket, "ATOLL_NAME": "other"}
         )
         join_s = seconds_until(lambda: merges_of(run, "other"), "a merge with the other machine's work")
-        sh("ip", "link", "set", link_of(1), "down")
+        site.unplug()
         time.sleep(PLUG_OUT_S)
         before, alone = len(merges(run)), merges_of(run, "other")
         seconds_until(lambda: len(merges(run)) > before + 3, "merges without the other machine")
-        sh("ip", "link", "set", link_of(1), "up")
+        site.plug_in(site.address)
         back_s = seconds_until(lambda: merges_of(run, "other") > alone, "its work after its return")
         return {"start_s": start_s, "join_s": join_s, "back_s": back_s}
     finally:
@@ -74,8 +75,8 @@ def measure(run: Path, namespace: str, address: str) -> dict[str, float]:
 
 
 def main() -> None:
-    with tempfile.TemporaryDirectory() as folder, machine(1) as (namespace, address):
-        figures = measure(Path(folder) / "run", namespace, address)
+    with tempfile.TemporaryDirectory() as folder, network([LINKS["lan"]]) as (hub, [site]):
+        figures = measure(Path(folder) / "run", hub, site)
     write("joining", {**{name: round(value, 1) for name, value in figures.items()}, "circumstances": circumstances()})
 
 

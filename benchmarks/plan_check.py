@@ -27,7 +27,6 @@ from typing import Any
 
 import torch
 from common import ROOT, circumstances
-from namespaces import machine
 from overhead import FRAGMENTS, INTERVAL, Loop
 
 from atoll.plan import link_effects
@@ -37,6 +36,7 @@ from atoll.storage.tape import read_tape
 from atoll.tensors.layout import make_layout
 from atoll.tensors.names import specs_of
 from research.recipe.model import build_model
+from tests.wan.links import HUB, LINKS, limited_to, network
 
 FILE = Path(__file__).with_name("plan_check.json")
 CASES: dict[str, dict[str, Any]] = {
@@ -59,7 +59,7 @@ ROUNDS = 16
 HEADERS = 0.95
 """What TCP, gRPC and acknowledgements leave of a link for payload."""
 SYNCER_SPEED, DISK = 250e6, 1e9
-PORT, BULK_PORT = 7700, 7701
+PORT = 7700
 
 
 # ---------------------------------------------------------------- before
@@ -147,21 +147,22 @@ def measure(name: str, said: dict[str, float]) -> tuple[dict[str, float], dict[s
 
     with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
         run = Path(directory) / "run"
-        places = [stack.enter_context(machine(i + 1, link_bytes_per_s)) for i in range(case["learners"])]
+        link = limited_to(link_bytes_per_s) if link_bytes_per_s else LINKS["lan"]
+        hub, sites = stack.enter_context(network([link] * case["learners"]))
         syncer = subprocess.Popen(
-            [*python, "syncer", "--run", str(run), "--listen", f"0.0.0.0:{PORT}", "--bulk-port", str(BULK_PORT),
+            [*hub.prefix, *python, "syncer", "--run", str(run), "--listen", f"0.0.0.0:{PORT}",
              "--steps", str(ROUNDS * INTERVAL), "--min-ready", str(case["learners"]), "--quiet",
              "--fragments", str(FRAGMENTS), "--interval", str(INTERVAL), "--merge", "average"],
             env=environment, cwd=ROOT,
         )  # fmt: skip
         learners = [
             subprocess.Popen(
-                ["ip", "netns", "exec", namespace, "taskset", "-c",
+                [*site.prefix, "taskset", "-c",
                  ",".join(map(str, cores_of(i, case["learners"]))), sys.executable, "-c",
-                 f"import plan_check; plan_check.train({case['model']!r}, {i}, '{address}:{PORT}')"],
+                 f"import plan_check; plan_check.train({case['model']!r}, {i}, '{HUB}:{PORT}')"],
                 env=environment, cwd=Path(__file__).parent, stdout=subprocess.DEVNULL,
             )
-            for i, (namespace, address) in enumerate(places)
+            for i, site in enumerate(sites)
         ]  # fmt: skip
         codes = [process.wait() for process in (*learners, syncer)]
         if any(codes):

@@ -13,6 +13,7 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -20,24 +21,24 @@ import grpc
 import numpy as np
 import psutil
 
+from atoll.network.endpoint import Endpoint
+from atoll.network.pool import ConnectionPool
 from atoll.protocol import codec
 from atoll.protocol.bulk_messages import (
-    DOWNLOAD_PART,
-    UPLOAD_STATE,
+    Answer,
     Chunk,
-    DownloadQuery,
-    UploadHeader,
-    UploadPart,
-    UploadQuery,
+    DownloadPiece,
+    OpenTransfer,
+    Request,
+    UploadPiece,
     UploadState,
 )
-from atoll.protocol.channel import BULK, BULK_OPTIONS, CHUNK_BYTES_MAX, CONTROL, CONTROL_OPTIONS
+from atoll.protocol.channel import CONTROL, CONTROL_OPTIONS
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import (
     PROTOCOL_VERSION,
     Admitted,
     Announce,
-    ContributionId,
     Counters,
     Heartbeat,
     Hello,
@@ -50,6 +51,7 @@ from atoll.protocol.messages import (
     Version,
     Welcome,
 )
+from atoll.protocol.ticket import Access
 from atoll.tensors.hashing import range_digests
 from atoll.tensors.kernels_numpy import narrowed
 from atoll.tensors.layout import Layout
@@ -65,7 +67,8 @@ class Player:
 
     def __init__(self, name: str, address: str, layout: Layout, payload: memoryview, seals: dict[int, bytes]) -> None:
         self.name, self.layout = name, layout
-        self._host, self._address = address.rpartition(":")[0], address
+        self._address = address
+        self._up, self._down, self._pings = ConnectionPool(), ConnectionPool(), ConnectionPool()
         self._payload, self._seals = payload, seals
         self._outbox: asyncio.Queue[Any] = asyncio.Queue()
         self._anchors: dict[int, Version] = {}
@@ -84,12 +87,12 @@ class Player:
         """How long the syncer took to answer a question that needs no work, all the time."""
 
     async def _ask(self) -> None:
-        """How much of version 0 is there, which this player has uploaded."""
-        query = codec.encode(UploadQuery(self._config.run_id, ContributionId(self._session, 0, 0)))
+        """Ping the syncer on a connection of its own."""
+        self._connect(self._pings)
         while True:
             await asyncio.sleep(ASK_S)
             before = time.perf_counter()
-            await self._state_call(query)
+            await self._pings.ask(Request())
             self.answers_ms.append(1e3 * (time.perf_counter() - before))
 
     async def play(self, slots: int) -> None:
@@ -109,6 +112,9 @@ class Player:
             for each in (writer, beats, *tasks):
                 each.cancel()
 
+    def _connect(self, pool: ConnectionPool) -> None:
+        pool.aim(Endpoint(Access(self._address)), codec.encode(OpenTransfer(self._config.run_id, self._session)))
+
     async def _write(self, call: Any) -> None:
         while True:
             await call.write(codec.seal([await self._outbox.get()]))
@@ -123,10 +129,8 @@ class Player:
             case Welcome():
                 self._config = RunConfig.from_dict(dict(message.settings))
                 self._session = SessionId(self.name, message.generation)
-                bulk = grpc.aio.insecure_channel(f"{self._host}:{message.bulk_port}", options=BULK_OPTIONS)
-                self._state_call = bulk.unary_unary(f"/{BULK}/UploadState")
-                self._upload_call = bulk.stream_unary(f"/{BULK}/Upload")
-                self._download_call = bulk.unary_stream(f"/{BULK}/Download")
+                self._connect(self._up)
+                self._connect(self._down)
             case SeedRequest():
                 for fragment in range(len(self._captured)):
                     await self._upload(fragment, 0)
@@ -141,7 +145,7 @@ class Player:
             case Outcome():
                 self._settled(message.fragment, message.seq)
             case Admitted():
-                await self._upload_all(message.fragment, message.seq)
+                await self._upload_all(message.fragment, message.seq, message.admission)
 
     def _settled(self, fragment: int, seq: int) -> None:
         if self._open.get(fragment, seq + 1) <= seq:
@@ -155,13 +159,12 @@ class Player:
                 await self._download(ready)
 
     async def _download(self, ready: UpdateReady) -> None:
-        query = DownloadQuery(self._config.run_id, self._session, ready.fragment, ready.version)
-        version, merged = ready.version, ready.merged
-        async for data in self._download_call(codec.encode(query)):
-            part = DOWNLOAD_PART.read(data)
-            self.moved_bytes += len(part.chunk.data)
-            if part.header is not None:
-                version, merged = part.header.version, part.header.merged
+        def request(start: int, stop: int) -> Request:
+            return Request(download=DownloadPiece(ready.fragment, ready.version, stop - start, start, ready.slot))
+
+        header = (await self._move(self._down, request, ready.size_bytes)).download
+        assert header is not None
+        version, merged = header.version, header.merged
         self.merged += merged.seq == self._open.get(ready.fragment)
         self._anchors[ready.fragment] = max(version, self._anchors.get(ready.fragment, version))
         if len(self._anchors) == len(self._captured) and not self._steps:
@@ -200,32 +203,46 @@ class Player:
         self.uploaded += 1
         self._task = asyncio.create_task(self._upload_all(fragment, self._seq))
 
-    async def _upload_all(self, fragment: int, seq: int) -> None:
+    async def _upload_all(self, fragment: int, seq: int, admission: int = 0) -> None:
         """One after the other, so that its steps take as long as its link, and room at the syncer, need."""
-        try:
-            state = await self._upload(fragment, seq)
-        except (grpc.aio.AioRpcError, asyncio.InvalidStateError):  # answered before all was sent
-            query = UploadQuery(self._config.run_id, ContributionId(self._session, fragment, seq))
-            state = UPLOAD_STATE.read(await self._state_call(codec.encode(query)))
-        if state.held:
+        if (await self._upload(fragment, seq, admission)).held:
             return
         self._sending = False
         self._go_on()
 
-    async def _upload(self, fragment: int, seq: int) -> UploadState:
+    async def _upload(self, fragment: int, seq: int, admission: int = 0) -> UploadState:
         size = self.layout.fragments[fragment].payload_bytes("bf16")
-        header: UploadHeader | None = UploadHeader(
-            self._config.run_id, ContributionId(self._session, fragment, seq), size
-        )
-        call = self._upload_call()
-        for start in range(0, size, CHUNK_BYTES_MAX):
-            stop = min(start + CHUNK_BYTES_MAX, size)
+
+        def request(start: int, stop: int) -> Request:
             seal = self._seals[fragment] if stop == size else b""
-            await call.write(codec.encode(UploadPart(header, seal, Chunk(self._payload[start:stop]))))
-            header = None
-            self.moved_bytes += stop - start
-        await call.done_writing()
-        return UPLOAD_STATE.read(await call)
+            return Request(UploadPiece(fragment, seq, admission, start, Chunk(self._payload[start:stop]), seal))
+
+        return (await self._move(self._up, request, size)).upload or UploadState()
+
+    async def _move(self, pool: ConnectionPool, request: Callable[[int, int], Request], size_bytes: int) -> Answer:
+        transfer = _Transfer(request)
+        with contextlib.suppress(StopAsyncIteration):
+            await pool.move(transfer, [(0, size_bytes)])
+        self.moved_bytes += transfer.moved_bytes
+        return transfer.answer
+
+
+class _Transfer:
+    """Keeps only the last answer, and stops an upload that the syncer does not want now."""
+
+    def __init__(self, request: Callable[[int, int], Request]) -> None:
+        self._request, self.answer, self.moved_bytes = request, Answer(), 0
+
+    async def request(self, start: int, stop: int) -> tuple[Request, int]:
+        return self._request(start, stop), stop
+
+    def requested(self) -> None:
+        """Do nothing: a player waits for the answers."""
+
+    async def receive(self, start: int, stop: int, answer: Answer) -> None:
+        self.answer, self.moved_bytes = answer, self.moved_bytes + stop - start
+        if answer.upload is not None and (answer.upload.held or answer.upload.unwanted):
+            raise StopAsyncIteration
 
 
 def seals_of(layout: Layout, payload: memoryview) -> dict[int, bytes]:

@@ -24,13 +24,17 @@ from common import circumstances, median_interval, write
 
 from atoll.agent.buffers import Buffers
 from atoll.agent.machine.events import StartUpload
-from atoll.agent.transfers import Transfers
+from atoll.agent.uploads import Uploads
 from atoll.common.allocator import tune_allocator
 from atoll.common.thread_pool import ThreadPool, default_threads
+from atoll.network.endpoint import Endpoint, open_port
+from atoll.network.pool import ConnectionPool
+from atoll.protocol.bulk_messages import OpenTransfer
 from atoll.protocol.channel import BULK_OPTIONS, CHUNK_BYTES_MAX, SERVER_OPTIONS
-from atoll.protocol.connect import open_port
+from atoll.protocol.codec import encode
 from atoll.protocol.messages import ContributionId, SessionId
 from atoll.protocol.shared_memory import SharedMemory, create_file, make_plan
+from atoll.protocol.ticket import Access
 from atoll.protocol.tls import Tls, load_tls
 from atoll.syncer.shard.arrivals import Arrival
 from atoll.syncer.shard.bulk_service import BulkService
@@ -106,8 +110,8 @@ async def measure(ports: list[int], megabytes: int, pairs: int, pipe: Any) -> di
     own = grids(layout.fragments, "bf16")
     ways = {}
     for name, port, tls in zip(("checked", "tls"), ports, (Tls(), load_tls()), strict=False):
-        ways[name] = Transfers(Buffers(memory), own, own, "", tls, lambda event: None)
-        ways[name].aim(f"127.0.0.1:{port}", "r", SESSION)
+        ways[name] = Uploads(ConnectionPool(), Buffers(memory), own, lambda event: None)
+        ways[name].pool.aim(Endpoint(Access(f"127.0.0.1:{port}", "", tls)), encode(OpenTransfer("r", SESSION)))
     channel = grpc.aio.insecure_channel(f"127.0.0.1:{ports[0]}", options=BULK_OPTIONS)
     kinds = ["bare", *ways]
     rows, data, used, seqs = [], memory.upload(0), dict.fromkeys(kinds, 0.0), itertools.count(1)

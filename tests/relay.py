@@ -11,10 +11,11 @@ import time
 class Relay:
     """A TCP relay in front of a port of this machine; `cut` closes all connections and refuses new ones.
 
-    bytes_per_s: of all connections together, each way; 0: no limit.
+    bytes_per_s: of all connections together, each way; 0: no limit. keep: collect all bytes in `seen`.
     """
 
-    def __init__(self, port: int, host: str = "127.0.0.1", bytes_per_s: float = 0.0) -> None:
+    def __init__(self, port: int, host: str = "127.0.0.1", bytes_per_s: float = 0.0, *, keep: bool = False) -> None:
+        self._keep, self.seen = keep, bytearray()
         self._bytes_per_s = bytes_per_s
         self._ways = threading.Lock(), threading.Lock()
         self._target = port
@@ -51,6 +52,8 @@ class Relay:
                 if self._bytes_per_s:
                     with self._ways[way]:
                         time.sleep(len(data) / self._bytes_per_s)
+                if self._keep:
+                    self.seen += data
                 target.sendall(data)
                 self.way_bytes[way] += len(data)
         for end in (source, target):

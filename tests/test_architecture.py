@@ -21,15 +21,16 @@ ALLOWED = {
     "tensors": {"common"},
     "protocol": {"tensors", "common"},
     "storage": BASE,
+    "network": BASE,
     # Three processes. None imports another: what two of them share is in `protocol`.
     "learner": {"storage", *BASE},
-    "agent": BASE,
-    "syncer": {"storage", *BASE},
-    "monitor": {"storage", *BASE},
+    "agent": {"network", *BASE},
+    "syncer": {"network", "storage", *BASE},
+    "monitor": {"network", "storage", *BASE},
     "launcher": {"syncer", "monitor", "storage", *BASE},
     "plan": {"learner.machine", "agent.machine", "syncer.machine", "storage", *BASE},
     "integrations": {"learner"},
-    "cli": {"integrations", "launcher", "plan", "learner", "syncer", "monitor", "storage", *BASE},
+    "cli": {"integrations", "launcher", "plan", "learner", "syncer", "monitor", "network", "storage", *BASE},
 }
 """Besides, every folder may import `atoll.errors`. `learner.machine`: only that part of it."""
 PURE = {

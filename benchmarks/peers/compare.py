@@ -26,7 +26,6 @@ import torch
 sys.path.insert(0, str(Path(__file__).parent.parent))
 
 from common import OUT, ROOT, circumstances, write
-from namespaces import link_of, machine
 
 import atoll
 from atoll.storage.operator_requests import ask_to_stop
@@ -35,6 +34,7 @@ from research.recipe.evaluate import evaluate
 from research.recipe.model import build_model
 from tests.ports import free_port
 from tests.waiting import wait_for
+from tests.wan.links import limited_to, network
 from train import MODEL, sleep_until
 
 HERE = Path(__file__).parent
@@ -115,9 +115,8 @@ class Site(NamedTuple):
 def sites(rate: float) -> Iterator[tuple[Site, Site]]:
     """Provide the sites of both learners, behind a link of so many bytes per second; 0: no limit."""
     if rate:
-        with machine(1, rate) as (namespace, ours):
-            theirs = Site(ours.removesuffix("1") + "2", "atoll-t1", ("ip", "netns", "exec", namespace))
-            yield Site(ours, link_of(1)), theirs
+        with network([limited_to(rate)]) as (hub, [site]):
+            yield Site(hub.address, site.device, hub.prefix), Site(site.address, site.device, site.prefix)
     else:
         yield Site("127.0.0.1", "lo"), Site("127.0.0.1", "lo")
 
@@ -162,7 +161,9 @@ def train(system: str, rate: float, seconds: float, out: Path) -> None:
         environ = {"PYTHONPATH": os.pathsep.join(packages), "TORCHFT_LIGHTHOUSE": f"http://{address}"}
         environ |= {"ATOLL_JOIN": str(out / "run"), "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
         command = server_command(system, address, out)
-        server = stack.enter_context(started(command, out / "server.log", environ)) if command else None
+        server = (
+            stack.enter_context(started([*places[0].enter, *command], out / "server.log", environ)) if command else None
+        )
         options = ["--out", str(out), "--start", str(start_s), "--seconds", str(seconds)]
         options += ["--timeout", "60" if rate else "5"]
         learners = []

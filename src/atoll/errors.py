@@ -53,7 +53,7 @@ class SyncerLostError(AtollError):
 
 
 class EvictedError(AtollError):
-    """Raised by `step`: a newer learner has taken this name, so this learner ends."""
+    """Raised by `step`: a newer learner has taken this name, or this site's ticket was revoked or has expired."""
 
 
 class RunError(AtollError):

@@ -85,7 +85,7 @@ CASES = [
     pytest.param(
         "22_one_port_forwarded.py",
         marks=pytest.mark.slow(
-            "tests/end_to_end/test_join_and_leave.py::test_one_port_forwarded__the_model_comes_through_it__and_it_is_reported"
+            "tests/end_to_end/test_join_and_leave.py::test_one_port_forwarded__the_model_comes_through_it__without_a_warning"
         ),
     ),
 ]

@@ -13,7 +13,6 @@ import torch
 from safetensors.torch import save_file
 
 from atoll.cli.main import main
-from tests.ports import free_port
 
 TEXT = "the quick brown fox jumps over the lazy dog\n"
 
@@ -108,9 +107,6 @@ def test_syncer__a_port_in_use_is_named(here, capsys):
 
 def test_syncer__options_that_exclude_each_other(here, capsys):
     assert "min_ready" in refused(capsys, "syncer", "--run", "run", "--min-ready", "0")
-    port = free_port()
-    ports = ["--listen", f"127.0.0.1:{port}", "--bulk-port", str(port)]
-    assert f"bulk_port={port} is also the port of --listen" in refused(capsys, "syncer", "--run", "run", *ports)
     assert "--run is missing" in refused(capsys, "syncer")
     assert "accept_loss needs a run to continue" in refused(capsys, "syncer", "--run", "new", "--accept-loss")
 

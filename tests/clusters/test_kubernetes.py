@@ -47,9 +47,12 @@ def tool(*words: str) -> str:
 def test_chart__is_what_kubernetes_takes(tmp_path: Path) -> None:
     tool("helm", "lint", "--strict", str(CHART))
     rendered = tmp_path / "all.yaml"
-    rendered.write_text(tool("helm", "template", "first", str(CHART), "--set", "syncerOptions={--merge,average}"))
+    options = "syncerOptions={--merge,average},ingress.host=a.org,ingress.className=nginx,ingress.tlsSecret=web"
+    rendered.write_text(tool("helm", "template", "first", str(CHART), "--set", options))
     tool("kubernetes-validate", "--strict", str(rendered))
-    assert "--merge" in rendered.read_text()
+    for words in ("--merge", "kind: Ingress", "--address=https://a.org/first", "path: /first"):
+        assert words in rendered.read_text()
+    assert "Ingress" not in tool("helm", "template", "first", str(CHART))
 
 
 def test_chart__another_image_makes_another_job() -> None:

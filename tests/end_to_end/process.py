@@ -80,7 +80,7 @@ def syncer(
         port=port,
         resume=resume,
         from_learners=from_learners,
-        on_listening=lambda where: say("listening", port=where.port, bulk_port=where.bulk_port),
+        on_listening=lambda where: say("listening", port=where.port),
         on_notice=lambda text: say("notice", text=text),
     )
     return serve(options)
@@ -137,7 +137,6 @@ def learner(
     hung_s: float = 0.0,
     put_out_at: int = 0,
     width: int = 16,
-    bulk_address: str = "",
 ) -> int:
     import torch
 
@@ -156,9 +155,7 @@ def learner(
         address=address,
         name=name,
         timeout_s=40.0,
-        options=atoll.JoinOptions(
-            name_wait_s=name_wait_s, offline_timeout_s=offline_timeout_s, bulk_address=bulk_address
-        ),
+        options=atoll.JoinOptions(name_wait_s=name_wait_s, offline_timeout_s=offline_timeout_s),
     )
     if hung_s:
         join._client._hung = _Hung(hung_s)

@@ -11,16 +11,12 @@ from atoll.errors import JoinError
 from atoll.protocol import bulk_messages
 from atoll.protocol.channel import credentials_of
 from atoll.protocol.codec import encode
-from atoll.protocol.messages import ContributionId, SessionId, Version
+from atoll.protocol.messages import SessionId
 from atoll.syncer.access import LINGER_S, LINGERING_MAX, Sessions
 from tests.end_to_end.conftest import Start
 
 SETTINGS = {"run_id": "r", "steps": 100_000, "interval": 4, "fragments": 2, "learners": 1}
-BULK = ("Bulk/UploadState", "Bulk/Upload", "Bulk/Download", "Bulk/Fetch", "Bulk/Measure")
-METHODS = {
-    "port": ("Control/Session", "Control/Observe", *BULK),
-    "bulk_port": BULK,
-}
+METHODS = ("Control/Session", "Control/Observe", "Bulk/Transfer", "Bulk/Fetch", "Bulk/Measure")
 LIMIT_S = 30.0
 
 
@@ -31,18 +27,15 @@ def ask(port: int, method: str, question: bytes, token: str) -> tuple[grpc.Statu
     return caught.value.code(), caught.value.details()
 
 
-def test_token__is_asked_for_by_every_method_of_both_ports(start: Start) -> None:
+def test_token__is_asked_for_by_every_method(start: Start) -> None:
     syncer = start("syncer", {"ATOLL_TOKEN": "right"}, settings=SETTINGS)
     where = syncer.expect("listening")
-    for port, methods in METHODS.items():
-        for method in methods:
-            for token in ("", "wrong"):
-                refused = ask(where[port], method, b"", token)
-                assert refused == (grpc.StatusCode.UNAUTHENTICATED, "the token is missing or wrong"), method
-    assert "was refused, because its token is missing or wrong" in syncer.expect("notice")["text"]
-    assert ask(where["bulk_port"], "Control/Observe", b"", "")[0] is grpc.StatusCode.UNIMPLEMENTED, (
-        "the wrong port comes first"
-    )
+    for method in METHODS:
+        for token in ("", "wrong", "site/../x"):
+            refused = ask(where["port"], method, b"", token)
+            assert refused == (grpc.StatusCode.UNAUTHENTICATED, "the token is missing or wrong"), method
+        assert ask(where["port"], method, b"", "site/lab/right")[0] is grpc.StatusCode.PERMISSION_DENIED
+    assert "was refused, because the token is missing or wrong" in syncer.expect("notice")["text"]
 
 
 def join_error(address: str, timeout_s: float) -> str:
@@ -54,24 +47,16 @@ def join_error(address: str, timeout_s: float) -> str:
 
 
 @pytest.mark.slow("tests/end_to_end/test_real_run.py::test_refusals")
-def test_join__with_a_wrong_token_or_at_the_wrong_port__says_so(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_join__with_a_wrong_token_or_at_the_wrong_port__says_so(
+    start: Start, tmp_path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     where = start("syncer", {"ATOLL_TOKEN": "right"}, settings=SETTINGS).expect("listening")
     monkeypatch.setenv("ATOLL_TOKEN", "wrong")
     text = join_error(f"127.0.0.1:{where['port']}", 60.0)
-    assert "the token is missing or wrong; set ATOLL_TOKEN or ATOLL_TOKEN_FILE as for the syncer" in text
+    assert "ticket: the token is missing or wrong; join with the ticket" in text
     monkeypatch.setenv("ATOLL_TOKEN", "right")
-    assert "is not the control port of a syncer; is it the bulk port" in join_error(
-        f"127.0.0.1:{where['bulk_port']}", 10.0
-    )
-
-
-NOBODY = SessionId("nobody", 7)
-KEY = ContributionId(NOBODY, 0, 1)
-ASKED = {
-    "UploadState": encode(bulk_messages.UploadQuery("r", KEY)),
-    "Upload": encode(bulk_messages.UploadPart(bulk_messages.UploadHeader("r", KEY, 10))),
-    "Download": encode(bulk_messages.DownloadQuery("r", NOBODY, 0, Version(0, 0))),
-}
+    shard = start("shard", syncer="127.0.0.1:1", run_dir=str(tmp_path / "shard")).expect("listening")["at"]
+    assert "is not a syncer; is it a shard" in join_error(shard, 10.0)
 
 
 @pytest.mark.slow(
@@ -82,13 +67,12 @@ def test_bulk__for_a_session_that_nobody_knows__is_refused(start: Start) -> None
     where = syncer.expect("listening")
     learner = start("learner", address=f"127.0.0.1:{where['port']}", name="a")
     learner.expect("step")
-    for method, question in ASKED.items():
-        code, text = ask(where["bulk_port"], f"Bulk/{method}", question, "")
-        assert code is grpc.StatusCode.PERMISSION_DENIED, (method, text)
-        assert text == "nobody#7 has no control stream to this syncer"
-        code, text = ask(where["bulk_port"], f"Bulk/{method}", b"\xc1", "")
-        assert code is grpc.StatusCode.INVALID_ARGUMENT
-        assert "can be read" in text
+    opening = encode(bulk_messages.OpenTransfer("r", SessionId("nobody", 7)))
+    refused = ask(where["port"], "Bulk/Transfer", opening, "")
+    assert refused == (grpc.StatusCode.PERMISSION_DENIED, "nobody#7 has no control stream to this syncer")
+    code, text = ask(where["port"], "Bulk/Transfer", b"\xc1", "")
+    assert code is grpc.StatusCode.INVALID_ARGUMENT
+    assert "can be read" in text
 
 
 def test_sessions__may_move_bytes_while_a_stream_is_open_and_a_little_longer() -> None:

@@ -10,10 +10,10 @@ import pytest
 from atoll.cli import doctor
 from atoll.cli.main import main
 from atoll.common.memory_limits import FreeSpace
-from atoll.monitor.remote_model import NetworkReader
-from atoll.protocol import link_need
+from atoll.network import speed_test
+from atoll.network.endpoint import Endpoint
 from atoll.protocol.channel import BULK
-from atoll.protocol.ticket import Ticket
+from atoll.protocol.ticket import Access, Ticket
 from atoll.syncer.link_meter import LinkMeter
 from tests.end_to_end.test_real_run import FAST, address_of
 from tests.relay import Relay
@@ -33,10 +33,9 @@ def good_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "machine_checks", lambda: iter(()))
 
 
-def test_doctor__ticket_ports_and_link_of_a_run(start, tmp_path, capsys, monkeypatch) -> None:
+def test_doctor__ticket_route_and_link_of_a_run(start, tmp_path, capsys, monkeypatch) -> None:
     monkeypatch.setenv("ATOLL_TOKEN", "right")
-    monkeypatch.setattr(link_need, "WARM_UP_NS", 10**8)
-    monkeypatch.setattr(link_need, "COUNTED_NS", 3 * 10**8)
+    monkeypatch.setattr(speed_test, "MOST_S", 0.3)
     syncer = start("syncer", settings={**FAST, "steps": 100_000, "learners": 1})
     address = address_of(syncer)
     found = checks(capsys, address, status=0)
@@ -49,7 +48,7 @@ def test_doctor__ticket_ports_and_link_of_a_run(start, tmp_path, capsys, monkeyp
     with monkeypatch.context() as stale:
         stale.setenv("ATOLL_JOIN", str(Ticket(address, "another", "right")))
         assert "get a new ticket" in checks(capsys, status=1)["run"]
-    monkeypatch.setattr(NetworkReader, "measure_link", lambda self, target: (1e9, 1e9))  # seconds are enough
+    monkeypatch.setattr(doctor, "measure_speed", lambda endpoint, up: asyncio.sleep(0, speed_test.Speed(1e9, 1, 0.0)))
     learner = start("learner", address=address, name="a")
     learner.expect("step", lambda line: line["n"] >= 40)
     found = checks(capsys, address, status=0)
@@ -60,10 +59,9 @@ def test_doctor__ticket_ports_and_link_of_a_run(start, tmp_path, capsys, monkeyp
     found = checks(capsys, address, status=1)
     assert found["link"] == "PROBLEM thin"
     assert "this job has only 0.0 MiB left; give this job more" in found["model"]
-    monkeypatch.setattr(doctor, "_answers", lambda address: False)
-    found = checks(capsys, address, status=1)
-    assert "learners use the first for everything" in found["ports"]
-    assert found["link"] == "PROBLEM thin", "measured through the same port"
+    assert found["route"] == f"ok {address} is reachable without a proxy"
+    syncer.kill()
+    assert f"TCP: cannot connect to {address} (connection refused)" in checks(capsys, address, status=1)["run"]
 
 
 def test_doctor__without_a_run__says_what_to_set(capsys, monkeypatch) -> None:
@@ -87,10 +85,9 @@ def test_doctor__a_run_that_is_over__is_named(tmp_path, capsys) -> None:
 def test_doctor__many_at_once__and_a_thin_link__are_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     """The bytes that its sender had buffered took longer than the limit; the second of two was refused.
 
-    tests/protocol/test_link_need.py checks the rates in virtual time: here they depend on the load of the machine.
+    tests/network/test_flow.py checks the rates in virtual time: here they depend on the load of the machine.
     """
-    monkeypatch.setattr(link_need, "WARM_UP_NS", 10**8)
-    monkeypatch.setattr(link_need, "COUNTED_NS", 3 * 10**8)
+    monkeypatch.setattr(speed_test, "MOST_S", 0.3)
 
     async def main() -> list[float]:
         server = grpc.aio.server()
@@ -99,11 +96,11 @@ def test_doctor__many_at_once__and_a_thin_link__are_measured(monkeypatch: pytest
         relay = Relay(server.add_insecure_port("127.0.0.1:0"), bytes_per_s=THIN_BYTES_PER_S)
         await server.start()
         address = f"127.0.0.1:{relay.port}"
-        reader = NetworkReader(address)
-        found = await asyncio.gather(*(asyncio.to_thread(reader.measure_link, address) for _ in range(2)))
+        endpoint = Endpoint(Access(address))
+        found = await asyncio.gather(*(speed_test.measure_speed(endpoint, up=up) for up in (True, False) * 2))
         relay.close()
         await server.stop(None)
-        return [rate for rates in found for rate in rates]
+        return [speed.bytes_per_s for speed in found]
 
     rates = asyncio.run(main())
     assert len(rates) == 4

@@ -147,14 +147,13 @@ def test_defaults_of_the_script__for_new_tensors_are_not_ours(start: Start, devi
     assert {p.device.type for p in model.parameters()} == {"cpu"}
 
 
-def test_one_port_forwarded__the_model_comes_through_it__and_it_is_reported(
+def test_one_port_forwarded__the_model_comes_through_it__without_a_warning(
     start: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """As behind `ssh -L`, `docker -p` or a firewall: the control port answers, at the bulk port nobody does."""
+    """As behind `ssh -L`, `docker -p` or a firewall."""
     port = start("syncer", settings=SETTINGS).expect("listening")["port"]
     through = Relay(port, "127.0.0.2")
     with atoll.join(*small_model(), address=f"127.0.0.2:{through.port}", name="a") as learner:
         assert learner.step(3, 1.0)
     through.close()
-    assert "cannot be reached" in caplog.text
-    assert "the model's bytes use the control port" in caplog.text
+    assert "port" not in caplog.text

@@ -71,7 +71,7 @@ def test_pull__over_the_network__gives_what_the_directory_gives(
     assert f"nothing is merged yet at {address}: no learner has joined" in refused(capsys, address, "--to", str(to))
     monkeypatch.setenv("ATOLL_TOKEN", "wrong")
     told = refused(capsys, address, "--to", str(to))
-    assert "the token is missing or wrong; set ATOLL_TOKEN" in told
+    assert "the token is missing or wrong; join with the ticket" in told
     assert "wrong-" not in told
     monkeypatch.setenv("ATOLL_TOKEN", "right")
     follower = start_atoll("pull", address, "--to", str(to), "--every", "1s", ATOLL_TOKEN="right")
@@ -108,9 +108,8 @@ def test_pull__nobody_there__is_one_line(tmp_path, capsys) -> None:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{free.getsockname()[1]}"
-    assert f"no syncer answers at {address} (" in refused(capsys, address, "--to", str(tmp_path))
-    told = refused(capsys, str(tmp_path), "--to", str(tmp_path), "--bulk-address", address)
-    assert "needs the HOST:PORT of a syncer" in told
+    assert f"no syncer answers at {address}. TCP: " in refused(capsys, address, "--to", str(tmp_path))
+    assert "set ATOLL_JOIN to its ticket" in refused(capsys, "--to", str(tmp_path))
     assert "must be HOST:PORT" in refused(capsys, "127.0.0.1:99999", "--to", str(tmp_path))
 
 
@@ -212,7 +211,9 @@ def test_fetch__has_a_tenth_of_its_link_while_learners_move_bytes(monkeypatch) -
     link, took_ns = fetch_all(monkeypatch, bytes_per_s=2 * MIB, learners_move=True)
     assert took_ns == pytest.approx(10 * link.writing_ns, rel=0.01)
     link, took_ns = fetch_all(monkeypatch, bytes_per_s=2 * MIB, learners_move=False)
-    assert took_ns == pytest.approx(link.writing_ns / 0.9, rel=0.01)
+    assert took_ns == pytest.approx(
+        link.writing_ns + link.writing_ns * 2 * MIB / observer_service.BYTES_PER_S, rel=0.01
+    )
 
 
 @pytest.mark.parametrize("others", [0, 1])
@@ -321,12 +322,11 @@ def test_what_observers_are_told__is_checked() -> None:
     config = RunConfig(run_id="r", steps=8, fragments=2, interval=4)
     opened = Opened(config, layout, ())
     served = observer_service.Observers("r", opened=lambda: opened, published=dict, learners_ns=lambda: 0)
-    served.bulk_port = 7701
     observed = OBSERVED.read(asyncio.run(served.observe(encode(ObserveQuery(PROTOCOL_VERSION)), Context())))
     settings = tuple(config.to_dict().items())
-    assert observed == Observed("r", 7701, "bf16", 2, layout.fingerprint, layout.tensors(), settings=settings)
+    assert observed == Observed("r", "bf16", 2, layout.fingerprint, layout.tensors(), settings=settings)
     assert layout_of(observed) == layout
-    for field, value in (("payload", "fp8"), ("bulk_port", 0), ("fragments", 9), ("fingerprint", "0" * 32)):
+    for field, value in (("payload", "fp8"), ("fragments", 9), ("fingerprint", "0" * 32)):
         with pytest.raises(WireError):
             layout_of(replace(observed, **{field: value}))
     header = FetchHeader((PublishedFragment(Version(1, 2), 5, 12, "0" * 32),))

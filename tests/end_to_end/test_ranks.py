@@ -99,7 +99,7 @@ def test_what_ends_one_rank__ends_all_in_the_same_words(start, served, tmp_path,
     assert [process.wait() for process in both] == [1, 1]
 
 
-@pytest.mark.slow("tests/syncer/test_rank_chunks.py::test_rows_of_several_ranks__make_the_contribution_of_one")
+@pytest.mark.slow("tests/syncer/test_bulk_service.py::test_pieces__in_any_order_and_some_twice__make_one_contribution")
 @pytest.mark.parametrize(
     ("payload", "inner", "apart"), [("bf16", "sgd", 0), ("fp32", "sgd", 1e-5), ("fp32", "muon", 1e-3)]
 )

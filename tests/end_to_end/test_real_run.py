@@ -117,10 +117,9 @@ def test_links_that_carry_half_of_the_need__what_is_sent_comes_in_time__and_noth
     settings = {"interval": 8, "overlap": 2, "fragments": 4, "steps": 240, "learners": 2}
     syncer = start("syncer", settings=settings)
     where = syncer.expect("listening")
-    relays = [Relay(where["bulk_port"], bytes_per_s=650_000) for _ in "ab"]
-    at = f"127.0.0.1:{where['port']}"
+    relays = [Relay(where["port"], bytes_per_s=650_000) for _ in "ab"]
     learners = [
-        start("learner", address=at, bulk_address=f"127.0.0.1:{relay.port}", name=name, width=256, step_s=0.05)
+        start("learner", address=f"127.0.0.1:{relay.port}", name=name, width=256, step_s=0.05)
         for name, relay in zip("ab", relays, strict=True)
     ]
     for learner in learners:
@@ -148,7 +147,7 @@ def test_learner__has_a_connection_for_control_and_one_each_way_for_bulk__and_fo
     learner.expect("step", lambda line: line["n"] >= 12)
     agent = psutil.Process(learner.lines[0]["agent"])
     ports = [c.raddr.port for c in agent.net_connections("tcp") if c.status == psutil.CONN_ESTABLISHED]
-    assert sorted(ports) == sorted([where["port"], where["bulk_port"], where["bulk_port"]])
+    assert ports == [where["port"]] * 3
     assert not psutil.Process(learner.popen.pid).net_connections("tcp")
 
 
@@ -190,7 +189,7 @@ def test_refusals(start, tmp_path, monkeypatch) -> None:
         atoll.join(model, optimizer, address=address, name="a", timeout_s=30.0)
     monkeypatch.setenv("ATOLL_TOKEN", "right")
     tensors = specs_of(model)
-    stranger = Setup(address, "", "", "old", fingerprint(tensors), tensors, protocol=99)
+    stranger = Setup(address, "", "old", fingerprint(tensors), tensors, protocol=99)
     with pytest.raises(JoinError, match="protocol 99"):
         connect(stranger, time.monotonic() + 30.0, Timers())
     with pytest.raises(JoinError, match="asks for run 'other'"):
@@ -219,11 +218,11 @@ def test_join__with_nobody_there__names_the_address(
 ) -> None:
     monkeypatch.setattr("atoll.learner.connection.QUIET_S", 0.0)
     began = time.monotonic()
-    with pytest.raises(JoinError, match=r"no syncer answers at 127\.0\.0\.1:9 "):
+    with pytest.raises(JoinError, match=r"no syncer answers at 127\.0\.0\.1:9\. "):
         atoll.join(*small_model(), address="127.0.0.1:9", name="a", timeout_s=1.5)
     assert time.monotonic() - began < 15.0
     (told,) = [message for message in caplog.messages if "yet" in message]
-    assert re.fullmatch(r"not in the run at 127\.0\.0\.1:9 yet \(.*\); trying for another [12] s\..*", told), told
+    assert re.fullmatch(r"not in the run at 127\.0\.0\.1:9 yet, trying for another [12] s\..*", told), told
 
 
 def test_join__checks_the_optimizer(monkeypatch) -> None:

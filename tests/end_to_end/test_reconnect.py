@@ -203,7 +203,7 @@ def client(monkeypatch):
     """An agent that finds no syncer: nobody listens at that port."""
     clock = [1000.0]
     monkeypatch.setattr(client_module.time, "monotonic", lambda: clock[0])
-    agent = AgentClient(Setup("127.0.0.1:9", "", "", "a", "0" * 64, ()))
+    agent = AgentClient(Setup("127.0.0.1:9", "", "a", "0" * 64, ()))
     agent.clock = clock
     yield agent
     monkeypatch.undo()

@@ -13,6 +13,7 @@ from safetensors.numpy import load_file
 from atoll.monitor.remote_model import NetworkReader
 from atoll.protocol.config import SECOND_NS
 from atoll.storage.merged_model import MergedReader
+from tests.end_to_end.test_access import join_error
 from tests.end_to_end.test_reconnect import FAST, counts_add_up
 from tests.end_to_end.test_restart import merged_slots, nothing_is_undone
 from tests.ports import free_port
@@ -30,7 +31,6 @@ def test_two_shards__have_a_part_of_every_fragment__and_the_syncer_has_none(star
     syncer = start("syncer", settings={**settings, "steps": 40, "learners": 2, "fragments": 2, "shards": 2})
     where = syncer.expect("listening")
     address = f"127.0.0.1:{where['port']}"
-    assert where["bulk_port"] == 0
     shards = [start("shard", syncer=address, run_dir=str(run)) for _ in range(2)]
     learners = [start("learner", address=address, name=name, width=WIDE) for name in "ab"]
     done = [learner.expect("done") for learner in learners]
@@ -106,16 +106,14 @@ def test_observers__get_the_model_of_one_instant_from_all_shards__past_the_synce
 
 
 @pytest.mark.slow("tests/end_to_end/test_tls.py::test_run__with_tls__is_encrypted_everywhere")
-@pytest.mark.parametrize("shards", [1, 2])
-def test_one_port__is_enough_for_a_learner_that_reaches_no_other(start, tmp_path, shards: int) -> None:
-    run = tmp_path / "run"
-    syncer = start("syncer", settings={**FAST, "steps": 40, "learners": 2, "fragments": 4, "shards": shards})
-    address = f"127.0.0.1:{syncer.expect('listening')['port']}"
-    others = [start("shard", syncer=address, run_dir=str(run)) for _ in range(shards if shards > 1 else 0)]
-    a = start("learner", address=address, name="a", bulk_address=address)
-    b = start("learner", address=address, name="b")
-    assert a.expect("done")["hash"] == b.expect("done")["hash"]
-    assert [each.wait() for each in (a, b, syncer, *others)] == [0] * (3 + len(others))
+def test_shard__that_a_learner_cannot_reach__is_named(start, tmp_path) -> None:
+    port = start("syncer", settings={**FAST, "steps": 40, "fragments": 2, "shards": 2}).expect("listening")["port"]
+    for _ in range(2):
+        start("shard", syncer=f"127.0.0.1:{port}", run_dir=str(tmp_path / "run"))
+    through = Relay(port, "127.0.0.2")
+    text = join_error(f"127.0.0.2:{through.port}", 120.0)
+    through.close()
+    assert "every shard needs an open port of its own. TCP: cannot connect to 127.0.0.2:" in text
 
 
 def test_shard__whose_run_is_gone__ends_by_itself(start, tmp_path) -> None:

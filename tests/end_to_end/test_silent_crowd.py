@@ -36,14 +36,13 @@ def test_crowd__of_strangers__stops_no_merge_and_keeps_nobody_out_for_long(
     address = f"127.0.0.1:{where['port']}"
     inside = start("learner", {"ATOLL_TOKEN": "right"}, address=address, name="inside")
     inside.expect("step", lambda line: line["progress"] > 0)
-    for port in (where["port"], where["bulk_port"]):
-        for _ in range(CROWD):
-            each = socket.socket()
-            crowd.append(each)
-            each.settimeout(0.2)
-            with contextlib.suppress(OSError):  # the queue of the port is full
-                each.connect(("127.0.0.1", port))
-                each.sendall(first_words)
+    for _ in range(2 * CROWD):
+        each = socket.socket()
+        crowd.append(each)
+        each.settimeout(0.2)
+        with contextlib.suppress(OSError):  # the queue of the port is full
+            each.connect(("127.0.0.1", where["port"]))
+            each.sendall(first_words)
     syncer.expect("notice", lambda line: "too many open files, the disk is not full" in line["text"])
     seen = inside.expect("step")["progress"]
     inside.expect("step", lambda line: line["progress"] > seen + 10 * 4 / SETTINGS["steps"])

@@ -37,17 +37,16 @@ def answers_in_the_clear(port: int) -> bool:
     ],
 )
 def test_run__with_tls__is_encrypted_everywhere(start, tmp_path, monkeypatch, shards: int) -> None:
-    """One learner reaches the control port only: its bytes go through the syncer, to the shards by TLS again."""
     environ, run = paths_of("run"), tmp_path / "run"
     syncer = start("syncer", environ, settings={**SETTINGS, "shards": shards})
     where = syncer.expect("listening")
     address = f"127.0.0.1:{where['port']}"
     far = [start("shard", environ, syncer=address, run_dir=str(run)) for _ in range(shards if shards > 1 else 0)]
-    ports = [where["port"], where["bulk_port"] or where["port"]]
+    ports = [where["port"]]
     ports += [int(shard.expect("listening")["at"].rpartition(":")[2]) for shard in far]
     assert not any(answers_in_the_clear(port) for port in ports)
     cert = {CERT: environ[CERT]}
-    a = start("learner", cert, address=address, name="a", bulk_address=address)
+    a = start("learner", cert, address=address, name="a")
     b = start("learner", cert, address=address, name="b")
     monkeypatch.setenv(CERT, environ[CERT])
     a.expect("step", lambda line: line["n"] > 8)
@@ -64,8 +63,8 @@ def test_sides_that_differ__say_so(start, tmp_path, monkeypatch: pytest.MonkeyPa
     assert "if it is a syncer with TLS, join with its ticket, ATOLL_JOIN" in join_error(f"127.0.0.1:{secret}", 3.0)
     monkeypatch.setenv(CERT, paths_of("other")[CERT])
     for port, words in (
-        (secret, "its certificate is not the one in the join ticket or ATOLL_TLS_CERT (self signed certificate)"),
-        (clear, "it has no TLS; set ATOLL_TLS_CERT"),
+        (secret, "its certificate is not the one in the join ticket or ATOLL_TLS_CERT (self"),
+        (clear, "has no TLS; check the port, or set ATOLL_TLS_CERT"),
     ):
         assert words in join_error(f"127.0.0.1:{port}", 10 * 60.0)
         with pytest.raises(JoinError, match=re.escape(words)):

@@ -26,7 +26,7 @@ def test_a_continued_run_keeps_its_port__unless_another_program_has_it(tmp_path:
     said: list[str] = []
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
-        report_listening(tmp_path, Listening("r", "127.0.0.1", port, 1))
+        report_listening(tmp_path, Listening("r", "127.0.0.1", port))
         host, another = where_to_listen(tmp_path, None, said.append)
         assert (host, len(said)) == ("127.0.0.1", 1)
         assert another not in (0, port)

@@ -187,8 +187,6 @@ def test_names_and_addresses__of_any_type() -> None:
     for wait in (-1, float("nan"), "60"):
         with pytest.raises(ConfigError, match="timeout_s"):
             check_waits(timeout_s=wait)  # type: ignore[arg-type]
-    with pytest.raises(ConfigError, match="must be HOST:PORT"):
-        JoinOptions(bulk_address="127.0.0.1:²").check()
 
 
 def test_spawned_worker__that_imports_the_script__is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

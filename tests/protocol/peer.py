@@ -19,13 +19,13 @@ def say(kind, **body):
     outbox.put(pack({"messages": [[kind, body]]}))
 
 
-def call(method, **question):
-    return [unpack(answer) for answer in bulk.unary_stream(f"/atoll.Bulk/{method}")(pack(question))]
+def transfer(**request):
+    messages = [{"run_id": run["run_id"], "session": session}, request]
+    return unpack(list(channel.stream_stream("/atoll.Bulk/Transfer")(map(pack, messages)))[-1])
 
 
 def upload(seq, data):
-    header = {"run_id": run["run_id"], "id": [session, 0, seq], "size_bytes": len(data)}
-    call("Upload", header=header, seal=blake3(data).digest(length=16), chunk={"data": data})
+    transfer(upload={"fragment": 0, "seq": seq, "chunk": {"data": data}, "seal": blake3(data).digest(length=16)})
 
 
 def train(steps=0, seq=0):
@@ -44,13 +44,13 @@ def train(steps=0, seq=0):
 
 tensors = [{"name": "w", "shape": [4], "dtype": "float32"}]
 fingerprint = hashlib.blake2b(b"w float32[4]", digest_size=16).hexdigest()
-say("Hello", protocol=6, run_id="", name="peer", generation=0, fingerprint=fingerprint, tensors=tensors)
-control = grpc.insecure_channel(":".join(sys.argv[1:])).stream_stream("/atoll.Control/Session")
+say("Hello", protocol=7, run_id="", name="peer", generation=0, fingerprint=fingerprint, tensors=tensors)
+channel = grpc.insecure_channel(":".join(sys.argv[1:]))
+control = channel.stream_stream("/atoll.Control/Session")
 for kind, body in (message for envelope in control(iter(outbox.get, None)) for message in unpack(envelope)["messages"]):
     closed = body["slot"] if kind in ("Welcome", "Pace") else closed
     if kind == "Welcome":
         run, session = dict(body["settings"]), ["peer", body["generation"]]
-        bulk = grpc.insecure_channel(f"{sys.argv[1]}:{body['bulk_port']}")
     elif kind == "SeedRequest":
         upload(0, np.zeros(4, "<f4").tobytes())
     elif kind == "Outcome":
@@ -58,8 +58,8 @@ for kind, body in (message for envelope in control(iter(outbox.get, None)) for m
     elif kind == "UpdateReady" and body["merged"]["seq"]:
         merged.set()
     elif kind == "UpdateReady" and not body["slot"]:
-        [part] = call("Download", run_id=run["run_id"], session=session, fragment=0, version=body["version"])
-        theta, anchor = np.frombuffer(part["chunk"]["data"], "<f4"), part["header"]["version"]
+        part = transfer(download={"fragment": 0, "version": body["version"], "size_bytes": 16})
+        theta, anchor = np.frombuffer(part["chunk"]["data"], "<f4"), part["download"]["version"]
         say("Report", counters={})
         settled.set()
         threading.Thread(target=train).start()

@@ -29,7 +29,6 @@ SHAPES: dict[str, codec.Shape[Any]] = {
 HASH = "0123456789abcdef" * 2
 DIGESTS = bytes(range(32))
 SESSION = core.SessionId("berlin-1", 2**32 + 5)
-ID = core.ContributionId(SESSION, 1, 7)
 V1, V2 = core.Version(1, 8), core.Version(1, 9)
 MERGED = core.Merged(SESSION.generation, 6)
 COUNTERS = core.Counters(40, 81920, 245760.5, (0, 512), (1024, 0), core.RowsRead(320, 8), True, 2.5)
@@ -38,10 +37,10 @@ TENSORS = (
     TensorSpec("embed.weight", (16, 4), "float32", True, ("head.weight",)),
     TensorSpec("steps", (), "int64", False, (), "constant", bytes(8)),
 )
-CHUNK = bulk_messages.Chunk(memoryview(b"\x00\x01\x02\xff"), (bulk_messages.Interval(0, 2),), "int4", HASH)
+CHUNK = bulk_messages.Chunk(memoryview(b"\x00\x01\x02\xff"), "int4")
 
 EXAMPLES: tuple[Any, ...] = (
-    core.Hello(6, "run-1", "berlin-1", 0, HASH, TENSORS, "relu", 1, (core.Anchor(V1, HASH),) * 2, 0, 1),
+    core.Hello(7, "run-1", "berlin-1", 0, HASH, TENSORS, "relu", 1, (core.Anchor(V1, HASH),) * 2, 0, 1),
     core.Report(COUNTERS, TIMINGS, 123_456_789, (1, 2**32 - 1), (0.5, -1.25), (("train/grad_norm", 1.5),), 1.25),
     core.Heartbeat(41, True, 10**9),
     core.Announce(7, 1, 12, V1, 40, 4, 8192, COUNTERS, 128, True, (core.AppliedVersion(38, 0, V2),)),
@@ -52,7 +51,6 @@ EXAMPLES: tuple[Any, ...] = (
         *(SESSION.generation, 1, False, (("run_id", "run-1"), ("steps", 100), ("momentum", 0.9)), 11, 10**8, "running"),
         merged=(MERGED, core.Merged()),
         constants=(("steps", bytes(8)),),
-        bulk_port=7701,
     ),
     core.ShardsAt((":7702", "[::1]:7703", "")),
     core.Refuse("name", "the name 'berlin-1' is in use"),
@@ -67,14 +65,18 @@ EXAMPLES: tuple[Any, ...] = (
     core.Advice("learners a and b read the same batches"),
     core.RowsGranted(3, (core.RowRange(128, 640), core.RowRange(9000, 10_010))),
     core.Replaced("a newer session has this name"),
-    bulk_messages.UploadQuery("run-1", ID),
-    bulk_messages.UploadPart(bulk_messages.UploadHeader("run-1", ID, 128, 4), DIGESTS, CHUNK),
-    bulk_messages.UploadState(64, True, True),
-    bulk_messages.DownloadQuery("run-1", SESSION, 1, V2, V1, 64, True),
-    bulk_messages.DownloadPart(bulk_messages.DownloadHeader(V2, 12, 128, HASH, DIGESTS, MERGED, 64, V1), CHUNK),
+    bulk_messages.OpenTransfer("run-1", SESSION),
+    bulk_messages.Request(
+        bulk_messages.UploadPiece(1, 7, 2, 4, CHUNK, DIGESTS), bulk_messages.DownloadPiece(1, V2, 64, 32, 3, V1)
+    ),
+    bulk_messages.Answer(
+        bulk_messages.UploadState(missing=(bulk_messages.Interval(0, 4),)),
+        bulk_messages.DownloadHeader(V2, 12, 128, HASH, DIGESTS, MERGED),
+        CHUNK,
+        32,
+    ),
     bulk_messages.ObserveQuery(4),
-    bulk_messages.Observed("run-1", 7701, "bf16", 2, HASH, TENSORS, "relu", (), (("interval", 30),), 10**9),
-    bulk_messages.Measured(10**6, 10**9),
+    bulk_messages.Observed("run-1", "bf16", 2, HASH, TENSORS, "relu", (), (("interval", 30),), 10**9),
     bulk_messages.FetchQuery("run-1", (HASH, ""), 10**9),
     bulk_messages.FetchPart(
         bulk_messages.FetchHeader((bulk_messages.PublishedFragment(V2, 12, 128, HASH),) * 2, True), CHUNK

@@ -207,15 +207,15 @@ def test_type__with_a_tuple_of_any_length__cannot_be_checked() -> None:
 
 def test_chunk__of_a_later_kind__is_not_taken_for_plain_bytes() -> None:
     assert bytes(bulk_messages.Chunk(memoryview(b"ab")).plain()) == b"ab"
-    for chunk in (bulk_messages.Chunk(codec="int4"), bulk_messages.Chunk(intervals=(bulk_messages.Interval(0, 1),))):
+    for chunk in (bulk_messages.Chunk(codec="int4"), bulk_messages.Chunk(codec="later")):
         with pytest.raises(WireError, match="install a newer Atoll"):
             chunk.plain()
 
 
 def test_data__is_not_copied_while_it_is_read() -> None:
-    data = codec.encode(bulk_messages.UploadPart(chunk=bulk_messages.Chunk(memoryview(bytes(100_000)))))
+    data = codec.encode(bulk_messages.Answer(chunk=bulk_messages.Chunk(memoryview(bytes(100_000)))))
     tracemalloc.start()
-    part = bulk_messages.UPLOAD_PART.read(data)
+    part = bulk_messages.ANSWER.read(data)
     _, peak_bytes = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert len(part.chunk.data) == 100_000

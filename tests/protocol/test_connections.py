@@ -1,4 +1,4 @@
-"""Addresses, tokens and pacing."""
+"""Addresses and tokens."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import pytest
 
 from atoll.errors import ConfigError
 from atoll.protocol import channel
-from atoll.protocol.pacing import Pacer
 
 
 @pytest.mark.parametrize(
@@ -54,27 +53,7 @@ def test_listening__for_others_without_a_token__is_refused() -> None:
         channel.check_listening("0.0.0.0", "")
 
 
-def test_token_ok__only_with_the_same_token() -> None:
-    assert channel.token_ok(None, "")
-    assert channel.token_ok(channel.credentials_of("t"), "t")
-    assert not channel.token_ok(channel.credentials_of("u"), "t")
-    assert not channel.token_ok((), "t")
-
-
-def test_pacer__on_a_free_link__never_waits_and_grows() -> None:
-    pacer = Pacer()
-    for _ in range(10):
-        assert pacer.written(pacer.chunk_bytes, 100_000) == 0
-    assert pacer.chunk_bytes == channel.CHUNK_BYTES_MAX
-
-
-def test_pacer__on_a_link_of_one_megabyte_per_second__leaves_a_tenth() -> None:
-    pacer = Pacer()
-    pacer.chunk_bytes = channel.CHUNK_BYTES_MAX
-    sent = elapsed = 0
-    for _ in range(100):
-        duration = pacer.chunk_bytes * 1000
-        sent += pacer.chunk_bytes
-        elapsed += duration + pacer.written(pacer.chunk_bytes, duration)
-    assert 0.89e-3 < sent / elapsed < 0.91e-3
-    assert pacer.chunk_bytes * 1000 <= 60_000_000
+def test_token_in__finds_only_a_bearer_token() -> None:
+    assert channel.token_in(channel.credentials_of("t")) == "t"
+    for metadata in (None, (), [("authorization", "t")], [("authorization", b"Bearer t")], [("other", "Bearer t")]):
+        assert channel.token_in(metadata) == ""

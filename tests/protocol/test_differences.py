@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from atoll.protocol import differences
-from atoll.protocol.differences import PIECE_BYTES, Differences, Joined, Plain, encode_piece
+from atoll.protocol.differences import PIECE_BYTES, Pieces, decode_span, encode_piece, encode_span
 from atoll.protocol.validation import WireError
 
 SIZE = 2 * PIECE_BYTES + 1234
@@ -31,12 +31,12 @@ def noise(seed: int) -> memoryview:
 
 def there(data: memoryview, base: memoryview, offset: int, chance: random.Random) -> tuple[bytes, int]:
     """(what comes out, bytes on the way)."""
-    source, found, moved_bytes = Differences(data, base, offset), bytearray(), 0
-    joined = Joined(base, len(data), offset, found.extend)
-    while not source.ended:
-        came = source.read(chance.randrange(1, 400_000))
-        joined.feed(came)
-        moved_bytes += len(came)
+    found, moved_bytes = bytearray(), 0
+    while offset < len(data):
+        stop = min(len(data), offset + chance.randrange(16_384, 400_000, 2))
+        came = memoryview(encode_span(data, base, offset, stop, Pieces(), None))
+        found += decode_span(came, base, offset, stop)
+        offset, moved_bytes = stop, moved_bytes + len(came)
     return bytes(found), moved_bytes
 
 
@@ -66,17 +66,8 @@ def test_pieces__are_encoded_once_for_all__and_few_are_kept(monkeypatch: pytest.
 
 def test_differences__for_several__are_those_for_each() -> None:
     data, base, pieces = weights(1, 0.05), weights(1), differences.Pieces()
-    streams = [Differences(data, base, offset, pieces, "v2") for offset in (0, 0, PIECE_BYTES, 100)]
-    found = [stream.read(10**9) for stream in streams]
-    assert found[0] == found[1] == Differences(data, base, 0).read(10**9)
-    assert found[3] == Differences(data, base, 100).read(10**9)
-
-
-def test_plain__in_any_cut__is_the_payload() -> None:
-    data, source, found = noise(1), Plain(noise(1), 10), b""
-    while not source.ended:
-        found += source.read(100_000)
-    assert found == bytes(data[10:])
+    for span in ((0, SIZE), (0, SIZE), (PIECE_BYTES, SIZE), (100, SIZE), (0, 100)):
+        assert encode_span(data, base, *span, pieces, "v2") == encode_span(data, base, *span, Pieces(), None)
 
 
 def framed(frame: bytes) -> bytes:
@@ -87,11 +78,10 @@ def framed(frame: bytes) -> bytes:
     (framed(b"x" * 100), "cannot be read"),
     (framed(zstandard.compress(bytes(10))), "has 10 bytes, not 262144"),
     (framed(zstandard.compress(bytes(2**28))), "has 268435456 bytes, not 262144"),
-    (b"\xff\xff\xff\xff", "at most 524288"),
+    (b"\xff\xff\xff\xff", "only 4 arrived"),
     (b"".join(encode_piece(memoryview(bytes(n)), memoryview(bytes(n))) for n in (PIECE_BYTES, PIECE_BYTES, 1234, 2)),
      "behind the end"),
 ], ids=["no zstd", "short", "a bomb", "too long", "one too many"])  # fmt: skip
 def test_what_cannot_be__is_refused_before_it_takes_memory(data: bytes, words: str) -> None:
-    joined = Joined(memoryview(bytes(SIZE)), SIZE, 0, lambda came: None)
     with pytest.raises(WireError, match=words):
-        joined.feed(memoryview(data))
+        decode_span(memoryview(data), memoryview(bytes(SIZE)), 0, SIZE)

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.protocol.int4 import coarsen, end_before, pack, unpack
+from atoll.protocol.int4 import coarsen, end_after, pack, unpack
 from atoll.protocol.validation import WireError
 from atoll.tensors.layout import BUFFER, TensorSpec, make_layout
 from atoll.tensors.ranges import Grid, packed_size
@@ -49,7 +49,7 @@ def test_coarsen__twice_is_once__and_leaves_buffers_alone() -> None:
 @given(st.integers(0, 2**32), st.integers(1, 9))
 def test_chunks__cut_anywhere__are_the_payload(seed: int, count: int) -> None:
     chance, at, found, sent_bytes = random.Random(seed), 0, b"", 0
-    cuts = {end_before(GRID, chance.randrange(SIZE)) for _ in range(count)}
+    cuts = {end_after(GRID, chance.randrange(SIZE)) for _ in range(count)}
     for stop in sorted({*cuts, SIZE} - {0}):
         chunk = pack(memoryview(DATA), GRID, at, stop)
         assert len(chunk) == packed_size(GRID, at, stop)

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from atoll.plan.simulator.specs import MS, S
 from atoll.protocol.config import RunConfig
-from atoll.protocol.link_need import WARM_UP_NS, Throughput, needed_bytes_per_s, slow_link
+from atoll.protocol.link_need import needed_bytes_per_s, slow_link
 from atoll.tensors.layout import TensorSpec, make_layout
 from tests.monitor.worlds import equal
 from tests.simulation.world import World
@@ -53,17 +53,3 @@ def test_learner__with_a_thin_uplink__knows_it__and_others_do_not() -> None:
         assert (agent.learner.core.merged_share < 0.8) == (name == "l2")
     assert told["l0"] is told["l1"] is None
     assert told["l2"] is not None
-
-
-def test_throughput__leaves_out_the_slow_start() -> None:
-    found = Throughput()
-    for now_ns in range(0, 3 * WARM_UP_NS, 10 * MS):
-        assert found.known == (now_ns > 2 * WARM_UP_NS)
-        found.add(1_000 if now_ns < WARM_UP_NS else 10_000, now_ns)
-    assert found.size_bytes / found.duration_ns == pytest.approx(10_000 / (10 * MS), rel=0.02)
-
-
-def test_throughput__of_too_few_messages__is_unknown() -> None:
-    found = Throughput()
-    found.add(1000, 0)
-    assert (found.size_bytes, found.duration_ns) == (0, 0)

@@ -27,7 +27,7 @@ from atoll.protocol.shared_memory import PAGE_BYTES, SharedMemory, create_file, 
 from atoll.tensors.layout import TensorSpec
 
 ITEMS = [
-    Setup("a:1", "", "", "n", "f", (TensorSpec("w", (2, 3), "float32", True, ("v",)),)),
+    Setup("a:1", "", "n", "f", (TensorSpec("w", (2, 3), "float32", True, ("v",)),)),
     MessageReceived(Welcome(1, 1, False, (("a", 1), ("b", 0.5), ("c", "x")), 3, 4, "running", (Merged(1, 2),)), 5),
     MessageReceived(Pace(1, 2, 3), 4),
     FromLearner(Report(Counters(1, 2, 3.0, (4,), (5,)), Timings((("lock", 6),), 7, 8, 9))),

@@ -81,7 +81,9 @@ def test_host_and_port_take_the_token_from_the_environment() -> None:
     ticket = str(Ticket("b:2", "run-1", "t"))
     assert access_to("a:1", {"ATOLL_JOIN": ticket}) == Access("a:1", "t", run_id="run-1")
     with pytest.raises(ConfigError, match="HOST:PORT"):
-        access_to("http://a", {})
+        access_to("grpc://a", {})
+    with pytest.raises(ConfigError, match="not enough to join"):
+        access_to("https://a", {"ATOLL_TOKEN": "t"})
 
 
 def test_no_secret_is_in_what_a_log_would_show() -> None:

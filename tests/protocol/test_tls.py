@@ -7,9 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from atoll.cli.syncer import checked_credentials
+from atoll.cli.syncer import access_of
 from atoll.errors import ConfigError
-from atoll.protocol.tls import Tls, explained, load_tls
+from atoll.launcher.options import RunOptions
+from atoll.protocol.tls import load_tls
+from tests.ports import free_port_pair
 from tests.tls import paths_of
 
 CERT, KEY = "ATOLL_TLS_CERT", "ATOLL_TLS_KEY"
@@ -50,14 +52,24 @@ def test_tls__that_cannot_work__is_one_line(tmp_path: Path, environ: dict[str, s
 
 def test_a_token_without_a_certificate__is_warned_of_where_others_can_connect(monkeypatch, tmp_path, capsys) -> None:
     monkeypatch.setenv("ATOLL_TOKEN", "secret")
-    assert checked_credentials(tmp_path, "127.0.0.1").token == "secret"
+    assert access_of(RunOptions(), tmp_path, "127.0.0.1", 7700)[0].token == "secret"
     assert capsys.readouterr().err == ""
-    checked_credentials(tmp_path, "0.0.0.0")
+    access_of(RunOptions(), tmp_path, "0.0.0.0", 7700)[0]
     assert "neither traffic nor the token is encrypted" in capsys.readouterr().err
     monkeypatch.delenv("ATOLL_TOKEN")
-    assert checked_credentials(tmp_path, "0.0.0.0").tls
+    assert access_of(RunOptions(), tmp_path, "0.0.0.0", 7700)[0].tls
     assert capsys.readouterr().err == ""
 
 
-def test_other_faults__are_told_as_they_are() -> None:
-    assert explained("Connection refused", Tls()) == "Connection refused"
+@pytest.mark.parametrize("address", ["tunnel.org", "https://tunnel.org/atoll"])
+def test_loopback__behind_a_tunnel__still_needs_ticket_and_tls(tmp_path, address: str) -> None:
+    credentials, _ = access_of(RunOptions(address=address), tmp_path, "127.0.0.1", free_port_pair())
+    assert all(credentials)
+
+
+def test_url__with_a_readable_token_or_several_shards__is_refused(tmp_path, monkeypatch) -> None:
+    with pytest.raises(ConfigError, match="cannot lead to several shards"):
+        access_of(RunOptions(address="https://a.org", shards=2), tmp_path, "127.0.0.1", 7700)
+    monkeypatch.setenv("ATOLL_TOKEN", "secret")
+    with pytest.raises(ConfigError, match="could read ATOLL_TOKEN"):
+        access_of(RunOptions(address="https://a.org"), tmp_path, "127.0.0.1", 7700)

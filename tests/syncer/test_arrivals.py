@@ -6,7 +6,6 @@ import asyncio
 import random
 import threading
 import time
-from contextlib import AsyncExitStack
 
 import numpy as np
 import pytest
@@ -17,7 +16,6 @@ from atoll.common.thread_pool import ThreadPool
 from atoll.protocol.messages import ContributionId, SessionId
 from atoll.syncer.shard import arrivals
 from atoll.syncer.shard.arrivals import Arrival
-from atoll.syncer.shard.bulk_service import CALLS_MAX, BulkService
 from atoll.tensors.hashing import payload_identity, range_digests
 from atoll.tensors.layout import TensorSpec, make_layout
 from atoll.tensors.ranges import Grid
@@ -31,11 +29,11 @@ DIGESTS = range_digests(DATA, GRID.cuts)
 
 async def send(arrival: Arrival, data: bytes, chance: random.Random, pool: ThreadPool) -> None:
     """What is missing, in chunks of any size."""
-    owner = arrival.owner
-    while arrival.received_bytes < len(data):
-        start = arrival.received_bytes
-        stop = min(len(data), start + chance.choice((1, 1000, 200_001, 1_500_000)))
-        await arrival.append(memoryview(data)[start:stop], owner, pool)
+    arrival.seal = arrival.seal or b"".join(DIGESTS)
+    while gaps := list(arrival.cover.gaps(0, len(data))):
+        start, stop = chance.choice(gaps)
+        stop = min(stop, start + chance.choice((1, 1000, 200_001, 1_500_000)))
+        await arrival.place(start, memoryview(data)[start:stop], pool)
 
 
 @given(st.integers(0, 2**32))
@@ -45,11 +43,10 @@ def test_in_any_cut_and_interrupted__it_is_the_same_contribution(seed: int) -> N
 
     async def run() -> None:
         arrival, pool = Arrival(KEY, None, GRID, "bf16"), ThreadPool(2)
-        await arrival.append(memoryview(DATA)[: chance.randrange(1, len(DATA))], 0, pool)
-        arrival.owner += 1
-        arrival.begin(chance.randrange(arrival.received_bytes + 1))
+        start = chance.randrange(len(DATA))
+        await arrival.place(start, memoryview(DATA)[start : chance.randrange(len(DATA))], pool)
         await send(arrival, DATA, chance, pool)
-        looked = await arrival.check(DIGESTS, arrival.owner)
+        looked = await arrival.check()
         assert looked is not None
         assert len(looked) == len(GRID)
         assert arrival.hash == payload_identity(DATA, GRID.cuts)
@@ -66,10 +63,10 @@ def test_a_damaged_range__is_asked_for_again__and_never_merged(bad: int) -> None
     async def run() -> None:
         arrival, pool = Arrival(KEY, None, GRID, "bf16"), ThreadPool(2)
         await send(arrival, bytes(bent), random.Random(0), pool)
-        assert await arrival.check(DIGESTS, arrival.owner) is None
-        assert arrival.received_bytes == GRID.cuts[bad], "what came before it is kept"
+        assert await arrival.check() is None
+        assert list(arrival.cover.gaps(0, len(DATA))) == [GRID.cuts[bad : bad + 2]], "the other ranges are kept"
         await send(arrival, DATA, random.Random(1), pool)
-        assert await arrival.check(DIGESTS, arrival.owner)
+        assert await arrival.check()
         pool.close()
 
     asyncio.run(run())
@@ -78,24 +75,23 @@ def test_a_damaged_range__is_asked_for_again__and_never_merged(bad: int) -> None
 def test_bytes_that_never_match__are_given_up() -> None:
     async def run() -> list[object]:
         arrival, pool, answers = Arrival(KEY, None, GRID, "bf16"), ThreadPool(2), []
+        arrival.seal = b"x" * 16 * len(GRID)
         for _ in range(arrivals.DAMAGED_MAX):
             await send(arrival, DATA, random.Random(0), pool)
-            answers.append(await arrival.check([b"x" * 16] * len(GRID), arrival.owner))
+            answers.append(await arrival.check())
         pool.close()
         return answers
 
     assert asyncio.run(run()) == [None] * (arrivals.DAMAGED_MAX - 1) + [()]
 
 
-def test_a_call_that_was_taken_over__writes_nothing_more() -> None:
+def test_a_late_piece__changes_no_byte_that_has_arrived() -> None:
     async def run() -> None:
         arrival, pool = Arrival(KEY, None, GRID, "bf16"), ThreadPool(2)
-        late = asyncio.create_task(arrival.append(memoryview(bytes(len(DATA))), 0, pool))
-        arrival.owner += 1
-        arrival.begin(0)
         await send(arrival, DATA, random.Random(0), pool)
-        await late
-        assert await arrival.check(DIGESTS, arrival.owner)
+        await arrival.place(0, memoryview(bytes(len(DATA))), pool)
+        assert [bool(each) for each in await asyncio.gather(arrival.check(), arrival.check())] == [True, False]
+        assert bytes(arrival.payload) == DATA
         pool.close()
 
     asyncio.run(run())
@@ -110,18 +106,16 @@ def held(pool: ThreadPool) -> threading.Event:
 
 def test_a_connection_that_breaks_while_digests_are_compared__takes_nothing_with_it() -> None:
     async def run() -> None:
-        arrival, pool = Arrival(KEY, None, GRID, "bf16"), ThreadPool(1)
-        await arrival.append(memoryview(DATA)[:-2], 0, pool)
+        arrival, pool = Arrival(KEY, None, GRID, "bf16", seal=b"".join(DIGESTS)), ThreadPool(1)
+        await arrival.place(0, memoryview(DATA)[:-2], pool)
         free = held(pool)
-        arrival.payload[-2:] = np.frombuffer(DATA[-2:], dtype=np.uint8)  # type: ignore[index]
-        copied = asyncio.create_task(arrival.append(memoryview(DATA)[-2:], 0, pool))
-        await copied
-        checked = asyncio.create_task(arrival.check(DIGESTS, 0))
+        await arrival.place(len(DATA) - 2, memoryview(DATA)[-2:], pool)
+        checked = asyncio.create_task(arrival.check())
         await asyncio.sleep(0)
         checked.cancel()
         await asyncio.wait({checked})
         free.set()
-        assert await arrival.check(DIGESTS, 0), "the next call seals what the broken one had sent"
+        assert await arrival.check(), "the next call seals what the broken one had sent"
         pool.close()
 
     asyncio.run(run())
@@ -129,59 +123,19 @@ def test_a_connection_that_breaks_while_digests_are_compared__takes_nothing_with
 
 def test_a_call_that_is_cancelled_while_its_bytes_are_copied__changes_none_of_the_next_call() -> None:
     async def run() -> None:
-        arrival, pool = Arrival(KEY, None, GRID, "bf16"), ThreadPool(1)
+        arrival, pool = Arrival(KEY, None, GRID, "bf16", seal=b"".join(DIGESTS)), ThreadPool(1)
         free = held(pool)
-        first = asyncio.create_task(arrival.append(memoryview(bytes(len(DATA))), 0, pool))
+        first = asyncio.create_task(arrival.place(0, memoryview(bytes(len(DATA))), pool))
         await asyncio.sleep(0.01)
         first.cancel()
-        arrival.owner += 1
-        arrival.begin(0)
-        second = asyncio.create_task(arrival.append(memoryview(DATA), 1, pool))
+        second = asyncio.create_task(arrival.place(0, memoryview(DATA), pool))
         await asyncio.sleep(0.01)
         assert not first.done(), "its thread may still write"
         free.set()
         await asyncio.wait({first, second})
-        assert await arrival.check(DIGESTS, 1)
+        assert await arrival.check()
         assert bytes(arrival.payload.data) == DATA  # type: ignore[union-attr]
         pool.close()
-
-    asyncio.run(run())
-
-
-def test_a_call_that_was_taken_over__finds_no_damage_in_the_next_ones_bytes() -> None:
-    async def run() -> None:
-        arrival, pool = Arrival(KEY, None, GRID, "bf16"), ThreadPool(1)
-        await arrival.append(memoryview(bytes(len(DATA))), 0, pool)
-        late = asyncio.create_task(arrival.check(DIGESTS, 0))
-        await asyncio.sleep(0)
-        arrival.owner += 1
-        assert await late is None
-        assert arrival.received_bytes == len(DATA), "where the newer call is"
-        pool.close()
-
-    asyncio.run(run())
-
-
-class Refused(Exception):
-    """As grpc.aio ends a call."""
-
-
-class Context:
-    async def abort(self, code: object, text: str) -> None:
-        raise Refused(text)
-
-
-def test_calls_of_one_session__are_bounded() -> None:
-    async def run() -> None:
-        service = BulkService("r", ThreadPool(1), lambda arrival, looked: None, lambda session: None)
-        service.sessions.opened(KEY.session)
-        async with AsyncExitStack() as stack:
-            for _ in range(CALLS_MAX):
-                await stack.enter_async_context(service._call(Context(), "r", KEY.session))
-            with pytest.raises(Refused, match="calls open already"):
-                await stack.enter_async_context(service._call(Context(), "r", KEY.session))
-        async with service._call(Context(), "r", KEY.session):
-            pass
 
     asyncio.run(run())
 

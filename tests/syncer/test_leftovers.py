@@ -27,7 +27,7 @@ def a_service() -> BulkService:
 
 
 def held(service: BulkService) -> list[int]:
-    tables = (service._discarded, service._progress_ns, service._arrivals, service._pacers, service._incoming)
+    tables = (service._discarded, service._progress_ns, service._arrivals, service._pinned, service._incoming)
     tables += (service.sessions._streams,)
     return [len(table) for table in tables]
 
@@ -38,7 +38,7 @@ def a_session(service: BulkService, number: int) -> None:
     for fragment in range(4):
         service.accept(Arrival(ContributionId(session, fragment, 1), None, GRID, "bf16"))
         service._progress(session)
-        service._pacer(session.name)
+
         service.discard(ContributionId(session, fragment, 1))
     service.forget(session)
     service.sessions.closed(session)

@@ -11,3 +11,9 @@ learners: 4                  # change it with `helm upgrade` at any time
 command: [torchrun, --nproc-per-node=8, train.py]
 learnerResources:
   limits: {nvidia.com/gpu: 8}
+
+ingress:                     # with a host, learners outside the cluster can join at https://HOST/RELEASE
+  host: ""
+  className: ""
+  tlsSecret: ""              # the host's certificate; empty for the controller's default
+  annotations: {}

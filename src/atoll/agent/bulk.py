@@ -5,22 +5,27 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 
 from atoll.agent.buffers import Buffers, PartBuffers
+from atoll.agent.downloads import Downloads
 from atoll.agent.machine.events import (
-    DownloadBegun,
     DownloadEnded,
+    DownloadRequested,
     StartDownload,
     StartUpload,
     StopUpload,
     UploadEnded,
     UploadSent,
 )
-from atoll.agent.transfers import Transfers
+from atoll.agent.uploads import Uploads
+from atoll.network.endpoint import Endpoint
+from atoll.network.pool import ConnectionPool
+from atoll.protocol.bulk_messages import CONNECTIONS_MAX
 from atoll.protocol.config import RunConfig
-from atoll.protocol.messages import Merged, SessionId, Version
+from atoll.protocol.messages import Merged
 from atoll.protocol.shared_memory import SharedMemory
-from atoll.protocol.tls import Tls
+from atoll.protocol.validation import WireError
 from atoll.tensors.layout import Layout
 from atoll.tensors.ranges import grids
 from atoll.tensors.shard_parts import holders_of, parts_of
@@ -34,66 +39,77 @@ class Bulk:
         memory: SharedMemory,
         layout: Layout,
         config: RunConfig,
-        token: str,
-        tls: Tls,
-        send: Callable[[UploadSent | DownloadBegun], None],
+        send: Callable[[UploadSent | DownloadRequested], None],
     ) -> None:
         usual, exact = (grids(layout.fragments, payload) for payload in (config.payload, "fp32"))
-        fragments = range(len(layout.fragments))
-        if config.shards == 1:
-            self._shards = [Transfers(Buffers(memory), usual, exact, token, tls, send, codec=config.codec)]
-            self._holders: list[tuple[int, ...]] = [(0,)] * len(fragments)
-            return
-        parts = parts_of(layout, config.shards)
-        self._holders = [holders_of(parts, fragment) for fragment in fragments]
-        self._shards = []
-        for number, row in enumerate(parts):
-            buffers = PartBuffers(memory, row, usual, exact)
-            own = grids(row, config.payload), grids(row, "fp32")
-            self._shards.append(Transfers(buffers, *own, token, tls, send, number, codec=config.codec))
+        parts, most = parts_of(layout, config.shards), max(1, CONNECTIONS_MAX // config.shards)
+        self._send = send
+        self._holders = [holders_of(parts, fragment) for fragment in range(len(layout.fragments))]
+        self._addresses = [""] * config.shards
+        self._uploads: list[Uploads] = []
+        self._downloads: list[Downloads] = []
+        for row in parts:
+            buffers = Buffers(memory) if config.shards == 1 else PartBuffers(memory, row, usual, exact)
+            own = grids(row, config.payload)
+            # A pool for each direction: the answer to an upload would otherwise wait behind a download.
+            self._uploads.append(Uploads(ConnectionPool(most=most), buffers, own, send, config.codec))
+            self._downloads.append(Downloads(ConnectionPool(most=most), buffers, own, grids(row, "fp32")))
 
-    def aim(self, targets: Sequence[str], run_id: str, session: SessionId) -> None:
-        """Set the shards' addresses and the session for transfers that start from now on. An empty address: the shard
-        is away."""
-        for shard, target in zip(self._shards, targets, strict=True):
-            shard.aim(target, run_id, session)
+    def aim(self, endpoints: Sequence[Endpoint | None], opening: bytes = b"") -> None:
+        """Connect to the shards whose address has changed. None: the shard is away. opening: the OpenTransfer."""
+        if len(endpoints) != len(self._addresses):
+            raise WireError(f"the run has {len(self._addresses)} shards, not {len(endpoints)}")
+        for number, endpoint in enumerate(endpoints):
+            address = "" if endpoint is None else endpoint.address
+            if address != self._addresses[number]:
+                self._addresses[number] = address
+                self._uploads[number].pool.aim(endpoint, opening)
+                self._downloads[number].pool.aim(endpoint, opening)
 
-    def received(self, round_trip_ns: int) -> None:
-        """Record the round trip of a small message."""
-        for shard in self._shards:
-            shard.uplink.received(round_trip_ns)
+    def disconnect(self) -> None:
+        """Close all connections. Running transfers break, and are resumed later."""
+        self.aim([None] * len(self._addresses))
 
     @property
     def trouble(self) -> tuple[str, str]:
-        """The target that the newest transfer could not reach, and why; empty if all could be reached."""
-        return next(((each.target, each.unreachable) for each in self._shards if each.unreachable), ("", ""))
+        """The address of a shard that cannot be reached, and why; empty if all can be reached."""
+        for address, up, down in zip(self._addresses, self._uploads, self._downloads, strict=True):
+            if address and up.pool.unreachable and down.pool.unreachable:
+                return address, up.pool.unreachable
+        return "", ""
 
     # ------------------------------------------------------------ uploads
 
     async def upload(self, action: StartUpload) -> UploadEnded:
         """Send a shard its part of an upload buffer."""
-        shard = self._shards[action.shard]
         if action.shard not in self._holders[action.fragment]:
             return UploadEnded(action.fragment, action.seq, "ok", 0, 1, action.shard)
-        return await shard.upload(replace(action, size_bytes=shard.size_of(action.fragment, exact=False)))
+        return await self._uploads[action.shard].upload(action)
 
     def stop_upload(self, action: StopUpload) -> None:
         """End the upload if it is running. Its result is then `unwanted`."""
-        self._shards[action.shard].stop_upload(action.fragment, action.seq)
+        self._uploads[action.shard].stop(action.fragment, action.seq)
 
     # ------------------------------------------------------------ downloads
 
     async def download(self, action: StartDownload) -> DownloadEnded:
         """Fetch all parts of the newest version. Shards that serve an older one than others are asked again."""
         holders = self._holders[action.fragment]
-        for number, shard in enumerate(self._shards):
+        for number, shard in enumerate(self._downloads):
             if number not in holders:
                 shard.forget_partial(action.staging)
         found: dict[int, DownloadEnded] = {}
-        wanted = action.version
+        wanted, unrequested = action.version, set(holders)
+
+        def requested(number: int) -> None:
+            if unrequested == {number}:
+                self._send(DownloadRequested(action.fragment))
+            unrequested.discard(number)
+
         while True:
             asked = [number for number in holders if number not in found or found[number].version != wanted]
-            parts = await asyncio.gather(*(self._part(number, action, wanted) for number in asked))
+            newest = replace(action, version=wanted)
+            parts = await asyncio.gather(*(self._downloads[n].download(newest, partial(requested, n)) for n in asked))
             found |= zip(asked, parts, strict=True)
             ended = [found[number] for number in holders]
             versions = [each.version for each in ended if each.version is not None]
@@ -102,8 +118,3 @@ class Bulk:
             wanted = max(versions)
             if set(versions) == {wanted}:
                 return ended[0]
-
-    async def _part(self, number: int, action: StartDownload, version: Version) -> DownloadEnded:
-        shard = self._shards[number]
-        size_bytes = shard.size_of(action.fragment, exact=action.exact)
-        return await shard.download(replace(action, version=version, size_bytes=size_bytes))

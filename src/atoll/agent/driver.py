@@ -2,7 +2,7 @@
 
 Turns frames of the training process and messages of the syncer into events, and actions into I/O; it decides nothing.
 Control messages and bulk data have separate channels. Bulk data moves between shared memory and the link
-(agent/transfers.py).
+(agent/bulk.py).
 """
 
 from __future__ import annotations
@@ -38,17 +38,18 @@ from atoll.agent.machine.events import (
 )
 from atoll.common.state_machine import SetTimer, Wake
 from atoll.errors import AtollError
+from atoll.network.endpoint import Endpoint
+from atoll.network.route import HopError
 from atoll.protocol import channel as wire_channel
 from atoll.protocol import codec
 from atoll.protocol.agent_messages import StagingFreed
-from atoll.protocol.agent_pipe import AgentCost, BulkRerouted, BulkTrouble, Pipe, PipeError, Setup
+from atoll.protocol.agent_pipe import AgentCost, BulkTrouble, Pipe, PipeError, Setup
+from atoll.protocol.bulk_messages import OpenTransfer
 from atoll.protocol.config import RunConfig
-from atoll.protocol.connect import open_channel
 from atoll.protocol.messages import (
     PROTOCOL_VERSION,
     Hello,
     LearnerMessage,
-    Pace,
     Refuse,
     SessionId,
     ShardsAt,
@@ -57,7 +58,6 @@ from atoll.protocol.messages import (
 )
 from atoll.protocol.shared_memory import SharedMemory, plan_of
 from atoll.protocol.ticket import Access, access_to
-from atoll.protocol.tls import explained, mismatch
 from atoll.protocol.validation import WireError, one_line
 from atoll.tensors.layout import make_layout
 
@@ -68,9 +68,6 @@ PULSE_S = 1.0
 FAREWELL_S = 2.0
 OUTBOX_MAX = 10_000
 SESSION = f"/{wire_channel.CONTROL}/Session"
-NO_TOKEN = "the token is missing or wrong; join with the ticket that the syncer printed (ATOLL_JOIN)"
-PROBE_S = 3.0
-"""Seconds to wait for a connection to the bulk port before the control port is used for bulk data too."""
 
 
 def cpu_ns() -> int:
@@ -98,7 +95,7 @@ class AgentDriver:
         self._pipe = Pipe(sock)
         self._memory = SharedMemory(memory_fd)
         self._parent_pid = parent_pid
-        self._access = Access("")
+        self._syncer = Endpoint(Access(""))
         self._setup: Setup | None = None
         self._machine: Agent | None = None
         self._connection = _Connection()
@@ -231,17 +228,23 @@ class AgentDriver:
         reason = ""
         try:
             # A syncer that was moved to another host has written a new ticket to its directory.
-            self._access = await asyncio.to_thread(access_to, self._setup.source or self._setup.address)
-            async with open_channel(self._access.address, wire_channel.CONTROL_OPTIONS, self._access.tls) as channel:
+            self._syncer = Endpoint(await asyncio.to_thread(access_to, self._setup.source or self._setup.address))
+            async with await self._syncer.channel(wire_channel.CONTROL_OPTIONS) as channel:
                 reason = await self._serve(connection, channel, action)
-        except (AtollError, TimeoutError) as error:
-            reason = one_line(str(error) or type(error).__name__)
+        except AtollError as error:
+            reason = one_line(str(error))
+            if isinstance(error, HopError) and error.final and connection is self._connection:
+                self.dispatch(FromSyncer(Refuse("token", reason)))
+        except TimeoutError:
+            reason = f"syncer: no answer in {FIRST_ANSWER_S:.0f} s; check whether it is suspended"
         except asyncio.CancelledError:
             if not connection.fault:
                 raise
         connection.ended.set()
         reason = connection.fault or reason
         if connection is self._connection:
+            if self._bulk is not None:
+                self._bulk.disconnect()  # after a change of address, they would each need a timeout to find out
             self.dispatch(ConnectionLost(reason))
 
     async def _serve(self, connection: _Connection, channel: grpc.aio.Channel, action: Connect) -> str:
@@ -252,7 +255,7 @@ class AgentDriver:
 
     async def _converse(self, connection: _Connection, channel: grpc.aio.Channel, action: Connect) -> None:
         """Run the stream until it ends or a newer one replaces it."""
-        connection.call = channel.stream_stream(SESSION)(metadata=self._credentials)
+        connection.call = channel.stream_stream(SESSION)(metadata=self._syncer.metadata)
         await connection.call.write(codec.seal([self._hello(action)]))
         data = await asyncio.wait_for(connection.call.read(), FIRST_ANSWER_S)
         while data is not grpc.aio.EOF and connection is self._connection:
@@ -262,27 +265,24 @@ class AgentDriver:
             data = await connection.call.read()
 
     async def _end_of(self, connection: _Connection, channel: grpc.aio.Channel) -> str:
-        """Return why the stream ended. A rejected token and a TLS mismatch count as refusals."""
+        """Return why the stream ended. A rejected ticket counts as a refusal."""
         if connection is not self._connection:
             return "replaced by a newer stream"
         code, details = await connection.call.code(), await connection.call.details()
         if code is grpc.StatusCode.INTERNAL:
             code, details = await self._unspoken_end(channel) or (code, details)
-        wrong = NO_TOKEN if code is grpc.StatusCode.UNAUTHENTICATED else mismatch(details or "")
-        if wrong is not None:
-            self.dispatch(FromSyncer(Refuse("token", wrong)))
-        if code is grpc.StatusCode.UNIMPLEMENTED:
-            return "what answers there is not the control port of a syncer; is it the bulk port, or another service?"
-        if code is grpc.StatusCode.OK and not details:
-            return "the syncer closed the connection: it ends, or a newer connection took its place"
-        return one_line(f"{code.name.lower()}: {explained(details or 'no details', self._access.tls)}")
+        failure = self._syncer.failure(code, details)
+        if failure.final:
+            kind = "ticket" if code is grpc.StatusCode.PERMISSION_DENIED else "token"
+            self.dispatch(FromSyncer(Refuse(kind, one_line(str(failure)))))
+        return one_line(str(failure))
 
     async def _unspoken_end(self, channel: grpc.aio.Channel) -> tuple[grpc.StatusCode, str] | None:
         """Return how a stream ends on which nothing is written; None if it continues.
 
         A write that fails because the peer ended the stream hides the peer's status behind INTERNAL (grpc issue 36066).
         """
-        call = channel.stream_stream(SESSION)(metadata=self._credentials)
+        call = channel.stream_stream(SESSION)(metadata=self._syncer.metadata)
         try:
             return await asyncio.wait_for(call.code(), UNSPOKEN_S), await call.details()
         except TimeoutError:
@@ -291,12 +291,8 @@ class AgentDriver:
             call.cancel()
 
     def _receive(self, message: SyncerMessage) -> None:
-        if isinstance(message, Pace) and message.echo_ns and self._bulk is not None:
-            self._bulk.received(time.monotonic_ns() - message.echo_ns - message.echo_age_ns)
         if isinstance(message, ShardsAt):
-            assert self._setup is not None
-            through = self._setup.bulk_address
-            self._aim([address and (through or self._reached(address)) for address in message.addresses])
+            self._aim([self._syncer.shard_at(address) if address else None for address in message.addresses])
             return
         if not isinstance(message, Welcome):
             self.dispatch(FromSyncer(message))
@@ -306,8 +302,6 @@ class AgentDriver:
         if refusal is not None:
             self.dispatch(FromSyncer(refusal))
             raise WireError(refusal.message)
-        if not message.bulk_port and message.shards == 1:
-            raise WireError("bulk_port=0 cannot be connected to")
         self._welcomed(message)
         self.dispatch(Connected(message))
 
@@ -339,43 +333,18 @@ class AgentDriver:
         if self._bulk is None:
             layout = make_layout(self._setup.tensors, config.fragments)
             self._memory.grow(plan_of(layout, config))
-            self._bulk = Bulk(self._memory, layout, config, self._access.token, self._access.tls, self.dispatch)
+            self._bulk = Bulk(self._memory, layout, config, self.dispatch)
             self._start_cpu_ns = cpu_ns()
             self._beat_interval_s = config.heartbeat_interval_ns / 1e9
             self._loop.call_later(self._beat_interval_s, self._beat)
             for staging in range(config.staging_buffers) if self._setup.past is None else ():
                 self.dispatch(StagingFreed(staging))
         if config.shards == 1:
-            self._aim([self._setup.bulk_address or self._reached(f":{welcome.bulk_port}")])
+            self._aim([self._syncer])
 
-    @property
-    def _credentials(self) -> tuple[tuple[str, str], ...]:
-        return wire_channel.credentials_of(self._access.token)
-
-    def _reached(self, address: str) -> str:
-        return wire_channel.on_host_of(self._access.address, address)
-
-    def _aim(self, targets: list[str]) -> None:
-        assert self._setup is not None
+    def _aim(self, shards: list[Endpoint | None]) -> None:
         assert self._bulk is not None
-        self._bulk.aim(targets, self._run_id, self._session)
-        if not self._setup.bulk_address:
-            self._spawn(self._probe(targets, self._connection))
-
-    async def _probe(self, targets: list[str], connection: _Connection) -> None:
-        """Send bulk data through the control port if a bulk port cannot be reached, for example behind a firewall."""
-        for target in filter(None, targets):
-            host, port = wire_channel.parse_address(target)
-            try:
-                async with asyncio.timeout(PROBE_S):
-                    _, writer = await asyncio.open_connection(host, port)
-                writer.close()
-            except OSError as error:  # TimeoutError is one
-                if self._bulk is not None and connection is self._connection and not connection.ended.is_set():
-                    through = [target and self._access.address for target in targets]
-                    self._bulk.aim(through, self._run_id, self._session)
-                    self._send_learner(BulkRerouted(target, error.strerror or "no answer"))
-                return
+        self._bulk.aim(shards, codec.encode(OpenTransfer(self._run_id, self._session)))
 
     def _pulse(self) -> None:
         """Show the training process that this process does not hang."""
@@ -451,7 +420,7 @@ class AgentDriver:
         self.dispatch(ended)
 
     def _report_problem(self) -> None:
-        """Tell the training process that the bulk service is unreachable, or reachable again."""
+        """Tell the training process that a shard is unreachable, or reachable again."""
         assert self._bulk is not None
         (target, reason), was = self._bulk.trouble, self._unreachable_s
         if reason:

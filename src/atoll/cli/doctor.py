@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shutil
-import socket
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -19,9 +19,9 @@ from atoll.common.memory_limits import GIB, free_memory, gib
 from atoll.errors import AtollError, JoinError
 from atoll.launcher.environment import THREADS, gpus_of
 from atoll.monitor.remote_model import NetworkReader, layout_of
+from atoll.network.speed_test import measure_speed
 from atoll.protocol.bulk_messages import Observed
-from atoll.protocol.channel import on_host_of, parse_address
-from atoll.protocol.config import BULK_SHARE_PERCENT, RunConfig
+from atoll.protocol.config import RunConfig
 from atoll.protocol.link_need import MB, slow_link
 from atoll.protocol.shared_memory import plan_of
 from atoll.protocol.ticket import JOIN, access_to, source_of
@@ -30,14 +30,13 @@ from atoll.tensors import kernels
 SHARED_MEMORY = Path("/dev/shm")
 SHARED_MEMORY_MIN_BYTES = GIB // 4
 DISK_MIN_BYTES = GIB
-PORT_S = 5.0
 
 
 @dataclass(frozen=True, kw_only=True)
 class Doctor:
     """Check whether this machine and its network are ready for a run.
 
-    The link to the syncer is measured for a few seconds in each direction. Exit status 1 means that there is a problem.
+    The link to the syncer is measured for 2 to 20 seconds in each direction. Exit status 1 indicates a problem.
     """
 
     where: tyro.conf.Positional[str] = ""
@@ -114,7 +113,7 @@ def _gpus() -> Check:
 
 
 def run_checks(source: str) -> Iterator[Check]:
-    """Check ticket, ports and link to a run. source: empty if none was given."""
+    """Check ticket, route and link to a run. source: empty if none was given."""
     if not source:
         yield Check("run", f"none was given. To check the connection to a run, set {JOIN} to its join ticket")
         return
@@ -131,21 +130,23 @@ def run_checks(source: str) -> Iterator[Check]:
         return
     yield Check("run", f"{observed.run_id} at {access.address} accepts this machine")
     try:
-        yield from _link(reader, observed, access.address)
+        yield from _link(reader, observed)
     except AtollError as error:
         yield Check("link", str(error), ok=False)
 
 
-def _link(reader: NetworkReader, observed: Observed, control: str) -> Iterator[Check]:
-    addresses = [on_host_of(control, each) for each in observed.shards or (f":{observed.bulk_port}",)]
-    blocked = [each for each in addresses if not _answers(each)]
-    if blocked:
-        text = f"{control} is reachable, {', '.join(blocked)} not; learners use the first for everything"
-        yield Check("ports", text)
-    else:
-        yield Check("ports", f"{', '.join([control, *addresses])} are reachable")
-    up, down = reader.measure_link(control if blocked else addresses[0])
-    text = f"{up / MB:.3g} MB/s up, {down / MB:.3g} MB/s down"
+def _link(reader: NetworkReader, observed: Observed) -> Iterator[Check]:
+    shards = reader.shards_of(observed)
+    for endpoint in dict.fromkeys([reader.syncer, *shards]):
+        yield Check("route", f"{endpoint.address} is reachable {endpoint.route()}")
+    if observed.shards and not observed.tensors:
+        yield Check("link", "it can be measured once the first learner has joined")
+        return
+    up, down = (asyncio.run(measure_speed(shards[0], up=up)) for up in (True, False))
+    text = (
+        f"{up.bytes_per_s / MB:.3g} MB/s up, {down.bytes_per_s / MB:.3g} MB/s down, round trip "
+        f"{1e3 * up.round_trip_s:.0f} ms (connections: {up.connections} up, {down.connections} down)"
+    )
     if not observed.tensors:
         yield Check("link", f"{text}. Whether that is enough is known once learners train")
         return
@@ -154,7 +155,7 @@ def _link(reader: NetworkReader, observed: Observed, control: str) -> Iterator[C
     if not observed.slot_interval_ns:
         yield Check("link", f"{text}. Whether that is enough is known once learners train")
         return
-    problem = slow_link(BULK_SHARE_PERCENT / 100 * min(up, down), config, layout, observed.slot_interval_ns)
+    problem = slow_link(min(up.bytes_per_s, down.bytes_per_s), config, layout, observed.slot_interval_ns)
     yield Check("link", problem or f"{text}, enough for this run", problem is None)
 
 
@@ -168,11 +169,3 @@ def _memory(needed_bytes: int) -> Check:
         f"{gib(memory.free_bytes)} left; give this job more",
         ok=False,
     )
-
-
-def _answers(address: str) -> bool:
-    try:
-        socket.create_connection(parse_address(address), timeout=PORT_S).close()
-    except OSError:
-        return False
-    return True

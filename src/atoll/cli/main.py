@@ -18,6 +18,7 @@ COMMANDS = {
     "run": ("atoll.cli.run", "train a script with learners on this machine, and let others join"),
     "syncer": ("atoll.cli.syncer", "start only a syncer, for learners in other terminals or on other machines"),
     "shard": ("atoll.cli.shard", "store and merge a part of a large model for a syncer"),
+    "ticket": ("atoll.cli.ticket", "add, list or revoke the join tickets of other sites"),
     "stop": ("atoll.cli.stop", "end or pause a run from another terminal"),
     "set": ("atoll.cli.set", "change settings of a run in progress: outer rates, quorum, grace"),
     "status": ("atoll.cli.status", "show learners, the current slot and warnings"),

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import re
 import sys
 import time
@@ -20,13 +21,14 @@ import tyro
 
 from atoll.cli.arguments import parse
 from atoll.errors import ConfigError, NothingMergedError, OvertakenError, RunError, SyncerGoneError
+from atoll.protocol import ticket
 
 if TYPE_CHECKING:
     from atoll.storage.merged_model import MergedModel
 
 POLL_S = 0.5
 GONE_S = 30.0
-ADDRESS = re.compile(r"[^/]+:[0-9]{1,5}")
+ADDRESS = re.compile(r"[^/]+:[0-9]{1,5}|https?://.+")
 SOON_S = 5.0
 """Delay before retrying while there is no model."""
 
@@ -40,14 +42,12 @@ class Pull:
     command ends when the run is over.
     """
 
-    where: tyro.conf.Positional[str]
-    """Directory of the run, or HOST:PORT of its syncer (with its join ticket in ATOLL_JOIN)."""
+    where: tyro.conf.Positional[str] = ""
+    """Directory of the run, or address of its syncer. Default: the ticket in ATOLL_JOIN."""
     to: Path
     """Output directory; created if missing."""
     every: str | None = None
     """Interval between pulls, such as 30s, 10m or 2h. Default: pull once."""
-    bulk_address: str | None = None
-    """HOST:PORT of the syncer's bulk service, if that has another host."""
     keep: int | None = None
     """With --every: keep only the newest KEEP files of this command. Default: keep all."""
 
@@ -105,11 +105,11 @@ class DirectorySource:
 class NetworkSource:
     """Reads from a syncer."""
 
-    def __init__(self, address: str, bulk_address: str | None) -> None:
+    def __init__(self, source: str) -> None:
         from atoll.monitor.remote_model import NetworkReader
 
-        self._address = address
-        self._reader = NetworkReader(address, bulk_address)
+        self._reader = NetworkReader(source)
+        self._address = self._reader.syncer.address
         self._run_id = ""
 
     def next(self, saved_id: ModelId | None, wait_s: float) -> Pulled:
@@ -125,11 +125,11 @@ class NetworkSource:
                 if not self._run_id:
                     raise
                 if not warned:
-                    warn(f"{error} Retrying for {GONE_S:g} s")
+                    warn(f"{error}. Retrying for {GONE_S:g} s")
                 warned = True
                 if time.monotonic() > deadline:
                     raise SyncerGoneError(
-                        f"{error} It was reachable before: if the run is over, its model is in model/ of its directory"
+                        f"{error}. It was reachable before: if the run is over, its model is in model/ of its directory"
                     ) from error
                 wait_s = 0.0
                 time.sleep(POLL_S)
@@ -155,7 +155,7 @@ def main(argv: Sequence[str]) -> int:
     every_s = None if options.every is None else interval_s("every", options.every)
     if options.keep is not None and (options.keep < 1 or every_s is None):
         raise ConfigError(f"keep={options.keep} must be at least 1, and needs --every")
-    source = source_of(options.where, options.bulk_address)
+    source = source_of(options.where)
     existed = options.to.exists()
     try:
         options.to.mkdir(parents=True, exist_ok=True)
@@ -169,12 +169,14 @@ def main(argv: Sequence[str]) -> int:
                 options.to.rmdir()  # fails if it has any files
 
 
-def source_of(where: str, bulk_address: str | None) -> Source:
+def source_of(where: str) -> Source:
     """Return a source for a directory if it exists, otherwise for a syncer's address."""
+    if not where:
+        if not os.environ.get(ticket.JOIN):
+            raise ConfigError(f"give the directory of a run, or set {ticket.JOIN} to its ticket")
+        return NetworkSource(ticket.source_of(None))
     if ADDRESS.fullmatch(where) and not Path(where).exists():
-        return NetworkSource(where, bulk_address)
-    if bulk_address is not None:
-        raise ConfigError(f"bulk_address={bulk_address!r} needs the HOST:PORT of a syncer, not {where!r}")
+        return NetworkSource(where)
     return DirectorySource(Path(where))
 
 

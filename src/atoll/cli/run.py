@@ -17,7 +17,7 @@ from typing import get_type_hints
 
 from atoll.cli.arguments import parse
 from atoll.cli.console import Console, Shown, console_for, remember, warn
-from atoll.cli.syncer import check_length, checked_credentials, how_to_join
+from atoll.cli.syncer import access_of, check_length, how_to_join
 from atoll.errors import ConfigError
 from atoll.integrations.trackers import check_tracker, is_installed
 from atoll.launcher.environment import sharing_notice
@@ -32,7 +32,7 @@ from atoll.protocol.ticket import JOIN, Ticket
 from atoll.storage.evaluations import read_evals
 from atoll.storage.run_directory import TAPE_FOLDER, open_rundir, owner_of, read_settings, remove_run
 from atoll.storage.tape import TapeReader
-from atoll.syncer.credentials import ANYWHERE, reachable_address, write_ticket
+from atoll.syncer.credentials import local_host, write_ticket
 from atoll.syncer.options import new_run_id
 
 NOTICE_S = 8.0
@@ -179,17 +179,17 @@ def start_run(options: Run, run_dir: Path, command: Sequence[str]) -> int:
         open_rundir(run_dir, run_id or new_run_id())
         created = run_id is None
         # Learners start together with the syncer, which takes a few seconds. So the ticket must be there before.
-        credentials, address = checked_credentials(run_dir, host), reachable_address(host, port, options.address)
+        credentials, address = access_of(options, run_dir, host, port)
         ticket = write_ticket(run_dir, str(owner_of(run_dir)), address, credentials)
         length = length_text(options.length())
         began = f"continues at slot {console.view.slots_closed}" if known else f"starts, {length}"
         where = ticket.address + (f" (port {port} here)" if options.address else "")
         console.show(f"run {run_dir} {began}: syncer at {where}, {count(options.learners, 'learner')}")
         words = ["python" if word == sys.executable else word for word in command]
-        for line in how_to_join(run_dir, ticket, shlex.join(words)):
+        for line in how_to_join(run_dir, ticket, shlex.join(words), host, port):
             console.announce(line)
         # The address for others may not be reachable from the inside.
-        near = replace(ticket, address=format_address("127.0.0.1" if host in ANYWHERE else host, port))
+        near = replace(ticket, address=format_address(local_host(host), port))
         console.show(f"output of the learners: {run_dir / 'logs'}")
         options = replace(options, listen=format_address(host, port))
         run = local_run(options, run_dir, command, near, console, TapeReader(tape, skip=known), evaluation)

@@ -13,7 +13,7 @@ from atoll.common.units import quantity
 from atoll.errors import ConfigError
 from atoll.launcher.process_registry import read_listening
 from atoll.protocol.channel import format_address, parse_address
-from atoll.syncer.credentials import ANYWHERE, credentials_of
+from atoll.syncer.credentials import credentials_of, local_host
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,7 +54,7 @@ def main(argv: Sequence[str]) -> int:
     if address is None:
         if syncer is None:
             raise ConfigError(f"no syncer has started in {options.run} yet; start it first, or give its --address")
-        address = format_address("127.0.0.1" if syncer.host in ANYWHERE else syncer.host, syncer.port)
+        address = format_address(local_host(syncer.host), syncer.port)
     for name, value in (("address", address), ("advertise", options.advertise or address)):
         parse_address(value, name)
     tune_allocator()

@@ -18,15 +18,15 @@ from atoll.common.units import quantity
 from atoll.errors import ConfigError
 from atoll.launcher.options import RunOptions, length_text
 from atoll.launcher.preflight import check_port, check_run_dir, is_over, wait_for_last_syncer, where_to_listen
-from atoll.launcher.process_registry import register_syncer, report_listening
-from atoll.protocol.channel import format_address, is_loopback, parse_address
+from atoll.launcher.process_registry import read_listening, register_syncer, report_listening
+from atoll.protocol.channel import format_address, is_loopback, is_url, parse_address, websocket_port
 from atoll.protocol.config import Method, settings_of
 from atoll.protocol.ticket import JOIN, TICKET_FILE, Ticket
 from atoll.protocol.ticket import OVER as TICKET_OVER
 from atoll.protocol.tls import CERT, KEY
 from atoll.storage.records import NoticeLine, Record
 from atoll.storage.run_directory import keeps_contributions, owner_of, read_settings
-from atoll.syncer.credentials import Credentials, credentials_of, reachable_address, write_ticket
+from atoll.syncer.credentials import Credentials, credentials_of, local_host, reachable_address, write_ticket
 from atoll.syncer.memory_budget import parse_size
 from atoll.syncer.options import Listening, SyncerOptions
 
@@ -46,8 +46,6 @@ class SyncerCommand(Shown, RunOptions):
     from_learners: bool = False
     """Continue although all model files are lost, with the parameters of a learner that is still training. The tape
     must be intact."""
-    bulk_port: int = 0
-    """Port for model data; 0 means any free port. Learners that cannot reach it use the port of --listen."""
     rate_limit: str | None = None
     """Bandwidth limit of uploads and downloads together, such as "1 Gbit/s". With --shards, each shard has its own."""
     min_ready: int = 1
@@ -115,17 +113,14 @@ def syncer_options_of(options: SyncerCommand, console: Console, *, resume: bool)
     """Convert the command line to options of the syncer. Raises ConfigError if no model could work with them."""
     settings = settings_of(options, learners=options.min_ready, counted_as="min_ready") | options.length()
     host, port = where_to_listen(options.run, options.listen)
-    if port and port == options.bulk_port:
-        raise ConfigError(f"bulk_port={port} is also the port of --listen; give another one, or 0")
-    check_port("bulk_port", host, options.bulk_port)
-    credentials, address = checked_credentials(options.run, host), reachable_address(host, port, options.address)
+    credentials, address = access_of(options, options.run, host, port)
 
     def on_listening(where: Listening) -> None:
         ticket = write_ticket(options.run, where.run_id, address, credentials)
-        report_listening(options.run, where)
+        report_listening(options.run, replace(where, address=given_address(options, options.run)))
         register_syncer(options.run)
         console.announce(f"syncer of run {where.run_id} listens at {format_address(where.host, where.port)}")
-        for line in how_to_join(options.run, ticket, "python train.py"):
+        for line in how_to_join(options.run, ticket, "python train.py", host, port):
             console.announce(line)
         if options.shards not in (None, 1):
             how = f"atoll shard --address {address} --run {options.run}"
@@ -147,7 +142,7 @@ def syncer_options_of(options: SyncerCommand, console: Console, *, resume: bool)
         host=host,
         credentials=credentials,
         port=port,
-        bulk_port=options.bulk_port,
+        websocket=is_url(address),
         init=options.init,
         keep_contributions=options.keep_contributions or keeps_contributions(options.run),
         memory_bytes=None if options.memory is None else parse_size("memory", options.memory),
@@ -178,24 +173,43 @@ def with_metrics(options: SyncerOptions, listen: str, console: Console) -> Synce
     return replace(options, on_listening=on_listening)
 
 
-def checked_credentials(run: Path, host: str) -> Credentials:
-    """Return `credentials_of`, and warn if other machines would connect without encryption."""
-    credentials = credentials_of(run, host)
-    if not credentials.tls and not is_loopback(host):
+def given_address(options: RunOptions, run: Path) -> str | None:
+    """Return `--address`. A continued run keeps it, because the tickets that others hold lead there."""
+    last = read_listening(run)
+    return last.address if options.address is None and last is not None else options.address
+
+
+def access_of(options: RunOptions, run: Path, host: str, port: int) -> tuple[Credentials, str]:
+    """Return the credentials and the address in the run's ticket. Raises ConfigError if they cannot work together."""
+    given = given_address(options, run)
+    address, forwarded = reachable_address(host, port, given), given is not None
+    credentials = credentials_of(run, host, forwarded=forwarded)
+    if forwarded and not credentials.token:
+        raise ConfigError(f"address={address} needs a token; set ATOLL_TOKEN too, or unset {CERT} and {KEY}")
+    if is_url(address):
+        if not credentials.tls:
+            raise ConfigError(f"the server at {address} could read ATOLL_TOKEN; unset it, or set {CERT} and {KEY} too")
+        began = {} if owner_of(run) is None else read_settings(run)
+        if (options.shards or began.get("shards", 1)) != 1:
+            raise ConfigError(f"address={address} cannot lead to several shards, which each need a port; use HOST:PORT")
+        check_port("WebSocket port", host, websocket_port(port))
+    if not credentials.tls and (forwarded or not is_loopback(host)):
         warn(
             "neither traffic nor the token is encrypted, because ATOLL_TOKEN is set without a certificate; unset it, "
             f"or set {CERT} and {KEY} too (docs/JOIN.md)"
         )
-    return credentials
+    return credentials, address
 
 
-def how_to_join(run: Path, ticket: Ticket, script: str) -> list[str]:
+def how_to_join(run: Path, ticket: Ticket, script: str, host: str, port: int) -> list[str]:
     """Return lines that say how other machines join. The ticket is a secret, so only a terminal shows it."""
     if not ticket.token:
         return [f"join from this machine:  {JOIN}={run} {script}"]
+    gateway = format_address(local_host(host), websocket_port(port))
+    lines = [f"let your tunnel or web server forward {ticket.address} to http://{gateway}"] * is_url(ticket.address)
     if not sys.stdout.isatty():
-        return [f"to join from another machine, set {JOIN} to the ticket in {run / TICKET_FILE}"]
-    return [f"join from any machine that reaches {ticket.address}:", f"{JOIN}={ticket} {script}"]
+        return [*lines, f"to join from another machine, set {JOIN} to the ticket in {run / TICKET_FILE}"]
+    return [*lines, f"join from any machine that reaches {ticket.address}:", f"{JOIN}={ticket} {script}"]
 
 
 def serve_run(options: SyncerOptions, console: Console) -> int:

@@ -11,6 +11,8 @@ from typing import Annotated, TypeVar
 
 T = TypeVar("T")
 NAME_PATTERN = r"[A-Za-z0-9._-]{1,64}"
+SITE_PATTERN = r"[a-z0-9][a-z0-9._-]{0,31}"
+SITE_RULE = "1 to 32 lowercase letters, digits, '.', '_' or '-' (first a letter or digit)"
 HASH_PATTERN = r"([0-9a-f]{32})?"
 METRIC_PATTERN, METRIC_RULE = r"[A-Za-z0-9._/-]{1,64}", "1 to 64 letters, digits, '.', '_', '/' or '-'"
 
@@ -48,7 +50,10 @@ COUNT_MAX = 2**53
 Count = Annotated[int, UpTo(COUNT_MAX)]
 Word = Annotated[str, Longest(32)]
 Name = Annotated[str, Matching(NAME_PATTERN, "1 to 64 letters, digits, '.', '_' or '-'")]
-"""Name of a learner or a run."""
+"""Name of a run."""
+LearnerName = Annotated[
+    str, Matching(f"{NAME_PATTERN}(@{SITE_PATTERN})?", "1 to 64 letters, digits, '.', '_' or '-', and optionally @SITE")
+]
 MetricName = Annotated[str, Matching(METRIC_PATTERN, METRIC_RULE)]
 Hash = Annotated[str, Matching(HASH_PATTERN, "32 hex digits")]
 """A hash; empty if unknown."""

@@ -41,10 +41,10 @@ class RunOptions(Method):
     sooner."""
     listen: str | None = None
     """HOST:PORT at which the syncer listens. Default: port 7700 on all interfaces, or any free port if that is in use.
-    Connections are encrypted and need the join ticket, unless HOST is 127.0.0.1."""
+    Connections are encrypted and need the join ticket, unless HOST is 127.0.0.1 and there is no --address."""
     address: str | None = None
-    """HOST or HOST:PORT at which learners reach the syncer, if that is a public address, a forwarded port or a
-    tunnel."""
+    """Where learners reach the syncer: HOST or HOST:PORT for a public address or a forwarded port, or
+    https://HOST/PATH for a web tunnel or ingress, which must forward to the --listen port plus one (7701)."""
     metrics: str | None = None
     """HOST:PORT at which the syncer serves /metrics for Prometheus, /healthz and /readyz. Anyone who can reach it
     can read the figures, but not change anything."""

@@ -25,7 +25,7 @@ from atoll.errors import JoinError, RunError
 from atoll.learner.default_name import release_name
 from atoll.learner.machine.events import AgentRestarted
 from atoll.protocol.agent_messages import AgentHistory, StreamLost
-from atoll.protocol.agent_pipe import AgentCost, BulkRerouted, BulkTrouble, Pipe, PipeError, Setup
+from atoll.protocol.agent_pipe import AgentCost, BulkTrouble, Pipe, PipeError, Setup
 from atoll.protocol.shared_memory import SharedMemory, create_file
 
 _log = logging.getLogger("atoll")
@@ -156,13 +156,7 @@ class AgentClient:
                 self.cost = item
             elif isinstance(item, BulkTrouble):
                 self.bulk_trouble = item if item.reason else None
-            elif isinstance(item, BulkRerouted):
-                _log.warning(
-                    "the bulk port at %s cannot be reached (%s); the model's bytes use the control port",
-                    item.target,
-                    item.reason,
-                )
-        return [item for item in items if not isinstance(item, AgentCost | BulkTrouble | BulkRerouted)]
+        return [item for item in items if not isinstance(item, AgentCost | BulkTrouble)]
 
     # ------------------------------------------------------------ an agent that ends or hangs (R28)
 

@@ -61,12 +61,14 @@ def run_over(address: str, reason: str) -> RunOverError:
 
 def _welcomed(client: AgentClient, setup: Setup, deadline_s: float) -> list[Any]:
     """Return what the agent received, from the Welcome on."""
-    reason, quiet_until_s = "no answer", time.monotonic() + QUIET_S
+    reason, quiet_until_s = (
+        "It has not answered yet; `atoll doctor` shows where the connection fails",
+        time.monotonic() + QUIET_S,
+    )
     while (now_s := time.monotonic()) < deadline_s:
         if now_s >= quiet_until_s:
             left_s = deadline_s - now_s
-            told = "not in the run at %s yet (%s); trying for another %.0f s. `atoll run` starts a script with a syncer"
-            _log.warning(told, setup.address, reason, left_s)
+            _log.warning("not in the run at %s yet, trying for another %.0f s. %s", setup.address, left_s, reason)
             quiet_until_s = deadline_s
         items = client.wait(min(quiet_until_s, deadline_s) - now_s)
         for index, item in enumerate(items):
@@ -75,10 +77,9 @@ def _welcomed(client: AgentClient, setup: Setup, deadline_s: float) -> list[Any]
             elif isinstance(item, MessageReceived) and isinstance(item.message, Refuse):
                 if item.message.kind == "finished":
                     raise run_over(setup.address, item.message.message)
+                if item.message.kind in ("token", "ticket"):
+                    raise JoinError(f"cannot join the run at {setup.address}. {item.message.message}")
                 raise JoinError(f"the syncer at {setup.address} refused: {item.message.message}")
             elif isinstance(item, MessageReceived) and isinstance(item.message, Welcome):
                 return items[index:]
-    raise JoinError(
-        f"no syncer answers at {setup.address} ({reason}); start the script with `atoll run`, or set ATOLL_JOIN to the "
-        "line that it or `atoll syncer` prints"
-    )
+    raise JoinError(f"no syncer answers at {setup.address}. {reason}")

@@ -407,7 +407,7 @@ class JoinedLearner(DataOrder, OptimizerState):
             self._handle(ShutdownRequested(deadline_ns))
 
     def _check_joining(self, patience_s: float) -> None:
-        """Raise JoinError if first parameters cannot come: the session was evicted, or the bulk port is unreachable."""
+        """Raise JoinError if first parameters cannot come: the session was evicted, or a shard is unreachable."""
         if self._machine.waiting != "parameters":
             return
         if self._connection_log.eviction:
@@ -415,9 +415,8 @@ class JoinedLearner(DataOrder, OptimizerState):
         trouble = self._client.bulk_trouble
         if trouble is not None and trouble.lasted_s >= patience_s:
             raise JoinError(
-                f"the syncer at {self._setup.address} answers, but its bulk service at {trouble.target} does not "
-                f"({trouble.reason}); open or forward that port too, or send everything through one port: "
-                f"JoinOptions(bulk_address={self._setup.address!r})"
+                f"the syncer at {self._setup.address} answers, but its shard at {trouble.target} does not; every shard "
+                f"needs an open port of its own. {trouble.reason}"
             )
 
     # ------------------------------------------------------------ events and actions

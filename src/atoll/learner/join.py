@@ -47,7 +47,8 @@ from atoll.learner.ranks.rendezvous import Connections, Group, RankInfo, check_p
 from atoll.learner.step_timers import Timers
 from atoll.learner.termination import load_notice_s
 from atoll.protocol.agent_pipe import Setup
-from atoll.protocol.ticket import OVER, Access, access_to, is_over, is_path, is_ticket, source_of
+from atoll.protocol.sites import name_at
+from atoll.protocol.ticket import OVER, Access, access_to, is_over, is_path, is_ticket, site_of, source_of
 from atoll.storage.step_log import SessionLogs, check_folder
 from atoll.tensors.layout import check_tensors, fingerprint
 from atoll.tensors.local_tensors import local_of, reshard
@@ -168,6 +169,7 @@ def join(
         folder = check_folder(options.step_log_dir or os.environ.get("ATOLL_STEP_LOGS"))
         called = name or (hold_default_name() if leads else "follower")
         check_name(called)
+        called = name_at(called, site_of(source))
         if not named and any(other.open and other.name == called for other in joined_learners()):
             raise ConfigError(
                 f"this script is learner {called!r} already; close that one before joining again. To train two models "
@@ -179,7 +181,6 @@ def join(
         name_wait_s = options.name_wait_s if options.name_wait_s is not None else NAME_WAIT_S * restarted
         setup = Setup(
             address=access.address,
-            bulk_address=options.bulk_address,
             run_id=options.run_id or access.run_id,
             name=called,
             fingerprint=fingerprint(tensors, options.compatibility_tag),

@@ -8,7 +8,6 @@ from dataclasses import dataclass, fields
 from atoll.common.units import quantity
 from atoll.errors import ConfigError
 from atoll.learner.gpu.fragment_copies import SNAPSHOT
-from atoll.protocol.channel import parse_address
 from atoll.protocol.config import SYNCER_WAIT_NS, choice
 from atoll.protocol.validation import NAME_PATTERN
 from atoll.tensors.layout import EXTRA_LENGTH_MAX
@@ -24,8 +23,6 @@ class JoinOptions:
 
     run_id: str = ""
     """Join only the run with this id."""
-    bulk_address: str = ""
-    """HOST:PORT for the model's bytes, if the syncer's bulk port is reachable only at another address."""
     rate_limit: str = ""
     """Bandwidth limit of uploads and downloads together, such as "200 Mbit/s"."""
     site: str = ""
@@ -51,8 +48,6 @@ class JoinOptions:
             value, kind = getattr(self, field.name), type(field.default)
             if kind in (str, bool) and not isinstance(value, kind):
                 raise ConfigError(f"{field.name}={value!r:.60} must be {'text' if kind is str else 'True or False'}")
-        if self.bulk_address:
-            parse_address(self.bulk_address, "bulk_address")
         if self.rate_limit:
             quantity(self.rate_limit, "rate", "rate_limit")
         check_site(self.site)

@@ -7,37 +7,30 @@ arrive.
 from __future__ import annotations
 
 import contextlib
-import itertools
-import time
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
 from typing import Any
 
 import grpc
 
 from atoll.errors import AtollError, JoinError, NothingMergedError, OvertakenError, SyncerGoneError
+from atoll.network.endpoint import Endpoint
+from atoll.network.route import HopError
 from atoll.protocol import channel as wire_channel
 from atoll.protocol.bulk_messages import (
     FETCH_PART,
-    LINK_CHUNK_BYTES,
-    MEASURED,
     OBSERVED,
     FetchHeader,
     FetchPart,
     FetchQuery,
-    Measured,
     Observed,
     ObserveQuery,
     PublishedFragment,
 )
 from atoll.protocol.codec import encode
 from atoll.protocol.config import PAYLOADS
-from atoll.protocol.connect import open_blocking_channel
-from atoll.protocol.link_need import Throughput
 from atoll.protocol.messages import PROTOCOL_VERSION
 from atoll.protocol.ticket import access_to
-from atoll.protocol.tls import Tls, explained, mismatch
-from atoll.protocol.validation import WireError, one_line
+from atoll.protocol.validation import WireError
 from atoll.storage.merged_model import MergedFragment, assemble
 from atoll.tensors.hashing import payload_identity
 from atoll.tensors.layout import Layout, make_layout
@@ -46,17 +39,15 @@ from atoll.tensors.scattered_bytes import Scattered
 from atoll.tensors.shard_parts import parts_of
 
 ANSWER_S = 20.0
-MEASURING_S = 60.0
 TRIES = 20
-LINK_CHUNK = bytes(LINK_CHUNK_BYTES)
 NOTHING = encode(FetchPart())
 """Default at the end of a stream."""
 
 
 def layout_of(observed: Observed) -> Layout:
     """Return the model's layout. Raises WireError if the tensors are invalid or do not match the fingerprint."""
-    if observed.payload not in PAYLOADS or not (observed.bulk_port or observed.shards):
-        raise WireError(f"payload={observed.payload!r} and bulk_port={observed.bulk_port} cannot be used")
+    if observed.payload not in PAYLOADS:
+        raise WireError(f"payload={observed.payload!r} cannot be used")
     try:
         layout = make_layout(observed.tensors, observed.fragments, observed.extra)
     except AtollError as error:
@@ -78,14 +69,9 @@ def check_sizes(header: FetchHeader, sizes: Sequence[tuple[int, ...]]) -> None:
 class NetworkReader:
     """Reads the merged model of a run from its syncer, repeatedly. source: as for `access_to`."""
 
-    def __init__(self, source: str, bulk_address: str | None = None) -> None:
-        access = access_to(source)
-        if bulk_address is not None:
-            wire_channel.parse_address(bulk_address)
-        self._address = access.address
-        self._bulk_address = bulk_address
-        self._metadata = wire_channel.credentials_of(access.token)
-        self._tls = access.tls
+    def __init__(self, source: str) -> None:
+        self.syncer = Endpoint(access_to(source))
+        self._address = self.syncer.address
         self.run_id = ""
         self._layout: Layout | None = None
         self._payload = ""
@@ -107,63 +93,29 @@ class NetworkReader:
         with self._explained():
             return self._observe()
 
-    def measure_link(self, target: str) -> tuple[float, float]:
-        """Return the bytes/s to and from a port of the syncer or of a shard. Raises the same errors as `read`."""
-        with self._explained():
-            return self._measure(target, _measure_up), self._measure(target, _measure_down)
-
-    def _measure(self, target: str, direction: Callable[[Any], Throughput | Measured]) -> float:
-        """Measure one direction, with a connection of its own: the bytes in its buffers would delay the other one."""
-        with open_blocking_channel(target, wire_channel.BULK_OPTIONS, self._tls) as channel:
-            try:
-                measure = channel.stream_stream(f"/{wire_channel.BULK}/Measure")
-                found = direction(partial(measure, metadata=self._metadata, timeout=MEASURING_S))
-            except grpc.RpcError as error:
-                if error.code() != grpc.StatusCode.DEADLINE_EXCEEDED:
-                    raise
-                raise SyncerGoneError(
-                    f"the link to {target} could not be measured within {MEASURING_S:.0f} s; it is far too slow, the "
-                    "syncer hangs, or many others measure theirs"
-                ) from error
-        if not found.size_bytes or not found.duration_ns:
-            raise WireError("it ended the measurement of the link too early")
-        return found.size_bytes / found.duration_ns * 1e9
-
     @contextlib.contextmanager
     def _explained(self) -> Iterator[None]:
         try:
             yield
         except grpc.RpcError as error:
-            raise self._explain(error) from error
+            raise self._explain(self.syncer.failure(error.code(), error.details())) from None
+        except HopError as error:
+            raise self._explain(error) from None
         except WireError as error:
             raise JoinError(f"the syncer at {self._address} broke the protocol: {error}; is it a syncer?") from error
 
-    def _explain(self, error: Any) -> JoinError:
-        code, details = error.code(), one_line(explained(error.details() or "no details", self._tls))
-        if code == grpc.StatusCode.UNAUTHENTICATED:
-            return JoinError(
-                f"the syncer at {self._address} refused: {details}; set ATOLL_TOKEN or ATOLL_TOKEN_FILE to its token"
-            )
-        if (wrong := mismatch(error.details() or "")) is not None:
-            return JoinError(f"the syncer at {self._address} cannot be trusted: {wrong}")
-        if code == grpc.StatusCode.UNIMPLEMENTED:
-            return JoinError(
-                f"the syncer at {self._address} does not support observers; install the same version of Atoll"
-            )
-        if code == grpc.StatusCode.RESOURCE_EXHAUSTED:
-            return JoinError(f"the syncer at {self._address} refused: {details}; try later, or pull from its directory")
-        if code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED):
-            # A restarted syncer may use another bulk port.
-            self._layout = None
-            return SyncerGoneError(
-                f"no syncer answers at {self._address} ({details}); is it running, are both of its ports open?"
-            )
-        return JoinError(f"the syncer at {self._address} refused: {details}; pull from its directory")
+    def _explain(self, error: HopError) -> JoinError:
+        if error.hop == "syncer":
+            return JoinError(f"the syncer at {self._address} refused: {error.text}; pull from its directory")
+        if error.final:
+            return JoinError(f"cannot read the run at {self._address}. {error}")
+        self._layout = None  # restarted shards may use other ports
+        return SyncerGoneError(f"no syncer answers at {self._address}. {error}")
 
     def _observe(self) -> Observed:
-        with open_blocking_channel(self._address, wire_channel.CONTROL_OPTIONS, self._tls) as channel:
+        with self.syncer.blocking_channel(wire_channel.CONTROL_OPTIONS) as channel:
             call = channel.unary_unary(f"/{wire_channel.CONTROL}/Observe")
-            answer = call(encode(ObserveQuery(PROTOCOL_VERSION)), metadata=self._metadata, timeout=ANSWER_S)
+            answer = call(encode(ObserveQuery(PROTOCOL_VERSION)), metadata=self.syncer.metadata, timeout=ANSWER_S)
         observed = OBSERVED.read(answer)
         self.run_id = observed.run_id
         return observed
@@ -174,16 +126,18 @@ class NetworkReader:
                 f"nothing is merged yet at {self._address}: no learner has joined; try again later"
             )
         self._layout, self._payload = layout_of(observed), observed.payload
+        endpoints = self.shards_of(observed)
+        parts = parts_of(self._layout, len(endpoints))
+        self._shards = [_Source(each, row, self._payload) for each, row in zip(endpoints, parts, strict=True)]
+
+    def shards_of(self, observed: Observed) -> list[Endpoint]:
+        """Return the servers that hold the model's bytes. Raises SyncerGoneError if one is offline."""
         if "" in observed.shards:
+            self._layout = None
             raise SyncerGoneError(
                 f"shard {observed.shards.index('')} of the run at {self._address} is offline; try again later"
             )
-        addresses = observed.shards or (self._bulk_address or f":{observed.bulk_port}",)
-        parts = parts_of(self._layout, len(addresses))
-        self._shards = [
-            _Source(wire_channel.on_host_of(self._address, address), row, self._payload, self._metadata, self._tls)
-            for address, row in zip(addresses, parts, strict=True)
-        ]
+        return [self.syncer.shard_at(address) for address in observed.shards] or [self.syncer]
 
     def _fetch(self, wait_s: float, is_current: Callable[[str, list[Any]], bool] | None) -> tuple[Any, bool]:
         assert self._layout is not None
@@ -241,9 +195,8 @@ class NetworkReader:
 class _Source:
     """One shard, and the parts that were downloaded from it."""
 
-    def __init__(self, target: str, parts: Sequence[Part], payload: str, metadata: Any, tls: Tls) -> None:
-        self._target, self.parts, self._payload, self._metadata = target, parts, payload, metadata
-        self._tls = tls
+    def __init__(self, endpoint: Endpoint, parts: Sequence[Part], payload: str) -> None:
+        self._endpoint, self.parts, self._payload = endpoint, parts, payload
         self._data: list[memoryview] = []
         self._hashes: list[str] = []
         self._sizes = [(part.payload_bytes(payload), part.payload_bytes("fp32")) for part in parts]
@@ -252,8 +205,8 @@ class _Source:
     def call(self, run_id: str, wait_s: float = 0.0, *, look: bool = False) -> Iterator[Iterator[bytes]]:
         """Start a download of the model published in `wait_s` seconds, or at the end of the run."""
         query = FetchQuery(run_id, tuple(self._hashes), int(wait_s * 1e9), look)
-        with open_blocking_channel(self._target, wire_channel.BULK_OPTIONS, self._tls) as channel:
-            call = channel.unary_stream(f"/{wire_channel.BULK}/Fetch")(encode(query), metadata=self._metadata)
+        with self._endpoint.blocking_channel(wire_channel.BULK_OPTIONS) as channel:
+            call = channel.unary_stream(f"/{wire_channel.BULK}/Fetch")(encode(query), metadata=self._endpoint.metadata)
             try:
                 yield call
             finally:
@@ -283,27 +236,6 @@ class _Source:
         if payload_identity(data, Grid(part, part.payload_of(len(data), self._payload)).cuts) != published.hash:
             raise WireError(f"the bytes of fragment {index} do not match their hash")
         return data
-
-
-def _measure_up(measure: Any) -> Measured:
-    """Send until the syncer answers how fast that arrived."""
-    call = measure(itertools.repeat(LINK_CHUNK))
-    try:
-        return MEASURED.read(next(call, NOTHING))
-    finally:
-        call.cancel()
-
-
-def _measure_down(measure: Any) -> Throughput:
-    """Receive until the rate is known."""
-    call, received = measure(iter(())), Throughput()
-    next(call, NOTHING)  # it has received nothing
-    for data in call:
-        received.add(len(data), time.monotonic_ns())
-        if received.known:
-            break
-    call.cancel()
-    return received
 
 
 def _read_payload(call: Iterator[bytes], index: int, size_bytes: int) -> memoryview:

@@ -47,8 +47,6 @@ class Setup:
 
     address: str
     """HOST:PORT of the syncer, or the directory of its run. Shown to people."""
-    bulk_address: str
-    """Empty: the host of `address`, with the port from Welcome."""
     run_id: str
     name: str
     fingerprint: str
@@ -87,19 +85,11 @@ class BulkTrouble:
     lasted_s: float
 
 
-@dataclass(frozen=True, slots=True)
-class BulkRerouted:
-    """Bulk data goes through the control port, because the bulk port cannot be reached."""
-
-    target: str
-    reason: str
-
-
 _HEARD, _FROM_LEARNER = "<", ">"
 _FRAME = Shape(tuple[str, msgspec.Raw, int])
 _BODIES = Kinds(
     *(StreamLost, UpdateArrived, UploadDone, UploadConfirmed, SeedOffered, StagingFreed, SessionBegun),
-    *(Setup, AgentCost, BulkTrouble, BulkRerouted),
+    *(Setup, AgentCost, BulkTrouble),
     *get_args(SyncerMessage),
     *get_args(LearnerMessage),
 )

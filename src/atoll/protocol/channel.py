@@ -2,31 +2,31 @@
 
 from __future__ import annotations
 
-import hmac
+import contextlib
 import ipaddress
 import os
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from atoll.errors import ConfigError
 
 KIB = 1024
 MIB = 1024 * KIB
-CHUNK_BYTES_MIN = 16 * KIB
+CHUNK_BYTES_MIN = 4 * KIB
 CHUNK_BYTES_MAX = 2 * MIB
 CONTROL_BYTES_MAX = 16 * MIB
 """Enough for a Hello with 100,000 tensors."""
 BULK_BYTES_MAX = CHUNK_BYTES_MAX + 256 * KIB
 TOKEN_LENGTH_MAX = 4096
 AUTHORIZATION = "authorization"
-SHARD = "atoll-shard"
-"""Metadata key: the shard that a bulk call is for, so that a proxy can forward it."""
 PORT_MAX = 65_535
 PORT = re.compile(r"[0-9]{1,5}")
+URL = re.compile(r"https?://[\w.:/?&=%~+\[\]-]{1,290}", re.ASCII)
 
 CONTROL, BULK = "atoll.Control", "atoll.Bulk"
-"""The two services. Each has a port."""
+"""The two services. They share a port, but never a connection."""
 
 Options = tuple[tuple[str, int], ...]
 
@@ -35,9 +35,10 @@ def _options(message_bytes_max: int) -> Options:
     return (
         ("grpc.max_receive_message_length", message_bytes_max),
         ("grpc.max_send_message_length", message_bytes_max),
-        # Detects a peer that vanished within about 30 s, even without a call in progress.
-        ("grpc.keepalive_time_ms", 20_000),
+        # Detects a peer that vanished within about 20 s, and keeps idle connections alive in routers and proxies.
+        ("grpc.keepalive_time_ms", 10_000),
         ("grpc.keepalive_timeout_ms", 10_000),
+        ("grpc.http2.ping_timeout_ms", 20_000),
         ("grpc.keepalive_permit_without_calls", 1),
         ("grpc.http2.max_pings_without_data", 0),
         ("grpc.http2.min_ping_interval_without_data_ms", 10_000),
@@ -47,7 +48,7 @@ def _options(message_bytes_max: int) -> Options:
         # Without this option, two channels to one target share a TCP connection (hazard 39).
         ("grpc.use_local_subchannel_pool", 1),
         ("grpc.enable_retries", 0),
-        ("grpc.enable_http_proxy", 0),
+        ("grpc.enable_http_proxy", 0),  # network/route.py chooses between the proxy and a direct connection
     )
 
 
@@ -58,7 +59,7 @@ SERVER_OPTIONS: Options = (
     ("grpc.so_reuseport", 0),
     ("grpc.http2.max_ping_strikes", 0),
     # Idle connections occupy descriptors, so a peer must start HTTP/2, and then a call, within these times. Learners
-    # always have a stream open, and connect again when they have bulk data to move.
+    # always have a stream open on each connection.
     ("grpc.server_handshake_timeout_ms", 10_000),
     ("grpc.max_connection_idle_ms", 10_000),
 )
@@ -81,6 +82,33 @@ def parse_address(text: str, name: str = "address") -> tuple[str, int]:
     return bare, number
 
 
+def is_url(address: str) -> bool:
+    """Whether a syncer at this address is reached inside WebSocket."""
+    return "://" in address
+
+
+def websocket_port(port: int) -> int:
+    """Return the WebSocket port of a syncer that listens at `port`."""
+    return port + 1
+
+
+def parse_target(address: str, name: str = "address") -> tuple[str, int]:
+    """Return the host and port to connect to for `HOST:PORT` or `https://HOST/PATH`. Raises ConfigError."""
+    check_text(name, address)
+    return parse_url(address, name) if is_url(address) else parse_address(address, name)
+
+
+def parse_url(address: str, name: str = "address") -> tuple[str, int]:
+    """Return the host and port of a URL. Raises ConfigError."""
+    if "@" in address:
+        raise ConfigError(f"{name} must be a URL without a user or password; the join ticket authenticates learners")
+    with contextlib.suppress(ValueError):
+        url = urlsplit(address)
+        if URL.fullmatch(address) and url.hostname and url.port != 0:
+            return url.hostname, url.port or (443 if url.scheme == "https" else 80)
+    raise ConfigError(f"{name}={address[:120]!r} must be HOST:PORT, or a URL such as https://example.org/atoll")
+
+
 def format_address(host: str, port: int) -> str:
     """Inverse of `parse_address`."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
@@ -88,7 +116,7 @@ def format_address(host: str, port: int) -> str:
 
 def on_host_of(syncer: str, address: str) -> str:
     """Complete an address from the syncer at `syncer`: one without a host is on the syncer's own."""
-    host, _ = parse_address(syncer)
+    host, _ = parse_target(syncer)
     return format_address(host, int(address[1:])) if address.startswith(":") else address
 
 
@@ -138,13 +166,7 @@ def credentials_of(token: str) -> tuple[tuple[str, str], ...]:
     return ((AUTHORIZATION, f"Bearer {token}"),) if token else ()
 
 
-def token_ok(metadata: Sequence[tuple[str, str | bytes]] | None, token: str) -> bool:
-    """Whether a call carries the token, or none is needed. Takes the same time for every wrong token."""
-    if not token:
-        return True
-    expected = f"Bearer {token}".encode()
-    for key, value in metadata or ():
-        if key == AUTHORIZATION:
-            given = value if isinstance(value, bytes) else value.encode()
-            return hmac.compare_digest(given, expected)
-    return False
+def token_in(metadata: Sequence[tuple[str, str | bytes]] | None) -> str:
+    """Return the token that a call carries; empty if it has none."""
+    given = next((value for key, value in metadata or () if key == AUTHORIZATION), "")
+    return given.removeprefix("Bearer ") if isinstance(given, str) and given.startswith("Bearer ") else ""

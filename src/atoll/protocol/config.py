@@ -9,7 +9,7 @@ from typing import Any
 
 from atoll.common.limits import COUNT_MAX
 from atoll.errors import ConfigError
-from atoll.tensors.layout import Fragment
+from atoll.tensors.layout import Fragment, Layout
 from atoll.tensors.merge_rules import MERGE_RULES
 from atoll.tensors.ranges import Grid, packed_size
 
@@ -39,6 +39,7 @@ OUTER_LR_MAX = 100.0
 AUTO_RATE = -1.0
 """Value of `outer_lr` or `outer_momentum` with which the syncer chooses it for each merge (R17)."""
 STAGING_BUFFERS = 4
+STAGING_BYTES = 128 * 2**20
 JUDGED_INTERVALS = 4
 
 
@@ -47,7 +48,7 @@ SYNCER_WAIT_NS = 24 * 3600 * SECOND_NS
 
 
 BULK_SHARE_PERCENT = 90
-"""Share of a link that bulk transfers may use."""
+"""Share of a link's nominal rate that plans expect for the model's bytes."""
 
 DIFFERENCES_BELOW_BYTES_PER_S = 100_000_000
 """On a faster link, making differences (R19) takes longer than sending the whole update: one core makes 200 MB/s."""
@@ -161,6 +162,8 @@ class RunConfig(Method):
     """Processes that hold the run's bytes (R21). With 1 it is the syncer itself."""
     payload: str = "bf16"
     """Format of contributions and updates on the wire."""
+    downloads_max: int = STAGING_BUFFERS
+    """Updates that a learner may download or hold at once. The syncer allows more if fragments are small."""
     stale_max: int = 1
     """Largest age of a contribution's anchor at the merge, in versions."""
     grace_factor: float = 0.8
@@ -207,6 +210,7 @@ class RunConfig(Method):
         between("shards", self.shards, 1, SHARDS_MAX)
         if self.quorum < 0 or self.quorum > self.learners:
             raise ConfigError(f"quorum={self.quorum} must be between 1 and learners={self.learners}")
+        between("downloads_max", self.downloads_max, 1, FRAGMENTS_MAX)
         between("stale_max", self.stale_max, 0, STEPS_MAX)
         if self.mode == "diloco" and (self.fragments != 1 or self.overlap != 0):
             raise ConfigError(
@@ -245,7 +249,7 @@ class RunConfig(Method):
         The lock modes hold updates back until their step and may receive them in any order, so they need one buffer per
         fragment and one more. With fewer, all learners could wait for an update that has no buffer to arrive in.
         """
-        return self.fragments + 1 if self.locked else STAGING_BUFFERS
+        return self.fragments + 1 if self.locked else self.downloads_max
 
     @property
     def clock_jump_min_ns(self) -> int:
@@ -304,6 +308,11 @@ class RunConfig(Method):
         if missing:
             raise ConfigError(f"setting {missing[0]!r} is missing")
         return cls(**values)
+
+
+def downloads_max_of(layout: Layout) -> int:
+    """Return the default of `downloads_max`. On a long path, several small updates cross within one round trip."""
+    return max(STAGING_BUFFERS, min(len(layout.fragments), STAGING_BYTES // max(layout.payload_sizes("fp32"))))
 
 
 def sent_bytes(fragment: Fragment, config: RunConfig) -> int:

@@ -41,12 +41,12 @@ def _values(data: Data) -> np.ndarray:
     return np.require(np.frombuffer(data, dtype=np.uint16), requirements="A")
 
 
-def end_before(grid: Grid, offset: int) -> int:
-    """Return the nearest end before `offset` that keeps blocks whole."""
+def end_after(grid: Grid, offset: int) -> int:
+    """Return the nearest end at or after `offset` that keeps blocks whole."""
     index = grid.range_at(offset)
     if index == len(grid) or not grid.ranges[index].trained:
         return offset
-    return offset - (offset - grid.cuts[index]) % BLOCK_BYTES
+    return min(offset + (grid.cuts[index] - offset) % BLOCK_BYTES, grid.cuts[index + 1])
 
 
 def pack(payload: Sliced, grid: Grid, start: int, stop: int) -> bytes:

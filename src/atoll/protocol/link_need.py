@@ -1,4 +1,4 @@
-"""Measures a learner's link, compares it with what the run needs, and recommends settings for a slow one."""
+"""Compares a learner's link with what the run needs, and recommends settings for a slow one."""
 
 from __future__ import annotations
 
@@ -8,34 +8,6 @@ from atoll.tensors.layout import Layout
 ENOUGH = 0.9
 """Share of the needed rate at which a learner still takes part in nearly all merges."""
 MB = 1e6
-WARM_UP_NS = 1_000_000_000
-"""TCP starts slowly, so only what comes later counts."""
-COUNTED_NS = 1_000_000_000
-"""Duration of a measurement after that. A thin link needs longer, for at least one message."""
-
-
-class Throughput:
-    """Measures how fast bytes arrive. The receiver ends the measurement: a sender also counts what is in buffers."""
-
-    def __init__(self) -> None:
-        self.size_bytes = 0
-        self.duration_ns = 0
-        self._first_ns: int | None = None
-        self._counted_from_ns: int | None = None
-
-    @property
-    def known(self) -> bool:
-        """Whether enough has arrived."""
-        return self.duration_ns >= COUNTED_NS
-
-    def add(self, size_bytes: int, now_ns: int) -> None:
-        """Record a message."""
-        self._first_ns = now_ns if self._first_ns is None else self._first_ns
-        if self._counted_from_ns is not None:
-            self.size_bytes += size_bytes
-            self.duration_ns = now_ns - self._counted_from_ns
-        elif now_ns - self._first_ns >= WARM_UP_NS:
-            self._counted_from_ns = now_ns
 
 
 def needed_bytes_per_s(config: RunConfig, layout: Layout, slot_interval_ns: int) -> float:

@@ -20,10 +20,10 @@ from atoll.common.limits import (
     Count,
     FragmentIndex,
     Hash,
+    LearnerName,
     Longest,
     Matching,
     MetricName,
-    Name,
     PerFragment,
     UpTo,
     Word,
@@ -32,8 +32,7 @@ from atoll.protocol.config import SHARDS_MAX
 from atoll.protocol.reasons import Reason
 from atoll.tensors.layout import CONSTANTS_BYTES_MAX, EXTRA_LENGTH_MAX, TENSORS_MAX, TensorName, TensorSpec
 
-PROTOCOL_VERSION = 6
-PORT_MAX = 65_535
+PROTOCOL_VERSION = 7
 ADDRESS_LENGTH_MAX = 300
 APPLIED_MAX = 100_000
 ROWS_MAX = 2**40
@@ -62,7 +61,7 @@ def protocol_fault(spoken: int, who: str = "learner") -> str:
 class SessionId(NamedTuple):
     """[name, generation]: one session of a learner."""
 
-    name: Name
+    name: LearnerName
     generation: int
 
     def __str__(self) -> str:
@@ -175,7 +174,7 @@ class Hello:
     protocol: int
     run_id: Annotated[str, Matching(f"({NAME_PATTERN})?", "empty, or a run's name")]
     """Empty: any run."""
-    name: Name
+    name: LearnerName
     generation: int
     fingerprint: Hash
     tensors: Annotated[tuple[TensorSpec, ...], Longest(TENSORS_MAX)]
@@ -306,9 +305,6 @@ class Welcome:
     """Newest merged contributions of the receiver, per fragment (R6)."""
     constants: Annotated[tuple[Constant, ...], Longest(TENSORS_MAX)] = ()
     """Integer tensors of version 0 by name (R29), for a new session."""
-    bulk_port: Annotated[int, UpTo(PORT_MAX)] = 0
-    """Port of the Bulk service, on the host of the control connection unless the user gives another. Set by the driver.
-    0: the run has several shards, see ShardsAt."""
     shards: Annotated[int, UpTo(SHARDS_MAX)] = 1
     """Number of processes that hold the run's bytes (R21)."""
     holder: Word = ""
@@ -332,7 +328,8 @@ class Refuse:
     """The learner may not join, or not stay. The stream ends.
 
     kind: run | protocol | layout | name | token | settings | finished | replaced (a newer session has its name) |
-    evicted (this session was ended; a new one may be requested) | data (its kind of data is not the run's, R34).
+    evicted (this session was ended; a new one may be requested) | data (its kind of data is not the run's, R34) |
+    ticket (its site is locked out, or its name belongs to another site, R35).
     """
 
     kind: Word

@@ -97,6 +97,7 @@ class ReasonCode(StrEnum):
         "refused, because its kind of data differs from the run's",
         "pass the same shared= on all learners, and data_weight= on all or none",
     )
+    LOCKED_OUT = "locked_out", "its site's ticket is no longer valid"
     NO_PLACE = "no_place", "the list of learners was full, and a new learner replaced it"
 
     # a slot closed

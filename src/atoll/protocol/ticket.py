@@ -23,7 +23,8 @@ from typing import NamedTuple
 import msgspec
 
 from atoll.errors import ConfigError, JoinError
-from atoll.protocol.channel import check_text, load_token, parse_address
+from atoll.protocol.channel import check_text, is_url, load_token, parse_target
+from atoll.protocol.sites import OWNER, site_of_token
 from atoll.protocol.tls import Tls, load_tls
 
 JOIN = "ATOLL_JOIN"
@@ -46,7 +47,7 @@ class Access(NamedTuple):
     """How to reach a syncer."""
 
     address: str
-    """HOST:PORT."""
+    """HOST:PORT, or a URL for WebSocket."""
     token: str = ""
     tls: Tls = Tls()
     run_id: str = ""
@@ -103,7 +104,7 @@ def read_ticket(line: str) -> Ticket:
         if checksum != _checksum(body):
             raise ValueError
         ticket = Ticket(*msgspec.msgpack.decode(body, type=tuple[str, str, str, bytes]))
-        parse_address(ticket.address)
+        parse_target(ticket.address)
         if str(ticket) != text:
             raise ValueError
     except (ValueError, msgspec.DecodeError, ConfigError):
@@ -148,11 +149,21 @@ def access_to(source: str, environ: Mapping[str, str] = os.environ) -> Access:
     if is_ticket(source):
         return read_ticket(source).access
     if is_path(source):
-        return _ticket_in(Path(source)).access
-    parse_address(source)
+        return ticket_in(Path(source)).access
+    parse_target(source)
     if is_ticket(environ.get(JOIN, "")):
         return read_ticket(environ[JOIN]).access._replace(address=source)
-    return Access(source, load_token(environ), load_tls(environ))
+    access = Access(source, load_token(environ), load_tls(environ))
+    if is_url(source) and not access.tls:
+        raise ConfigError(f"the address {source} is not enough to join; set {JOIN} to the run's ticket")
+    return access
+
+
+def site_of(source: str) -> str:
+    """Return the site whose ticket `source` leads to. A directory without a ticket will get the owner's."""
+    with contextlib.suppress(JoinError, ConfigError):
+        return site_of_token(access_to(source).token)
+    return OWNER
 
 
 def is_over(directory: str) -> bool:
@@ -166,7 +177,8 @@ def _ticket_file(path: Path) -> Path:
     return path / TICKET_FILE if path.is_dir() else path
 
 
-def _ticket_in(path: Path) -> Ticket:
+def ticket_in(path: Path) -> Ticket:
+    """Read a ticket file, or that of a run's directory. Raises JoinError if there is none, or ConfigError."""
     file = _ticket_file(path)
     try:
         with file.open(encoding="ascii") as opened:

@@ -73,23 +73,3 @@ def _read(name: str, path: str) -> bytes:
             return file.read(BYTES_MAX)
     except OSError as error:
         raise ConfigError(f"{name}={path!r} cannot be read: {error}; give a readable file") from error
-
-
-def mismatch(details: str) -> str | None:
-    """Return what is wrong if a failed call is certainly due to TLS, which a retry cannot fix; otherwise None."""
-    if "WRONG_VERSION_NUMBER" in details:
-        return f"it has no TLS; set {CERT} and {KEY} for it too, or unset {CERT} here"
-    if "CERTIFICATE_VERIFY_FAILED" in details or "Hostname Verification" in details:
-        why = details.partition("CERTIFICATE_VERIFY_FAILED: ")[2].partition(":")[0] or f"it is not for the name {NAME}"
-        return (
-            f"its certificate is not the one in the join ticket or {CERT} ({why}): another run may use this port "
-            "now, or the certificate was replaced"
-        )
-    return None
-
-
-def explained(details: str, tls: Tls) -> str:
-    """Explain gRPC's error text in plain words if TLS may be the cause."""
-    if not tls and "failed to connect" in details and "Socket closed" in details:
-        return "what listens there hangs up at once; if it is a syncer with TLS, join with its ticket, ATOLL_JOIN"
-    return mismatch(details) or details

@@ -21,6 +21,7 @@ from atoll.storage.records import CommittedFragment, StagedFile, TapeFile
 from atoll.storage.run_directory import (
     EPOCHS_FOLDER,
     KEY_FILE,
+    SITES_FOLDER,
     STAGED_FOLDER,
     TAPE_FOLDER,
     read_layout,
@@ -90,6 +91,8 @@ def _copy(run_dir: Path, to: Path, layout: Layout) -> tuple[CommittedFragment, .
             _remove_others(folder, rows)
             _copy_tape(run_dir / TAPE_FOLDER, to / TAPE_FOLDER, past.files)
             _copy_files(run_dir / EPOCHS_FOLDER, to / EPOCHS_FOLDER, os.listdir(run_dir / EPOCHS_FOLDER))
+            if sites := [path.name for path in (run_dir / SITES_FOLDER).glob("*.json")]:
+                _copy_files(run_dir / SITES_FOLDER, to / SITES_FOLDER, sites)
             _copy_files(run_dir, to, [name for name in SETTINGS if (run_dir / name).exists()])
             return rows
     raise OvertakenError(f"{run_dir} merges faster than it can be copied; choose a directory on a faster disk")

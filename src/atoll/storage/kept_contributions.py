@@ -35,7 +35,7 @@ def _file(stem: str, share: Share | None) -> str:
 
 
 def contribution_path(directory: Path, slot: int, key: ContributionId, share: Share | None = None) -> Path:
-    """Return the path of a contribution. Its name is safe: protocol/validation.py allows only A-Za-z0-9._- in names."""
+    """Return the path of a contribution. Its name is safe: common/limits.py allows only A-Za-z0-9._@- in names."""
     return directory / f"slot-{slot:08d}" / _file(f"{key.session.name}-{key.session.generation}-{key.seq}", share)
 
 

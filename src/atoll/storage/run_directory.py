@@ -35,6 +35,7 @@ Value = str | int | float | bool | tuple[str, ...]
 SETTINGS_BYTES_MAX = 1024 * 1024
 LAYOUT_BYTES_MAX = 256 * 1024 * 1024
 LAYOUT_SCHEMA = 1
+SITES_FOLDER = "sites"
 KEY_FILE = "key.pem"
 """Key of the syncer's certificate. Only its owner can read it."""
 TAPE_FOLDER = "tape"
@@ -183,7 +184,7 @@ def _claim(path: Path, settings: Mapping[str, Value]) -> None:
 RUN_FILES = (
     "run.toml", "layout.json", TAPE_FOLDER, "listening.json", "processes.json", TICKET_FILE, KEY_FILE,
     "request.json", "evals.jsonl", STAGED_FOLDER, CONTRIBUTIONS_FOLDER, EPOCHS_FOLDER, "steps", "logs",
-    "model", SUMMARY_FILE, EVALUATED_FOLDER,
+    "model", SUMMARY_FILE, EVALUATED_FOLDER, SITES_FOLDER,
 )  # fmt: skip
 """Everything that a run creates in its directory."""
 

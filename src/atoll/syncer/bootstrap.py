@@ -14,7 +14,7 @@ from pathlib import Path
 from atoll.common.atomic_files import is_claimed
 from atoll.common.version import __version__
 from atoll.errors import AtollError, ConfigError, RunError
-from atoll.protocol.config import RunConfig
+from atoll.protocol.config import RunConfig, downloads_max_of
 from atoll.protocol.messages import Hello, Refuse, protocol_fault
 from atoll.protocol.validation import WireError, check_name
 from atoll.storage.filesystem_check import look_at
@@ -143,6 +143,8 @@ class Bootstrap:
                 fragments = fragments_of(hello.tensors, config.interval)
                 config = replace(config, fragments=fragments, steps=self._asked_steps)
             layout = make_layout(hello.tensors, config.fragments, hello.extra)
+            if "downloads_max" not in self._options.settings:
+                config = replace(config, downloads_max=downloads_max_of(layout))
             if self._options.init is not None:
                 layout = with_constants_of(self._options.init, layout)
                 check_fits(self._options.init, layout)

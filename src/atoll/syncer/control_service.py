@@ -13,6 +13,7 @@ from atoll.protocol import codec
 from atoll.protocol.channel import CONTROL
 from atoll.protocol.messages import Hello, LearnerMessage, Refuse, protocol_fault
 from atoll.protocol.validation import WireError
+from atoll.syncer.access import name_fault
 from atoll.syncer.outbox import Outbox
 
 HELLO_WAIT_S = 20.0
@@ -111,6 +112,9 @@ class ControlService:
             return
         except WireError as error:
             await self._refuse(context, "protocol", str(error))
+            return
+        if fault := name_fault(hello.name):
+            await self._refuse(context, "ticket", f"ticket: {fault}")
             return
         stream = Stream(self._next, hello, context.peer())
         self._next += 1

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from atoll.common.atomic_files import write_atomic
-from atoll.protocol.channel import format_address, is_loopback, load_token, parse_address
+from atoll.protocol.channel import format_address, is_loopback, load_token, parse_address, parse_url
 from atoll.protocol.ticket import TICKET_FILE, Ticket, access_to
 from atoll.protocol.tls import NAME, Tls, load_tls
 from atoll.storage.run_directory import KEY_FILE
@@ -40,10 +40,12 @@ def environment_credentials(environ: Mapping[str, str] = os.environ) -> Credenti
     return Credentials(load_token(environ), load_tls(environ, listens=True))
 
 
-def credentials_of(run_dir: Path, host: str, environ: Mapping[str, str] = os.environ) -> Credentials:
+def credentials_of(
+    run_dir: Path, host: str, environ: Mapping[str, str] = os.environ, *, forwarded: bool = False
+) -> Credentials:
     """Return the user's own credentials if the environment has some, those that the run already has, or new ones.
 
-    A syncer that only this machine can reach needs none.
+    A syncer that only this machine can reach needs none. forwarded: a tunnel may lead others to `host`.
     """
     own = environment_credentials(environ)
     if any(own):
@@ -51,9 +53,14 @@ def credentials_of(run_dir: Path, host: str, environ: Mapping[str, str] = os.env
     if (run_dir / KEY_FILE).exists():
         access = access_to(os.fspath(run_dir))
         return Credentials(access.token, Tls(access.tls.certificate, (run_dir / KEY_FILE).read_bytes()))
-    if is_loopback(host):
+    if is_loopback(host) and not forwarded:
         return Credentials()
-    return Credentials(secrets.token_urlsafe(TOKEN_BYTES), new_certificate())
+    return Credentials(new_token(), new_certificate())
+
+
+def new_token() -> str:
+    """Return a random secret."""
+    return secrets.token_urlsafe(TOKEN_BYTES)
 
 
 def new_certificate() -> Tls:
@@ -91,12 +98,20 @@ def write_ticket(run_dir: Path, run_id: str, address: str, credentials: Credenti
 def reachable_address(host: str, port: int, given: str | None = None) -> str:
     """Return the address that other machines can use for a syncer that listens at `host`.
 
-    given: the option `--address`, HOST or HOST:PORT. Raises ConfigError if it is neither.
+    given: the option `--address`, HOST, HOST:PORT or a URL. Raises ConfigError if it is none of these.
     """
+    if given is not None and "/" in given:
+        parse_url(given)
+        return given
     if given is not None:
         whole = f"{given}:{port}" if ":" not in given or given.endswith("]") else given
         return format_address(*parse_address(whole))
     return format_address(_outward_address() if host in ANYWHERE else host, port)
+
+
+def local_host(host: str) -> str:
+    """Return the host at which this machine reaches a server that listens at `host`."""
+    return "127.0.0.1" if host in ANYWHERE else host
 
 
 def _outward_address() -> str:

@@ -16,6 +16,7 @@ import sys
 import time
 from collections import deque
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import grpc
@@ -24,20 +25,21 @@ from atoll.common.priority import yield_to_training
 from atoll.common.state_machine import SetTimer, Wake
 from atoll.common.stdio import EndRequests, SafeCallbacks, ending_signals
 from atoll.errors import AtollError, RunError
+from atoll.network.endpoint import open_port
 from atoll.protocol import channel as wire_channel
-from atoll.protocol.connect import open_port
 from atoll.protocol.messages import Refuse, SessionId, ShardsAt, Welcome
 from atoll.protocol.validation import one_line
 from atoll.storage import operator_requests
 from atoll.storage.records import NoticeLine, Record, SessionEndLine
 from atoll.storage.run_directory import gone_text, is_gone
+from atoll.storage.site_tickets import SiteTicket
 from atoll.syncer.access import AccessControl
 from atoll.syncer.bootstrap import Bootstrap, Opened
-from atoll.syncer.bulk_proxy import BulkProxy
 from atoll.syncer.committer import Committer
 from atoll.syncer.control_service import ControlService, Stream
 from atoll.syncer.credentials import environment_credentials
 from atoll.syncer.final_write import write_at_last
+from atoll.syncer.gateway import Gateway
 from atoll.syncer.log_once import LogOnce
 from atoll.syncer.machine.events import (
     ClockJumped,
@@ -51,6 +53,7 @@ from atoll.syncer.machine.events import (
     Send,
     SettingsRequested,
     ShardLost,
+    SiteLockedOut,
     Started,
     StopRequested,
     StreamClosed,
@@ -66,10 +69,12 @@ from atoll.syncer.observer_service import Observers
 from atoll.syncer.open_files import DescriptorReserve, raise_limit, reason_of
 from atoll.syncer.options import Listening, SyncerOptions
 from atoll.syncer.remote_shards import RemoteShards, joined_by
+from atoll.syncer.shard.bulk_service import CONNECTIONS_TOTAL
 from atoll.syncer.shard.host import ShardHost
 from atoll.syncer.shard.merge_thread import MergeThread
 from atoll.syncer.tape_writer import TapeWriter
 from atoll.syncer.throttled_log import ThrottledLog
+from atoll.syncer.ticket_watch import TicketWatch
 
 FLUSH_INTERVAL_S = 1.0
 TICKS = 5
@@ -117,7 +122,10 @@ class SyncerServer:
         self._reserve = DescriptorReserve()
         self._worker = MergeThread(self._reserve, self._fail)
         self._throttled_log = ThrottledLog(self._show)
-        self._gate = AccessControl(self._token, self._throttled_log.write)
+        self._tickets = TicketWatch(
+            options.run_dir, self._set_tickets, lambda site, message: self.dispatch(SiteLockedOut(site, message))
+        )
+        self._gate = AccessControl(self._token, self._throttled_log.write, self._tickets.look_up)
         self._control = ControlService(
             options.streams_max,
             on_open=self._on_open,
@@ -126,7 +134,6 @@ class SyncerServer:
             fragments=lambda: 0 if self._opened is None else len(self._opened.layout.fragments),
             on_fault=self._notice,
         )
-        self._bulk_port = 0
         self._shards: ShardHost | RemoteShards
         self._observers = Observers(
             self._run_id,
@@ -146,18 +153,20 @@ class SyncerServer:
         # Before the first await, because asyncio's own handler would cancel the current task.
         self._handle_signals()
         # Ports first: a port in use must not leave a directory behind that looks like a run.
-        servers, port = self._open_ports()
+        server, port = self._open_port()
+        gateway = Gateway(self._options.host, port) if self._options.websocket else None
         rundir, self._epoch = self._bootstrap.open_directory()
         self._inode, self._directory_gone = rundir.path.stat().st_ino, False
         self._tape_writer.open(rundir.tape, self._epoch, self._bootstrap.past)
         self._committer = Committer(self._tape_writer, self._worker, rundir, self._epoch, self.dispatch)
         try:
-            for server in servers:
-                await server.start()
+            await server.start()
             if self._bootstrap.resumed is not None:
                 self._resume(self._bootstrap.resumed)
+            self._tickets.load()
+            self._spawn(self._tickets.follow(partial(self._log_once.report, "the sites' tickets cannot be read")))
             if self._options.on_listening is not None:
-                self._options.on_listening(Listening(self._run_id, self._options.host, port, self._bulk_port))
+                self._options.on_listening(Listening(self._run_id, self._options.host, port))
             self._loop.call_later(FLUSH_INTERVAL_S, self._flush_regularly)
             self._stay_awake()
             return await self._done
@@ -167,22 +176,37 @@ class SyncerServer:
             self._observers.end(over=False)
             await self._observers.last_fetches(self._show)
             self._shards.leave()
-            await asyncio.gather(*(server.stop(GOODBYE_S) for server in servers))
+            await server.stop(GOODBYE_S)
+            if gateway is not None:
+                gateway.close()
             for each in (self._shards, self._worker, self._tape_writer):
                 each.close()
             self._reserve.close()
 
-    def _open_ports(self) -> tuple[list[grpc.aio.Server], int]:
-        """Open the ports. The syncer has a bulk port only if the run's single shard is in this process."""
-        handlers, count = [self._control.handlers(), self._observers.control_handlers()], self._bootstrap.shards
+    def _open_port(self) -> tuple[grpc.aio.Server, int]:
+        server = grpc.aio.server(
+            interceptors=(self._gate,),
+            options=wire_channel.CONTROL_OPTIONS + wire_channel.SERVER_OPTIONS,
+            maximum_concurrent_rpcs=4 * self._options.streams_max + 2 * CONNECTIONS_TOTAL,
+        )
+        server.add_generic_rpc_handlers(
+            (self._control.handlers(), self._observers.control_handlers(), *self._open_shards())
+        )
+        host, wanted = self._options.host, self._options.port
+        port = open_port(server, host, wanted, self._tls)
+        if not port:
+            raise RunError(f"port={wanted} of {host} cannot be opened; is it in use? choose another")
+        return server, port
+
+    def _open_shards(self) -> tuple[grpc.GenericRpcHandler, ...]:
+        """Return the handlers of the shards' streams, or of the bulk calls if the only shard is in this process."""
+        count = self._bootstrap.shards
         if count > 1:
             remote = self._shards = RemoteShards(
                 self._run_id, count, dispatch=self.dispatch, notice=self._notice, moved=self._send_shards
             )
             self._observers.shards = lambda: remote.addresses
-            handlers += [remote.handlers(), BulkProxy(lambda: remote.addresses, self._tls)]
-            control, port = self._bind(tuple(handlers), self._options.port, "port", control=True)
-            return [control], port
+            return (remote.handlers(),)
         own = self._shards = ShardHost(
             self._run_id,
             self._options.shard_threads,
@@ -192,28 +216,12 @@ class SyncerServer:
             notice=self._notice,
             bytes_s=self._options.bytes_s,
         )
-        # Bulk bytes have a port of their own, so that they delay no heartbeat. The control port serves them too, for
-        # learners that can reach only one.
-        bulk_handlers = (own.handlers(), self._observers.bulk_handlers())
-        control, port = self._bind((*handlers, *bulk_handlers), self._options.port, "port", control=True)
-        bulk, self._bulk_port = self._bind(bulk_handlers, self._options.bulk_port, "bulk_port")
-        self._observers.bulk_port = self._bulk_port
-        return [control, bulk], port
+        return own.handlers(), self._observers.bulk_handlers()
 
-    def _bind(
-        self, handlers: tuple[grpc.GenericRpcHandler, ...], port: int, name: str, *, control: bool = False
-    ) -> tuple[grpc.aio.Server, int]:
-        options = wire_channel.CONTROL_OPTIONS if control else wire_channel.BULK_OPTIONS
-        server = grpc.aio.server(
-            interceptors=(self._gate,),
-            options=options + wire_channel.SERVER_OPTIONS,
-            maximum_concurrent_rpcs=4 * self._options.streams_max,
-        )
-        server.add_generic_rpc_handlers(handlers)
-        bound = open_port(server, self._options.host, port, self._tls)
-        if not bound:
-            raise RunError(f"{name}={port} of {self._options.host} cannot be opened; is it in use? choose another")
-        return server, bound
+    def _set_tickets(self, tickets: tuple[SiteTicket, ...]) -> None:
+        self._gate.update(tickets)
+        if isinstance(self._shards, RemoteShards):
+            self._shards.set_tickets(tickets)
 
     def _handle_signals(self) -> None:
         if self._options.handle_signals:
@@ -469,7 +477,7 @@ class SyncerServer:
         if isinstance(action.message, Welcome):
             session = self._sessions[action.stream] = SessionId(stream.hello.name, action.message.generation)
             self._shards.session_opened(session, stream.hello.site, stream.hello.bytes_s)
-            stream.send(replace(action.message, bulk_port=self._bulk_port, holder=self._epoch.holder))
+            stream.send(replace(action.message, holder=self._epoch.holder))
             self._send_shards(stream)
             return
         stream.send(action.message)
@@ -487,7 +495,7 @@ class SyncerServer:
 
         Evictions are left out: the machine has already sent a notice.
         """
-        if refusal.kind == "evicted":
+        if refusal.kind in ("evicted", "ticket"):
             return
         name = stream.hello.name
         self._throttled_log.write(stream.peer, f"learner {name} was refused: {refusal.message}", name)

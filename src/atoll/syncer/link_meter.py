@@ -1,53 +1,38 @@
-"""Measures the link to one peer at a time, for `atoll doctor`. Anyone with the run's token may use it."""
+"""Lets `atoll doctor` measure its link: pieces of uploads are discarded, and pieces of downloads are zeros."""
 
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import AsyncIterator
+import contextlib
 from typing import Any
 
 import grpc
 
-from atoll.protocol.bulk_messages import LINK_CHUNK_BYTES, Measured
+from atoll.protocol.bulk_messages import CONNECTIONS_MAX, REQUEST, Answer, Chunk
 from atoll.protocol.codec import encode
-from atoll.protocol.link_need import Throughput
+from atoll.syncer.access import reporting_faults
 
-LIMIT_S = 30.0
-PEERS_MAX = 16
-LINK_CHUNK = bytes(LINK_CHUNK_BYTES)
+LIMIT_S = 60.0
+STREAMS_MAX = 4 * CONNECTIONS_MAX
 
 
 class LinkMeter:
-    """Handles Measure: receives bytes, answers how fast they came, and then sends some until the peer hangs up."""
+    """Handles Measure, which has the messages of Transfer but needs no session."""
 
     def __init__(self) -> None:
-        self._busy = asyncio.Lock()
-        self._peers = 0
+        self._streams = 0
 
-    async def measure(self, requests: AsyncIterator[bytes], context: Any) -> None:
-        """Measure one or both directions, one after the other. Up to PEERS_MAX peers wait for their turn."""
-        if self._peers == PEERS_MAX:
-            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, f"{PEERS_MAX} links are being measured")
-        self._peers += 1
+    async def measure(self, _: Any, context: Any) -> None:
+        """Answer requests for at most LIMIT_S."""
+        if self._streams >= STREAMS_MAX:
+            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "too many links are being measured; try later")
+        self._streams += 1
         try:
-            await self._measure(requests, context)
+            with contextlib.suppress(TimeoutError):
+                async with reporting_faults(context), asyncio.timeout(LIMIT_S):
+                    while (data := await context.read()) is not grpc.aio.EOF:
+                        piece = REQUEST.read(data).download
+                        zeros = memoryview(bytes(0 if piece is None else piece.size_bytes))
+                        await context.write(encode(Answer(chunk=Chunk(zeros), connections_max=CONNECTIONS_MAX)))
         finally:
-            self._peers -= 1
-
-    async def _measure(self, requests: AsyncIterator[bytes], context: Any) -> None:
-        async with self._busy:
-            try:
-                async with asyncio.timeout(LIMIT_S):
-                    found = Throughput()
-                    async for data in requests:
-                        found.add(len(data), time.monotonic_ns())
-                        if found.known:
-                            break
-                    await context.write(encode(Measured(found.size_bytes, found.duration_ns)))
-                    while True:
-                        await context.write(LINK_CHUNK)
-            except TimeoutError:
-                await context.abort(
-                    grpc.StatusCode.DEADLINE_EXCEEDED, f"the measurement took longer than {LIMIT_S:.0f} s"
-                )
+            self._streams -= 1

@@ -1,8 +1,7 @@
 """Serves the merged model to observers such as `atoll pull`.
 
-An observer has the run's token but no name, no session and no part in any slot; the state machine is not involved. It
-requests the model's layout (Observe, on the control port) and downloads all fragments as published at one instant
-(Fetch, on the bulk port).
+An observer has a ticket but no name, no session and no part in any slot; the state machine is not involved. It
+requests the model's layout (Observe) and downloads all fragments as published at one instant (Fetch).
 
 Both calls are limited in number, and learners have priority: a fetch gets at most a tenth of its link while they
 transfer bytes, and all fetches together get BYTES_PER_S. The versions that were published when a fetch began stay in
@@ -30,9 +29,7 @@ from atoll.protocol.bulk_messages import (
 )
 from atoll.protocol.channel import BULK, CONTROL, MIB
 from atoll.protocol.codec import encode
-from atoll.protocol.config import BULK_SHARE_PERCENT
 from atoll.protocol.messages import protocol_fault
-from atoll.protocol.pacing import Pacer
 from atoll.syncer.access import reporting_faults
 from atoll.syncer.bootstrap import Opened
 from atoll.syncer.link_meter import LinkMeter
@@ -52,6 +49,10 @@ RETURN_S = 10.0
 STALL_S = 60.0
 """Seconds after which a fetch ends if its receiver reads nothing."""
 LEARNERS_BUSY_NS = 300_000_000
+FREE_NS = 5_000_000
+"""A faster write did not wait for the link."""
+YIELD_TIMES = 9
+"""Pause after a chunk, in multiples of its duration, while learners need the link."""
 
 
 class Observers:
@@ -82,19 +83,18 @@ class Observers:
         self._moving = 0
         self._ended = asyncio.Event()
         self._over = False
-        self.bulk_port = 0
         self.slot_interval_ns: Callable[[], int] = int
         """Returns the time between two slots; 0 while unknown."""
         self.shards: Callable[[], tuple[str, ...]] = tuple
         """Returns the addresses of several shards (protocol.messages.ShardsAt), which then serve Fetch themselves."""
 
     def control_handlers(self) -> grpc.GenericRpcHandler:
-        """Return the handler of Observe, on the control port."""
+        """Return the handler of Observe."""
         observe = grpc.unary_unary_rpc_method_handler(self.observe)
         return grpc.method_handlers_generic_handler(CONTROL, {"Observe": observe})
 
     def bulk_handlers(self) -> grpc.GenericRpcHandler:
-        """Return the handlers of Fetch and Measure, on the bulk port."""
+        """Return the handlers of Fetch and Measure."""
         fetch = grpc.unary_stream_rpc_method_handler(self.fetch)
         measure = grpc.stream_stream_rpc_method_handler(LinkMeter().measure)
         return grpc.method_handlers_generic_handler(BULK, {"Fetch": fetch, "Measure": measure})
@@ -152,7 +152,7 @@ class Observers:
         self._returning.append(timer)
 
     async def observe(self, data: bytes, context: Any) -> bytes:
-        """Return the model's layout and the port of the bulk service."""
+        """Return the model's layout and the addresses of the shards."""
         async with self._admitted(context):
             fault = protocol_fault(OBSERVE_QUERY.read(data).protocol, "observer")
             if fault:
@@ -163,12 +163,11 @@ class Observers:
     def _observed(self) -> Observed:
         opened = self._opened()
         if opened is None:
-            return Observed(self._run_id, self.bulk_port)
+            return Observed(self._run_id)
         layout, payload = opened.layout, opened.config.payload
         fragments, tensors = len(layout.fragments), layout.tensors()
         return Observed(
             self._run_id,
-            self.bulk_port,
             payload,
             fragments,
             layout.fingerprint,
@@ -210,7 +209,6 @@ class Observers:
     async def _send(self, have: tuple[str, ...], context: Any) -> None:
         fragments = await self._head(context)
         wanted = [p for i, p in enumerate(fragments) if i >= len(have) or have[i] != p.hash]
-        pacer = Pacer()
         self._moving += 1
         try:
             for published in wanted:
@@ -218,16 +216,13 @@ class Observers:
                     chunk = published.data[start : start + CHUNK_BYTES]
                     before_ns = time.monotonic_ns()
                     await asyncio.wait_for(context.write(encode(FetchPart(chunk=Chunk(chunk)))), STALL_S)
-                    await asyncio.sleep(self._pause_s(len(chunk), time.monotonic_ns() - before_ns, pacer))
+                    await asyncio.sleep(self._pause_s(len(chunk), time.monotonic_ns() - before_ns))
         except TimeoutError:
             await context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, f"the receiver read nothing for {STALL_S:.0f} s")
         finally:
             self._moving -= 1
 
-    def _pause_s(self, size_bytes: int, duration_ns: int, pacer: Pacer) -> float:
+    def _pause_s(self, size_bytes: int, duration_ns: int) -> float:
         least_s = self._moving * size_bytes / BYTES_PER_S
-        pause_ns = pacer.written(size_bytes, duration_ns)
-        if pause_ns and time.monotonic_ns() - self._learners_ns() < LEARNERS_BUSY_NS:
-            # Learners get the share that heartbeats have otherwise, and the fetch gets the rest.
-            pause_ns = duration_ns * BULK_SHARE_PERCENT // (100 - BULK_SHARE_PERCENT)
-        return max(least_s, pause_ns / 1e9)
+        contested = duration_ns >= FREE_NS and time.monotonic_ns() - self._learners_ns() < LEARNERS_BUSY_NS
+        return max(least_s, YIELD_TIMES * duration_ns / 1e9 if contested else 0.0)

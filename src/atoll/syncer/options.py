@@ -27,7 +27,8 @@ class Listening:
     run_id: str
     host: str
     port: int
-    bulk_port: int
+    address: str | None = None
+    """Value of `--address`, if one was given."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,9 +59,9 @@ class SyncerOptions:
     credentials: Credentials | None = None
     """Token and certificate. None: those of the environment."""
     port: int = DEFAULT_PORT
-    """Port of the control service; 0 for any free one."""
-    bulk_port: int = 0
-    """Port of the bulk service; 0 for any free one."""
+    """Port for learners, observers and shards; 0 for any free one."""
+    websocket: bool = False
+    """Also accept connections inside WebSocket, on the next port."""
     init: Path | None = None
     """Safetensors file with version 0 (R22). Without it, the first learner uploads version 0."""
     memory_bytes: int | None = None

@@ -1,6 +1,6 @@
 """Connects the syncer to shards in other processes.
 
-Each shard opens a stream to the syncer's control port. The stream carries the actions of the state machine for shards,
+Each shard opens a stream to the syncer's port. The stream carries the actions of the state machine for shards,
 and their answers. When it ends, the shard counts as lost; its successor receives everything it needs again. Bulk bytes
 never pass through this process.
 """
@@ -24,6 +24,7 @@ from atoll.protocol import codec
 from atoll.protocol.messages import SessionId
 from atoll.protocol.validation import WireError
 from atoll.storage.run_directory import RunDir
+from atoll.storage.site_tickets import SiteTicket
 from atoll.storage.staged_fragments import export_staged
 from atoll.syncer.bootstrap import Opened
 from atoll.syncer.machine.events import BulkProgress, FromShard, RunOver, ShardAction, ShardBack, ShardLost, SyncerEvent
@@ -39,6 +40,7 @@ from atoll.syncer.shard.stream_messages import (
     ShardNotice,
     ShardRefused,
     ShardWelcome,
+    SiteTickets,
 )
 from atoll.tensors.hashing import DIGEST_BYTES, identity
 from atoll.tensors.layout import Layout
@@ -109,13 +111,14 @@ class RemoteShards:
         self._streams: Counter[SessionId] = Counter()
         self._welcome: ShardWelcome | None = None
         """Set once the run has a model."""
+        self._tickets = SiteTickets(())
         self._files: RunDir
         self.published: Mapping[int, Published] = {}
         """Always empty, because observers download from the shards."""
         self.learners_ns = 0
 
     def handlers(self) -> grpc.GenericRpcHandler:
-        """Return the handler of the shards' streams, on the control port."""
+        """Return the handler of the shards' streams."""
         session = grpc.stream_stream_rpc_method_handler(self.session)
         return grpc.method_handlers_generic_handler(wire_channel.CONTROL, {"Shard": session})
 
@@ -189,6 +192,11 @@ class RemoteShards:
         """Notify the shards that a session is over and has no open contributions."""
         self._send(SessionOver(session))
 
+    def set_tickets(self, tickets: tuple[SiteTicket, ...]) -> None:
+        """Send the sites' tickets to all shards, now and whenever one connects."""
+        self._tickets = SiteTickets(tickets)
+        self._send(self._tickets)
+
     def _send(self, message: Any) -> None:
         for link in self._links.values():
             if link.begun:
@@ -198,6 +206,7 @@ class RemoteShards:
 
     def _greet(self, shard: int, link: _Link, welcome: ShardWelcome) -> None:
         link.begun = True
+        link.send(self._tickets)
         link.send(replace(welcome, shard=shard))
         for session, streams in self._streams.items():
             for _ in range(streams):

@@ -26,6 +26,7 @@ spec:
   selector: {app: {{ $name }}}
   ports:
     - {name: learners, port: 7700}
+    - {name: websocket, port: 7701}
     - {name: metrics, port: 7790}
 ---
 apiVersion: apps/v1
@@ -62,7 +63,11 @@ spec:
             - --run=/runs/main
             - --steps={{ int .Values.steps }}
             - --listen=0.0.0.0:7700
+            {{- if .Values.ingress.host }}
+            - --address=https://{{ .Values.ingress.host }}/{{ .Release.Name }}
+            {{- else }}
             - --address={{ $name }}:7700
+            {{- end }}
             - --metrics=0.0.0.0:7790
             {{- range .Values.syncerOptions }}
             - {{ . | quote }}
@@ -74,6 +79,7 @@ spec:
             - {name: ATOLL_TLS_KEY, value: /access/key}
           ports:
             - containerPort: 7700
+            - containerPort: 7701
             - containerPort: 7790
           readinessProbe:
             httpGet: {path: /readyz, port: 7790}

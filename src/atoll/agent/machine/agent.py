@@ -1,11 +1,11 @@
 """The agent's state machine: connection, heartbeats, and which bytes move next.
 
-Uploads go in the order of capture (agent.machine.upload_queues). Downloads go one after the other, but the next one is
-requested early if the request takes longer than the bytes. Updates coalesce to the newest version of a fragment, which
+Uploads go in the order of capture (agent.machine.upload_queues). Downloads go one after the other, and the next one is
+requested while the last pieces are still on their way. Updates coalesce to the newest version of a fragment, which
 keeps its place in the queue. After a reconnect, everything without an outcome is announced again, so that no lost
 message blocks the learner.
 
-Once the agent has had a session, only the end of the run and a newer session of its name end it (R28). After any other
+Once the agent has had a session, only the refusals in FINAL_REFUSALS end it (R28). After any other
 answer it tries again. If the syncer no longer has the session, it grants another one, and the learner continues in
 that. A syncer of another run, or an outdated one that woke up (R13), is not obeyed.
 """
@@ -23,8 +23,8 @@ from atoll.agent.machine.events import (
     Connect,
     Connected,
     ConnectionLost,
-    DownloadBegun,
     DownloadEnded,
+    DownloadRequested,
     FromSyncer,
     HeartbeatDue,
     StartDownload,
@@ -73,17 +73,17 @@ NAME_RETRY_NS = 500_000_000
 HOLDER_WAIT_NS = 10_000_000_000
 """Another syncer with the same epoch is obeyed after this time: the run may have been restarted after a lost disk."""
 FAREWELL_NS = 2_000_000_000
-FINAL_REFUSALS = ("finished", "replaced", "data")
-"""Refusals that end a granted session: its run is over, its name has a newer session, or its data does not fit."""
+FINAL_REFUSALS = ("finished", "replaced", "data", "ticket")
+"""Refusals that end a granted session: its run is over, its name has a newer session, its data does not fit, or its
+site is locked out."""
 
 
 @dataclass(slots=True)
 class _Download:
-    """A requested download."""
+    """A download in progress."""
 
-    asked_ns: int
-    begun_ns: int | None = None
-    """Arrival of its first bytes."""
+    requested: bool = False
+    """All its pieces are requested."""
     void: bool = False
     """Requested by the previous session."""
     exact: bool = False
@@ -139,8 +139,6 @@ class Agent:
         self._downloads: dict[int, UpdateReady] = {}
         self._asked: dict[int, _Download] = {}
         """Downloads in progress, by fragment."""
-        self._ask_ahead = False
-        """The newest download took longer to begin than to arrive, so the next one is requested early."""
         self._download_after_ns = 0
         self._delivered: dict[int, Version] = {}
         self._staging_buffers: list[int] = []
@@ -180,8 +178,8 @@ class Agent:
                 self.uploads.sent(event, self._now_ns)
             case UploadEnded():
                 self.uploads.ended(event, self._now_ns)
-            case DownloadBegun():
-                self._on_download_begun(event)
+            case DownloadRequested():
+                self._asked[event.fragment].requested = True
             case DownloadEnded():
                 self._on_download_ended(event)
             case StagingFreed():
@@ -387,17 +385,12 @@ class Agent:
         if waiting is None or message.version > waiting.version:
             self._downloads[message.fragment] = message
 
-    def _on_download_begun(self, event: DownloadBegun) -> None:
-        self._asked[event.fragment].begun_ns = self._now_ns
-
     def _on_download_ended(self, event: DownloadEnded) -> None:
         download = self._asked.pop(event.fragment)
         if event.version is None or not event.hash_ok or download.void:
             self._staging_buffers.append(event.staging)
             self._download_after_ns = self._now_ns + BACKOFF_FIRST_NS
             return
-        begun_ns = download.asked_ns if download.begun_ns is None else download.begun_ns
-        self._ask_ahead = begun_ns - download.asked_ns > self._now_ns - begun_ns
         # A newer version of a queued fragment goes to the end. Otherwise one fragment could block a thin downlink
         # forever.
         wanted = self._downloads.pop(event.fragment, None)
@@ -426,20 +419,11 @@ class Agent:
     def _pump_download(self) -> Iterator[int]:
         """Start the downloads that can start. Yields times at which to check again."""
         wanted = [ready for fragment, ready in self._downloads.items() if fragment not in self._asked]
-        if not wanted or not self._staging_buffers or not self._may_ask():
+        if not wanted or not self._staging_buffers or not all(each.requested for each in self._asked.values()):
             return
         if self._now_ns < self._download_after_ns:
             yield self._download_after_ns
             return
-        for ready in wanted if self._ask_ahead else wanted[:1]:
-            if self._staging_buffers:
-                self._asked[ready.fragment] = _Download(self._now_ns, exact=ready.exact)
-                staging = self._staging_buffers.pop(0)
-                self._actions.append(
-                    StartDownload(ready.fragment, ready.version, staging, ready.size_bytes, ready.exact)
-                )
-
-    def _may_ask(self) -> bool:
-        """Whether another download may be requested while one is in progress."""
-        asked = self._asked.values()
-        return not asked or (self._ask_ahead and all(download.begun_ns is None for download in asked))
+        ready, staging = wanted[0], self._staging_buffers.pop(0)
+        self._asked[ready.fragment] = _Download(exact=ready.exact)
+        self._actions.append(StartDownload(ready.fragment, ready.version, staging, ready.size_bytes, ready.exact))

@@ -34,7 +34,7 @@ class FromSyncer:
 
 @dataclass(frozen=True, slots=True)
 class UploadSent:
-    """The last byte of an upload has left. Its answer is still to come, and the next upload may begin."""
+    """The last piece of an upload is on its way. Its answer is still to come, and the next upload may begin."""
 
     fragment: int
     seq: int
@@ -60,8 +60,8 @@ class UploadEnded:
 
 
 @dataclass(frozen=True, slots=True)
-class DownloadBegun:
-    """The first bytes of a download have arrived."""
+class DownloadRequested:
+    """All pieces of a download are requested, so the next download may begin."""
 
     fragment: int
 
@@ -101,7 +101,7 @@ AgentEvent = (
     | FromSyncer
     | UploadSent
     | UploadEnded
-    | DownloadBegun
+    | DownloadRequested
     | DownloadEnded
     | HeartbeatDue
     | Wake

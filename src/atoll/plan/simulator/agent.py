@@ -16,8 +16,8 @@ from atoll.agent.machine.events import (
     Connect,
     Connected,
     ConnectionLost,
-    DownloadBegun,
     DownloadEnded,
+    DownloadRequested,
     FromSyncer,
     HeartbeatDue,
     StartDownload,
@@ -392,9 +392,20 @@ class SimAgent:
         self._world.checkers.transfers.download_begins(self, fragment)
         found: dict[int, Published | None] = {}
 
+        rates, over = [self.down_rate, *self._world.site_rates(self.spec, up=False)], False
+
+        def requested() -> None:
+            if not over:
+                self.feed(DownloadRequested(fragment))
+
+        def end(event: DownloadEnded) -> None:
+            nonlocal over
+            over = True
+            self.feed(event)
+
         def failed() -> None:
             broken = DownloadEnded(fragment, staging, None, 0, Merged(), True)
-            clock.call_after(latency_ns, lambda: self.feed(broken))
+            clock.call_after(latency_ns, lambda: end(broken))
 
         def ended(transfer: Transfer) -> None:
             if transfer not in self._fetching:
@@ -409,7 +420,8 @@ class SimAgent:
             self.staging_buffers[staging] = newest.payload
             merged = newest.merged_for(session)
             done = DownloadEnded(fragment, staging, newest.version, newest.slot, merged, hash_ok)
-            clock.call_after(latency_ns, lambda: self.feed(done))
+            clock.call_after(latency_ns, lambda: end(done))
+            requested()
 
         def answered(shard: int, published: Published | None) -> None:
             found[shard] = published
@@ -424,8 +436,6 @@ class SimAgent:
                 request(older, newest)
             elif self.alive:
                 assert len({each.payload for each in served}) == 1, f"parts of fragment {fragment} do not fit"
-                clock.call_after(latency_ns, lambda: self.feed(DownloadBegun(fragment)))
-                rates = [self.down_rate, *self._world.site_rates(self.spec, up=False)]
                 transfer = Transfer(action.size_bytes, rates, ended)
                 self._fetching.append(transfer)
                 self.bulk.start(transfer)
@@ -437,4 +447,7 @@ class SimAgent:
                 serve = partial(shards[number].serve, fragment, version, partial(answered, number))
                 clock.call_after(latency_ns, partial(shards[number].awake, serve))
 
+        # Short downloads follow each other without a gap. A long one must end first, or the two would share the link.
+        if (takes_ns := max(rate.chunk_ns(action.size_bytes) for rate in rates)) < latency_ns:
+            clock.call_after(takes_ns, requested)
         request(list(range(len(shards))), action.version)

@@ -177,6 +177,14 @@ class ShardBack:
 
 
 @dataclass(frozen=True, slots=True)
+class SiteLockedOut:
+    """The ticket of a site was revoked or has expired (R35). message: the reason for its learners."""
+
+    site: str
+    message: str
+
+
+@dataclass(frozen=True, slots=True)
 class StopRequested:
     """`atoll stop`: end the run early but cleanly, with the slot in progress as the last."""
 
@@ -219,6 +227,7 @@ SyncerEvent = (
     | ShardLost
     | ShardBack
     | Wake
+    | SiteLockedOut
     | StopRequested
     | PauseRequested
     | SettingsRequested

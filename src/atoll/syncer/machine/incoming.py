@@ -67,6 +67,8 @@ class IncomingContributions:
         member.newest_seq[message.fragment] = message.seq
         refusal = self._refusal(member, message)
         if refusal is not None:
+            # Its first pieces are on their way, and would block their connections while they wait for an Accept.
+            self._ctx.act(Discard(ContributionId(member.session, message.fragment, message.seq)))
             self._outcomes.send(member, message, refusal)
             return None
         now_ns = self._ctx.now_ns
@@ -157,6 +159,12 @@ class IncomingContributions:
         for contribution in list(member.open.values()):
             if not contribution.complete:
                 self._outcomes.settle(contribution, Reason(ReasonCode.LEARNER_GONE, str(reason)))
+
+    def drop(self, member: Member, reason: Reason) -> None:
+        """End all contributions of a learner, except those whose merge has already begun."""
+        for contribution in list(member.open.values()):
+            if not contribution.merging:
+                self._outcomes.settle(contribution, reason)
 
     # ------------------------------------------------------------ shards (R21)
 

@@ -16,7 +16,7 @@ from atoll.syncer.machine.contributions import Contribution
 from atoll.syncer.machine.events import Discard
 from atoll.syncer.machine.members import Member, Roster
 
-EXPECTED = (ReasonCode.RUN_ENDING, ReasonCode.MODEL_LOST)
+EXPECTED = (ReasonCode.RUN_ENDING, ReasonCode.MODEL_LOST, ReasonCode.LOCKED_OUT)
 """Reasons that no learner can avoid, so they cause no notice."""
 
 

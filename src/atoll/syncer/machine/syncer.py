@@ -27,6 +27,7 @@ from atoll.protocol.messages import (
     Welcome,
 )
 from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.protocol.sites import site_of_name
 from atoll.storage.records import (
     ClockJumpLine,
     CommittedFragment,
@@ -57,6 +58,7 @@ from atoll.syncer.machine.events import (
     ShardAnswer,
     ShardBack,
     ShardLost,
+    SiteLockedOut,
     StageDone,
     Started,
     StopRequested,
@@ -160,6 +162,8 @@ class Syncer:
                 self._on_shard_back(event)
             case SettingsRequested():
                 self.finish.change(event)
+            case SiteLockedOut():
+                self._lock_out(event)
             case StopRequested():
                 self.finish.stop()
             case PauseRequested():
@@ -325,6 +329,15 @@ class Syncer:
                 self._ctx.send(stream, message)
             self._ctx.act(CloseStream(stream))
         self.roster.end(member, reason)
+
+    def _lock_out(self, event: SiteLockedOut) -> None:
+        """End a site's sessions and drop its contributions, also those of learners that have already left (R35)."""
+        reason = Reason(ReasonCode.LOCKED_OUT)
+        for member in self.roster.with_open():
+            if site_of_name(member.session.name) == event.site:
+                self._incoming.drop(member, reason)
+                if member.state != "ended":
+                    self._end_session(member, reason, Refuse("ticket", f"ticket: {event.message}"))
 
     def _expel(self, member: Member, reason: str) -> None:
         """End the session of a peer that broke the protocol. It may ask for a new one."""

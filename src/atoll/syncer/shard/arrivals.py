@@ -1,9 +1,7 @@
 """One upload in progress: digests, norms and finite checks per range.
 
-The digest and the sums of squares of a range are computed together, right after its last byte arrived. An upload that
-comes in order ends with the digests of all ranges; from the first one that differs on, the bytes are requested again. A
-learner of several ranks sends chunks that name their values and have digests of their own. They may arrive in any
-order, and from several ranks at once.
+The digest and the sums of squares of a range are computed together, right after its last byte arrived. Pieces arrive in
+any order. One of them has the sender's digests of all ranges, and ranges that differ count as missing again.
 """
 
 from __future__ import annotations
@@ -13,7 +11,7 @@ import contextlib
 import math
 import mmap
 import tempfile
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -21,13 +19,13 @@ from typing import NamedTuple
 
 import numpy as np
 
+from atoll.common.byte_intervals import ByteIntervals
 from atoll.common.thread_pool import ThreadPool
 from atoll.protocol.messages import Announce, ContributionId
 from atoll.storage.mapped_file import mapped
 from atoll.storage.tensor_file import reserve
-from atoll.syncer.shard.byte_intervals import ByteIntervals
 from atoll.tensors import kernels
-from atoll.tensors.hashing import digest, identity
+from atoll.tensors.hashing import DIGEST_BYTES, digest, identity
 from atoll.tensors.ranges import Grid, Range
 
 DAMAGED_MAX = 3
@@ -122,24 +120,22 @@ class Arrival:
     """Payload format: bf16 | fp32."""
     folder: Path | None = None
     """Folder for an unnamed file that holds the bytes, because memory is full (R27)."""
-    turn: asyncio.Semaphore | None = None
-    """Acquired before the first byte is stored, and released by the consumer of the bytes. It limits memory."""
+    room: asyncio.Event | None = None
+    """Must be set before the first byte is stored. It limits memory."""
     admission: int = 0
     """Copied from its Accept."""
     payload: np.ndarray | None = None
     """The bytes, allocated when the first ones arrive."""
     cover: ByteIntervals = field(default_factory=ByteIntervals)
     """The intervals that have arrived."""
-    owner: int = 0
-    """Number of the call that may write. It grows when a newer call takes over or the bytes are no longer wanted."""
+    seal: bytes = b""
+    """The sender's digests of all ranges; empty until they arrive."""
     complete: bool = False
     hash: str = ""
     norms: tuple[float, ...] = ()
     _checks: dict[int, asyncio.Future[InspectedRange]] = field(default_factory=dict)
     """Digests and norms of complete ranges, by index."""
     _damaged: int = 0
-    _contradicted: bool = False
-    """Whether some values arrived twice and differed."""
     _copying: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     @property
@@ -147,48 +143,33 @@ class Arrival:
         """Size of the whole payload."""
         return self.grid.cuts[-1]
 
-    @property
-    def received_bytes(self) -> int:
-        """Number of bytes that have arrived from the start on without a gap."""
-        return self.cover.prefix
-
-    def begin(self, offset: int) -> None:
-        """Restart the upload at this offset and forget later bytes."""
-        self.cover.remove(offset, self.size_bytes)
-        self._checks = {index: each for index, each in self._checks.items() if self.grid.cuts[index + 1] <= offset}
-
-    async def append(self, data: memoryview, owner: int, pool: ThreadPool) -> None:
-        """Store the next bytes, unless another call has taken over. The caller has checked that they fit."""
-        async with self._copying:  # a call that was replaced must not overwrite bytes that are being checked
-            if self.owner != owner:
+    async def place(self, start: int, data: memoryview, pool: ThreadPool) -> None:
+        """Store a piece, which must fit. Bytes that have arrived before stay, because they may be checked already."""
+        async with self._copying:
+            gaps = list(self.cover.gaps(start, start + len(data)))
+            if not gaps:
                 return
-            payload, start = await self._memory(), self.received_bytes
-            stop = start + len(data)
+            payload, source = await self._memory(), np.frombuffer(data, dtype=np.uint8)
 
             def copy() -> None:
-                payload[start:stop] = np.frombuffer(data, dtype=np.uint8)
+                for first, last in gaps:
+                    payload[first:last] = source[first - start : last - start]
 
-            await self._run_copy(copy, len(data), pool)
-            if self.owner == owner:
-                self._mark_received(start, stop, pool)
+            if len(data) > COPY_BYTES:
+                await _finish(pool.begin(copy))
+            else:
+                copy()
+            self._mark_received(start, start + len(data), pool)
 
     async def _memory(self) -> np.ndarray:
         if self.payload is None:
-            if self.turn is not None:
-                await self.turn.acquire()
+            if self.room is not None:
+                await self.room.wait()
             self.payload = allocate(self.size_bytes, self.folder)
         return self.payload
 
-    async def _run_copy(self, work: Callable[[], None], size_bytes: int, pool: ThreadPool) -> None:
-        if size_bytes > COPY_BYTES:
-            await _finish(pool.begin(work))
-        else:
-            work()
-
     def _mark_received(self, start: int, stop: int, pool: ThreadPool) -> None:
         """Mark bytes as received, and start the check of each range that is now complete."""
-        if start == stop:
-            return
         self.cover.add(start, stop)
         payload, grid = self.payload, self.grid
         assert payload is not None
@@ -196,56 +177,25 @@ class Arrival:
             if index not in self._checks and self.cover.has(grid.cuts[index], grid.cuts[index + 1]):
                 self._checks[index] = pool.begin(partial(inspect_range, payload, grid, index, self.kind))
 
-    async def place(self, spans: Sequence[tuple[int, int]], data: memoryview, pool: ThreadPool) -> None:
-        """Store bytes of these spans, which follow each other in `data`. Repeated bytes must be the same."""
+    async def check(self) -> tuple[InspectedRange, ...] | None:
+        """Complete the upload if all bytes have arrived and match the seal; return digests and norms, only once.
+
+        Otherwise return None. After DAMAGED_MAX attempts the seal counts as wrong, and the result is empty.
+        """
+        if not self.seal or self.cover.prefix < self.size_bytes:
+            return None
         async with self._copying:
-            payload, source = await self._memory(), np.frombuffer(data, dtype=np.uint8)
-
-            def put() -> None:
-                at = 0
-                for start, stop in spans:
-                    for first, last in self.cover.gaps(start, stop):
-                        payload[first:last] = source[at + first - start : at + last - start]
-                    if not np.array_equal(payload[start:stop], source[at : at + stop - start]):
-                        self._contradicted = True
-                    at += stop - start
-
-            await self._run_copy(put, len(data), pool)
-            for start, stop in spans:
-                self._mark_received(start, stop, pool)
-
-    async def whole(self) -> tuple[InspectedRange, ...] | None:
-        """Return digests and norms of all ranges, or None while bytes are missing.
-
-        Contradictions give an empty result.
-        """
-        if self.received_bytes < self.size_bytes:
+            if self.complete or self.cover.prefix < self.size_bytes:
+                return None
+            # A connection that breaks now must not cancel the checks: the next call needs their results.
+            inspected = tuple(await asyncio.shield(asyncio.gather(*(self._checks[i] for i in range(len(self.grid))))))
+            wrong = [i for i, each in enumerate(inspected) if not self.seal.startswith(each.digest, i * DIGEST_BYTES)]
+            self._damaged += bool(wrong)
+            self.complete = not wrong or self._damaged >= DAMAGED_MAX
+            if self.complete:
+                self.hash = identity([each.digest for each in inspected])
+                return () if wrong else inspected
+            for index in wrong:
+                self.cover.remove(self.grid.cuts[index], self.grid.cuts[index + 1])
+                del self._checks[index]
             return None
-        inspected = await self._results()
-        self.hash = identity([each.digest for each in inspected])
-        return () if self._contradicted else inspected
-
-    async def _results(self) -> tuple[InspectedRange, ...]:
-        # A connection that breaks now must not cancel the checks: the next call needs their results.
-        checks = [each for _, each in sorted(self._checks.items())]
-        return tuple(await asyncio.shield(asyncio.gather(*checks)))
-
-    async def check(self, digests: Sequence[bytes], owner: int) -> tuple[InspectedRange, ...] | None:
-        """Compare the digests of all ranges with the sender's; return digests and norms if all match.
-
-        Return None if some differ, in which case `received_bytes` is where the upload has to continue, or if another
-        call has taken over. After DAMAGED_MAX attempts the sender's digests count as wrong and the result is empty.
-        """
-        inspected = await self._results()
-        if self.owner != owner:
-            return None
-        found = [each.digest for each in inspected]
-        if found == list(digests):
-            self.hash = identity(found)
-            return inspected
-        self._damaged += 1
-        if self._damaged >= DAMAGED_MAX or len(digests) != len(found):
-            return ()
-        first = next(i for i, (ours, theirs) in enumerate(zip(found, digests, strict=True)) if ours != theirs)
-        self.begin(self.grid.cuts[first])
-        return None

@@ -1,7 +1,8 @@
 """The gRPC bulk service: accepts uploads and serves updates.
 
 It allocates memory only for contributions that the state machine has admitted, and only as much as the layout requires
-(R27). A partial upload is kept until its contribution is discarded; the learner asks for its offset and resumes.
+(R27). A partial upload is kept until its contribution is discarded; the learner asks what is missing and resumes.
+Each stream handles one piece at a time.
 """
 
 from __future__ import annotations
@@ -9,10 +10,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections import Counter
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any
+from weakref import WeakValueDictionary
 
 import grpc
 
@@ -20,49 +22,46 @@ from atoll.common.thread_pool import ThreadPool
 from atoll.protocol import channel as wire_channel
 from atoll.protocol import int4
 from atoll.protocol.bulk_messages import (
-    DOWNLOAD_QUERY,
+    CONNECTIONS_MAX,
     INTERVALS_MAX,
     NO_VERSION,
-    UPLOAD_PART,
-    UPLOAD_QUERY,
+    OPEN_TRANSFER,
+    REQUEST,
+    Answer,
     Chunk,
     DownloadHeader,
-    DownloadPart,
-    DownloadQuery,
+    DownloadPiece,
     Interval,
-    UploadHeader,
-    UploadPart,
+    OpenTransfer,
+    UploadPiece,
     UploadState,
 )
 from atoll.protocol.codec import encode
-from atoll.protocol.differences import Differences, Pieces, Plain
+from atoll.protocol.config import SECOND_NS
+from atoll.protocol.differences import DIFFERENCE, Pieces, encode_span
 from atoll.protocol.messages import ContributionId, Merged, SessionId, Version
-from atoll.protocol.pacing import Pacer
 from atoll.protocol.validation import WireError
-from atoll.syncer.access import Sessions, reporting_faults
+from atoll.syncer.access import OpenCall, Sessions, name_fault, open_call, reporting_faults
 from atoll.syncer.shard.arrivals import Arrival, InspectedRange
 from atoll.syncer.shard.rate_limits import RateLimits
-from atoll.tensors.hashing import DIGEST_BYTES, digest_text
+from atoll.tensors.hashing import DIGEST_BYTES
 
 ACCEPT_WAIT_S = 5.0
 """Seconds for which a call waits for the syncer's message about it, which travels on another connection."""
 UNWANTED, HELD = UploadState(unwanted=True), UploadState(held=True)
 PROGRESS_NS = 100_000_000
-PACERS_MAX = 8192
 SESSIONS_MAX = 8192
-ARRIVALS_MAX = 8192
-"""Maximum number of uploads that wait for their Accept."""
-CALLS_MAX = 16
-"""Maximum number of concurrent calls per session. An agent has four, plus those of a broken connection.
-
-Each may hold a chunk in memory.
-"""
-PIECES_MAX = 65_536
-"""Maximum number of separate intervals in an unfinished upload."""
+CONNECTIONS_TOTAL = 2048
+"""Number of connections that all learners share evenly. Each may always have one per direction."""
+REQUESTS_PER_TURN = 4
+"""Number of requests that may begin in one turn of the event loop. gRPC accepts only one new call per turn, so long
+turns would keep new learners out, and delay heartbeats."""
+OVERLOAD_NS = 20_000_000
+"""A request that waits longer for its turn marks the answers of the next second as `overloaded`."""
 BEFORE_MAX = 2
 """Number of older versions kept per fragment, once a learner has asked for differences to them."""
 STALL_S = 60.0
-"""Seconds after which a download ends if its receiver reads nothing. It keeps a deleted file on the disk."""
+"""Seconds for which an interrupted download keeps its version, which may be a deleted file on the disk."""
 ENCODE_BYTES = 128 * 1024
 """Larger chunks are read and encoded in a thread instead of the event loop."""
 
@@ -81,18 +80,18 @@ class Published:
     newest_merged: Mapping[SessionId, int]
 
 
-async def _next_part(context: Any) -> UploadPart | None:
-    """Read the next message; None at the end of the stream."""
-    data = await context.read()
-    return None if data is grpc.aio.EOF else UPLOAD_PART.read(data)
+@dataclass(slots=True)
+class _Pinned:
+    """The version of a download in progress."""
 
-
-def _split(digests: bytes) -> list[bytes]:
-    return [digests[start : start + DIGEST_BYTES] for start in range(0, len(digests), DIGEST_BYTES)]
+    attempt: int
+    published: Published
+    left_bytes: int
+    expiry: asyncio.TimerHandle | None = None
 
 
 class BulkService:
-    """Handles the three calls. `on_complete` and `on_progress(session)` run in the event loop.
+    """Handles Transfer streams. `on_complete` and `on_progress(session)` run in the event loop.
 
     on_complete(arrival, inspected): `inspected` is empty if the bytes never matched their digests. Calls of a session
     that is not in `sessions` are refused.
@@ -116,28 +115,30 @@ class BulkService:
         """Held contributions, with the admission that was withdrawn."""
         self._discarded: dict[SessionId, dict[int, int]] = {}
         """Newest discarded seq per session and fragment, kept until the session is over."""
-        self._arrivals: dict[ContributionId, asyncio.Event] = {}
+        self._arrivals: WeakValueDictionary[ContributionId, asyncio.Event] = WeakValueDictionary()
+        """Events of uploads that wait for their Accept."""
         self._published: dict[int, Published] = {}
         self._before: dict[int, list[Published]] = {}
         """Older versions by fragment, newest first."""
         self._differences = False
         """Whether any learner has asked for differences."""
         self._pieces = Pieces()
-        self._publishings: dict[int, asyncio.Event] = {}
+        self._publishings: WeakValueDictionary[int, asyncio.Event] = WeakValueDictionary()
         """Events of fragments for whose next version a download waits."""
-        self._pacers: dict[str, Pacer] = {}
+        self._pinned: dict[tuple[SessionId, int], _Pinned] = {}
+        self._unannounced: dict[SessionId, tuple[ContributionId, int]] = {}
+        """Newest upload whose Accept never came, so that its further pieces do not wait again."""
         self._progress_ns: dict[SessionId, int] = {}
-        self._calls: Counter[SessionId] = Counter()
+        self._streams: dict[SessionId, list[OpenCall]] = {}
+        """Open streams, oldest first."""
+        self._turn = asyncio.Semaphore(REQUESTS_PER_TURN)
+        self._overloaded_until_ns = 0
         self.learners_ns = 0
         """Time at which a learner last moved bytes."""
 
     def handlers(self) -> grpc.GenericRpcHandler:
         """Return the handlers for `grpc.aio.Server.add_generic_rpc_handlers`."""
-        table = {
-            "UploadState": grpc.unary_unary_rpc_method_handler(self.upload_state),
-            "Upload": grpc.stream_unary_rpc_method_handler(self.upload),
-            "Download": grpc.unary_stream_rpc_method_handler(self.download),
-        }
+        table = {"Transfer": grpc.stream_stream_rpc_method_handler(self.transfer)}
         return grpc.method_handlers_generic_handler(wire_channel.BULK, table)
 
     # ------------------------------------------------------------ actions
@@ -150,7 +151,7 @@ class BulkService:
 
     def hold(self, key: ContributionId, admission: int = 0) -> None:
         """Drop the bytes of a contribution that does not fit into memory yet, and make its sender wait (R27)."""
-        self._drop(key)
+        self._incoming.pop(key, None)
         self._held[key] = admission
         self._wake(key)
 
@@ -159,15 +160,11 @@ class BulkService:
         newest = self._discarded.setdefault(key.session, {})
         newest[key.fragment] = max(newest.get(key.fragment, -1), key.seq)
         self._held.pop(key, None)
-        self._drop(key)
-
-    def _drop(self, key: ContributionId) -> None:
-        arrival = self._incoming.pop(key, None)
-        if arrival is not None:
-            arrival.owner += 1
+        self._incoming.pop(key, None)
+        self._wake(key)
 
     def _wake(self, key: ContributionId) -> None:
-        """Wake the call that waits for this contribution."""
+        """Wake the streams that wait for this contribution."""
         waiter = self._arrivals.pop(key, None)
         if waiter is not None:
             waiter.set()
@@ -176,7 +173,6 @@ class BulkService:
         """Remove a session that is over and has no open contributions."""
         self._discarded.pop(session, None)
         self._progress_ns.pop(session, None)
-        self._pacers.pop(session.name, None)
         self.caps.drop(session)
 
     def arrived(self, key: ContributionId) -> Arrival:
@@ -213,105 +209,108 @@ class BulkService:
         found = self._published.get(fragment)
         return None if found is None or found.version < version else found
 
-    # ------------------------------------------------------------ uploads
+    # ------------------------------------------------------------ streams
 
-    @contextlib.asynccontextmanager
-    async def _call(self, context: Any, run_id: str, session: SessionId) -> AsyncIterator[None]:
-        """Count a call of this session; abort it if the session has no stream or too many calls."""
-        if run_id != self._run_id:
+    async def transfer(self, _: Any, context: Any) -> None:
+        """Answer the requests of one connection, in order."""
+        async with reporting_faults(context):
+            data = await context.read()
+            if data is grpc.aio.EOF:
+                return
+            session = await self._admit(OPEN_TRANSFER.read(data), context)
+            async with open_call(context) as call:
+                with self._counted(session, call):
+                    await context.write(self._answer())
+                    while (data := await context.read()) is not grpc.aio.EOF and session in self.sessions:
+                        await context.write(await self._handle(session, data))
+
+    async def _admit(self, opening: OpenTransfer, context: Any) -> SessionId:
+        session = opening.session
+        if opening.run_id != self._run_id:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "this syncer serves another run")
+        if fault := name_fault(session.name):
+            await context.abort(grpc.StatusCode.PERMISSION_DENIED, fault)
         if session not in self.sessions:
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, f"{session} has no control stream to this syncer")
-        if self._calls[session] >= CALLS_MAX:
-            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, f"{session} has {CALLS_MAX} calls open already")
-        self._calls[session] += 1
+        return session
+
+    @property
+    def _connections_max(self) -> int:
+        return max(1, min(CONNECTIONS_MAX, CONNECTIONS_TOTAL // (2 * max(1, len(self._streams)))))
+
+    @contextlib.contextmanager
+    def _counted(self, session: SessionId, call: OpenCall) -> Iterator[None]:
+        """Count a stream. A session that has twice its share loses its oldest ones, which are most likely dead."""
+        share = self._connections_max
+        own = self._streams.setdefault(session, [])
+        own.append(call)
+        for streams in self._streams.values() if self._connections_max < share else (own,):
+            for oldest in streams[: -4 * self._connections_max]:
+                oldest.end(grpc.StatusCode.RESOURCE_EXHAUSTED, "this learner has too many connections")
         try:
             yield
         finally:
-            self._calls[session] -= 1
-            if not self._calls[session]:
-                del self._calls[session]
+            own.remove(call)
+            if not own:
+                del self._streams[session]
+                self._unannounced.pop(session, None)
 
-    def _refusal(self, key: ContributionId) -> UploadState:
-        """Return the state that ends a call which may not continue.
+    async def _handle(self, session: SessionId, data: bytes) -> bytes:
+        if len(data) > wire_channel.BULK_BYTES_MAX:
+            raise WireError(f"a request has {len(data)} bytes; at most {wire_channel.BULK_BYTES_MAX} are allowed")
+        await self._wait_for_turn()
+        request = REQUEST.read(data)
+        if request.upload is not None:
+            return self._answer(upload=await self._upload(session, request.upload))
+        if request.download is not None:
+            return await self._download(session, request.download)
+        return self._answer()
 
-        A contribution that was held and admitted again meanwhile starts over.
-        """
+    async def _wait_for_turn(self) -> None:
+        queued, arrived_ns = self._turn.locked(), time.monotonic_ns()
+        await self._turn.acquire()
+        asyncio.get_running_loop().call_soon(self._turn.release)
+        if queued and time.monotonic_ns() - arrived_ns > OVERLOAD_NS:
+            self._overloaded_until_ns = time.monotonic_ns() + SECOND_NS
+
+    def _answer(self, **fields: Any) -> bytes:
+        overloaded = time.monotonic_ns() < self._overloaded_until_ns
+        return encode(Answer(connections_max=self._connections_max, overloaded=overloaded, **fields))
+
+    # ------------------------------------------------------------ uploads
+
+    async def _upload(self, session: SessionId, piece: UploadPiece) -> UploadState:
+        key = ContributionId(session, piece.fragment, piece.seq)
+        arrival = await self._expected(key, piece.admission)
+        if arrival is not None and not arrival.complete:
+            await self._store(arrival, piece)
+            inspected = await arrival.check()
+            if inspected is not None and self._incoming.get(key) is arrival:
+                self._on_complete(arrival, inspected)
+                return UploadState(complete=True)
+        # Meanwhile the contribution may have been discarded, or held and admitted again.
         arrival = self._incoming.get(key)
-        if arrival is not None:
-            return self._state(arrival)
-        return HELD if key in self._held else UNWANTED
+        if arrival is None:
+            return HELD if key in self._held else UNWANTED
+        gaps = () if piece.chunk.data else arrival.cover.gaps(0, arrival.size_bytes)
+        return UploadState(arrival.complete, missing=tuple(Interval(*gap) for gap in islice(gaps, INTERVALS_MAX)))
 
-    async def upload_state(self, data: bytes, context: Any) -> bytes:
-        """Return how much of an upload has arrived."""
-        state = UploadState()
-        async with reporting_faults(context):
-            query = UPLOAD_QUERY.read(data)
-            async with self._call(context, query.run_id, query.id.session):
-                arrival = await self._expected(query.id, query.admission)
-                state = self._refusal(query.id) if arrival is None else self._state(arrival)
-        return encode(state)
-
-    async def upload(self, _: Any, context: Any) -> bytes:
-        """Receive an upload."""
-        state = UploadState()
-        async with reporting_faults(context):
-            part = await _next_part(context)
-            if part is None or part.header is None:
-                raise WireError("an upload begins with a header")
-            key = part.header.id
-            async with self._call(context, part.header.run_id, key.session):
-                arrival = await self._expected(key, part.header.admission)
-                state = self._refusal(key)
-                if arrival is not None and part.chunk.intervals:
-                    state = await self._gather(arrival, part, context)
-                elif arrival is not None:
-                    state = await self._receive(arrival, part.header, part, context)
-        return encode(state)
-
-    async def _gather(self, arrival: Arrival, part: UploadPart | None, context: Any) -> UploadState:
-        """Receive chunks that name their values: the rows of one rank (R24).
-
-        The answer lists damaged ones as missing.
-        """
-        while part is not None:
-            if self._incoming.get(arrival.id) is not arrival:
-                return self._refusal(arrival.id)
-            if not arrival.complete:
-                await self._place(arrival, part.chunk)
-            await self._throttle(arrival.id.session, len(part.chunk.data))
-            part = await _next_part(context)
-        inspected = await arrival.whole()
-        if inspected is not None and not arrival.complete and self._incoming.get(arrival.id) is arrival:
-            arrival.complete = True
-            self._on_complete(arrival, inspected)
-        return self._state(arrival)
-
-    async def _place(self, arrival: Arrival, chunk: Chunk) -> None:
-        if chunk.codec:
-            raise WireError(f"codec={chunk.codec!r} of a chunk is unknown to this version; install a newer Atoll")
-        spans, grid = [], arrival.grid
-        for start, stop in chunk.intervals:
-            if not start < stop <= grid.ranges[-1].stop:
-                raise WireError(f"a chunk has values {start} to {stop}; the fragment has {grid.ranges[-1].stop}")
-            spans.append((grid.byte_of(start), grid.byte_of(stop)))
-        size_bytes = sum(stop - start for start, stop in spans)
-        if size_bytes != len(chunk.data):
-            raise WireError(f"a chunk has {len(chunk.data)} bytes, its values need {size_bytes}")
-        if len(arrival.cover) + len(spans) > PIECES_MAX:
-            raise WireError(f"an upload has more than {PIECES_MAX} separate pieces; send longer intervals")
-        if await self._pool.begin(lambda: digest_text(chunk.data)) == chunk.digest:
-            await arrival.place(spans, chunk.data, self._pool)
-
-    def _state(self, arrival: Arrival) -> UploadState:
-        """Return how much has arrived, with a list of the gaps if more than the end is missing."""
-        grid, offset = arrival.grid, arrival.received_bytes
-        if len(arrival.cover) <= 1 and (offset or not arrival.cover):
-            return UploadState(offset)
-        gaps = [(grid.value_at(a), grid.value_at(b - 1) + 1) for a, b in arrival.cover.gaps(0, arrival.size_bytes)]
-        if len(gaps) > INTERVALS_MAX:
-            gaps = [*gaps[: INTERVALS_MAX - 1], (gaps[INTERVALS_MAX - 1][0], gaps[-1][1])]
-        return UploadState(offset, missing=tuple(Interval(*gap) for gap in gaps))
+    async def _store(self, arrival: Arrival, piece: UploadPiece) -> None:
+        chunk, grid = piece.chunk, arrival.grid
+        if piece.seal and len(piece.seal) != DIGEST_BYTES * len(grid):
+            raise WireError(f"the seal has {len(piece.seal)} bytes, not {DIGEST_BYTES * len(grid)}")
+        if len(arrival.cover) >= INTERVALS_MAX:
+            raise WireError(f"an upload has more than {INTERVALS_MAX} separate pieces; send longer ones")
+        if chunk.codec == int4.INT4:
+            data = await self._pool.begin(lambda: int4.unpack(chunk.data, grid, piece.start))
+        else:
+            data = chunk.plain()
+        if piece.start + len(data) > arrival.size_bytes:
+            raise WireError(f"upload is longer than the {arrival.size_bytes} bytes that were announced")
+        arrival.seal = piece.seal or arrival.seal
+        if data:
+            await arrival.place(piece.start, data, self._pool)
+            await self._throttle(arrival.id.session, len(chunk.data))
 
     def _is_decided(self, key: ContributionId, admission: int) -> bool:
         settled = key.seq <= self._discarded.get(key.session, {}).get(key.fragment, -1)
@@ -319,69 +318,14 @@ class BulkService:
 
     async def _expected(self, key: ContributionId, admission: int) -> Arrival | None:
         """Return the admitted contribution, waiting a little for its Accept. None if it is unwanted or held."""
-        if not self._is_decided(key, admission):
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(ACCEPT_WAIT_S):
-                    await self._wait_for_decision(key, admission)
-        return self._incoming.get(key)
-
-    async def _wait_for_decision(self, key: ContributionId, admission: int) -> None:
-        """Wait until the state machine has accepted, held or discarded this contribution."""
-        while not self._is_decided(key, admission):
-            if key not in self._arrivals and len(self._arrivals) >= ARRIVALS_MAX:
-                return
-            waiter = self._arrivals.setdefault(key, asyncio.Event())
+        if not self._is_decided(key, admission) and self._unannounced.get(key.session) != (key, admission):
             try:
-                await waiter.wait()
-            finally:
-                if self._arrivals.get(key) is waiter:
-                    del self._arrivals[key]
-
-    async def _receive(
-        self, arrival: Arrival, header: UploadHeader, part: UploadPart | None, context: Any
-    ) -> UploadState:
-        if arrival.complete:
-            return UploadState(arrival.size_bytes)
-        if header.size_bytes != arrival.size_bytes:
-            raise WireError(f"upload of {header.size_bytes} bytes must have {arrival.size_bytes}")
-        if header.offset > arrival.received_bytes:
-            raise WireError(f"upload resumes at {header.offset}, but only {arrival.received_bytes} bytes have arrived")
-        # A newer call takes over: the connection of the older one has broken.
-        arrival.owner += 1
-        owner = arrival.owner
-        arrival.begin(header.offset)
-        while part is not None:
-            data = await self._decoded(part.chunk, arrival)
-            if arrival.received_bytes + len(data) > arrival.size_bytes:
-                raise WireError(f"upload is longer than the {arrival.size_bytes} bytes that were announced")
-            await arrival.append(data, owner, self._pool)
-            await self._throttle(arrival.id.session, len(part.chunk.data))
-            if part.seal and arrival.owner == owner:
-                return await self._seal(arrival, owner, part.seal)
-            part = await _next_part(context)
-            if arrival.owner != owner:
-                return self._refusal(arrival.id)
-        raise WireError(f"upload ended at {arrival.received_bytes} of {arrival.size_bytes} bytes")
-
-    async def _decoded(self, chunk: Chunk, arrival: Arrival) -> memoryview:
-        """Return a chunk in the run's payload format."""
-        if chunk.codec != int4.INT4 or chunk.intervals:
-            return chunk.plain()
-        grid, start = arrival.grid, arrival.received_bytes
-        return await self._pool.begin(lambda: int4.unpack(chunk.data, grid, start))
-
-    async def _seal(self, arrival: Arrival, owner: int, seal: bytes) -> UploadState:
-        """Check an upload that the sender calls complete. The answer requests damaged bytes again."""
-        if arrival.received_bytes != arrival.size_bytes:
-            raise WireError(f"upload is sealed at {arrival.received_bytes} of {arrival.size_bytes} bytes")
-        inspected = await arrival.check(_split(seal), owner)
-        if arrival.owner != owner:
-            return self._refusal(arrival.id)
-        if inspected is None:
-            return UploadState(arrival.received_bytes)
-        arrival.complete = True
-        self._on_complete(arrival, inspected)
-        return UploadState(arrival.size_bytes)
+                async with asyncio.timeout(ACCEPT_WAIT_S):
+                    while not self._is_decided(key, admission):
+                        await self._arrivals.setdefault(key, asyncio.Event()).wait()
+            except TimeoutError:
+                self._unannounced[key.session] = key, admission
+        return self._incoming.get(key)
 
     async def _throttle(self, session: SessionId, size_bytes: int) -> None:
         """Record that bytes moved, and wait if a bandwidth limit requires it."""
@@ -400,75 +344,46 @@ class BulkService:
 
     # ------------------------------------------------------------ downloads
 
-    async def download(self, data: bytes, context: Any) -> None:
-        """Send the newest version of a fragment, from where the receiver stopped if it has that version."""
-        async with reporting_faults(context):
-            query = DOWNLOAD_QUERY.read(data)
-            async with self._call(context, query.run_id, query.session):
-                published = await self._served(query.fragment, query.version)
-                if published is None:
-                    await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "this version is not published")
-                    return
-                try:
-                    await self._send(published, query, context)
-                except TimeoutError:
-                    await context.abort(
-                        grpc.StatusCode.DEADLINE_EXCEEDED, f"the receiver read nothing for {STALL_S:.0f} s"
-                    )
+    async def _download(self, session: SessionId, piece: DownloadPiece) -> bytes:
+        """Return the answer with a piece. It is encoded in a thread if reading may have to wait for the disk."""
+        newest = await self._served(piece.fragment, piece.version)
+        if newest is None:
+            return self._answer()
+        published = self._pin(session, piece, newest)
+        start, stop = piece.start, min(piece.start + piece.size_bytes, len(published.data))
+        if start >= stop or start % int4.VALUE_BYTES or stop % int4.VALUE_BYTES:
+            raise WireError(f"bytes {start} to {stop} are not whole values of a payload of {len(published.data)} bytes")
+        seq, base = published.newest_merged.get(session, 0), self._base_of(published, piece)
+        merged, digests = Merged(session.generation, seq) if seq else Merged(), b"" if start else published.digests
+        header = DownloadHeader(published.version, published.slot, len(published.data), published.hash, digests, merged)
 
-    async def _send(self, published: Published, query: DownloadQuery, context: Any) -> None:
-        session, size = query.session, len(published.data)
-        resumes = query.resume_version == published.version and query.resume_offset < size
-        resumes = resumes and query.resume_offset % int4.VALUE_BYTES == 0
-        offset = query.resume_offset if resumes else 0
-        seq = published.newest_merged.get(session, 0)
-        merged = Merged(session.generation, seq) if seq else Merged()
-        base = self._base_of(published, query)
-        source: Plain | Differences = Plain(published.data, offset)
-        if base is not None:
-            name = query.fragment, published.version, base.version
-            source = Differences(published.data, base.data, offset, self._pieces, name)
-        header: DownloadHeader | None = DownloadHeader(
-            published.version,
-            published.slot,
-            size,
-            published.hash,
-            published.digests,
-            merged,
-            offset,
-            None if base is None else base.version,
-        )
-        pacer = self._pacer(session.name)
-        chunk_bytes_least = wire_channel.CHUNK_BYTES_MAX if query.whole else 0
-        while True:
-            part = await self._encoded(header, source, max(pacer.chunk_bytes, chunk_bytes_least))
-            before_ns = time.monotonic_ns()
-            async with asyncio.timeout(STALL_S):
-                await context.write(part)
-            pause_ns = pacer.written(len(part), time.monotonic_ns() - before_ns)
-            await self._throttle(session, len(part))
-            if source.ended:
-                return
-            header = None
-            if pause_ns:
-                await asyncio.sleep(pause_ns / 1e9)
+        def answer() -> bytes:
+            if base is None:
+                return self._answer(download=header, chunk=Chunk(published.data[start:stop]))
+            name = piece.fragment, published.version, base.version
+            data = encode_span(published.data, base.data, start, stop, self._pieces, name)
+            return self._answer(download=header, chunk=Chunk(memoryview(data), DIFFERENCE))
 
-    def _base_of(self, published: Published, query: DownloadQuery) -> Published | None:
+        encoded = answer() if base is None and stop - start <= ENCODE_BYTES else await self._pool.begin(answer)
+        await self._throttle(session, len(encoded))
+        return encoded
+
+    def _pin(self, session: SessionId, piece: DownloadPiece, newest: Published) -> Published:
+        """Return the version with which this attempt began, or a thin link might never complete one."""
+        key = session, piece.fragment
+        pinned = self._pinned.pop(key, None)
+        if pinned is not None and pinned.expiry is not None:
+            pinned.expiry.cancel()
+        if pinned is None or pinned.attempt != piece.attempt or pinned.published.version < piece.version:
+            pinned = _Pinned(piece.attempt, newest, len(newest.data))
+        pinned.left_bytes -= piece.size_bytes
+        if pinned.left_bytes > 0:
+            pinned.expiry = asyncio.get_running_loop().call_later(STALL_S, self._pinned.pop, key)
+            self._pinned[key] = pinned
+        return pinned.published
+
+    def _base_of(self, published: Published, piece: DownloadPiece) -> Published | None:
         """Return the version that the receiver holds, if differences to it are possible."""
-        self._differences = self._differences or query.base != NO_VERSION
-        matches = [each for each in (published, *self._before.get(query.fragment, [])) if each.version == query.base]
+        self._differences = self._differences or piece.base != NO_VERSION
+        matches = [each for each in (published, *self._before.get(piece.fragment, [])) if each.version == piece.base]
         return matches[0] if matches and len(matches[0].data) == len(published.data) else None
-
-    async def _encoded(self, header: DownloadHeader | None, source: Plain | Differences, size_bytes: int) -> bytes:
-        """Encode the next chunk, in a thread if reading may have to wait for the disk."""
-
-        def part() -> bytes:
-            return encode(DownloadPart(header, Chunk(source.read(size_bytes), codec=source.codec)))
-
-        small = not source.codec and size_bytes <= ENCODE_BYTES
-        return part() if small else await self._pool.begin(part)
-
-    def _pacer(self, name: str) -> Pacer:
-        if name not in self._pacers and len(self._pacers) >= PACERS_MAX:
-            self._pacers.pop(next(iter(self._pacers)))
-        return self._pacers.setdefault(name, Pacer())

@@ -53,7 +53,7 @@ from atoll.tensors.ranges import values_of
 RETRY_S = 2.0
 NO_SEED = "version 0 cannot be written"
 SEEDS_AHEAD = 2
-"""Maximum number of fragments of version 0 in memory: they may arrive faster than a disk can write them."""
+"""Number of unwritten fragments of version 0 at which the next ones wait: the link may be faster than the disk."""
 ReadInit = Callable[[int], np.ndarray]
 """Reads a fragment of the initial model file: fp32 as bytes."""
 
@@ -142,14 +142,15 @@ class Shard:
     # ------------------------------------------------------------ version 0 (R22)
 
     def _expect_seed(self, action: ExpectSeed) -> None:
-        self._seed, self._seed_turns = action, asyncio.Semaphore(SEEDS_AHEAD)
+        self._seed, self._seed_room, self._unwritten = action, asyncio.Event(), set[int]()
+        self._seed_room.set()
         for fragment in range(len(action.files)):
             if not self._stores(fragment):
                 self._dispatch(SeedArrived(action.session, fragment, True, True, action.turn))
             elif action.session is not None:
                 key, grid = ContributionId(action.session, fragment, 0), self._merger.grids[fragment]
                 self._service.accept(
-                    Arrival(key, None, grid, self._config.payload, turn=self._seed_turns, admission=action.turn)
+                    Arrival(key, None, grid, self._config.payload, room=self._seed_room, admission=action.turn)
                 )
             else:
                 self._apply_seed(action, fragment, None)
@@ -171,7 +172,9 @@ class Shard:
             if isinstance(result, OSError):
                 self._retry_later(NO_SEED, result, lambda: self._apply_seed(seed, fragment, payload))
             else:
-                self._seed_turns.release()
+                self._unwritten.discard(fragment)
+                if len(self._unwritten) < SEEDS_AHEAD:
+                    self._seed_room.set()
                 self._dispatch(SeedArrived(seed.session, fragment, True, result, seed.turn))
 
         self._merging.write(work, done)
@@ -186,7 +189,7 @@ class Shard:
             return
         for fragment in range(len(seed.files)):
             self._service.discard(ContributionId(seed.session, fragment, 0))
-            self._seed_turns.release()  # an upload that waits for it then finds that it is no longer wanted
+        self._seed_room.set()  # an upload that waits for it then finds that it is no longer wanted
         if not self._has_stream(seed.session):
             self._service.forget(seed.session)
 
@@ -229,6 +232,9 @@ class Shard:
         if seed is None or seed.session != key.session:
             return
         if sound and finite:
+            self._unwritten.add(key.fragment)
+            if len(self._unwritten) >= SEEDS_AHEAD:
+                self._seed_room.clear()
             self._apply_seed(seed, key.fragment, payload)
         else:
             self._dispatch(SeedArrived(key.session, key.fragment, sound, finite, seed.turn))

@@ -24,12 +24,14 @@ from atoll.common.priority import yield_to_training
 from atoll.common.stdio import SafeCallbacks, ending_signals
 from atoll.common.version import __version__
 from atoll.errors import FROM_LEARNERS, DamagedError, FencedError, RunError, SyncerGoneError
+from atoll.network.endpoint import Endpoint, open_port
+from atoll.network.route import HopError
 from atoll.protocol import channel as wire_channel
 from atoll.protocol import codec
 from atoll.protocol.config import SYNCER_WAIT_NS, RunConfig
-from atoll.protocol.connect import open_channel, open_port
-from atoll.protocol.tls import Tls, explained, mismatch
-from atoll.protocol.validation import WireError, one_line
+from atoll.protocol.ticket import Access
+from atoll.protocol.tls import Tls
+from atoll.protocol.validation import WireError
 from atoll.storage.shard_files import ShardFiles
 from atoll.syncer.access import AccessControl
 from atoll.syncer.bootstrap import Opened
@@ -48,6 +50,7 @@ from atoll.syncer.shard.stream_messages import (
     ShardNotice,
     ShardRefused,
     ShardWelcome,
+    SiteTickets,
 )
 from atoll.syncer.throttled_log import ThrottledLog
 from atoll.tensors.layout import make_layout
@@ -65,7 +68,7 @@ class ShardOptions:
     """Options of `serve_shard`."""
 
     syncer: str
-    """HOST:PORT of the syncer's control service."""
+    """HOST:PORT of the syncer."""
     run_dir: Path
     """Directory of the shard's files: the run's directory if this machine can reach it, else one of its own."""
     number: int | None = None
@@ -200,7 +203,9 @@ class _Stay:
     def __init__(
         self, options: ShardOptions, files: ShardFiles, token: str, tls: Tls, port: int, show: Callable[[str], None]
     ) -> None:
-        self._options, self._files, self._token, self._tls, self._show = options, files, token, tls, show
+        self._options, self._files, self._show = options, files, show
+        self._syncer = Endpoint(Access(options.syncer, token, tls))
+        self._gate = AccessControl(token, ThrottledLog(show).write)
         self.begun = self.over = False
         self._outbox = Outbox()
         self._reserve = DescriptorReserve()
@@ -210,7 +215,7 @@ class _Stay:
         self._call: Any = None
         self._handlers = _Handlers()
         self._server = grpc.aio.server(
-            interceptors=(AccessControl(token, ThrottledLog(show).write),),
+            interceptors=(self._gate,),
             options=wire_channel.BULK_OPTIONS + wire_channel.SERVER_OPTIONS,
             maximum_concurrent_rpcs=CALLS_MAX,
         )
@@ -223,8 +228,12 @@ class _Stay:
         """Serve until the stream ends; return the reason."""
         # Only a started server releases its port when it stops.
         await self._server.start()
-        async with open_channel(self._options.syncer, wire_channel.CONTROL_OPTIONS, self._tls) as channel:
-            call = channel.stream_stream(SHARD)(metadata=wire_channel.credentials_of(self._token))
+        try:
+            channel = await self._syncer.channel(wire_channel.CONTROL_OPTIONS)
+        except HopError as error:
+            return self._unless_final(error)
+        async with channel:
+            call = channel.stream_stream(SHARD)(metadata=self._syncer.metadata)
             reached = self._options.advertise or f":{self.port}"
             self._outbox.send(ShardHello(__version__, self._files.run_id, self._files.number, reached))
             self._call = call
@@ -264,14 +273,15 @@ class _Stay:
         code, details = await call.code(), await call.details()
         if code is grpc.StatusCode.UNAUTHENTICATED:
             raise RunError("the token is missing or wrong; set ATOLL_TOKEN or ATOLL_TOKEN_FILE as for the syncer")
-        if (wrong := mismatch(details or "")) is not None:
-            raise RunError(f"the syncer at {self._options.syncer} cannot be trusted: {wrong}")
         if code is grpc.StatusCode.UNIMPLEMENTED:
-            raise RunError(
-                f"the server at {self._options.syncer} accepts no shards; start the syncer with --shards, and give its "
-                "control port here"
-            )
-        return one_line(explained(details or "it closed the connection", self._tls))
+            raise RunError(f"the server at {self._options.syncer} accepts no shards; start the syncer with --shards")
+        return self._unless_final(self._syncer.failure(code, details))
+
+    def _unless_final(self, error: HopError) -> str:
+        """Return the reason for another attempt. Raises RunError if that cannot help."""
+        if error.final:
+            raise RunError(f"cannot join the run at {self._options.syncer}. {error}")
+        return str(error)
 
     async def _receive(self, message: Any) -> str | None:
         """Carry out a message. Return why the syncer does not accept this shard now, or None."""
@@ -284,6 +294,8 @@ class _Stay:
                 await self._begin(message)
             except FencedError as error:
                 return str(error)
+        elif isinstance(message, SiteTickets):
+            self._gate.update(message.tickets)
         elif isinstance(message, RunOver):
             await self._leave()
         elif self._served is None:

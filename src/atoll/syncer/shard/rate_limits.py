@@ -7,14 +7,16 @@ much. The connection itself then slows the peer down. No I/O, no clock.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from weakref import WeakValueDictionary
 
 from atoll.protocol.messages import SessionId
+from atoll.protocol.sites import site_of_name
 
 AHEAD_NS = 100_000_000
 """Burst allowed after a pause, as a duration at the full rate."""
 
 
-@dataclass(slots=True)
+@dataclass
 class RateLimit:
     """A limit in bytes per second."""
 
@@ -32,18 +34,19 @@ class RateLimits:
     """The limits of one shard. whole: the limit for all its traffic, or None."""
 
     whole: RateLimit | None = None
-    _sites: dict[str, RateLimit] = field(default_factory=dict)
+    _sites: WeakValueDictionary[tuple[str, str], RateLimit] = field(default_factory=WeakValueDictionary)
     _sessions: dict[SessionId, RateLimit] = field(default_factory=dict)
 
     def add(self, session: SessionId, site: str, bytes_s: float) -> None:
         """Set the limit that a learner requested; 0 means none.
 
-        The learners of a site share one limit, and the newest request of any of them applies.
+        The learners of a site share one limit, and the newest request of any of them applies. Learners with
+        different tickets never share one, so that none can throttle another.
         """
         if not bytes_s:
             return
         if site:
-            self._sessions[session] = self._sites.setdefault(site, RateLimit(bytes_s))
+            self._sessions[session] = self._sites.setdefault((site_of_name(session.name), site), RateLimit(bytes_s))
         else:
             self._sessions.setdefault(session, RateLimit(bytes_s))
         self._sessions[session].bytes_s = bytes_s

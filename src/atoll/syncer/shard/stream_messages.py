@@ -13,6 +13,7 @@ from atoll.common.limits import Longest, Name, UpTo, Word
 from atoll.protocol.codec import Kinds
 from atoll.protocol.config import SHARDS_MAX
 from atoll.protocol.messages import Address, SessionId, Setting
+from atoll.storage.site_tickets import SITES_MAX, SiteTicket
 from atoll.syncer.machine.events import (
     Accept,
     BulkProgress,
@@ -95,6 +96,13 @@ class SessionOver:
 
 
 @dataclass(frozen=True, slots=True)
+class SiteTickets:
+    """The tickets of all sites, sent before ShardWelcome and after each change. The syncer's clock decides expiry."""
+
+    tickets: Annotated[tuple[SiteTicket, ...], Longest(2 * SITES_MAX)]
+
+
+@dataclass(frozen=True, slots=True)
 class ShardNotice:
     """A line for people at the syncer."""
 
@@ -114,4 +122,4 @@ ACTIONS = (
 )
 """Actions of the syncer's state machine that are sent to shards."""
 FROM_SHARD = Kinds(ShardHello, ShardNotice, BulkProgress, *get_args(ShardAnswer))
-TO_SHARD = Kinds(ShardWelcome, ShardRefused, SessionOpened, SessionClosed, SessionOver, RunOver, *ACTIONS)
+TO_SHARD = Kinds(ShardWelcome, ShardRefused, SessionOpened, SessionClosed, SessionOver, SiteTickets, RunOver, *ACTIONS)

@@ -1,4 +1,4 @@
-"""The set of bytes of an upload that have arrived."""
+"""The set of bytes of a transfer that have arrived."""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ import itertools
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.syncer.shard.byte_intervals import ByteIntervals
+from atoll.common.byte_intervals import ByteIntervals
 
 SIZE = 24
 SPANS = st.tuples(st.integers(0, SIZE - 1), st.integers(1, SIZE)).map(lambda s: (s[0], min(SIZE, s[0] + s[1])))

@@ -1,0 +1,149 @@
+"""`atoll ticket`."""
+
+from __future__ import annotations
+
+import re
+import sys
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import tyro
+
+from atoll.cli.arguments import parse
+from atoll.cli.main import EXIT_BAD_INPUT, usage_of
+from atoll.common.atomic_files import write_atomic
+from atoll.common.limits import SITE_PATTERN, SITE_RULE
+from atoll.common.units import interval_s
+from atoll.errors import ConfigError, RunError
+from atoll.protocol.sites import OWNER, site_token
+from atoll.protocol.ticket import JOIN, TICKET_FILE, WITH_TICKET, ticket_in
+from atoll.storage.run_directory import TAPE_FOLDER, owner_of
+from atoll.storage.site_tickets import (
+    REVOKED,
+    SITES_MAX,
+    VALID,
+    SiteTicket,
+    digest_of,
+    read_site_tickets,
+    write_site_ticket,
+)
+from atoll.storage.tape import is_written
+from atoll.syncer.credentials import new_token
+
+ACTIONS = {
+    "add": "create a ticket for a site, and print it",
+    "list": "show all sites and the state of their tickets",
+    "revoke": "lock a site out, and drop its unmerged work",
+}
+
+
+@dataclass(frozen=True, kw_only=True)
+class List:
+    """Show all sites and the state of their tickets."""
+
+    run: tyro.conf.Positional[Path]
+    """Directory of the run."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Revoke(List):
+    """Lock a site out within seconds, and drop its unmerged work. The other sites keep training."""
+
+    site: tyro.conf.Positional[str]
+    """Name of the site, such as berlin."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Add(Revoke):
+    """Create a ticket for a site, and print it. It works at once, and cannot be shown again.
+
+    All machines of the site may use it. Their learners appear as NAME@SITE.
+    """
+
+    expires: str | None = None
+    """Lifetime, such as 12h or 7d. Default: until it is revoked."""
+    read_only: bool = False
+    """Allow `atoll pull` and `atoll doctor`, but no training."""
+
+
+def main(argv: Sequence[str]) -> int:
+    """Return 0 once the change is on disk, where a running or later syncer finds it."""
+    if any(WITH_TICKET.search(word) for word in argv):
+        raise ConfigError("give the run's directory and the name of a site, not a ticket")
+    match list(argv):
+        case ["add", *words]:
+            add(parse(Add, "ticket add", words))
+        case ["list", *words]:
+            show(parse(List, "ticket list", words).run)
+        case ["revoke", *words]:
+            revoke(parse(Revoke, "ticket revoke", words))
+        case [] | ["-h" | "--help"]:
+            print(usage_of("atoll ticket", ACTIONS), end="")
+            return 0 if argv else EXIT_BAD_INPUT
+        case _:
+            raise ConfigError(f"`atoll ticket {argv[0]}` is unknown; use one of {', '.join(ACTIONS)}")
+    return 0
+
+
+def tickets_of(run: Path) -> dict[str, SiteTicket]:
+    """Return the tickets by site. Raises RunError if `run` is not the directory of a run."""
+    if owner_of(run) is None:
+        raise RunError(f"{run} is not the directory of a run; give the one that `atoll run` printed")
+    return {ticket.site: ticket for ticket in read_site_tickets(run, time.time())}
+
+
+def add(options: Add) -> None:
+    """Print only the ticket to stdout, so that scripts can capture it."""
+    run, site, tickets = options.run, options.site, tickets_of(options.run)
+    if not re.fullmatch(SITE_PATTERN, site) or site == OWNER:
+        raise ConfigError(f"site={site[:40]!r} must be {SITE_RULE}, and not {OWNER!r}")
+    expires_s = 0.0 if options.expires is None else time.time() + interval_s("expires", options.expires)
+    first = ticket_in(run)
+    if not first.token:
+        raise RunError(
+            f"the run in {run} listens only on this machine and checks no tickets; restart it with --address"
+        )
+    if site in tickets and tickets[site].state == VALID:
+        raise RunError(f"site {site} already has a ticket; to replace it, first run: atoll ticket revoke {run} {site}")
+    if len(tickets.keys() - {site}) >= SITES_MAX:
+        raise RunError(f"the run already has {SITES_MAX} sites, its limit; reuse the name of a revoked one")
+    token = site_token(site, new_token())
+    write_site_ticket(run, SiteTicket(site, digest_of(token), options.read_only, expires_s, VALID))
+    print(f"send this ticket privately to site {site}, which sets {JOIN} to it:", file=sys.stderr, flush=True)
+    print(replace(first, token=token))
+
+
+def show(run: Path) -> None:
+    """Print one line per site."""
+    rows = [("site", "access", "state", "expires"), (OWNER, "full", VALID, "never")]
+    for each in tickets_of(run).values():
+        expires = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(each.expires_s)) if each.expires_s else "never"
+        rows.append((each.site, "read" if each.read_only else "train", each.state, expires))
+    width = max(len(row[0]) for row in rows)
+    for site, access, state, expires in rows:
+        print(f"{site:<{width}}  {access:<6}  {state:<7}  {expires}")
+
+
+def revoke(options: Revoke) -> None:
+    """Mark a site's ticket as revoked, or replace the owner's."""
+    run, site, tickets = options.run, options.site, tickets_of(options.run)
+    if site == OWNER:
+        replace_first_ticket(run)
+    elif site in tickets:
+        write_site_ticket(run, replace(tickets[site], state=REVOKED))
+        print(f"the ticket of site {site} is revoked")
+    else:
+        raise ConfigError(f"site={site[:40]!r} has no ticket; `atoll ticket list {run}` shows the sites")
+
+
+def replace_first_ticket(run: Path) -> None:
+    """Give the owner a new token. The certificate stays, and with it the tickets of all sites."""
+    first = ticket_in(run)
+    if is_written(run / TAPE_FOLDER):
+        raise RunError(
+            f"the run's own learners and shards use the owner's ticket; first pause the run: atoll stop {run} --pause"
+        )
+    write_atomic(run / TICKET_FILE, f"{replace(first, token=first.token and new_token())}\n".encode(), private=True)
+    print(f"the owner's new ticket is in {run / TICKET_FILE}; if you start the run with ATOLL_TOKEN, change that too")

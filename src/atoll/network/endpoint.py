@@ -1,0 +1,92 @@
+"""Opens gRPC channels and ports, with or without TLS, and explains why a call failed."""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import Future
+from typing import Any
+
+import grpc
+
+from atoll.network.route import HopError, Route, find_route
+from atoll.network.tunnel import in_background
+from atoll.protocol.channel import Options, credentials_of, format_address, on_host_of
+from atoll.protocol.ticket import Access
+from atoll.protocol.tls import NAME, Tls
+from atoll.protocol.validation import one_line
+
+AS_NAMED = (("grpc.ssl_target_name_override", NAME),)
+NO_TOKEN = "the token is missing or wrong; join with the ticket that the syncer printed (ATOLL_JOIN)"
+OWN_STATUSES = (
+    grpc.StatusCode.INVALID_ARGUMENT,
+    grpc.StatusCode.FAILED_PRECONDITION,
+    grpc.StatusCode.RESOURCE_EXHAUSTED,
+)
+"""Statuses whose text a server of Atoll wrote."""
+
+
+class Endpoint:
+    """A syncer or shard. The route to it is searched for the first channel, and again after a failure."""
+
+    def __init__(self, access: Access) -> None:
+        self._access = access
+        self.address = access.address
+        self.metadata = credentials_of(access.token)
+        self._search: Future[tuple[Route, str]] | None = None
+
+    def shard_at(self, address: str) -> Endpoint:
+        """Return the endpoint of one of this syncer's shards. address: as in ShardsAt."""
+        return Endpoint(self._access._replace(address=on_host_of(self.address, address)))
+
+    def route(self) -> Route:
+        """Wait for the route. Raises HopError."""
+        return self._found().result()[0]
+
+    async def channel(self, options: Options) -> grpc.aio.Channel:
+        """Open a channel for asyncio, with a TCP connection of its own. Raises HopError."""
+        search = asyncio.wrap_future(self._found())
+        search.add_done_callback(lambda done: done.exception())  # no warning if every caller has given up
+        return self._open(grpc.aio, (await asyncio.shield(search))[1], options)
+
+    def blocking_channel(self, options: Options) -> grpc.Channel:
+        """Open a channel for blocking calls. Raises HopError."""
+        return self._open(grpc, self._found().result()[1], options)
+
+    def failure(self, code: grpc.StatusCode, details: str | None) -> HopError:
+        """Explain how a call ended, without gRPC's own text."""
+        if code is grpc.StatusCode.UNAUTHENTICATED:
+            return HopError("ticket", NO_TOKEN, final=True)
+        if code is grpc.StatusCode.PERMISSION_DENIED:
+            return HopError("ticket", one_line(details or ""), final=True)
+        if code is grpc.StatusCode.UNIMPLEMENTED:
+            return HopError("syncer", "the server there is not a syncer; is it a shard, or another service?")
+        if code is grpc.StatusCode.OK:
+            return HopError(
+                "syncer", "it closed the connection: it is exiting, or a newer connection replaced this one"
+            )
+        if code in OWN_STATUSES:
+            return HopError("syncer", one_line(details or ""))
+        self._search = None
+        return HopError("TCP", "the connection was interrupted")
+
+    def _found(self) -> Future[tuple[Route, str]]:
+        if self._search is None or (self._search.done() and self._search.exception() is not None):
+            self._search = in_background(find_route(self.address, self._access.tls))
+        return self._search
+
+    def _open(self, api: Any, target: str, options: Options) -> Any:
+        if not self._access.tls:
+            return api.insecure_channel(target, options=options)
+        trusted = grpc.ssl_channel_credentials(self._access.tls.certificate)
+        return api.secure_channel(target, trusted, options=options + AS_NAMED)
+
+
+def open_port(server: Any, host: str, port: int, tls: Tls) -> int:
+    """Bind a server (grpc.aio.server). Returns its port, or 0 if the port cannot be opened. port 0: any free one."""
+    target = format_address(host, port)
+    try:
+        if not tls:
+            return int(server.add_insecure_port(target))
+        return int(server.add_secure_port(target, grpc.ssl_server_credentials([(tls.key, tls.certificate)])))
+    except RuntimeError:
+        return 0

@@ -1,0 +1,280 @@
+"""Finds a way to a server, directly or through `https_proxy`, and names the hop at which it fails.
+
+gRPC reports every failure as one opaque text. So each route is tried here first, hop by hop, up to the TLS handshake
+with the run's certificate. That also tells the syncer from a firewall or another machine that merely accepts TCP.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import functools
+import ipaddress
+import os
+import re
+import socket
+import ssl
+import urllib.request
+from collections.abc import AsyncIterator, Mapping
+from dataclasses import dataclass, field
+from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
+
+from atoll.errors import SyncerGoneError
+from atoll.network.tunnel import WEBSOCKET_OPTIONS, Stream, TcpStream, WebStream, forward
+from atoll.protocol.channel import format_address, is_loopback, is_url, parse_target
+from atoll.protocol.tls import CERT, KEY, NAME, Tls
+
+HOP_S = 8.0
+"""Timeout of one hop. A full queue in a home router stretches a round trip to seconds."""
+HEAD_START_S = 2.0
+"""Time for which the preferred route is tried alone."""
+PROXY_REPLY_BYTES_MAX = 16_384
+PROXY_REMEDIES = {
+    401: "put the right user and password into https_proxy, as in http://USER:PASSWORD@HOST:PORT",
+    403: "it may allow only port 443: give the syncer an --address on that port (docs/NETWORKS.md)",
+}
+PROXY_REMEDIES[407] = PROXY_REMEDIES[401]
+HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0"
+HTTP2_SETTINGS = b"\4"
+IS_IT_RUNNING = "check that the syncer is running and that its port is open (docs/NETWORKS.md)"
+
+
+class HopError(SyncerGoneError):
+    """A connection failed. hop: DNS, proxy, TCP, WebSocket, TLS, ticket or syncer. final: retrying cannot help."""
+
+    def __init__(self, hop: str, text: str, *, final: bool = False) -> None:
+        super().__init__(f"{hop}: {text}")
+        self.hop, self.text, self.final = hop, text, final
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """A way to `address`, which is HOST:PORT or a URL."""
+
+    address: str
+    proxy: str = field(default="", repr=False)
+    """Value of https_proxy, which may contain a password; empty: direct."""
+
+    def __str__(self) -> str:
+        way = f"through the proxy at {_shown(_parse_proxy(self.proxy))}" if self.proxy else "without a proxy"
+        return f"inside WebSocket, {way}" if is_url(self.address) else way
+
+    async def open(self) -> Stream:
+        """Return a stream to the server's gRPC port. Raises HopError."""
+        host, port = parse_target(self.address)
+        stream = await (_through_proxy(self.proxy, host, port) if self.proxy else open_tcp(host, port))
+        return await _upgrade(stream, self.address) if is_url(self.address) else stream
+
+
+async def find_route(address: str, tls: Tls, environ: Mapping[str, str] = os.environ) -> tuple[Route, str]:
+    """Return a route that works, and the HOST:PORT at which gRPC can use it. Raises HopError.
+
+    With a proxy, both routes are tried: the direct one first for a private address, otherwise the proxy first.
+    """
+    host, port = parse_target(address)
+    proxy = proxy_for(host, port, environ)
+    if not proxy:
+        return await _probe(Route(address), tls)
+    routes = [Route(address, proxy), Route(address)]
+    probes: dict[Route, asyncio.Task[tuple[Route, str]]] = {}
+    try:
+        for route in reversed(routes) if await _is_private(host) else routes:
+            probes[route] = asyncio.create_task(_probe(route, tls))
+            timeout_s = HEAD_START_S if len(probes) == 1 else None
+            for probe in asyncio.as_completed(probes.values(), timeout=timeout_s):
+                with contextlib.suppress(HopError, TimeoutError):
+                    return await probe
+    finally:
+        for task in probes.values():
+            task.cancel()
+    proxied, direct = (probes[route].exception() for route in routes)
+    assert isinstance(proxied, HopError)
+    assert isinstance(direct, HopError)
+    if direct.hop not in ("DNS", "TCP") and proxied.hop == "proxy":
+        raise direct  # it came further
+    raise HopError(proxied.hop, f"{proxied.text} (a direct connection fails at {direct.hop})", final=proxied.final)
+
+
+def proxy_for(host: str, port: int, environ: Mapping[str, str]) -> str:
+    """Return `https_proxy`, or nothing for loopback and for the names, domains and networks in `no_proxy`."""
+    proxy, exempt = (environ.get(name, environ.get(name.upper(), "")).strip() for name in ("https_proxy", "no_proxy"))
+    entries = exempt.replace("*.", ".").replace(",", " ").split()
+    for entry in entries:
+        with contextlib.suppress(ValueError):
+            if ipaddress.ip_address(host) in ipaddress.ip_network(entry, strict=False):
+                return ""
+    bypass = urllib.request.proxy_bypass_environment  # type: ignore[attr-defined]
+    return "" if is_loopback(host) or bypass(format_address(host, port), {"no": ",".join(entries)}) else proxy
+
+
+async def _is_private(host: str) -> bool:
+    with contextlib.suppress(OSError, ValueError):
+        found = await asyncio.wait_for(asyncio.get_running_loop().getaddrinfo(host, None), HEAD_START_S)
+        return not ipaddress.ip_address(found[0][4][0]).is_global
+    return False
+
+
+async def _probe(route: Route, tls: Tls) -> tuple[Route, str]:
+    stream = await route.open()
+    try:
+        async with _hop("TLS" if tls else "TCP", f"{route.address} accepts connections but is silent", IS_IT_RUNNING):
+            direct = stream.sock.getpeername()[:2] if isinstance(stream, TcpStream) and not route.proxy else None
+            await (_check_certificate(stream, tls) if tls else _check_plain(stream))
+    finally:
+        await stream.close()
+    return route, format_address(*(direct or ("127.0.0.1", _forwarder(route, os.getpid()))))
+
+
+@functools.cache
+def _forwarder(route: Route, pid: int) -> int:
+    return forward(route.open)
+
+
+@contextlib.asynccontextmanager
+async def _hop(hop: str, problem: str, remedy: str) -> AsyncIterator[None]:
+    """Limit the time of a hop, and turn its errors into a HopError."""
+    try:
+        async with asyncio.timeout(HOP_S):
+            yield
+    except (OSError, UnicodeError) as error:
+        raise HopError(hop, f"{problem} ({_cause(error)}); {remedy}") from None
+
+
+def _cause(error: OSError | UnicodeError) -> str:
+    if isinstance(error, TimeoutError):
+        return f"no answer in {HOP_S:g} s"
+    if isinstance(error, UnicodeError | socket.gaierror):
+        return str(getattr(error, "strerror", "invalid name")).lower()
+    return os.strerror(error.errno).lower() if error.errno else "connection closed"
+
+
+# ------------------------------------------------------------ hops
+
+
+async def open_tcp(host: str, port: int, remedy: str = IS_IT_RUNNING) -> TcpStream:
+    """Connect to the first address of `host` that answers. Raises HopError."""
+    loop = asyncio.get_running_loop()
+    async with _hop("DNS", f"the name {host} cannot be resolved", "check its spelling, or use an IP address"):
+        found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    async with _hop("TCP", f"cannot connect to {format_address(host, port)}", remedy):
+        for family, *_, target in found[:-1]:
+            with contextlib.suppress(OSError):
+                return await asyncio.wait_for(_connect(family, target), HOP_S / len(found))
+        return await _connect(found[-1][0], found[-1][-1])
+
+
+async def _connect(family: int, target: tuple[object, ...]) -> TcpStream:
+    with contextlib.ExitStack() as on_failure:
+        stream = TcpStream(on_failure.enter_context(socket.socket(family)))
+        await asyncio.get_running_loop().sock_connect(stream.sock, target)
+        on_failure.pop_all()
+    return stream
+
+
+def _parse_proxy(proxy: str) -> SplitResult:
+    """Parse https_proxy. The error does not quote it, and no part of a malformed password passes for the host."""
+    with contextlib.suppress(ValueError):
+        url = urlsplit(proxy if "://" in proxy else f"http://{proxy}")
+        if url.scheme == "http" and url.hostname and url.port != 0 and "@" not in url.path + url.query + url.fragment:
+            return url
+    form = "http://HOST:PORT or http://USER:PASSWORD@HOST:PORT"
+    raise HopError("proxy", f"https_proxy must have the form {form}; percent-encode special characters in the password")
+
+
+def _shown(proxy: SplitResult) -> str:
+    return format_address(str(proxy.hostname), proxy.port or 80)
+
+
+async def _through_proxy(proxy: str, host: str, port: int) -> TcpStream:
+    url, target = _parse_proxy(proxy), format_address(host, port)
+    try:
+        stream = await open_tcp(str(url.hostname), url.port or 80, "check https_proxy")
+    except HopError as error:
+        raise HopError("proxy", error.text) from None
+    with contextlib.ExitStack() as on_failure:
+        on_failure.enter_context(stream.sock)
+        async with _hop("proxy", f"{_shown(url)} did not connect to {target}", IS_IT_RUNNING):
+            status = await _request_tunnel(stream, url, target)
+        if status // 100 != 2:
+            remedy = PROXY_REMEDIES.get(status, IS_IT_RUNNING)
+            raise HopError("proxy", f"{_shown(url)} did not connect to {target} (HTTP {status}); {remedy}")
+        on_failure.pop_all()
+    return stream
+
+
+async def _request_tunnel(stream: TcpStream, proxy: SplitResult, target: str) -> int:
+    """Send CONNECT and return the reply's status (RFC 9110, 9.3.6)."""
+    lines = [f"CONNECT {target} HTTP/1.1", f"Host: {target}"]
+    if proxy.username:
+        login = base64.b64encode(unquote_to_bytes(f"{proxy.username}:{proxy.password or ''}"))
+        lines.append(f"Proxy-Authorization: Basic {login.decode()}")
+    await stream.write("\r\n".join([*lines, "", ""]).encode())
+    reply = b""
+    # Byte by byte, because whatever follows the reply belongs to the tunnel.
+    while not reply.endswith(b"\r\n\r\n") and len(reply) < PROXY_REPLY_BYTES_MAX and (byte := await stream.read(1)):
+        reply += byte
+    if not reply:
+        raise ConnectionResetError
+    if status := re.match(rb"HTTP/1\.[01] (\d{3})", reply):
+        return int(status[1])
+    raise HopError("proxy", f"{_shown(proxy)} is not an HTTP proxy; check https_proxy")
+
+
+async def _upgrade(stream: TcpStream, url: str) -> WebStream:
+    from websockets.asyncio.client import connect
+    from websockets.exceptions import InvalidStatus, WebSocketException
+
+    remedy = "check that the syncer is running and that this URL forwards WebSocket to it (docs/NETWORKS.md)"
+    trust = _web_trust(os.environ.get("SSL_CERT_FILE")) if url.startswith("https") else None
+    async with _hop("WebSocket", f"{url} did not open a connection", remedy):
+        try:
+            return WebStream(await connect(f"ws{url[4:]}", sock=stream.sock, ssl=trust, **WEBSOCKET_OPTIONS))
+        except ssl.SSLCertVerificationError as error:
+            problem = f"the web server's certificate at {url} is not trusted ({error.verify_message})"
+            raise HopError("TLS", f"{problem}; set SSL_CERT_FILE to its authority's certificate", final=True) from None
+        except ssl.SSLError:
+            raise HopError("TLS", f"the server at {url} does not speak HTTPS; check the URL's port") from None
+        except InvalidStatus as error:
+            raise HopError("WebSocket", f"{url} answers with HTTP {error.response.status_code}; {remedy}") from None
+        except (WebSocketException, ValueError):
+            raise HopError("WebSocket", f"{url} redirects or does not speak WebSocket; {remedy}") from None
+
+
+@functools.cache
+def _web_trust(cert_file: str | None) -> ssl.SSLContext:
+    """Load the system's authorities once, because that is slow. OpenSSL reads SSL_CERT_FILE itself."""
+    return ssl.create_default_context()
+
+
+async def _check_certificate(stream: Stream, tls: Tls) -> None:
+    context, incoming, outgoing = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.MemoryBIO(), ssl.MemoryBIO()
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    context.set_alpn_protocols(["h2"])
+    context.load_verify_locations(cadata=tls.certificate.decode("ascii"))
+    session = context.wrap_bio(incoming, outgoing, server_hostname=NAME)
+    while True:
+        try:
+            session.do_handshake()
+            return await stream.write(outgoing.read())
+        except ssl.SSLWantReadError:
+            await stream.write(outgoing.read())
+            if not incoming.write(await stream.read()):
+                raise ConnectionResetError from None
+        except ssl.SSLCertVerificationError as error:
+            problem = f"its certificate is not the one in the join ticket or {CERT} ({error.verify_message})"
+            remedy = "another run uses this port now, or a proxy inspects TLS (docs/NETWORKS.md)"
+            raise HopError("TLS", f"{problem}; {remedy}", final=True) from None
+        except ssl.SSLError:
+            remedy = f"check the port, or set {CERT} and {KEY} for the syncer too"
+            raise HopError("TLS", f"the server there has no TLS; {remedy}", final=True) from None
+
+
+async def _check_plain(stream: Stream) -> None:
+    reply = b""
+    with contextlib.suppress(ConnectionError):
+        await stream.write(HTTP2_PREFACE)
+        while len(reply) < 4 and (data := await stream.read()):
+            reply += data
+    if reply[3:4] != HTTP2_SETTINGS:
+        raise HopError("TLS", "the server there hangs up; if it is a syncer with TLS, join with its ticket, ATOLL_JOIN")

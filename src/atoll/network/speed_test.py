@@ -1,0 +1,72 @@
+"""Measures the sustained rate to a syncer or shard, with the connections that a learner would use."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from typing import NamedTuple
+
+from atoll.common.limits import COUNT_MAX
+from atoll.network.endpoint import Endpoint
+from atoll.network.pool import BrokenError, ConnectionPool
+from atoll.protocol.bulk_messages import NO_VERSION, Answer, Chunk, DownloadPiece, Request, UploadPiece
+
+LEAST_S, MOST_S = 2.0, 20.0
+ROUND_TRIPS = 100
+"""Further duration: on a long path, the pool needs time to find its number of connections."""
+TIMEOUT_S = 50.0
+
+
+class Speed(NamedTuple):
+    """One direction of a link."""
+
+    bytes_per_s: float
+    connections: int
+    round_trip_s: float
+
+
+class _Zeros:
+    """An endless transfer that counts the second half of `duration_s`, and then raises StopAsyncIteration."""
+
+    def __init__(self, duration_s: float, *, up: bool) -> None:
+        self._up, self._half_s, self._begun_s = up, duration_s / 2, time.monotonic()
+        self._counted_from_s, self._counted_bytes = 0.0, 0
+        self.bytes_per_s = 0.0
+
+    async def request(self, start: int, stop: int) -> tuple[Request, int]:
+        if self._up:
+            return Request(upload=UploadPiece(0, 0, chunk=Chunk(memoryview(bytes(stop - start))))), stop
+        return Request(download=DownloadPiece(0, NO_VERSION, stop - start)), stop
+
+    def requested(self) -> None:
+        """Do nothing: no transfer follows."""
+
+    async def receive(self, start: int, stop: int, answer: Answer) -> None:
+        now_s = time.monotonic()
+        if self._counted_from_s:
+            self._counted_bytes += stop - start
+            if now_s >= self._counted_from_s + self._half_s:
+                self.bytes_per_s = self._counted_bytes / (now_s - self._counted_from_s)
+                raise StopAsyncIteration
+        elif now_s >= self._begun_s + self._half_s:
+            self._counted_from_s = now_s
+
+
+async def measure_speed(endpoint: Endpoint, *, up: bool) -> Speed:
+    """Measure one direction for 2 to 20 seconds. Raises BrokenError."""
+    pool = ConnectionPool("Measure")
+    pool.aim(endpoint)
+    try:
+        async with asyncio.timeout(TIMEOUT_S):
+            await pool.ask(Request())
+            zeros = _Zeros(min(LEAST_S + ROUND_TRIPS * pool.flow.round_trip_ns / 1e9, MOST_S), up=up)
+            with contextlib.suppress(StopAsyncIteration):
+                await pool.move(zeros, [(0, COUNT_MAX)])
+    except TimeoutError:
+        raise BrokenError(
+            f"almost nothing arrived in {TIMEOUT_S:.0f} s; it is far too slow, or the syncer hangs"
+        ) from None
+    finally:
+        pool.aim(None)
+    return Speed(zeros.bytes_per_s, pool.flow.connections.settled, pool.flow.round_trip_ns / 1e9)

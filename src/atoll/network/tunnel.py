@@ -1,0 +1,140 @@
+"""Byte streams, and the local ports that carry gRPC's connections through a proxy or inside WebSocket.
+
+gRPC ── forwarder ══ [proxy] ══ web server ══ gateway ── gRPC
+└────────────── the run's own TLS, end to end ─────────────┘
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import logging
+import os
+import socket
+import threading
+from collections.abc import Awaitable, Callable, Coroutine
+from concurrent.futures import Future
+from typing import Any, Protocol, TypeVar
+
+from atoll.errors import AtollError
+from atoll.protocol.channel import KIB
+
+T = TypeVar("T")
+FRAME_BYTES = 128 * KIB
+QUIET = logging.Logger("atoll.websocket", logging.CRITICAL + 1)
+"""Strangers must not fill a log."""
+WEBSOCKET_OPTIONS: dict[str, Any] = {
+    "compression": None,  # the content is encrypted
+    "ping_interval": None,  # gRPC pings from end to end
+    "max_size": FRAME_BYTES,
+    "max_queue": 2,
+    "close_timeout": 1,
+    "logger": QUIET,
+}
+
+
+class Stream(Protocol):
+    """Bytes in both directions. The methods raise OSError if the connection is broken."""
+
+    async def read(self) -> bytes:
+        """Return the next bytes; none at the end."""
+
+    async def write(self, data: bytes) -> None: ...
+
+    async def close(self) -> None: ...
+
+
+class TcpStream:
+    """A stream on a connected socket."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        sock.setblocking(False)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.sock = sock
+
+    async def read(self, size_bytes: int = FRAME_BYTES) -> bytes:
+        return await asyncio.get_running_loop().sock_recv(self.sock, size_bytes)
+
+    async def write(self, data: bytes) -> None:
+        await asyncio.get_running_loop().sock_sendall(self.sock, data)
+
+    async def close(self) -> None:
+        self.sock.close()
+
+
+class WebStream:
+    """A stream in the binary messages of a connection of `websockets`."""
+
+    def __init__(self, websocket: Any) -> None:
+        from websockets.exceptions import ConnectionClosed
+
+        self._websocket, self._closed = websocket, ConnectionClosed
+
+    async def read(self) -> bytes:
+        with contextlib.suppress(self._closed):
+            return bytes(await self._websocket.recv(decode=False))
+        return b""
+
+    async def write(self, data: bytes) -> None:
+        try:
+            await self._websocket.send(data)
+        except self._closed:
+            raise ConnectionResetError from None
+
+    async def close(self) -> None:
+        try:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._websocket.close(), WEBSOCKET_OPTIONS["close_timeout"])
+        finally:
+            self._websocket.transport.abort()
+
+
+async def splice(near: Stream, connect: Callable[[], Awaitable[Stream]]) -> None:
+    """Copy bytes between `near` and a new stream until either ends, then close both."""
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(near.close)
+        with contextlib.suppress(AtollError, OSError):
+            far = await connect()
+            stack.push_async_callback(far.close)
+            async with asyncio.TaskGroup() as group:
+                copies = [group.create_task(_copy(near, far)), group.create_task(_copy(far, near))]
+                await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
+                for each in copies:
+                    each.cancel()
+
+
+async def _copy(source: Stream, target: Stream) -> None:
+    with contextlib.suppress(OSError):
+        while data := await source.read():
+            await target.write(data)
+            await asyncio.sleep(0)  # a fast stream never blocks, and would starve the others
+
+
+def forward(connect: Callable[[], Awaitable[Stream]]) -> int:
+    """Return a new loopback port, whose connections are spliced to `connect()` until this process ends."""
+    listener, loop = socket.create_server(("127.0.0.1", 0)), asyncio.get_running_loop()
+    listener.setblocking(False)
+    running: set[asyncio.Task[None]] = set()
+
+    def accept() -> None:
+        with contextlib.suppress(OSError):
+            task = loop.create_task(splice(TcpStream(listener.accept()[0]), connect))
+            running.add(task)
+            task.add_done_callback(running.discard)
+
+    loop.add_reader(listener, accept)
+    return int(listener.getsockname()[1])
+
+
+def in_background(work: Coroutine[Any, Any, T]) -> Future[T]:
+    """Run `work` in this process's network thread, so that tunnels also serve callers that block."""
+    return asyncio.run_coroutine_threadsafe(work, _background_loop(os.getpid()))
+
+
+@functools.cache
+def _background_loop(pid: int) -> asyncio.AbstractEventLoop:
+    """Start the thread, once per process: a fork does not inherit it."""
+    loop = asyncio.new_event_loop()
+    threading.Thread(target=loop.run_forever, name="atoll-network", daemon=True).start()
+    return loop

@@ -1,0 +1,36 @@
+"""Which site a token or a learner belongs to (R35).
+
+The learners of a site are named NAME@SITE. So two sites never compete for a name, every tape line shows the site of its
+session, and syncer and shards can check a name without remembering who used it first.
+"""
+
+from __future__ import annotations
+
+import re
+
+from atoll.common.limits import SITE_PATTERN
+
+OWNER = "owner"
+"""Site of the ticket that the run prints at its start. Its learners have plain names."""
+SITE_TOKEN = re.compile(rf"site/({SITE_PATTERN})/.+")
+
+
+def site_token(site: str, secret: str) -> str:
+    """Return the token of a site."""
+    return f"site/{site}/{secret}"
+
+
+def site_of_token(token: str) -> str:
+    """Return the site that a token claims to belong to."""
+    found = SITE_TOKEN.fullmatch(token)
+    return found[1] if found else OWNER
+
+
+def name_at(name: str, site: str) -> str:
+    """Return the name under which a learner of this site appears in the run."""
+    return name if site == OWNER else f"{name}@{site}"
+
+
+def site_of_name(name: str) -> str:
+    """Return the site of a learner."""
+    return name.partition("@")[2] or OWNER

@@ -1,0 +1,74 @@
+"""The tickets that `atoll ticket` has issued: one file per site in the run's directory (R35).
+
+A file holds only the digest of the token, so it cannot be used to join. The syncer reads the files every second.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+
+from atoll.common.atomic_files import sync_directory, write_atomic
+from atoll.common.limits import SITE_PATTERN, Longest, Word
+from atoll.protocol.validation import WireError, checker
+from atoll.storage.run_directory import SITES_FOLDER
+
+SITES_MAX = 4096
+FILE_BYTES_MAX = 4096
+VALID, REVOKED, EXPIRED, DAMAGED = "valid", "revoked", "expired", "damaged"
+
+
+@dataclass(frozen=True, slots=True)
+class SiteTicket:
+    """What the syncer needs to check the ticket of one site."""
+
+    site: Word
+    digest: Annotated[str, Longest(64)]
+    read_only: bool
+    expires_s: float
+    """Unix time; 0: never."""
+    state: Word
+    """valid, revoked, expired, or damaged for a file that cannot be parsed."""
+
+    def at(self, now_s: float) -> SiteTicket:
+        """Return the ticket with its state at this Unix time."""
+        return replace(self, state=EXPIRED) if self.state == VALID and 0 < self.expires_s <= now_s else self
+
+
+def digest_of(token: str) -> str:
+    """Return the digest of a token. Tokens are random, so a fast hash is enough."""
+    return hashlib.sha256(token.encode(errors="replace")).hexdigest()
+
+
+def write_site_ticket(run_dir: Path, ticket: SiteTicket) -> None:
+    """Create or replace the file of a site, durably."""
+    (run_dir / SITES_FOLDER).mkdir(exist_ok=True)
+    write_atomic(run_dir / SITES_FOLDER / f"{ticket.site}.json", msgspec.json.encode(ticket) + b"\n")
+    sync_directory(run_dir)
+
+
+def read_site_ticket(run_dir: Path, site: str, now_s: float) -> SiteTicket | None:
+    """Return a site's ticket with its state at Unix time `now_s`, or None if it has none. Raises OSError."""
+    path = run_dir / SITES_FOLDER / f"{site}.json"
+    if not re.fullmatch(SITE_PATTERN, site) or not path.is_file():
+        return None
+    try:
+        with path.open("rb") as file:
+            ticket = replace(msgspec.json.decode(file.read(FILE_BYTES_MAX), type=SiteTicket), site=site)
+        checker(SiteTicket)(ticket, 0)
+    except (msgspec.DecodeError, WireError, RecursionError):
+        return SiteTicket(site, "", True, 0.0, DAMAGED)
+    return ticket.at(now_s)
+
+
+def read_site_tickets(run_dir: Path, now_s: float) -> tuple[SiteTicket, ...]:
+    """Return all tickets, sorted by site. Raises OSError, also if the run's directory is gone."""
+    names = os.listdir(run_dir / SITES_FOLDER) if SITES_FOLDER in os.listdir(run_dir) else []
+    sites = sorted(name.removesuffix(".json") for name in names if name.endswith(".json"))
+    return tuple(filter(None, (read_site_ticket(run_dir, site, now_s) for site in sites[:SITES_MAX])))

@@ -1,0 +1,66 @@
+"""Follows the sites' tickets in the run's directory, so that `atoll ticket` takes effect during a run (R35)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from atoll.storage.site_tickets import VALID, SiteTicket, read_site_ticket, read_site_tickets
+from atoll.syncer.access import invalid_text
+
+POLL_S = 1.0
+LOOKUPS_MAX = 16
+"""Number of files that unknown tokens can make the syncer read between two polls."""
+
+
+class TicketWatch:
+    """Calls `on_locked_out(site, message)` for each ticket that has ended, and then `on_change(tickets)`."""
+
+    def __init__(
+        self,
+        run_dir: Path,
+        on_change: Callable[[tuple[SiteTicket, ...]], None],
+        on_locked_out: Callable[[str, str], None],
+    ) -> None:
+        self._run_dir, self._on_change, self._on_locked_out = run_dir, on_change, on_locked_out
+        self._tickets: dict[str, SiteTicket] = {}
+        self._lookups = 0
+
+    def load(self) -> None:
+        """Read the tickets before the first call arrives. Raises OSError."""
+        self._apply({each.site: each for each in read_site_tickets(self._run_dir, time.time())})
+
+    async def follow(self, on_error: Callable[[OSError | None], None]) -> None:
+        """Poll forever. While the directory cannot be read, the known tickets stay valid until they expire."""
+        while True:
+            await asyncio.sleep(POLL_S)
+            known, self._lookups = self._tickets, 0
+            try:
+                found = await asyncio.to_thread(read_site_tickets, self._run_dir, time.time())
+                on_error(None)
+            except OSError as error:
+                found = tuple(each.at(time.time()) for each in known.values())
+                on_error(error if known else None)
+            if self._tickets is known:  # otherwise a lookup has read something newer
+                self._apply({each.site: each for each in found})
+
+    def look_up(self, site: str) -> None:
+        """Read one site's ticket now, because it may have been added since the last poll."""
+        self._lookups += 1
+        with contextlib.suppress(OSError):
+            if self._lookups <= LOOKUPS_MAX and (ticket := read_site_ticket(self._run_dir, site, time.time())):
+                self._apply(self._tickets | {site: ticket})
+
+    def _apply(self, tickets: dict[str, SiteTicket]) -> None:
+        if tickets == self._tickets:
+            return
+        before, self._tickets = self._tickets, tickets
+        for site in sorted(before | tickets):
+            old, new = before.get(site), tickets.get(site)
+            replaced = new is None or (old is not None and old.digest != new.digest)
+            if replaced or (new is not None and new != old and new.state != VALID):
+                self._on_locked_out(site, invalid_text(site, "" if new is None else new.state))
+        self._on_change(tuple(tickets.values()))

@@ -1,0 +1,114 @@
+"""Uploads over several connections: complete, broken, refused and given up."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+
+from atoll.agent.buffers import off_loop
+from atoll.agent.machine.events import StartUpload
+from atoll.agent.uploads import Uploads
+from atoll.network.pool import ConnectionPool
+from atoll.tensors.layout import TensorSpec, make_layout
+from atoll.tensors.ranges import Grid
+from tests.agent.rig import SIZE, Rig, served
+
+LIMIT_S = 20.0
+
+
+@pytest.mark.parametrize("connections", [1, 8])
+@pytest.mark.parametrize("codec", ["none", "int4"])
+@pytest.mark.parametrize("broken", [False, True])
+def test_upload__arrives_once__and_only_the_rest_is_sent_again(connections: int, codec: str, broken: bool) -> None:
+    async def scenario(rig: Rig) -> None:
+        rig.accept(1)
+        rig.midway = rig.reconnect if broken else None
+        assert (await rig.uploads.upload(StartUpload(0, 1, SIZE))).result == "ok" or broken
+        assert (await rig.uploads.upload(StartUpload(0, 1, SIZE, again=True))).result == "ok"
+        [(arrival, inspected)] = rig.complete
+        assert inspected
+        assert bytes(arrival.payload) == rig.data
+        assert rig.moved_bytes <= (SIZE if codec == "none" else 0.28 * SIZE)
+
+    served(scenario, connections, codec)
+
+
+@pytest.mark.parametrize("result", ["held", "unwanted"])
+def test_upload__that_the_syncer_drops_midway__ends_with_its_answer(result: str) -> None:
+    async def scenario(rig: Rig) -> None:
+        key = rig.accept(1)
+        rig.midway = lambda: rig.service.hold(key) if result == "held" else rig.service.discard(key)
+        assert (await rig.uploads.upload(StartUpload(0, 1, SIZE))).result == result
+        assert not rig.complete
+
+    served(scenario, connections=1)
+
+
+@pytest.mark.parametrize("again", [False, True])
+def test_upload__stopped_at_any_moment__ends_at_once(again: bool) -> None:
+    """One that never ends holds up all that follow. The first moments, before anything has left, are the hard ones."""
+
+    async def scenario(rig: Rig) -> None:
+        for turns in range(1, 40):
+            rig.accept(turns)
+            upload = asyncio.ensure_future(rig.uploads.upload(StartUpload(0, turns, SIZE, again=again)))
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            running = not upload.done()
+            rig.uploads.stop(0, turns)
+            assert (await asyncio.wait_for(upload, LIMIT_S)).result == ("unwanted" if running else "ok")
+        rig.accept(99)
+        assert (await rig.uploads.upload(StartUpload(0, 99, SIZE))).result == "ok"
+
+    served(scenario)
+
+
+def test_upload_in_int4__stopped__leaves_its_buffer_alone() -> None:
+    """It is made coarse in place, by a thread. The learner captures the next contribution as soon as one is settled."""
+    fragment = make_layout([TensorSpec("t", (12_000_000,), "float32")], 1).fragments[0]
+    grid = Grid(fragment, "bf16")
+    values = np.zeros(fragment.size, dtype=np.uint16)
+    buffers: Any = SimpleNamespace(upload=lambda fragment: values.data.cast("B"), moved=lambda moved: None)
+
+    async def run() -> int:
+        uploads = Uploads(ConnectionPool(), buffers, [grid], lambda event: None, "int4")
+        begun = 0
+        for turn in range(20):
+            values[:] = 0x3F81
+            upload = asyncio.ensure_future(uploads.upload(StartUpload(0, turn + 1, grid.cuts[-1], again=False)))
+            await asyncio.sleep(0.001 * turn)
+            uploads.stop(0, turn + 1)
+            begun += bool(values[0] != 0x3F81)
+            values[:] = 0x4001
+            assert (await upload).result in ("unwanted", "broken")  # nothing listens there
+            assert (values == 0x4001).all()
+        return begun
+
+    assert asyncio.run(run()) > 5
+
+
+def test_beside__cancelled__ends_when_its_work_does() -> None:
+    begun, goes_on, done = threading.Event(), threading.Event(), []
+
+    def work() -> None:
+        begun.set()
+        done.append(goes_on.wait(LIMIT_S))
+
+    async def run() -> None:
+        running = asyncio.ensure_future(off_loop(work, 10**9))
+        await asyncio.to_thread(begun.wait, LIMIT_S)
+        for _ in range(3):
+            running.cancel()
+            await asyncio.sleep(0)
+        assert not running.done()
+        goes_on.set()
+        with pytest.raises(asyncio.CancelledError):
+            await running
+        assert done == [True]
+
+    asyncio.run(run())

@@ -1,0 +1,152 @@
+"""`atoll ticket` beside real processes (R35)."""
+
+from __future__ import annotations
+
+import itertools
+import queue
+import signal
+from pathlib import Path
+
+import grpc
+import pytest
+
+from atoll.cli.main import main
+from atoll.errors import JoinError
+from atoll.monitor.remote_model import NetworkReader
+from atoll.network.endpoint import Endpoint
+from atoll.protocol import codec
+from atoll.protocol.bulk_messages import OpenTransfer
+from atoll.protocol.channel import BULK_OPTIONS
+from atoll.protocol.messages import PROTOCOL_VERSION, Hello, SessionId
+from atoll.protocol.ticket import access_to
+from atoll.storage.backup import backup_run
+from atoll.storage.run_directory import open_rundir
+from atoll.syncer.credentials import Credentials, write_ticket
+from tests.launcher.looking import FAST, merges, sessions
+from tests.ports import free_port_pair
+from tests.waiting import wait_for
+
+DENIED = grpc.StatusCode.PERMISSION_DENIED
+
+
+@pytest.fixture
+def ticket(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+    """ticket(ACTION, WORDS): the output of `atoll ticket`, or its error."""
+
+    def command(action: str, *words: str, status: int = 0) -> str:
+        assert main(["ticket", action, str(tmp_path / "run"), *words]) == status
+        out, error = capsys.readouterr()
+        assert not status or error.count("\n") == 1
+        return (error if status else out).strip()
+
+    return command
+
+
+def first_answer(endpoint: Endpoint, method: str, message: bytes) -> bytes | grpc.StatusCode:
+    with endpoint.blocking_channel(BULK_OPTIONS) as channel:
+        try:
+            return next(channel.unary_stream(f"/atoll.{method}")(message, metadata=endpoint.metadata, timeout=60))
+        except grpc.RpcError as error:
+            return error.code()
+
+
+def shards_of(ticket: str) -> list[Endpoint]:
+    reader = NetworkReader(ticket)
+    return reader.shards_of(reader.observe())
+
+
+@pytest.mark.parametrize(
+    "shards",
+    [1, pytest.param(2, marks=pytest.mark.slow("tests/end_to_end/test_site_tickets.py::test_sites__during_a_run"))],
+)
+def test_sites__during_a_run(start, start_atoll, ticket, tmp_path: Path, shards: int) -> None:
+    """With one shard, everything travels inside WebSocket."""
+    run, port = tmp_path / "run", free_port_pair()
+    address = f"http://127.0.0.1:{port + 1}/x" if shards == 1 else "127.0.0.1"
+    options = ("--listen", f"127.0.0.1:{port}", "--address", address, "--shards", str(shards), "--quiet")
+    syncer = start_atoll("syncer", "--run", "run", "--steps", "1000000", *FAST, *options)
+    wait_for((run / "listening.json").exists, "the syncer", of=syncer)
+    for _ in range(shards if shards > 1 else 0):
+        start_atoll("shard", "--run", "run")
+    good, evil, guest = ticket("add", "good"), ticket("add", "evil"), ticket("add", "guest", "--read-only")
+    assert NetworkReader(guest).observe().run_id, "a new ticket works at once"
+    stays, goes = (start("learner", {"ATOLL_JOIN": each}, address=None, name="a") for each in (good, evil))
+    victim = SessionId("a@good", stays.expect("joined")["generation"])
+    own, run_id = SessionId("a@evil", goes.expect("joined")["generation"]), access_to(good).run_id
+    wait_for(lambda: any(len(line.merged) == 2 for line in merges(run)), "a merge of both sites")
+
+    assert NetworkReader(guest).read()[0].tensors
+    assert first_answer(Endpoint(access_to(guest)), "Control/Session", b"") is DENIED
+    assert first_answer(Endpoint(access_to(evil)), "Control/Shard", b"") in (DENIED, grpc.StatusCode.UNIMPLEMENTED)
+    for name in ("a@good", "a"):
+        hello = codec.seal([Hello(PROTOCOL_VERSION, "", name, victim.generation, "", ())])
+        assert b"does not belong to site evil" in first_answer(Endpoint(access_to(evil)), "Control/Session", hello)
+    held, silence = [], queue.Queue()
+    for shard in shards_of(evil):
+        assert first_answer(shard, "Bulk/Transfer", codec.encode(OpenTransfer(run_id, victim))) is DENIED
+        requests = itertools.chain([codec.encode(OpenTransfer(run_id, own))], iter(silence.get, None))
+        channel = shard.blocking_channel(BULK_OPTIONS)
+        held.append((channel, channel.stream_stream("/atoll.Bulk/Transfer")(requests, metadata=shard.metadata)))
+        next(held[-1][1])
+
+    ticket("revoke", "evil")
+    assert "the ticket of site evil was revoked" in goes.expect("failed")["text"]
+    for channel, call in held:
+        assert call.code() is DENIED, "a client that ignores the refusal is cut off too"
+        silence.put(None)
+        channel.close()
+    before = len(merges(run))
+    wait_for(lambda: len(merges(run)) > before + 3, "merges without that site")
+    assert (sessions(run, "a@good"), "offline" in stays.errors) == (1, False)
+    assert "first pause the run" in ticket("revoke", "owner", status=2)
+    files = [*run.glob("sites/*"), *run.glob("tape/*")]
+    assert not any(access_to(good).token.encode() in file.read_bytes() for file in files)
+
+
+@pytest.mark.slow("tests/end_to_end/test_site_tickets.py::test_sites__during_a_run")
+def test_tickets__survive_kill_9_and_a_backup__and_expire(start, start_atoll, ticket, tmp_path: Path) -> None:
+    run, listen = tmp_path / "run", ("--listen", f"127.0.0.1:{(port := free_port_pair())}", "--quiet")
+    address = ("--address", f"http://127.0.0.1:{port + 1}")
+    syncer = start_atoll("syncer", "--run", "run", "--steps", "1000000", *FAST, *listen, *address)
+    wait_for((run / "listening.json").exists, "the syncer", of=syncer)
+    owner = (run / "ticket").read_text()
+    stays, goes = (start("learner", address=ticket("add", site), name="a") for site in ("good", "evil"))
+    wait_for(lambda: any(len(line.merged) == 2 for line in merges(run)), "a merge of both sites")
+    syncer.send_signal(signal.SIGKILL)
+    syncer.wait()
+    ticket("revoke", "evil")
+    ticket("revoke", "owner")
+    backup_run(run, tmp_path / "copy")
+    assert sorted(file.stem for file in (tmp_path / "copy/sites").iterdir()) == ["evil", "good"]
+    before = len(merges(run))
+    start_atoll("syncer", "--run", "run", "--quiet")
+    assert "was revoked" in goes.expect("failed")["text"]
+    wait_for(lambda: len(merges(run)) > before + 3, "merges after the restart")
+    assert {each.id.session.name for line in merges(run)[before:] for each in line.merged} == {"a@good"}
+    with pytest.raises(JoinError, match="ticket: the token is missing or wrong"):
+        NetworkReader(owner).observe()
+    again = start("learner", address=ticket("add", "evil", "--expires", "15s"), name="a")
+    assert "the ticket of site evil has expired" in again.expect("failed")["text"]
+    assert stays.popen.poll() is None
+
+
+def test_command__lists_sites__and_refuses_bad_input(ticket, tmp_path: Path) -> None:
+    run = tmp_path / "run"
+    assert "is not the directory of a run" in ticket("list", status=2)
+    open_rundir(run, "r")
+    write_ticket(run, "r", "127.0.0.1:1", Credentials())
+    assert "checks no tickets" in ticket("add", "lab", status=2)
+    write_ticket(run, "r", "127.0.0.1:1", Credentials("secret"))
+    for site in ("../x", "a@b", "owner", "", "x" * 33, "Lab", ".hidden"):
+        assert "must be 1 to 32" in ticket("add", site, status=2)
+    for lifetime in ("7", "soon", "0s", "1e99d"):
+        assert "expires=" in ticket("add", "lab", "--expires", lifetime, status=2)
+    first = ticket("add", "lab", "--read-only")
+    assert "secret" not in access_to(first).token
+    assert "already has a ticket" in ticket("add", "lab", status=2)
+    assert "has no ticket" in ticket("revoke", "lba", status=2)
+    assert first[:20] not in ticket("revoke", first, status=2)
+    assert "use one of add, list, revoke" in ticket("remove", status=2)
+    ticket("revoke", "lab")
+    assert ticket("list").splitlines()[-1].split() == ["lab", "read", "revoked", "never"]
+    assert ticket("add", "lab") != first

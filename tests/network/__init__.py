@@ -1,0 +1,1 @@
+"""Routes, tunnels and connection pools."""

@@ -1,0 +1,118 @@
+"""Windows and the number of connections, in virtual time."""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import random
+from collections import defaultdict
+from dataclasses import dataclass, field
+from statistics import median
+
+import pytest
+
+from atoll.network.flow import CONNECTION_BYTES, ConnectionCount, Flight, Flow, Window
+from atoll.protocol.bulk_messages import CONNECTIONS_MAX
+
+MS, S = 1_000_000, 1_000_000_000
+
+
+@dataclass
+class Path:
+    """A bottleneck with an endless queue. TCP lets each connection send `tcp_window_bytes` per round trip."""
+
+    mbit: float
+    round_trip_ms: float
+    tcp_window_bytes: float
+    flow: Flow = field(default_factory=Flow)
+
+    def __post_init__(self) -> None:
+        self._windows: defaultdict[int, Window] = defaultdict(self.flow.new_window)
+        self._free_ns: defaultdict[int, float] = defaultdict(float)
+        self._answers: list[tuple[int, int, Flight]] = []
+        self._now_ns, self._link_free_ns = S, 0.0
+        self.flow.pinged(int(self.round_trip_ms * MS))
+
+    def _send(self, number: int) -> None:
+        window, round_trip_ns = self._windows[number], self.round_trip_ms * MS
+        flight = window.sent(window.piece_bytes(2**30), self._now_ns)
+        tcp_ns = flight.size_bytes / self.tcp_window_bytes * round_trip_ns
+        self._free_ns[number] = max(self._free_ns[number], self._now_ns) + tcp_ns
+        self._link_free_ns = max(self._link_free_ns, self._now_ns) + flight.size_bytes * 8e3 / self.mbit
+        arrival_ns = max(self._free_ns[number], self._link_free_ns)
+        heapq.heappush(self._answers, (int(arrival_ns + round_trip_ns), number, flight))
+
+    def saturate(self, seconds: int) -> tuple[float, float, float]:
+        """Return the used share of the link, and the median number of connections and queue in ms."""
+        until_ns, moved_bytes, counts, queues_ms = self._now_ns + seconds * S, 0, [], []
+        while self._now_ns < until_ns:
+            for number in range(self.flow.connections.wanted):
+                while self._windows[number].has_room:
+                    self._send(number)
+            self._now_ns, number, flight = heapq.heappop(self._answers)
+            self._windows[number].answered(flight, self.flow.target_ns, self._now_ns)
+            self.flow.answered(flight.size_bytes, flight.size_bytes, S, self._now_ns)
+            moved_bytes += flight.size_bytes
+            counts.append(self.flow.connections.wanted)
+            queues_ms.append((self._link_free_ns - self._now_ns) / MS)
+        return moved_bytes * 8e-6 / seconds / self.mbit, median(counts), median(queues_ms)
+
+
+@pytest.mark.parametrize(
+    ("link", "least", "most"),
+    [
+        pytest.param((1000, 0.5, 3e6), 1, 1, id="lan"),
+        pytest.param((20, 40, 3e6), 1, 1, id="home"),
+        pytest.param((0.7, 40, 3e6), 1, 1, id="thin"),
+        pytest.param((1000, 70, 1.4e6), 7, 32, id="region"),
+        pytest.param((500, 160, 6e5), 16, 32, id="ocean"),
+        pytest.param((30, 100, 6e4), 6, 16, id="lossy"),
+    ],
+)
+def test_link__is_filled__with_a_short_queue_and_no_needless_connections(link, least: int, most: int) -> None:
+    path = Path(*link)
+    path.saturate(30)
+    share, connections, queue_ms = path.saturate(30)
+    assert share > 0.85
+    assert least <= connections <= most
+    assert queue_ms < 400
+
+
+def test_link__that_drops_to_a_hundredth_and_recovers__is_followed_both_ways() -> None:
+    path = Path(500, 100, 1e6)
+    path.saturate(20)
+    path.mbit = 5
+    path.saturate(400)
+    _, connections, queue_ms = path.saturate(30)
+    assert (connections, queue_ms < 400) == (1, True)
+    assert path.flow.takes_ns(625_000) == pytest.approx(S, rel=0.1)
+    path.mbit = 500
+    path.saturate(15)
+    assert path.saturate(10)[0] > 0.85
+
+
+def test_rate__leaves_out_pauses_and_the_round_trip__even_one_that_grew_behind_a_queue() -> None:
+    flow = Flow()
+    assert flow.takes_ns(1000) == 0
+    for round_trip_ms in (160, 900):
+        flow.pinged(round_trip_ms * MS)
+    for begun_ns in range(S, 300 * S, S):
+        flow.answered(1000, 1000, begun_ns, begun_ns + 180 * MS)
+        assert flow.connections.wanted == 1, "a link that is mostly idle needs no more"
+    assert flow.takes_ns(1000) == pytest.approx(20 * MS)
+
+
+def test_answers_that_come_together_after_a_standstill__do_not_make_a_link_fast() -> None:
+    flow = Flow()
+    for number in range(3):
+        flow.answered(1000, 1000, S, 4 * S + number)
+    assert flow.takes_ns(1000) == pytest.approx(S, rel=0.01)
+
+
+def test_count__under_any_noise__stays_within_the_limit__and_does_not_collapse() -> None:
+    chance, count = random.Random(0), ConnectionCount()
+    for limit, _ in itertools.product((CONNECTIONS_MAX, 5, 0, 12), range(200)):
+        count.limit(limit)
+        assert count.wanted <= max(1, limit)
+        count.measured(chance.uniform(8, 40) * CONNECTION_BYTES, 1.0)
+        assert min(8, limit) <= count.wanted <= max(1, limit)

@@ -1,0 +1,106 @@
+"""Locking a site out, in virtual time, and following its ticket on disk (R35)."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from atoll.protocol.messages import Leave, Refuse, SessionId, Timings
+from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.storage.records import OutcomeLine, SessionEndLine, SlotLine
+from atoll.storage.site_tickets import REVOKED, VALID, SiteTicket, write_site_ticket
+from atoll.syncer import ticket_watch
+from atoll.syncer.machine.events import CommitDone, MergeDone, SiteLockedOut, StageDone, StreamClosed
+from atoll.syncer.shard.rate_limits import RateLimits
+from tests.syncer.helpers import Bench, S
+
+NAMES = ("a", "a@lab", "a@lab2")
+TICKET = SiteTicket("lab", "0" * 64, False, 0.0, VALID)
+
+
+@pytest.mark.parametrize("slot_closed", [False, True])
+@pytest.mark.parametrize("state", ["announced", "complete", "away", "left"])
+def test_locked_out_site__is_not_merged__and_the_others_are(state: str, slot_closed: bool) -> None:
+    bench = Bench(learners=3, quorum=2)
+    for name in NAMES:
+        bench.join(name)
+    announced = {name: bench.announce(name, 1, 1, steps=2) for name in NAMES}
+    if state != "announced":
+        bench.arrive("a@lab", announced["a@lab"])
+    if state == "away":
+        bench.feed(StreamClosed(bench.streams["a@lab"]))
+    if state == "left":
+        bench.say("a@lab", Leave(Reason(ReasonCode.LEFT), bench.counters(2), Timings()))
+    for name in NAMES[::2] if slot_closed else ():
+        bench.report(name, 2)
+    bench.feed(SiteLockedOut("lab", "it was revoked"))
+    for name in NAMES[::2]:
+        bench.report(name, 2)
+        bench.arrive(name, announced[name])
+        assert not bench.told(name, Refuse)
+    bench.pass_ns(S)
+    assert [each.id.session.name for each in bench.written(SlotLine)[-1].merged] == ["a", "a@lab2"]
+    assert [line.reason.code for line in bench.written(OutcomeLine)] == [ReasonCode.LOCKED_OUT]
+    assert [line.session.name for line in bench.written(SessionEndLine)] == ["a@lab"]
+    assert [each.kind for each in bench.told("a@lab", Refuse)] == ["ticket"] * (state in ("announced", "complete"))
+
+
+def test_merge_that_has_begun__is_committed() -> None:
+    bench = Bench(auto=False)
+    bench.join("a@lab")
+    bench.arrive("a@lab", bench.announce("a@lab", 1, 1, steps=2))
+    bench.report("a@lab", 2)
+    for event in (SiteLockedOut("lab", ""), MergeDone(1, True, "u", 20, 1.0), StageDone(1, ()), CommitDone(1)):
+        bench.feed(event)
+    [end] = bench.written(SessionEndLine)
+    assert (end.reason.code, end.merged) == (ReasonCode.LOCKED_OUT, (0, 200))
+
+
+def test_rate_limit__of_one_site__does_not_throttle_another() -> None:
+    limits, victim = RateLimits(), SessionId("a@lab", 1)
+    limits.add(victim, "rack", 1e12)
+    limits.add(SessionId("a@evil", 2), "rack", 1.0)
+    assert limits.pause_s(victim, 1000, S) == 0
+
+
+@pytest.mark.parametrize("how", ["revoked", "expired", "replaced", "deleted", "damaged"])
+def test_every_end_of_a_ticket__locks_out_that_site_once(tmp_path: Path, how: str) -> None:
+    locked_out, file = [], tmp_path / "sites/lab.json"
+    watch = ticket_watch.TicketWatch(tmp_path, lambda tickets: None, lambda site, text: locked_out.append(site))
+    for site in ("lab", "other"):
+        write_site_ticket(tmp_path, replace(TICKET, site=site))
+    watch.load()
+    changes = {"revoked": {"state": REVOKED}, "expired": {"expires_s": 1.0}, "replaced": {"digest": "1" * 64}}
+    write_site_ticket(tmp_path, replace(TICKET, **changes.get(how, {})))
+    if how == "deleted":
+        file.unlink()
+    if how == "damaged":
+        file.write_bytes(b'{"site": "\xff')
+    watch.load()
+    watch.load()
+    assert locked_out == ["lab"]
+
+
+def test_directory_that_cannot_be_read__locks_out_nobody__but_tickets_still_expire(tmp_path, monkeypatch) -> None:
+    run, locked_out, now_s = tmp_path / "run", [], time.time()
+    run.mkdir()
+    write_site_ticket(run, TICKET)
+    write_site_ticket(run, replace(TICKET, site="guest", expires_s=now_s + 1000))
+    watch = ticket_watch.TicketWatch(run, lambda tickets: None, lambda site, text: locked_out.append(text))
+    watch.load()
+    run.rename(tmp_path / "away")
+    monkeypatch.setattr(ticket_watch, "POLL_S", 0)
+    monkeypatch.setattr(time, "time", lambda: now_s + 2000)
+
+    async def follow() -> None:
+        failed = asyncio.Event()
+        following = asyncio.create_task(watch.follow(lambda error: error and failed.set()))
+        await failed.wait()
+        following.cancel()
+
+    asyncio.run(follow())
+    assert locked_out == ["the ticket of site guest has expired; ask the run's owner for a new one"]

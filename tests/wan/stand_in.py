@@ -1,0 +1,31 @@
+"""`python stand_in.py VALUES STEP_S`: a learner whose step is a random change and a sleep. Prints its times as JSON."""
+
+import json
+import sys
+import time
+
+import torch
+
+import atoll
+
+LAYERS = 48
+
+torch.set_num_threads(1)
+width, step_s = int((float(sys.argv[1]) / LAYERS) ** 0.5), float(sys.argv[2])
+model = torch.nn.ModuleList(torch.nn.Linear(width, width, bias=False) for _ in range(LAYERS))
+optimizer = torch.optim.SGD(model.parameters(), lr=1e-4)
+noise = torch.randn(2 * width * width)
+
+begun_s = time.monotonic()
+learner = atoll.join(model, optimizer)
+joined_s, running = time.monotonic(), True
+while running:
+    due_s = time.monotonic() + step_s
+    for each in model.parameters():
+        each.grad = noise[int(torch.randint(each.numel(), ())) :][: each.numel()].view_as(each)
+    optimizer.step()
+    time.sleep(max(0, due_s - time.monotonic()))
+    last_s = time.monotonic()
+    running = learner.step(tokens=1000, loss=1.0)
+times = {"join_s": joined_s - begun_s, "training_s": last_s - joined_s, "last_step_s": time.monotonic() - last_s}
+print(json.dumps({name: round(value, 1) for name, value in times.items()}))
