@@ -12,6 +12,7 @@ nav:
       - API: API.md
   - Run:
       - One machine or many: CLUSTERS.md
+      - Across the internet: NETWORKS.md
       - Failures: FAILURES.md
       - Ends and exit statuses: ENDS.md
       - Security: SECURITY.md

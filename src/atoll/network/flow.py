@@ -15,7 +15,7 @@ from atoll.protocol.bulk_messages import CONNECTIONS_MAX
 from atoll.protocol.channel import CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, KIB
 from atoll.protocol.config import SECOND_NS
 
-WINDOW_FIRST_BYTES = 256 * KIB
+WINDOW_FIRST_BYTES = 128 * KIB
 WINDOW_MIN_BYTES, WINDOW_MAX_BYTES = 2 * CHUNK_BYTES_MIN, 2 * CHUNK_BYTES_MAX
 SPREAD_MIN_BYTES = 128 * KIB
 """Smallest piece that is worth a connection of its own."""
