@@ -21,6 +21,7 @@ from atoll.protocol.messages import PROTOCOL_VERSION, Hello, SessionId
 from atoll.protocol.ticket import access_to
 from atoll.storage.backup import backup_run
 from atoll.storage.run_directory import open_rundir
+from atoll.storage.tape import is_written
 from atoll.syncer.credentials import Credentials, write_ticket
 from tests.launcher.looking import FAST, merges, sessions
 from tests.ports import free_port_pair
@@ -115,6 +116,7 @@ def test_tickets__survive_kill_9_and_a_backup__and_expire(start, start_atoll, ti
     syncer.send_signal(signal.SIGKILL)
     syncer.wait()
     ticket("revoke", "evil")
+    wait_for(lambda: not is_written(run / "tape"), "the syncer to count as ended")
     ticket("revoke", "owner")
     backup_run(run, tmp_path / "copy")
     assert sorted(file.stem for file in (tmp_path / "copy/sites").iterdir()) == ["evil", "good"]

@@ -11,7 +11,7 @@ import pytest
 from atoll.monitor.status import status
 from atoll.monitor.summary import fold
 from atoll.plan.simulator.specs import MS, LearnerSpec, S
-from atoll.storage.records import FleetLine, QuorumLine, SlotLine
+from atoll.storage.records import FleetLine, QuorumLine, SessionEndLine, SlotLine
 from atoll.syncer.machine.events import SettingsRequested
 from tests.monitor.worlds import equal, tape_of
 from tests.simulation.world import World
@@ -180,3 +180,10 @@ def test_another_kind_of_data__is_refused__and_the_run_goes_on(first: dict[str, 
     assert [learner.core.ended.kind for learner in world.sessions] == ["finished", "refused"]
     assert {each.id.session.name for line in world.records(SlotLine) for each in line.merged} == {"strong"}
     assert any(text.startswith("x was refused") for text in status(fold(tape_of(world))).warnings)
+
+
+def test_final_round__waits_for_a_learner_behind_a_queue_of_two_seconds() -> None:
+    far = LearnerSpec(name="far", step_ns=500 * MS, latency_ns=S, up_bytes_per_s=150_000)
+    world = world_of(replace(STRONG, step_ns=500 * MS), far, steps=120)
+    world.run()
+    assert [sum(end.lost) for end in world.records(SessionEndLine)] == [0, 0]

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from atoll.plan.simulator.specs import MS, LearnerSpec
 from atoll.protocol.messages import Leave, Refuse, SessionId, Timings
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.records import OutcomeLine, SessionEndLine, SlotLine
@@ -16,6 +17,7 @@ from atoll.storage.site_tickets import REVOKED, VALID, SiteTicket, write_site_ti
 from atoll.syncer import ticket_watch
 from atoll.syncer.machine.events import CommitDone, MergeDone, SiteLockedOut, StageDone, StreamClosed
 from atoll.syncer.shard.rate_limits import RateLimits
+from tests.simulation.world import World
 from tests.syncer.helpers import Bench, S
 
 NAMES = ("a", "a@lab", "a@lab2")
@@ -104,3 +106,16 @@ def test_directory_that_cannot_be_read__locks_out_nobody__but_tickets_still_expi
 
     asyncio.run(follow())
     assert locked_out == ["the ticket of site guest has expired; ask the run's owner for a new one"]
+
+
+@pytest.mark.parametrize("shards", [1, 2])
+def test_lock_out__at_any_moment_of_a_simulated_run__keeps_every_rule(shards: int) -> None:
+    """From the upload of version 0, which this site begins, to the final round."""
+    learners = [LearnerSpec(name=name, up_bytes_per_s=400_000) for name in ("a@lab", "b", "c")]
+    for at_ns in range(30 * MS, 3 * S, 97 * MS):
+        world = World(seed=at_ns, learners=learners, expected=1, steps=24, interval=4, fragments=2, shards=shards)
+        world.at(at_ns, lambda world=world: world.syncer.feed(SiteLockedOut("lab", "it was revoked")))
+        world.run()
+        later = [line for line in world.records(SlotLine) if line.now_ns > at_ns + 100 * MS]
+        assert "a@lab" not in {each.id.session.name for line in later for each in line.merged}
+        assert [sum(end.lost) for end in world.records(SessionEndLine) if "@" not in end.session.name] == [0, 0]

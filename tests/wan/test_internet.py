@@ -34,12 +34,14 @@ def tools() -> None:
         pytest.skip(missing() or f"needs {', '.join(absent)} (docs/CONTRIBUTING.md)")
 
 
-def train(run: WanRun, near: Machine, far: Machine, environ: dict[str, str], values: float = 1e6) -> None:
+def train(
+    run: WanRun, near: Machine, far: Machine, environ: dict[str, str], values: float = 1e6, step_s: float = 0.1
+) -> None:
     """Start a learner beside the syncer, which keeps the run moving, and one far away."""
     logs = {"ATOLL_STEP_LOGS": str(run.path / "steps")}
     local = str(replace(read_ticket(run.ticket), address="127.0.0.1:7700"))
-    run.start(near, "near", STAND_IN, values, 0.1, ATOLL_JOIN=local, **logs)
-    run.start(far, "far", STAND_IN, values, 0.1, **environ, **logs)
+    run.start(near, "near", STAND_IN, values, step_s, ATOLL_JOIN=local, **logs)
+    run.start(far, "far", STAND_IN, values, step_s, **environ, **logs)
     wait_for_far_merges(run)
 
 
@@ -141,6 +143,7 @@ def test_queue_of_two_seconds__costs_no_work(tmp_path: Path, filled_by: str) -> 
             wait_for_port(hub, 5201)
             far.start("iperf3", "-c", HUB, "-t", 0, "-P", 4, stdout=subprocess.DEVNULL)
         run = WanRun(hub, tmp_path, *ENDLESS, "--listen", "0.0.0.0:7700", "--address", HUB)
-        train(run, hub, far, {}, values=4e6 if filled_by == "atoll" else 2e5)
-        wait_for_far_merges(run, 60)
+        # Atoll cannot shorten the queue of another program, so a round must then last several round trips.
+        train(run, hub, far, {}, *((4e6, 0.1) if filled_by == "atoll" else (2e5, 0.5)))
+        wait_for_far_merges(run)
         no_work_is_lost(run)

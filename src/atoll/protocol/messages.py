@@ -211,6 +211,8 @@ class Report:
     """Newest values of the script's own metrics since the previous report, by name."""
     loss_jump: float = 0.0
     """Factor by which recent updates raised the learner's loss; 0 if they did not."""
+    round_trip_ns: int = 0
+    """Shortest recent round trip of a control message."""
 
 
 @dataclass(frozen=True, slots=True)

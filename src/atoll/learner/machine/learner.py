@@ -368,7 +368,7 @@ class Learner:
 
     def _report(self) -> None:
         self._reported_steps = self.ledger.steps
-        self._actions.append(SendMessage(Report(self.ledger.counters())))
+        self._actions.append(SendMessage(Report(self.ledger.counters(), round_trip_ns=self._forecast.round_trip_ns)))
 
     def _check_offline(self) -> None:
         """Give up when the syncer has been away too long (R28)."""

@@ -86,6 +86,11 @@ class Forecast:
         """Time between two closings according to the syncer; 0 while unknown."""
         return self._interval_ns
 
+    @property
+    def round_trip_ns(self) -> int:
+        """Shortest recent round trip of a control message."""
+        return min(self._echoes, default=CONTROL_DELAY_NS)
+
     def receive_slot(self, slot: int, interval_ns: int, at_ns: int) -> None:
         """Record that `slot` had closed at `at_ns`."""
         if self._interval_ns and slot > self.closed:
@@ -125,7 +130,7 @@ class Forecast:
             self._closed_at_ns,
             self._interval_ns,
             self._slack_ns,
-            min(self._echoes, default=CONTROL_DELAY_NS),
+            self.round_trip_ns,
             int(self._miss_ns.get()),
             self._ledger.steps - self.own_steps_at_closed,
             self._config.slots,

@@ -267,7 +267,7 @@ class SimLearner:
             counters = replace(message.counters, rows=rows, private=spec.private, data_weight=spec.data_weight)
             message = replace(message, counters=counters)
         if isinstance(message, Report):
-            message = Report(message.counters, Timings(tuple(sorted(self.blocked_ns.items()))))
+            message = replace(message, timings=Timings(tuple(sorted(self.blocked_ns.items()))))
         self.agent.feed(FromLearner(message))
 
     def _end(self, action: End) -> None:

@@ -25,6 +25,8 @@ from atoll.syncer.machine.tuning import ENDED
 FINISH_TRANSFERS = 4
 PATIENCE = 10
 """Moving bytes extend the finish, but to at most this many times its regular limit."""
+STRAGGLER_ROUND_TRIPS = 24
+"""Round trips for the last download and upload, with TCP's slow start. Matters behind a full queue in a router."""
 STRAGGLER_SHARE = 0.03
 """Share of the run's duration for which the final round waits for slow and distant learners."""
 
@@ -199,11 +201,13 @@ class Finish:
     def _hurry(self) -> None:
         """Limit the wait for the others, because a strong learner has uploaded its last work (R22).
 
-        The timeout is the longest of the final round's duration so far, a lease, and a small share of the run.
+        The timeout is the longest of the final round's duration so far, a lease, a small share of the run, and some
+        round trips of the farthest learner.
         """
         assert self._deadline_ns is not None
         now_ns, share_ns = self._ctx.now_ns, int(STRAGGLER_SHARE * self._slots.last * self._slots.interval_ns)
-        wait_ns = max(now_ns - self._began_ns, self._config.lease_interval_ns, share_ns)
+        travel_ns = STRAGGLER_ROUND_TRIPS * max((m.round_trip_ns for m in self._roster.present()), default=0)
+        wait_ns = max(now_ns - self._began_ns, self._config.lease_interval_ns, share_ns, travel_ns)
         self._latest_ns = min(self._latest_ns, now_ns + wait_ns)
         self._slots.final_deadline_ns = self._deadline_ns = min(self._deadline_ns, self._latest_ns)
 

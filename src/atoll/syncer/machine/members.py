@@ -97,6 +97,7 @@ class Member:
     echo_ns: int = 0
     echo_at_ns: int = 0
     """`sent_ns` of its newest report, and when that report was read."""
+    round_trip_ns: int = 0
     declared: bool = False
     timings: Timings = field(default_factory=Timings)
     open: dict[int, Contribution] = field(default_factory=dict)

@@ -422,7 +422,7 @@ class Syncer:
             return
         if not self._receive(member, message.counters) or not self._check_data(member, message.counters):
             return
-        member.timings = message.timings
+        member.timings, member.round_trip_ns = message.timings, message.round_trip_ns
         member.echo_ns, member.echo_at_ns = message.sent_ns, self._ctx.now_ns
         self.roster.advance(member, message.counters.steps, waiting=False)
         new_steps = self.roster.reported(member, message.counters.steps)
