@@ -5,8 +5,8 @@
 The run has two learners, TLS and a WebSocket port. At the same time come, on both ports: 1,000 connections that say
 nothing, random bytes, TLS handshakes that stop halfway, calls with a wrong token, and, from somebody who has the token,
 uploads under the names of contributions that were merged long ago. The WebSocket port also gets endless headers, huge
-messages and a flood of pings. A site's ticket is revoked again and again while its call is open, and then used anyway.
-The figures before the attack stand beside those during it.
+messages, empty frames and pings. A site's ticket is revoked again and again while its call is open, and then used
+anyway. The figures before the attack stand beside those during it.
 """
 
 from __future__ import annotations
@@ -113,8 +113,9 @@ class Attack:
         headers = UPGRADE[:-2] + (b"X: " + b"x" * 8000 + b"\r\n") * 100
         huge = UPGRADE + b"\x82\xff" + (2**40).to_bytes(8, "big") + bytes(2**20)
         pings = UPGRADE + (b"\x89\xfd" + bytes(4 + 125)) * 8000
+        crumbs = UPGRADE + b"\x02\x80" + bytes(4) + (b"\x00\x80" + bytes(4)) * 500
         with contextlib.ExitStack() as held:
-            for data in random.choices((UPGRADE, headers, huge, pings), k=100):
+            for data in random.choices((UPGRADE, headers, huge, pings, crumbs), k=100):
                 with contextlib.suppress(OSError):
                     held.enter_context(socket.create_connection(("127.0.0.1", self._ports[1]), 5)).sendall(data)
             self._over.wait(1)

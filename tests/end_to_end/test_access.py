@@ -55,7 +55,10 @@ def test_join__with_a_wrong_token_or_at_the_wrong_port__says_so(
     text = join_error(f"127.0.0.1:{where['port']}", 60.0)
     assert "ticket: the token is missing or wrong; join with the ticket" in text
     monkeypatch.setenv("ATOLL_TOKEN", "right")
-    shard = start("shard", syncer="127.0.0.1:1", run_dir=str(tmp_path / "shard")).expect("listening")["at"]
+    other = start("syncer", settings=SETTINGS | {"shards": 2}, run_dir=str(tmp_path / "other")).expect("listening")
+    shard = start("shard", syncer=f"127.0.0.1:{other['port']}", run_dir=str(tmp_path / "other")).expect("listening")[
+        "at"
+    ]
     assert "is not a syncer; is it a shard" in join_error(shard, 10.0)
 
 

@@ -112,7 +112,7 @@ def test_another_run_at_the_old_address__is_warned_of__and_training_goes_on_to_i
     failed = learner.expect("failed")
     assert learner.wait() == 1
     assert failed["error"] == "SyncerLostError"
-    assert "by its own steps this learner is at the end" in failed["text"]
+    assert "this learner has reached the end of the run" in failed["text"]
     assert failed["progress"] == 1.0
     assert failed["steps"] >= 390
     learner.kill()

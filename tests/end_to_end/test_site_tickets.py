@@ -23,7 +23,7 @@ from atoll.storage.backup import backup_run
 from atoll.storage.run_directory import open_rundir
 from atoll.storage.tape import is_written
 from atoll.syncer.credentials import Credentials, write_ticket
-from tests.launcher.looking import FAST, merges, sessions
+from tests.launcher.looking import FAST, SCRIPT, merges, sessions
 from tests.ports import free_port_pair
 from tests.waiting import wait_for
 
@@ -105,13 +105,14 @@ def test_sites__during_a_run(start, start_atoll, ticket, tmp_path: Path, shards:
 
 
 @pytest.mark.slow("tests/end_to_end/test_site_tickets.py::test_sites__during_a_run")
-def test_tickets__survive_kill_9_and_a_backup__and_expire(start, start_atoll, ticket, tmp_path: Path) -> None:
+def test_tickets__survive_kill_9_and_a_backup__and_expire(start_python, start_atoll, ticket, tmp_path: Path) -> None:
     run, listen = tmp_path / "run", ("--listen", f"127.0.0.1:{(port := free_port_pair())}", "--quiet")
     address = ("--address", f"http://127.0.0.1:{port + 1}")
     syncer = start_atoll("syncer", "--run", "run", "--steps", "1000000", *FAST, *listen, *address)
     wait_for((run / "listening.json").exists, "the syncer", of=syncer)
     owner = (run / "ticket").read_text()
-    stays, goes = (start("learner", address=ticket("add", site), name="a") for site in ("good", "evil"))
+    script = (str(SCRIPT), "--step-s", "0.05")
+    stays, goes = (start_python(*script, ATOLL_JOIN=ticket("add", site), ATOLL_NAME="a") for site in ("good", "evil"))
     wait_for(lambda: any(len(line.merged) == 2 for line in merges(run)), "a merge of both sites")
     syncer.send_signal(signal.SIGKILL)
     syncer.wait()
@@ -122,14 +123,17 @@ def test_tickets__survive_kill_9_and_a_backup__and_expire(start, start_atoll, ti
     assert sorted(file.stem for file in (tmp_path / "copy/sites").iterdir()) == ["evil", "good"]
     before = len(merges(run))
     start_atoll("syncer", "--run", "run", "--quiet")
-    assert "was revoked" in goes.expect("failed")["text"]
+    assert "was revoked" in goes.communicate(timeout=120)[0]
     wait_for(lambda: len(merges(run)) > before + 3, "merges after the restart")
     assert {each.id.session.name for line in merges(run)[before:] for each in line.merged} == {"a@good"}
     with pytest.raises(JoinError, match="ticket: the token is missing or wrong"):
         NetworkReader(owner).observe()
-    again = start("learner", address=ticket("add", "evil", "--expires", "15s"), name="a")
-    assert "the ticket of site evil has expired" in again.expect("failed")["text"]
-    assert stays.popen.poll() is None
+    brief = ticket("add", "evil", "--expires", "20s")
+    for _ in ("while it trains", "before it joins"):
+        out = start_atoll("run", "--run", "far", *script, ATOLL_JOIN=brief).communicate(timeout=120)[0]
+        assert "the ticket of site evil has expired" in out
+        assert "restarting it" not in out
+    assert stays.poll() is None
 
 
 def test_command__lists_sites__and_refuses_bad_input(ticket, tmp_path: Path) -> None:

@@ -32,7 +32,7 @@ def served(tmp_path: Path) -> Iterator[tuple[subprocess.Popen[str], str]]:
     syncer = subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     assert syncer.stdout is not None
     said = [syncer.stdout.readline(), syncer.stdout.readline()]
-    found = re.search(r"--address (\S+)", said[1])
+    found = re.search(r"listens at (\S+)", said[0])
     assert found is not None, said
     yield syncer, found[1]
     if syncer.poll() is None:

@@ -116,3 +116,10 @@ def test_count__under_any_noise__stays_within_the_limit__and_does_not_collapse()
         assert count.wanted <= max(1, limit)
         count.measured(chance.uniform(8, 40) * CONNECTION_BYTES, 1.0)
         assert min(8, limit) <= count.wanted <= max(1, limit)
+
+
+def test_window__does_not_shrink_because_of_an_overloaded_syncer() -> None:
+    for may_shrink in (True, False):
+        window = Window()
+        window.answered(window.sent(1000, 0), 100 * MS, S, may_shrink=may_shrink)
+        assert (window.size_bytes < Window().size_bytes) is may_shrink

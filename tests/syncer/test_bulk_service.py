@@ -144,3 +144,17 @@ def test_connections__are_shared_evenly__and_a_greedy_learner_loses_its_oldest(m
             assert rig.pool.flow.connections.wanted == 2
 
     served(scenario, connections=6)
+
+
+def test_many_requests__leave_turns_of_the_loop_to_others__and_report_the_overload(monkeypatch) -> None:
+    """With 256 busy learners, the syncer accepted no new connection for 30 seconds."""
+    monkeypatch.setattr(bulk_service, "OVERLOAD_NS", 0)
+
+    async def scenario(rig: Rig) -> None:
+        answers = [asyncio.create_task(rig.service._handle(SESSION, encode(Request()))) for _ in range(50)]
+        await asyncio.sleep(0)
+        assert sum(each.done() for each in answers) == bulk_service.REQUESTS_PER_TURN
+        first, *_, last = map(ANSWER.read, await asyncio.gather(*answers))
+        assert (first.overloaded, last.overloaded) == (False, True)
+
+    served(scenario)

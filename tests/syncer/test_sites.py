@@ -16,6 +16,7 @@ from atoll.storage.records import OutcomeLine, SessionEndLine, SlotLine
 from atoll.storage.site_tickets import REVOKED, VALID, SiteTicket, write_site_ticket
 from atoll.syncer import ticket_watch
 from atoll.syncer.machine.events import CommitDone, MergeDone, SiteLockedOut, StageDone, StreamClosed
+from atoll.syncer.open_files import DescriptorReserve
 from atoll.syncer.shard.rate_limits import RateLimits
 from tests.simulation.world import World
 from tests.syncer.helpers import Bench, S
@@ -100,7 +101,7 @@ def test_directory_that_cannot_be_read__locks_out_nobody__but_tickets_still_expi
 
     async def follow() -> None:
         failed = asyncio.Event()
-        following = asyncio.create_task(watch.follow(lambda error: error and failed.set()))
+        following = asyncio.create_task(watch.follow(DescriptorReserve(0), lambda error: error and failed.set()))
         await failed.wait()
         following.cancel()
 

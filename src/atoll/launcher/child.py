@@ -21,11 +21,11 @@ EXIT_PYTHON = 1
 ERROR = re.compile(r"atoll: (.+)|(?:\[rank\d+\]: )?([\w.]*(?:Error|Exception): .+)")
 """A line that explains an end: one of Atoll's, or the last one of a traceback."""
 WRONG_SCRIPT = re.compile(
-    r"(atoll\.errors\.(Config|DataKind)|Syntax|Indentation|Name|Attribute|Type|Import|ModuleNotFound)Error: "
+    r"(atoll\.errors\.Config|Syntax|Indentation|Name|Attribute|Type|Import|ModuleNotFound)Error: "
 )
 """How the last line of a traceback begins if the script is wrong, so that it would fail again."""
-WRONG_DATA = "atoll.errors.DataKindError: "
-"""The only such error that is expected after the first step."""
+LOCKED_OUT = re.compile(r"atoll\.errors\.(DataKindError: |(Evicted|Join)Error: .*ticket: the ticket of site )")
+"""The same if the run refuses this learner for good, even after it has trained."""
 REFUSED = re.compile(r"atoll\.errors\.JoinError: .* refused: ")
 """The same if the run does not take this learner, which waiting may change."""
 
@@ -119,9 +119,9 @@ class Child:
     def schedule_restart(self, *, has_worked: bool = True) -> float | None:
         """Return the seconds until the next start, after which `start` is due; None if the command is given up."""
         error = self.last_error() if self.code == EXIT_PYTHON else ""
-        error = "" if has_worked and not error.startswith(WRONG_DATA) else error
+        locked_out, error = LOCKED_OUT.match(error), "" if has_worked else error
         lived_s = 0.0 if REFUSED.match(error) else time.monotonic() - self.started_s
-        delay_s = None if WRONG_SCRIPT.match(error) else self.backoff.after(lived_s)
+        delay_s = None if locked_out or WRONG_SCRIPT.match(error) else self.backoff.after(lived_s)
         self.restart_at_s = None if delay_s is None else time.monotonic() + delay_s
         return delay_s
 

@@ -79,7 +79,7 @@ class SessionView:
             self.refused += 1
             self.refused_tokens += c_tokens
             self.last_refusal = reason
-        elif reason.code != ReasonCode.RUN_ENDING:
+        elif reason.code not in (ReasonCode.RUN_ENDING, ReasonCode.LOCKED_OUT):
             before = len(self.missed_fragments)
             self.missed_fragments.add(fragment)
             self.missed_rounds += before < len(self.missed_fragments) == self.fragments > 1

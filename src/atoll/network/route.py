@@ -118,7 +118,7 @@ async def _is_private(host: str) -> bool:
 async def _probe(route: Route, tls: Tls) -> tuple[Route, str]:
     stream = await route.open()
     try:
-        async with _hop("TLS" if tls else "TCP", f"{route.address} accepts connections but is silent", IS_IT_RUNNING):
+        async with _hop("TLS" if tls else "TCP", f"{route.address} is open, but no syncer answers", IS_IT_RUNNING):
             direct = stream.sock.getpeername()[:2] if isinstance(stream, TcpStream) and not route.proxy else None
             await (_check_certificate(stream, tls) if tls else _check_plain(stream))
     finally:

@@ -70,10 +70,17 @@ class WebStream:
         from websockets.exceptions import ConnectionClosed
 
         self._websocket, self._closed = websocket, ConnectionClosed
+        self._frames: Any = None
 
     async def read(self) -> bytes:
+        """Return the next frame. Waiting for a whole message would let a peer pile up endless empty frames."""
         with contextlib.suppress(self._closed):
-            return bytes(await self._websocket.recv(decode=False))
+            while True:
+                self._frames = self._frames or self._websocket.recv_streaming(decode=False)
+                async for frame in self._frames:
+                    if frame:
+                        return bytes(frame)
+                self._frames = None
         return b""
 
     async def write(self, data: bytes) -> None:

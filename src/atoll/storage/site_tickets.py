@@ -71,4 +71,6 @@ def read_site_tickets(run_dir: Path, now_s: float) -> tuple[SiteTicket, ...]:
     """Return all tickets, sorted by site. Raises OSError, also if the run's directory is gone."""
     names = os.listdir(run_dir / SITES_FOLDER) if SITES_FOLDER in os.listdir(run_dir) else []
     sites = sorted(name.removesuffix(".json") for name in names if name.endswith(".json"))
-    return tuple(filter(None, (read_site_ticket(run_dir, site, now_s) for site in sites[:SITES_MAX])))
+    tickets = [read_site_ticket(run_dir, site, now_s) for site in sites[:SITES_MAX]]
+    run_dir.stat()  # if it was moved meanwhile, the files only seemed to be deleted
+    return tuple(filter(None, tickets))

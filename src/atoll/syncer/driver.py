@@ -164,7 +164,8 @@ class SyncerServer:
             if self._bootstrap.resumed is not None:
                 self._resume(self._bootstrap.resumed)
             self._tickets.load()
-            self._spawn(self._tickets.follow(partial(self._log_once.report, "the sites' tickets cannot be read")))
+            report = partial(self._log_once.report, "the sites' tickets cannot be read")
+            self._spawn(self._tickets.follow(self._reserve, report))
             if self._options.on_listening is not None:
                 self._options.on_listening(Listening(self._run_id, self._options.host, port))
             self._loop.call_later(FLUSH_INTERVAL_S, self._flush_regularly)

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from atoll.storage.site_tickets import VALID, SiteTicket, read_site_ticket, read_site_tickets
 from atoll.syncer.access import invalid_text
+from atoll.syncer.open_files import DescriptorReserve
 
 POLL_S = 1.0
 LOOKUPS_MAX = 16
@@ -33,13 +34,18 @@ class TicketWatch:
         """Read the tickets before the first call arrives. Raises OSError."""
         self._apply({each.site: each for each in read_site_tickets(self._run_dir, time.time())})
 
-    async def follow(self, on_error: Callable[[OSError | None], None]) -> None:
+    async def follow(self, reserve: DescriptorReserve, on_error: Callable[[OSError | None], None]) -> None:
         """Poll forever. While the directory cannot be read, the known tickets stay valid until they expire."""
+
+        def read() -> tuple[SiteTicket, ...]:
+            with reserve.lent():  # a site must not prevent its revocation by using up all descriptors
+                return read_site_tickets(self._run_dir, time.time())
+
         while True:
             await asyncio.sleep(POLL_S)
             known, self._lookups = self._tickets, 0
             try:
-                found = await asyncio.to_thread(read_site_tickets, self._run_dir, time.time())
+                found = await asyncio.to_thread(read)
                 on_error(None)
             except OSError as error:
                 found = tuple(each.at(time.time()) for each in known.values())
