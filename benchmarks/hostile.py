@@ -6,7 +6,7 @@ The run has two learners, TLS and a WebSocket port. At the same time come, on bo
 nothing, random bytes, TLS handshakes that stop halfway, calls with a wrong token, and, from somebody who has the token,
 uploads under the names of contributions that were merged long ago. The WebSocket port also gets endless headers, huge
 messages, empty frames and pings. A site's ticket is revoked again and again while its call is open, and then used
-anyway. The figures before the attack stand beside those during it.
+anyway. Calls are opened and never read. The figures before the attack stand beside those during it.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import contextlib
 import itertools
 import random
 import socket
+import ssl
 import threading
 import time
 from collections import Counter
@@ -33,7 +34,7 @@ from atoll.launcher.process_registry import read_listening
 from atoll.monitor.reader import fold_run
 from atoll.monitor.recent import window
 from atoll.network.endpoint import Endpoint
-from atoll.network.route import HopError
+from atoll.network.route import HTTP2_PREFACE, HopError
 from atoll.protocol.bulk_messages import (
     ANSWER,
     Chunk,
@@ -76,7 +77,16 @@ class Attack:
         self._merged = [line.merged[0].id for line in merges(run)]
         self._over = threading.Event()
         self.count: Counter[str] = Counter()
-        kinds = (self.hold, self.garbage, self.half, self.wrong_token, self.replay, self.websocket, self.revoked)
+        kinds = (
+            self.hold,
+            self.garbage,
+            self.half,
+            self.wrong_token,
+            self.replay,
+            self.websocket,
+            self.revoked,
+            self.unread,
+        )
         self._pool = ThreadPoolExecutor(len(kinds))
         self._attackers = [self._pool.submit(self._repeat, kind) for kind in kinds]
 
@@ -119,6 +129,22 @@ class Attack:
                 with contextlib.suppress(OSError):
                     held.enter_context(socket.create_connection(("127.0.0.1", self._ports[1]), 5)).sendall(data)
             self._over.wait(1)
+
+    def unread(self) -> None:
+        """Open thousands of calls on one connection without a token, and never read the refusals."""
+        context = ssl.create_default_context(cadata=self._access.tls.certificate.decode())
+        context.verify_flags = ssl.VERIFY_DEFAULT
+        context.set_alpn_protocols(["h2"])
+        fields = {":method": "POST", ":scheme": "https", ":path": "/atoll.Control/Session", ":authority": "atoll"}
+        fields |= {"content-type": "application/grpc", "te": "trailers"}
+        block = "".join(f"\0{len(key):c}{key}{len(value):c}{value}" for key, value in fields.items()).encode()
+        plain = socket.create_connection(("127.0.0.1", self._ports[0]), 5)
+        with context.wrap_socket(plain, server_hostname="atoll") as sock:
+            sock.sendall(HTTP2_PREFACE)
+            for stream in range(1, 200_000, 2):
+                sock.sendall(len(block).to_bytes(3) + b"\1\4" + stream.to_bytes(4) + block)  # a HEADERS frame
+                if self._over.wait(0.0003):
+                    return
 
     def wrong_token(self) -> None:
         """Call both services with a wrong token: refused."""

@@ -6,7 +6,7 @@ import pytest
 
 from atoll.agent import downloads
 from atoll.protocol.messages import Version
-from tests.agent.rig import GRID, SIZE, Rig, served
+from tests.agent.rig import GRID, SIZE, VALUES, Rig, served
 
 
 @pytest.fixture
@@ -41,16 +41,20 @@ def test_download__keeps_its_version_while_a_newer_one_is_published() -> None:
     served(scenario, connections=1)
 
 
-@pytest.mark.parametrize("newest", [1, 2])
-def test_broken_download__fetches_only_the_rest__unless_the_version_has_changed(newest: int) -> None:
+@pytest.mark.parametrize("forgotten", [False, True])
+def test_broken_download__completes_its_version__unless_the_syncer_has_dropped_it(forgotten: bool) -> None:
+    """If each attempt began with the newest version, a link that is cut every minute might never complete one."""
+
     async def scenario(rig: Rig) -> None:
         rig.publish(1)
         rig.midway = rig.reconnect
         assert (await rig.download(1)).version is None
-        rig.publish(newest)
-        assert (await rig.download(1)).version == Version(1, newest)
-        assert rig.data == rig.service.published[0].data
-        assert (rig.moved_bytes == SIZE) is (newest == 1)
+        rig.publish(2)
+        if forgotten:
+            rig.service._pinned.clear()
+        assert (await rig.download(2)).version == Version(1, 1 + forgotten)
+        assert rig.data == (VALUES + 1 + forgotten).tobytes()
+        assert (rig.moved_bytes == SIZE) is not forgotten
 
     served(scenario, connections=1)
 

@@ -83,6 +83,10 @@ def test_sites__during_a_run(start, start_atoll, ticket, tmp_path: Path, shards:
         hello = codec.seal([Hello(PROTOCOL_VERSION, "", name, victim.generation, "", ())])
         assert b"does not belong to site evil" in first_answer(Endpoint(access_to(evil)), "Control/Session", hello)
     held, silence = [], queue.Queue()
+    endpoint = Endpoint(access_to(evil))
+    channel = endpoint.blocking_channel(BULK_OPTIONS)
+    no_request = channel.stream_stream("/atoll.Control/Observe")(iter(silence.get, None), metadata=endpoint.metadata)
+    held.append((channel, no_request))
     for shard in shards_of(evil):
         assert first_answer(shard, "Bulk/Transfer", codec.encode(OpenTransfer(run_id, victim))) is DENIED
         requests = itertools.chain([codec.encode(OpenTransfer(run_id, own))], iter(silence.get, None))

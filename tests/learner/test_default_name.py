@@ -13,7 +13,7 @@ def test_default_names__differ_while_they_are_held__and_come_back(monkeypatch) -
     assert first.startswith("a-hostx")
     assert second[-2:] == "-2"
     assert max(map(len, (first, second))) == 64
-    release_name(first)
+    release_name(f"{first}@berlin")
     with socket.socket(socket.AF_UNIX) as elsewhere:
         elsewhere.bind(f"\0atoll-{first}")  # another process has it now
         third = hold_default_name()

@@ -113,11 +113,14 @@ def test_crumbs__are_refused_before_they_take_memory(monkeypatch: pytest.MonkeyP
     served(scenario)
 
 
-def test_upload_that_was_never_announced__blocks_its_connection_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transfer_that_was_never_announced__blocks_its_connection_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(rig: Rig) -> None:
         for wait_s in (0.01, 3600.0):
             monkeypatch.setattr(bulk_service, "ACCEPT_WAIT_S", wait_s)
             assert (await send(rig, 0, 10)).unwanted
+        for wait_s in (0.01, 3600.0):
+            monkeypatch.setattr(bulk_service, "ACCEPT_WAIT_S", wait_s)
+            assert (await rig.pool.ask(download(0, 2))).download is None
 
     served(scenario)
 

@@ -13,7 +13,7 @@ from atoll.plan.simulator.specs import MS, LearnerSpec
 from atoll.protocol.messages import Leave, Refuse, SessionId, Timings
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.records import OutcomeLine, SessionEndLine, SlotLine
-from atoll.storage.site_tickets import REVOKED, VALID, SiteTicket, write_site_ticket
+from atoll.storage.site_tickets import DAMAGED, REVOKED, VALID, SiteTicket, read_site_tickets, write_site_ticket
 from atoll.syncer import ticket_watch
 from atoll.syncer.machine.events import CommitDone, MergeDone, SiteLockedOut, StageDone, StreamClosed
 from atoll.syncer.open_files import DescriptorReserve
@@ -120,3 +120,11 @@ def test_lock_out__at_any_moment_of_a_simulated_run__keeps_every_rule(shards: in
         later = [line for line in world.records(SlotLine) if line.now_ns > at_ns + 100 * MS]
         assert "a@lab" not in {each.id.session.name for line in later for each in line.merged}
         assert [sum(end.lost) for end in world.records(SessionEndLine) if "@" not in end.session.name] == [0, 0]
+
+
+def test_file_with_an_io_error__neither_locks_its_site_out_nor_hides_a_revocation(tmp_path: Path) -> None:
+    write_site_ticket(tmp_path, replace(TICKET, site="evil", state=REVOKED))
+    write_site_ticket(tmp_path, replace(TICKET, site="far", expires_s=1e18))
+    (tmp_path / "sites/lab.json").symlink_to("/proc/self/mem")
+    assert [each.state for each in read_site_tickets(tmp_path, 0, {"lab": TICKET})] == [REVOKED, DAMAGED, VALID]
+    assert read_site_tickets(tmp_path, 0)[-1].state == DAMAGED

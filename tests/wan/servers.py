@@ -53,5 +53,7 @@ def reverse_tunnel(client: Machine, server: Machine, folder: Path, host: str, po
     server.start(shutil.which("sshd"), "-D", "-f", folder / "sshd.conf", "-E", folder / "sshd.log")
     wait_for_port(server, 22)
     trust = ("-F", "none", "-i", key, "-o", "StrictHostKeyChecking=no", "-o", "UserKnownHostsFile=/dev/null")
-    client.start("ssh", "-qN", *trust, "-R", f"{host}:{port}:127.0.0.1:{port}", server.address)
+    client.start(
+        "ssh", "-qN", "-o", "ExitOnForwardFailure=yes", *trust, "-R", f"{host}:{port}:127.0.0.1:{port}", server.address
+    )
     wait_for_port(server, port)

@@ -46,6 +46,8 @@ class _Partial:
 
     staging: int
     size_bytes: int
+    attempt: int
+    """Stays the same after a broken connection, so that the syncer continues with the same version."""
     header: DownloadHeader | None = None
     digests: bytes = b""
     cover: ByteIntervals = field(default_factory=ByteIntervals)
@@ -169,8 +171,8 @@ class Downloads:
         """Return what an earlier attempt left, moved to this buffer. Other remains in this buffer are lost."""
         old = self._partials.pop(action.fragment, None)
         self.forget_partial(action.staging)
-        if not (old and old.header and old.header.version >= action.version and old.size_bytes == action.size_bytes):
-            return _Partial(action.staging, action.size_bytes)
+        if not (old and old.header and old.size_bytes == action.size_bytes):
+            return _Partial(action.staging, action.size_bytes, next(self._attempts))
         if old.staging != action.staging:
             target, source = (self._staging(action, staging) for staging in (action.staging, old.staging))
             target[0 : old.size_bytes] = source[0 : old.size_bytes]
@@ -184,7 +186,8 @@ class Downloads:
         if base is not None and len(base.data) != action.size_bytes:
             base = None
         held = NO_VERSION if base is None else base.version
-        first = DownloadPiece(action.fragment, action.version, 0, attempt=next(self._attempts), base=held)
+        version = action.version if progress.header is None else min(action.version, progress.header.version)
+        first = DownloadPiece(action.fragment, version, 0, attempt=progress.attempt, base=held)
         return _Incoming(first, progress, target, base, self._buffers.moved, requested)
 
     async def _receive(self, incoming: _Incoming, progress: _Partial) -> DownloadHeader:

@@ -26,7 +26,7 @@ from atoll.launcher.options import RunOptions, length_text
 from atoll.launcher.preflight import check_run_dir, claim_run, is_over, wait_for_last_syncer, where_to_listen
 from atoll.launcher.processes import Processes, forwarded
 from atoll.monitor.console_lines import count
-from atoll.protocol.channel import format_address, parse_address
+from atoll.protocol.channel import format_address, is_url, parse_address
 from atoll.protocol.config import LEARNERS_MAX, SHARDS_MAX, between, settings_of
 from atoll.protocol.ticket import JOIN, Ticket
 from atoll.storage.evaluations import read_evals
@@ -183,7 +183,7 @@ def start_run(options: Run, run_dir: Path, command: Sequence[str]) -> int:
         ticket = write_ticket(run_dir, str(owner_of(run_dir)), address, credentials)
         length = length_text(options.length())
         began = f"continues at slot {console.view.slots_closed}" if known else f"starts, {length}"
-        where = ticket.address + (f" (port {port} here)" if options.address else "")
+        where = ticket.address + (f" (port {port} here)" if options.address and not is_url(address) else "")
         console.show(f"run {run_dir} {began}: syncer at {where}, {count(options.learners, 'learner')}")
         words = ["python" if word == sys.executable else word for word in command]
         for line in how_to_join(run_dir, ticket, shlex.join(words), host, port):

@@ -55,7 +55,7 @@ def main(argv: Sequence[str]) -> int:
         raise RunError(f"the run in {run} is paused and has shards; continue it with its command, then stop it")
     if options.pause:
         pause(run)
-        print(f"the run in {run} is paused; the command that started it continues it")
+        print(f"the run in {run} is paused; the command that started it continues it, with --run {run}")
         return 0
     ask_to_stop(run)
     if running:

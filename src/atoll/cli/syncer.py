@@ -184,6 +184,9 @@ def access_of(options: RunOptions, run: Path, host: str, port: int) -> tuple[Cre
     given = given_address(options, run)
     address, forwarded = reachable_address(host, port, given), given is not None
     credentials = credentials_of(run, host, forwarded=forwarded)
+    last = read_listening(run)
+    if last is not None and last.address not in (None, given):
+        warn(f"existing tickets still lead to {last.address}; if that no longer works, send every site a new one")
     if forwarded and not credentials.token:
         raise ConfigError(f"address={address} needs a token; set ATOLL_TOKEN too, or unset {CERT} and {KEY}")
     if is_url(address):

@@ -272,9 +272,12 @@ class LocalRun:
 
     def _pause(self, code: int) -> int:
         """End the processes in order: learners upload their last work, then the syncer writes the model."""
-        self.show(
-            "pausing: learners upload their work, then the syncer writes the model; press Ctrl-C again to skip this"
-        )
+        if self.syncer is not None:
+            self.show(
+                "pausing: learners upload their work, then the syncer writes the model; press Ctrl-C again to skip this"
+            )
+        elif self.signals.count:
+            self.show("leaving: learners upload their work; press Ctrl-C again to skip this")
         for script in self.scripts:
             script.child.signal(signal.SIGTERM)
         self._wait([script.child for script in self.scripts], time.monotonic() + self.notice_s)

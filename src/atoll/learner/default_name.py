@@ -40,6 +40,6 @@ def hold_default_name() -> str:
 
 
 def release_name(name: str) -> None:
-    """Let another learner have this name. Does nothing if it was given by the user."""
-    if (holder := _held.pop(name, None)) is not None:
+    """Let another learner have this name, at any site. Does nothing if it was given by the user."""
+    if (holder := _held.pop(name.partition("@")[0], None)) is not None:
         holder.close()

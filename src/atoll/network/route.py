@@ -37,7 +37,7 @@ PROXY_REMEDIES = {
 PROXY_REMEDIES[407] = PROXY_REMEDIES[401]
 HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0"
 HTTP2_SETTINGS = b"\4"
-IS_IT_RUNNING = "check that the syncer is running and that its port is open (docs/NETWORKS.md)"
+IS_IT_RUNNING = "check that the syncer is running and that its port is open or forwarded (docs/NETWORKS.md)"
 
 
 class HopError(SyncerGoneError):
@@ -225,17 +225,22 @@ async def _upgrade(stream: TcpStream, url: str) -> WebStream:
     from websockets.asyncio.client import connect
     from websockets.exceptions import InvalidStatus, WebSocketException
 
-    remedy = "check that the syncer is running and that this URL forwards WebSocket to it (docs/NETWORKS.md)"
-    trust = _web_trust(os.environ.get("SSL_CERT_FILE")) if url.startswith("https") else None
+    remedy = "check that the syncer is running and that this URL leads to its WebSocket port (docs/NETWORKS.md)"
+    cert_file = os.environ.get("SSL_CERT_FILE")
+    trust = _web_trust(cert_file) if url.startswith("https") else None
     async with _hop("WebSocket", f"{url} did not open a connection", remedy):
         try:
             return WebStream(await connect(f"ws{url[4:]}", sock=stream.sock, ssl=trust, **WEBSOCKET_OPTIONS))
         except ssl.SSLCertVerificationError as error:
             problem = f"the web server's certificate at {url} is not trusted ({error.verify_message})"
-            raise HopError("TLS", f"{problem}; set SSL_CERT_FILE to its authority's certificate", final=True) from None
+            absent = f" ({cert_file} does not exist)" if cert_file and not os.path.exists(cert_file) else ""
+            remedy = f"set SSL_CERT_FILE to its authority's certificate{absent}"
+            raise HopError("TLS", f"{problem}; {remedy}", final=True) from None
         except ssl.SSLError:
             raise HopError("TLS", f"the server at {url} does not speak HTTPS; check the URL's port") from None
         except InvalidStatus as error:
+            if error.response.status_code in (200, 426):
+                remedy = "the web server must forward the Upgrade and Connection headers (docs/NETWORKS.md)"
             raise HopError("WebSocket", f"{url} answers with HTTP {error.response.status_code}; {remedy}") from None
         except (WebSocketException, ValueError):
             raise HopError("WebSocket", f"{url} redirects or does not speak WebSocket; {remedy}") from None

@@ -58,6 +58,8 @@ SERVER_OPTIONS: Options = (
     # Two syncers must not share a port: the second one would receive half of the learners.
     ("grpc.so_reuseport", 0),
     ("grpc.http2.max_ping_strikes", 0),
+    # Atoll needs one call per connection. A stranger who never reads the refusals could otherwise pile up thousands.
+    ("grpc.max_concurrent_streams", 4),
     # Idle connections occupy descriptors, so a peer must start HTTP/2, and then a call, within these times. Learners
     # always have a stream open on each connection.
     ("grpc.server_handshake_timeout_ms", 10_000),

@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import os
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated
@@ -21,6 +22,7 @@ from atoll.storage.run_directory import SITES_FOLDER
 
 SITES_MAX = 4096
 FILE_BYTES_MAX = 4096
+EXPIRES_MAX_S = 2**35
 VALID, REVOKED, EXPIRED, DAMAGED = "valid", "revoked", "expired", "damaged"
 
 
@@ -34,7 +36,7 @@ class SiteTicket:
     expires_s: float
     """Unix time; 0: never."""
     state: Word
-    """valid, revoked, expired, or damaged for a file that cannot be parsed."""
+    """valid, revoked, expired, or damaged for a file that cannot be read."""
 
     def at(self, now_s: float) -> SiteTicket:
         """Return the ticket with its state at this Unix time."""
@@ -53,24 +55,30 @@ def write_site_ticket(run_dir: Path, ticket: SiteTicket) -> None:
     sync_directory(run_dir)
 
 
-def read_site_ticket(run_dir: Path, site: str, now_s: float) -> SiteTicket | None:
-    """Return a site's ticket with its state at Unix time `now_s`, or None if it has none. Raises OSError."""
+def read_site_ticket(run_dir: Path, site: str, now_s: float, known: SiteTicket | None = None) -> SiteTicket | None:
+    """Return a site's ticket with its state at Unix time `now_s`, or None if it has none.
+
+    known: the ticket as last read. It stands in during an I/O error, which must not lock a site out.
+    """
+    damaged = SiteTicket(site, "", True, 0.0, DAMAGED)
     path = run_dir / SITES_FOLDER / f"{site}.json"
-    if not re.fullmatch(SITE_PATTERN, site) or not path.is_file():
-        return None
     try:
+        if not re.fullmatch(SITE_PATTERN, site) or not path.is_file():
+            return None
         with path.open("rb") as file:
             ticket = replace(msgspec.json.decode(file.read(FILE_BYTES_MAX), type=SiteTicket), site=site)
         checker(SiteTicket)(ticket, 0)
-    except (msgspec.DecodeError, WireError, RecursionError):
-        return SiteTicket(site, "", True, 0.0, DAMAGED)
-    return ticket.at(now_s)
+    except (msgspec.DecodeError, WireError, RecursionError, PermissionError):
+        return damaged
+    except OSError:
+        ticket = known or damaged
+    return ticket.at(now_s) if 0 <= ticket.expires_s <= EXPIRES_MAX_S else damaged
 
 
-def read_site_tickets(run_dir: Path, now_s: float) -> tuple[SiteTicket, ...]:
+def read_site_tickets(run_dir: Path, now_s: float, known: Mapping[str, SiteTicket] = {}) -> tuple[SiteTicket, ...]:
     """Return all tickets, sorted by site. Raises OSError, also if the run's directory is gone."""
     names = os.listdir(run_dir / SITES_FOLDER) if SITES_FOLDER in os.listdir(run_dir) else []
     sites = sorted(name.removesuffix(".json") for name in names if name.endswith(".json"))
-    tickets = [read_site_ticket(run_dir, site, now_s) for site in sites[:SITES_MAX]]
+    tickets = [read_site_ticket(run_dir, site, now_s, known.get(site)) for site in sites[:SITES_MAX]]
     run_dir.stat()  # if it was moved meanwhile, the files only seemed to be deleted
     return tuple(filter(None, tickets))

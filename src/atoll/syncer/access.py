@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
+from operator import countOf
 from typing import Any
 
 import grpc
@@ -23,7 +24,8 @@ OBSERVERS_CALLS = ("Observe", "Fetch", "Measure")
 LINGER_S = 60.0
 """Seconds for which a learner may transfer bytes after its control stream ended: it may notice that late."""
 LINGERING_MAX = 8192
-HANDLER_KINDS = ("unary_unary", "unary_stream", "stream_stream")
+OBSERVER_CALLS_MAX = 256
+"""Number of calls of one such method that a site may have open."""
 _caller_site: ContextVar[str] = ContextVar("caller_site", default=OWNER)
 
 
@@ -97,8 +99,7 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             self._on_unknown(site)
         if fault := self._fault(token, method):
             return self._refusing(method, grpc.StatusCode.PERMISSION_DENIED, fault)
-        kind = next(kind for kind in HANDLER_KINDS if getattr(handler, kind) is not None)
-        return getattr(grpc, f"{kind}_rpc_method_handler")(self._revocable(getattr(handler, kind), token, method))
+        return grpc.stream_stream_rpc_method_handler(self._revocable(handler, token, method))
 
     def _ticket_of(self, token: str) -> SiteTicket | None:
         ticket = self.tickets.get(site_of_token(token))
@@ -114,15 +115,17 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             return f"the ticket of site {ticket.site} is read-only; ask the run's owner for one that allows training"
         return ""
 
-    def _revocable(self, behavior: Callable[[Any, Any], Awaitable[Any]], token: str, method: str) -> Any:
-        async def serve(request: Any, context: Any) -> Any:
-            if fault := self._fault(token, method):  # a caller may delay its request until after a revocation
+    def _revocable(self, handler: Any, token: str, method: str) -> Any:
+        async def serve(requests: Any, context: Any) -> None:
+            if fault := self._fault(token, method):  # revoked since the call arrived
                 await context.abort(grpc.StatusCode.PERMISSION_DENIED, fault)
+            if method in OBSERVERS_CALLS and countOf(self._calls.values(), (token, method)) >= OBSERVER_CALLS_MAX:
+                await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "this site has too many calls open")
             _caller_site.set(site_of_token(token))
             async with open_call(context) as call:
                 self._calls[call] = token, method
                 try:
-                    return await behavior(request, context)
+                    await _run_as_stream(handler, requests, context)
                 finally:
                     del self._calls[call]
 
@@ -138,6 +141,17 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
 
         # All four kinds of calls look the same on the wire.
         return grpc.stream_stream_rpc_method_handler(refuse)
+
+
+async def _run_as_stream(handler: Any, requests: Any, context: Any) -> None:
+    """Run a handler of any kind. If gRPC itself waited for a single request, nothing could end the call meanwhile."""
+    if handler.stream_stream is not None:
+        await handler.stream_stream(requests, context)
+    elif (request := await context.read()) is not grpc.aio.EOF:
+        if handler.unary_stream is not None:
+            await handler.unary_stream(request, context)
+        else:
+            await context.write(await handler.unary_unary(request, context))
 
 
 def invalid_text(site: str, state: str) -> str:

@@ -51,7 +51,7 @@ class Gateway:
         connection: Any = lambda *args, **options: _Connection(self, *args, **options)  # noqa: E731
         return await serve(
             lambda websocket: splice(WebStream(websocket), lambda: open_tcp(local_host(self._host), self._port)),
-            self._host,
+            None if self._host == "::" else self._host,  # gRPC accepts IPv4 there too
             websocket_port(self._port),
             create_connection=connection,
             process_request=self._check,

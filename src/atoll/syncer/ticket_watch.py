@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -39,7 +38,7 @@ class TicketWatch:
 
         def read() -> tuple[SiteTicket, ...]:
             with reserve.lent():  # a site must not prevent its revocation by using up all descriptors
-                return read_site_tickets(self._run_dir, time.time())
+                return read_site_tickets(self._run_dir, time.time(), self._tickets)
 
         while True:
             await asyncio.sleep(POLL_S)
@@ -56,9 +55,10 @@ class TicketWatch:
     def look_up(self, site: str) -> None:
         """Read one site's ticket now, because it may have been added since the last poll."""
         self._lookups += 1
-        with contextlib.suppress(OSError):
-            if self._lookups <= LOOKUPS_MAX and (ticket := read_site_ticket(self._run_dir, site, time.time())):
-                self._apply(self._tickets | {site: ticket})
+        if self._lookups > LOOKUPS_MAX:
+            return
+        if ticket := read_site_ticket(self._run_dir, site, time.time(), self._tickets.get(site)):
+            self._apply(self._tickets | {site: ticket})
 
     def _apply(self, tickets: dict[str, SiteTicket]) -> None:
         if tickets == self._tickets:

@@ -70,8 +70,9 @@ class DownloadRequested:
 class DownloadEnded:
     """A download finished, or broke off (version None; it is retried).
 
-    The syncer serves its newest version, which may be newer than the requested one. slot, version and merged come from
-    its header. hash_ok False: the bytes do not match the header; the download is retried.
+    The syncer serves its newest version, which may be newer than the requested one; a resumed download completes its
+    older one. slot, version and merged come from the header. hash_ok False: the bytes do not match the header; the
+    download is retried.
     """
 
     fragment: int

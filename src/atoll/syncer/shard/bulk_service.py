@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any
@@ -18,6 +18,7 @@ from weakref import WeakValueDictionary
 
 import grpc
 
+from atoll.common.byte_intervals import ByteIntervals
 from atoll.common.thread_pool import ThreadPool
 from atoll.protocol import channel as wire_channel
 from atoll.protocol import int4
@@ -86,7 +87,7 @@ class _Pinned:
 
     attempt: int
     published: Published
-    left_bytes: int
+    sent: ByteIntervals
     expiry: asyncio.TimerHandle | None = None
 
 
@@ -126,8 +127,8 @@ class BulkService:
         self._publishings: WeakValueDictionary[int, asyncio.Event] = WeakValueDictionary()
         """Events of fragments for whose next version a download waits."""
         self._pinned: dict[tuple[SessionId, int], _Pinned] = {}
-        self._unannounced: dict[SessionId, tuple[ContributionId, int]] = {}
-        """Newest upload whose Accept never came, so that its further pieces do not wait again."""
+        self._timed_out: dict[SessionId, Hashable] = {}
+        """Newest transfer whose Accept or version never came, so that its further pieces do not wait again."""
         self._progress_ns: dict[SessionId, int] = {}
         self._streams: dict[SessionId, list[OpenCall]] = {}
         """Open streams, oldest first."""
@@ -196,16 +197,20 @@ class BulkService:
         if published_event is not None:
             published_event.set()
 
-    async def _served(self, fragment: int, version: Version) -> Published | None:
-        """Return this version or a newer one, or None.
+    async def _served(self, session: SessionId, piece: DownloadPiece) -> Published | None:
+        """Return the requested version or a newer one, or None.
 
         A learner may be notified of a version before a shard in another process has loaded it, so the call waits a
         little.
         """
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(ACCEPT_WAIT_S):
-                while fragment not in self._published or self._published[fragment].version < version:
-                    await self._publishings.setdefault(fragment, asyncio.Event()).wait()
+        fragment, version = piece.fragment, piece.version
+        if self._timed_out.get(session) != (fragment, piece.attempt):
+            try:
+                async with asyncio.timeout(ACCEPT_WAIT_S):
+                    while fragment not in self._published or self._published[fragment].version < version:
+                        await self._publishings.setdefault(fragment, asyncio.Event()).wait()
+            except TimeoutError:
+                self._timed_out[session] = fragment, piece.attempt
         found = self._published.get(fragment)
         return None if found is None or found.version < version else found
 
@@ -253,7 +258,7 @@ class BulkService:
             own.remove(call)
             if not own:
                 del self._streams[session]
-                self._unannounced.pop(session, None)
+                self._timed_out.pop(session, None)
 
     async def _handle(self, session: SessionId, data: bytes) -> bytes:
         if len(data) > wire_channel.BULK_BYTES_MAX:
@@ -318,13 +323,13 @@ class BulkService:
 
     async def _expected(self, key: ContributionId, admission: int) -> Arrival | None:
         """Return the admitted contribution, waiting a little for its Accept. None if it is unwanted or held."""
-        if not self._is_decided(key, admission) and self._unannounced.get(key.session) != (key, admission):
+        if not self._is_decided(key, admission) and self._timed_out.get(key.session) != (key, admission):
             try:
                 async with asyncio.timeout(ACCEPT_WAIT_S):
                     while not self._is_decided(key, admission):
                         await self._arrivals.setdefault(key, asyncio.Event()).wait()
             except TimeoutError:
-                self._unannounced[key.session] = key, admission
+                self._timed_out[key.session] = key, admission
         return self._incoming.get(key)
 
     async def _throttle(self, session: SessionId, size_bytes: int) -> None:
@@ -346,7 +351,7 @@ class BulkService:
 
     async def _download(self, session: SessionId, piece: DownloadPiece) -> bytes:
         """Return the answer with a piece. It is encoded in a thread if reading may have to wait for the disk."""
-        newest = await self._served(piece.fragment, piece.version)
+        newest = await self._served(session, piece)
         if newest is None:
             return self._answer()
         published = self._pin(session, piece, newest)
@@ -375,9 +380,9 @@ class BulkService:
         if pinned is not None and pinned.expiry is not None:
             pinned.expiry.cancel()
         if pinned is None or pinned.attempt != piece.attempt or pinned.published.version < piece.version:
-            pinned = _Pinned(piece.attempt, newest, len(newest.data))
-        pinned.left_bytes -= piece.size_bytes
-        if pinned.left_bytes > 0:
+            pinned = _Pinned(piece.attempt, newest, ByteIntervals())
+        pinned.sent.add(piece.start, piece.start + max(1, piece.size_bytes))
+        if pinned.sent.prefix < len(pinned.published.data) and len(pinned.sent) < INTERVALS_MAX:
             pinned.expiry = asyncio.get_running_loop().call_later(STALL_S, self._pinned.pop, key)
             self._pinned[key] = pinned
         return pinned.published
