@@ -60,10 +60,10 @@ def test_sides_that_differ__say_so(start, tmp_path, monkeypatch: pytest.MonkeyPa
     """Where it is sure, at once, as with a wrong token; a port that hangs up may be that of a syncer that starts."""
     secret = start("syncer", paths_of("run"), settings=SETTINGS).expect("listening")["port"]
     clear = start("syncer", run_dir=str(tmp_path / "clear"), settings=SETTINGS).expect("listening")["port"]
-    assert "if it is a syncer with TLS, join with its ticket, ATOLL_JOIN" in join_error(f"127.0.0.1:{secret}", 3.0)
+    assert "if it uses TLS, set ATOLL_JOIN to its ticket" in join_error(f"127.0.0.1:{secret}", 3.0)
     monkeypatch.setenv(CERT, paths_of("other")[CERT])
     for port, words in (
-        (secret, "its certificate is not the one in the join ticket or ATOLL_TLS_CERT (self"),
+        (secret, "certificate does not match the join ticket or ATOLL_TLS_CERT (self"),
         (clear, "has no TLS; check the port, or set ATOLL_TLS_CERT"),
     ):
         assert words in join_error(f"127.0.0.1:{port}", 10 * 60.0)

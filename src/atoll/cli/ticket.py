@@ -111,7 +111,9 @@ def add(options: Add) -> None:
         raise RunError(f"the run already has {SITES_MAX} sites, its limit; reuse the name of a revoked one")
     token = site_token(site, new_token())
     write_site_ticket(run, SiteTicket(site, digest_of(token), options.read_only, expires_s, VALID))
-    print(f"send this ticket privately to site {site}, which sets {JOIN} to it:", file=sys.stderr, flush=True)
+    print(
+        f"send this ticket to {site} privately; on each machine there, set {JOIN} to it:", file=sys.stderr, flush=True
+    )
     print(replace(first, token=token))
 
 

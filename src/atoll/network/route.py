@@ -32,7 +32,7 @@ HEAD_START_S = 2.0
 PROXY_REPLY_BYTES_MAX = 16_384
 PROXY_REMEDIES = {
     401: "put the right user and password into https_proxy, as in http://USER:PASSWORD@HOST:PORT",
-    403: "it may allow only port 443: give the syncer an --address on that port (docs/NETWORKS.md)",
+    403: "the proxy might allow only port 443; put the syncer behind a web server (docs/NETWORKS.md)",
 }
 PROXY_REMEDIES[407] = PROXY_REMEDIES[401]
 HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0"
@@ -267,8 +267,8 @@ async def _check_certificate(stream: Stream, tls: Tls) -> None:
             if not incoming.write(await stream.read()):
                 raise ConnectionResetError from None
         except ssl.SSLCertVerificationError as error:
-            problem = f"its certificate is not the one in the join ticket or {CERT} ({error.verify_message})"
-            remedy = "another run uses this port now, or a proxy inspects TLS (docs/NETWORKS.md)"
+            problem = f"the server's certificate does not match the join ticket or {CERT} ({error.verify_message})"
+            remedy = "check whether another run uses this port, or a proxy inspects TLS (docs/NETWORKS.md)"
             raise HopError("TLS", f"{problem}; {remedy}", final=True) from None
         except ssl.SSLError:
             remedy = f"check the port, or set {CERT} and {KEY} for the syncer too"
@@ -282,4 +282,4 @@ async def _check_plain(stream: Stream) -> None:
         while len(reply) < 4 and (data := await stream.read()):
             reply += data
     if reply[3:4] != HTTP2_SETTINGS:
-        raise HopError("TLS", "the server there hangs up; if it is a syncer with TLS, join with its ticket, ATOLL_JOIN")
+        raise HopError("TLS", "the server rejects a plain connection; if it uses TLS, set ATOLL_JOIN to its ticket")
