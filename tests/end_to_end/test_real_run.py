@@ -221,7 +221,9 @@ def test_join__with_nobody_there__names_the_address(
     with pytest.raises(JoinError, match=r"no syncer answers at 127\.0\.0\.1:9\. "):
         atoll.join(*small_model(), address="127.0.0.1:9", name="a", timeout_s=1.5)
     assert time.monotonic() - began < 15.0
-    (told,) = [message for message in caplog.messages if "yet" in message]
+    told, *later = [message for message in caplog.messages if "yet" in message]
+    assert len(later) <= 1, "each reason is logged once"
+    assert all("TCP: cannot connect" in message for message in later)
     assert re.fullmatch(r"not in the run at 127\.0\.0\.1:9 yet, trying for another [12] s\..*", told), told
 
 

@@ -41,7 +41,6 @@ LINKS = {
     "region": Link(70, 1000, 1000, 1e-5),
     "ocean": Link(160, 1000, 1000, 1e-4),
     "region-300": Link(70, 300, 300, 1e-5),  # slow enough that two cores are not the limit
-    "ocean-300": Link(160, 300, 300, 1e-4),
     "home": Link(40, 20, 100, 1e-4, 200),
     "bloated": Link(40, 20, 100, 0.0, 2000),
     "thin": Link(40, 0.7, 3.5, 1e-4, 200),  # for 0.8M parameters what "home" is for 23M

@@ -228,6 +228,7 @@ class BulkService:
                     await context.write(self._answer())
                     while (data := await context.read()) is not grpc.aio.EOF and session in self.sessions:
                         await context.write(await self._handle(session, data))
+                        del data  # or every idle stream would keep its last piece
 
     async def _admit(self, opening: OpenTransfer, context: Any) -> SessionId:
         session = opening.session
