@@ -60,6 +60,8 @@ from atoll.tensors.ranges import grids
 TOKENS = 100
 """Per step."""
 BEAT_S, ASK_S = 0.4, 0.05
+CLOSING_S = 0.2
+"""Time for gRPC to report the end of the pools' streams, which it cannot do once the loop is closed."""
 
 
 class Player:
@@ -263,6 +265,9 @@ def play(address: str, names: list[str], layout: Layout, slots: int) -> list[Pla
 
     async def together() -> None:
         await asyncio.gather(*(player.play(slots) for player in players))
+        for task in asyncio.all_tasks() - {asyncio.current_task()}:
+            task.cancel()
+        await asyncio.sleep(CLOSING_S)
 
     asyncio.run(together())
     return players
