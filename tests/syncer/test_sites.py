@@ -128,3 +128,12 @@ def test_file_with_an_io_error__neither_locks_its_site_out_nor_hides_a_revocatio
     (tmp_path / "sites/lab.json").symlink_to("/proc/self/mem")
     assert [each.state for each in read_site_tickets(tmp_path, 0, {"lab": TICKET})] == [REVOKED, DAMAGED, VALID]
     assert read_site_tickets(tmp_path, 0)[-1].state == DAMAGED
+
+
+def test_file_with_any_byte_damaged__does_not_crash_the_reader(tmp_path: Path) -> None:
+    write_site_ticket(tmp_path, TICKET)
+    file = tmp_path / "sites/lab.json"
+    whole = file.read_bytes()
+    for index in range(len(whole)):
+        file.write_bytes(whole[:index] + b"\xff" + whole[index + 1 :])
+        assert [each.state for each in read_site_tickets(tmp_path, 0)] == [DAMAGED]
