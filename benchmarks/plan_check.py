@@ -106,7 +106,7 @@ def predict(name: str) -> dict[str, float]:
     link = even_bytes_per_s(size, STEP_S) * case["share"] if case["share"] else 0.0
     learner = Learner(site="here", step_s=STEP_S, tokens=tokens, rate=link, delay_s=0.0005)
     exchange = Exchange(
-        interval=INTERVAL, fragments=FRAGMENTS, overlap=2, quorum=0, codec="none", fragment_bytes=size,
+        interval=INTERVAL, fragments=FRAGMENTS, overlap=2, quorum=0, bits=0, fragment_bytes=size,
         merge_s=size / SYNCER_SPEED, write_s=4 * size / DISK, syncer_rate=0.0,
     )  # fmt: skip
     found = simulate([learner] * case["learners"], exchange)

@@ -235,8 +235,8 @@ class _Transfer:
     def __init__(self, request: Callable[[int, int], Request]) -> None:
         self._request, self.answer, self.moved_bytes = request, Answer(), 0
 
-    async def request(self, start: int, stop: int) -> tuple[Request, int]:
-        return self._request(start, stop), stop
+    async def request(self, start: int, stop: int) -> Request:
+        return self._request(start, stop)
 
     def requested(self) -> None:
         """Do nothing: a player waits for the answers."""

@@ -2,7 +2,7 @@
 
     python benchmarks/speedup.py                                   the table, and docs/speedup.png
     python benchmarks/speedup.py --recipes gpt --fleets 16 --seeds 1
-    python benchmarks/speedup.py --recipes gpt --fleets thin --settings codec=int4
+    python benchmarks/speedup.py --recipes gpt --fleets 4 --settings bits=1
 
 Speedup is how many times longer the strongest machine would have to train by itself, without Atoll, to reach the same
 held-out loss. Every solo length has its own complete schedule and its own tuned learning rate. All fleets use the best

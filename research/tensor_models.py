@@ -9,9 +9,10 @@ from torch import Tensor, nn
 
 from atoll.learner.model_fragments import ModelFragments
 from atoll.protocol.config import RunConfig
-from atoll.protocol.int4 import coarsen
 from atoll.protocol.messages import Announce
+from atoll.protocol.quantized import encode_range
 from atoll.syncer.machine.events import OuterRates
+from atoll.tensors.bits import PLAIN
 from atoll.tensors.codec import decode, encode
 from atoll.tensors.layout import Layout
 from atoll.tensors.merge_weights import normalised
@@ -37,14 +38,41 @@ class Heap:
         return memoryview(self._staging)[:size_bytes]
 
 
+class Wire:
+    """Quantizes payloads with the real codec, and counts their bytes."""
+
+    def __init__(self, layout: Layout) -> None:
+        self._layout = layout
+        self.sent_bytes = self.sent_values = 0
+
+    def send(self, fragment: int, payload: memoryview, base: memoryview | None, bits: int) -> None:
+        """Replace `payload` with what its receiver gets."""
+        grid = Grid(self._layout.fragments[fragment], "bf16")
+        self.sent_values += self._layout.fragment_sizes[fragment]
+        if bits == PLAIN:
+            self.sent_bytes += len(payload)
+            return
+        for index, found in enumerate(grid.ranges):
+            at = grid.bytes_of(index)
+            coded = encode_range(payload[at], None if base is None else base[at], found, bits)
+            assert coded is not None, "the training diverged"
+            code, payload[at] = coded
+            self.sent_bytes += len(code)
+
+    @property
+    def bits(self) -> float:
+        """Mean bits per parameter so far."""
+        return round(8 * self.sent_bytes / max(1, self.sent_values), 2)
+
+
 class ModelBody(ABC):
     """One learner's model (plan.simulator.fake_models.SimulatedModel), with a real learner's fragments. What a step
     does is the subclass's."""
 
-    def __init__(self, model: nn.Module, layout: Layout, payload: str, codec: str = "none") -> None:
+    def __init__(self, model: nn.Module, layout: Layout, payload: str) -> None:
         self.model = model
         self._layout = layout
-        self._codec = codec
+        self.wire = Wire(layout)
         self._heap = Heap(layout, payload)
         self._fragments = ModelFragments(model, layout, payload, self._heap)
 
@@ -66,10 +94,7 @@ class ModelBody(ABC):
     def capture(self, announce: Announce) -> Tensor:
         """theta - A of a fragment, encoded."""
         self._fragments.capture(announce.fragment)
-        if self._codec == "int4":
-            grid = Grid(self._layout.fragments[announce.fragment], "bf16")
-            for index in range(len(grid)):
-                coarsen(self._heap.upload(announce.fragment), grid, index)
+        self.wire.send(announce.fragment, self._heap.upload(announce.fragment), None, announce.bits)
         return self._uploaded(announce.fragment)
 
     def capture_seed(self, *, anchors: bool) -> list[Tensor]:
@@ -107,10 +132,13 @@ class TensorMerger:
         self._layout = layout
         self.theta: dict[int, Tensor] = {}
         self._momentum: dict[int, Tensor] = {}
+        self._shadows: dict[int, Tensor] = {}
+        self.wire = Wire(layout)
+        """Counts the quantized updates."""
 
     def seed(self, fragment: int, payload: Tensor) -> None:
         """Version 0 of a fragment."""
-        self.theta[fragment] = self._decode(payload, fragment)
+        self.theta[fragment], self._shadows[fragment] = self._decode(payload, fragment), payload
         self._momentum[fragment] = torch.zeros_like(self.theta[fragment])
 
     def _decode(self, data: Tensor, fragment: int) -> Tensor:
@@ -120,7 +148,7 @@ class TensorMerger:
         parameters = decode(data[:cut], self._config.payload, whole.parameters.size)
         return torch.cat([parameters, data[cut:].clone().view(torch.float32)])
 
-    def merge(self, fragment: int, payloads: list[Tensor], weights: list[float], rates: OuterRates) -> None:
+    def merge(self, fragment: int, payloads: list[Tensor], weights: list[float], rates: OuterRates, bits: int) -> None:
         """Merge the parameters and take the outer step; average the buffers."""
         parameters = self._layout.fragments[fragment].parameters
         size, sent = parameters.size, [self._decode(payload, fragment) for payload in payloads]
@@ -132,8 +160,11 @@ class TensorMerger:
             self.theta[fragment][:size], self._momentum[fragment][:size], delta, lr=rates.lr, mu=rates.momentum
         )
         self.theta[fragment] = torch.cat([theta, average([each[size:] for each in sent], normalised(weights))])
+        update = torch.cat([encode(theta, self._config.payload), self.theta[fragment][size:].view(torch.uint8)])
+        if bits != PLAIN:
+            self.wire.send(fragment, update.numpy().data, self._shadows[fragment].numpy().data, bits)
+        self._shadows[fragment] = update
 
     def published(self, fragment: int) -> Tensor:
         """Return the payload of the newest version."""
-        theta, size = self.theta[fragment], self._layout.fragments[fragment].parameters.size
-        return torch.cat([encode(theta[:size], self._config.payload), theta[size:].view(torch.uint8)])
+        return self._shadows[fragment]

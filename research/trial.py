@@ -6,8 +6,9 @@ steps. `data_parallel` is the baseline without Atoll; with one machine, it is th
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from statistics import fmean
 from typing import Any
 
@@ -17,7 +18,7 @@ from torch import nn
 
 from atoll.plan.simulator.specs import MS, LearnerSpec, S
 from atoll.plan.simulator.world import World
-from atoll.protocol.config import INTERVAL
+from atoll.protocol.config import INTERVAL, STRETCH_MAX
 from atoll.protocol.messages import SessionId
 from atoll.storage.records import SessionEndLine, SlotLine
 from atoll.tensors.layout import Layout, fragments_of, make_layout
@@ -76,6 +77,8 @@ class Outcome:
     """Time until the last merge, in steps of a machine of speed 1."""
     curve: list[float]
     """Training loss of the first machine, averaged over equal parts of its steps."""
+    bits: list[float] = field(default_factory=list)
+    """Coded bits per parameter: of the last machine's uploads, and of quantized updates (0: there were none)."""
 
 
 class Trainee:
@@ -114,7 +117,7 @@ class TraineeBody(ModelBody):
 
     def __init__(self, trial: Trial, task: Task, world: World, session: SessionId) -> None:
         self.trainee = Trainee(trial, task)
-        super().__init__(self.trainee.model, world.layout, world.config.payload, world.config.codec)
+        super().__init__(self.trainee.model, world.layout, world.config.payload)
         restarts = sum(earlier.session.name == session.name for earlier in world.sessions)
         self._reader = Reader(trial, task, int(session.name[1:]), restarts)
         self._world, self._session, self._row_tokens = world, session, task.row_tokens
@@ -128,7 +131,10 @@ def decoupled(trial: Trial, task: Task, disturb: Callable[[World], None] = lambd
     """Train with Atoll. disturb: schedules faults in the world before it runs."""
     tensors = specs_of(task.build(trial.seed))
     settings = {"fragments": fragments_of(tensors, trial.settings.get("interval", INTERVAL)), **trial.settings}
+    if "interval" not in settings and "mode" not in settings:
+        settings["stretch_max"] = STRETCH_MAX
     layout = make_layout(tensors, settings["fragments"])
+    merger = functools.cache(lambda world: TensorMerger(world.config, layout))
     bodies: dict[SessionId, TraineeBody] = {}
     world = World(
         seed=trial.seed,
@@ -136,7 +142,7 @@ def decoupled(trial: Trial, task: Task, disturb: Callable[[World], None] = lambd
         steps=trial.steps,
         layout=layout,
         make_body=lambda world, session: bodies.setdefault(session, TraineeBody(trial, task, world, session)),
-        make_merger=lambda world: TensorMerger(world.config, world.layout),
+        make_merger=merger,
         **settings,
     )
     disturb(world)
@@ -144,7 +150,8 @@ def decoupled(trial: Trial, task: Task, disturb: Callable[[World], None] = lambd
     finished = next(x.session for x in world.sessions if x.core.ended is not None and x.core.ended.kind == "finished")
     tokens = sum(line.tokens for line in world.records(SessionEndLine))
     time = world.records(SlotLine)[-1].now_ns / STEP_NS
-    return _outcome(trial, task, bodies[finished].model, bodies[min(bodies)].trainee.losses, tokens, time)
+    outcome = _outcome(trial, task, bodies[finished].model, bodies[min(bodies)].trainee.losses, tokens, time)
+    return replace(outcome, bits=[bodies[max(bodies)].wire.bits, merger(world).wire.bits])
 
 
 def _spec(index: int, machine: Machine, task: Task, layout: Layout) -> LearnerSpec:

@@ -15,6 +15,7 @@ from blake3 import blake3
 from safetensors import SafetensorError, safe_open
 
 BLOCK, RANGE, CANCELLED = 65536, 1048576, 2.0**-20
+SPACINGS = {4: 0.25, 3: 0.5, 2: 0.95}
 
 
 class Differs(Exception): ...
@@ -43,6 +44,7 @@ def whole(paths, key, trained, size):
     for path in paths:
         tensors, meta = read_tensors(path)
         head = json.loads(meta.get(key, "{}"))
+        tensors.pop("shadow", None)  # its hash is checked with each merge
         for name, tensor in tensors.items():
             low, high = {"sent": (0, trained), "buffers": (trained, size)}.get(name, (0, size))
             into, at = found.setdefault(name, torch.zeros(high - low, dtype=tensor.dtype)), 0
@@ -77,19 +79,39 @@ def digest(parts, ends):
     return blake3(found).digest(length=16).hex()
 
 
-def share_digest(tensor, spans, ends):
-    """Of the values that one shard has: whole ranges, end to end."""
-    own, at = [], 0
+def share_digest(tensor, spans, ends, narrow=0):
+    """Of the values that one shard has: whole ranges, end to end. The first `narrow` values count as bf16."""
+    own, at, cut = [], 0, sum(max(0, min(b, narrow) - a) for a, b in spans)
     for a, b in spans:
         own, at = own + [at + end - a for end in ends if a < end <= b], at + b - a
-    return digest([torch.cat([tensor[a:b] for a, b in spans])], own)
+    return payload_digest(torch.cat([tensor[a:b] for a, b in spans]), cut, torch.bfloat16, own)
 
 
-def norm(x):
+def squares(x):
     blocks = torch.nn.functional.pad(x.double() * x.double(), (0, -len(x) % BLOCK)).view(-1, BLOCK)
     while (half := blocks.shape[1] // 2) > 0:
         blocks = blocks[:, :half] + blocks[:, half:]
-    return math.sqrt(add(blocks[:, 0].tolist()))
+    return add(blocks[:, 0].tolist())
+
+
+def norm(x):
+    return math.sqrt(squares(x))
+
+
+def follow(shadow, theta, layout, trained, bits):
+    """The values that learners hold after an update, before their rounding to the payload's format (section 10)."""
+    new, start = theta.clone(), 0
+    for _, size, _ in layout if bits != 16 else ():
+        quantized = size if size % RANGE >= 1024 else size - size % RANGE
+        for first in range(start, min(start + quantized, trained), BLOCK):
+            at = slice(first, min(first + BLOCK, start + size))
+            old = shadow[at].bfloat16().float()
+            x = theta[at].bfloat16().float() - old
+            step = max(SPACINGS[bits] * math.sqrt(squares(x) / len(x)), x.abs().max().item() / 127, 2.0**-100)
+            q, fine = ((x * torch.tensor(1 / step) * parts).round().long() for parts in (1, 64))
+            new[at] = old + q.float() * torch.tensor(step * (int(q @ fine) / (64 * int(q @ q) or 1)))
+        start += size
+    return new
 
 
 def add(floats):
@@ -155,7 +177,7 @@ class Run:
         head, self.lines = read_tape(self.dir / "tape")
         must([x["i"] for x in self.lines] == list(range(len(self.lines))), "lines of the tape are missing")
         self.run, self.set = self.lines[0], self.lines[0]["settings"]
-        must(self.run["kind"] == "runline" and head["schema"] == 4, "the tape does not begin a run, in schema 4")
+        must(self.run["kind"] == "runline" and head["schema"] == 5, "the tape does not begin a run, in schema 5")
         self.P, self.s = self.set["fragments"], self.set["interval"] // self.set["fragments"]
         self.trained = self.run["fragment_sizes"]
         self.cuts = [cuts([n for _, n, _ in rows], t) for rows, t in zip(self.run["layout"], self.trained)]
@@ -268,16 +290,17 @@ def redo_merges(run):
             must(tuple(line["version"]) > max(version), "values that a learner uploaded are an older version")
             version, newest = [tuple(line["version"])] * run.P, [*line["staged"]]
             theta, momentum = read_seed(run, kept, line, payload)
-            states = [{version[0]: pair} for pair in zip(theta, momentum)]  # the newest two, which a disk holds
+            shadow = [*theta]
+            states = [{version[0]: each} for each in zip(theta, momentum, shadow)]  # the newest two, which a disk holds
             continue
         p = line["fragment"]
         if line["kind"] == "restoredline":
             must(tuple(line["version"]) > version[p], f"fragment {p} is restored to an older version")
             if tuple(line["source"]) not in states[p]:
                 raise OSError(f"fragment {p} was restored from version {line['source']}, whose line is lost")
-            theta[p], momentum[p] = states[p][tuple(line["source"])]
+            theta[p], momentum[p], shadow[p] = states[p][tuple(line["source"])]
             version[p], newest[p] = tuple(line["version"]), line["staged"]
-            states[p] = {version[p]: (theta[p], momentum[p])}
+            states[p] = {version[p]: (theta[p], momentum[p], shadow[p])}
             continue
         slot = line["slot"]
         must(p == slot % run.P and slot > slot_of[p], f"slot {slot} is out of order")
@@ -303,11 +326,14 @@ def redo_merges(run):
         theta[p], momentum[p] = torch.cat((stepped, buffers)), torch.cat((buf, old[n:]))
         ends, both = run.cuts[p], {"theta": theta[p], "momentum": momentum[p]}
         redone = [{name: share_digest(each, own, ends) for name, each in both.items()} for own in spans[p]]
-        redone = redone, payload_digest(theta[p], n, torch.float32 if line["exact"] else payload, ends)
+        shadow[p] = follow(shadow[p], theta[p], layout, n, line["bits"])
+        for hashes, own in zip(redone, spans[p]) if line["bits"] != 16 else ():
+            hashes["shadow"] = share_digest(shadow[p], own, ends, n)
+        redone = redone, payload_digest(shadow[p], n, torch.float32 if line["exact"] else payload, ends)
         told = ([hashes for _, hashes in line["staged"]], line["update_hash"])
         must(redone == told, f"slot {slot} fragment {p}: the merge gives {redone}, the tape says {told}")
         newest[p], made = line["staged"], made + 1
-        states[p] = dict([*states[p].items()][-1:]) | {version[p]: (theta[p], momentum[p])}
+        states[p] = dict([*states[p].items()][-1:]) | {version[p]: (theta[p], momentum[p], shadow[p])}
     outcomes = [(*x["id"][0], x["id"][2]) for x in run.kind("outcomeline")]
     must(len(seen) + len(outcomes) == len(seen.union(outcomes)), "a contribution has two outcomes")
     check_model(run, theta, version, newest, spans)
@@ -337,8 +363,11 @@ def check_input(run, kept, slot, p, m, base_n, payload, seen):
 def check_model(run, theta, version, newest, spans):
     tensors, _ = read_tensors(run.dir / "model/model.safetensors")
     manifest = json.loads((run.dir / "model/manifest.json").read_text())
-    floats = sum(tensor.is_floating_point() for tensor in tensors.values())
-    must(floats == sum(map(len, run.run["layout"])), "model/ has other tensors than the layout")
+    floats = sum(tensor.numel() for tensor in tensors.values() if tensor.is_floating_point())
+    must(floats == sum(ends[-1] for ends in run.cuts), "model/ has other tensors than the layout")
+    for label in {name for rows in run.run["layout"] for name, _, _ in rows} - tensors.keys():
+        name, rows = label.rsplit("[", 1)
+        tensors[label] = tensors[name][slice(*map(int, rows[:-1].split(":")))]
     for p, rows in enumerate(run.run["layout"]):
         flat, ends = torch.cat([tensors[name].reshape(-1) for name, _, _ in rows]), run.cuts[p]
         told, row = digest([theta[p]], ends), manifest["fragments"][p]
@@ -347,19 +376,25 @@ def check_model(run, theta, version, newest, spans):
         held, _ = whole([run.dir / "staged" / name for name, _ in newest[p]], "staged", run.trained[p], ends[-1])
         for own, (name, hashes) in zip(spans[p], newest[p]):
             found = {name: share_digest(tensor, own, ends) for name, tensor in held.items()}
-            must(found == hashes and digest([held["theta"]], ends) == told, f"{name} is not the final one")
+            must(
+                found.items() <= hashes.items() and digest([held["theta"]], ends) == told,
+                f"{name} is not the final one",
+            )
 
 
 def check_pace(run):
     """Clocks from reports, quorums from clocks, waits from the tape (R2, R3, R5)."""
     conf, locked = run.set, run.set["mode"] != "decoupled"
     clock, steps, state, back, reached, quorum = {}, {}, {}, {}, 0, {}
-    lead_batch, tuned, progress = 0.0, dict(conf), 0.0
+    lead_batch, tuned, progress, factor, covered = 0.0, dict(conf), 0.0, 1, 0
     for x in run.lines:
         session, ready = tuple(x.get("session", ())), [k for k, v in state.items() if v == "ready"]
         received = [session] if x.get("before") == "away" else list(clock) if x["kind"] == "clockjumpline" else []
         back |= dict.fromkeys(received, x.get("now_ns", 0) + conf["heartbeat_interval_ns"])
-        if x["kind"] == "resumedline":
+        stretch = min(factor, conf["steps"] // run.s - covered) if conf["steps"] and progress < 1 else factor
+        if x["kind"] == "trafficline":
+            factor = x["stretch"]
+        elif x["kind"] == "resumedline":
             clock, back = dict.fromkeys(clock, reached * run.s), {}
         elif x["kind"] == "grantline":
             clock[session], steps[session] = reached * run.s, 0
@@ -373,7 +408,7 @@ def check_pace(run):
         elif x["kind"] == "reportline":
             own, batch = x["steps"] and x["tokens"] / x["steps"], tuned["batch_tokens"] or lead_batch
             stride = min(1000, math.ceil(batch / own)) if own and batch >= 1.5 * own and not tuned["quorum"] else 1
-            new, steps[session] = x["steps"] // stride - steps[session] // stride, x["steps"]
+            new, steps[session] = x["steps"] // stride // stretch - steps[session] // stride // stretch, x["steps"]
             low, high = reached * run.s, (reached + 1) * run.s
             clock[session] = low if session in back else min(max(clock[session] + new, low), high)
             must(new >= 0 and x["clock"] == clock[session], f"line {x['i']}: clock {x['clock']}, not {clock[session]}")
@@ -383,7 +418,9 @@ def check_pace(run):
             needed = len(ready) if locked else max(1, min(conf["quorum"] or (len(ready) + 1) // 2, len(ready)))
             if not (locked or conf["quorum"]):  # learners that are behind do not count
                 needed = min(needed, x["needed"])
-            by_steps = x["slot"] * run.s / conf["steps"] if conf["steps"] else x["progress"]
+            must(x["stretch"] == stretch <= conf["stretch_max"], f"length of slot {x['slot']}")
+            covered += stretch
+            by_steps = covered * run.s / conf["steps"] if conf["steps"] else x["progress"]
             must(progress < 1 and progress <= x["progress"] == by_steps, f"progress of slot {x['slot']}")
             progress = x["progress"]
             needed *= x["needed"] > 0  # 0: the run pauses
@@ -445,7 +482,7 @@ def recount(run):
     out |= {"mode": run.set["mode"], "seed": run.set["seed"], "expected_learners": run.set["learners"]}
     out["learners"] = len({name for name, _ in run.ends})
     out["slots"] = max((x["slot"] for x in run.kind("closedline") if x["slot"] <= run.last), default=0)
-    out["steps"], out["work_ratio"] = out["slots"] * run.s, None
+    out["steps"], out["work_ratio"] = sum(x["stretch"] for x in run.kind("quorumline")) * run.s, None
     out["token_fragments"] = {f: sum(row) for f, row in ledgers.items()}
     out["tokens"] = {f: sum(z * n for z, n in zip(sizes, row)) / sum(sizes) for f, row in ledgers.items()}
     out["yield"] = sum(ledgers["merged"]) / sum(ledgers["computed"])

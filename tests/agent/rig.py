@@ -18,6 +18,7 @@ from atoll.network.pool import ConnectionPool
 from atoll.protocol.bulk_messages import OpenTransfer
 from atoll.protocol.channel import CONTROL_OPTIONS
 from atoll.protocol.codec import encode
+from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import ContributionId, SessionId, Version
 from atoll.protocol.ticket import Access
 from atoll.syncer.shard.arrivals import Arrival, InspectedRange
@@ -37,18 +38,20 @@ SESSION = SessionId("a", 1)
 class Rig:
     """Also stands in for the agent's shared memory: `data` is both the upload and the staging buffer."""
 
-    def __init__(self, threads: ThreadPool, connections: int, codec: str) -> None:
+    def __init__(self, threads: ThreadPool, connections: int) -> None:
         self.complete: list[tuple[Arrival, Sequence[InspectedRange]]] = []
         self.service = BulkService("r", threads, lambda *found: self.complete.append(found), lambda session: None)
         self.service.sessions.opened(SESSION)
         self.data, self.moved_bytes = bytearray(VALUES.tobytes()), 0
         self.midway: Callable[[], None] | None = None
-        """Called once, when an eighth of a fragment's bytes have moved."""
+        """Called once, when a thirty-second of a fragment's bytes have moved."""
         self.pool, self.address = ConnectionPool(), ""
         self.pool.flow.connections.wanted = connections
         buffers: Any = self
-        self.uploads = Uploads(self.pool, buffers, [GRID], lambda event: None, codec)
-        self.downloads = Downloads(self.pool, buffers, [GRID], [EXACT])
+        self.uploads = Uploads(self.pool, buffers, [GRID], lambda event: None)
+        self.downloads = Downloads(
+            self.pool, buffers, [GRID], [EXACT], RunConfig(run_id="r", steps=1, fragments=1, interval=1)
+        )
 
     def reconnect(self) -> None:
         self.pool.aim(Endpoint(Access(self.address)), encode(OpenTransfer("r", SESSION)))
@@ -61,7 +64,7 @@ class Rig:
 
     def moved(self, size_bytes: int) -> None:
         self.moved_bytes += size_bytes
-        if self.midway is not None and self.moved_bytes > SIZE / 8:
+        if self.midway is not None and self.moved_bytes > SIZE / 32:
             midway, self.midway = self.midway, None
             midway()
 
@@ -87,12 +90,12 @@ class Rig:
         return self.moved_bytes - before
 
 
-def served(scenario: Callable[[Rig], Awaitable[None]], connections: int = 3, codec: str = "none") -> None:
+def served(scenario: Callable[[Rig], Awaitable[None]], connections: int = 3) -> None:
     """Run a scenario."""
 
     async def run() -> None:
         threads, server = ThreadPool(2), grpc.aio.server(options=CONTROL_OPTIONS)
-        rig = Rig(threads, connections, codec)
+        rig = Rig(threads, connections)
         server.add_generic_rpc_handlers((rig.service.handlers(),))
         rig.address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
         await server.start()

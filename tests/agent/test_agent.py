@@ -74,7 +74,7 @@ def announce(seq: int, fragment: int) -> Announce:
 
 
 def update(fragment: int, n: int) -> UpdateReady:
-    return UpdateReady(fragment, Version(1, n), n, 10, "h", Merged())
+    return UpdateReady(fragment, Version(1, n), n, 10, "", Merged())
 
 
 def only(actions: list[Any], kind: type) -> list[Any]:

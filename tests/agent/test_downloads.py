@@ -2,31 +2,89 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import pytest
 
-from atoll.agent import downloads
+from atoll.agent.machine.events import StartDownload
 from atoll.protocol.messages import Version
+from atoll.syncer.shard.bulk_service import Published
+from atoll.syncer.shard.versions import Update
+from atoll.tensors.hashing import identity, range_digests
 from tests.agent.rig import GRID, SIZE, VALUES, Rig, served
+from tests.protocol.test_quantized import NOISE, bf16, encoded
 
 
-@pytest.fixture
-def slow(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every link counts as slow."""
-    monkeypatch.setattr(downloads, "SLOW_NS", 0)
-    monkeypatch.setattr(downloads, "DIFFERENCES_BELOW_BYTES_PER_S", 1e18)
-    monkeypatch.setattr(downloads, "SURELY_SLOW_BYTES_PER_S", 1e18)
+class Quantized:
+    """Publishes a random walk at 2 bits, from version 1 on."""
+
+    def __init__(self, rig: Rig) -> None:
+        self._rig, self._n = rig, 0
+        self.update = Update(memoryview(bytes(SIZE)), "", b"")
+        self.step()
+
+    def step(self, count: int = 1, spoil: Callable[[bytes], bytes] = bytes) -> None:
+        for _ in range(count):
+            self._n += 1
+            code, data = encoded(bf16(NOISE[self._n :][: SIZE // 2]), bytes(self.update.data), GRID, 2)
+            digests, chain = range_digests(data, GRID.cuts), self.update.chain_with(memoryview(spoil(code)))
+            new = self.update = Update(memoryview(data), identity(digests), b"".join(digests), chain[self._n == 1 :])
+        self._rig.service.publish(0, Published(Version(1, self._n), 1, new.data, new.hash, new.digests, {}, new.chain))
+
+    async def fetch(self, expected_bytes: int = SIZE // 7) -> float | None:
+        """Return the bits per value that the download took; None if it failed."""
+        rig, action = self._rig, StartDownload(0, Version(1, self._n), 0, SIZE, coded_bytes=expected_bytes)
+        before, ended = rig.moved_bytes, await rig.downloads.download(action, lambda: None)
+        assert not ended.hash_ok or rig.data == self.update.data
+        return 16 * (rig.moved_bytes - before) / SIZE if ended.hash_ok else None
 
 
-@pytest.mark.usefixtures("slow")
-def test_slow_link__the_next_version_and_the_same_once_more__come_as_differences() -> None:
+@pytest.mark.parametrize("expected_bytes", [1, SIZE])
+def test_learner__catches_up_by_a_chain_of_differences__or_by_the_whole_fragment(expected_bytes: int) -> None:
     async def scenario(rig: Rig) -> None:
-        rig.publish(1)
-        assert await rig.fetch(1) == SIZE
-        rig.publish(2)
-        assert await rig.fetch(2) == SIZE  # the service did not know that versions before would be needed
-        rig.publish(3)
-        assert await rig.fetch(3) < SIZE / 100
-        assert await rig.fetch(3) < SIZE / 100  # its other shard has failed, or its session was forgotten
+        syncer = Quantized(rig)
+        assert await syncer.fetch() == 16
+        for behind, bits in ((1, 2.25), (3, 6.75), (8, 16), (1, 2.25)):
+            syncer.step(behind)
+            assert await syncer.fetch(expected_bytes) == pytest.approx(bits, rel=0.02)
+        assert await syncer.fetch() == 0
+
+    served(scenario)
+
+
+@pytest.mark.parametrize("fault", ["wrong base", "truncated", "garbage"])
+def test_bad_difference__is_never_delivered__and_the_whole_fragment_follows(fault: str) -> None:
+    async def scenario(rig: Rig) -> None:
+        syncer = Quantized(rig)
+        await syncer.fetch()
+        if fault == "wrong base":
+            rig.downloads._bases[0].data[0:2] = b"\x00\x50"
+        syncer.step(spoil=lambda code: {"truncated": code[:-9], "garbage": code[::-1]}.get(fault, code))
+        assert [await syncer.fetch(), await syncer.fetch()] == [None, 16]
+
+    served(scenario)
+
+
+def test_broken_chain__is_resumed() -> None:
+    async def scenario(rig: Rig) -> None:
+        syncer = Quantized(rig)
+        await syncer.fetch()
+        syncer.step(5)
+        rig.midway = rig.reconnect
+        rig.reconnect()  # a new connection asks for little at first
+        assert await syncer.fetch() is None
+        assert await syncer.fetch()
+        assert rig.moved_bytes == SIZE + sum(len(each.code) for each in syncer.update.chain)
+
+    served(scenario, connections=1)
+
+
+@pytest.mark.parametrize("same", [True, False])
+def test_version_0__is_not_downloaded_by_a_learner_that_holds_it(same: bool) -> None:
+    async def scenario(rig: Rig) -> None:
+        rig.publish(0)
+        rig.data[-1] ^= not same
+        assert await rig.fetch(0) == (0 if same else SIZE)
 
     served(scenario)
 
@@ -67,25 +125,3 @@ def test_damaged_range__is_fetched_again() -> None:
         assert await rig.fetch(1) == GRID.cuts[1]
 
     served(scenario, connections=1)
-
-
-def test_link__fast_again__updates_come_whole_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What differences take does not tell: on a fast link it is the time of the processors."""
-    monkeypatch.setattr(downloads, "DIFFERENCES_IN_A_ROW", 3)
-
-    async def scenario(rig: Rig) -> None:
-        with monkeypatch.context() as slow:
-            slow.setattr(downloads, "SLOW_NS", 0)
-            slow.setattr(downloads, "DIFFERENCES_BELOW_BYTES_PER_S", 1e18)
-            for n in (1, 2):
-                rig.publish(n)
-                await rig.fetch(n)
-        monkeypatch.setattr(downloads, "SURELY_SLOW_BYTES_PER_S", 0.0)
-        monkeypatch.setattr(downloads, "SLOW_NS", 10**18)
-        whole = []
-        for n in range(3, 9):
-            rig.publish(n)
-            whole.append(await rig.fetch(n) == SIZE)
-        assert whole == [False, False, False, True, True, True]
-
-    served(scenario)

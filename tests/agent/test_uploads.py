@@ -17,25 +17,50 @@ from atoll.network.pool import ConnectionPool
 from atoll.tensors.layout import TensorSpec, make_layout
 from atoll.tensors.ranges import Grid
 from tests.agent.rig import SIZE, Rig, served
+from tests.protocol.test_quantized import NOISE, bf16
 
 LIMIT_S = 20.0
 
 
 @pytest.mark.parametrize("connections", [1, 8])
-@pytest.mark.parametrize("codec", ["none", "int4"])
+@pytest.mark.parametrize("bits", [16, 4])
 @pytest.mark.parametrize("broken", [False, True])
-def test_upload__arrives_once__and_only_the_rest_is_sent_again(connections: int, codec: str, broken: bool) -> None:
+def test_upload__arrives_once__and_only_the_rest_is_sent_again(connections: int, bits: int, broken: bool) -> None:
     async def scenario(rig: Rig) -> None:
         rig.accept(1)
         rig.midway = rig.reconnect if broken else None
-        assert (await rig.uploads.upload(StartUpload(0, 1, SIZE))).result == "ok" or broken
-        assert (await rig.uploads.upload(StartUpload(0, 1, SIZE, again=True))).result == "ok"
+        assert (await rig.uploads.upload(StartUpload(0, 1, SIZE, bits=bits))).result == "ok" or broken
+        assert (await rig.uploads.upload(StartUpload(0, 1, SIZE, again=True, bits=bits))).result == "ok"
         [(arrival, inspected)] = rig.complete
         assert inspected
         assert bytes(arrival.payload) == rig.data
-        assert rig.moved_bytes <= (SIZE if codec == "none" else 0.28 * SIZE)
+        assert rig.moved_bytes <= (SIZE if bits == 16 else 0.28 * SIZE)
 
-    served(scenario, connections, codec)
+    served(scenario, connections)
+
+
+def test_next_agent__sends_the_quantized_values_as_they_are() -> None:
+    async def scenario(rig: Rig) -> None:
+        rig.accept(1)
+        rig.data[:2_400_000] = bf16(NOISE[:1_200_000])
+        rig.midway = rig.reconnect
+        assert (await rig.uploads.upload(StartUpload(0, 1, SIZE, bits=4))).result == "broken"
+        quantized = bytes(rig.data)
+        rig.uploads.begin_session()
+        assert (await rig.uploads.upload(StartUpload(0, 1, SIZE, again=True))).result == "ok"
+        assert bytes(rig.complete[0][0].payload) == rig.data == quantized
+
+    served(scenario, connections=1)
+
+
+def test_values_that_are_not_finite__reach_the_syncer__which_refuses_them() -> None:
+    async def scenario(rig: Rig) -> None:
+        rig.accept(1)
+        rig.data[2_000_000:2_000_002] = bf16(np.array([np.nan]))
+        assert (await rig.uploads.upload(StartUpload(0, 1, SIZE, bits=2))).result == "ok"
+        assert np.isnan(rig.complete[0][1][1].sums[0]).any()
+
+    served(scenario)
 
 
 @pytest.mark.parametrize("result", ["held", "unwanted"])
@@ -68,19 +93,19 @@ def test_upload__stopped_at_any_moment__ends_at_once(again: bool) -> None:
     served(scenario)
 
 
-def test_upload_in_int4__stopped__leaves_its_buffer_alone() -> None:
-    """It is made coarse in place, by a thread. The learner captures the next contribution as soon as one is settled."""
+def test_quantized_upload__stopped__leaves_its_buffer_alone() -> None:
+    """It is quantized in place, by a thread. The learner captures the next contribution as soon as one is settled."""
     fragment = make_layout([TensorSpec("t", (12_000_000,), "float32")], 1).fragments[0]
     grid = Grid(fragment, "bf16")
     values = np.zeros(fragment.size, dtype=np.uint16)
     buffers: Any = SimpleNamespace(upload=lambda fragment: values.data.cast("B"), moved=lambda moved: None)
 
     async def run() -> int:
-        uploads = Uploads(ConnectionPool(), buffers, [grid], lambda event: None, "int4")
+        uploads = Uploads(ConnectionPool(), buffers, [grid], lambda event: None)
         begun = 0
         for turn in range(20):
-            values[:] = 0x3F81
-            upload = asyncio.ensure_future(uploads.upload(StartUpload(0, turn + 1, grid.cuts[-1], again=False)))
+            values[:], values[1::2] = 0x3F81, 0x4100
+            upload = asyncio.ensure_future(uploads.upload(StartUpload(0, turn + 1, grid.cuts[-1], bits=1)))
             await asyncio.sleep(0.001 * turn)
             uploads.stop(0, turn + 1)
             begun += bool(values[0] != 0x3F81)

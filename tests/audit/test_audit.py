@@ -94,7 +94,7 @@ def test_it_passes_on_the_run_itself(run: Path) -> None:
 
 
 @pytest.mark.slow("tests/audit/test_audit.py::test_it_passes_on_the_run_itself")
-@pytest.mark.parametrize("more", [(), ("--codec", "int4", "--shards", "2")], ids=["defaults", "int4"])
+@pytest.mark.parametrize("more", [(), ("--bits", "1", "--shards", "2")], ids=["defaults", "quantized"])
 def test_it_passes_on_a_run_with(tmp_path: Path, more: tuple[str, ...]) -> None:
     directory = tmp_path / "run"
     command = [sys.executable, "-m", "atoll", "run", "--learners", "2", "--steps", "24", "--run", str(directory)]

@@ -54,10 +54,11 @@ def test_doctor__ticket_route_and_link_of_a_run(start, tmp_path, capsys, monkeyp
     found = checks(capsys, address, status=0)
     assert found["link"].endswith("enough for this run")
     assert found["model"].startswith("ok")
-    monkeypatch.setattr(doctor, "slow_link", lambda *_: "thin")
+    monkeypatch.setattr(doctor, "measure_speed", lambda endpoint, up: asyncio.sleep(0, speed_test.Speed(10, 1, 0.0)))
     monkeypatch.setattr(doctor, "free_memory", lambda: FreeSpace(7, "this job"))
     found = checks(capsys, address, status=1)
-    assert found["link"] == "PROBLEM thin"
+    assert found["link"].startswith("PROBLEM")
+    assert "link allows at most" in found["link"]
     assert "this job has only 0.0 MiB left; give this job more" in found["model"]
     assert found["route"] == f"ok {address} is reachable without a proxy"
     syncer.kill()

@@ -43,10 +43,10 @@ SLOW = pytest.mark.slow("tests/end_to_end/test_ranks.py::test_ranks__are_one_lea
 @pytest.mark.parametrize(("how", "count", "options", "served"), [
     ("ddp", 2, {}, {}),
     *(pytest.param(*case, marks=SLOW) for case in (
-        ("fsdp", 2, LATE, LONG | {"codec": "int4"}), ("ddp", 2, LATE | FAR, LONG),
+        ("fsdp", 2, LATE, LONG | {"bits": 2}), ("ddp", 2, LATE | FAR, LONG),
         ("fsdp", 2, {}, {}), ("tp", 2, {}, {}), ("hsdp", 4, {}, {}), ("ddp", 2, FAR, {}), ("fsdp", 2, FAR, {}),
         ("tp", 2, FAR, {}), ("plain", 1, LATE, LONG), ("ddp", 2, LATE, LONG), ("fsdp", 2, LATE | FAR, LONG),
-        ("hsdp", 4, LATE | FAR, LONG | {"codec": "int4"}),
+        ("hsdp", 4, LATE | FAR, LONG | {"bits": 2}),
     )),
 ], indirect=["served"])  # fmt: skip
 def test_ranks__are_one_learner__that_ends_with_equal_bits_on_all(

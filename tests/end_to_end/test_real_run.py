@@ -46,21 +46,21 @@ def tape_of(tmp_path: Path, kind: type) -> list[Any]:
 
 
 @pytest.mark.parametrize(
-    "codec",
+    "bits",
     [
-        "none",
+        0,
         pytest.param(
-            "int4",
+            1,
             marks=pytest.mark.slow(
                 "tests/launcher/test_run.py::test_a_run_survives_its_learner_and_its_syncer__pauses__and_ends"
             ),
         ),
     ],
 )
-def test_two_learners__to_the_finish__end_with_the_same_model(start, tmp_path, codec: str) -> None:
-    syncer = start("syncer", settings={**FAST, "steps": 24, "learners": 2, "codec": codec})
+def test_two_learners__to_the_finish__end_with_the_same_model(start, tmp_path, bits: int) -> None:
+    syncer = start("syncer", settings={**FAST, "steps": 24, "learners": 2, "bits": bits})
     address = address_of(syncer)
-    learners = [start("learner", address=address, name=name) for name in ("a", "b")]
+    learners = [start("learner", address=address, name=name, width=40) for name in ("a", "b")]
     done = [learner.expect("done") for learner in learners]
     assert [learner.wait() for learner in learners] == [0, 0]
     assert syncer.wait() == 0
@@ -114,7 +114,7 @@ def test_call_that_holds_the_interpreter__for_three_leases__costs_no_lease(start
 @pytest.mark.slow("tests/simulation/test_scenarios.py::test_thin_uplink__every_fragment_is_merged_within_the_bound")
 def test_links_that_carry_half_of_the_need__what_is_sent_comes_in_time__and_nothing_is_lost(start, tmp_path) -> None:
     """Buffers take megabytes at once. Who sends by that fills them, and then all comes too late, for the whole run."""
-    settings = {"interval": 8, "overlap": 2, "fragments": 4, "steps": 240, "learners": 2}
+    settings = {"interval": 8, "overlap": 2, "fragments": 4, "steps": 240, "learners": 2, "bits": 16}
     syncer = start("syncer", settings=settings)
     where = syncer.expect("listening")
     relays = [Relay(where["port"], bytes_per_s=650_000) for _ in "ab"]
@@ -126,10 +126,7 @@ def test_links_that_carry_half_of_the_need__what_is_sent_comes_in_time__and_noth
         learner.expect("done")
     assert [each.wait() for each in (*learners, syncer)] == [0] * 3
     for relay in relays:
-        sent_bytes, got_bytes = relay.way_bytes
-        assert got_bytes < 0.6 * sent_bytes, "updates come as differences to the version before"
         relay.close()
-    assert any("uploads only" in learner.errors for learner in learners), "they are told what would help"
     merged = sum(len(line.merged) for line in tape_of(tmp_path, records.SlotLine))
     late = [line for line in tape_of(tmp_path, records.OutcomeLine) if line.outcome == "missed"]
     assert len(late) < merged / 5, (len(late), merged)

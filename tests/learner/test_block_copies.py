@@ -1,4 +1,4 @@
-"""Ranks that hold blocks of each tensor, in one process, with int4 and without."""
+"""Ranks that hold blocks of each tensor, in one process, quantized or not."""
 
 from __future__ import annotations
 
@@ -9,14 +9,12 @@ from torch import nn
 from atoll.learner.ranks.block_copies import BlockFragments
 from atoll.learner.ranks.blocks import Blocks, Share
 from atoll.protocol.config import RunConfig
-from atoll.protocol.int4 import coarsen
 from atoll.tensors.codec import decode, encode
 from atoll.tensors.layout import TensorSpec, make_layout
 from atoll.tensors.local_tensors import Region
-from atoll.tensors.ranges import Grid
-from research.tensor_models import Heap
+from research.tensor_models import Heap, Wire
 
-ROWS, COLUMNS = 30, 7
+ROWS, COLUMNS = 30, 70
 LAYOUT = make_layout([TensorSpec("weight", (ROWS, COLUMNS), "float32")], 1)
 FRAGMENT = LAYOUT.fragments[0]
 
@@ -29,10 +27,10 @@ class Half(nn.Module):
         self.weight = nn.Parameter(torch.zeros(rows, COLUMNS))
 
 
-@pytest.mark.parametrize("codec", ["none", "int4"])
-def test_learner_alone_whose_work_is_merged_whole__stays_where_it_is(codec: str) -> None:
+@pytest.mark.parametrize("bits", [16, 2])
+def test_learner_alone_whose_work_is_merged_whole__stays_where_it_is(bits: int) -> None:
     """With an outer step of 1 the update is the anchor and what was sent. What was not sent is still there."""
-    config = RunConfig(run_id="r", steps=8, fragments=1, interval=1, codec=codec)
+    config = RunConfig(run_id="r", steps=8, fragments=1, interval=1)
     heap = Heap(LAYOUT, "bf16")
     models, ranks = [], []
     for start, rows in ((0, 13), (13, 17)):
@@ -47,10 +45,10 @@ def test_learner_alone_whose_work_is_merged_whole__stays_where_it_is(codec: str)
             model.weight.copy_(values)
     for rank in ranks:
         rank.begin_capture(0).finish()
-    if codec != "none":
-        coarsen(heap.upload(0), Grid(FRAGMENT, "bf16"), 0)
+        rank.quantized[0] = bits != 16
+    Wire(LAYOUT).send(0, heap.upload(0), None, bits)
     sent = decode(bytes(heap.upload(0)), "bf16", FRAGMENT.size)
-    assert (sent - torch.cat(trained).flatten()).abs().max() > (0.1 if codec == "int4" else 0.0)
+    assert (sent - torch.cat(trained).flatten()).abs().max() > (0.1 if bits == 2 else 0.0)
     heap.staging(0, 2 * FRAGMENT.size)[:] = encode(sent, "bf16").numpy().data
     for rank in ranks:
         rank.begin_apply(0, 0, "rebase", subtract_sent=True).finish()

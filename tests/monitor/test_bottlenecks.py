@@ -22,9 +22,9 @@ NEED = 400_000 / 2.4
 @pytest.mark.parametrize(
     ("weak", "cause"),
     [
-        ({"up_bytes_per_s": NEED / 4}, "a slow link"),
-        ({"up_bytes_per_s": NEED / 4, "step_ns": 400 * MS}, "a slow link"),
-        ({"up_bytes_per_s": NEED / 40}, "a slow link"),
+        ({"up_bytes_per_s": NEED / 50}, "a slow link"),
+        ({"up_bytes_per_s": NEED / 50, "step_ns": 400 * MS}, "a slow link"),
+        ({"up_bytes_per_s": NEED / 500}, "a slow link"),
         ({"down_bytes_per_s": NEED / 4}, "late updates"),
         ({"step_ns": 4 * S}, "slow steps"),
     ],
@@ -51,7 +51,7 @@ def test_a_slow_learner_on_a_fast_link__is_no_problem__but_counts_less() -> None
 
 
 def test_an_earlier_refusal__does_not_hide_a_slow_link() -> None:
-    view = fold(tape_of(world([*equal(1), LearnerSpec(name="weak", up_bytes_per_s=NEED / 4)], interval=24, steps=480)))
+    view = fold(tape_of(world([*equal(1), LearnerSpec(name="weak", up_bytes_per_s=NEED / 50)], interval=24, steps=480)))
     for session in view.sessions.values():
         session.refused = 1
     assert [each.cause for each in bottlenecks(view)] == ["a slow link"]

@@ -51,7 +51,7 @@ class Path:
                     self._send(number)
             self._now_ns, number, flight = heapq.heappop(self._answers)
             self._windows[number].answered(flight, self.flow.target_ns, self._now_ns)
-            self.flow.answered(flight.size_bytes, flight.size_bytes, S, self._now_ns)
+            self.flow.answered(flight.size_bytes, S, self._now_ns)
             moved_bytes += flight.size_bytes
             counts.append(self.flow.connections.wanted)
             queues_ms.append((self._link_free_ns - self._now_ns) / MS)
@@ -97,7 +97,7 @@ def test_rate__leaves_out_pauses_and_the_round_trip__even_one_that_grew_behind_a
     for round_trip_ms in (160, 900):
         flow.pinged(round_trip_ms * MS)
     for begun_ns in range(S, 300 * S, S):
-        flow.answered(1000, 1000, begun_ns, begun_ns + 180 * MS)
+        flow.answered(1000, begun_ns, begun_ns + 180 * MS)
         assert flow.connections.wanted == 1, "a link that is mostly idle needs no more"
     assert flow.takes_ns(1000) == pytest.approx(20 * MS)
 
@@ -105,7 +105,7 @@ def test_rate__leaves_out_pauses_and_the_round_trip__even_one_that_grew_behind_a
 def test_answers_that_come_together_after_a_standstill__do_not_make_a_link_fast() -> None:
     flow = Flow()
     for number in range(3):
-        flow.answered(1000, 1000, S, 4 * S + number)
+        flow.answered(1000, S, 4 * S + number)
     assert flow.takes_ns(1000) == pytest.approx(S, rel=0.01)
 
 

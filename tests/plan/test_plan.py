@@ -69,30 +69,27 @@ def test_a_synchronous_job_waits_for_its_gradients() -> None:
 
 def test_what_links_do_is_simulated() -> None:
     """A link that carries about half of the work: slots are missed, nothing is lost."""
-    plan = of("run.interval=24", "sites.a.link=35 Mbit/s")
+    plan = of("run.interval=24", "sites.a.link=35 Mbit/s", "run.bits=16")
     thin, wide = plan.links
     assert 0.3 < thin.arrives < 0.6 < 0.95 < wide.arrives
 
 
 def test_the_interval_follows_the_links() -> None:
     assert setup(sites()).interval == 24
-    thin = sites(SMALL, "sites.a.link=40Mbit/s", "run.codec=none")
+    thin = sites(SMALL, "sites.a.link=40Mbit/s", "sites.b.link=40Mbit/s", "run.bits=16")
     chosen = setup(thin)
-    assert chosen.interval == 96
-    assert max(used for _, used in load(thin, chosen.groups, 96, "none")) <= 0.7
-    assert max(used for _, used in load(thin, chosen.groups, 48, "none")) > 0.7
+    assert chosen.interval == 72
+    assert max(used for _, used in load(thin, chosen.groups, 72, 16)) <= 0.7
+    assert max(used for _, used in load(thin, chosen.groups, 48, 16)) > 0.7
     reason = next(choice.reason for choice in chosen.choices if choice.name == "interval")
-    assert reason.startswith("the shortest with spare capacity: the path to a, with latency, is busy 42% of the time")
-    assert reason.endswith("; at 48 it would be 84%")
+    assert reason.startswith("the uplink between a and the syncer allows no shorter one")
+    assert "--interval" not in syncer_words(thin, chosen), "the run finds it by itself"
 
 
-def test_thin_links__take_int4_and_shorter_intervals() -> None:
-    """Updates then are what fills them: they take 60% of bf16."""
-    chosen = setup(sites(SMALL, "sites.a.link=40Mbit/s"))
-    assert (chosen.codec, chosen.interval) == ("int4", 48)
-    assert "otherwise the interval would be 96" in next(
-        choice.reason for choice in chosen.choices if choice.name == "codec"
-    )
+def test_thin_links__take_fewer_bits_and_keep_the_interval() -> None:
+    plan = of("sites.a.link=20Mbit/s", "sites.b.link=20Mbit/s")
+    assert (plan.setup.bits, plan.setup.interval) == (0, 24)
+    assert all(link.arrives > 0.95 and max(link.up, link.down) < 0.7 * link.has for link in plan.links)
 
 
 @pytest.mark.parametrize("change", ["run.quorum=2", "sites.a.link=40Mbit/s", "syncer.speed=30 MB/s"])
@@ -100,7 +97,10 @@ def test_the_command_for_the_syncer__is_one(change: str) -> None:
     described = sites(SMALL, change)
     chosen = setup(described)
     told = parse_words(SyncerCommand, "syncer", syncer_words(described, chosen))
-    assert (told.interval, told.fragments, told.codec) == (chosen.interval, chosen.fragments, chosen.codec)
+    assert (told.interval, told.fragments) == (
+        (chosen.interval, chosen.fragments) if "speed" in change else (None, None)
+    )
+    assert told.bits is None
     assert told.length() == {"steps": 0, "tokens": described.model.tokens}
 
 
@@ -112,9 +112,9 @@ def test_learners_are_divided_where_failures_cost_much() -> None:
 
 
 def test_what_the_file_decides_stays() -> None:
-    said = "run.interval=60", "run.fragments=20", "run.overlap=7", "run.quorum=2", "run.codec=int4"
+    said = "run.interval=60", "run.fragments=20", "run.overlap=7", "run.quorum=2", "run.bits=4"
     chosen = setup(sites(SMALL, *said))
-    assert (chosen.interval, chosen.fragments, chosen.overlap, chosen.quorum, chosen.codec) == (60, 20, 7, 2, "int4")
+    assert (chosen.interval, chosen.fragments, chosen.overlap, chosen.quorum, chosen.bits) == (60, 20, 7, 2, 4)
 
 
 def test_many_learners_are_as_few_that_stand_for_them(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -124,7 +124,7 @@ def test_many_learners_are_as_few_that_stand_for_them(monkeypatch: pytest.Monkey
         fragments=8,
         overlap=2,
         quorum=0,
-        codec="none",
+        bits=16,
         fragment_bytes=1e7,
         merge_s=0,
         write_s=0,

@@ -37,10 +37,10 @@ TENSORS = (
     TensorSpec("embed.weight", (16, 4), "float32", True, ("head.weight",)),
     TensorSpec("steps", (), "int64", False, (), "constant", bytes(8)),
 )
-CHUNK = bulk_messages.Chunk(memoryview(b"\x00\x01\x02\xff"), "int4")
+CHUNK = bulk_messages.Chunk(memoryview(b"\x00\x01\x02\xff"))
 
 EXAMPLES: tuple[Any, ...] = (
-    core.Hello(7, "run-1", "berlin-1", 0, HASH, TENSORS, "relu", 1, (core.Anchor(V1, HASH),) * 2, 0, 1),
+    core.Hello(8, "run-1", "berlin-1", 0, HASH, TENSORS, "relu", 1, (core.Anchor(V1, HASH),) * 2, 0, 1),
     core.Report(COUNTERS, TIMINGS, 123_456_789, (1, 2**32 - 1), (0.5, -1.25), (("train/grad_norm", 1.5),), 1.25),
     core.Heartbeat(41, True, 10**9),
     core.Announce(7, 1, 12, V1, 40, 4, 8192, COUNTERS, 128, True, (core.AppliedVersion(38, 0, V2),)),
@@ -55,10 +55,11 @@ EXAMPLES: tuple[Any, ...] = (
     core.ShardsAt((":7702", "[::1]:7703", "")),
     core.Refuse("name", "the name 'berlin-1' is in use"),
     core.SeedRequest(),
+    core.SeedProgress("berlin-1", 1),
     core.Pace(12, 10**8, 10**6, 123_456_789, 2000, core.Progress(0.48, 0.04, 0.01)),
     core.Outcome(1, 7, 12, "missed", Reason(ReasonCode.BYTES_LATE)),
     core.Admitted(1, 7),
-    core.UpdateReady(1, V2, 12, 128, HASH, MERGED, V1),
+    core.UpdateReady(1, V2, 12, 128, HASH, MERGED, 40),
     core.Finishing(25),
     core.FinalRound((V1, V2)),
     core.Finished((V2, V2)),
@@ -67,7 +68,7 @@ EXAMPLES: tuple[Any, ...] = (
     core.Replaced("a newer session has this name"),
     bulk_messages.OpenTransfer("run-1", SESSION),
     bulk_messages.Request(
-        bulk_messages.UploadPiece(1, 7, 2, 4, CHUNK, DIGESTS), bulk_messages.DownloadPiece(1, V2, 64, 32, 3, V1)
+        bulk_messages.UploadPiece(1, 7, 2, 4, CHUNK, DIGESTS, 40), bulk_messages.DownloadPiece(1, V2, 64, 32, 3, HASH)
     ),
     bulk_messages.Answer(
         bulk_messages.UploadState(missing=(bulk_messages.Interval(0, 4),)),

@@ -205,13 +205,6 @@ def test_type__with_a_tuple_of_any_length__cannot_be_checked() -> None:
         validation.checker(Bare)
 
 
-def test_chunk__of_a_later_kind__is_not_taken_for_plain_bytes() -> None:
-    assert bytes(bulk_messages.Chunk(memoryview(b"ab")).plain()) == b"ab"
-    for chunk in (bulk_messages.Chunk(codec="int4"), bulk_messages.Chunk(codec="later")):
-        with pytest.raises(WireError, match="install a newer Atoll"):
-            chunk.plain()
-
-
 def test_data__is_not_copied_while_it_is_read() -> None:
     data = codec.encode(bulk_messages.Answer(chunk=bulk_messages.Chunk(memoryview(bytes(100_000)))))
     tracemalloc.start()

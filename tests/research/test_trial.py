@@ -53,9 +53,9 @@ def test_one_learner_with_a_plain_outer_step__is_that_machine_alone() -> None:
     assert decoupled(trial, task).loss == pytest.approx(data_parallel(trial, task).loss, rel=0.01)
 
 
-def test_trials_repeat_exactly__and_int4_changes_little() -> None:
+def test_trials_repeat_exactly__and_four_bits_change_little() -> None:
     trial = Trial(machines=(ONE, ONE), steps=48)
-    first, packed = decoupled(trial, Points()), decoupled(replace(trial, settings={"codec": "int4"}), Points())
+    first, packed = decoupled(trial, Points()), decoupled(replace(trial, settings={"bits": 4}), Points())
     assert first == decoupled(trial, Points())
     assert 0 < abs(packed.loss / first.loss - 1) < 0.01
 

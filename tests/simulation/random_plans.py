@@ -14,6 +14,8 @@ SLOTS_MIN, SLOTS_MAX = 110, 140
 FRAGMENT_VALUES = 10_000
 HEAL_AT = 0.6
 """Share of the run's expected time after which nothing breaks any more by the clock."""
+CHANGING_LINKS = 0.3
+"""Share of the plans whose links slow down and recover, in runs that are long enough to adapt their interval."""
 LIMIT_FACTOR = 12
 ANYWHERE = tuple(kind for kind in FAULTS if kind not in ("shard dies", "syncer dies", "files lost", "set"))
 """Faults that can happen in every run."""
@@ -51,6 +53,11 @@ def draw(seed: int) -> Plan:
     if chance.random() < THIN:
         return _thin(chance, seed)
     settings = _settings(chance)
+    links = random.Random(f"links/{seed}")
+    changing = links.random() < CHANGING_LINKS
+    if changing:
+        settings |= {"mode": "decoupled", "apply": "rebase", "stretch_max": 16, "bits": links.choice((0, 0, 0, 2))}
+        settings |= {"stale_max": links.choice((1, 6, 6)), "steps": links.randint(16, 32) * settings["interval"]}
     slot_steps = settings["interval"] // settings["fragments"]
     base_ns = chance.choice((20, 50, 100, 250)) * MS
     sites = tuple(_site(chance, slot_steps, base_ns)) if chance.random() < 0.2 else ()
@@ -70,6 +77,8 @@ def draw(seed: int) -> Plan:
         if random.Random(f"lost/{seed}").random() < LOST:
             faults = [replace(f, kind="files lost") if f.kind == "syncer dies" else f for f in faults]
         faults += _changes(random.Random(f"set/{seed}"), settings, expected_ns)
+    if changing:
+        faults += _link_changes(links, learners, expected_ns)
     faults.sort(key=lambda fault: fault.at_ns)
     if random.Random(f"copies/{seed}").random() < COPIES:
         learners = tuple(replace(spec, copy_ns=int(spec.step_ns * chance.uniform(0.1, 2.5))) for spec in learners)
@@ -118,6 +127,20 @@ def _unequal(
         weights = [chance.choice((0.5, 1.0, 4e4)) if kind == "weighted" else 0.0 for _ in learners]
         learners = tuple(replace(s, private=True, data_weight=w) for s, w in zip(learners, weights, strict=True))
     return learners
+
+
+def _link_changes(chance: random.Random, learners: tuple[LearnerSpec, ...], expected_ns: int) -> list[Fault]:
+    """Make each link 3 to 100 times slower for a part of the run."""
+    return [
+        Fault(
+            at_ns=int(chance.uniform(0, 0.4) * HEAL_AT * expected_ns),
+            kind="thin link",
+            learner=spec.name,
+            for_ns=int(chance.uniform(0.2, 0.6) * HEAL_AT * expected_ns),
+            factor=chance.choice((3.0, 10.0, 30.0, 100.0)),
+        )
+        for spec in learners
+    ]
 
 
 def _outage(chance: random.Random, seed: int) -> Plan:

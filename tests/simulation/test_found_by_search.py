@@ -234,7 +234,8 @@ def test_thin_downlink__no_fragment_is_fetched_again_and_again_while_others_wait
 
 def test_thin_downlink__the_finish_waits_for_updates_that_still_come_down() -> None:
     thin = LearnerSpec(name="thin", down_bytes_per_s=0.2 * 100_000 / 0.3)
-    world = World(seed=7, learners=[*equal(2), thin], steps=0, tokens=700_000)  # a budget needs the work of all
+    sites = [replace(each, private=True) for each in (*equal(2), thin)]  # the run needs the work of all
+    world = World(seed=7, learners=sites, steps=0, tokens=700_000, bits=16)
     world.run()
     assert sum(sum(e.lost) for e in world.records(SessionEndLine)) == 0
 

@@ -290,17 +290,6 @@ def test_thin_uplink__every_fragment_is_merged_within_the_bound(share: float) ->
     assert yield_of(world) > 0.999, "with private data, the final round waits for its last work (R22)"
 
 
-def test_thin_uplink__is_wide_enough_for_int4() -> None:
-    merges = {}
-    for codec in ("none", "int4"):
-        thin = LearnerSpec(name="thin", up_bytes_per_s=0.4 * NEED)
-        world = World(seed=15, learners=[*equal(3), thin], steps=480, codec=codec)
-        world.run()
-        merges[codec] = merges_of(world, "thin") / world.config.slots
-    assert merges["none"] < 0.5
-    assert merges["int4"] > 0.95
-
-
 DOWNLINK = pytest.mark.slow(
     "tests/simulation/test_scenarios.py::test_thin_downlink__no_work_is_merged_twice_and_nobody_is_stuck"
 )

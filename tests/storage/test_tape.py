@@ -128,8 +128,8 @@ def test_of_a_newer_version__unknown_kinds_and_fields_are_skipped__another_schem
     )
     path.write_bytes(head + novelty)
     assert records_of(tmp_path / "t") == [None, GRANT]
-    path.write_bytes(head.replace(b'"schema":4', b'"schema":3'))
-    with pytest.raises(RunError, match="has schema 3, but this version of Atoll reads 4"):
+    path.write_bytes(head.replace(b'"schema":5', b'"schema":3'))
+    with pytest.raises(RunError, match="has schema 3, but this version of Atoll reads 5"):
         records_of(tmp_path / "t")
 
 

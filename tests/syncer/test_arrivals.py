@@ -46,7 +46,7 @@ def test_in_any_cut_and_interrupted__it_is_the_same_contribution(seed: int) -> N
         start = chance.randrange(len(DATA))
         await arrival.place(start, memoryview(DATA)[start : chance.randrange(len(DATA))], pool)
         await send(arrival, DATA, chance, pool)
-        looked = await arrival.check()
+        looked = await arrival.check(pool)
         assert looked is not None
         assert len(looked) == len(GRID)
         assert arrival.hash == payload_identity(DATA, GRID.cuts)
@@ -63,10 +63,10 @@ def test_a_damaged_range__is_asked_for_again__and_never_merged(bad: int) -> None
     async def run() -> None:
         arrival, pool = Arrival(KEY, None, GRID, "bf16"), ThreadPool(2)
         await send(arrival, bytes(bent), random.Random(0), pool)
-        assert await arrival.check() is None
+        assert await arrival.check(pool) is None
         assert list(arrival.cover.gaps(0, len(DATA))) == [GRID.cuts[bad : bad + 2]], "the other ranges are kept"
         await send(arrival, DATA, random.Random(1), pool)
-        assert await arrival.check()
+        assert await arrival.check(pool)
         pool.close()
 
     asyncio.run(run())
@@ -78,7 +78,7 @@ def test_bytes_that_never_match__are_given_up() -> None:
         arrival.seal = b"x" * 16 * len(GRID)
         for _ in range(arrivals.DAMAGED_MAX):
             await send(arrival, DATA, random.Random(0), pool)
-            answers.append(await arrival.check())
+            answers.append(await arrival.check(pool))
         pool.close()
         return answers
 
@@ -90,7 +90,7 @@ def test_a_late_piece__changes_no_byte_that_has_arrived() -> None:
         arrival, pool = Arrival(KEY, None, GRID, "bf16"), ThreadPool(2)
         await send(arrival, DATA, random.Random(0), pool)
         await arrival.place(0, memoryview(bytes(len(DATA))), pool)
-        assert [bool(each) for each in await asyncio.gather(arrival.check(), arrival.check())] == [True, False]
+        assert [bool(each) for each in await asyncio.gather(arrival.check(pool), arrival.check(pool))] == [True, False]
         assert bytes(arrival.payload) == DATA
         pool.close()
 
@@ -110,12 +110,12 @@ def test_a_connection_that_breaks_while_digests_are_compared__takes_nothing_with
         await arrival.place(0, memoryview(DATA)[:-2], pool)
         free = held(pool)
         await arrival.place(len(DATA) - 2, memoryview(DATA)[-2:], pool)
-        checked = asyncio.create_task(arrival.check())
+        checked = asyncio.create_task(arrival.check(pool))
         await asyncio.sleep(0)
         checked.cancel()
         await asyncio.wait({checked})
         free.set()
-        assert await arrival.check(), "the next call seals what the broken one had sent"
+        assert await arrival.check(pool), "the next call seals what the broken one had sent"
         pool.close()
 
     asyncio.run(run())
@@ -133,7 +133,7 @@ def test_a_call_that_is_cancelled_while_its_bytes_are_copied__changes_none_of_th
         assert not first.done(), "its thread may still write"
         free.set()
         await asyncio.wait({first, second})
-        assert await arrival.check()
+        assert await arrival.check(pool)
         assert bytes(arrival.payload.data) == DATA  # type: ignore[union-attr]
         pool.close()
 

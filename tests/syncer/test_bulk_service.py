@@ -20,6 +20,7 @@ from atoll.protocol.messages import SessionId, Version
 from atoll.syncer.shard import bulk_service
 from atoll.tensors.hashing import payload_identity, range_digests
 from tests.agent.rig import GRID, SESSION, SIZE, VALUES, Rig, served
+from tests.protocol.test_quantized import encoded
 
 DATA = VALUES.tobytes()
 SEAL = b"".join(range_digests(DATA, GRID.cuts))
@@ -66,12 +67,33 @@ def test_lost_and_damaged_pieces__are_missing__and_never_merged() -> None:
     served(scenario)
 
 
-def upload(start: int, size_bytes: int, codec: str = "", seal: bytes = b"") -> Request:
-    return Request(UploadPiece(0, 1, 0, start, Chunk(memoryview(bytes(size_bytes)), codec), seal))
+def upload(start: int, size_bytes: int, coded_bytes: int = 0, seal: bytes = b"") -> Request:
+    return Request(UploadPiece(0, 1, 0, start, Chunk(memoryview(bytes(size_bytes))), seal, coded_bytes))
 
 
 def download(start: int, size_bytes: int) -> Request:
     return Request(download=DownloadPiece(0, Version(1, 1), size_bytes, start))
+
+
+@pytest.mark.parametrize("code", [bytes(100), encoded(DATA, None, GRID, 1)[0]], ids=["garbage", "other values"])
+def test_bad_code__is_requested_again__and_then_reported_as_damaged(code: bytes) -> None:
+    async def scenario(rig: Rig) -> None:
+        rig.accept(1)
+        for _ in range(3):
+            assert (await rig.pool.ask(upload(0, 0, len(code)))).upload.missing == ((0, len(code)),)
+            await rig.pool.ask(Request(UploadPiece(0, 1, 0, 0, Chunk(memoryview(code)), SEAL, len(code))))
+        assert [inspected for _, inspected in rig.complete] == [()]
+
+    served(scenario)
+
+
+def test_download__is_cut_short_at_its_end() -> None:
+    async def scenario(rig: Rig) -> None:
+        rig.publish(1)
+        answers = [await rig.pool.ask(download(start, 10)) for start in (SIZE - 3, SIZE, 2**62)]
+        assert [len(answer.chunk.data) for answer in answers] == [3, 0, 0]
+
+    served(scenario)
 
 
 def test_impossible_requests__end_the_stream_with_the_reason() -> None:
@@ -81,13 +103,10 @@ def test_impossible_requests__end_the_stream_with_the_reason() -> None:
         for request, reason in (
             (upload(SIZE - 5, 10), f"longer than the {SIZE} bytes"),
             (upload(2**62, 10), f"longer than the {SIZE} bytes"),
-            (upload(0, 10, "zip"), "codec='zip'"),
-            (upload(2, 34, "int4"), "within a block"),
-            (upload(2**62, 34, "int4"), "behind the end"),
+            (upload(0, 10, 9), "longer than the 9 bytes"),
+            (upload(0, 10, SIZE), "does not fit this upload"),
+            (upload(0, 10, 2**62), "does not fit this upload"),
             (upload(0, 10, seal=b"short"), "the seal has 5 bytes"),
-            (download(SIZE - 3, 2), "not whole values"),
-            (download(SIZE, 2), "not whole values"),
-            (download(0, 0), "not whole values"),
             (download(0, 2**30), "size_bytes"),
         ):
             with pytest.raises(BrokenError, match=reason):

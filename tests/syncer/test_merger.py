@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import runpy
 from pathlib import Path
 
 import numpy as np
@@ -16,6 +17,7 @@ from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import ContributionId, SessionId, Version
 from atoll.storage import tensor_file
 from atoll.storage.staged_files import read_staged, remove_older
+from atoll.storage.staged_fragments import StagedFragments
 from atoll.syncer.machine.events import Input, Merge, OuterRates, Publish
 from atoll.syncer.shard import versions as shard_state
 from atoll.syncer.shard.arrivals import inspect_range, tensor_norms
@@ -28,6 +30,7 @@ from atoll.tensors.merge_weights import normalised
 from atoll.tensors.ranges import RANGE_VALUES, Grid
 from research.merge import average, merge_fragment
 from research.outer import nesterov
+from tests.protocol.test_quantized import decoded
 
 SPECS = (
     TensorSpec("a", (3, 5), "float32"),
@@ -68,9 +71,9 @@ class Bench:
         looked = [inspect_range(payload, grid, index, kind) for index in range(len(grid))]
         return Sent(payload, tensor_norms(grid.ranges, looked), weight)
 
-    def merge(self, sent: list[Sent], n: int = 1, *, exact: bool = False, rates: OuterRates = RATES):
+    def merge(self, sent: list[Sent], n: int = 1, *, exact: bool = False, rates: OuterRates = RATES, bits: int = 16):
         inputs = tuple(Input(ContributionId(SessionId(f"l{i}", 1), 0, 1), each.weight) for i, each in enumerate(sent))
-        action = Merge(n, 0, Version(1, n - 1), Version(1, n), inputs, "ab"[n % 2], rates, exact)
+        action = Merge(n, 0, Version(1, n - 1), Version(1, n), inputs, "ab"[n % 2], rates, exact, bits)
         return self.merger.merge(action, sent)
 
 
@@ -114,6 +117,29 @@ def test_two_merges__have_the_bits_of_plain_torch__whatever_the_threads(tmp_path
             assert np.array_equal(read_staged(bench.folder, staged, "momentum", grid), state.momentum)
             found.append((threads, n, done, staged.hashes))
     assert [row[1:] for row in found[:2]] == [row[1:] for row in found[2:]]
+
+
+def test_quantized_updates__follow_theta__and_a_restarted_syncer_continues_from_the_same_shadow(tmp_path) -> None:
+    bench, follow = Bench(tmp_path), runpy.run_path(str(Path(__file__).parents[2] / "tools" / "audit.py"))["follow"]
+    [fragment], [grid] = bench.layout.fragments, bench.merger.grids
+    rows, shadow = [(spec.name, spec.size, spec.averaged) for spec in fragment.tensors], bench.theta
+    for n, bits in enumerate((2, 4, 16, 3), 1):
+        held = bytes(bench.merger.states[0].update.data)
+        done = bench.merge([bench.sent(n, 1.0)], n, bits=bits)
+        bench.merger._made[0].suspect = True  # as after a failed sync
+        staged, state = bench.merger.stage(0), bench.merger.adopt(0)
+        shadow = follow(shadow, torch.tensor(state.theta), rows, fragment.parameters.size, bits)
+        assert bytes(state.update.data) == encode_fragment(shadow, fragment, "bf16").numpy().tobytes()
+        assert np.linalg.norm(shadow.numpy() - state.theta) < 0.3 * done.step_norm
+        assert len(state.update.chain) == (bits != 16)
+        for difference in state.update.chain:
+            assert decoded(bytes(difference.code), held, grid) == bytes(state.update.data)
+        bench.merger = Merger(bench.config, bench.layout, tmp_path, ThreadPool(1))
+        assert bench.merger.restore(Publish(0, state.version, n, (), (staged,))).update.hash == done.update_hash
+    with (tmp_path / staged.name).open("r+b") as file:
+        file.seek(-100, 2)
+        file.write(b"damage")
+    assert "hash of shadow does not match" in StagedFragments(tmp_path, bench.layout, 1).fault(0, (staged,))
 
 
 def test_figures__of_equal_contributions__say_that_they_agree(tmp_path) -> None:

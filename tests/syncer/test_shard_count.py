@@ -6,6 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import torch
 
 from atoll.common.thread_pool import ThreadPool
 from atoll.protocol.messages import ContributionId, SessionId, Version
@@ -46,7 +47,7 @@ class Part:
         data = Scattered(memoryview(payload).cast("B"), spans)[0 : sum(stop - start for start, stop in spans)]
         return np.frombuffer(data, dtype=np.uint8)
 
-    def merge(self, sent: list[Sent]) -> tuple[MergeDone, tuple]:
+    def merge(self, sent: list[Sent], bits: int = 16) -> tuple[MergeDone, tuple]:
         grid = self.merger.grids[0]
         assert self.merger.seed(0, Version(1, 0), "a", self.cut(self.whole.theta.numpy(), "fp32"), "fp32")
         self.merger.seed_staged()
@@ -57,20 +58,20 @@ class Part:
             looked = [inspect_range(payload, grid, index, "bf16") for index in range(len(grid))]
             own.append(Sent(payload, tensor_norms(grid.ranges, looked), each.weight))
         done = self.merger.merge(
-            Merge(1, 0, Version(1, 0), Version(1, 1), INPUTS, "b", OuterRates(0.7, 0.5, 0.9, 1.3)), own
+            Merge(1, 0, Version(1, 0), Version(1, 1), INPUTS, "b", OuterRates(0.7, 0.5, 0.9, 1.3), bits=bits), own
         )
         return done, (self.merger.stage(0),)
 
 
-@pytest.mark.parametrize("shards", [2, 3, 4])
-def test_parts__merged_apart__have_the_bits_of_the_whole(tmp_path, shards: int) -> None:
+@pytest.mark.parametrize(("shards", "bits"), [(2, 16), (3, 2), (4, 16)])
+def test_parts__merged_apart__have_the_bits_of_the_whole(tmp_path, shards: int, bits: int) -> None:
     whole = Bench(tmp_path / "whole", specs=SPECS)
     sent = [whole.sent(i, weight) for i, weight in enumerate(WEIGHTS)]
-    told = whole.merge(sent)
+    told = whole.merge(sent, bits=bits)
     whole.merger.stage(0)
     state = whole.merger.adopt(0)
     parts = [Part(tmp_path / "parts", number, shards, whole) for number in range(shards)]
-    done = [part.merge(sent) for part in parts]
+    done = [part.merge(sent, bits) for part in parts]
     assert joined_by(whole.layout, shards)(0, [each.update_hash for each, _ in done]) == told.update_hash
     files = StagedFragments(tmp_path / "parts", whole.layout, shards)
     staged = tuple(
@@ -81,7 +82,8 @@ def test_parts__merged_apart__have_the_bits_of_the_whole(tmp_path, shards: int) 
     assert files.fault(0, staged) is None
     labels = [read_label(tmp_path / "parts" / file.name) for file in staged]
     assert sorted(span for label in labels for span in label.values)[0][0] == 0
-    payload = encode_fragment(whole.theta, whole.layout.fragments[0], "bf16")
+    payload = encode_fragment(torch.from_numpy(files.published(0, staged)), whole.layout.fragments[0], "bf16")
+    assert payload.numpy().tobytes() == bytes(state.update.data)
     assert len(payload) == sum(part.part.payload_bytes("bf16") for part in parts)
 
 

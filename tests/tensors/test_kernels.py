@@ -16,8 +16,6 @@ from atoll.tensors.codec import decode, encode
 from atoll.tensors.kernels_numpy import BLOCK_VALUES
 from atoll.tensors.layout import TensorSpec, make_layout
 from atoll.tensors.merge_weights import normalised
-from atoll.tensors.ranges import packed_bytes
-from research.few_bits import decode_few, encode_few
 from research.merge import fragment_norm, merge_fragment
 from research.outer import nesterov
 
@@ -146,23 +144,15 @@ def test_capture_and_rebase__are_those_of_plain_torch(seed: int, size: int, kind
 
 @given(st.integers(0, 2**32), SIZES)
 @settings(max_examples=60, deadline=None)
-def test_int4__is_that_of_numpy__and_has_the_values_that_studies_use(seed: int, size: int) -> None:
-    sent = payload(seed, size, "bf16")
-    packed = kernels.packed(sent)
-    back = kernels.unpacked(packed, size)
-    assert len(packed) == packed_bytes(size)
-    assert np.array_equal(packed, kernels_numpy.packed(sent))
-    assert np.array_equal(back, kernels_numpy.unpacked(packed, size))
-    studied = decode_few(encode_few(torch.from_numpy(kernels_numpy.widened(sent)), "int4"), "int4", size)
-    assert np.array_equal(kernels_numpy.widened(back), studied.numpy()), "each is a bf16"
-    assert np.array_equal(kernels.packed(back), packed), "a second time loses nothing"
-
-
-@pytest.mark.parametrize("value", [math.inf, -math.inf, math.nan])
-def test_int4__a_block_with_a_value_that_is_not_finite__has_none_that_is(value: float) -> None:
-    flat = torch.ones(200)
-    flat[70] = value
-    sent = encode(flat, "bf16").numpy().view(np.uint16)
+def test_quantization__has_the_bits_of_numpy(seed: int, size: int) -> None:
+    sent, base = payload(seed, size, "bf16"), payload(seed + 1, size, "bf16") if seed % 2 else None
+    found = []
     for work in (kernels, kernels_numpy):
-        back = kernels_numpy.widened(work.unpacked(work.packed(sent), 200))
-        assert np.isfinite(back).tolist() == [not 64 <= i < 128 for i in range(200)]
+        levels, scales = work.quantize(sent, base, (0.25, 0.95, 1.95)[seed % 3])
+        symbols, overflow = work.pack(np.append(levels, np.zeros(-size % 4, dtype=np.int8)))
+        assert np.array_equal(work.unpack(symbols, overflow, size), levels)
+        assert not len(overflow) or work.unpack(symbols, overflow[1:], size) is None
+        found.append([each.tobytes() for each in (levels, scales, symbols, overflow)])
+    assert found[0] == found[1]
+    kernels.dequantize(levels, scales, base, sent)
+    assert np.array_equal(sent, kernels_numpy.dequantize(levels, scales, base))

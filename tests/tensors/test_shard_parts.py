@@ -45,12 +45,12 @@ def test_parts__together_are_the_fragment__and_a_direction_is_never_cut(layout: 
                     assert here.start - mine.start == there.start - whole[place].start
                     spec = fragment.tensors[there.tensor]
                     assert part.tensors[here.tensor].name == spec.name
-                    at.setdefault(spec.name, set()).add(shard)
+                    at.setdefault(spec.label, set()).add(shard)
             for spec, start, stop in part.offsets():
                 covered = [s for r in grid.ranges for s in r.segments if part.tensors[s.tensor] is spec]
                 assert (covered[0].start, covered[-1].stop) == (start, stop)
         for spec in fragment.tensors:
-            assert len(at[spec.name]) == 1 or spec.averaged or spec.kind == BUFFER
+            assert len(at[spec.label]) == 1 or spec.averaged or spec.kind == BUFFER
     assert abs(sum(shares_of(parts)) - 1) < 1e-9
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 from atoll.protocol.shared_memory import SharedMemory
-from atoll.tensors.hashing import Data, Sliced
+from atoll.tensors.hashing import Writable
 from atoll.tensors.ranges import Grid, Part
 from atoll.tensors.scattered_bytes import Scattered
 
@@ -32,23 +32,17 @@ async def off_loop(work: Callable[[], Result], size_bytes: int) -> Result:
                 await asyncio.wait({running})
 
 
-class Bytes(Sliced, Protocol):
-    """What transfers read and write: a memoryview, or bytes at several places."""
-
-    def __setitem__(self, key: slice, value: Data, /) -> None: ...
-
-
 class Buffers:
     """Buffers of a run with one shard: a fragment is one piece."""
 
     def __init__(self, memory: SharedMemory) -> None:
         self._memory = memory
 
-    def upload(self, fragment: int) -> Bytes:
+    def upload(self, fragment: int) -> Writable:
         """Return the bytes that go to the shard."""
         return self._memory.upload(fragment)
 
-    def staging(self, staging: int, fragment: int, size_bytes: int, *, exact: bool) -> Bytes:
+    def staging(self, staging: int, fragment: int, size_bytes: int, *, exact: bool) -> Writable:
         """Return the buffer for an update. exact: an update in fp32."""
         return self._memory.staging(staging, size_bytes)
 
@@ -67,10 +61,10 @@ class PartBuffers(Buffers):
         self._grids = whole, exact
         self._spans = [[_spans(part, grid) for part, grid in zip(parts, grids, strict=True)] for grids in self._grids]
 
-    def upload(self, fragment: int) -> Bytes:
+    def upload(self, fragment: int) -> Writable:
         return Scattered(self._memory.upload(fragment), self._spans[0][fragment])
 
-    def staging(self, staging: int, fragment: int, size_bytes: int, *, exact: bool) -> Bytes:
+    def staging(self, staging: int, fragment: int, size_bytes: int, *, exact: bool) -> Writable:
         """size_bytes: size of the part. The size alone does not identify the format: buffers have the same length in
         bf16 and fp32."""
         data = self._memory.staging(staging, self._grids[exact][fragment].cuts[-1])

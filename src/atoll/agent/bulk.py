@@ -52,8 +52,8 @@ class Bulk:
             buffers = Buffers(memory) if config.shards == 1 else PartBuffers(memory, row, usual, exact)
             own = grids(row, config.payload)
             # A pool for each direction: the answer to an upload would otherwise wait behind a download.
-            self._uploads.append(Uploads(ConnectionPool(most=most), buffers, own, send, config.codec))
-            self._downloads.append(Downloads(ConnectionPool(most=most), buffers, own, grids(row, "fp32")))
+            self._uploads.append(Uploads(ConnectionPool(most=most), buffers, own, send))
+            self._downloads.append(Downloads(ConnectionPool(most=most), buffers, own, grids(row, "fp32"), config))
 
     def aim(self, endpoints: Sequence[Endpoint | None], opening: bytes = b"") -> None:
         """Connect to the shards whose address has changed. None: the shard is away. opening: the OpenTransfer."""
@@ -86,6 +86,10 @@ class Bulk:
             return UploadEnded(action.fragment, action.seq, "ok", 0, 1, action.shard)
         return await self._uploads[action.shard].upload(action)
 
+    def begin_session(self) -> None:
+        for shard in self._uploads:
+            shard.begin_session()
+
     def stop_upload(self, action: StopUpload) -> None:
         """End the upload if it is running. Its result is then `unwanted`."""
         self._uploads[action.shard].stop(action.fragment, action.seq)
@@ -117,4 +121,4 @@ class Bulk:
                 return DownloadEnded(action.fragment, action.staging, None, 0, Merged(), False)
             wanted = max(versions)
             if set(versions) == {wanted}:
-                return ended[0]
+                return replace(ended[0], bytes_per_s=sum(each.bytes_per_s for each in ended))

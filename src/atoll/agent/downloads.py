@@ -1,43 +1,41 @@
 """Downloads from one shard into staging buffers, resumed after a broken connection.
 
-Over a slow link an update arrives as differences to the version before it (R19), of which a copy is kept here.
+A quantized update arrives as a chain of differences to an older version (R19), of which a copy is kept here.
 """
 
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
-from atoll.agent.buffers import Buffers, Bytes, off_loop
+from atoll.agent.buffers import Buffers, off_loop
 from atoll.agent.machine.events import DownloadEnded, StartDownload
 from atoll.common.byte_intervals import ByteIntervals
 from atoll.common.memory_limits import free_memory
 from atoll.network.pool import BrokenError, ConnectionPool
 from atoll.protocol.bulk_messages import (
-    NO_VERSION,
     Answer,
-    Chunk,
     DownloadHeader,
     DownloadPiece,
     Request,
 )
-from atoll.protocol.config import DIFFERENCES_BELOW_BYTES_PER_S
-from atoll.protocol.differences import DIFFERENCE, decode_span
+from atoll.protocol.config import RunConfig
+from atoll.protocol.link_fit import CODER_BYTES_PER_S
 from atoll.protocol.messages import Merged, Version
+from atoll.protocol.quantized import decode
 from atoll.protocol.validation import WireError
-from atoll.tensors.hashing import DIGEST_BYTES, identity, range_digests
+from atoll.tensors.bits import CHAIN_MAX, PLAIN
+from atoll.tensors.hashing import DIGEST_BYTES, Writable, identity, range_digests
 from atoll.tensors.ranges import Grid
 
-ROUNDS_MAX = 3
+ROUNDS_MAX = 4
 """Number of times that one attempt requests the missing bytes. A resumed download may find a newer version."""
-SLOW_NS = 10_000_000
-SURELY_SLOW_BYTES_PER_S = 25e6
-"""Rate of differences above which the processor may be the bottleneck instead of the link."""
+MARGIN = 1.1
+"""Factor of a download's estimated size. Asking for too little costs another round trip."""
 ROOM_TIMES = 10
 """Free memory must be this many times the size of what is kept for differences."""
-DIFFERENCES_IN_A_ROW = 32
-"""Number of differences between two whole updates, which measure the link again. Costs 4% more bytes."""
 
 
 @dataclass(slots=True)
@@ -51,6 +49,12 @@ class _Partial:
     header: DownloadHeader | None = None
     digests: bytes = b""
     cover: ByteIntervals = field(default_factory=ByteIntervals)
+    code: bytearray = field(default_factory=bytearray)
+    """Receives the bytes instead of the staging buffer if they are differences."""
+
+    @property
+    def complete(self) -> bool:
+        return self.header is not None and self.cover.prefix == self.header.size_bytes
 
 
 @dataclass(slots=True)
@@ -58,25 +62,8 @@ class _Base:
     """A version of a fragment that is kept as the base of differences."""
 
     version: Version
-    data: bytearray
-
-
-class _Thrift:
-    """Decides whether the link is slow enough for differences to pay off."""
-
-    def __init__(self) -> None:
-        self._left = 0
-        """Number of differences before the next whole update."""
-
-    def is_worth(self, incoming: _Incoming, size_bytes: int, took_ns: int) -> bool:
-        """Learn from a finished download."""
-        if incoming.by_differences:
-            if size_bytes / took_ns * 1e9 >= SURELY_SLOW_BYTES_PER_S:
-                self._left -= 1
-            return self._left > 0
-        slow = took_ns > SLOW_NS and size_bytes / took_ns * 1e9 < DIFFERENCES_BELOW_BYTES_PER_S
-        self._left = DIFFERENCES_IN_A_ROW if slow else 0
-        return slow
+    hash: str
+    data: Writable
 
 
 class _Incoming:
@@ -86,56 +73,57 @@ class _Incoming:
         self,
         first: DownloadPiece,
         progress: _Partial,
-        target: Bytes,
-        base: _Base | None,
+        target: Writable,
         moved: Callable[[int], None],
         requested: Callable[[], None],
     ) -> None:
-        self._first, self._progress, self._target, self._base = first, progress, target, base
+        self._first, self._progress, self._target = first, progress, target
         self._moved, self.requested = moved, requested
-        self.by_differences = False
 
-    async def request(self, start: int, stop: int) -> tuple[Request, int]:
-        return Request(download=replace(self._first, start=start, size_bytes=stop - start)), stop
+    async def request(self, start: int, stop: int) -> Request:
+        return Request(download=replace(self._first, start=start, size_bytes=stop - start))
 
     async def receive(self, start: int, stop: int, answer: Answer) -> None:
         """Store a piece. One of another version than the pieces before it starts the download anew."""
         header, progress, fragment = answer.download, self._progress, self._first.fragment
         if header is None:
             raise WireError(f"version {self._first.version} of fragment {fragment} is not published")
-        if header.size_bytes != progress.size_bytes:
+        fits = header.size_bytes < progress.size_bytes if header.coded else header.size_bytes == progress.size_bytes
+        if not fits or (header.coded and not self._first.base):
             raise WireError(f"fragment {fragment} has {header.size_bytes} bytes, not {progress.size_bytes}")
-        self._moved(len(answer.chunk.data))
-        data = await self._decoded(answer.chunk, start, stop)
+        data, stop = answer.chunk.data, max(start, min(stop, header.size_bytes))
         if len(data) != stop - start:
             raise WireError(f"a piece of fragment {fragment} has {len(data)} bytes, not {stop - start}")
-        if progress.header is None or progress.header.version != header.version:
-            progress.cover = ByteIntervals()
+        if start and not data:
+            return
+        old = progress.header
+        if old is None or (old.version, old.size_bytes) != (header.version, header.size_bytes):
+            progress.cover, progress.code = ByteIntervals(), bytearray(header.size_bytes if header.coded else 0)
         progress.header, progress.digests = header, progress.digests if start else header.digests
-        self._target[start:stop] = data
-        progress.cover.add(start, stop)
-
-    async def _decoded(self, chunk: Chunk, start: int, stop: int) -> memoryview:
-        if chunk.codec != DIFFERENCE or self._base is None:
-            return chunk.plain()
-        self.by_differences, base = True, memoryview(self._base.data)
-        return await off_loop(lambda: decode_span(chunk.data, base, start, stop), stop - start)
+        if data:
+            (memoryview(progress.code) if header.coded else self._target)[start:stop] = data
+            progress.cover.add(start, stop)
+            self._moved(len(data))
 
 
 class Downloads:
     """Downloads from one shard. grids: of every fragment's payload. exact_grids: of the last updates, in fp32."""
 
     def __init__(
-        self, pool: ConnectionPool, buffers: Buffers, grids: Sequence[Grid], exact_grids: Sequence[Grid]
+        self,
+        pool: ConnectionPool,
+        buffers: Buffers,
+        grids: Sequence[Grid],
+        exact_grids: Sequence[Grid],
+        config: RunConfig,
     ) -> None:
         self.pool = pool
         self._buffers = buffers
         self._grids, self._exact_grids = grids, exact_grids
         self._partials: dict[int, _Partial] = {}
         """Remains of broken downloads, by fragment."""
-        self._bases: dict[int, _Base] = {}
-        """Base versions by fragment, if the link is slow."""
-        self._thrift = _Thrift()
+        self._bases: dict[int, _Base | None] = {}
+        self._may_quantize = config.bits_choices != (PLAIN,)
         self._attempts = itertools.count(1)
 
     def forget_partial(self, staging: int) -> None:
@@ -148,30 +136,48 @@ class Downloads:
         requested: is called, perhaps repeatedly, once all pieces are requested.
         """
         cuts = (self._exact_grids if action.exact else self._grids)[action.fragment].cuts
-        action = replace(action, size_bytes=cuts[-1])
+        share, action = cuts[-1] / action.size_bytes, replace(action, size_bytes=cuts[-1])
         progress, target = self._resume(action), self._staging(action, action.staging)
-        incoming = self._incoming(action, progress, target, requested)
+        base = await self._base_of(action)
+        incoming = self._incoming(action, progress, base, requested)
         try:
-            header = await self._receive(incoming, progress)
+            header = await self._receive(incoming, progress, _expected_bytes(action, base, share))
+            if header.coded:
+                assert base is not None
+                await off_loop(lambda: _decode(progress.code, base, self._grids[action.fragment], target), cuts[-1])
             _check(progress, header, await off_loop(lambda: range_digests(target, cuts), cuts[-1]), cuts)
         except WireError as error:
-            if not isinstance(error, BrokenError):
-                self._bases.pop(action.fragment, None)  # perhaps it is damaged
-            if progress.cover.prefix < progress.size_bytes:
-                self._partials[action.fragment] = progress
+            self._failed(action.fragment, progress, error)
             return DownloadEnded(action.fragment, action.staging, None, 0, Merged(), False)
-        worth = self._thrift.is_worth(incoming, cuts[-1], max(1, self.pool.flow.takes_ns(cuts[-1])))
-        await self._keep(action, target, header.version if worth else None)
-        return DownloadEnded(action.fragment, action.staging, header.version, header.slot, header.merged, True)
+        await self._keep(action, target, header)
+        rate = self.pool.flow.bytes_per_s if header.size_bytes else 0.0
+        return DownloadEnded(action.fragment, action.staging, header.version, header.slot, header.merged, True, rate)
 
-    def _staging(self, action: StartDownload, staging: int) -> Bytes:
+    def _failed(self, fragment: int, progress: _Partial, error: WireError) -> None:
+        """Keep what is sound. After anything but a broken connection, the next attempt asks for the whole fragment."""
+        broken = isinstance(error, BrokenError)
+        if not broken:
+            self._bases[fragment] = None
+        if not progress.complete and (broken or not progress.code):
+            self._partials[fragment] = progress
+
+    async def _base_of(self, action: StartDownload) -> _Base | None:
+        """Return the values that this learner holds. At the start, its upload buffers hold its own weights."""
+        if action.exact:
+            return None
+        if action.fragment in self._bases or action.version.n:
+            return self._bases.get(action.fragment)
+        own, cuts = self._buffers.upload(action.fragment), self._grids[action.fragment].cuts
+        return _Base(action.version, identity(await off_loop(lambda: range_digests(own, cuts), cuts[-1])), own)
+
+    def _staging(self, action: StartDownload, staging: int) -> Writable:
         return self._buffers.staging(staging, action.fragment, action.size_bytes, exact=action.exact)
 
     def _resume(self, action: StartDownload) -> _Partial:
         """Return what an earlier attempt left, moved to this buffer. Other remains in this buffer are lost."""
         old = self._partials.pop(action.fragment, None)
         self.forget_partial(action.staging)
-        if not (old and old.header and old.size_bytes == action.size_bytes):
+        if not (old and old.header and old.size_bytes == action.size_bytes and not (action.exact and old.code)):
             return _Partial(action.staging, action.size_bytes, next(self._attempts))
         if old.staging != action.staging:
             target, source = (self._staging(action, staging) for staging in (action.staging, old.staging))
@@ -180,36 +186,52 @@ class Downloads:
         return old
 
     def _incoming(
-        self, action: StartDownload, progress: _Partial, target: Bytes, requested: Callable[[], None]
+        self, action: StartDownload, progress: _Partial, base: _Base | None, requested: Callable[[], None]
     ) -> _Incoming:
-        base = self._bases.get(action.fragment)
-        if base is not None and len(base.data) != action.size_bytes:
-            base = None
-        held = NO_VERSION if base is None else base.version
         version = action.version if progress.header is None else min(action.version, progress.header.version)
-        first = DownloadPiece(action.fragment, version, 0, attempt=progress.attempt, base=held)
-        return _Incoming(first, progress, target, base, self._buffers.moved, requested)
+        first = DownloadPiece(action.fragment, version, 0, attempt=progress.attempt, base=base.hash if base else "")
+        return _Incoming(first, progress, self._staging(action, action.staging), self._buffers.moved, requested)
 
-    async def _receive(self, incoming: _Incoming, progress: _Partial) -> DownloadHeader:
+    async def _receive(self, incoming: _Incoming, progress: _Partial, expected_bytes: int) -> DownloadHeader:
         for _ in range(ROUNDS_MAX):
-            await self.pool.move(incoming, list(progress.cover.gaps(0, progress.size_bytes)))
-            if progress.header is not None and progress.cover.prefix == progress.size_bytes:
+            size_bytes = expected_bytes if progress.header is None else progress.header.size_bytes
+            await self.pool.move(incoming, list(progress.cover.gaps(0, size_bytes)))
+            if progress.header is not None and progress.complete:
                 return progress.header
         raise WireError("the pieces of a download belong to different versions")
 
-    async def _keep(self, action: StartDownload, data: Bytes, version: Version | None) -> None:
-        """Keep the version as the base for differences."""
-        held, size_bytes = self._bases.pop(action.fragment, None), action.size_bytes
-        again = held is not None and len(held.data) == size_bytes
-        if version is None or not (again or _has_memory(size_bytes)):
+    async def _keep(self, action: StartDownload, data: Writable, header: DownloadHeader) -> None:
+        """Keep a copy as the next base, if updates are quantized or this link may soon need them to be."""
+        held, size_bytes, flow = self._bases.get(action.fragment), action.size_bytes, self.pool.flow
+        self._bases[action.fragment] = None
+        slow = flow.bytes_per_s < CODER_BYTES_PER_S / 2
+        wanted = self._may_quantize and not action.exact and (action.coded_bytes or header.coded or slow)
+        if not wanted or (held is None and not _has_memory(size_bytes)):
             return
-        kept = held.data if held is not None and again else bytearray(size_bytes)
+        kept = memoryview(bytearray(size_bytes)) if held is None else held.data
 
         def copy() -> None:
-            memoryview(kept)[:] = data[0:size_bytes]
+            kept[0:size_bytes] = data[0:size_bytes]
 
         await off_loop(copy, size_bytes)
-        self._bases[action.fragment] = _Base(version, kept)
+        self._bases[action.fragment] = _Base(header.version, header.hash, kept)
+
+
+def _expected_bytes(action: StartDownload, base: _Base | None, share: float) -> int:
+    """Return the size to ask for until the first answer tells it. share: of the fragment that this shard holds."""
+    if base is not None and base.hash == action.hash:
+        return 1
+    if base is None or not action.coded_bytes:
+        return action.size_bytes
+    differences = max(1, action.version.n - base.version.n) * share
+    return min(action.size_bytes, math.ceil(action.coded_bytes * (1 if differences == 1 else MARGIN * differences)))
+
+
+def _decode(code: bytearray, base: _Base, grid: Grid, target: Writable) -> None:
+    if code:
+        decode(memoryview(code), base.data, grid, target, chain_max=CHAIN_MAX)
+    else:
+        target[0 : grid.cuts[-1]] = base.data[0 : grid.cuts[-1]]
 
 
 def _check(progress: _Partial, header: DownloadHeader, found: Sequence[bytes], cuts: Sequence[int]) -> None:

@@ -42,7 +42,6 @@ from atoll.network.endpoint import Endpoint
 from atoll.network.route import HopError
 from atoll.protocol import channel as wire_channel
 from atoll.protocol import codec
-from atoll.protocol.agent_messages import StagingFreed
 from atoll.protocol.agent_pipe import AgentCost, BulkTrouble, Pipe, PipeError, Setup
 from atoll.protocol.bulk_messages import OpenTransfer
 from atoll.protocol.config import RunConfig
@@ -327,6 +326,8 @@ class AgentDriver:
         assert self._setup is not None
         config = RunConfig.from_dict(dict(welcome.settings))
         self._fragments = config.fragments
+        if self._bulk is not None and welcome.generation != self._session.generation:
+            self._bulk.begin_session()
         self._session = SessionId(self._setup.name, welcome.generation)
         # A reconnect must find this run again, not another one at the same address.
         self._run_id = config.run_id
@@ -337,8 +338,6 @@ class AgentDriver:
             self._start_cpu_ns = cpu_ns()
             self._beat_interval_s = config.heartbeat_interval_ns / 1e9
             self._loop.call_later(self._beat_interval_s, self._beat)
-            for staging in range(config.staging_buffers) if self._setup.past is None else ():
-                self.dispatch(StagingFreed(staging))
         if config.shards == 1:
             self._aim([self._syncer])
 

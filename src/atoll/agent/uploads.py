@@ -1,29 +1,41 @@
-"""Uploads to one shard, resumed after a broken connection."""
+"""Uploads to one shard, resumed after a broken connection.
+
+The first attempt quantizes the upload buffer in place (R20). The learner later subtracts what the buffer holds, so the
+rounding error stays in its weights and goes with its next contribution.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import threading
-import time
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from atoll.agent.buffers import Buffers, off_loop
 from atoll.agent.machine.events import StartUpload, UploadEnded, UploadSent
 from atoll.network.pool import ConnectionPool
-from atoll.protocol import int4
 from atoll.protocol.bulk_messages import Answer, Chunk, Request, UploadPiece, UploadState
+from atoll.protocol.quantized import encode_range
 from atoll.protocol.validation import WireError
-from atoll.tensors.hashing import range_digests
-from atoll.tensors.ranges import Grid, packed_size
+from atoll.tensors.bits import PLAIN
+from atoll.tensors.hashing import Sliced, range_digests
+from atoll.tensors.ranges import Grid
 
 
 class _SettledError(Exception):
     """The shard needs no more pieces: the upload is complete, held or unwanted."""
 
 
+class _Code(NamedTuple):
+    """A quantized contribution, kept for later attempts."""
+
+    seq: int
+    data: bytes
+
+
 class _Upload:
-    """One attempt to send a buffer. packed: whether it travels as int4."""
+    """One attempt to send a buffer. codes: the newest code of each fragment."""
 
     def __init__(
         self,
@@ -32,18 +44,20 @@ class _Upload:
         buffers: Buffers,
         grid: Grid,
         send: Callable[[UploadSent], None],
-        *,
-        packed: bool,
+        codes: dict[int, _Code],
     ) -> None:
         self._action, self._pool, self._buffers, self._grid = action, pool, buffers, grid
-        self._send, self._packed = send, packed
-        self._data = buffers.upload(action.fragment)
-        self._spans: Sequence[tuple[int, int]] = [(0, grid.cuts[-1])]
+        self._send, self._codes = send, codes
+        self._values = buffers.upload(action.fragment)
+        self._code = b""
         self._writing = threading.Lock()
         """Held while a range of the buffer is changed. After a stop, the learner writes there."""
         self.result = "broken"
-        self.moved_bytes = 0
         self.task = asyncio.create_task(self._run())
+
+    @property
+    def _size_bytes(self) -> int:
+        return len(self._code) or self._grid.cuts[-1]
 
     def stop(self) -> None:
         with self._writing:
@@ -51,47 +65,56 @@ class _Upload:
         self.task.cancel()
 
     async def _run(self) -> None:
-        size_bytes = self._grid.cuts[-1]
+        self._code, cuts = await self._coded(), self._grid.cuts
+        self._spans: Sequence[tuple[int, int]] = [(0, self._size_bytes)]
         if self._action.again:
             # Ask first: a contribution that has arrived completely may already be merged, and its buffer reused.
             self._spans = self._state_of(await self._pool.ask(self._piece(0, Chunk(), b""))).missing
-            if not all(start < stop <= size_bytes for start, stop in self._spans):
-                raise WireError(f"the shard misses bytes outside the {size_bytes} of the upload")
-        if self._packed:
-            await off_loop(self._coarsen, size_bytes)
-        self._digests = asyncio.create_task(off_loop(lambda: range_digests(self._data, self._grid.cuts), size_bytes))
+            if not all(start < stop <= self._size_bytes for start, stop in self._spans):
+                raise WireError(f"the shard misses bytes outside the {self._size_bytes} of the upload")
+        self._digests = asyncio.create_task(off_loop(lambda: range_digests(self._values, cuts), cuts[-1]))
         await self._pool.move(self, self._spans)
 
-    def _coarsen(self) -> None:
-        for index in range(len(self._grid)):
-            with self._writing:
-                if self.result == "unwanted":
-                    return
-                int4.coarsen(self._data, self._grid, index)
+    async def _coded(self) -> bytes:
+        """Return the code of the buffer; empty if it is sent as it is. A buffer is never quantized twice."""
+        action = self._action
+        kept = self._codes.get(action.fragment)
+        if kept is None or kept.seq < action.seq:
+            data = b"" if action.bits == PLAIN else await off_loop(self._quantize, self._grid.cuts[-1])
+            kept = self._codes[action.fragment] = _Code(action.seq, data)
+        return kept.data if kept.seq == action.seq else b""
 
-    async def request(self, start: int, stop: int) -> tuple[Request, int]:
-        if self._packed:
-            stop = int4.end_after(self._grid, stop)
-            chunk = Chunk(memoryview(int4.pack(self._data, self._grid, start, stop)), int4.INT4)
-        else:
-            chunk = Chunk(memoryview(self._data[start:stop]))
+    def _quantize(self) -> bytes:
+        grid, codes = self._grid, []
+        for index, found in enumerate(grid.ranges):
+            coded = encode_range(self._values[grid.bytes_of(index)], None, found, self._action.bits)
+            with self._writing:
+                if coded is None or self.result == "unwanted":
+                    return b""
+                code, self._values[grid.bytes_of(index)] = coded
+            codes.append(code)
+        return b"".join(codes) if sum(map(len, codes)) < grid.cuts[-1] else b""
+
+    async def request(self, start: int, stop: int) -> Request:
+        data: Sliced = memoryview(self._code) if self._code else self._values
         seal = b"".join(await self._digests) if stop >= self._spans[-1][1] else b""
-        return self._piece(start, chunk, seal), stop
+        return self._piece(start, Chunk(memoryview(data[start:stop])), seal)
 
     def _piece(self, start: int, chunk: Chunk, seal: bytes) -> Request:
         action = self._action
-        return Request(upload=UploadPiece(action.fragment, action.seq, action.admission, start, chunk, seal))
+        piece = UploadPiece(action.fragment, action.seq, action.admission, start, chunk, seal, len(self._code))
+        return Request(upload=piece)
 
     def requested(self) -> None:
-        """Report the link's rate as the time of a whole upload. No bytes: the rate is not known yet."""
-        action, size_bytes = self._action, self._grid.cuts[-1]
-        takes_ns = self._pool.flow.takes_ns(size_bytes)
-        sent_bytes = self._on_wire(0, size_bytes) if takes_ns else 0
-        self._send(UploadSent(action.fragment, action.seq, sent_bytes, takes_ns, action.shard))
+        self._send(UploadSent(self._action.fragment, self._action.seq, *self.rate(), self._action.shard))
+
+    def rate(self) -> tuple[int, int]:
+        """Return the link's rate as the bytes and ns of a whole upload. No bytes: the rate is not known yet."""
+        takes_ns = self._pool.flow.takes_ns(self._size_bytes)
+        return self._size_bytes if takes_ns else 0, takes_ns
 
     async def receive(self, start: int, stop: int, answer: Answer) -> None:
-        self.moved_bytes += self._on_wire(start, stop)
-        self._buffers.moved(self._on_wire(start, stop))
+        self._buffers.moved(stop - start)
         self._state_of(answer)
 
     def _state_of(self, answer: Answer) -> UploadState:
@@ -105,9 +128,6 @@ class _Upload:
             self.result = "ok" if state.complete else "held" if state.held else "unwanted"
         raise _SettledError
 
-    def _on_wire(self, start: int, stop: int) -> int:
-        return packed_size(self._grid, start, stop) if self._packed else stop - start
-
 
 class Uploads:
     """Uploads to one shard. grids: of every fragment's payload. send: is called when the next upload may begin."""
@@ -118,22 +138,25 @@ class Uploads:
         buffers: Buffers,
         grids: Sequence[Grid],
         send: Callable[[UploadSent], None],
-        codec: str = "none",
     ) -> None:
         self.pool = pool
-        self._buffers, self._grids, self._send, self._codec = buffers, grids, send, codec
+        self._buffers, self._grids, self._send = buffers, grids, send
+        self._codes: dict[int, _Code] = {}
         self._running: dict[tuple[int, int], _Upload] = {}
 
     async def upload(self, action: StartUpload) -> UploadEnded:
-        """Send the shard's part of a fragment's upload buffer. Version 0 (seq 0) is never compressed."""
-        key, begun_ns = (action.fragment, action.seq), time.monotonic_ns()
-        grid, packed = self._grids[action.fragment], self._codec != "none" and action.seq > 0
-        upload = self._running[key] = _Upload(action, self.pool, self._buffers, grid, self._send, packed=packed)
+        """Send the shard's part of a fragment's upload buffer."""
+        key, grid = (action.fragment, action.seq), self._grids[action.fragment]
+        upload = self._running[key] = _Upload(action, self.pool, self._buffers, grid, self._send, self._codes)
         with contextlib.suppress(_SettledError, WireError, asyncio.CancelledError):
             await upload.task
         if self._running.get(key) is upload:
             del self._running[key]
-        return UploadEnded(*key, upload.result, upload.moved_bytes, time.monotonic_ns() - begun_ns, action.shard)
+        return UploadEnded(*key, upload.result, *upload.rate(), action.shard)
+
+    def begin_session(self) -> None:
+        """Forget all codes, because a new session numbers its contributions from 1."""
+        self._codes = {}
 
     def stop(self, fragment: int, seq: int) -> None:
         """End the upload if it is running. Its result is then `unwanted`."""

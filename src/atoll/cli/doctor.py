@@ -22,14 +22,17 @@ from atoll.monitor.remote_model import NetworkReader, layout_of
 from atoll.network.speed_test import measure_speed
 from atoll.protocol.bulk_messages import Observed
 from atoll.protocol.config import RunConfig
-from atoll.protocol.link_need import MB, slow_link
+from atoll.protocol.link_fit import LOAD, LinkFit
+from atoll.protocol.messages import LinkSpeed
 from atoll.protocol.shared_memory import plan_of
 from atoll.protocol.ticket import JOIN, access_to, source_of
 from atoll.tensors import kernels
+from atoll.tensors.bits import PLAIN
 
 SHARED_MEMORY = Path("/dev/shm")
 SHARED_MEMORY_MIN_BYTES = GIB // 4
 DISK_MIN_BYTES = GIB
+MB = 1e6
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -155,8 +158,19 @@ def _link(reader: NetworkReader, observed: Observed) -> Iterator[Check]:
     if not observed.slot_interval_ns:
         yield Check("link", f"{text}. Whether that is enough is known once learners train")
         return
-    problem = slow_link(min(up.bytes_per_s, down.bytes_per_s), config, layout, observed.slot_interval_ns)
-    yield Check("link", problem or f"{text}, enough for this run", problem is None)
+    link = LinkSpeed(int(up.bytes_per_s), int(down.bytes_per_s), int(1e9 * up.round_trip_s))
+    yield judge_link(text, link, LinkFit.of(config, layout), config.fragments * observed.slot_interval_ns)
+
+
+def judge_link(text: str, link: LinkSpeed, fit: LinkFit, round_ns: int) -> Check:
+    """Apply the rule of the run (R36) to a link. text: describes the link."""
+    shortest_ns, limit = fit.shortest_round(link)
+    if LOAD * shortest_ns > round_ns:
+        share = f"at most {round_ns / LOAD / shortest_ns:.0%} of the merges at the current interval"
+        return Check("link", f"{text}. The {limit} allows {share}; the machine helps more with a faster one", ok=False)
+    up, down = fit.upload_bits(link, round_ns), fit.update_bits(link, round_ns)
+    bits = "" if up == down == PLAIN else f" (bits per parameter: {up} up, {down} down)"
+    return Check("link", f"{text}, enough for this run{bits}")
 
 
 def _memory(needed_bytes: int) -> Check:

@@ -15,9 +15,10 @@ from atoll.cli.tables import as_json, table, tracked
 from atoll.common.units import format_quantity
 from atoll.errors import ConfigError
 from atoll.plan.predict import Change, Impossible, Prediction, predict, worse
-from atoll.plan.recommend import ROOM, Choice, Setup
+from atoll.plan.recommend import Choice, Setup
 from atoll.plan.sites import Sites, read
 from atoll.plan.sites import parse as parse_sites
+from atoll.protocol.link_fit import LOAD
 
 EXIT_IMPOSSIBLE = 1
 CHANGES = 3
@@ -172,11 +173,11 @@ def syncer_words(sites: Sites, setup: Setup) -> list[str]:
         "listen": "0.0.0.0:7700",
         "tokens": round(sites.model.tokens),
         "min-ready": setup.learners,
-        "interval": setup.interval,
-        "fragments": setup.fragments,
-        "overlap": setup.overlap,
-        "codec": setup.codec,
     }
+    if not setup.adapts:
+        options |= {"interval": setup.interval, "fragments": setup.fragments, "overlap": setup.overlap}
+    if setup.bits:
+        options["bits"] = setup.bits
     if setup.quorum:
         options["quorum"] = setup.quorum
     if values["shards"] != 1:
@@ -195,8 +196,8 @@ def _links(plan: Prediction) -> str:
         adds = [format_quantity(link.tokens_per_s, "count"), f"{link.price:,.1f}"]
         rows.append([link.site, *adds, *rates, f"{link.used:.0%}", f"{link.arrives:.0%}"])
     tight = max(plan.links, key=lambda link: link.used)
-    needs = format_quantity(tight.has * tight.used / ROOM, "rate")
-    if tight.used > ROOM:
+    needs = format_quantity(tight.has * tight.used / LOAD, "rate")
+    if tight.used > LOAD:
         advice = f"The link of {tight.site} is too full:\n  it needs about {needs}."
     else:
         advice = (

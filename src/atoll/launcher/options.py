@@ -9,11 +9,11 @@ from pathlib import Path
 from atoll.common.limits import COUNT_MAX
 from atoll.common.units import quantity
 from atoll.errors import ConfigError
-from atoll.protocol.config import AUTO_RATE, INTERVAL, STEPS_MAX, Method, RunConfig, between
+from atoll.protocol.config import AUTO_RATE, STEPS_MAX, Method, RunConfig, between
 
 STEPS = 300
 USUAL = {field.name: field.default for field in fields(RunConfig) if field.default not in (MISSING, 0, AUTO_RATE)}
-USUAL |= {"interval": INTERVAL, "steps": STEPS}
+USUAL |= {"steps": STEPS}
 """Effective defaults of options whose value is None, for the help. Other help texts name their default."""
 
 

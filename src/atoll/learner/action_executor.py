@@ -10,6 +10,7 @@ from atoll.learner.model_fragments import ModelFragments
 from atoll.learner.model_monitor import ModelMonitor
 from atoll.learner.pending_copies import PendingCopies, PendingCopy
 from atoll.learner.step_timers import Timers
+from atoll.tensors.bits import PLAIN
 
 
 class ActionExecutor:
@@ -33,6 +34,7 @@ class ActionExecutor:
         self.fragments.refresh()
         match action:
             case Capture():
+                self.fragments.quantized[action.announce.fragment] = action.announce.bits != PLAIN
                 return self._capture(action.announce.fragment)
             case ApplyUpdate():
                 self._apply(action)
@@ -41,7 +43,7 @@ class ActionExecutor:
                     self.fragments.revert(action.fragment)
             case CaptureSeed():
                 with self._timers.timed("capture"):
-                    return self.fragments.capture_seed(anchors=action.anchors)
+                    return self.fragments.capture_seed(anchors=action.anchors, check=action.check)
             case _:
                 assert_never(action)
         return None

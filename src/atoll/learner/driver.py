@@ -58,10 +58,10 @@ from atoll.learner.optimizer_weights import OptimizerWeights
 from atoll.learner.step_metrics import StepMetrics
 from atoll.learner.step_timers import Timers
 from atoll.learner.termination import EXIT_TERMINATED, Termination
+from atoll.learner.transfer_log import TransferLog
 from atoll.protocol.agent_messages import FromLearner, MessageReceived, SeedOffered, SessionBegun, StagingFreed
 from atoll.protocol.agent_pipe import AgentCost
-from atoll.protocol.link_need import slow_link
-from atoll.protocol.messages import Announce, LearnerMessage, Leave, Report, RowsGranted, Welcome
+from atoll.protocol.messages import Announce, LearnerMessage, Leave, Report, RowsGranted, SeedProgress, Welcome
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.validation import one_line
 from atoll.storage.step_log import SessionLogs
@@ -71,9 +71,6 @@ WAKE_S = 0.25
 BULK_PATIENCE_S = 12.0
 """Seconds without a connection to the bulk service before joining fails."""
 EMPTY_STEPS_MAX = 32
-LINK_ROUNDS = 4
-"""Rounds of own steps after which the learner's link is judged."""
-MERGED_SHARE_MIN = 0.8
 _joined: weakref.WeakSet[JoinedLearner] = weakref.WeakSet()
 """Learners of this process."""
 
@@ -141,13 +138,20 @@ class JoinedLearner(DataOrder, OptimizerState):
         logs.begin(self.generation)
         executor.fragments.set_constants(dict(connection.welcome.constants))
         self._client.outlive(lambda: self._machine.past(), self.settings.run_id)
+        if not connection.welcome.slot:
+            executor.do(CaptureSeed(check=False))  # the agent does not download fragments that have these values
+        for staging in range(self.settings.staging_buffers):
+            self._client.send(StagingFreed(staging))
         self._handle(connection.events[0])
         self.progress_at_join = self._machine.progress
         """Progress of the run when this learner joined, 0 to 1."""
         self._feed(connection.events[1:])
 
     def start(self, deadline_s: float) -> None:
-        """Wait until the model holds the run's parameters. Raises JoinError at the deadline, by time.monotonic()."""
+        """Wait until the model holds the run's parameters. Raises JoinError at the deadline, by time.monotonic().
+
+        The deadline moves on while parameters are being transferred.
+        """
         self._wait(deadline_s)
         self._client.flush()  # the report that makes it ready must not wait for the first step
         if self._end is not None:
@@ -341,8 +345,6 @@ class JoinedLearner(DataOrder, OptimizerState):
         if self._machine.waiting is not None:
             self._wait(math.inf)
         self._client.flush()
-        if counts and self._machine.ledger.steps == LINK_ROUNDS * self.settings.interval:
-            self._warn_of_slow_link()
 
     def _warn_of_empty_steps(self, tokens: int) -> None:
         """Warn once if no step has counted so far, because every one was reported without tokens."""
@@ -353,15 +355,6 @@ class JoinedLearner(DataOrder, OptimizerState):
                 "each batch to step()",
                 EMPTY_STEPS_MAX,
             )
-
-    def _warn_of_slow_link(self) -> None:
-        """Warn if merges leave out this learner because its uplink is too slow for the run."""
-        bytes_per_s, slot_interval_ns = self._machine.uplink
-        if bytes_per_s is None or not slot_interval_ns or self._machine.merged_share >= MERGED_SHARE_MIN:
-            return
-        told = slow_link(bytes_per_s, self.settings, self._layout, slot_interval_ns)
-        if told is not None:
-            _log.warning("%s", told)
 
     def _end_copies(self, count: int) -> None:
         """End the oldest copies. Notify the machine only when all have ended, because it may begin others."""
@@ -380,20 +373,25 @@ class JoinedLearner(DataOrder, OptimizerState):
     def _wait(self, deadline_s: float) -> None:
         """Block while the machine waits (R9), each wait timed by its cause."""
         memory = self._client.memory
+        transfers = TransferLog(self.settings.fragments, memory.progress_bytes, time.monotonic())
         while self._end is None and (cause := self._machine.waiting) is not None:
             if self._executor.begun:
                 self._end_copies(self._executor.begun)
                 continue
-            over = time.monotonic() >= deadline_s
+            transfers.update(cause, self._machine.loaded, memory.progress_bytes, time.monotonic())
+            over = time.monotonic() >= deadline_s + transfers.busy_s
             self._check_joining(0.0 if over else BULK_PATIENCE_S)
             if over:
                 raise JoinError(
                     f"no first parameters arrived from {self._setup.address} in time; check the learner that uploads "
-                    "them, or raise timeout_s for a large model"
+                    "them, or raise timeout_s"
                 )
             memory.waiting = True
             with self._timers.timed(cause):
                 items = self._client.wait(WAKE_S)
+            for item in items:
+                if isinstance(item, MessageReceived) and isinstance(item.message, SeedProgress):
+                    transfers.seed_moved(item.message, time.monotonic())
             self._feed(items or [Wake()])
             self._check_termination()
             if self._interrupt.noted:

@@ -122,7 +122,7 @@ def join(
             on all learners or on none.
         process_group: The ranks of this learner, as a process group or a mesh of one dimension. Default: all ranks of
             `torch.distributed`. All of them call `join` and are one learner (docs/RANKS.md).
-        timeout_s: Seconds to wait for the syncer and the parameters.
+        timeout_s: Seconds to wait for the syncer and the parameters, not counting transfers in progress.
         options: Settings that few scripts need.
 
     Raises:

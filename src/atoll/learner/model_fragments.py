@@ -89,6 +89,8 @@ class ModelFragments:
         self._anchors: dict[int, Tensor] = {}
         self._passes = passes
         self._allocate = allocate_for(passes)
+        self.quantized: dict[int, bool] = {}
+        """Whether the agent changes the newest contribution of a fragment in the shared buffer (R20)."""
 
     def _upload(self, fragment: int) -> Tensor:
         return upload_of(self._buffers, fragment)
@@ -157,11 +159,11 @@ class ModelFragments:
     def _in_place(self, spec: TensorSpec) -> np.ndarray | None:
         """Return a parameter's own memory as fp32 [n] for the compiled kernels. None: it must be copied."""
         found = self._tensors.get(spec.name)
-        if found is None or type(found) not in (nn.Parameter, Tensor) or tuple(found.shape) != spec.shape:
+        if found is None or type(found) not in (nn.Parameter, Tensor) or tuple(found.shape) != spec.whole.shape:
             return None
         if found.device.type != "cpu" or found.dtype != torch.float32 or not found.is_contiguous():
             return None
-        return cast(np.ndarray, found.detach().view(-1).numpy())
+        return cast(np.ndarray, found.detach().view(-1).numpy()[spec.start : spec.start + spec.size])
 
     def _each(self, fragment: int, work: Callable[[np.ndarray, slice], None], *, write: bool) -> None:
         """Call `work(theta, at)` for a fragment's parameters: per tensor in place if possible, otherwise on a copy.
@@ -216,14 +218,15 @@ class ModelFragments:
         whole, anchor, upload = self._layout.fragments[fragment], self._anchors[fragment], self._upload(fragment)
         return self._passes.capture(self._tensors, whole, anchor, upload)
 
-    def capture_seed(self, *, anchors: bool) -> tuple[int, ...]:
+    def capture_seed(self, *, anchors: bool, check: bool = True) -> tuple[int, ...]:
         """Write version 0 (theta of every fragment, or its anchor) into the upload buffers. Returns the sizes in
         bytes."""
         sizes = []
-        for fragment in self._layout.fragments:
+        for fragment in (each for each in self._layout.fragments if each.tensors):
             buffer, index = self._upload(fragment.index), fragment.index
             values = self.anchor(index) if anchors else self.theta(index)
-            check_finite(fragment, values)
+            if check:
+                check_finite(fragment, values)
             self._encode(values, index, buffer)
             sizes.append(len(buffer))
         return tuple(sizes)

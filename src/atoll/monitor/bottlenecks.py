@@ -14,8 +14,9 @@ from atoll.monitor.counters import SessionView
 from atoll.monitor.history import Part, SlotRow
 from atoll.monitor.recent import Window, window
 from atoll.monitor.run_view import RunView
-from atoll.protocol.link_need import link_remedy
+from atoll.protocol.config import RunConfig
 from atoll.protocol.reasons import GOOD_ENDS, ReasonCode
+from atoll.tensors.bits import BITS
 
 ROUNDS, SLOTS_LEAST = 8, 32
 """Length of the window. A learner is judged when it has trained for half of it."""
@@ -76,12 +77,18 @@ def _cause(view: RunView, name: str, session: SessionView, parts: list[Part], re
     merge_ns = fmean(row.settled_ns - row.closed_ns - row.collect_ns for row in recent.rows)
     if 2 * merge_ns > round_ns or round_ns < ROUND_LEAST_NS:
         return "very short steps", f"{rounds}, and the syncer needs {_time(merge_ns)} for each merge"
-    remedy, due = link_remedy(view.config), f"one is due every {_time(slot_ns)}"
+    remedy, due = _link_remedy(view.config), f"one is due every {_time(slot_ns)}"
     if parts and (upload_ns := median(part.upload_ns for part in parts)) > slot_ns:
         return "a slow link", f"an upload takes {_time(upload_ns)}, but {due}; {remedy}"
     if not parts and any(key[0] == name and key[3] == ReasonCode.BYTES_LATE for key in view.history.outcomes):
         return "a slow link", f"no upload arrives in time, and {due}; {remedy}"
     return "late updates", f"{rounds}, which is too often for its downlink, its round trip or its pauses"
+
+
+def _link_remedy(config: RunConfig) -> str:
+    if config.bits > min(BITS):
+        return "start the next run without --bits, so that uploads fit the link"
+    return "it needs a faster link to take part more often"
 
 
 def _time(duration_ns: float) -> str:

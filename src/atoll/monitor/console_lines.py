@@ -10,7 +10,16 @@ from atoll.monitor.run_view import RunView
 from atoll.monitor.summary import weighted
 from atoll.protocol.notice_rules import LOST_SHARE_MIN
 from atoll.protocol.reasons import GOOD_ENDS, ReasonCode
-from atoll.storage.records import MemberLine, NoticeLine, PhaseLine, Record, SeedLine, SessionEndLine, StartLine
+from atoll.storage.records import (
+    MemberLine,
+    NoticeLine,
+    PhaseLine,
+    Record,
+    SeedLine,
+    SessionEndLine,
+    StartLine,
+    TrafficLine,
+)
 
 LEGEND = (
     "(loss: mean since the previous line; participation: share of the ready learners that was merged; merged: share of "
@@ -61,6 +70,8 @@ class ConsoleLines:
     def _describe(self, record: Record) -> list[str]:
         if isinstance(record, NoticeLine):
             return [f"notice: {record.text}"]
+        if isinstance(record, TrafficLine):
+            return [f"from slot {record.slot} on: {self.view.exchange}"]
         if isinstance(record, MemberLine):
             return self._member(record)
         if isinstance(record, SessionEndLine):

@@ -62,6 +62,9 @@ class SlotRow:
     settled_ns: int = 0
     merged: tuple[Part, ...] = ()
     progress: float = 0.0
+    received_bytes: int = 0
+    sent_bytes: int = 0
+    """Sizes of the merged contributions, and of one update for each ready learner."""
 
     @property
     def quorum_wait_ns(self) -> int:
@@ -146,6 +149,7 @@ class History:
         row = self.row(line.slot, line.fragment)
         row.settled_ns, row.collect_ns, row.merge_ns = line.now_ns, line.collect_ns, line.merge_ns
         row.held_ns = line.held_ns
+        row.received_bytes, row.sent_bytes = sum(merge.wire_bytes for merge in line.merged), row.ready * line.wire_bytes
         row.merged = tuple(_part(merge) for merge in line.merged)
 
     def state(self, line: MemberLine) -> None:

@@ -37,6 +37,9 @@ def figure(value: float | None, form: str, unit: str = "") -> str:
 def draw(now: Status, waits: str, width: int) -> RenderableType:
     """Render the status for a terminal of `width` columns."""
     parts: list[RenderableType] = [_head(now), _bar(now, width), _learners(now.learners, width)]
+    if now.received_gb_per_hour is not None:
+        traffic = f"{now.received_gb_per_hour:,.2f} GB/h in, {now.sent_gb_per_hour:,.2f} GB/h out"
+        parts.append(Text(f"traffic: {traffic}; {now.exchange}", style="dim"))
     if now.shards:
         parts.append(Text(f"shards: {', '.join(map(_shard, now.shards))}", style="dim"))
     parts += [Text(line, style="bold") for line in now.slots_now]

@@ -16,7 +16,6 @@ from atoll.monitor.reader import Follower
 from atoll.monitor.run_view import RunView
 from atoll.monitor.status import Status, status
 from atoll.monitor.summary import seconds
-from atoll.monitor.traffic import payload_bytes
 from atoll.monitor.web import Answer, Route
 
 INTERVAL_S = 1.0
@@ -82,10 +81,7 @@ def _totals(view: RunView) -> Iterator[Metric]:
         yield _counter(name, text, "learner", {who: view.totals[what, who] for who in learners})
     merges = {str(fragment): view.totals["merges", fragment] for fragment in range(view.fragments)}
     yield _counter("atoll_merges", "Merges", "fragment", merges)
-    received, sent = (
-        sum(view.totals[what, fragment] * size for fragment, size in enumerate(sizes))
-        for what, sizes in zip(("contributions", "updates"), payload_bytes(view), strict=True)
-    )
+    received, sent = view.totals["bytes", "received"], view.totals["bytes", "sent"]
     yield CounterMetricFamily("atoll_received_bytes", "Size of all merged contributions", received)
     yield CounterMetricFamily("atoll_sent_bytes", "Size of all updates for ready learners", sent)
 

@@ -15,7 +15,6 @@ from atoll.monitor.narrative import duration, setting, story
 from atoll.monitor.run_view import ENDED, RunView
 from atoll.monitor.status import LearnerStatus, Status, status
 from atoll.monitor.summary import fragment_ledgers, weighted_tokens
-from atoll.monitor.traffic import payload_bytes
 from atoll.protocol.reasons import GOOD_ENDS
 from atoll.storage.evaluations import EvalLine
 
@@ -222,12 +221,11 @@ class Bins:
 
     def traffic(self) -> dict[str, list[float]]:
         """Return the syncer's payload in MB/s, without retries and headers."""
-        up, down = payload_bytes(self._view)
         sent, received = [0.0] * self.count, [0.0] * self.count
         for row in self._rows:
             at = self._at(row.closed_ns)
-            received[at] += len(row.merged) * up[row.fragment]
-            sent[at] += row.ready * down[row.fragment] if row.merged else 0
+            received[at] += row.received_bytes
+            sent[at] += row.sent_bytes
         rate = 1e6 * self.length_s
         return {
             "t": self._times(),

@@ -242,7 +242,7 @@ def _read_payload(call: Iterator[bytes], index: int, size_bytes: int) -> memoryv
     """Read one fragment. Chunks never span two fragments."""
     buffer = bytearray()
     while len(buffer) < size_bytes:
-        data = FETCH_PART.read(next(call, NOTHING)).chunk.plain()
+        data = FETCH_PART.read(next(call, NOTHING)).chunk.data
         if not data or len(buffer) + len(data) > size_bytes:
             raise WireError(f"fragment {index} does not have the announced {size_bytes} bytes")
         buffer += data

@@ -37,7 +37,9 @@ from atoll.storage.records import (
     ShardLine,
     SlotLine,
     StartLine,
+    TrafficLine,
 )
+from atoll.tensors.bits import PLAIN
 
 PAUSED, BROKEN_OFF = "paused", "interrupted"
 """Phases of a run without a syncer that is not over."""
@@ -89,6 +91,9 @@ class RunView:
         self.progress = 0.0
         """Progress at the newest quorum, from 0 to 1 (R33)."""
         self.fleet = NO_FLEET
+        self.traffic: TrafficLine | None = None
+        self.extra_slots = 0
+        """Number of usual slots that longer ones have replaced so far (R36)."""
         self.weights: defaultdict[str, float] = defaultdict(float)
         """Each learner's share of the weight, summed over all merges."""
         self.sessions: dict[SessionId, SessionView] = {}
@@ -164,6 +169,8 @@ class RunView:
                 self._on_seed(record)
             case FleetLine():
                 self.fleet = record
+            case TrafficLine():
+                self.traffic = record
             case StartLine():
                 self._on_start(record)
 
@@ -196,9 +203,26 @@ class RunView:
         return (self.config.batch_tokens if self.config is not None else 0) or self.fleet.batch_tokens
 
     @property
+    def stretch(self) -> int:
+        """Current factor of the interval (R36)."""
+        return 1 if self.traffic is None else self.traffic.stretch
+
+    @property
     def slots(self) -> int | None:
-        """Number of slots of the whole run; None if a token budget sets its length."""
-        return self.config.slots if self.config is not None and self.config.steps else None
+        """Number of slots of the whole run at the current interval; None if a token budget sets its length."""
+        if self.config is None or not self.config.steps:
+            return None
+        return self.reached - (self.reached + self.extra_slots - self.config.slots) // self.stretch
+
+    @property
+    def exchange(self) -> str:
+        """The interval and the bits of updates in words, with the reason for their newest change."""
+        if self.config is None:
+            return ""
+        bits = self.config.first_update_bits if self.traffic is None else self.traffic.bits
+        updates = f"updates in {self.config.payload}" if bits == PLAIN else f"{bits}-bit updates"
+        reason = "" if self.traffic is None else f", because {self.traffic.reason}"
+        return f"interval {self.stretch * self.config.interval}, {updates}{reason}"
 
     @property
     def position(self) -> str:
@@ -320,6 +344,7 @@ class RunView:
     def _on_quorum(self, line: QuorumLine) -> None:
         assert self.config is not None
         self.reached, self.progress = line.slot, line.progress
+        self.extra_slots += line.stretch - 1
         self.history.quorum(line, self.config.fragment_of(line.slot))
         if self.loss_tokens:
             self.history.loss(line.now_ns, self.tokens, self.loss_sum)
@@ -335,8 +360,8 @@ class RunView:
         if line.merged:
             self.versions[line.fragment] = line.version
             self.totals["merges", line.fragment] += 1
-            self.totals["contributions", line.fragment] += len(line.merged)
-            self.totals["updates", line.fragment] += self.history.slots[line.slot].ready
+            self.totals["bytes", "received"] += self.history.slots[line.slot].received_bytes
+            self.totals["bytes", "sent"] += self.history.slots[line.slot].sent_bytes
             if self.regular(line.slot):
                 self.merged_ns.append(line.now_ns)
         weight = sum(merge.weight for merge in line.merged)

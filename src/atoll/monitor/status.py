@@ -81,6 +81,11 @@ class Status:
     kept: float | None
     """Merged / computed tokens so far, summed over fragments."""
     participation: float | None
+    received_gb_per_hour: float | None
+    sent_gb_per_hour: float | None
+    """The syncer's recent traffic, without retries and without whole downloads of learners that join or lag."""
+    exchange: str
+    """The interval and the bits of updates in words."""
     learners: list[LearnerStatus]
     shards: list[ShardStatus]
     """Empty if the syncer itself stores the model."""
@@ -111,11 +116,20 @@ def status(view: RunView) -> Status:
         view.evaluated,
         min(1.0, view.merged_fragments / computed) if computed else None,
         view.participation.mean,
+        *_gb_per_hour(view),
+        view.exchange,
         learners,
         _shards(view),
         slots_now(view),
         [finding.text for finding in findings(view)],
     )
+
+
+def _gb_per_hour(view: RunView) -> tuple[float | None, float | None]:
+    rows = [row for row in window(view).rows if row.closed_ns]
+    hours = seconds(rows[0].closed_ns, rows[-1].closed_ns) / 3600 if rows else 0.0
+    received, sent = sum(row.received_bytes for row in rows[1:]), sum(row.sent_bytes for row in rows[1:])
+    return ratio(received / 1e9, hours), ratio(sent / 1e9, hours)
 
 
 def _shards(view: RunView) -> list[ShardStatus]:
@@ -226,7 +240,9 @@ def _open(view: RunView, slot: int) -> str:
     ready_for_slot = sorted(name for name, session in ready if session.clock >= goal)
     if not ready:
         return f"slot {slot} waits for a learner: none is ready"
-    behind = ", ".join(f"{name} {goal - session.clock}" for name, session in sorted(ready) if session.clock < goal)
+    behind = ", ".join(
+        f"{name} {view.stretch * (goal - session.clock)}" for name, session in sorted(ready) if session.clock < goal
+    )
     name = f"slot {slot} (fragment {view.config.fragment_of(slot)})"
     return f"{name} is open: {len(ready_for_slot)} of {len(ready)} learners reached it; steps to go: {behind or 'none'}"
 

@@ -168,6 +168,11 @@ class Flow:
         """Latency that windows aim for. It follows the newest round trip, so that others' queues do not starve us."""
         return QUEUE_NS + (1 + QUEUE_ROUND_TRIPS) * (self._round_trips_ns[-1] if self._round_trips_ns else 0)
 
+    @property
+    def bytes_per_s(self) -> float:
+        """Recent rate; 0 while unknown."""
+        return self._recent_bytes / self._recent_ns * SECOND_NS if self._recent_bytes else 0.0
+
     def takes_ns(self, size_bytes: int) -> int:
         """Return the time for which this many bytes occupy the link; 0 while unknown."""
         return int(self._recent_ns * size_bytes / self._recent_bytes) if self._recent_bytes else 0
@@ -185,8 +190,8 @@ class Flow:
         """Discard the current measurement, because a connection was lost or the syncer is overloaded."""
         self._measure_from(0)
 
-    def answered(self, size_bytes: int, wire_bytes: int, begun_ns: int, now_ns: int) -> None:
-        """Record the answer to a piece. wire_bytes: its compressed size. begun_ns: when its transfer began."""
+    def answered(self, size_bytes: int, begun_ns: int, now_ns: int) -> None:
+        """Record the answer to a piece. begun_ns: when its transfer began."""
         left_ns = now_ns - self.round_trip_ns
         busy_ns = max(left_ns - max(begun_ns, self._free_ns), size_bytes / BYTES_PER_NS_MAX)
         span_ns = max(SECOND_NS, MEASURING_ROUND_TRIPS * self.round_trip_ns)
@@ -196,7 +201,7 @@ class Flow:
         if not self._since_ns:
             self._measure_from(now_ns + SETTLING_ROUND_TRIPS * self.round_trip_ns)
         elif now_ns > self._since_ns:
-            self._size_bytes += wire_bytes
+            self._size_bytes += size_bytes
             self._busy_ns += busy_ns
             if self._busy_ns >= span_ns:
                 self._conclude(now_ns)

@@ -38,10 +38,10 @@ class BrokenError(WireError):
 
 
 class Transfer(Protocol):
-    """The bytes that `ConnectionPool.move` sends or fetches. Offsets count in the uncompressed payload."""
+    """The bytes that `ConnectionPool.move` sends or fetches."""
 
-    async def request(self, start: int, stop: int) -> tuple[Request, int]:
-        """Return the request for a piece from `start`, and the piece's end, which is `stop` or close to it."""
+    async def request(self, start: int, stop: int) -> Request:
+        """Return the request for a piece."""
 
     def requested(self) -> None:
         """Record that all requests are on their way, so that the next transfer may begin."""
@@ -117,8 +117,8 @@ class ConnectionPool:
                 connection = await self._with_room()
                 begun_ns = begun_ns or time.monotonic_ns()
                 piece_bytes = connection.window.piece_bytes(total_bytes // len(self._connections))
-                # Aligned pieces are the same for many learners, so the syncer compresses each of them once.
-                request, stop = await transfer.request(start, min(end, start - start % piece_bytes + piece_bytes))
+                stop = min(end, start + piece_bytes)
+                request = await transfer.request(start, stop)
                 spawn(receive(start, stop, self._send(connection, request, stop - start, begun_ns)))
                 start = stop
                 await asyncio.sleep(0)  # the piece leaves while the next one is prepared
@@ -178,7 +178,7 @@ class ConnectionPool:
             self.flow.interrupted()
         if flight.size_bytes:
             connection.window.answered(flight, self.flow.target_ns, now_ns, may_shrink=not answer.overloaded)
-            self.flow.answered(flight.size_bytes, request_bytes + len(answer.chunk.data), begun_ns, now_ns)
+            self.flow.answered(request_bytes + len(answer.chunk.data), begun_ns, now_ns)
         if future is None and flight.sent_ns:
             self.flow.pinged(now_ns - flight.sent_ns)
         elif future is not None and not future.done():

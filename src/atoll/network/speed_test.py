@@ -34,10 +34,10 @@ class _Zeros:
         self._counted_from_s, self._counted_bytes = 0.0, 0
         self.bytes_per_s = 0.0
 
-    async def request(self, start: int, stop: int) -> tuple[Request, int]:
+    async def request(self, start: int, stop: int) -> Request:
         if self._up:
-            return Request(upload=UploadPiece(0, 0, chunk=Chunk(memoryview(bytes(stop - start))))), stop
-        return Request(download=DownloadPiece(0, NO_VERSION, stop - start)), stop
+            return Request(upload=UploadPiece(0, 0, chunk=Chunk(memoryview(bytes(stop - start)))))
+        return Request(download=DownloadPiece(0, NO_VERSION, stop - start))
 
     def requested(self) -> None:
         """Do nothing: no transfer follows."""

@@ -8,10 +8,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from statistics import fmean
 from typing import Any
 
-from atoll.plan import traffic
 from atoll.plan.simulator.fake_models import FakeModel
 from atoll.plan.simulator.specs import LearnerSpec, Site
 from atoll.plan.simulator.world import World
@@ -53,8 +51,8 @@ class Exchange:
     fragments: int
     overlap: int
     quorum: int
-    codec: str
-    """Compression of contributions."""
+    bits: int
+    """As in RunConfig."""
     fragment_bytes: float
     """Size of a fragment in bf16."""
     merge_s: float
@@ -78,7 +76,7 @@ class Found:
 
 
 class _Traffic(FakeModel):
-    """Counts the fragments that a learner sends and receives."""
+    """Counts the bytes that a learner sends and receives."""
 
     def __init__(self, world: World, session: SessionId, sent: Counter[str], received: Counter[str]) -> None:
         super().__init__(world, session)
@@ -92,17 +90,17 @@ class _Traffic(FakeModel):
         return SETTLING <= rounds < ROUNDS - 1
 
     def capture(self, announce: Announce) -> int:
-        self._captures[self._name] += self._settled()
+        self._captures[self._name] += self._settled() * self._world.wire_bytes(announce.fragment, announce.bits)
         return super().capture(announce)
 
     def apply(self, fragment: int, payload: Any, how: str, *, subtract_sent: bool) -> None:
-        self._takes[self._name] += self._settled()
+        self._takes[self._name] += self._settled() * self._world.agents[self._name].downloaded_bytes[fragment]
         super().apply(fragment, payload, how, subtract_sent=subtract_sent)
 
 
 def simulate(learners: Sequence[Learner], exchange: Exchange) -> Found:
     """Run the simulation. Time is scaled to about one second per step, so that constants in the protocol do not
-    matter.
+    matter. Sizes are scaled with it, so that rates stay what they are.
     """
     sites = _sample(learners)
     sampled = [one for of_site in sites.values() for one in of_site]
@@ -115,7 +113,7 @@ def simulate(learners: Sequence[Learner], exchange: Exchange) -> Found:
     received: Counter[str] = Counter()
     names = [f"l{i}" for i in range(len(sampled))]
     specs = [_spec(name, one, merged_steps, scale, exchange) for name, one in zip(names, sampled, strict=True)]
-    shared = _syncer(sampled, exchange, learners_per_sample * scale)
+    shared = _syncer(exchange, learners_per_sample)
     world = _world(
         specs,
         shared,
@@ -134,13 +132,12 @@ def simulate(learners: Sequence[Learner], exchange: Exchange) -> Found:
     settled = range(first + 1, last + 1)
     share = {name: sum(name in merged.get(slot, ()) for slot in settled) / len(settled) for name in names}
     participation, up, down = {}, {}, {}
-    compression = sum(world.sent_bytes) / sum(world.fragment_bytes)
     for site, of_site in sites.items():
         site_names = [name for name, one in zip(names, sampled, strict=True) if one.site == site]
-        rate = sum(one.site == site for one in learners) / len(of_site) * exchange.fragment_bytes / duration_s
+        rate = sum(one.site == site for one in learners) / len(of_site) / scale / duration_s
         participation[site] = sum(share[name] for name in site_names) / len(site_names)
-        up[site] = sum(sent[n] for n in site_names) * rate * compression
-        down[site] = sum(received[n] for n in site_names) * rate * traffic.updates(of_site[0].rate)
+        up[site] = sum(sent[n] for n in site_names) * rate
+        down[site] = sum(received[n] for n in site_names) * rate
     return Found(participation, up, down, (last - first) / duration_s)
 
 
@@ -167,18 +164,18 @@ def _spec(name: str, one: Learner, merged_steps: int, scale: float, exchange: Ex
         jitter=JITTER,
         tokens=max(1, one.tokens * merged_steps),
         latency_ns=int(one.delay_s * scale * SECOND_NS),
-        up_bytes_per_s=rate / scale,
-        down_bytes_per_s=rate / scale / traffic.updates(one.rate),
+        up_bytes_per_s=rate,
+        down_bytes_per_s=rate,
         site="syncer" if exchange.syncer_rate else "",
     )
 
 
-def _syncer(sampled: Sequence[Learner], exchange: Exchange, scale: float) -> list[Site]:
+def _syncer(exchange: Exchange, learners_per_sample: float) -> list[Site]:
     """Return the syncer's own link, which all learners share."""
     if not exchange.syncer_rate:
         return []
-    rate, compression = exchange.syncer_rate / scale, fmean(traffic.updates(one.rate) for one in sampled)
-    return [Site(name="syncer", up_bytes_per_s=rate, down_bytes_per_s=rate / compression)]
+    rate = exchange.syncer_rate / learners_per_sample
+    return [Site(name="syncer", up_bytes_per_s=rate, down_bytes_per_s=rate)]
 
 
 def _world(
@@ -201,8 +198,8 @@ def _world(
         interval=interval,
         overlap=-(-exchange.overlap // merged_steps),
         quorum=min(exchange.quorum, len(specs)),
-        codec=exchange.codec,
-        fragment_values=max(1, int(exchange.fragment_bytes / 2)),
+        bits=exchange.bits,
+        fragment_values=max(1, int(exchange.fragment_bytes * scale / 2)),
         merge_ns=max(1, int(exchange.merge_s * len(specs) * learners_per_sample * scale * SECOND_NS)),
         commit_ns=max(1, int(exchange.write_s * scale * SECOND_NS)),
         lease_interval_ns=lease_ns,

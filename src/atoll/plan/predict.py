@@ -11,9 +11,9 @@ import numpy as np
 from atoll.common.units import format_quantity
 from atoll.plan import link_effects as links
 from atoll.plan.bandwidth import Method, Network, utilisation
-from atoll.plan.recommend import ROOM, STATE_BYTES, Group, Setup, load, model_bytes, setup, working
+from atoll.plan.recommend import BYTES, STATE_BYTES, Group, Setup, load, model_bytes, setup, working
 from atoll.plan.sites import Site, Sites
-from atoll.plan.traffic import BYTES
+from atoll.protocol.link_fit import LOAD
 
 HOUR_S = 3600.0
 GB = 1e9
@@ -87,12 +87,12 @@ def predict(sites: Sites) -> Prediction:
     """Predict speed, time, cost, traffic and memory. Raises `Impossible` if the run would not finish."""
     chosen = setup(sites)
     _check_memory(sites, chosen)
-    used = dict(load(sites, chosen.groups, chosen.interval, chosen.codec))
+    used = dict(load(sites, chosen.groups, chosen.interval, chosen.bits))
     for what, share in used.items():
         if share * ARRIVES_MIN > 1:
             raise Impossible(
                 f"{what} carries only {1 / share:.1%} of the required traffic, even with interval {chosen.interval}: "
-                f"increase its rate {share / ROOM:,.0f} times, choose a longer interval, or omit the sites that need it"
+                f"increase its rate {share / LOAD:,.0f} times, choose a longer interval, or omit the sites that need it"
             )
     found = _exchange(sites, chosen)
     traffic = tuple(_link(group, chosen, found, used) for group in chosen.groups)
@@ -128,7 +128,7 @@ def _exchange(sites: Sites, chosen: Setup) -> links.Found:
         fragments=chosen.fragments,
         overlap=chosen.overlap,
         quorum=chosen.quorum,
-        codec=chosen.codec,
+        bits=chosen.bits,
         fragment_bytes=size,
         merge_s=size / sites.syncer.speed,
         write_s=size / BYTES * STATE_BYTES / sites.syncer.disk,
@@ -260,7 +260,7 @@ def worse(sites: Sites, plan: Prediction) -> Iterator[Change]:
             fragments=plan.setup.fragments,
             overlap=plan.setup.overlap,
             quorum=plan.setup.quorum,
-            codec=plan.setup.codec,
+            bits=plan.setup.bits,
         ),
     )
     tight = max(plan.links, key=lambda link: link.used).site

@@ -4,23 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from math import ceil
+from math import ceil, inf
 
 from atoll.common.units import format_quantity
 from atoll.errors import ConfigError
 from atoll.plan.sites import Site, Sites
-from atoll.plan.traffic import BYTES, SENT, fuller, updates
-from atoll.protocol.config import CODECS, INTERVAL, choice
+from atoll.protocol.config import BULK_SHARE_PERCENT, INTERVAL, STRETCH_MAX, choice
+from atoll.protocol.link_fit import LOAD, LinkFit, decisive
+from atoll.protocol.messages import LinkSpeed
+from atoll.tensors.bits import BITS
 
+BYTES = 2
+"""Bytes per parameter in bf16."""
+PAID_BITS = 2
 STATE_BYTES = 8
 """Bytes per parameter that the syncer writes with every merge: Theta and momentum in fp32 (R11)."""
 FRAGMENTS = 24
 """Preferred P, as in the paper: one fragment per step."""
-INTERVALS = (24, 48, 96, 192, 384, 768)
+INTERVALS: tuple[int, ...] = (*range(INTERVAL, STRETCH_MAX * INTERVAL + 1, INTERVAL), 768)
 INTERVAL_PUBLISHED = 100
 """Longest interval for which a published run kept its quality (Streaming DiLoCo)."""
-ROOM = 0.7
-"""Largest planned load of a link or the syncer. Above it, work begins to miss its slots."""
 OVERLAP = 2
 SHARD_SPEED = 250e6
 """Bytes of contributions per second that one shard checks and merges (`benchmarks/large.py`)."""
@@ -64,7 +67,10 @@ class Setup:
     fragments: int
     overlap: int
     quorum: int
-    codec: str
+    bits: int
+    """0: fitted to the links."""
+    adapts: bool
+    """Whether a run finds this interval by itself, and follows the links when they change."""
     choices: tuple[Choice, ...]
     """Decisions with their reasons, in the order in which they depend on each other."""
 
@@ -87,13 +93,19 @@ def setup(sites: Sites) -> Setup:
     """Choose all settings that the user has not set."""
     choices: list[Choice] = []
     groups = tuple(_group(sites, site, choices) for site in sites.sites)
-    codec = _codec(sites, groups)
-    interval = _interval(sites, groups, str(codec.value), choices)
+    bits, bits_choice = _bits(sites)
+    interval = _interval(sites, groups, bits, choices)
     fragments = _fragments(sites, interval, choices)
-    overlap = _overlap(sites, groups, interval, fragments, str(codec.value), choices)
+    given = {sites.run.interval, sites.run.fragments, sites.run.overlap} != {None}
+    adapts = not given and interval == _for_links(sites, groups, bits) <= STRETCH_MAX * INTERVAL
+    if adapts:
+        overlap = OVERLAP * interval // INTERVAL
+        choices.append(Choice("overlap", overlap, "the default, which grows with the interval"))
+    else:
+        overlap = _overlap(sites, groups, interval, fragments, bits, choices)
     quorum = _quorum(sites, groups, choices)
-    choices += codec, _shards(sites, groups, interval)
-    return Setup(groups, interval, fragments, overlap, quorum, str(codec.value), tuple(choices))
+    choices += bits_choice, _shards(sites, groups, interval)
+    return Setup(groups, interval, fragments, overlap, quorum, bits, adapts, tuple(choices))
 
 
 def _group(sites: Sites, site: Site, choices: list[Choice]) -> Group:
@@ -131,24 +143,38 @@ def model_bytes(sites: Sites) -> float:
     return sites.model.parameters * BYTES
 
 
-def load(sites: Sites, groups: tuple[Group, ...], interval: int, codec: str) -> Iterator[tuple[str, float]]:
-    """Yield (resource, load) for each site's link, the syncer's link, merging, and the syncer's disk.
+def _fit(sites: Sites, bits: int) -> LinkFit:
+    return LinkFit.of_size(sites.model.parameters, sites.run.fragments or FRAGMENTS, bits)
 
-    A learner sends fragments one after another and waits for each confirmation, so latency adds to the load.
-    """
-    size, total, sent, taken = model_bytes(sites), 0.0, 0.0, 0.0
-    for group in groups:
-        rate, link = group.learners * size / (interval * group.step_s), group.site.link / group.learners
-        total, sent, taken = total + rate, sent + rate * SENT[codec], taken + rate * updates(link)
-        rate *= fuller(link, codec)
+
+def _speed(sites: Sites, groups: tuple[Group, ...], group: Group) -> LinkSpeed:
+    """Return what one learner would measure: its share of the site's link, or of the syncer's."""
+    rate = min(group.site.link / group.learners, (sites.syncer.link or inf) / sum(each.learners for each in groups))
+    usable = max(1, int(rate * BULK_SHARE_PERCENT / 100))
+    return LinkSpeed(usable, usable, int(2e9 * group.site.delay))
+
+
+def _round_bytes(sites: Sites, groups: tuple[Group, ...], group: Group, interval: int, bits: int) -> int:
+    """Return the bytes that one learner downloads in a round. It never uploads more."""
+    fit = _fit(sites, bits)
+    return fit.update_bytes[fit.update_bits(_speed(sites, groups, group), 1e9 * interval * pace_s(groups))]
+
+
+def load(sites: Sites, groups: tuple[Group, ...], interval: int, bits: int) -> Iterator[tuple[str, float]]:
+    """Yield (resource, load) for each site's link, the syncer's link, merging, and the syncer's disk."""
+    round_s = interval * pace_s(groups)
+    rates = [group.learners * _round_bytes(sites, groups, group, interval, bits) / round_s for group in groups]
+    for group, rate in zip(groups, rates, strict=True):
         yield f"the link of {group.site.name}", rate / group.site.link
-        slot_s = interval / (sites.run.fragments or _even(interval)) * group.step_s
-        yield f"the path to {group.site.name}, with latency,", rate / group.site.link + 2 * group.site.delay / slot_s
     if sites.syncer.link is not None:
-        yield "the syncer's link", max(sent, taken) / sites.syncer.link
-    yield "merging at the syncer", total / sites.syncer.speed
+        yield "the syncer's link", sum(rates) / sites.syncer.link
+    yield from _syncer_load(sites, groups, interval).items()
+
+
+def _syncer_load(sites: Sites, groups: tuple[Group, ...], interval: int) -> dict[str, float]:
+    merged = sum(group.learners * model_bytes(sites) / (interval * group.step_s) for group in groups)
     written = sites.model.parameters * STATE_BYTES / (interval * pace_s(groups))
-    yield "the syncer's disk", written / sites.syncer.disk
+    return {"merging at the syncer": merged / sites.syncer.speed, "the syncer's disk": written / sites.syncer.disk}
 
 
 def pace_s(groups: tuple[Group, ...]) -> float:
@@ -156,27 +182,39 @@ def pace_s(groups: tuple[Group, ...]) -> float:
     return min(group.step_s for group in groups)
 
 
-def _fullest(sites: Sites, groups: tuple[Group, ...], interval: int, codec: str) -> tuple[str, float]:
-    return max(load(sites, groups, interval, codec), key=lambda row: row[1])
+def _fullest(sites: Sites, groups: tuple[Group, ...], interval: int, bits: int) -> tuple[str, float]:
+    return max(load(sites, groups, interval, bits), key=lambda row: row[1])
 
 
-def _shortest(sites: Sites, groups: tuple[Group, ...], codec: str) -> int:
-    """Return the shortest interval that leaves enough capacity, or the longest one."""
-    return next((i for i in INTERVALS if _fullest(sites, groups, i, codec)[1] <= ROOM), INTERVALS[-1])
+def _deciding_link(sites: Sites, groups: tuple[Group, ...], bits: int) -> tuple[float, str]:
+    """Return the shortest round in seconds by the rule of a run (R36), and what limits it."""
+    rounds = [_fit(sites, bits).shortest_round(_speed(sites, groups, group)) for group in groups]
+    index = decisive([(ns, g.site.chips * g.site.tokens_per_s) for (ns, _), g in zip(rounds, groups, strict=True)])
+    return rounds[index][0] / 1e9, f"the {rounds[index][1]} between {groups[index].site.name} and the syncer"
 
 
-def _interval(sites: Sites, groups: tuple[Group, ...], codec: str, choices: list[Choice]) -> int:
+def _for_links(sites: Sites, groups: tuple[Group, ...], bits: int) -> int:
+    round_s, _ = _deciding_link(sites, groups, bits)
+    return next((each for each in INTERVALS if each * pace_s(groups) >= round_s), INTERVALS[-1])
+
+
+def _shortest(sites: Sites, groups: tuple[Group, ...], bits: int) -> tuple[int, str]:
+    """Return the shortest interval that links and syncer allow, or the longest one, and what limits it."""
+    what, used = max(_syncer_load(sites, groups, 1).items(), key=lambda row: row[1])
+    for_syncer = next((each for each in INTERVALS if used / each <= LOAD), INTERVALS[-1])
+    return max((_for_links(sites, groups, bits), _deciding_link(sites, groups, bits)[1]), (for_syncer, what))
+
+
+def _interval(sites: Sites, groups: tuple[Group, ...], bits: int, choices: list[Choice]) -> int:
     requested = sites.run.interval
     if requested is not None:
-        what, used = _fullest(sites, groups, requested, codec)
+        what, used = _fullest(sites, groups, requested, bits)
         choices.append(Choice("interval", requested, f"set in the file; {what} is then busy {used:.0%} of the time"))
         return requested
-    interval = _shortest(sites, groups, codec)
-    what, used = _fullest(sites, groups, interval, codec)
-    reason = f"{'the shortest with spare capacity: ' if used <= ROOM else ''}{what} is busy {used:.0%} of the time"
-    if interval > INTERVAL:
-        before = dict(load(sites, groups, interval // 2, codec))[what]
-        reason += f"; at {interval // 2} it would be {before:.0%}"
+    interval, limit = _shortest(sites, groups, bits)
+    what, used = _fullest(sites, groups, interval, bits)
+    cause = "the default" if interval == INTERVAL else f"{limit} allows no shorter one"
+    reason = f"{cause}; {what} is busy {used:.0%} of the time"
     if interval > INTERVAL_PUBLISHED:
         reason += f". No published run shows the quality above {INTERVAL_PUBLISHED}"
     choices.append(Choice("interval", interval, reason))
@@ -203,17 +241,16 @@ def _even(interval: int) -> int:
 
 
 def _overlap(
-    sites: Sites, groups: tuple[Group, ...], interval: int, fragments: int, codec: str, choices: list[Choice]
+    sites: Sites, groups: tuple[Group, ...], interval: int, fragments: int, bits: int, choices: list[Choice]
 ) -> int:
     requested, most = sites.run.overlap, max(1, interval // 2)
     if requested is not None:
         choices.append(Choice("overlap", requested, "set in the file"))
         return requested
-    size = model_bytes(sites) / fragments
 
     def transfer_s(group: Group) -> float:
-        link = group.site.link / group.learners
-        return size * fuller(link, codec) / link + group.site.delay
+        size = _round_bytes(sites, groups, group, interval, bits) / fragments
+        return size * group.learners / group.site.link + group.site.delay
 
     slowest = max(groups, key=lambda group: transfer_s(group) / group.step_s)
     duration_s = transfer_s(slowest)
@@ -239,20 +276,18 @@ def _quorum(sites: Sites, groups: tuple[Group, ...], choices: list[Choice]) -> i
     return 0
 
 
-def _codec(sites: Sites, groups: tuple[Group, ...]) -> Choice:
-    if sites.run.codec is not None:
-        return Choice("codec", choice(f"{sites.name}: [run]: codec", sites.run.codec, CODECS), "set in the file")
-    if any(site.traffic_price for site in sites.sites):
-        return Choice("codec", "int4", "learners send a quarter of the bytes, and some sites pay for outgoing traffic")
-    whole, compressed = (_shortest(sites, groups, codec) for codec in ("none", "int4"))
-    if sites.run.interval is None and compressed < whole:
-        return Choice("codec", "int4", f"learners send a quarter of the bytes; otherwise the interval would be {whole}")
-    return Choice("codec", "none", "no site pays for outgoing traffic, and links are fast enough")
+def _bits(sites: Sites) -> tuple[int, Choice]:
+    if bits := sites.run.bits:
+        choice(f"{sites.name}: [run]: bits", str(bits), tuple(map(str, BITS)))
+        return bits, Choice("bits", bits, "set in the file")
+    if bits is None and any(site.traffic_price for site in sites.sites):
+        return PAID_BITS, Choice("bits", PAID_BITS, "a seventh of the bytes, because some sites pay for traffic")
+    return 0, Choice("bits", "auto", "the default: as many as each link can carry")
 
 
 def _shards(sites: Sites, groups: tuple[Group, ...], interval: int) -> Choice:
-    used = dict(load(sites, groups, interval, "none"))["merging at the syncer"]
-    needed = ceil(used * sites.syncer.speed / SHARD_SPEED / ROOM)
+    used = _syncer_load(sites, groups, interval)["merging at the syncer"]
+    needed = ceil(used * sites.syncer.speed / SHARD_SPEED / LOAD)
     if needed > 1:
         return Choice(
             "shards", needed, f"one would merge {used:.0%} of the time: start the syncer with --shards {needed}"

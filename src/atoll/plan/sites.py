@@ -70,7 +70,7 @@ RUN = (
     Key("fragments", "whole", "P: number of parts of the model", zero=False),
     Key("overlap", "whole", "tau: steps that a transfer may take"),
     Key("quorum", "whole", "K: learners needed for a merge; 0: the fastest ones set the pace"),
-    Key("codec", "text", "int4: contributions take a quarter of the bytes; none: bf16"),
+    Key("bits", "whole", "bits per parameter on the wire: 16, 4, 3, 2 or 1; 0: as many as the links can carry"),
 )
 TABLES = {"model": MODEL, "sites": SITE, "syncer": SYNCER, "run": RUN}
 REQUIRED = {"model": ("tokens", "batch"), "sites": ("chips", "link")}
@@ -124,7 +124,7 @@ class RunSettings:
     fragments: int | None = None
     overlap: int | None = None
     quorum: int | None = None
-    codec: str | None = None
+    bits: int | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -39,6 +39,8 @@ class UpdateArrived:
     staging: int
     merged: Merged
     exact: bool = False
+    bytes_per_s: float = 0.0
+    """Rate of the downlink; 0: unknown."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,7 @@
 """Requests and answers of bulk transfers and observers.
 
 A transfer is cut into pieces, which may travel on different connections and arrive in any order (R26). Offsets and
-sizes count bytes of the uncompressed payload.
+sizes count bytes as they are sent: those of the code, if the payload is quantized.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ from atoll.protocol.messages import (
     Setting,
     Version,
 )
-from atoll.protocol.validation import WireError
 from atoll.tensors.layout import EXTRA_LENGTH_MAX, TENSORS_MAX, TensorSpec
 
 INTERVALS_MAX = 4096
@@ -46,15 +45,6 @@ class Chunk:
     """Bytes of a payload."""
 
     data: memoryview = NO_DATA
-    codec: Word = ""
-    """Format of `data`: int4 (R20) or difference (R19); empty: the run's payload format."""
-
-    def plain(self) -> memoryview:
-        """Return `data` if it is in the run's format. Raises WireError for formats that this version
-        cannot read."""
-        if self.codec:
-            raise WireError(f"a chunk with codec={self.codec!r} came; install a newer Atoll")
-        return self.data
 
 
 # ------------------------------------------------------------ learners
@@ -79,7 +69,9 @@ class UploadPiece:
     start: int = 0
     chunk: Chunk = Chunk()
     seal: Digests = b""
-    """Digests of all ranges, in the last piece of each attempt."""
+    """Digests of all ranges, in the last piece of each attempt. They cover the decoded payload."""
+    coded_bytes: int = 0
+    """Size of the whole code if the payload is quantized (R20); otherwise 0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +89,7 @@ class UploadState:
 
 @dataclass(frozen=True, slots=True)
 class DownloadPiece:
-    """Requests bytes of a fragment's newest version, which must be at least `version`."""
+    """Requests bytes of a fragment's newest version, which must be at least `version`. Its end cuts them short."""
 
     fragment: FragmentIndex
     version: Version
@@ -105,8 +97,8 @@ class DownloadPiece:
     start: int = 0
     attempt: int = 0
     """Pieces with the same number come from the same version, even if a newer one is published meanwhile."""
-    base: Version = NO_VERSION
-    """The receiver holds this version completely, and accepts differences to it (R19)."""
+    base: Hash = ""
+    """Hash of values that the receiver holds. It accepts differences to them (R19)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,11 +108,13 @@ class DownloadHeader:
     version: Version
     slot: int
     size_bytes: int
-    """Size of the whole payload."""
+    """Size of the whole download."""
     hash: Hash
     digests: Digests
     """Digests of its ranges, only with the piece that starts at 0; `hash` is the digest of these."""
     merged: Merged
+    coded: bool = False
+    """The download is a chain of differences to `base`. It is empty if the base has these values already."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,24 +9,23 @@ from typing import Any
 
 from atoll.common.limits import COUNT_MAX
 from atoll.errors import ConfigError
-from atoll.tensors.layout import Fragment, Layout
+from atoll.tensors.bits import BITS, PLAIN, UPDATE_BITS_MIN
+from atoll.tensors.layout import Layout
 from atoll.tensors.merge_rules import MERGE_RULES
-from atoll.tensors.ranges import Grid, packed_size
 
 MODES = ("decoupled", "streaming", "diloco")
 APPLY_MODES = ("overwrite", "rebase")
 PAYLOADS = ("bf16", "fp32")
-CODECS = ("none", "int4")
 WEIGHTINGS = ("auto", "paper")
 CHOICES = {
     "merge": tuple(MERGE_RULES),
     "weighting": WEIGHTINGS,
     "apply": APPLY_MODES,
-    "codec": CODECS,
     "payload": PAYLOADS,
 }
 INTERVAL = 24
 """Default of H."""
+STRETCH_MAX = 16
 LEARNERS_MAX = 4096
 SHARDS_MAX = 1024
 STEPS_MAX = 10**12
@@ -49,9 +48,6 @@ SYNCER_WAIT_NS = 24 * 3600 * SECOND_NS
 
 BULK_SHARE_PERCENT = 90
 """Share of a link's nominal rate that plans expect for the model's bytes."""
-
-DIFFERENCES_BELOW_BYTES_PER_S = 100_000_000
-"""On a faster link, making differences (R19) takes longer than sending the whole update: one core makes 200 MB/s."""
 
 
 def choice(name: str, value: str, known: tuple[str, ...]) -> str:
@@ -90,7 +86,8 @@ class Method:
     """P: parts of the model, merged in turn. Default: 1 for diloco, otherwise a number that splits
     the model evenly."""
     interval: int | None = None
-    """H: learner steps between two merges of the same fragment. A multiple of P."""
+    """H: learner steps between two merges of the same fragment. A multiple of P. Default: 24, and longer while the
+    links need it."""
     overlap: int | None = None
     """tau: steps that a transfer may take. Always 0 for diloco."""
     merge: str | None = None
@@ -100,8 +97,9 @@ class Method:
     per step."""
     apply: str | None = None
     """rebase keeps work that was done while an update was on its way; overwrite drops it, as in the paper."""
-    codec: str | None = None
-    """int4 makes uploads a quarter as large. Rounding errors are sent with a later contribution."""
+    bits: int | None = None
+    """Bits per parameter on the wire: 16, 4, 3, 2 or 1. Use 2 where traffic costs money. Default: as many as the
+    links can carry."""
     outer_lr: float | None = None
     """Learning rate of the outer Nesterov step. Default: 0.8 at first, then 0.6."""
     outer_momentum: float | None = None
@@ -128,6 +126,8 @@ def settings_of(method: Method, *, learners: int, counted_as: str = "learners") 
         raise ConfigError(f"quorum={quorum} does nothing in mode={mode}, which waits for all; omit it")
     check_given_rates(explicit_fields(method, Method))
     implied = {"fragments": 1, "overlap": 0} if mode == "diloco" else {}
+    if mode == "decoupled" and method.interval is None:
+        implied = {"stretch_max": STRETCH_MAX}
     return {"learners": learners, "interval": INTERVAL} | implied | explicit_fields(method, Method)
 
 
@@ -154,7 +154,7 @@ class RunConfig(Method):
     merge: str = "rda"
     weighting: str = "auto"
     apply: str = "rebase"
-    codec: str = "none"
+    bits: int = 0
     outer_lr: float = AUTO_RATE
     outer_momentum: float = AUTO_RATE
     # Settings that no command offers.
@@ -164,7 +164,9 @@ class RunConfig(Method):
     """Format of contributions and updates on the wire."""
     downloads_max: int = STAGING_BUFFERS
     """Updates that a learner may download or hold at once. The syncer allows more if fragments are small."""
-    stale_max: int = 1
+    stretch_max: int = 1
+    """Largest factor by which the syncer may lengthen the interval (R36)."""
+    stale_max: int = 6
     """Largest age of a contribution's anchor at the merge, in versions."""
     grace_factor: float = 0.8
     """gamma of the grace window; 0 disables it."""
@@ -181,15 +183,20 @@ class RunConfig(Method):
         choice("mode", self.mode, MODES)
         for name, known in CHOICES.items():
             choice(name, getattr(self, name), known)
-        if self.codec != "none" and (self.apply, self.payload) != ("rebase", "bf16"):
-            raise ConfigError(
-                f"codec={self.codec} needs apply=rebase and payload=bf16, not apply={self.apply} and "
-                f"payload={self.payload}; otherwise its rounding errors would be lost"
-            )
+        self._check_bits()
         self._check_counts()
         self._check_rates()
         slots = min(ceil(self.steps / self.slot_steps), STEPS_MAX // self.slot_steps)
         object.__setattr__(self, "steps", slots * self.slot_steps)
+
+    def _check_bits(self) -> None:
+        if self.bits and self.bits not in BITS:
+            raise ConfigError(f"bits={self.bits} is not available; choose one of {', '.join(map(str, BITS))}")
+        if self.bits not in (0, PLAIN) and not self._keeps_residuals:
+            raise ConfigError(
+                f"bits={self.bits} needs apply=rebase and payload=bf16, not apply={self.apply} and "
+                f"payload={self.payload}; otherwise its rounding errors would be lost"
+            )
 
     def _check_counts(self) -> None:
         if self.steps and self.tokens:
@@ -211,6 +218,7 @@ class RunConfig(Method):
         if self.quorum < 0 or self.quorum > self.learners:
             raise ConfigError(f"quorum={self.quorum} must be between 1 and learners={self.learners}")
         between("downloads_max", self.downloads_max, 1, FRAGMENTS_MAX)
+        between("stretch_max", self.stretch_max, 1, 1 if self.locked else STRETCH_MAX)
         between("stale_max", self.stale_max, 0, STEPS_MAX)
         if self.mode == "diloco" and (self.fragments != 1 or self.overlap != 0):
             raise ConfigError(
@@ -243,6 +251,19 @@ class RunConfig(Method):
         return self.mode != "decoupled"
 
     @property
+    def _keeps_residuals(self) -> bool:
+        return (self.apply, self.payload) == ("rebase", "bf16")
+
+    @property
+    def bits_choices(self) -> tuple[int, ...]:
+        """The bits that uploads may have, finest first. Results of the lock modes must not depend on timing."""
+        return BITS if not self.bits and self._keeps_residuals and not self.locked else (self.bits or PLAIN,)
+
+    @property
+    def first_update_bits(self) -> int:
+        return max(self.bits or PLAIN, UPDATE_BITS_MIN)
+
+    @property
     def staging_buffers(self) -> int:
         """Number of updates that an agent may stage at once.
 
@@ -268,7 +289,7 @@ class RunConfig(Method):
 
     @property
     def slots(self) -> int:
-        """Upper limit of the regular slots. A token budget or a stop ends the run at an earlier one (R33)."""
+        """Upper limit of the regular slots. A token budget, a stop or a longer interval ends the run sooner (R33)."""
         return (self.steps or STEPS_MAX) // self.slot_steps
 
     def fragment_of(self, slot: int) -> int:
@@ -313,11 +334,3 @@ class RunConfig(Method):
 def downloads_max_of(layout: Layout) -> int:
     """Return the default of `downloads_max`. On a long path, several small updates cross within one round trip."""
     return max(STAGING_BUFFERS, min(len(layout.fragments), STAGING_BYTES // max(layout.payload_sizes("fp32"))))
-
-
-def sent_bytes(fragment: Fragment, config: RunConfig) -> int:
-    """Return the size of a contribution on the wire, which is less than the payload with int4 (R20)."""
-    if config.codec == "none":
-        return fragment.payload_bytes(config.payload)
-    grid = Grid(fragment, config.payload)
-    return packed_size(grid, 0, grid.cuts[-1])

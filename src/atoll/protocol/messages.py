@@ -7,7 +7,7 @@ Names (R13): a *session* is (learner name, generation); a restart is a new sessi
 contribution is identified by its `ContributionId` and described by its `Announce`.
 
 Some fields are reserved for rules that are not implemented yet, and have neutral values: the anchors of a returning
-learner (R13), its ranks (R24), the times at which updates were applied (R18), the base of a coded update (R19).
+learner (R13), its ranks (R24) and the times at which updates were applied (R18).
 """
 
 from __future__ import annotations
@@ -28,11 +28,12 @@ from atoll.common.limits import (
     UpTo,
     Word,
 )
-from atoll.protocol.config import SHARDS_MAX
+from atoll.protocol.config import SHARDS_MAX, STRETCH_MAX
 from atoll.protocol.reasons import Reason
+from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import CONSTANTS_BYTES_MAX, EXTRA_LENGTH_MAX, TENSORS_MAX, TensorName, TensorSpec
 
-PROTOCOL_VERSION = 7
+PROTOCOL_VERSION = 8
 ADDRESS_LENGTH_MAX = 300
 APPLIED_MAX = 100_000
 ROWS_MAX = 2**40
@@ -127,6 +128,17 @@ class Progress(NamedTuple):
 NO_PROGRESS = Progress()
 
 
+class LinkSpeed(NamedTuple):
+    """[up_bytes_per_s, down_bytes_per_s, round_trip_ns] that a learner has measured recently; 0: unknown."""
+
+    up_bytes_per_s: Count = 0
+    down_bytes_per_s: Count = 0
+    round_trip_ns: Count = 0
+
+
+NO_LINK = LinkSpeed()
+
+
 @dataclass(frozen=True, slots=True)
 class Counters:
     """Counters since the session began. Per fragment: tokens that were overwritten and lost (R8)."""
@@ -211,8 +223,7 @@ class Report:
     """Newest values of the script's own metrics since the previous report, by name."""
     loss_jump: float = 0.0
     """Factor by which recent updates raised the learner's loss; 0 if they did not."""
-    round_trip_ns: int = 0
-    """Shortest recent round trip of a control message."""
+    link: LinkSpeed = NO_LINK
 
 
 @dataclass(frozen=True, slots=True)
@@ -246,6 +257,8 @@ class Announce:
     """Part of the final round (R22). A regular contribution may name the same slot if a stop shortened the run."""
     applied: Annotated[tuple[AppliedVersion, ...], Longest(APPLIED_MAX)] = ()
     """Versions applied since the previous contribution (R18)."""
+    bits: Annotated[int, UpTo(PLAIN)] = PLAIN
+    """Bits per parameter to which the agent quantizes it (R20). `size_bytes` is the size before that."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -347,6 +360,14 @@ class SeedRequest:
 
 
 @dataclass(frozen=True, slots=True)
+class SeedProgress:
+    """Bytes of version 0 keep arriving from learner `name`, and this many fragments are complete."""
+
+    name: LearnerName
+    fragments: int
+
+
+@dataclass(frozen=True, slots=True)
 class Pace:
     """Slot `slot` has closed. The next one is expected `slot_interval_ns` later.
 
@@ -360,6 +381,8 @@ class Pace:
     """`sent_ns` of the receiver's newest report, and how long ago the syncer read it; 0: none yet."""
     echo_age_ns: int = 0
     progress: Progress = NO_PROGRESS
+    stretch: Annotated[int, UpTo(STRETCH_MAX)] = 1
+    """Factor by which the next slot is longer than the settings say (R36)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -398,8 +421,8 @@ class UpdateReady:
     size_bytes: int
     hash: Hash
     merged: Merged
-    base: Version | None = None
-    """Version to which the payload is a difference (R19); None: it is complete."""
+    coded_bytes: int = 0
+    """Size of its quantized difference to the version before (R19); 0: there is none."""
     exact: bool = False
     """In fp32 whatever the run's format: the last update (R22)."""
 
@@ -454,6 +477,7 @@ SyncerMessage = (
     | ShardsAt
     | Refuse
     | SeedRequest
+    | SeedProgress
     | Pace
     | Outcome
     | Admitted

@@ -41,7 +41,7 @@ class ReasonCode(StrEnum):
     BYTES_LATE = (
         "bytes_late",
         "its bytes had not arrived when collecting ended",
-        "its uplink is too slow: `codec` int4 makes uploads a quarter as large",
+        "its uplink is too slow, or its rate varies",
     )
     BYTES_LOST = "bytes_lost", "a shard lost its bytes, and its learner is gone"
     STALE = (

@@ -60,7 +60,7 @@ def _write(path: Path, run_id: str, layout: Layout, fragments: Iterable[FinalFra
     with TensorFile(path, {spec.name: _entry(spec) for spec in layout.tensors()}) as file:
         for fragment, final in zip(layout.fragments, fragments, strict=True):
             for spec, start, stop in fragment.offsets():
-                file.write(spec.name, final.theta[start:stop].data)
+                file.write(spec.name, final.theta[start:stop].data, spec.start * final.theta.itemsize)
             rows.append({"fragment": fragment.index, "version": list(final.version), "theta_hash": final.theta_hash})
         for spec in layout.constants:
             file.write(spec.name, spec.value)

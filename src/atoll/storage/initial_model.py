@@ -16,7 +16,7 @@ from safetensors import SafetensorError
 
 from atoll.errors import RunError
 from atoll.storage.weight_files import open_weights
-from atoll.tensors.layout import BUFFER, Fragment, Layout, TensorSpec
+from atoll.tensors.layout import BUFFER, Fragment, Layout, RowSlice, TensorSpec
 
 REMEDY = (
     "; write the learner's model with safetensors.torch.save_model(model, FILE), because save_pretrained can rename "
@@ -45,15 +45,19 @@ def check_fits(path: Path, layout: Layout) -> None:
         names = set(file.keys())
         for fragment in layout.fragments:
             for spec in fragment.tensors:
-                _name_of(file, names, spec, path)
+                _name_of(file, names, spec.whole, path)
 
 
 def load_fragment(path: Path, fragment: Fragment) -> np.ndarray:
     """Read one fragment of a model file as fp32, shape [fragment.size]. Raises RunError if it does not fit."""
     with _reading(path) as file:
         names = set(file.keys())
-        found = [file.get_tensor(_name_of(file, names, spec, path)) for spec in fragment.tensors]
+        found = [_values(file, _name_of(file, names, spec.whole, path), spec) for spec in fragment.tensors]
         return np.concatenate([tensor.float().reshape(-1).numpy() for tensor in found])
+
+
+def _values(file: Any, name: str, spec: TensorSpec) -> Any:
+    return file.get_slice(name)[spec.rows] if isinstance(spec, RowSlice) else file.get_tensor(name)
 
 
 def unused_names(path: Path, layout: Layout) -> list[str]:

@@ -75,11 +75,13 @@ def assemble(run_id: str, layout: Layout, payload: str, fragments: Sequence[Merg
 
     payload: bf16 | fp32, the run's format; the last updates of a run are always fp32 (R22).
     """
-    tensors: dict[str, Tensor] = {}
+    tensors = {
+        spec.name: torch.empty(spec.shape, dtype=getattr(torch, spec.dtype), device="cpu") for spec in layout.tensors()
+    }
     for fragment, merged in zip(layout.fragments, fragments, strict=True):
         flat = decode_fragment(merged.data, fragment, fragment.payload_of(len(merged.data), payload))
         for spec, start, stop in fragment.offsets():
-            tensors[spec.name] = flat[start:stop].view(spec.shape).to(getattr(torch, spec.dtype))
+            tensors[spec.name].view(-1)[spec.start : spec.start + spec.size] = flat[start:stop]
     tensors |= constants_of(layout)
     return MergedModel(
         run_id=run_id,
@@ -215,7 +217,7 @@ class MergedReader:
         assert self._files is not None
         self._damage.pop(row.fragment, None)
         fragment = layout.fragments[row.fragment]
-        theta = self._files.read(row.fragment, row.staged, "theta")
+        theta = self._files.published(row.fragment, row.staged)
         version, slot = row.version, row.slot
         if isinstance(theta, str):
             if self._rows()[row.fragment].version != row.version:
@@ -234,7 +236,7 @@ class MergedReader:
         for found in candidates:
             if found.version >= row.version:
                 continue
-            theta = files.read(row.fragment, found.staged, "theta")
+            theta = files.published(row.fragment, found.staged)
             if not isinstance(theta, str):
                 self._damage[row.fragment] = (
                     f"a commit of fragment {row.fragment} is damaged or missing ({reason}); using the older values of "

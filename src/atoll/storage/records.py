@@ -17,8 +17,9 @@ from atoll.common.limits import Longest
 from atoll.protocol.messages import ContributionId, RowRange, RowsRead, SessionId, Version
 from atoll.protocol.reasons import Reason
 from atoll.storage.data_state import NO_DATA, DataState
+from atoll.tensors.bits import PLAIN
 
-TAPE_SCHEMA = 4
+TAPE_SCHEMA = 5
 TENSORS_OF_A_FILE = 8
 
 
@@ -34,7 +35,7 @@ class StagedFile(NamedTuple):
 
     name: str
     hashes: Annotated[dict[str, str], Longest(TENSORS_OF_A_FILE)]
-    """Hash of each tensor in the file: theta, momentum."""
+    """Hash of each tensor in the file: theta, momentum, and shadow if the update is quantized (R19)."""
 
 
 class TapeFile(NamedTuple):
@@ -109,6 +110,19 @@ NO_FLEET = FleetLine(0)
 
 
 @dataclass(frozen=True, slots=True)
+class TrafficLine:
+    """The syncer has fitted the traffic to the links, from `slot` on (R36)."""
+
+    now_ns: int
+    slot: int
+    bits: int
+    """Bits per parameter of updates."""
+    stretch: int = 1
+    """Factor of the interval."""
+    reason: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class RunState:
     """State of the run up to this line, except for the committed fragments."""
 
@@ -132,6 +146,7 @@ class RunState:
     """Progress at the newest quorum (R33)."""
     ended_tokens: float = 0.0
     """Sum of `budget_tokens` over all ended sessions."""
+    traffic: TrafficLine | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,7 +178,7 @@ class RunLine:
     versions: dict[str, str]
     """Versions of Atoll, torch and Python. Filled in by the driver."""
     layout: tuple[tuple[tuple[str, int, bool], ...], ...]
-    """Tensors of each fragment in order: (name, number of values, averaged)."""
+    """Tensors of each fragment in order: (name or name[first row:end], number of values, averaged)."""
     buffer_sizes: tuple[int, ...] = ()
     """Number of buffer values at the end of each fragment (R29); empty: no buffers."""
     shard_shares: tuple[float, ...] = ()
@@ -291,6 +306,8 @@ class QuorumLine:
     """Moving average of xi_sync."""
     progress: float = 0.0
     """Progress of the run, from 0 to 1. At 1, this slot is the last (R33)."""
+    stretch: int = 1
+    """Factor by which this slot was longer than the settings say (R36). It is included in `step_ns`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -338,6 +355,8 @@ class MergedContribution:
     """Weight of the learner's private data; 0: shared data (R34)."""
     upload_ns: int = 0
     """Time from the request for its bytes to their arrival."""
+    wire_bytes: int = 0
+    """Its size as it was uploaded."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -373,6 +392,10 @@ class SlotLine:
     """Rate and momentum of its outer step."""
     batch_tokens: float = 0.0
     """The run's batch when the weights were computed (R32)."""
+    bits: int = PLAIN
+    """Bits per parameter to which the update was quantized (R19)."""
+    wire_bytes: int = 0
+    """Size of the update for a learner that holds the version before."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -499,6 +522,7 @@ Record = (
     | RestoredLine
     | StartLine
     | FleetLine
+    | TrafficLine
     | ReportLine
     | MetricsLine
     | QuorumLine

@@ -76,7 +76,8 @@ class _LostCommit(NamedTuple):
         """Return the line that commits the replacement, under a version above all earlier ones."""
         fragment = layout.fragments[self.row.fragment]
         kind = "fp32" if self.row.exact else payload
-        theta = files.read(fragment.index, self.replacement.staged, "theta")
+        where = fragment.index, self.replacement.staged
+        theta = files.read(*where, "theta") if self.row.exact else files.published(*where)
         if isinstance(theta, str):
             raise RunError(f"{theta}: it was intact when last read; the disk loses data: copy the run to another")
         update = memoryview(encode_fragment(torch.from_numpy(theta.copy()), fragment, kind).numpy()).cast("B")

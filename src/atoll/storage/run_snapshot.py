@@ -36,6 +36,7 @@ from atoll.storage.records import (
     SettingsLine,
     SlotLine,
     StopLine,
+    TrafficLine,
 )
 
 INITIAL = RunState()
@@ -73,6 +74,7 @@ class RunSnapshot:
         self._usual: dict[int, float] = {}
         self._changes: dict[str, int | float] = {}
         self._data = DataLedger()
+        self._traffic = INITIAL.traffic
         self._fleet, self._progress, self._ended_tokens = INITIAL.fleet, 0.0, 0.0
 
     def feed(self, record: Record) -> None:
@@ -100,6 +102,8 @@ class RunSnapshot:
                     self._last = record.slot if record.progress >= 1 else self._last
             case FleetLine():
                 self._fleet = record
+            case TrafficLine():
+                self._traffic = record
             case SlotLine():
                 self._feed_slot(record)
             case OutcomeLine():
@@ -145,7 +149,7 @@ class RunSnapshot:
         self._norms = {i: deque(row.norms, maxlen=NORM_HISTORY) for i, row in enumerate(found.seen)}
         self._usual = {i: row.usual_most for i, row in enumerate(found.seen)}
         self._changes = dict(found.changes)
-        self._data = DataLedger(found.data)
+        self._data, self._traffic = DataLedger(found.data), found.traffic
         self._fleet, self._progress, self._ended_tokens = found.fleet, found.progress, found.ended_tokens
         self._sessions = {
             row.session: _Session(
@@ -189,4 +193,5 @@ class RunSnapshot:
             self._fleet,
             self._progress,
             self._ended_tokens,
+            self._traffic,
         )

@@ -14,9 +14,10 @@ from atoll.protocol.messages import Version
 from atoll.storage.final_model import FinalFragment, export_model
 from atoll.storage.records import CommittedFragment, StagedFile
 from atoll.storage.run_directory import RunDir, read_layout, read_settings
-from atoll.storage.staged_files import labels_of, open_staged, read_staged
+from atoll.storage.staged_files import SHADOW, labels_of, open_staged, read_staged
 from atoll.storage.tape import past_of
 from atoll.tensors.hashing import payload_identity
+from atoll.tensors.kernels_numpy import widened
 from atoll.tensors.layout import Layout
 from atoll.tensors.ranges import Grid, Part
 from atoll.tensors.shard_parts import pieces_of
@@ -49,8 +50,12 @@ class StagedFragments:
             values = read_staged(self.folder, file, tensor, Grid(part, "fp32"))
             if isinstance(values, str):
                 return values
-            found.append((part, values))
+            found.append((part, _widened(values, part) if tensor == SHADOW else values))
         return self._joined(fragment, found)
+
+    def published(self, fragment: int, staged: Sequence[StagedFile]) -> np.ndarray | str:
+        """Like `read`, for the values that learners hold after rounding them to the payload format."""
+        return self.read(fragment, staged, SHADOW if any(SHADOW in file.hashes for file in staged) else "theta")
 
     def _parts(self, fragment: int, staged: Sequence[StagedFile]) -> list[Part]:
         pieces = self._pieces[fragment]
@@ -73,7 +78,7 @@ class StagedFragments:
         return whole
 
     def fault(self, fragment: int, staged: Sequence[StagedFile]) -> str | None:
-        """Check theta and momentum against the tape line; return an error text, or None if they match."""
+        """Check all tensors against the tape line; return an error text, or None if they match."""
         try:
             for file, part in zip(staged, self._parts(fragment, staged), strict=True):
                 open_staged(self.folder, file, Grid(part, "fp32"))
@@ -108,6 +113,11 @@ class StagedFragments:
             for version in sorted(common, reverse=True)
         ]
         return found, reasons
+
+
+def _widened(shadow: np.ndarray, part: Part) -> np.ndarray:
+    cut = part.parameters.payload_bytes("bf16")
+    return np.concatenate((widened(shadow[:cut].view(np.uint16)), shadow[cut:].copy().view(np.float32)))
 
 
 def export_staged(rundir: RunDir) -> str | None:

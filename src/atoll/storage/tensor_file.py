@@ -84,6 +84,8 @@ class TensorFile:
         least = 8 + len(self._header({})) + memory_bytes
         self.data_bytes = -(-least // HEADER_BYTES) * HEADER_BYTES
         """Offset of the first tensor."""
+        if path.is_file() and path.stat().st_size > self.data_bytes + end:
+            path.unlink()  # shortening it would crash a reader that has it mapped
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
             reserve(self._fd, self.data_bytes + end)

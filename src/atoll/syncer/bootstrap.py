@@ -187,7 +187,7 @@ class Bootstrap:
             fragment_sizes=opened.layout.fragment_sizes,
             versions=versions() | dict(self._options.versions),
             layout=tuple(
-                tuple((tensor.name, tensor.size, tensor.averaged) for tensor in fragment.tensors)
+                tuple((tensor.label, tensor.size, tensor.averaged) for tensor in fragment.tensors)
                 for fragment in opened.layout.fragments
             ),
             buffer_sizes=opened.layout.buffer_sizes,

@@ -10,7 +10,6 @@ from atoll.common.memory_limits import free_memory, gib
 from atoll.errors import ConfigError, RunError
 from atoll.protocol.config import RunConfig
 from atoll.syncer.machine.admission import memory_bytes_min
-from atoll.syncer.shard.bulk_service import BEFORE_MAX
 from atoll.tensors.layout import Layout
 
 UNITS = {"": 1, "K": 2**10, "M": 2**20, "G": 2**30, "T": 2**40}
@@ -19,6 +18,8 @@ SHARE = 4
 """Contributions may use one part in this many of the free memory."""
 STATE_BYTES = 16
 """Bytes per value on disk: parameters and momentum in fp32, of the newest version and the one before."""
+PAYLOADS = 4
+"""Copies in the payload format: the update, its chain of differences, and the shadows of two versions."""
 MODEL_BYTES = 4
 """Bytes per value of the final model."""
 
@@ -54,7 +55,7 @@ def memory_for_contributions(memory_bytes: int | None, config: RunConfig, layout
 def check_disk(directory: Path, config: RunConfig, layout: Layout) -> None:
     """Raise RunError if the first merges would fill the disk. Kept contributions are not counted."""
     values = sum(fragment.size for fragment in layout.fragments)
-    needed_bytes = values * (STATE_BYTES + MODEL_BYTES) + (1 + BEFORE_MAX) * sum(layout.payload_sizes(config.payload))
+    needed_bytes = values * (STATE_BYTES + MODEL_BYTES) + PAYLOADS * sum(layout.payload_sizes(config.payload))
     while not directory.exists():
         directory = directory.parent
     found = os.statvfs(directory)

@@ -16,7 +16,7 @@ from torch import Tensor
 from torch._utils import _unflatten_dense_tensors  # many times faster than in Python
 
 from atoll.errors import ConfigError, LayoutError
-from atoll.tensors.layout import Fragment, TensorSpec
+from atoll.tensors.layout import Fragment, RowSlice, TensorSpec
 from atoll.tensors.names import ModelTensors
 
 RUN_VALUES = 4 * 1024 * 1024
@@ -35,7 +35,7 @@ def _parameters(params: Mapping[str, Tensor], fragment: Fragment) -> list[Tensor
     specs = fragment.tensors
     found = params.several(specs) if isinstance(params, ModelTensors) else [params.get(spec.name) for spec in specs]
     with contextlib.suppress(AttributeError):  # a tensor is missing
-        if all(map(operator.eq, map(_SHAPE, found), fragment.shapes)):
+        if not fragment.has_slices and all(map(operator.eq, map(_SHAPE, found), fragment.shapes)):
             return cast(list[Tensor], found)
     return [_checked(parameter, spec) for parameter, spec in zip(found, specs, strict=True)]
 
@@ -46,12 +46,12 @@ def _checked(parameter: Tensor | None, spec: TensorSpec) -> Tensor:
             f"tensor {spec.name!r} is missing in the model; join with the run's model, and do not remove or replace "
             "its tensors afterwards (weight norm, pruning)"
         )
-    if tuple(parameter.shape) != spec.shape:
+    if tuple(parameter.shape) != spec.whole.shape:
         raise LayoutError(
-            f"tensor {spec.name!r} is {list(parameter.shape)} in the model, {list(spec.shape)} in the run; "
+            f"tensor {spec.name!r} is {list(parameter.shape)} in the model, {list(spec.whole.shape)} in the run; "
             "join with the run's model"
         )
-    return parameter
+    return parameter.detach()[spec.rows] if isinstance(spec, RowSlice) else parameter
 
 
 def _check_flat(flat: Tensor, fragment: Fragment) -> None:

@@ -23,6 +23,12 @@ class Sliced(Protocol):
     def __getitem__(self, key: slice, /) -> Data: ...
 
 
+class Writable(Sliced, Protocol):
+    """A memoryview, or writable bytes at several places."""
+
+    def __setitem__(self, key: slice, value: Data, /) -> None: ...
+
+
 def digest(data: Data) -> bytes:
     """Return the 16-byte digest of a range."""
     return blake3(data).digest(length=DIGEST_BYTES)

@@ -333,62 +333,102 @@ EXPORT void atoll_rebase(float *theta, void *anchor, const void *update, const v
         rebase(theta, anchor, update, NULL, 0, n);
 }
 
-/* ---------------------------------------------------------------- int4, on the way to the syncer */
+/* ---------------------------------------------------------------- quantization */
 
-#define FEW 64
-#define LEVELS 7
+#define LEVEL_MAX 127
+#define FINE 64
+#define ESCAPE 3
 
-/* The scale of a block: its largest size / 7, rounded up to five significant bits, so that all its multiples are bf16.
-   0: the block is taken for zeros. */
-INLINE float few_scale(const uint16_t *values, int n) {
-    uint32_t most = 0;
+/* To nearest, ties to even: a sum with this constant has no room for a fraction. */
+INLINE int nearest(float value) {
+    return (int)((value + 12582912.0f) - 12582912.0f);
+}
+
+/* The levels of one block. Returns its scale, or NaN if a value is too large. */
+INLINE float quantize_block(const float *restrict x, int n, double spacing, int8_t *restrict levels, double *room) {
+    uint32_t most_bits = 0;
     for (int i = 0; i < n; i++) {
-        uint32_t size = values[i] & 0x7fffu;
-        most = size > most ? size : most;
+        uint32_t bits;
+        memcpy(&bits, x + i, 4);
+        bits &= 0x7fffffffu;
+        most_bits = bits > most_bits ? bits : most_bits;
     }
-    if (most >= 0x7f80u)
+    float most;
+    memcpy(&most, &most_bits, 4);
+    if (!(most < 0x1p100f))
         return NAN;
-    float wanted = narrow((uint16_t)most) / LEVELS;
-    uint32_t bits;
-    memcpy(&bits, &wanted, 4);
-    bits = (bits + 0x7ffffu) & ~0x7ffffu;
-    memcpy(&wanted, &bits, 4);
-    return wanted < 0x1p-126f ? 0.0f : wanted;
+    double sum;
+    squares(x, 1, n, &sum, room);
+    double step = fmax(fmax(spacing * sqrt(sum / n), (double)most / LEVEL_MAX), 0x1p-100);
+    float inverse = (float)(1 / step);
+    i64 dot = 0, length = 0;
+    for (int i = 0; i < n; i++) {
+        float steps = x[i] * inverse;
+        int level = nearest(steps);
+        levels[i] = (int8_t)level;
+        dot += level * nearest(steps * FINE);
+        length += level * level;
+    }
+    return length ? (float)(step * ((double)dot / (double)(FINE * length))) : 0.0f;
 }
 
-/* Each block of 64 bf16 values: its scale, then half a byte of each value, the first in the lower half. */
-EXPORT void atoll_pack(const uint16_t *values, i64 n, uint8_t *out) {
-    const float whole = 12582912.0f; /* a sum with it has no room for a fraction: to nearest, ties to even */
-    for (i64 start = 0; start < n; start += FEW) {
-        int size = (int)(n - start < FEW ? n - start : FEW);
-        float scale = few_scale(values + start, size);
-        uint16_t told = scale != scale ? 0x7fc0u : rounded(scale);
-        uint8_t codes[FEW] = {0};
-        if (scale > 0.0f)
-            for (int i = 0; i < size; i++)
-                codes[i] = (uint8_t)((int)((narrow(values[start + i]) / scale + whole) - whole) & 15);
-        *out++ = (uint8_t)told;
-        *out++ = (uint8_t)(told >> 8);
-        for (int i = 0; i < (size + 1) / 2; i++)
-            *out++ = (uint8_t)(codes[2 * i] | codes[2 * i + 1] << 4);
+/* Levels of values - base, and one scale per block: 0, or -1 without memory. base may be NULL. */
+EXPORT int atoll_quantize(const uint16_t *values, const uint16_t *base, i64 n, double spacing, int8_t *levels,
+                          float *scales) {
+    size_t width = n < BLOCK / 2 ? 2 * (size_t)(n + 1) : BLOCK;
+    double *room = malloc(width * (sizeof(double) + sizeof(float)));
+    if (!room)
+        return -1;
+    float *x = (float *)(room + width);
+    for (i64 start = 0; start < n; start += BLOCK) {
+        int size = (int)(n - start < BLOCK ? n - start : BLOCK);
+        for (int i = 0; i < size; i++)
+            x[i] = narrow(values[start + i]) - (base ? narrow(base[start + i]) : 0.0f);
+        *scales++ = quantize_block(x, size, spacing, levels + start, room);
+    }
+    free(room);
+    return 0;
+}
+
+/* values = bf16(base + level * scale). base may be NULL. */
+EXPORT void atoll_dequantize(const int8_t *levels, const float *scales, const uint16_t *base, i64 n,
+                             uint16_t *restrict values) {
+    for (i64 start = 0; start < n; start += BLOCK) {
+        float scale = *scales++;
+        i64 stop = n - start < BLOCK ? n : start + BLOCK;
+        for (i64 i = start; i < stop; i++)
+            values[i] = rounded((base ? narrow(base[i]) : 0.0f) + (float)levels[i] * scale);
     }
 }
 
-INLINE uint32_t few_value(uint32_t code, float scale) {
-    float value = (float)((int)(code ^ 8u) - 8) * scale;
-    return endless(scale) ? 0x7fc0u : rounded(value);
+/* Four levels per byte of `symbols`. Returns the bytes in `overflow`, which must have room for all levels. */
+EXPORT i64 atoll_pack(const int8_t *restrict levels, i64 bytes, uint8_t *restrict symbols, uint8_t *restrict overflow) {
+    i64 count = 0;
+    for (i64 i = 0; i < bytes; i++) {
+        unsigned byte = 0;
+        for (int k = 0; k < 4; k++) {
+            int level = levels[4 * i + k];
+            unsigned code = (uint8_t)((2 * level) ^ (level >> 7));
+            byte |= (code < ESCAPE ? code : ESCAPE) << 2 * k;
+            overflow[count] = (uint8_t)code;
+            count += code >= ESCAPE;
+        }
+        symbols[i] = (uint8_t)byte;
+    }
+    return count;
 }
 
-/* The inverse. Where a scale is not finite, no value of its block is. */
-EXPORT void atoll_unpack(const uint8_t *packed, i64 n, uint16_t *values) {
-    for (i64 start = 0; start < n; start += FEW) {
-        int size = (int)(n - start < FEW ? n - start : FEW);
-        float scale = narrow((uint16_t)(packed[0] | packed[1] << 8));
-        uint32_t pairs[FEW / 2];
-        packed += 2;
-        for (int i = 0; i < (size + 1) / 2; i++)
-            pairs[i] = few_value(packed[i] & 15u, scale) | few_value(packed[i] >> 4, scale) << 16;
-        memcpy(values + start, pairs, (size_t)size * 2);
-        packed += (size + 1) / 2;
+/* The inverse. Returns the bytes that it took from `overflow`, which must have room for all levels. */
+EXPORT i64 atoll_unpack(const uint8_t *restrict symbols, const uint8_t *restrict overflow, i64 bytes,
+                        int8_t *restrict levels) {
+    i64 count = 0;
+    for (i64 i = 0; i < bytes; i++) {
+        for (int k = 0; k < 4; k++) {
+            unsigned symbol = symbols[i] >> 2 * k & 3u, escaped = (symbol + 1) >> 2;
+            unsigned code = symbol ^ ((symbol ^ overflow[count]) & -escaped); /* a branch would be mispredicted */
+            levels[4 * i + k] = (int8_t)((code >> 1) ^ -(code & 1u));
+            count += escaped;
+        }
     }
+    return count;
 }

@@ -19,7 +19,6 @@ from typing import Any, TypeAlias
 import numpy as np
 
 from atoll.tensors import kernels_numpy
-from atoll.tensors.ranges import packed_bytes
 
 Payload: TypeAlias = np.ndarray
 """uint16 (bf16) or float32, 1-D, contiguous."""
@@ -35,8 +34,10 @@ _SIGNATURES: dict[str, tuple[list[Any], Any]] = {
     ),
     "atoll_capture": ([_POINTER, _POINTER, _INT, _LONG, _POINTER], None),
     "atoll_rebase": ([_POINTER, _POINTER, _POINTER, _POINTER, _INT, _LONG], None),
-    "atoll_pack": ([_POINTER, _LONG, _POINTER], None),
-    "atoll_unpack": ([_POINTER, _LONG, _POINTER], None),
+    "atoll_quantize": ([_POINTER, _POINTER, _LONG, _DOUBLE, _POINTER, _POINTER], _INT),
+    "atoll_dequantize": ([_POINTER, _POINTER, _POINTER, _LONG, _POINTER], None),
+    "atoll_pack": ([_POINTER, _LONG, _POINTER, _POINTER], _LONG),
+    "atoll_unpack": ([_POINTER, _POINTER, _LONG, _POINTER], _LONG),
 }
 
 
@@ -166,22 +167,49 @@ def rebase(theta: np.ndarray, anchor: Payload, update: Payload, sent: Payload | 
         library.atoll_rebase(address(theta), address(anchor), address(update), held, _wide(update), len(theta))
 
 
-def packed(values: np.ndarray) -> np.ndarray:
-    """bf16 in int4: uint16 [n] -> uint8 [packed_bytes(n)]. Of what came out of `unpacked` it loses nothing."""
+def quantize(values: Payload, base: Payload | None, spacing: float) -> tuple[np.ndarray, np.ndarray]:
+    """Round values - base (bf16 [n]) to a grid; return the levels (int8 [n]) and a scale per block (fp32).
+
+    spacing: in units of the block's root mean square. A block with a value that is too large gets the scale NaN.
+    """
     library = _load()
     if isinstance(library, str):
-        return kernels_numpy.packed(values)
-    made = np.empty(packed_bytes(len(values)), dtype=np.uint8)
-    library.atoll_pack(address(values), len(values), address(made))
-    return made
+        return kernels_numpy.quantize(values, base, spacing)
+    levels, scales = np.zeros(len(values), dtype=np.int8), np.empty(blocks(len(values)), dtype=np.float32)
+    old = None if base is None else address(base)
+    _checked(library.atoll_quantize(address(values), old, len(values), spacing, address(levels), address(scales)))
+    return levels, scales
 
 
-def unpacked(data: np.ndarray, size: int) -> np.ndarray:
-    """The inverse: uint16 [size]."""
-    assert len(data) == packed_bytes(size)
+def dequantize(levels: np.ndarray, scales: np.ndarray, base: Payload | None, values: Payload) -> None:
+    """values = bf16(base + levels * scales), into `values`."""
+    assert (len(levels), len(scales)) == (len(values), blocks(len(values)))
     library = _load()
     if isinstance(library, str):
-        return kernels_numpy.unpacked(data, size)
-    made = np.empty(size, dtype=np.uint16)
-    library.atoll_unpack(address(data), size, address(made))
-    return made
+        values[:] = kernels_numpy.dequantize(levels, scales, base)
+    else:
+        old = None if base is None else address(base)
+        library.atoll_dequantize(address(levels), address(scales), old, len(values), address(values))
+
+
+def pack(levels: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return two bits for each level (0, -1, 1 or "other"), and an overflow byte for each other one. Both uint8.
+
+    A Huffman code spends at least one bit on a byte, so it comes close to the entropy only with several levels in each.
+    """
+    library, levels = _load(), np.concatenate((levels, np.zeros(-len(levels) % 4, dtype=np.int8)))
+    if isinstance(library, str):
+        return kernels_numpy.pack(levels)
+    symbols, overflow = np.empty(len(levels) // 4, dtype=np.uint8), np.empty(len(levels), dtype=np.uint8)
+    return symbols, overflow[: library.atoll_pack(address(levels), len(symbols), address(symbols), address(overflow))]
+
+
+def unpack(symbols: np.ndarray, overflow: np.ndarray, size: int) -> np.ndarray | None:
+    """The inverse: int8 [size]. None if the overflow has another length than the symbols need."""
+    library = _load()
+    if isinstance(library, str):
+        return kernels_numpy.unpack(symbols, overflow, size)
+    levels, padded = np.empty(4 * len(symbols), dtype=np.int8), np.zeros(4 * len(symbols), dtype=np.uint8)
+    padded[: len(overflow)] = overflow
+    taken = library.atoll_unpack(address(symbols), address(padded), len(symbols), address(levels))
+    return levels[:size] if taken == len(overflow) else None

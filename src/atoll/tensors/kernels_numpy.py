@@ -8,18 +8,15 @@ from typing import NamedTuple
 
 import numpy as np
 
-from atoll.tensors.ranges import PACKED_VALUES, SCALE_BYTES, packed_bytes
-
 BLOCK_VALUES = 65_536
 CANCELLED_BELOW = 2.0**-20
 """Unit vectors that cancel leave the rounding of fp32 deltas, about 2**-24; phi would blow it up to full length."""
 
-LEVELS = 7
-"""Of int4, each side of zero."""
-SMALLEST = np.float32(2.0**-126)
-"""A scale that is smaller is none: below it floats lose their digits."""
-ENDLESS, NOT_A_NUMBER = 0x7F80, 0x7FC0
-"""Bits of bf16."""
+LEVEL_MAX = 127
+FINE = 64
+"""The least-squares scale is computed from integers, in this many parts of a step, so that no order of sums matters."""
+ESCAPE = 3
+SHIFTS = np.array([0, 2, 4, 6], dtype=np.uint8)
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,29 +115,43 @@ def outer(sent: Sequence[np.ndarray], coefficients: Sequence[float], scale: floa
     return Stepped(finite, figures)
 
 
-def packed(values: np.ndarray) -> np.ndarray:
-    """bf16 in int4 (docs/ARITHMETIC.md, section 10): uint16 [n] -> uint8 [packed_bytes(n)]."""
-    blocks = np.zeros((-(-len(values) // PACKED_VALUES), PACKED_VALUES), dtype=np.uint16)
-    blocks.reshape(-1)[: len(values)] = values
-    most = (blocks & 0x7FFF).max(axis=1, initial=0)
+def quantize(values: np.ndarray, base: np.ndarray | None, spacing: float) -> tuple[np.ndarray, np.ndarray]:
+    """Levels and scales of values - base (docs/ARITHMETIC.md, section 10)."""
     with np.errstate(all="ignore"):
-        wanted = (widened(most) / np.float32(LEVELS)).view(np.uint32)
-        scales = ((wanted + np.uint32(0x7FFFF)) & ~np.uint32(0x7FFFF)).view(np.float32)
-        known = (most < ENDLESS) & (scales >= SMALLEST)
-        steps = np.rint(widened(blocks.reshape(-1)).reshape(blocks.shape) / scales[:, None])
-    codes = np.where(known[:, None], steps, 0).astype(np.int8).view(np.uint8) & 15
-    told = np.where(most < ENDLESS, np.where(known, scales.view(np.uint32) >> 16, 0), NOT_A_NUMBER).astype("<u2")
-    rows = np.concatenate((told.view(np.uint8).reshape(-1, SCALE_BYTES), codes[:, ::2] | codes[:, 1::2] << 4), axis=1)
-    return rows.reshape(-1)[: packed_bytes(len(values))]
+        x = widened(values) - (np.float32(0) if base is None else widened(base))
+    blocks = [_quantize_block(x[start : start + BLOCK_VALUES], spacing) for start in range(0, len(x), BLOCK_VALUES)]
+    levels, scales = zip(*blocks, strict=True)
+    return np.concatenate(levels).astype(np.int8), np.array(scales, dtype=np.float32)
 
 
-def unpacked(data: np.ndarray, size: int) -> np.ndarray:
-    """The inverse: uint16 [size]. Where a scale is not finite, no value of its block is."""
-    rows = np.zeros((-(-size // PACKED_VALUES), packed_bytes(PACKED_VALUES)), dtype=np.uint8)
-    rows.reshape(-1)[: len(data)] = data
-    told, codes = rows[:, :SCALE_BYTES].copy().view("<u2"), rows[:, SCALE_BYTES:]
-    halves = np.stack((codes & 15, codes >> 4), axis=2).reshape(len(rows), PACKED_VALUES).astype(np.float32)
+def _quantize_block(x: np.ndarray, spacing: float) -> tuple[np.ndarray, float]:
+    most = float(np.abs(x).max())
+    if not most < 2.0**100:
+        return np.zeros(len(x)), np.nan
+    step = max(spacing * np.sqrt(squares(x)[0] / len(x)), most / LEVEL_MAX, 2.0**-100)
+    steps = x * np.float32(1 / step)
+    levels, fine = np.rint(steps).astype(np.int64), np.rint(steps * FINE).astype(np.int64)
+    return levels, step * ((levels @ fine) / (FINE * (levels @ levels))) if levels.any() else 0.0
+
+
+def dequantize(levels: np.ndarray, scales: np.ndarray, base: np.ndarray | None) -> np.ndarray:
+    """bf16(base + levels * scales)."""
     with np.errstate(all="ignore"):
-        values = np.where(halves > LEVELS, halves - 16, halves) * widened(told.reshape(-1))[:, None]
-    found = np.where((told & 0x7FFF) >= ENDLESS, NOT_A_NUMBER, narrowed(values, told.dtype))
-    return found.astype(np.uint16).reshape(-1)[:size]
+        change = levels.astype(np.float32) * scales.repeat(BLOCK_VALUES)[: len(levels)]
+        return narrowed((np.float32(0) if base is None else widened(base)) + change, np.dtype(np.uint16))
+
+
+def pack(levels: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Symbols and overflow of a multiple of four levels."""
+    codes = ((levels << 1) ^ (levels >> 7)).view(np.uint8)  # 0, -1, 1, -2, 2 ... become 0, 1, 2, 3, 4 ...
+    return np.bitwise_or.reduce(np.minimum(codes, ESCAPE).reshape(-1, 4) << SHIFTS, axis=1), codes[codes >= ESCAPE]
+
+
+def unpack(symbols: np.ndarray, overflow: np.ndarray, size: int) -> np.ndarray | None:
+    """The inverse, or None."""
+    codes = (symbols[:, None] >> SHIFTS & ESCAPE).reshape(-1)
+    if np.count_nonzero(codes == ESCAPE) != len(overflow):
+        return None
+    codes[codes == ESCAPE] = overflow
+    levels: np.ndarray = ((codes >> 1) ^ -(codes & 1)).view(np.int8)
+    return levels[:size]

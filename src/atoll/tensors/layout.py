@@ -1,14 +1,15 @@
 """Which tensor belongs to which fragment, and the fingerprint of a model.
 
-Whole tensors are distributed over P fragments, largest first, each to the fragment that is smallest so far (greedy
-"longest processing time", within 4/3 of the best possible peak); parameters first, then buffers (R29). Ties are broken
-by name, so the result does not depend on the order of the tensors. Several shards divide each fragment further (R21).
+Tensors are distributed over P fragments, largest first, each to the fragment that is smallest so far (greedy "longest
+processing time", within 4/3 of the best possible peak); parameters first, then buffers (R29). A parameter that is too
+large for a fragment is cut into slices of rows. Ties are broken by name, so the result does not depend on the order of
+the tensors. Several shards divide each fragment further (R21).
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from math import prod
@@ -25,6 +26,10 @@ TensorName = Annotated[str, Longest(NAME_LENGTH_MAX)]
 DIMENSIONS_MAX = 8
 ALIASES_MAX = 64
 BALANCE_MAX = 1.25
+SLICES_PER_FRAGMENT = 4
+"""Slices of at most a quarter of a fragment keep the balance within BALANCE_MAX."""
+SLICE_VALUES_MIN = 65_536
+SLICED_FRAGMENTS_MAX = 24
 SMALL_VALUES = 16_384
 """Mean size of a fragment's tensors below which they are copied together."""
 DTYPES = ("float32", "float16", "bfloat16", "float64")
@@ -65,12 +70,56 @@ class TensorSpec:
         """Number of values."""
         return prod(self.shape)
 
+    @property
+    def whole(self) -> TensorSpec:
+        """The model's tensor that these values belong to."""
+        return self
+
+    @property
+    def start(self) -> int:
+        """Position of the first value in `whole`, row-major."""
+        return 0
+
+    @property
+    def label(self) -> str:
+        """A name that is unique within a layout."""
+        return self.name
+
+    def slice_rows(self, first: int, count: int) -> RowSlice:
+        """Return `count` indices of the first dimension, from `first` on."""
+        shape = count, *self.shape[1:]
+        return RowSlice(self.name, shape, self.dtype, self.averaged, self.aliases, of=self, first_row=first)
+
     def describe(self) -> str:
         """Return `name float32[3,4]` with aliases and merge kind, on which two models must agree."""
         shape = ",".join(map(str, self.shape))
         tied = f" = {' = '.join(self.aliases)}" if self.aliases else ""
         marks = f"{' averaged' if self.averaged else ''}{'' if self.kind == PARAMETER else f' {self.kind}'}"
         return f"{self.name}{tied} {self.dtype}[{shape}]{marks}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RowSlice(TensorSpec):
+    """Consecutive rows of a large parameter. They are merged like a tensor of their own."""
+
+    of: TensorSpec
+    first_row: int
+
+    @property
+    def whole(self) -> TensorSpec:
+        return self.of
+
+    @property
+    def rows(self) -> slice:
+        return slice(self.first_row, self.first_row + self.shape[0])
+
+    @property
+    def start(self) -> int:
+        return self.first_row * prod(self.shape[1:])
+
+    @property
+    def label(self) -> str:
+        return f"{self.name}[{self.rows.start}:{self.rows.stop}]"
 
 
 @dataclass(frozen=True)  # without slots, for cached properties: a fragment may have thousands of tensors
@@ -92,6 +141,10 @@ class Fragment:
     def shapes(self) -> list[tuple[int, ...]]:
         """The shape of each tensor."""
         return [tensor.shape for tensor in self.tensors]
+
+    @cached_property
+    def has_slices(self) -> bool:
+        return any(isinstance(tensor, RowSlice) for tensor in self.tensors)
 
     @cached_property
     def has_small_tensors(self) -> bool:
@@ -171,8 +224,8 @@ class Layout:
         return max(self.fragment_sizes) * len(self.fragments) / self.size
 
     def tensors(self) -> tuple[TensorSpec, ...]:
-        """All tensors, sorted by name."""
-        everything = [*(t for fragment in self.fragments for t in fragment.tensors), *self.constants]
+        """All tensors, whole and sorted by name."""
+        everything = {*(t.whole for fragment in self.fragments for t in fragment.tensors), *self.constants}
         return tuple(sorted(everything, key=lambda t: t.name))
 
 
@@ -231,11 +284,24 @@ def _of_kind(tensors: Iterable[TensorSpec], kind: str) -> list[TensorSpec]:
     return [tensor for tensor in tensors if tensor.kind == kind]
 
 
+def _sliced(tensors: Sequence[TensorSpec], fragments: int) -> Iterator[TensorSpec]:
+    """Yield the tensors, with slices in place of the parameters that would unbalance the fragments."""
+    mean = sum(tensor.size for tensor in _of_kind(tensors, PARAMETER)) // fragments
+    slice_values = max(SLICE_VALUES_MIN, mean // SLICES_PER_FRAGMENT)
+    for tensor in tensors:
+        if tensor.kind != PARAMETER or tensor.size <= max(BALANCE_MAX * mean, slice_values) or tensor.shape[0] == 1:
+            yield tensor
+            continue
+        rows = tensor.shape[0]
+        count = max(1, slice_values * rows // tensor.size)
+        yield from (tensor.slice_rows(first, min(count, rows - first)) for first in range(0, rows, count))
+
+
 def _assign(tensors: Sequence[TensorSpec], fragments: int) -> list[list[TensorSpec]]:
     bins: list[list[TensorSpec]] = [[] for _ in range(fragments)]
     loads = [0] * fragments
     for kind in (PARAMETER, BUFFER):
-        for tensor in sorted(_of_kind(tensors, kind), key=lambda t: (-t.size, t.name)):
+        for tensor in sorted(_of_kind(tensors, kind), key=lambda t: (-t.size, t.name, t.start)):
             target = min(range(fragments), key=lambda i: (loads[i], i))
             bins[target].append(tensor)
             loads[target] += tensor.size
@@ -245,14 +311,15 @@ def _assign(tensors: Sequence[TensorSpec], fragments: int) -> list[list[TensorSp
 def make_layout(tensors: Sequence[TensorSpec], fragments: int, extra: str = "") -> Layout:
     """Split `tensors` into `fragments` fragments. Raises LayoutError or ConfigError if that is impossible."""
     check_tensors(tensors)
-    trained = len(_of_kind(tensors, PARAMETER))
     if fragments < 1:
         raise ConfigError(f"fragments={fragments} must be at least 1")
+    sliced = list(_sliced(tensors, fragments))
+    trained = len(_of_kind(sliced, PARAMETER))
     if fragments > trained:
         raise ConfigError(f"fragments={fragments} is more than the model's {trained} tensors; use at most that")
-    bins = _assign(tensors, fragments)
+    bins = _assign(sliced, fragments)
     parts = tuple(
-        Fragment(index, tuple(sorted(members, key=lambda t: (KINDS.index(t.kind), t.name))))
+        Fragment(index, tuple(sorted(members, key=lambda t: (KINDS.index(t.kind), t.name, t.start))))
         for index, members in enumerate(bins)
     )
     constants = tuple(sorted(_of_kind(tensors, CONSTANT), key=lambda t: t.name))
@@ -263,11 +330,11 @@ def largest_balanced_fragments(tensors: Sequence[TensorSpec], limit: int, divide
     """Return the largest P <= limit with max/mean <= 1.25 that divides `divides`, if given. At least 1."""
     trained = _of_kind(tensors, PARAMETER)
     total = sum(tensor.size for tensor in trained)
-    for fragments in range(min(limit, len(trained)), 1, -1):
+    for fragments in range(min(limit, max(len(trained), min(total // SLICE_VALUES_MIN, SLICED_FRAGMENTS_MAX))), 1, -1):
         if divides is not None and divides % fragments:
             continue
-        peak = max(sum(t.size for t in members) for members in _assign(trained, fragments))
-        if peak * fragments <= BALANCE_MAX * total:
+        loads = [sum(t.size for t in members) for members in _assign(list(_sliced(trained, fragments)), fragments)]
+        if min(loads) and max(loads) * fragments <= BALANCE_MAX * total:
             return fragments
     return 1
 

@@ -32,6 +32,11 @@ class Region:
         """Number of values; a rank may hold none."""
         return prod(self.shape)
 
+    def within(self, rows: slice) -> Region:
+        """Return the part of the block in these rows of the tensor, counted from the first of them."""
+        first, last = max(rows.start, self.starts[0]), min(rows.stop, self.starts[0] + self.shape[0])
+        return Region((first - rows.start, *self.starts[1:]), (max(0, last - first), *self.shape[1:]), self.first)
+
     def of(self, whole: Tensor) -> Tensor:
         """Return a view of the block in a tensor of the full shape, which may have additional trailing dimensions."""
         for dim, (start, size) in enumerate(zip(self.starts, self.shape, strict=True)):

@@ -9,16 +9,15 @@ their payload formats differ (R29).
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import NamedTuple
 
 from atoll.tensors.layout import PARAMETER, PAYLOAD_BYTES, Fragment
 
 RANGE_VALUES = 1_048_576
 """Largest range, a multiple of the 65,536 values of a norm block."""
-PACKED_VALUES, SCALE_BYTES = 64, 2
-"""Values per scale in int4 (R20), and bytes of a scale. Blocks are counted from the start of each range."""
 
 
 class Segment(NamedTuple):
@@ -60,16 +59,17 @@ def values_of(fragment: Fragment) -> tuple[tuple[int, int], ...]:
     return fragment.values if isinstance(fragment, Part) else ()
 
 
+def cuts_of(ranges: Sequence[Range], payload: str) -> tuple[int, ...]:
+    """Return `Grid.cuts` of these ranges."""
+    return 0, *accumulate((r.stop - r.start) * PAYLOAD_BYTES[payload if r.trained else "fp32"] for r in ranges)
+
+
 class Grid:
     """The ranges of a fragment, in order. payload: bf16 | fp32, for parameters; buffers are always fp32."""
 
     def __init__(self, fragment: Fragment, payload: str) -> None:
         self.ranges = fragment.ranges if isinstance(fragment, Part) else tuple(_ranges(fragment))
-        widths = [PAYLOAD_BYTES[payload if each.trained else "fp32"] for each in self.ranges]
-        cuts = [0]
-        for each, width in zip(self.ranges, widths, strict=True):
-            cuts.append(cuts[-1] + (each.stop - each.start) * width)
-        self.cuts = tuple(cuts)
+        self.cuts = cuts_of(self.ranges, payload)
         """Byte offset of each range in a payload, followed by the payload's size."""
         self._starts = [each.start for each in self.ranges]
 
@@ -121,22 +121,6 @@ def _ranges(fragment: Fragment) -> Iterator[Range]:
         segments.append(Segment(index, max(first, start), last))
     if segments:
         yield Range(start, offsets[-1][2], offsets[-1][0].kind == PARAMETER, tuple(segments))
-
-
-def packed_bytes(values: int) -> int:
-    """Return the size of this many int4 values: half a byte each, and a two-byte scale per block."""
-    return SCALE_BYTES * -(-values // PACKED_VALUES) + -(-values // 2)
-
-
-def packed_size(grid: Grid, start: int, stop: int) -> int:
-    """Return the int4 size of bytes `start` to `stop` of a bf16 payload; buffers keep their size."""
-    total = 0
-    for index in range(grid.range_at(start), len(grid)):
-        first, last = max(start, grid.cuts[index]), min(stop, grid.cuts[index + 1])
-        if first >= last:
-            break
-        total += packed_bytes((last - first) // 2) if grid.ranges[index].trained else last - first
-    return total
 
 
 def grids(fragments: tuple[Fragment, ...], payload: str) -> tuple[Grid, ...]:

@@ -43,6 +43,7 @@ from tests.simulation.checkers.settings import Settings
 from tests.simulation.checkers.shadow import Shadow
 from tests.simulation.checkers.tape import Tape
 from tests.simulation.checkers.token_counts import Books
+from tests.simulation.checkers.traffic import Traffic
 from tests.simulation.checkers.transfers import Transfers
 from tests.simulation.checkers.waits import Waits
 
@@ -70,6 +71,7 @@ class Checkers:
         self.memory = Room(world)
         self.budget = Budget(world)
         self.rows = Rows(world)
+        self.traffic = Traffic(world)
 
     def _read_tape(self) -> None:
         """Let the checkers that read the tape catch up, line by line."""
@@ -81,6 +83,7 @@ class Checkers:
             self.tape.read(record)
             self.sessions.read(record)
             self.budget.read(record)
+            self.traffic.read(record)
             self.pace.read(record)
             self.shadow.read(record)
 

@@ -136,7 +136,7 @@ class Pace:
         self._grace(record)
         self._slots[number] = _Slot(number, number % self._config.fragments, record.now_ns, record.grace_ns)
         shadow.reached, shadow.first_ns = number, None
-        if self._config.tokens and record.progress >= 1:
+        if record.progress >= 1:
             self._last = number
 
     def _grace(self, record: QuorumLine) -> None:
@@ -209,7 +209,7 @@ class Pace:
         """R22: whoever may yet upload is waited for, while bytes of theirs move, for at most 10 bounds."""
         assert self._phase == "final", "the last slots close in the finish"
         now_ns, lease_ns = record.now_ns, self._config.lease_interval_ns
-        may_hurry = self._config.steps and not self._config.locked and not self._world.checkers.budget.private
+        may_hurry = not self._config.locked and not self._world.checkers.budget.private
         if may_hurry and now_ns >= self._phase_ns + lease_ns and any(m.declared for m in self._shadow.members.values()):
             return
         for member in self._shadow.members.values():

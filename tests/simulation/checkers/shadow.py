@@ -185,7 +185,7 @@ class Shadow:
     def kth_step_ns(self) -> float | None:
         """Step time of the K-th fastest ready learner."""
         known = sorted(m.step_ns * m.stride for m in self.ready() if m.step_ns is not None)
-        return known[min(self.needed(), len(known)) - 1] if known else None
+        return known[min(self.needed(), len(known)) - 1] * self._world.checkers.traffic.stretch if known else None
 
     def idle_after_ns(self, member: ShadowMember) -> int:
         return max(int(IDLE_STEPS * (member.step_ns or 0.0)), self._config.lease_interval_ns)
@@ -425,7 +425,8 @@ class Shadow:
         own = record.tokens / record.steps if record.steps else 0
         small = own and self.batch_tokens >= 1.5 * own and not self._world.checkers.settings.now("quorum")
         member.stride = min(1000, ceil(self.batch_tokens / own)) if small else 1
-        new = record.steps // member.stride - member.reported_steps // member.stride
+        stride = member.stride * self._world.checkers.traffic.open_stretch
+        new = record.steps // stride - member.reported_steps // stride
         member.adopted = True
         member.reported_steps, member.reported_at_ns = record.steps, record.now_ns
         steps = self._config.slot_steps

@@ -170,12 +170,13 @@ class Tape:
             outside = set()
         refused = {key for key, _, far in candidates if far}
         assert refused == outside, f"slot {record.slot}: norms refused {refused}, by the history {outside}"
-        seen.extend(norm for key, norm, _ in sorted(candidates) if not self._is_long(key))
+        stretch, _ = self._world.checkers.traffic.of_slot.get(record.slot, (1, 16))
+        seen.extend(norm for key, norm, _ in sorted(candidates) if not self._is_long(key, stretch))
         self._merged_norms[record.fragment].extend(norm for key, norm in merged if not self._is_long(key))
 
-    def _is_long(self, key: tuple[SessionId, int]) -> bool:
+    def _is_long(self, key: tuple[SessionId, int], stretch: int = 1) -> bool:
         """What a learner did in a long outage is far, and no fault."""
-        return self._world.checkers.shadow.steps_of(key) > 4 * self._world.config.interval
+        return self._world.checkers.shadow.steps_of(key) > 4 * stretch * self._world.config.interval
 
     def _step_norm(self, key: tuple[SessionId, int], norm: float) -> float:
         """Work grows by the root of its steps, and in a long outage at most in proportion to them."""

@@ -297,7 +297,9 @@ class Agent:
             self._newest = message.counters
         if isinstance(message, Announce):
             self._announced[message.fragment] = message
-            self.uploads.add(message.fragment, message.seq, message.size_bytes, again=not self._was_connected)
+            self.uploads.add(
+                message.fragment, message.seq, message.size_bytes, message.bits, again=not self._was_connected
+            )
         elif isinstance(message, Report):
             self._report = message
         elif isinstance(message, Declare):
@@ -397,11 +399,10 @@ class Agent:
         if wanted is not None and wanted.version > event.version:
             self._downloads[event.fragment] = wanted
         self._delivered[event.fragment] = event.version
-        self._actions.append(
-            ToLearner(
-                UpdateArrived(event.fragment, event.version, event.slot, event.staging, event.merged, download.exact)
-            )
+        arrived = UpdateArrived(
+            event.fragment, event.version, event.slot, event.staging, event.merged, download.exact, event.bytes_per_s
         )
+        self._actions.append(ToLearner(arrived))
 
     # ------------------------------------------------------------ the two queues
 
@@ -426,4 +427,8 @@ class Agent:
             return
         ready, staging = wanted[0], self._staging_buffers.pop(0)
         self._asked[ready.fragment] = _Download(exact=ready.exact)
-        self._actions.append(StartDownload(ready.fragment, ready.version, staging, ready.size_bytes, ready.exact))
+        self._actions.append(
+            StartDownload(
+                ready.fragment, ready.version, staging, ready.size_bytes, ready.exact, ready.coded_bytes, ready.hash
+            )
+        )

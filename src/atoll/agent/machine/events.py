@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from atoll.common.state_machine import SetTimer, Wake
 from atoll.protocol.agent_messages import AgentMessage, FromLearner, SeedOffered, SessionBegun, StagingFreed
 from atoll.protocol.messages import LearnerMessage, Merged, SyncerMessage, Version
+from atoll.tensors.bits import PLAIN
 
 # ---------------------------------------------------------------- events
 
@@ -81,6 +82,8 @@ class DownloadEnded:
     slot: int
     merged: Merged
     hash_ok: bool
+    bytes_per_s: float = 0.0
+    """Rate of the downlink; 0: unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,6 +162,8 @@ class StartUpload:
     admission: int = 0
     """Admission under which it is sent (R27); see Admitted."""
     shard: int = 0
+    bits: int = PLAIN
+    """Bits to which the first attempt quantizes the buffer (R20)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,6 +188,9 @@ class StartDownload:
     size_bytes: int
     exact: bool = False
     """The update is in fp32, like the last ones of a run (R22)."""
+    coded_bytes: int = 0
+    hash: str = ""
+    """As in UpdateReady."""
 
 
 @dataclass(frozen=True, slots=True)

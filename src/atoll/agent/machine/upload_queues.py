@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from atoll.agent.machine.events import AgentAction, StartUpload, StopUpload, ToLearner, UploadEnded, UploadSent
 from atoll.protocol.agent_messages import UploadConfirmed, UploadDone
 from atoll.protocol.messages import Admitted, Announce
+from atoll.tensors.bits import PLAIN
 
 RETRY_NS = 100_000_000
 Act = Callable[[AgentAction], None]
@@ -26,6 +27,7 @@ class _Upload:
     fragment: int
     seq: int
     size_bytes: int
+    bits: int
     again: bool = False
     admission: int = 0
     let_in: int = 0
@@ -104,7 +106,7 @@ class _Queue:
                 other.let_in = message.admission
             if known or announce is None:
                 return False
-            upload = _Upload(message.fragment, message.seq, announce.size_bytes)
+            upload = _Upload(message.fragment, message.seq, announce.size_bytes, announce.bits)
         upload.let_in = message.admission
         self.go_again(upload)
         return True
@@ -115,7 +117,7 @@ class _Queue:
         upload = self.held.pop(key, None)
         if upload is None and any(other.key == key for other in (*self.waiting, *self.running())):
             return False
-        self.waiting.append(upload or _Upload(*key, announce.size_bytes))
+        self.waiting.append(upload or _Upload(*key, announce.size_bytes, announce.bits))
         self.waiting[-1].again = True
         return True
 
@@ -154,9 +156,7 @@ class _Queue:
             return self.after_ns
         upload = self.sending = self.waiting.pop(0)
         upload.admission = max(upload.admission, upload.let_in)
-        self.act(
-            StartUpload(upload.fragment, upload.seq, upload.size_bytes, upload.again, upload.admission, self.shard)
-        )
+        self.act(StartUpload(*upload.key, upload.size_bytes, upload.again, upload.admission, self.shard, upload.bits))
         return None
 
 
@@ -184,12 +184,14 @@ class UploadQueues:
         """Number of uploads that have not left, in the longest queue."""
         return max(len(queue.waiting) + (queue.sending is not None) for queue in self._queues)
 
-    def add(self, fragment: int, seq: int, size_bytes: int, *, again: bool = False, admission: int = 0) -> None:
+    def add(
+        self, fragment: int, seq: int, size_bytes: int, bits: int = PLAIN, *, again: bool = False, admission: int = 0
+    ) -> None:
         """Append an upload. It replaces one of the same fragment that has not begun, whose bytes are gone from the
         buffer."""
         for queue in self._queues:
             queue.waiting = [upload for upload in queue.waiting if upload.fragment != fragment]
-            queue.waiting.append(_Upload(fragment, seq, size_bytes, again, admission))
+            queue.waiting.append(_Upload(fragment, seq, size_bytes, bits, again, admission))
 
     def forget(self) -> None:
         """Drop everything of this session."""

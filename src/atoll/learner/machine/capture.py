@@ -106,13 +106,13 @@ class CapturePlanner:
         return None
 
     def _probe(self, link: _Uplink) -> list[tuple[int, int]]:
-        """Choose one fragment although its bytes are not expected in time, and give it the most time possible.
+        """Choose one fragment although its bytes are not expected in time, and give it an extra round.
 
         Otherwise a rate that was measured while the link was down would prevent all captures and never be corrected.
         """
         for fragment, slots in self._candidates(link):
             view = self._fragments[fragment]
-            for slot in reversed(slots):
+            for slot in reversed(slots[:ROUNDS_AHEAD]):
                 if view.ready and slot > view.passed_slot and self._fresh_enough(view, fragment, slot):
                     return [(fragment, slot)]
         return []
@@ -120,7 +120,7 @@ class CapturePlanner:
     def _candidates(self, link: _Uplink) -> Iterator[tuple[int, list[int]]]:
         """Yield fragments with the slots that they may name, most urgent first."""
         for fragment in self._overdue():
-            yield fragment, self._slots_of(fragment)
+            yield fragment, self._slots_of(fragment, link)
         for slot in self._coming(link):
             yield self._config.fragment_of(slot), [slot]
 
@@ -152,10 +152,13 @@ class CapturePlanner:
             since = since * 3 // 2  # what was captured then came too late, perhaps
         return rounds - since < HELD_ROUNDS
 
-    def _slots_of(self, fragment: int) -> list[int]:
-        first = self._config.next_slot_of(fragment, self._at.closed)
-        step = self._config.fragments
-        return [s for s in range(first, first + ROUNDS_AHEAD * step, step) if s <= self._at.last_slot]
+    def _slots_of(self, fragment: int, link: _Uplink) -> list[int]:
+        """Return the fragment's next slots, and later ones for an upload that takes more than a round."""
+        at, step = self._at, self._config.fragments
+        first, round_ns = self._config.next_slot_of(fragment, at.closed), step * at.slot_interval_ns
+        more = int(link.takes_ns(self._fragments[fragment].size_bytes) / round_ns) if round_ns else 0
+        rounds = ROUNDS_AHEAD + min(more, self._config.stale_max)
+        return [s for s in range(first, first + rounds * step, step) if s <= at.last_slot]
 
     def _coming(self, link: _Uplink) -> list[int]:
         """Return the slots above T whose fragments cannot wait for the next boundary, in order."""
@@ -231,17 +234,20 @@ class _Uplink:
             self._add(size_bytes)
 
     def _add(self, size_bytes: int) -> None:
-        self._free_ns += size_bytes * self._ns_per_byte
+        self._free_ns += self.takes_ns(size_bytes)
         if self._free_ns > self._at.now_ns + self._at.step_ns:
             self._left += 1
 
+    def takes_ns(self, size_bytes: int) -> float:
+        return size_bytes * self._ns_per_byte
+
     def arrival_ns(self, size_bytes: int) -> float:
         """Predict when the last byte reaches the syncer."""
-        return self._free_ns + size_bytes * self._ns_per_byte + self._at.delay_ns / 2
+        return self._free_ns + self.takes_ns(size_bytes) + self._at.delay_ns / 2
 
     def reserve(self, size_bytes: int) -> bool:
         """Queue one more transfer if at most one will wait behind the current one at the next boundary."""
-        ends_ns = self._free_ns + size_bytes * self._ns_per_byte
+        ends_ns = self._free_ns + self.takes_ns(size_bytes)
         if ends_ns > self._at.now_ns + self._at.step_ns and self._left >= UPLINK_LEFT_MAX:
             return False
         self._add(size_bytes)

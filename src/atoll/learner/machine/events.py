@@ -88,6 +88,8 @@ class CaptureSeed:
     """
 
     anchors: bool = False
+    check: bool = True
+    """Fail if a value is not finite. A learner that only joins may have any values."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,7 @@
 """The end of the run, as seen by the learner.
 
-It learns the last slot, applies the versions of that time, uploads its remaining work, declares that nothing more will
-come, and applies the final versions.
+It learns the last slot, uploads its remaining work, declares that nothing more will come, and
+applies the final versions.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ class LastRound:
         """Versions after the last regular slot."""
         self._final_versions: tuple[Version, ...] | None = None
         """Versions after the final round. Nothing can be uploaded any more."""
-        self._uploaded = False
+        self._left = set(range(len(fragments)))
+        """Fragments whose remaining work is not captured yet."""
         self.declared = False
         """It has declared that no more work will come."""
 
@@ -60,7 +61,7 @@ class LastRound:
     def advance(self, now_ns: int) -> bool:
         """Do what can be done now. Returns True when the model is the final one.
 
-        What int4 rounding left in this learner's own work is dropped at that point, so that all learners end with the
+        What quantization left in this learner's own work is dropped at that point, so that all learners end with the
         same bits.
         """
         if self._final_versions is not None:
@@ -70,18 +71,24 @@ class LastRound:
                 self._act(Revert(fragment))
             return True
         if self._versions is not None and not self.declared:
-            if not self._uploaded and self._has_applied(self._versions) and not self._outgoing.unsettled:
-                self._upload_all(now_ns)
-            if self._uploaded and all(own.capturing_since_ns is None for own in self._fragments):
+            self._upload(self._versions, now_ns)
+            if not self._left and all(own.capturing_since_ns is None for own in self._fragments):
                 self.declared = True
                 self._act(SendMessage(Declare()))
         return False
 
-    def _upload_all(self, now_ns: int) -> None:
-        """Upload the remaining work of each fragment once."""
+    def _upload(self, versions: tuple[Version, ...], now_ns: int) -> None:
+        """Upload the remaining work of each fragment once, without waiting for downloads that the merge can do without.
+
+        The other learners wait for these uploads.
+        """
         assert self.last_slot is not None
-        for slot in range(self.last_slot + 1, self.last_slot + 1 + self._config.fragments):
-            fragment = self._config.fragment_of(slot)
-            if self._fragments[fragment].ledger.local_steps:
-                self._outgoing.capture(fragment, slot, now_ns, final=True)
-        self._uploaded = True
+        config = self._config
+        age_max = config.stale_max if config.apply == "rebase" and not config.locked else 0
+        for slot in range(self.last_slot + 1, self.last_slot + 1 + config.fragments):
+            fragment = config.fragment_of(slot)
+            own = self._fragments[fragment]
+            if fragment in self._left and own.settled and own.anchor and versions[fragment].n - own.anchor.n <= age_max:
+                self._left.remove(fragment)
+                if own.ledger.local_steps:
+                    self._outgoing.capture(fragment, slot, now_ns, final=True)

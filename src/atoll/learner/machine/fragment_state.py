@@ -51,10 +51,8 @@ class PendingUpdate:
 class LearnerFragment:
     """One fragment of one learner. Slots are 0 until there is one."""
 
-    size_bytes: int
-    """Payload size."""
-    sent_bytes: int
-    """Bytes on the uplink: fewer than the payload with int4 (R20)."""
+    wire_bytes: dict[int, int]
+    """Expected size of a contribution by bits (R20)."""
     ledger: FragmentLedger
     anchor: Version | None = None
     newest: UpdateReady | None = None
@@ -65,8 +63,6 @@ class LearnerFragment:
     last_named: int = 0
     """Slot of the last capture that was not missed."""
     last_merged: int = 0
-    merges: int = 0
-    """Number of merged contributions."""
     passed: int = 0
     """Newest slot of this fragment that is over for this learner. It is not named again."""
     capturing_since_ns: int | None = None
@@ -125,7 +121,6 @@ class LearnerFragment:
         if contains:
             self.unsettled = None
             self.last_merged = update.slot
-            self.merges += 1
         elif self.unsettled is not None and update.slot >= self.unsettled.slot:
             self.unsettled.passed = True
 
@@ -141,12 +136,12 @@ class LearnerFragment:
         self.last_named = 0
         self.passed = max(self.passed, slot)
 
-    def view(self) -> FragmentView:
-        """Return what the planner needs."""
+    def view(self, bits: int) -> FragmentView:
+        """Return what the planner needs for a contribution with these bits."""
         anchor, newest = self.anchor, self.newest
         assert anchor is not None
         return FragmentView(
-            self.sent_bytes,
+            self.wire_bytes[bits],
             self.settled,
             self.ledger.local_steps > 0,
             anchor.n,

@@ -32,6 +32,7 @@ from atoll.learner.machine.final_round import LastRound
 from atoll.learner.machine.fragment_state import LearnerFragment
 from atoll.learner.machine.incoming import IncomingUpdates
 from atoll.learner.machine.ledger import LearnerLedger
+from atoll.learner.machine.link import Link
 from atoll.learner.machine.offline import OfflineProgress
 from atoll.learner.machine.outgoing import OutgoingContributions
 from atoll.learner.machine.shutdown import Shutdown
@@ -44,7 +45,8 @@ from atoll.protocol.agent_messages import (
     UploadConfirmed,
     UploadDone,
 )
-from atoll.protocol.config import SYNCER_WAIT_NS, RunConfig, sent_bytes
+from atoll.protocol.config import SYNCER_WAIT_NS, RunConfig
+from atoll.protocol.link_fit import LinkFit
 from atoll.protocol.messages import (
     Admitted,
     Advice,
@@ -60,6 +62,7 @@ from atoll.protocol.messages import (
     Replaced,
     Report,
     RowsGranted,
+    SeedProgress,
     SeedRequest,
     ShardsAt,
     SyncerMessage,
@@ -69,6 +72,7 @@ from atoll.protocol.messages import (
     Welcome,
 )
 from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.tensors.bits import BITS, PLAIN, wire_bytes
 from atoll.tensors.layout import Layout
 
 LEARNER = Table(
@@ -118,11 +122,12 @@ class Learner:
         self.state = LEARNER.initial
         self.ledger = LearnerLedger.empty(len(layout.fragments))
         self.fragments = [
-            LearnerFragment(fragment.payload_bytes(config.payload), sent_bytes(fragment, config), ledger)
+            LearnerFragment({bits: wire_bytes(fragment, config.payload, bits) for bits in BITS}, ledger)
             for fragment, ledger in zip(layout.fragments, self.ledger.fragments, strict=True)
         ]
+        self._link = Link(LinkFit.of(config, layout))
         self._out = OutgoingContributions(
-            config, self.fragments, self.ledger, self._actions.append, copies_take_time=copies_take_time
+            config, self.fragments, self.ledger, self._link, self._actions.append, copies_take_time=copies_take_time
         )
         self._in_place = in_place
         self._offline = OfflineProgress(config, wait_ns=offline_timeout_ns, progress=progress)
@@ -162,14 +167,10 @@ class Learner:
         return None
 
     @property
-    def merged_share(self) -> float:
-        """Share of the slots since this learner joined that contain its work."""
-        return sum(own.merges for own in self.fragments) / max(1, self._forecast.closed - self._joined_at)
-
-    @property
-    def uplink(self) -> tuple[float | None, int]:
-        """Measured bytes/s of the uplink, and the time between two slots in ns; None and 0 while unknown."""
-        return self._out.bytes_per_s.value, self._forecast.interval_ns
+    def loaded(self) -> int:
+        """Number of fragments that have their first parameters or, in the finish, their final ones."""
+        last = self._last.last_regular_slot if self.state == "finishing" else -1
+        return sum(own.anchor is not None and own.passed > last for own in self.fragments)
 
     @property
     def counts(self) -> bool:
@@ -239,6 +240,7 @@ class Learner:
             case UploadConfirmed():
                 self._out.confirmed(event)
             case UpdateArrived():
+                self._link.down.add(event.bytes_per_s)
                 self._incoming.receive(event)
             case UpdateApplied():
                 self._on_update_applied(event)
@@ -275,7 +277,7 @@ class Learner:
                 self._on_seed_request(message)
             case Finishing() | FinalRound() | Finished():
                 self._last.receive(message)
-            case ShardsAt() | Admitted() | Advice() | RowsGranted():
+            case ShardsAt() | Admitted() | Advice() | RowsGranted() | SeedProgress():
                 pass  # for the agent, the log and the sampler
             case _:
                 assert_never(message)
@@ -349,6 +351,7 @@ class Learner:
         if self._boundary_ns is not None:
             self._step_ns.add(self._now_ns - self._boundary_ns)
         self._boundary_ns = self._now_ns
+        self._link.choose_bits(self._forecast.round_ns)
         self._apply_arrived()
         if self._may_finish():
             self._enter_finish()
@@ -368,7 +371,8 @@ class Learner:
 
     def _report(self) -> None:
         self._reported_steps = self.ledger.steps
-        self._actions.append(SendMessage(Report(self.ledger.counters(), round_trip_ns=self._forecast.round_trip_ns)))
+        link = self._link.speed(self._forecast.round_trip_ns)
+        self._actions.append(SendMessage(Report(self.ledger.counters(), link=link)))
 
     def _check_offline(self) -> None:
         """Give up when the syncer has been away too long (R28)."""
@@ -386,11 +390,14 @@ class Learner:
         self._check_offline()
 
     def _send_again(self) -> None:
-        """Send a new agent everything that the old one may not have delivered, with the current counters."""
+        """Send a new agent everything that the old one may not have delivered, with the current counters.
+
+        Contributions are not quantized a second time, because the syncer may already have their values.
+        """
         counters = self.ledger.counters()
         for unsettled in self._out.unsettled:
             if self.fragments[unsettled.announce.fragment].capturing_since_ns is None:
-                self._actions.append(SendMessage(replace(unsettled.announce, counters=counters)))
+                self._actions.append(SendMessage(replace(unsettled.announce, counters=counters, bits=PLAIN)))
         if self.state != "joining":
             self._report()
         if self._last.declared:
@@ -417,7 +424,7 @@ class Learner:
             probe=not self._out.unsettled
             and self._forecast.closed >= self._incoming.idle_since + self._config.fragments,
         )
-        return CapturePlanner(self._config, horizon, [own.view() for own in self.fragments])
+        return CapturePlanner(self._config, horizon, [own.view(self._link.bits) for own in self.fragments])
 
     def _lock_due(self) -> bool:
         """Whether a contribution is `overlap` steps old and its update has not been applied (R9)."""

@@ -14,9 +14,11 @@ from atoll.learner.machine.capture import CapturePlanner
 from atoll.learner.machine.events import Capture, LearnerAction, SendMessage
 from atoll.learner.machine.fragment_state import LearnerFragment, Unsettled
 from atoll.learner.machine.ledger import LearnerLedger
+from atoll.learner.machine.link import Link
 from atoll.protocol.agent_messages import UploadConfirmed, UploadDone
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Announce
+from atoll.tensors.bits import PLAIN
 
 
 class OutgoingContributions:
@@ -28,6 +30,7 @@ class OutgoingContributions:
         config: RunConfig,
         fragments: list[LearnerFragment],
         ledger: LearnerLedger,
+        link: Link,
         act: Callable[[LearnerAction], None],
         *,
         copies_take_time: bool,
@@ -35,13 +38,12 @@ class OutgoingContributions:
         self._config = config
         self._fragments = fragments
         self._ledger = ledger
+        self._link = link
         self._act = act
         self._copies_take_time = copies_take_time
         self._seq = 0
         self._last_in_turn = 0
         """Step of the newest capture in turn."""
-        self.bytes_per_s = Average(config.average_rate)
-        """Rate of uploads."""
         self.copy_ns = Average(config.average_rate)
         """Time from a capture to its announcement."""
 
@@ -56,8 +58,7 @@ class OutgoingContributions:
 
     def uploaded(self, event: UploadDone) -> None:
         """Record that the uplink has finished with a contribution, or must send it again."""
-        if event.moved_bytes:
-            self.bytes_per_s.add(event.moved_bytes / max(event.duration_ns, 1) * 1e9)
+        self._link.up.add(event.moved_bytes / max(event.duration_ns, 1) * 1e9)
         unsettled = self._fragments[event.fragment].unsettled
         if unsettled is not None and unsettled.seq == event.seq:
             unsettled.uploaded = event.left
@@ -84,8 +85,9 @@ class OutgoingContributions:
             c_steps,
             c_tokens,
             self._ledger.counters(),
-            own.size_bytes,
+            own.wire_bytes[PLAIN],
             final,
+            bits=self._link.bits,
         )
         own.captured(announce, probe=probe)
         own.capturing_since_ns = now_ns
@@ -104,13 +106,15 @@ class OutgoingContributions:
 
     def go_ahead(self, planner: CapturePlanner, now_ns: int) -> None:
         """Capture what the planner chooses."""
-        for fragment, slot in planner.plan(self._backlog_bytes(), self.bytes_per_s.value):
+        for fragment, slot in planner.plan(self._backlog_bytes(), self._link.up.bytes_per_s):
             self.capture(fragment, slot, now_ns, probe=planner.probes)
 
     def _backlog_bytes(self) -> list[int]:
         """Return the unsent bytes per transfer, in order. The first one counts in full: less was worse
         (docs/LOG.md)."""
-        return [self._fragments[u.announce.fragment].sent_bytes for u in self.unsettled if not u.uploaded]
+        return [
+            self._fragments[u.announce.fragment].wire_bytes[u.announce.bits] for u in self.unsettled if not u.uploaded
+        ]
 
     def go_in_turn(self, closed: int, last: int, now_ns: int) -> None:
         """Every s steps, capture the fragment of the first slot that has not closed and is not named yet.

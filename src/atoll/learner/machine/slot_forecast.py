@@ -48,7 +48,7 @@ class Horizon:
     miss_ns: int
     """Moving average of the prediction error."""
     own_steps: int
-    """Own steps since T closed."""
+    """Own steps since T closed, divided by the stretch of the interval (R36)."""
     last_slot: int
     """Highest slot that may be named."""
     joined_at: int
@@ -77,6 +77,7 @@ class Forecast:
         self._closed_at_ns = 0
         self._interval_ns = 0
         self._slack_ns = 0
+        self._stretch = 1
         self._miss_ns = Average(config.average_rate)
         self._late_ns = {ReasonCode.SLOT_CLOSED: 0.0, ReasonCode.BYTES_LATE: 0.0}
         self._echoes: deque[int] = deque(maxlen=ECHOES)
@@ -85,6 +86,11 @@ class Forecast:
     def interval_ns(self) -> int:
         """Time between two closings according to the syncer; 0 while unknown."""
         return self._interval_ns
+
+    @property
+    def round_ns(self) -> float:
+        """Time between two merges of a fragment; judged by own steps until the syncer has reported it."""
+        return self._config.fragments * self._interval_ns or self._config.interval * self._step_ns.get()
 
     @property
     def round_trip_ns(self) -> int:
@@ -104,7 +110,7 @@ class Forecast:
 
     def receive_pace(self, pace: Pace, at_ns: int) -> None:
         """Record the slack of the slot and the round trip of the message."""
-        self._slack_ns = pace.slack_ns
+        self._slack_ns, self._stretch = pace.slack_ns, max(1, pace.stretch)
         if pace.echo_ns:
             self._echoes.append(max(0, at_ns - pace.echo_ns - pace.echo_age_ns))
 
@@ -132,7 +138,7 @@ class Forecast:
             self._slack_ns,
             self.round_trip_ns,
             int(self._miss_ns.get()),
-            self._ledger.steps - self.own_steps_at_closed,
+            (self._ledger.steps - self.own_steps_at_closed) // self._stretch,
             self._config.slots,
             joined_at,
             self._late_ns[ReasonCode.SLOT_CLOSED] + copy_ns,

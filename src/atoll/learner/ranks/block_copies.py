@@ -38,7 +38,7 @@ class Replica(ModelFragments):
         """Do nothing: the leader captures."""
         return DONE
 
-    def capture_seed(self, *, anchors: bool) -> tuple[int, ...]:
+    def capture_seed(self, *, anchors: bool, check: bool = True) -> tuple[int, ...]:
         """Do nothing: the leader captures."""
         return ()
 
@@ -75,8 +75,6 @@ class BlockFragments(ModelFragments):
         payload = config.payload
         super().__init__(model, share.own, payload, OwnBuffers(share.own, payload, allocate_for(passes)), passes)
         self._share = share
-        self._coarser = config.codec != "none"
-        """What is sent changes on its way (R20)."""
         self._memory = memory
         self._read: dict[int, Event | None] = {}
 
@@ -85,14 +83,24 @@ class BlockFragments(ModelFragments):
         """Number of trained values per fragment, over all ranks."""
         return self._share.whole.fragment_sizes
 
+    def revert(self, fragment: int) -> None:
+        if self._holds(fragment):
+            super().revert(fragment)
+
+    def _holds(self, fragment: int) -> bool:
+        """Whether this rank has any of its values. A fragment may consist of rows that other ranks hold."""
+        return bool(self._layout.fragments[fragment].tensors)
+
     def begin_capture(self, fragment: int) -> PendingCopy:
         """Start a capture, and then copy this rank's blocks into the common upload buffer."""
+        if not self._holds(fragment):
+            return DONE
         return self._memory.put(fragment, self._upload(fragment), super().begin_capture(fragment))
 
-    def capture_seed(self, *, anchors: bool) -> tuple[int, ...]:
+    def capture_seed(self, *, anchors: bool, check: bool = True) -> tuple[int, ...]:
         """Write version 0 or the anchors. Returns the sizes of the whole fragments in bytes."""
-        super().capture_seed(anchors=anchors)
-        for fragment in range(len(self._layout.fragments)):
+        super().capture_seed(anchors=anchors, check=check)
+        for fragment in filter(self._holds, range(len(self._layout.fragments))):
             self._memory.put(fragment, self._upload(fragment), DONE).finish()
         return self._share.whole.payload_sizes(self._payload)
 
@@ -100,10 +108,12 @@ class BlockFragments(ModelFragments):
         self, fragment: int, staging: int, how: str, *, subtract_sent: bool, exact: bool = False
     ) -> PendingCopy:
         """Apply an update once this rank's blocks of it have arrived."""
+        if not self._holds(fragment):
+            return DONE
         begin = partial(super().begin_apply, fragment, staging, how, subtract_sent=subtract_sent, exact=exact)
         payload = "fp32" if exact else self._payload
         own = self._staging(fragment, staging, payload)
-        if subtract_sent and self._coarser:
+        if subtract_sent and self.quantized.get(fragment):
             self._memory.get(fragment, None, self._payload, self._upload(fragment), None)
         fetched = self._memory.get(fragment, staging, payload, own, self._read.get(staging))
         if fetched is None:

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from atoll.learner.gpu.streams import Event
 from atoll.learner.model_fragments import Buffers, staging_of, upload_of
 from atoll.learner.pending_copies import PendingCopy
-from atoll.tensors.layout import PARAMETER, PAYLOAD_BYTES, Fragment, Layout
+from atoll.tensors.layout import PARAMETER, PAYLOAD_BYTES, Fragment, Layout, RowSlice, TensorSpec
 from atoll.tensors.local_tensors import Region, region_of
 from atoll.tensors.names import ModelTensors
 
@@ -31,8 +31,19 @@ class Share:
         return replace(self.whole, fragments=tuple(map(self._own_part, self.whole.fragments)))
 
     def _own_part(self, fragment: Fragment) -> Fragment:
-        held = [replace(spec, shape=self.regions[spec.name].shape) for spec in fragment.tensors]
-        return Fragment(fragment.index, tuple(spec for spec in held if spec.size))
+        return Fragment(fragment.index, tuple(spec for spec in map(self._own_spec, fragment.tensors) if spec.size))
+
+    def _own_spec(self, spec: TensorSpec) -> TensorSpec:
+        block = self.regions[spec.name]
+        local = replace(spec.whole, shape=block.shape)
+        if isinstance(spec, RowSlice):
+            return local.slice_rows(max(0, spec.first_row - block.starts[0]), self.region(spec).shape[0])
+        return local
+
+    def region(self, spec: TensorSpec) -> Region:
+        """Return the held values of a fragment's tensor."""
+        block = self.regions[spec.name]
+        return block.within(spec.rows) if isinstance(spec, RowSlice) else block
 
     @property
     def is_all(self) -> bool:
@@ -92,7 +103,7 @@ class Blocks:
         """Yield this rank's block of each tensor: in the whole fragment's payload, and in its own."""
         start = own_start = 0
         for spec in self._share.whole.fragments[fragment].tensors:
-            region = self._share.regions[spec.name]
+            region = self._share.region(spec)
             width = PAYLOAD_BYTES[payload if spec.kind == PARAMETER else "fp32"]
             stop, own_stop = start + width * spec.size, own_start + width * region.size
             if region.size:

@@ -86,6 +86,10 @@ class SimAgent:
         """Unanswered uploads by shard, fragment and seq."""
         self._fetching: list[Transfer] = []
         """Active downloads."""
+        self._held: dict[int, Version] = {}
+        """Bases of differences."""
+        self.downloaded_bytes: dict[int, int] = {}
+        """Size of each fragment's newest download."""
         self._timer = Timer(world.clock, lambda: self.feed(Wake()))
         self._bad_until_ns = -1
         self._welcomed = False
@@ -335,8 +339,7 @@ class SimAgent:
             if self._sending.get((action.shard, fragment, seq)) is not transfer:
                 return
             del self._sending[action.shard, fragment, seq]
-            duration_ns = max(clock.now_ns + latency_ns - began_ns, 1)
-            ended = UploadEnded(fragment, seq, result, transfer.moved_bytes, duration_ns, action.shard)
+            ended = UploadEnded(fragment, seq, result, transfer.begun_bytes, int(transfer.busy_ns), action.shard)
             clock.call_after(latency_ns, lambda: self.feed(ended))
 
         def ended(transfer: Transfer) -> None:
@@ -357,7 +360,7 @@ class SimAgent:
 
         rates = [self.up_rate, *self._world.site_rates(self.spec, up=True)]
         already_sent = action.again and shard.has(key)
-        size_bytes = self._world.sent_bytes[fragment] if seq else action.size_bytes
+        size_bytes = self._world.wire_bytes(fragment, action.bits)
         transfer = Transfer(0 if already_sent else shard.part_bytes(size_bytes), rates, ended)
         self._sending[action.shard, fragment, seq] = transfer
         if shard.alive:
@@ -419,7 +422,9 @@ class SimAgent:
             assert newest is not None
             self.staging_buffers[staging] = newest.payload
             merged = newest.merged_for(session)
-            done = DownloadEnded(fragment, staging, newest.version, newest.slot, merged, hash_ok)
+            done = DownloadEnded(fragment, staging, newest.version, newest.slot, merged, hash_ok, transfer.bytes_per_s)
+            self.downloaded_bytes[fragment] = transfer.total_bytes
+            self._held[fragment] = newest.version if hash_ok else Version(0, 0)
             clock.call_after(latency_ns, lambda: end(done))
             requested()
 
@@ -436,7 +441,8 @@ class SimAgent:
                 request(older, newest)
             elif self.alive:
                 assert len({each.payload for each in served}) == 1, f"parts of fragment {fragment} do not fit"
-                transfer = Transfer(action.size_bytes, rates, ended)
+                size_bytes = max(each.download_bytes(self._held.get(fragment), action.size_bytes) for each in served)
+                transfer = Transfer(size_bytes, rates, ended)
                 self._fetching.append(transfer)
                 self.bulk.start(transfer)
 
@@ -448,6 +454,8 @@ class SimAgent:
                 clock.call_after(latency_ns, partial(shards[number].awake, serve))
 
         # Short downloads follow each other without a gap. A long one must end first, or the two would share the link.
-        if (takes_ns := max(rate.chunk_ns(action.size_bytes) for rate in rates)) < latency_ns:
+        current = self._held.get(fragment, action.version).n + 1 == action.version.n
+        expected_bytes = action.coded_bytes if current and action.coded_bytes else action.size_bytes
+        if (takes_ns := max(rate.chunk_ns(expected_bytes) for rate in rates)) < latency_ns:
             clock.call_after(takes_ns, requested)
         request(list(range(len(shards))), action.version)

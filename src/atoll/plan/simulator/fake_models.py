@@ -51,8 +51,8 @@ class Merger(Protocol):
     def seed(self, fragment: int, payload: Any) -> None:
         """Set version 0 of a fragment."""
 
-    def merge(self, fragment: int, payloads: list[Any], weights: list[float], rates: OuterRates) -> None:
-        """Merge contributions and stage the result."""
+    def merge(self, fragment: int, payloads: list[Any], weights: list[float], rates: OuterRates, bits: int) -> None:
+        """Merge contributions and stage the result, with an update of these bits."""
 
     def published(self, fragment: int) -> Any:
         """Publish the staged version and return its payload."""
@@ -120,7 +120,7 @@ class FakeMerger:
         assert payload == 0 or self._theta[fragment], "version 0 already contains work"
         self._staged[fragment] = payload
 
-    def merge(self, fragment: int, payloads: list[Any], weights: list[float], rates: OuterRates) -> None:
+    def merge(self, fragment: int, payloads: list[Any], weights: list[float], rates: OuterRates, bits: int) -> None:
         assert all(weight > 0 for weight in weights)
         self._staged[fragment] = self._theta[fragment] + sum(payloads)
 

@@ -68,11 +68,18 @@ class Transfer:
     def __init__(self, total_bytes: int, rates: list[Rate], ended: Callable[[Transfer], None]) -> None:
         self.total_bytes = total_bytes
         self.moved_bytes = 0
+        self.busy_ns = 0.0
+        self.begun_bytes = 0
+        """Time and size of the chunks that have begun, from which the rate is known."""
         self.stopped = False
         """Whether the syncer stopped it because the data is no longer needed."""
         self.broken = False
         self._rates = rates
         self._ended = ended
+
+    @property
+    def bytes_per_s(self) -> float:
+        return self.begun_bytes / max(1.0, self.busy_ns) * 1e9
 
     @property
     def whole(self) -> bool:
@@ -114,8 +121,10 @@ class Bulk:
             return
         chunk_bytes = -(-transfer.total_bytes // CHUNKS)
         duration_ns = max((rate.chunk_ns(chunk_bytes) for rate in transfer._rates), default=0.0)
+        transfer.busy_ns += duration_ns
         if duration_ns == 0:
             chunk_bytes = transfer.total_bytes
+        transfer.begun_bytes += chunk_bytes
 
         def moved() -> None:
             transfer.moved_bytes = min(transfer.total_bytes, transfer.moved_bytes + chunk_bytes)

@@ -38,6 +38,7 @@ from atoll.syncer.machine.events import (
     StageDone,
     StageSeed,
 )
+from atoll.tensors.bits import CHAIN_MAX, PLAIN
 
 if TYPE_CHECKING:
     from atoll.plan.simulator.world import World
@@ -57,6 +58,14 @@ class Published:
     slot: int
     newest_merged: dict[SessionId, int]
     payload: Any = None
+    chain: tuple[tuple[Version, int], ...] = ()
+    """Base and size of the differences that led to it, oldest first."""
+
+    def download_bytes(self, held: Version | None, whole_bytes: int) -> int:
+        """Return the size of the download for a learner that holds this version."""
+        if held is None or held not in dict(self.chain):
+            return whole_bytes
+        return min(whole_bytes, sum(size_bytes for base, size_bytes in self.chain if base >= held))
 
     def merged_for(self, session: SessionId) -> Merged:
         """Return the newest merged seq of `session` in this version."""
@@ -100,6 +109,8 @@ class SimShard:
         it could handle them, and a callback for a broken connection."""
         self._seed: ExpectSeed | None = None
         self._seed_from: dict[int, SessionId] = {}
+        self._chains: dict[int, tuple[Version, tuple[tuple[Version, int], ...]]] = {}
+        """Version and chain of each fragment's newest merge."""
         self.published: dict[int, Published] = {}
 
     # ------------------------------------------------------------ between syncer and shard
@@ -211,10 +222,17 @@ class SimShard:
             self._later(self._merge_ns, lambda: self._answer(DiskFailed(action.slot, NO_SPACE)))
             return
         payloads = [self._arrived[each.id] for each in action.inputs]
-        self._merger.merge(action.fragment, payloads, [each.weight for each in action.inputs], action.rates)
+        self._merger.merge(
+            action.fragment, payloads, [each.weight for each in action.inputs], action.rates, action.bits
+        )
+        coded_bytes = 0 if action.bits == PLAIN else world.wire_bytes(action.fragment, action.bits)
+        chain = (*self.published[action.fragment].chain, (action.base, coded_bytes)) if coded_bytes else ()
+        self._chains[action.fragment] = action.version, chain[-CHAIN_MAX:]
         self._files[action.fragment] = self._name(action.file), action.version
         size_bytes = self.part_bytes(world.fragment_bytes[action.fragment]) * (2 if action.exact else 1)
-        done = MergeDone(action.slot, world.merge_is_finite(), "update", size_bytes, 1.0)
+        done = MergeDone(
+            action.slot, world.merge_is_finite(), "update", size_bytes, 1.0, coded_bytes=self.part_bytes(coded_bytes)
+        )
         self._later(self._merge_duration_ns(), lambda: self._answer(done))
 
     def _merge_duration_ns(self) -> int:
@@ -252,7 +270,9 @@ class SimShard:
             assert self._files[fragment] == (file, version)
             self._committed[fragment] = version, self._merger.published(fragment)
         payload = self._committed[fragment][1]
-        self.published[fragment] = Published(version, action.slot, dict(action.merged), payload)
+        made, chain = self._chains.get(fragment, (None, ()))
+        chain = chain if made == version else ()
+        self.published[fragment] = Published(version, action.slot, dict(action.merged), payload, chain)
 
     def serve(self, fragment: int, version: Version, answer: Callable[[Published | None], None]) -> None:
         """Start a download of at least this version. The answer is None if the shard is dead or does not have it."""
@@ -381,7 +401,8 @@ class SimShard:
         if key not in self._arrived:  # a new agent may repeat an upload of the previous one
             self._arrived[key] = payload
             hash_ok, finite, norm = self._part_of(key, expected.announce)
-            found = ContributionArrived(key, str(key), hash_ok, finite, norm)
+            wire_bytes = self.part_bytes(self._world.wire_bytes(key.fragment, expected.announce.bits))
+            found = ContributionArrived(key, str(key), hash_ok, finite, norm, wire_bytes=wire_bytes)
             check = self._checks[key] = object()
             self._later(self._merge_ns // 2, lambda: self.awake(lambda: self._checked(found, check)))
         answer("ok")

@@ -20,9 +20,10 @@ from atoll.plan.simulator.links import Rate
 from atoll.plan.simulator.specs import MS, LearnerSpec, S, Site
 from atoll.plan.simulator.syncer import SimSyncer
 from atoll.protocol.agent_messages import AgentHistory
-from atoll.protocol.config import RunConfig, sent_bytes
+from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Announce, SessionId
 from atoll.syncer.machine.events import SyncerEvent
+from atoll.tensors.bits import wire_bytes
 from atoll.tensors.layout import Layout, TensorSpec, make_layout
 
 __all__ = ["MS", "LearnerSpec", "S", "World"]
@@ -104,8 +105,6 @@ class World:
         )
         self.layout = layout if layout is not None else even_layout(fragments, fragment_values)
         self.fragment_bytes = list(self.layout.payload_sizes(self.config.payload))
-        self.sent_bytes = [sent_bytes(fragment, self.config) for fragment in self.layout.fragments]
-        """Size of a fragment's contribution on the wire."""
         self.clock = Clock()
         self.sessions: list[SimLearner] = []
         self.agents: dict[str, SimAgent] = {}
@@ -134,6 +133,10 @@ class World:
     def new_stream(self) -> int:
         self._streams += 1
         return self._streams
+
+    def wire_bytes(self, fragment: int, bits: int) -> int:
+        """Return the size of a contribution or a difference."""
+        return wire_bytes(self.layout.fragments[fragment], self.config.payload, bits)
 
     def site_rates(self, spec: LearnerSpec, *, up: bool) -> list[Rate]:
         """Return the shared link of a learner's site, if it has one."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import RowsRead, SessionId, SyncerMessage
 from atoll.storage.data_ledger import DataLedger
-from atoll.storage.records import NO_FLEET, DataReadLine, NoticeLine, Record
+from atoll.storage.records import NO_FLEET, DataReadLine, NoticeLine, Record, TrafficLine
 from atoll.syncer.machine.events import Notice, Send, SyncerAction, Write
 from atoll.tensors.layout import Layout
 
@@ -18,6 +18,7 @@ class Context:
         self.tuned = config
         """The settings with the operators' changes, for slots without a quorum so far."""
         self.fleet = NO_FLEET
+        self.traffic = TrafficLine(0, 1, config.first_update_bits)
         self.layout = layout
         self.now_ns = 0
         self.data = DataLedger()

@@ -130,8 +130,8 @@ class NormHistory:
         self._seen: deque[float] = deque(norms, maxlen=NORM_HISTORY)
         self._usual_max = usual_max
 
-    def check(self, candidates: Sequence[Contribution], *, steps_max: int) -> NormCheck:
-        """Decide which candidates are refused, then add those of up to `steps_max` steps to the history.
+    def check(self, candidates: Sequence[Contribution], *, steps_max: int, stretch: int = 1) -> NormCheck:
+        """Decide which candidates are refused, then add those of up to `steps_max * stretch` steps to the history.
 
         A candidate is far if its step norm exceeds 10 times the median of the history, which must have at least 16
         entries. It is refused if it is far and also exceeds the largest such median of this run. Late in training
@@ -148,5 +148,5 @@ class NormHistory:
         far = [c for c in candidates if known and c.step_norm(steps_max) > NORM_FACTOR_MAX * usual]
         outside = [c for c in far if c.step_norm(steps_max) > self._usual_max]
         overruled = len(outside) > max(1, len(candidates) // 2)
-        self._seen.extend(c.step_norm(steps_max) for c in candidates if c.announce.c_steps <= steps_max)
+        self._seen.extend(c.step_norm(steps_max) for c in candidates if c.announce.c_steps <= steps_max * stretch)
         return NormCheck([] if overruled else outside, [c for c in far if c not in outside], overruled, usual)

@@ -11,6 +11,7 @@ from atoll.protocol.config import SHARDS_MAX
 from atoll.protocol.messages import Announce, ContributionId, SessionId, SyncerMessage, Version
 from atoll.protocol.messages import Hello as HelloMessage
 from atoll.storage.records import CommittedFragment, Record, RunState, StagedFile
+from atoll.tensors.bits import PLAIN
 
 SESSIONS_MAX = 65_536
 StagedFiles = Annotated[tuple[StagedFile, ...], Longest(SHARDS_MAX)]
@@ -79,6 +80,7 @@ class ContributionArrived:
     """|Delta| in fp64, if finite."""
     admission: int = 0
     """Copied from its Accept. An older number means that the bytes have been dropped since."""
+    wire_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +113,8 @@ class MergeDone:
     """Norm of the change of the parameters."""
     momentum_norm: float = 0.0
     """Norm of the momentum before the merge."""
+    coded_bytes: int = 0
+    """Size of the quantized difference; 0: there is none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -297,6 +301,8 @@ class Merge:
     rates: OuterRates
     exact: bool = False
     """Whether the update is sent in fp32, because it is the last one (R22)."""
+    bits: int = PLAIN
+    """Bits per parameter to which the update is quantized (R19)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,14 +21,13 @@ from atoll.syncer.machine.outcomes import Outcomes
 from atoll.syncer.machine.shards import Shards
 from atoll.syncer.machine.slots import SlotEngine
 from atoll.syncer.machine.tuning import ENDED
+from atoll.syncer.machine.weighting import FRESH_ROUNDS
 
 FINISH_TRANSFERS = 4
 PATIENCE = 10
 """Moving bytes extend the finish, but to at most this many times its regular limit."""
 STRAGGLER_ROUND_TRIPS = 24
 """Round trips for the last download and upload, with TCP's slow start. Matters behind a full queue in a router."""
-STRAGGLER_SHARE = 0.03
-"""Share of the run's duration for which the final round waits for slow and distant learners."""
 
 PHASE = Table(
     name="run",
@@ -44,6 +43,10 @@ PHASE = Table(
         ("finished", "time over"): "over",
     },
 )
+
+
+def _has_delivered(member: Member) -> bool:
+    return member.declared and all(c.complete for c in member.open.values())
 
 
 class Finish:
@@ -184,32 +187,44 @@ class Finish:
         whole_ns = FINISH_TRANSFERS * self._config.fragments * transfer_ns
         return int(self._config.lease_interval_ns + whole_ns + 2 * step_ns)
 
+    def _download_ns(self) -> int:
+        """Return the time of the slowest download of the final model, which is far larger than a quantized upload."""
+        rates = [rate for m in self._roster.present() if (rate := m.link.down_bytes_per_s)]
+        return int(sum(self._ctx.layout.payload_sizes("fp32")) / min(rates) * 1e9) if rates else 0
+
     def _set_deadline(self) -> None:
         bound_ns = self._bound_ns()
         self._deadline_ns = self._ctx.now_ns + bound_ns
-        self._latest_ns = self._ctx.now_ns + PATIENCE * bound_ns
+        self._latest_ns = self._ctx.now_ns + PATIENCE * (bound_ns + self._download_ns())
         self._began_ns = self._ctx.now_ns
 
     def _find_strongest(self) -> list[Member]:
         """Return the learners whose last upload shortens the final timeout; none if the run needs everyone's work."""
-        if self._config.tokens or self._config.locked or self._ctx.fleet.private:
+        if self._config.locked or self._ctx.fleet.private:
             return []
-        speeds = [(m, self._roster.token_worth(m) * m.tokens_per_ns) for m in self._roster.ready()]
+        speeds = [(m, self._roster.throughput(m)) for m in self._roster.ready()]
         highest = max((speed for _, speed in speeds), default=0.0)
         return [member for member, speed in speeds if speed > STRONG_SHARE * highest]
 
     def _hurry(self) -> None:
         """Limit the wait for the others, because a strong learner has uploaded its last work (R22).
 
-        The timeout is the longest of the final round's duration so far, a lease, a small share of the run, and some
-        round trips of the farthest learner.
+        The timeout is the longest of the final round's duration so far, a lease, the worth of the missing work, and
+        some round trips of the farthest learner.
         """
         assert self._deadline_ns is not None
-        now_ns, share_ns = self._ctx.now_ns, int(STRAGGLER_SHARE * self._slots.last * self._slots.interval_ns)
-        travel_ns = STRAGGLER_ROUND_TRIPS * max((m.round_trip_ns for m in self._roster.present()), default=0)
-        wait_ns = max(now_ns - self._began_ns, self._config.lease_interval_ns, share_ns, travel_ns)
+        now_ns = self._ctx.now_ns
+        travel_ns = STRAGGLER_ROUND_TRIPS * max((m.link.round_trip_ns for m in self._roster.present()), default=0)
+        wait_ns = max(now_ns - self._began_ns, self._config.lease_interval_ns, self._worth_ns(), travel_ns)
         self._latest_ns = min(self._latest_ns, now_ns + wait_ns)
         self._slots.final_deadline_ns = self._deadline_ns = min(self._deadline_ns, self._latest_ns)
+
+    def _worth_ns(self) -> int:
+        """Return the time in which the strongest learner would train the missing work. Old work counts for nothing."""
+        fresh_ns = FRESH_ROUNDS * self._config.fragments * self._slots.interval_ns
+        missing = [m for m in self._roster.returning() if not _has_delivered(m)]
+        tokens = sum(self._roster.throughput(m) * min(m.unmerged_ns, fresh_ns) for m in missing)
+        return int(tokens / max(map(self._roster.throughput, self._strongest)))
 
     def _final(self) -> bool:
         self.move("settled", ReasonCode.ALL_SLOTS_SETTLED)
@@ -228,7 +243,7 @@ class Finish:
             for member in self._roster.present():
                 self._ctx.send(member.stream, Finished(self._fragments.versions()))
             return True
-        if any(m.declared and all(c.complete for c in m.open.values()) for m in self._strongest):
+        if any(map(_has_delivered, self._strongest)):
             self._hurry()
         if not any(slot.state == "final" for slot in self._slots.live.values()):
             return False

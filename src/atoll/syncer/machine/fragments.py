@@ -33,6 +33,7 @@ class FragmentState:
     """The newest settled slot, including empty ones."""
     update_hash: str = ""
     update_bytes: int = 0
+    coded_bytes: int = 0
     exact: bool = False
     """Whether the update is in fp32 (R22)."""
     staged: tuple[StagedFile, ...] = ()
@@ -113,7 +114,8 @@ class CommittedFragments:
                 state.update_bytes,
                 state.update_hash,
                 merged,
-                exact=state.exact,
+                state.coded_bytes,
+                state.exact,
             ),
         )
 

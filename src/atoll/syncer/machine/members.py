@@ -13,10 +13,11 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from statistics import fmean
 
 from atoll.common.state_machine import Average, Table
 from atoll.protocol.config import LEARNERS_MAX, RunConfig
-from atoll.protocol.messages import Counters, Outcome, SessionId, Timings
+from atoll.protocol.messages import NO_LINK, Counters, LinkSpeed, Outcome, SessionId, Timings
 from atoll.protocol.notice_rules import LOST_SHARE_MIN
 from atoll.protocol.reasons import NO_REASON, Reason, ReasonCode
 from atoll.protocol.token_units import token_worth
@@ -97,7 +98,7 @@ class Member:
     echo_ns: int = 0
     echo_at_ns: int = 0
     """`sent_ns` of its newest report, and when that report was read."""
-    round_trip_ns: int = 0
+    link: LinkSpeed = NO_LINK
     declared: bool = False
     timings: Timings = field(default_factory=Timings)
     open: dict[int, Contribution] = field(default_factory=dict)
@@ -145,6 +146,12 @@ class Member:
     def tokens_per_ns(self) -> float:
         """Long-term throughput; 0 before its steps are timed."""
         return self.batch_tokens / max(1.0, self.mean_step_ns.get()) if self.mean_step_ns.count else 0.0
+
+    @property
+    def unmerged_ns(self) -> float:
+        """Time that it took to train its unmerged work, averaged over fragments; 0 before its steps are timed."""
+        tokens = fmean(map(self.account.unsettled, range(len(self.account.merged))))
+        return tokens / self.tokens_per_ns if self.tokens_per_ns else 0.0
 
     def timed(self, step_ns: float) -> None:
         """Record the mean step time of one report."""
@@ -260,6 +267,10 @@ class Roster:
     def token_worth(self, member: Member) -> float:
         """Return the factor of a member's tokens in weights and budget (R32)."""
         return token_worth(member.batch_tokens, self._ctx.batch_tokens)
+
+    def throughput(self, member: Member) -> float:
+        """Return a member's tokens per ns, in the run's unit."""
+        return self.token_worth(member) * member.tokens_per_ns
 
     def budget_tokens(self, member: Member) -> float:
         """Return a member's merged and overwritten tokens as a budget counts them, averaged over fragments (R33)."""

@@ -74,7 +74,7 @@ class Merging:
         inputs = tuple(Input(c.id, weight) for c, weight in zip(slot.inputs, weights, strict=True))
         version = self._fragments.next_version(fragment)
         file = staged_name(fragment, version)
-        self._ctx.act(Merge(slot.number, fragment, base, version, inputs, file, rates, slot.exact))
+        self._ctx.act(Merge(slot.number, fragment, base, version, inputs, file, rates, slot.exact, slot.bits))
 
     def _weigh(self, slot: Slot) -> Weighted:
         """Weight the inputs, beside the ready learners that are missing and were merged into this fragment before."""
@@ -122,7 +122,7 @@ class Merging:
             else:
                 fresh.append(contribution)
         steps_max = self._config.norm_steps_max
-        check = fragment.history.check(fresh, steps_max=steps_max)
+        check = fragment.history.check(fresh, steps_max=steps_max, stretch=slot.stretch)
         slot.usual_norm = check.usual
         if check.overruled:
             self._ctx.notice(
@@ -227,7 +227,7 @@ class Merging:
         fragment.version = version
         fragment.slot = fragment.settled_slot = slot.number
         fragment.update_hash, fragment.update_bytes = slot.merge.update_hash, slot.merge.update_bytes
-        fragment.exact, fragment.staged = slot.exact, slot.staged
+        fragment.exact, fragment.staged, fragment.coded_bytes = slot.exact, slot.staged, slot.merge.coded_bytes
         newest = fragment.newest_merged | {c.session: c.announce.seq for c in slot.inputs}
         fragment.newest_merged = {
             session: newest[session] for session in sorted(newest) if self._roster.by_session(session)

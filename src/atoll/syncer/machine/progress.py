@@ -5,8 +5,6 @@ Learners and monitors receive progress as a number from 0 to 1, and never derive
 
 from __future__ import annotations
 
-from statistics import fmean
-
 from atoll.protocol.messages import Progress
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.members import Member, Roster
@@ -29,11 +27,22 @@ class RunProgress:
         self._first_slot_ns = 0
         self._electing = False
 
+    @property
+    def _covered(self) -> int:
+        """Length of the run so far in slots of the usual length, if steps set its length."""
+        return round(self.done * self._config.slots)
+
+    @property
+    def stretch(self) -> int:
+        """Factor by which the open slot is longer than usual (R36). The last slot ends with the run's steps."""
+        left = 0 if self._config.tokens else self._config.slots - self._covered
+        return min(self._ctx.traffic.stretch, left) if left else self._ctx.traffic.stretch
+
     def reach(self, slot: int, step_ns: int) -> None:
-        """Measure the progress at a slot's quorum. step_ns: duration of one step of the run."""
+        """Measure the progress at a slot's quorum. step_ns: duration of one step of the run, times the stretch."""
         config, roster = self._config, self._roster
         if not config.tokens:
-            self.done = slot / config.slots
+            self.done = (self._covered + self.stretch) / config.slots
             return
         self._first_slot_ns = self._first_slot_ns or self._ctx.now_ns
         missing = any(m.founder and not m.reported_steps for m in roster.present())
@@ -44,11 +53,11 @@ class RunProgress:
 
     def _unmerged(self, step_ns: int) -> float:
         """Return the unmerged tokens that are expected to arrive. Those of offline learners are trained again."""
-        timed, fragments = [m for m in self._roster.ready() if m.tokens_per_ns], range(self._config.fragments)
-        lags_ns = [fmean(map(m.account.unsettled, fragments)) / m.tokens_per_ns for m in timed]
+        timed = [m for m in self._roster.ready() if m.tokens_per_ns]
+        lags_ns = [m.unmerged_ns for m in timed]
         # If no upload arrives in time, the run must still reach the final round, which waits for them.
         lag_max_ns = max(UNMERGED_ROUNDS * self._config.interval * step_ns, min(lags_ns, default=0.0))
-        speeds = [self._roster.token_worth(m) * m.tokens_per_ns for m in timed]
+        speeds = map(self._roster.throughput, timed)
         return sum(speed * min(lag_ns, lag_max_ns) for speed, lag_ns in zip(speeds, lags_ns, strict=True))
 
     def message(self, member: Member, done: float) -> Progress:
@@ -58,7 +67,7 @@ class RunProgress:
         """
         config = self._config
         if not config.tokens:
-            return Progress(done, 1 / config.slots, 1 / (config.steps * member.stride))
+            return Progress(done, self.stretch / config.slots, 1 / (config.steps * member.stride))
         per_step = self._roster.token_worth(member) * member.batch_tokens / config.tokens
         per_step = min(per_step, UNELECTED_PER_STEP) if self._electing else per_step
-        return Progress(done, per_step * config.slot_steps * member.stride, per_step)
+        return Progress(done, per_step * config.slot_steps * member.stride * self.stretch, per_step)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from atoll.protocol.messages import SeedRequest, SessionId
+from atoll.protocol.messages import SeedProgress, SeedRequest, SessionId
 from atoll.protocol.notice_rules import is_power_of_two
 from atoll.storage.records import SEEDING, SeedLine
 from atoll.syncer.machine.context import Context
@@ -22,6 +22,7 @@ from atoll.syncer.machine.shards import Shards, seeded
 
 STALLS_MAX = 10
 """The seeder's time stops growing after this many stalls."""
+PROGRESS_NS = 1_000_000_000
 SEED_RETRY_NS = 2_000_000_000
 
 
@@ -60,7 +61,7 @@ class Seeding:
         self._retry_ns: int | None = None
         """When its tape line is written again; None while no write has failed."""
         self._failures = 0
-        self._moved_ns = 0
+        self._moved_ns = self._progress_ns = 0
         self._stalls = 0
 
     @property
@@ -154,9 +155,14 @@ class Seeding:
             self._ctx.send(member.stream, SeedRequest(self._turn))
 
     def moved(self, session: SessionId) -> None:
-        """Record that bytes of this session arrived."""
-        if session == self._seeder:
-            self._moved_ns = self._ctx.now_ns
+        """Record that bytes of this session arrived, and let the waiting learners know."""
+        if session != self._seeder or self.done:
+            return
+        self._moved_ns = self._ctx.now_ns
+        if self._moved_ns >= self._progress_ns + PROGRESS_NS:
+            self._progress_ns = self._moved_ns
+            for member in self._roster.present():
+                self._ctx.send(member.stream, SeedProgress(session.name, len(self._arrived) // self._shards.count))
 
     def clock_jumped(self, gap_ns: int) -> None:
         """Extend the seeder's time after the syncer was suspended."""

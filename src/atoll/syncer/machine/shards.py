@@ -89,6 +89,7 @@ def merged(fragment: int, answers: Mapping[int, MergeDone], inputs: Sequence[Con
         _cosine(along, length * before),
         hypot(*(part.step_norm for part in parts)),
         before,
+        sum(part.coded_bytes for part in parts),
     )
 
 

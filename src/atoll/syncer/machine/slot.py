@@ -20,6 +20,7 @@ from atoll.syncer.machine.events import MergeDone, OuterRates
 from atoll.syncer.machine.members import Member
 from atoll.syncer.machine.shards import Answer
 from atoll.syncer.machine.weighting import Weighted, Work
+from atoll.tensors.bits import PLAIN
 
 COSINE_DECIMALS = 4
 """Precision of cosines on the tape."""
@@ -85,6 +86,9 @@ class Slot:
     """Whether it belongs to the final round, whose updates are in fp32 (R22)."""
     rates: OuterRates | None = None
     """Rates that were set when the slot reached its quorum."""
+    bits: int = PLAIN
+    stretch: int = 1
+    """Bits of its update, and the factor of its length (R36)."""
     ready: tuple[Member, ...] = ()
     """Learners that were ready when it closed."""
     works: list[Work] = field(default_factory=list)
@@ -148,6 +152,8 @@ def slot_line(slot: Slot, before: Version, version: Version, now_ns: int) -> Slo
         rates.lr,
         rates.momentum,
         slot.batch_tokens,
+        slot.bits,
+        done.coded_bytes or done.update_bytes,
     )
 
 
@@ -169,4 +175,5 @@ def _merged(c: Contribution, work: Work, weight: float, cosine: float | None) ->
         Computed(c.announce.counters.steps, c.announce.counters.tokens, c.announce.counters.loss_sum),
         work.data_weight,
         c.upload_ns,
+        sum(part.wire_bytes for part in c.parts.values()),
     )

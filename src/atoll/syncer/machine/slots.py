@@ -25,6 +25,7 @@ from atoll.syncer.machine.outcomes import Outcomes
 from atoll.syncer.machine.progress import RunProgress
 from atoll.syncer.machine.shards import Shards
 from atoll.syncer.machine.slot import Slot, closed_line, slot_line
+from atoll.syncer.machine.traffic import TrafficControl
 from atoll.syncer.machine.tuning import tuned
 
 SAME_LEARNER_ROUNDS = 2
@@ -50,6 +51,7 @@ class SlotEngine:
         self.last = config.slots
         """N: the run ends after this slot."""
         self.progress = RunProgress(ctx, roster)
+        self._traffic = TrafficControl(ctx, roster)
         self._closed_progress = 0.0
         self.live: dict[int, Slot] = {}
         """Unsettled slots by number."""
@@ -63,6 +65,7 @@ class SlotEngine:
         self._xi_quorum = Average(config.average_rate)
         self._xi_sync = Average(config.average_rate)
         self._interval = Average(config.average_rate)
+        """Time between two closings, without the stretch."""
         self._closed_at_ns = 0
         self._sole: tuple[SessionId, int] | None = None
         self._memory_waits = 0
@@ -91,8 +94,8 @@ class SlotEngine:
 
     @property
     def interval_ns(self) -> int:
-        """Moving average of the time between two closings; 0 before the second one."""
-        return int(self._interval.get())
+        """Expected time between two closings; 0 before the second one."""
+        return int(self._interval.get() * self._ctx.traffic.stretch)
 
     @property
     def settled(self) -> bool:
@@ -106,9 +109,9 @@ class SlotEngine:
         return OuterRates(self._ctx.tuned.outer_lr, self._ctx.tuned.outer_momentum)
 
     def _step_ns(self) -> int:
-        """Return the step time of the K-th fastest ready learner, or a lease while none is known."""
+        """Return the step time of the K-th fastest ready learner times the stretch, or a lease while none is known."""
         step_ns = self._roster.kth_step_ns(self.quorum_size())
-        return int(step_ns) if step_ns is not None else self._config.lease_interval_ns
+        return int(step_ns * self._ctx.traffic.stretch) if step_ns is not None else self._config.lease_interval_ns
 
     # ------------------------------------------------------------ pace and quorum (R2, R3)
 
@@ -116,13 +119,14 @@ class SlotEngine:
         """Advance a learner's clock by a report: c = min(max(c + n, T*s), (T+1)*s).
 
         n counts steps of the run, so that quick steps on small batches do not shorten the run (R32). With an
-        explicit quorum, every step counts.
+        explicit quorum, every step counts. A longer interval slows all clocks (R36).
 
         The first reports after an absence set it to T*s, like a newcomer's. While few learners are back K_eff is small,
         and the surplus of each one that returns would otherwise fill a slot of its own.
         """
         steps, self._without_quorum = self._config.slot_steps, None
         stride = member.stride = 1 if self._ctx.tuned.quorum else stride_of(member.batch_tokens, self._ctx.batch_tokens)
+        stride *= self.progress.stretch
         new_steps = member.reported_steps // stride - (member.reported_steps - new_steps) // stride
         if member.clock_restarts:
             # Reports that were queued during the outage arrive together.
@@ -192,7 +196,7 @@ class SlotEngine:
         fragment, rates = self._config.fragment_of(number), self._rates()
         slot = Slot(number, fragment, first_ns=first_ns, quorum_ns=now_ns, needed=needed, rates=rates)
         slot.move("quorum")
-        slot.grace_ns = self._grace_ns()
+        slot.grace_ns, slot.stretch, slot.bits = self._grace_ns(), self.progress.stretch, self._ctx.traffic.bits
         self.live[number] = slot
         self.reached = number
         self._first_clock_ns = None
@@ -211,9 +215,12 @@ class SlotEngine:
                 int(self._xi_quorum.get()),
                 int(self._xi_sync.get()),
                 self.progress.done,
+                slot.stretch,
             ),
             sync=number == self.last,  # learners stop training, so the next syncer must end with this slot too
         )
+        if number < self.last and (step_ns := self._roster.kth_step_ns(self.quorum_size())) is not None:
+            self._traffic.review(number + 1, step_ns)
 
     def _grace_ns(self) -> int:
         """Return the grace window, gamma * [tau * xi_step - (xi_quorum + xi_sync)], below one step (Eq. 3, R5)."""
@@ -221,6 +228,7 @@ class SlotEngine:
         step_ns = self._roster.kth_step_ns(self.quorum_size())
         if config.locked or step_ns is None:
             return 0
+        step_ns *= self._ctx.traffic.stretch
         waits_ns = self._xi_quorum.get() + self._xi_sync.get()
         return int(slot_rules.grace_ns(step_ns, waits_ns, factor=self._ctx.tuned.grace_factor, overlap=config.overlap))
 
@@ -283,7 +291,7 @@ class SlotEngine:
     def _announce_pace(self, slot: Slot) -> None:
         now_ns = self._ctx.now_ns
         if self._closed_at_ns:  # a restarted syncer has closed none yet
-            self._interval.add_steady(now_ns - self._closed_at_ns, self._step_ns())
+            self._interval.add_steady((now_ns - self._closed_at_ns) / slot.stretch, self._step_ns() / slot.stretch)
         self._closed_at_ns, self._closed_progress = now_ns, self.progress.done
         slack_ns = max(0, slot.quorum_ns + slot.grace_ns - now_ns)
         for member in self._roster.present():
@@ -379,7 +387,8 @@ class SlotEngine:
 
     def _send_pace(self, member: Member, slot: int, slack_ns: int) -> None:
         age_ns = self._ctx.now_ns - member.echo_at_ns
-        pace = Pace(slot, self.interval_ns, slack_ns, member.echo_ns, age_ns, self.progress_for(member))
+        progress, stretch = self.progress_for(member), self._ctx.traffic.stretch
+        pace = Pace(slot, self.interval_ns, slack_ns, member.echo_ns, age_ns, progress, stretch)
         self._ctx.send(member.stream, pace)
 
     def progress_for(self, member: Member) -> Progress:

@@ -240,6 +240,7 @@ class Syncer:
         """Continue the run after a restart of the syncer. Averages of waits and steps start again."""
         self.data.restore(standing.data)
         self._ctx.fleet, self.roster.ended_tokens = standing.fleet, standing.ended_tokens
+        self._ctx.traffic = standing.traffic or self._ctx.traffic
         last = self._config.slots if standing.last < 0 else standing.last
         reached = min(standing.reached, last)
         self._ctx.write(ResumedLine(self._ctx.now_ns, self.roster.epoch, reached))
@@ -422,7 +423,7 @@ class Syncer:
             return
         if not self._receive(member, message.counters) or not self._check_data(member, message.counters):
             return
-        member.timings, member.round_trip_ns = message.timings, message.round_trip_ns
+        member.timings, member.link = message.timings, message.link
         member.echo_ns, member.echo_at_ns = message.sent_ns, self._ctx.now_ns
         self.roster.advance(member, message.counters.steps, waiting=False)
         new_steps = self.roster.reported(member, message.counters.steps)

@@ -2,6 +2,7 @@
 
 The digest and the sums of squares of a range are computed together, right after its last byte arrived. Pieces arrive in
 any order. One of them has the sender's digests of all ranges, and ranges that differ count as missing again.
+A quantized upload is decoded and checked once all of its code has arrived.
 """
 
 from __future__ import annotations
@@ -22,6 +23,8 @@ import numpy as np
 from atoll.common.byte_intervals import ByteIntervals
 from atoll.common.thread_pool import ThreadPool
 from atoll.protocol.messages import Announce, ContributionId
+from atoll.protocol.quantized import decode
+from atoll.protocol.validation import WireError
 from atoll.storage.mapped_file import mapped
 from atoll.storage.tensor_file import reserve
 from atoll.tensors import kernels
@@ -126,6 +129,8 @@ class Arrival:
     """Copied from its Accept."""
     payload: np.ndarray | None = None
     """The bytes, allocated when the first ones arrive."""
+    coded_bytes: int = 0
+    """Size of the code of a quantized upload, which `payload` holds until it is complete; 0: not quantized."""
     cover: ByteIntervals = field(default_factory=ByteIntervals)
     """The intervals that have arrived."""
     seal: bytes = b""
@@ -135,19 +140,33 @@ class Arrival:
     norms: tuple[float, ...] = ()
     _checks: dict[int, asyncio.Future[InspectedRange]] = field(default_factory=dict)
     """Digests and norms of complete ranges, by index."""
+    _decoding: asyncio.Future[tuple[np.ndarray, tuple[InspectedRange, ...]]] | None = None
     _damaged: int = 0
     _copying: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     @property
     def size_bytes(self) -> int:
-        """Size of the whole payload."""
-        return self.grid.cuts[-1]
+        """Size of the whole upload."""
+        return self.coded_bytes or self.grid.cuts[-1]
 
-    async def place(self, start: int, data: memoryview, pool: ThreadPool) -> None:
-        """Store a piece, which must fit. Bytes that have arrived before stay, because they may be checked already."""
+    def _restart(self, coded_bytes: int) -> None:
+        self.coded_bytes, self.payload, self.cover = coded_bytes, None, ByteIntervals()
+        self._checks, self._decoding = {}, None
+
+    async def place(self, start: int, data: memoryview, pool: ThreadPool, coded_bytes: int = 0) -> None:
+        """Store a piece, which must fit. Bytes that have arrived before stay, because they may be checked already.
+
+        Another `coded_bytes` starts the upload anew: a learner's next agent does not have the code of the one before.
+        """
         async with self._copying:
+            if self.complete:
+                return
+            if coded_bytes != self.coded_bytes:
+                if self._decoding is not None:  # or a sender could start any number of them at once
+                    await asyncio.wait({self._decoding})
+                self._restart(coded_bytes)
             gaps = list(self.cover.gaps(start, start + len(data)))
-            if not gaps:
+            if not (data and gaps):
                 return
             payload, source = await self._memory(), np.frombuffer(data, dtype=np.uint8)
 
@@ -171,13 +190,24 @@ class Arrival:
     def _mark_received(self, start: int, stop: int, pool: ThreadPool) -> None:
         """Mark bytes as received, and start the check of each range that is now complete."""
         self.cover.add(start, stop)
+        if self.coded_bytes:
+            return
         payload, grid = self.payload, self.grid
         assert payload is not None
         for index in range(grid.range_at(start), grid.range_at(stop - 1) + 1):
             if index not in self._checks and self.cover.has(grid.cuts[index], grid.cuts[index + 1]):
                 self._checks[index] = pool.begin(partial(inspect_range, payload, grid, index, self.kind))
 
-    async def check(self) -> tuple[InspectedRange, ...] | None:
+    def _decode(self, code: np.ndarray) -> tuple[np.ndarray, tuple[InspectedRange, ...]]:
+        """Return the payload with its digests and norms, which are empty if the code is invalid."""
+        payload = allocate(self.grid.cuts[-1], self.folder)
+        try:
+            decode(code.data, None, self.grid, payload.data)
+        except WireError:
+            return payload, ()
+        return payload, tuple(inspect_range(payload, self.grid, index, self.kind) for index in range(len(self.grid)))
+
+    async def check(self, pool: ThreadPool) -> tuple[InspectedRange, ...] | None:
         """Complete the upload if all bytes have arrived and match the seal; return digests and norms, only once.
 
         Otherwise return None. After DAMAGED_MAX attempts the seal counts as wrong, and the result is empty.
@@ -188,14 +218,30 @@ class Arrival:
             if self.complete or self.cover.prefix < self.size_bytes:
                 return None
             # A connection that breaks now must not cancel the checks: the next call needs their results.
-            inspected = tuple(await asyncio.shield(asyncio.gather(*(self._checks[i] for i in range(len(self.grid))))))
+            payload, inspected = await asyncio.shield(self._inspection(pool))
             wrong = [i for i, each in enumerate(inspected) if not self.seal.startswith(each.digest, i * DIGEST_BYTES)]
-            self._damaged += bool(wrong)
-            self.complete = not wrong or self._damaged >= DAMAGED_MAX
+            sound = bool(inspected) and not wrong
+            self._damaged += not sound
+            self.complete = sound or self._damaged >= DAMAGED_MAX
             if self.complete:
+                self.payload, self._decoding = payload, None
                 self.hash = identity([each.digest for each in inspected])
-                return () if wrong else inspected
-            for index in wrong:
-                self.cover.remove(self.grid.cuts[index], self.grid.cuts[index + 1])
-                del self._checks[index]
+                return inspected if sound else ()
+            self._forget(wrong)
             return None
+
+    async def _inspection(self, pool: ThreadPool) -> tuple[np.ndarray, tuple[InspectedRange, ...]]:
+        assert self.payload is not None
+        if not self.coded_bytes:
+            return self.payload, tuple(await asyncio.gather(*(self._checks[i] for i in range(len(self.grid)))))
+        self._decoding = self._decoding or pool.begin(partial(self._decode, self.payload))
+        return await self._decoding
+
+    def _forget(self, damaged: Sequence[int]) -> None:
+        """Count these ranges as missing, or all of a code."""
+        if self.coded_bytes:
+            self._restart(self.coded_bytes)
+            return
+        for index in damaged:
+            self.cover.remove(self.grid.cuts[index], self.grid.cuts[index + 1])
+            del self._checks[index]

@@ -21,11 +21,9 @@ import grpc
 from atoll.common.byte_intervals import ByteIntervals
 from atoll.common.thread_pool import ThreadPool
 from atoll.protocol import channel as wire_channel
-from atoll.protocol import int4
 from atoll.protocol.bulk_messages import (
     CONNECTIONS_MAX,
     INTERVALS_MAX,
-    NO_VERSION,
     OPEN_TRANSFER,
     REQUEST,
     Answer,
@@ -39,12 +37,12 @@ from atoll.protocol.bulk_messages import (
 )
 from atoll.protocol.codec import encode
 from atoll.protocol.config import SECOND_NS
-from atoll.protocol.differences import DIFFERENCE, Pieces, encode_span
 from atoll.protocol.messages import ContributionId, Merged, SessionId, Version
 from atoll.protocol.validation import WireError
 from atoll.syncer.access import OpenCall, Sessions, name_fault, open_call, reporting_faults
 from atoll.syncer.shard.arrivals import Arrival, InspectedRange
 from atoll.syncer.shard.rate_limits import RateLimits
+from atoll.syncer.shard.versions import Difference
 from atoll.tensors.hashing import DIGEST_BYTES
 
 ACCEPT_WAIT_S = 5.0
@@ -59,8 +57,6 @@ REQUESTS_PER_TURN = 4
 turns would keep new learners out, and delay heartbeats."""
 OVERLOAD_NS = 20_000_000
 """A request that waits longer for its turn marks the answers of the next second as `overloaded`."""
-BEFORE_MAX = 2
-"""Number of older versions kept per fragment, once a learner has asked for differences to them."""
 STALL_S = 60.0
 """Seconds for which an interrupted download keeps its version, which may be a deleted file on the disk."""
 ENCODE_BYTES = 128 * 1024
@@ -79,6 +75,23 @@ class Published:
     digests: bytes
     """Digests of all ranges, one after the other."""
     newest_merged: Mapping[SessionId, int]
+    chain: tuple[Difference, ...] = ()
+
+    def download(self, base: str) -> list[memoryview]:
+        """Return what a receiver with these values lacks: nothing, differences, or the whole payload."""
+        if base == self.hash:
+            return []
+        first = {each.base: index for index, each in enumerate(self.chain)}.get(base)
+        return [self.data] if first is None else [each.code for each in self.chain[first:]]
+
+
+def _cut(parts: Sequence[memoryview], start: int, stop: int) -> memoryview:
+    """Return these bytes of the concatenated parts, as far as they exist."""
+    found = []
+    for part in parts:
+        found.append(part[start:stop])
+        start, stop = max(0, start - len(part)), max(0, stop - len(part))
+    return found[0] if len(found) == 1 else memoryview(b"".join(found))
 
 
 @dataclass(slots=True)
@@ -119,11 +132,6 @@ class BulkService:
         self._arrivals: WeakValueDictionary[ContributionId, asyncio.Event] = WeakValueDictionary()
         """Events of uploads that wait for their Accept."""
         self._published: dict[int, Published] = {}
-        self._before: dict[int, list[Published]] = {}
-        """Older versions by fragment, newest first."""
-        self._differences = False
-        """Whether any learner has asked for differences."""
-        self._pieces = Pieces()
         self._publishings: WeakValueDictionary[int, asyncio.Event] = WeakValueDictionary()
         """Events of fragments for whose next version a download waits."""
         self._pinned: dict[tuple[SessionId, int], _Pinned] = {}
@@ -189,9 +197,6 @@ class BulkService:
 
     def publish(self, fragment: int, published: Published) -> None:
         """Serve this version from now on. Running downloads continue with theirs."""
-        old = self._published.get(fragment)
-        if self._differences and old is not None:
-            self._before[fragment] = [old, *self._before.get(fragment, [])][:BEFORE_MAX]
         self._published[fragment] = published
         published_event = self._publishings.pop(fragment, None)
         if published_event is not None:
@@ -290,7 +295,7 @@ class BulkService:
         arrival = await self._expected(key, piece.admission)
         if arrival is not None and not arrival.complete:
             await self._store(arrival, piece)
-            inspected = await arrival.check()
+            inspected = await arrival.check(self._pool)
             if inspected is not None and self._incoming.get(key) is arrival:
                 self._on_complete(arrival, inspected)
                 return UploadState(complete=True)
@@ -302,21 +307,19 @@ class BulkService:
         return UploadState(arrival.complete, missing=tuple(Interval(*gap) for gap in islice(gaps, INTERVALS_MAX)))
 
     async def _store(self, arrival: Arrival, piece: UploadPiece) -> None:
-        chunk, grid = piece.chunk, arrival.grid
+        data, grid = piece.chunk.data, arrival.grid
         if piece.seal and len(piece.seal) != DIGEST_BYTES * len(grid):
             raise WireError(f"the seal has {len(piece.seal)} bytes, not {DIGEST_BYTES * len(grid)}")
         if len(arrival.cover) >= INTERVALS_MAX:
             raise WireError(f"an upload has more than {INTERVALS_MAX} separate pieces; send longer ones")
-        if chunk.codec == int4.INT4:
-            data = await self._pool.begin(lambda: int4.unpack(chunk.data, grid, piece.start))
-        else:
-            data = chunk.plain()
-        if piece.start + len(data) > arrival.size_bytes:
-            raise WireError(f"upload is longer than the {arrival.size_bytes} bytes that were announced")
+        if piece.coded_bytes and not (piece.seq and arrival.kind == "bf16" and piece.coded_bytes < grid.cuts[-1]):
+            raise WireError(f"a code of {piece.coded_bytes} bytes does not fit this upload")
+        if piece.start + len(data) > (size_bytes := piece.coded_bytes or grid.cuts[-1]):
+            raise WireError(f"upload is longer than the {size_bytes} bytes that were announced")
         arrival.seal = piece.seal or arrival.seal
+        await arrival.place(piece.start, data, self._pool, piece.coded_bytes)
         if data:
-            await arrival.place(piece.start, data, self._pool)
-            await self._throttle(arrival.id.session, len(chunk.data))
+            await self._throttle(arrival.id.session, len(data))
 
     def _is_decided(self, key: ContributionId, admission: int) -> bool:
         settled = key.seq <= self._discarded.get(key.session, {}).get(key.fragment, -1)
@@ -356,21 +359,15 @@ class BulkService:
         if newest is None:
             return self._answer()
         published = self._pin(session, piece, newest)
-        start, stop = piece.start, min(piece.start + piece.size_bytes, len(published.data))
-        if start >= stop or start % int4.VALUE_BYTES or stop % int4.VALUE_BYTES:
-            raise WireError(f"bytes {start} to {stop} are not whole values of a payload of {len(published.data)} bytes")
-        seq, base = published.newest_merged.get(session, 0), self._base_of(published, piece)
-        merged, digests = Merged(session.generation, seq) if seq else Merged(), b"" if start else published.digests
-        header = DownloadHeader(published.version, published.slot, len(published.data), published.hash, digests, merged)
+        parts, seq = published.download(piece.base), published.newest_merged.get(session, 0)
+        size_bytes, merged = sum(map(len, parts)), Merged(session.generation, seq) if seq else Merged()
+        digests, coded = b"" if piece.start else published.digests, size_bytes < len(published.data)
+        header = DownloadHeader(published.version, published.slot, size_bytes, published.hash, digests, merged, coded)
 
         def answer() -> bytes:
-            if base is None:
-                return self._answer(download=header, chunk=Chunk(published.data[start:stop]))
-            name = piece.fragment, published.version, base.version
-            data = encode_span(published.data, base.data, start, stop, self._pieces, name)
-            return self._answer(download=header, chunk=Chunk(memoryview(data), DIFFERENCE))
+            return self._answer(download=header, chunk=Chunk(_cut(parts, piece.start, piece.start + piece.size_bytes)))
 
-        encoded = answer() if base is None and stop - start <= ENCODE_BYTES else await self._pool.begin(answer)
+        encoded = answer() if piece.size_bytes <= ENCODE_BYTES else await self._pool.begin(answer)
         await self._throttle(session, len(encoded))
         return encoded
 
@@ -383,13 +380,8 @@ class BulkService:
         if pinned is None or pinned.attempt != piece.attempt or pinned.published.version < piece.version:
             pinned = _Pinned(piece.attempt, newest, ByteIntervals())
         pinned.sent.add(piece.start, piece.start + max(1, piece.size_bytes))
-        if pinned.sent.prefix < len(pinned.published.data) and len(pinned.sent) < INTERVALS_MAX:
+        size_bytes = sum(map(len, pinned.published.download(piece.base)))
+        if pinned.sent.prefix < size_bytes and len(pinned.sent) < INTERVALS_MAX:
             pinned.expiry = asyncio.get_running_loop().call_later(STALL_S, self._pinned.pop, key)
             self._pinned[key] = pinned
         return pinned.published
-
-    def _base_of(self, published: Published, piece: DownloadPiece) -> Published | None:
-        """Return the version that the receiver holds, if differences to it are possible."""
-        self._differences = self._differences or piece.base != NO_VERSION
-        matches = [each for each in (published, *self._before.get(piece.fragment, [])) if each.version == piece.base]
-        return matches[0] if matches and len(matches[0].data) == len(published.data) else None

@@ -225,7 +225,9 @@ class Shard:
             arrival.norms = tensor_norms(arrival.grid.ranges, inspected) if sound and finite else ()
             length = norm(each * each for each in arrival.norms)
             hashed = self._hash_text(b"".join(each.digest for each in inspected))
-            self._dispatch(ContributionArrived(key, hashed, sound, finite, length, arrival.admission))
+            self._dispatch(
+                ContributionArrived(key, hashed, sound, finite, length, arrival.admission, arrival.size_bytes)
+            )
             return
         payload, arrival.payload = arrival.payload, None
         seed = self._seed
@@ -323,7 +325,7 @@ class Shard:
 
     def _serve(self, action: Publish, update: Update) -> None:
         merged = dict(action.merged)
-        served = Published(action.version, action.slot, update.data, update.hash, update.digests, merged)
+        served = Published(action.version, action.slot, update.data, update.hash, update.digests, merged, update.chain)
         self._service.publish(action.fragment, served)
 
     # ------------------------------------------------------------ the end

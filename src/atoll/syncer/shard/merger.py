@@ -12,6 +12,7 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
+from itertools import accumulate
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,12 +21,14 @@ import numpy as np
 from atoll.common.thread_pool import ThreadPool
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Version
+from atoll.protocol.quantized import encode_range
 from atoll.storage.records import StagedFile
 from atoll.storage.staged_files import Staging, open_staged, remove_older
 from atoll.syncer.machine.events import Merge, MergeDone, OuterRates, Publish, SeedStaged
 from atoll.syncer.shard.arrivals import norm, values_of
 from atoll.syncer.shard.versions import NOTHING, CommittedVersion, TemporaryFile, Update
 from atoll.tensors import kernels, kernels_numpy
+from atoll.tensors.bits import PLAIN
 from atoll.tensors.hashing import digest, digest_text, identity
 from atoll.tensors.layout import Layout
 from atoll.tensors.merge_rules import MERGE_RULES
@@ -59,6 +62,8 @@ class _Values(NamedTuple):
     finite: bool = True
     figures: tuple[np.ndarray, ...] = ()
     """Statistics of each segment (tensors/kernels_numpy.py: Stepped)."""
+    code: bytes = b""
+    """The quantized difference that leads to `update` (R19)."""
 
 
 class _Row(NamedTuple):
@@ -69,6 +74,7 @@ class _Row(NamedTuple):
     update: bytes
     finite: bool
     figures: tuple[np.ndarray, ...]
+    code: bytes
 
 
 class _Files(NamedTuple):
@@ -83,8 +89,10 @@ class _Files(NamedTuple):
         self.staging.write("theta", start, made.theta)
         self.staging.write("momentum", start, made.momentum)
         self.update.write(made.update, grid.cuts[index])
+        if made.code:
+            self.staging.write_shadow(made.update, grid.cuts[index])
         theta, momentum, update = (digest(each.data.cast("B")) for each in made[:3])
-        return _Row(theta, momentum, update, made.finite, made.figures)
+        return _Row(theta, momentum, update, made.finite, made.figures, made.code)
 
 
 @dataclass(slots=True)
@@ -94,8 +102,8 @@ class _Made:
     version: Version
     slot: int
     staging: Staging
-    digests: tuple[list[bytes], list[bytes]]
-    """Digests of the ranges of parameters and of momentum."""
+    digests: list[list[bytes]]
+    """Digests of the ranges of parameters, momentum and, if there is one, the shadow."""
     update: Update
     suspect: bool = False
     """Whether a sync has failed. The data may then be lost even if the next sync succeeds."""
@@ -181,13 +189,25 @@ class Merger:
                 made = self._step(found, state, payloads, mixes, rates)
             else:
                 made = self._mean(found, payloads, shares)
+            if action.bits != PLAIN:
+                return _quantized(made, state.update.data[grid.bytes_of(index)], found, action.bits)
             return made._replace(update=made.theta) if action.exact else made
 
-        rows, update = self._write(action.fragment, action.version, action.slot, action.file, step, exact=action.exact)
+        rows, update = self._write(
+            action.fragment,
+            action.version,
+            action.slot,
+            action.file,
+            step,
+            exact=action.exact,
+            quantized=action.bits != PLAIN,
+        )
         update_hash = self._hash_text(update.digests)
         if not all(row.finite for row in rows):
             return MergeDone(action.slot, False, update_hash, len(update.data), 0.0)
-        return _figures(MergeDone(action.slot, True, update_hash, len(update.data), 0.0), rows, sent)
+        coded_bytes = min(sum(len(row.code) for row in rows), len(update.data))
+        done = MergeDone(action.slot, True, update_hash, len(update.data), 0.0, coded_bytes=coded_bytes)
+        return _figures(done, rows, sent)
 
     def _mixes(self, fragment: int, sent: Sequence[Sent], shares: Sequence[float], rates: OuterRates) -> list[Mix]:
         """Apply the merge rule to every parameter of the fragment (docs/ARITHMETIC.md, section 6)."""
@@ -275,23 +295,34 @@ class Merger:
         make: Callable[[int], _Values],
         *,
         exact: bool = False,
+        quantized: bool = False,
     ) -> tuple[list[_Row], Update]:
-        """Write a new version range by range. exact: encode its update in fp32."""
+        """Write a new version range by range. exact: encode its update in fp32. quantized: stage it too."""
         self.drop(fragment)
         grid = (self._exact_grids if exact else self.grids)[fragment]
-        staging = Staging(self._folder, file, self._layout.fragments[fragment].size)
+        staging = Staging(self._folder, file, self._layout.fragments[fragment].size, grid.cuts[-1] if quantized else 0)
         try:
             with closing(TemporaryFile(self._folder, grid.cuts[-1])) as unnamed:
                 files = _Files(staging, unnamed)
                 rows = self._pool.map(lambda index: files.write(grid, index, make(index)), range(len(grid)))
                 digests = [row.update for row in rows]
                 update = Update(unnamed.mapped(), identity(digests), b"".join(digests))
+            if quantized and all(row.finite for row in rows):
+                update = replace(update, chain=self.states[fragment].update.chain_with(self._spooled(rows)))
         except BaseException:
             staging.close()
             raise
-        ours = [row.theta for row in rows], [row.momentum for row in rows]
+        ours = [[row.theta for row in rows], [row.momentum for row in rows], *([digests] if quantized else [])]
         self._made[fragment] = _Made(version, slot, staging, ours, update)
         return rows, update
+
+    def _spooled(self, rows: Sequence[_Row]) -> memoryview:
+        """Move the codes of all ranges from memory to an unnamed file."""
+        offsets = [0, *accumulate(len(row.code) for row in rows)]
+        with closing(TemporaryFile(self._folder, offsets.pop())) as unnamed:
+            for row, offset in zip(rows, offsets, strict=True):
+                unnamed.write(np.frombuffer(row.code, dtype=np.uint8), offset)
+            return unnamed.mapped()
 
     def stage(self, fragment: int) -> StagedFile:
         """Sync the files of a fragment. After an OSError, call this again or merge again."""
@@ -352,12 +383,15 @@ class Merger:
         fragment = action.fragment
         grid, fp32 = (self._exact_grids if action.exact else self.grids)[fragment], self._exact_grids[fragment]
         [staged] = action.staged
-        theta, momentum = open_staged(self._folder, staged, fp32)
+        theta, momentum, *shadow = open_staged(self._folder, staged, fp32)
 
         def encode(index: int) -> bytes:
             found = grid.ranges[index]
             update = self._empty(found).update if not action.exact else self._scratch.update[: found.stop - found.start]
-            update[:] = kernels_numpy.narrowed(theta[found.start : found.stop], update.dtype)
+            if shadow and not action.exact:
+                update.view(np.uint8)[:] = shadow[0][grid.bytes_of(index)]
+            else:
+                update[:] = kernels_numpy.narrowed(theta[found.start : found.stop], update.dtype)
             unnamed.write(update, grid.cuts[index])
             return digest(update.data.cast("B"))
 
@@ -372,6 +406,14 @@ class Merger:
         made = self._made.pop(fragment, None)
         if made is not None:
             made.staging.close()
+
+
+def _quantized(made: _Values, shadow: memoryview, found: Range, bits: int) -> _Values:
+    """Replace the update with the old shadow plus a quantized step toward it. The rest follows in later updates."""
+    coded = encode_range(made.update.data.cast("B"), shadow, found, bits)
+    if coded is None:
+        return made._replace(finite=False)
+    return made._replace(code=coded[0], update=np.frombuffer(coded[1], dtype=np.uint8))
 
 
 def _cut(payloads: Sequence[np.ndarray], found: Range, segment: Segment) -> list[np.ndarray]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import tempfile
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 
@@ -12,6 +13,7 @@ from atoll.protocol.messages import Version
 from atoll.storage.mapped_file import mapped
 from atoll.storage.records import StagedFile
 from atoll.storage.tensor_file import reserve, write_at
+from atoll.tensors.bits import CHAIN_MAX
 from atoll.tensors.hashing import identity
 
 
@@ -40,6 +42,14 @@ class TemporaryFile:
         self._file.close()
 
 
+class Difference(NamedTuple):
+    """The code that turns one version into the next (R19)."""
+
+    base: str
+    """Hash of the older one."""
+    code: memoryview
+
+
 @dataclass(frozen=True, slots=True)
 class Update:
     """A version of a fragment, encoded for downloads."""
@@ -48,6 +58,15 @@ class Update:
     hash: str
     digests: bytes
     """Digests of its ranges, one after the other."""
+    chain: tuple[Difference, ...] = ()
+    """The differences that led to it, oldest first. They are not kept over a restart."""
+
+    def chain_with(self, code: memoryview) -> tuple[Difference, ...]:
+        """Return the chain of the next version, as far back as it is smaller than the whole fragment."""
+        chain = (*self.chain, Difference(self.hash, code))[-CHAIN_MAX:]
+        while sum(len(each.code) for each in chain) >= len(self.data):
+            chain = chain[1:]
+        return chain
 
 
 NOTHING = Update(memoryview(b""), identity([]), b"")

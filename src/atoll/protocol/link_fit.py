@@ -1,0 +1,107 @@
+"""How many bits, and how long an interval, a link allows (R36).
+
+Learners, the syncer, `atoll doctor` and `atoll plan` all use these functions. Fewer bits come first, because they cost
+far less loss than a longer interval (docs/QUALITY.md).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from atoll.protocol.config import RunConfig
+from atoll.protocol.messages import LinkSpeed
+from atoll.tensors.bits import PLAIN, UPDATE_BITS_MIN, wire_bytes
+from atoll.tensors.layout import Layout, TensorSpec, make_layout
+
+LOAD = 0.7
+"""Share of the time for which transfers may keep a link busy. The rest absorbs jitter and missed slots."""
+PLAIN_LOAD = 0.35
+"""The same without quantization. The finest grid costs no loss, but the delay of a long transfer does."""
+ROUND_TRIPS = 2.5
+"""Round trips between two captures of a fragment: one to learn of the merge, one to download it, and a margin."""
+BRIEF_NS = 10_000_000
+"""A shorter transfer consists mostly of overhead, which fewer bits would not reduce."""
+CODER_BYTES_PER_S = 300e6
+"""On a faster link, coding would take about as long as sending."""
+MAJORITY = 0.4
+"""Share of the fleet's throughput whose links the run adapts to. Below a half, so that two equal machines never tie."""
+
+
+class LinkFit(NamedTuple):
+    """The sizes between which a run can choose."""
+
+    fragments: int
+    upload_bytes: dict[int, int]
+    """Size of the whole model by bits, finest first."""
+    update_bytes: dict[int, int]
+
+    @classmethod
+    def of(cls, config: RunConfig, layout: Layout) -> LinkFit:
+        def sizes(choices: Iterable[int]) -> dict[int, int]:
+            return {bits: sum(wire_bytes(f, config.payload, bits) for f in layout.fragments) for bits in choices}
+
+        choices = config.bits_choices
+        return cls(config.fragments, sizes(choices), sizes(max(bits, UPDATE_BITS_MIN) for bits in choices))
+
+    @classmethod
+    def of_size(cls, parameters: float, fragments: int, bits: int) -> LinkFit:
+        """Return the sizes for a model of which only the number of parameters is known. bits: as in RunConfig."""
+        config = RunConfig(run_id="plan", steps=1, fragments=1, interval=1, bits=bits)
+        layout = make_layout([TensorSpec("all", (max(1, int(parameters)),), "float32")], 1)
+        return cls.of(config, layout)._replace(fragments=fragments)
+
+    def upload_bits(self, link: LinkSpeed, round_ns: float) -> int:
+        """Return the most bits with which the link can upload every fragment in a round, or else the fewest."""
+        return self._finest(self.upload_bytes, link.up_bytes_per_s, round_ns)
+
+    def update_bits(self, link: LinkSpeed, round_ns: float) -> int:
+        """Like `upload_bits`, for downloads."""
+        return self._finest(self.update_bytes, link.down_bytes_per_s, round_ns)
+
+    def _finest(self, sizes_bytes: dict[int, int], bytes_per_s: int, round_ns: float) -> int:
+        if bytes_per_s > CODER_BYTES_PER_S:
+            return max(sizes_bytes)
+        # A fragment must go up and come down within a round. With few fragments, that leaves less time for each way.
+        available_ns = round_ns * min(1.0, self.fragments / 4)
+        for bits, size_bytes in sizes_bytes.items():
+            limit_ns = max(available_ns * (PLAIN_LOAD if bits == PLAIN else LOAD), self.fragments * BRIEF_NS)
+            if _takes_ns(size_bytes, bytes_per_s) <= limit_ns:
+                return bits
+        return min(sizes_bytes)
+
+    def shortest_round(self, link: LinkSpeed) -> tuple[float, str]:
+        """Return the shortest round in ns in which the link takes part in every merge, and what limits it."""
+        up_ns = _takes_ns(self.upload_bytes[self.upload_bits(link, 0)], link.up_bytes_per_s)
+        down_ns = _takes_ns(self.update_bytes[self.update_bits(link, 0)], link.down_bytes_per_s)
+        up_ns, down_ns = (0.0 if each <= self.fragments * BRIEF_NS else each for each in (up_ns, down_ns))
+        travel_ns = ROUND_TRIPS * link.round_trip_ns
+        _, limit = max((up_ns, "uplink"), (down_ns, "downlink"), (travel_ns, "round trip"))
+        return max(up_ns, down_ns, (up_ns + down_ns) / self.fragments + travel_ns) / LOAD, limit
+
+
+def _takes_ns(size_bytes: int, bytes_per_s: int) -> float:
+    return size_bytes / bytes_per_s * 1e9 if bytes_per_s else 0.0
+
+
+def decisive(needs: list[tuple[float, float]], *, everyone: bool = False) -> int:
+    """Return the index of the link that the run adapts to. Weaker ones take part less often.
+
+    needs: (time that its link needs, throughput) of each learner. everyone: adapt to the weakest link.
+    """
+    order = sorted(range(len(needs)), key=needs.__getitem__)
+    missing = MAJORITY * sum(throughput for _, throughput in needs)
+    for index in () if everyone else order:
+        missing -= needs[index][1]
+        if missing <= 0:
+            return index
+    return order[-1]
+
+
+def describe(link: LinkSpeed, limit: str) -> str:
+    """Return a phrase such as "an uplink of 2.5 MB/s". limit: as from `shortest_round`."""
+    if limit == "round trip":
+        return f"a round trip of {link.round_trip_ns / 1e6:,.0f} ms"
+    if limit == "uplink":
+        return f"an uplink of {link.up_bytes_per_s / 1e6:.3g} MB/s"
+    return f"a downlink of {link.down_bytes_per_s / 1e6:.3g} MB/s"

@@ -1,0 +1,157 @@
+"""The codec: sizes, error feedback, and hostile input."""
+
+from __future__ import annotations
+
+import contextlib
+import tracemalloc
+
+import numpy as np
+import pytest
+import zstandard
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from atoll.protocol.quantized import decode, encode_range
+from atoll.protocol.validation import WireError
+from atoll.tensors.bits import LEVELS, wire_bytes
+from atoll.tensors.kernels_numpy import narrowed, widened
+from atoll.tensors.layout import BUFFER, TensorSpec, make_layout
+from atoll.tensors.ranges import RANGE_VALUES, Grid
+
+SIZE = 4099
+NOISE = np.random.default_rng(0).standard_normal(RANGE_VALUES + 200_000, dtype=np.float32)
+
+
+def grid_of(*sizes: int) -> Grid:
+    specs = [TensorSpec(f"t{index}", (size,), "float32") for index, size in enumerate(sizes)]
+    return Grid(make_layout(specs, 1).fragments[0], "bf16")
+
+
+def bf16(values: np.ndarray) -> bytes:
+    return narrowed(values.astype(np.float32), np.dtype(np.uint16)).tobytes()
+
+
+def fp32(data: bytes) -> np.ndarray:
+    return widened(np.frombuffer(data, dtype=np.uint16))
+
+
+def encoded(data: bytes, base: bytes | None, grid: Grid, bits: int) -> tuple[bytes, bytes]:
+    """Return the code of a payload, and what the sender expects it to decode to."""
+    spans = [grid.bytes_of(index) for index in range(len(grid))]
+    rows = [encode_range(data[at], base and base[at], r, bits) for at, r in zip(spans, grid.ranges, strict=True)]
+    codes, values = zip(*rows, strict=True)
+    return b"".join(codes), b"".join(values)
+
+
+def decoded(code: bytes, base: bytes | None, grid: Grid, chain_max: int = 1) -> bytes:
+    target = bytearray(grid.cuts[-1])
+    decode(memoryview(code), base, grid, memoryview(target), chain_max=chain_max)
+    return bytes(target)
+
+
+def framed(frame: bytes) -> bytes:
+    return len(frame).to_bytes(4, "little") + frame
+
+
+GRID = grid_of(SIZE, 9)
+CODE, _ = encoded(bf16(NOISE[: SIZE + 9]), None, GRID, 2)
+CONTENT = zstandard.decompress(CODE[4:])
+
+
+@given(st.lists(st.integers(1, 70_000), min_size=1, max_size=4), st.sampled_from(list(LEVELS)), st.booleans())
+@settings(max_examples=40, deadline=None)
+def test_sender_and_receiver__hold_the_same_bits(sizes: list[int], bits: int, based: bool) -> None:
+    grid, base = grid_of(*sizes), bf16(NOISE[-sum(sizes) :]) if based else None
+    code, values = encoded(bf16(NOISE[: sum(sizes)] ** 3), base, grid, bits)
+    assert decoded(code, base, grid) == values
+
+
+@pytest.mark.parametrize("bits", LEVELS)
+def test_size_and_error__are_as_planned__and_small_tensors_and_buffers_stay_exact(bits: int) -> None:
+    large = RANGE_VALUES + 5001
+    specs = [TensorSpec("a", (large,), "float32"), TensorSpec("b", (1023,), "float32")]
+    [fragment] = make_layout([*specs, TensorSpec("c", (5000,), "float32", kind=BUFFER)], 1).fragments
+    data, grid = bf16(NOISE[: large + 1023]) + NOISE[:5000].tobytes(), Grid(fragment, "bf16")
+    code, _ = encoded(data, None, grid, bits)
+    values = decoded(code, None, grid)
+    assert len(code) == pytest.approx(wire_bytes(fragment, "bf16", bits), rel=0.03)
+    assert values[2 * large :] == data[2 * large :]
+    assert np.std(fp32(values)[:large] - NOISE[:large]) <= LEVELS[bits].spacing / 12**0.5
+
+
+HARD = {
+    "zeros": np.zeros(65_536),
+    "one huge value": np.append(NOISE[:65_535], 1e25),
+    "only one value": np.append(np.zeros(65_535), -3.0),
+    "equal magnitudes": np.sign(NOISE[:65_536]),
+    "equal magnitudes and an outlier": np.append(np.sign(NOISE[:65_535]), 100),
+    "heavy tails": NOISE[:65_536] ** 7,
+}
+
+
+@pytest.mark.parametrize("bits", [1, 4])
+@pytest.mark.parametrize("kind", HARD)
+def test_residual__stays_bounded__when_the_same_change_comes_again_and_again(kind: str, bits: int) -> None:
+    change, grid = HARD[kind].astype(np.float64), grid_of(65_536)
+    residual = np.zeros_like(change)
+    for _ in range(40):
+        residual += change
+        residual -= fp32(decoded(encoded(bf16(residual), None, grid, bits)[0], None, grid))
+        assert np.linalg.norm(residual) <= 1.5 * np.linalg.norm(change)
+
+
+def test_shadow__reaches_values_that_stand_still__by_a_chain_of_differences() -> None:
+    target, first, chain = bf16(NOISE[: SIZE + 9]), bf16(NOISE[-SIZE - 9 :]), b""
+    shadow = first
+    for _ in range(20):
+        code, shadow = encoded(target, shadow, GRID, 2)
+        chain += code
+    assert decoded(chain, first, GRID, chain_max=20) == shadow == target
+    with pytest.raises(WireError, match="after its end"):
+        decoded(chain, first, GRID, chain_max=19)
+
+
+@pytest.mark.parametrize("value", [np.nan, np.inf, -3e38])
+def test_value_that_is_not_finite_or_could_overflow__is_not_coded(value: float) -> None:
+    assert encode_range(bf16(np.append(value, NOISE[: SIZE + 8])), None, GRID.ranges[0], 2) is None
+
+
+def test_truncated_code__is_refused_at_every_length() -> None:
+    for length in range(len(CODE) - 4):
+        for code in (CODE[:length], framed(CODE[4 : 4 + length])):
+            with pytest.raises(WireError):
+                decoded(code, None, GRID)
+
+
+def test_hostile_frames__are_refused_in_bounded_memory() -> None:
+    bomb = bytes(2**26)
+    unsized = zstandard.ZstdCompressor(write_content_size=False).compress(bomb)
+    frames = [
+        zstandard.compress(bomb),
+        unsized,
+        CODE[4 : 4 + zstandard.frame_header_size(CODE[4:])] + unsized[zstandard.frame_header_size(unsized) :],
+        b"\x50\x2a\x4d\x18" + framed(CONTENT),  # a skippable frame
+        CODE[4:] * 2,
+        zstandard.compress(CONTENT[:-1]),
+        zstandard.compress(CONTENT + b"\x05"),
+        *(zstandard.compress(np.float32(scale).tobytes() + CONTENT[4:]) for scale in (np.nan, np.inf, -np.inf)),
+    ]
+    assert decoded(framed(zstandard.compress(CONTENT)), None, GRID) == decoded(CODE, None, GRID)
+    tracemalloc.start()
+    try:
+        for frame in frames:
+            with pytest.raises(WireError):
+                decoded(framed(frame), None, GRID)
+        assert tracemalloc.get_traced_memory()[1] < 2**22
+    finally:
+        tracemalloc.stop()
+
+
+@given(st.lists(st.tuples(st.integers(0, 2000), st.integers(0, 9), st.binary(max_size=9)), max_size=4), st.booleans())
+@settings(max_examples=300, deadline=None)
+def test_fuzzed_code__raises_nothing_but_wire_errors(edits: list[tuple[int, int, bytes]], inside: bool) -> None:
+    data = bytearray(CONTENT if inside else CODE[4:])
+    for start, length, new in edits:
+        data[start : start + length] = new
+    with contextlib.suppress(WireError):
+        decoded(framed(zstandard.compress(data) if inside else bytes(data)), None, GRID)

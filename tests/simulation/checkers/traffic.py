@@ -1,0 +1,50 @@
+"""Bits and interval change only as R36 allows, and the run keeps its length."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from atoll.storage.records import QuorumLine, Record, SlotLine, TrafficLine
+
+if TYPE_CHECKING:
+    from tests.simulation.world import World
+
+
+class Traffic:
+    """Follows the tape."""
+
+    def __init__(self, world: World) -> None:
+        self._config = world.config
+        self.stretch, self._bits = 1, max(2, world.config.bits or 16)
+        self._covered = self._stretch_slot = self._bits_slot = 0
+        self.of_slot: dict[int, tuple[int, int]] = {}
+        """Stretch and bits of each regular slot."""
+
+    @property
+    def open_stretch(self) -> int:
+        return min(self.stretch, self._config.slots - self._covered) or self.stretch
+
+    def read(self, record: Record) -> None:
+        match record:
+            case TrafficLine():
+                self._changed(record)
+            case QuorumLine():
+                assert record.stretch == self.open_stretch, f"slot {record.slot} is {record.stretch} times as long"
+                self.of_slot[record.slot] = record.stretch, self._bits
+                self._covered += record.stretch
+                assert self._config.tokens or record.progress == self._covered / self._config.slots
+            case SlotLine() if record.merged:
+                assert record.bits == (16 if record.exact else self.of_slot[record.slot][1]), f"bits of {record.slot}"
+
+    def _changed(self, line: TrafficLine) -> None:
+        config = self._config
+        assert line.reason
+        assert 1 <= line.stretch <= config.stretch_max, "an explicit interval wins"
+        if line.stretch != self.stretch:
+            rounds = 1 if line.stretch > self.stretch else 2
+            assert line.slot >= self._stretch_slot + rounds * config.fragments, "the interval oscillates"
+            self.stretch, self._stretch_slot = line.stretch, line.slot
+        if line.bits != self._bits:
+            assert (config.bits, config.apply, config.mode) == (0, "rebase", "decoupled"), "explicit settings win"
+            assert 2 <= line.bits < self._bits or line.slot >= self._bits_slot + 2 * config.fragments, "bits oscillate"
+            self._bits, self._bits_slot = line.bits, line.slot

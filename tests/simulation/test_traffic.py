@@ -1,0 +1,153 @@
+"""Bits and interval follow the links (R36), in virtual time."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import pytest
+
+from atoll.monitor.console_lines import ConsoleLines
+from atoll.monitor.status import status
+from atoll.plan.simulator.specs import MS, LearnerSpec, S, Site
+from atoll.storage.records import PhaseLine, QuorumLine, RunLine, SlotLine, TrafficLine
+from atoll.syncer.machine.traffic import Hysteresis
+from tests.simulation.world import World
+
+VALUES = 50_000
+BIT = 8 * VALUES / 8 / 2.4
+"""Bytes per second that carry one bit per parameter in a round of the default length."""
+
+
+def line(name: str, up: float = 0, down: float = 0, **more: Any) -> LearnerSpec:
+    """Return a learner whose link carries this many bits per parameter and round; 0: any number."""
+    return LearnerSpec(name=name, up_bytes_per_s=up * BIT, down_bytes_per_s=down * BIT, **more)
+
+
+def world_of(*learners: LearnerSpec, **settings: Any) -> World:
+    return World(seed=1, learners=learners, **{"steps": 960, "stretch_max": 16, **settings})
+
+
+def ran(*learners: LearnerSpec, **settings: Any) -> World:
+    world = world_of(*learners, **settings)
+    world.run()
+    return world
+
+
+def changes(world: World) -> list[tuple[int, int]]:
+    """Return (bits, interval) after each change."""
+    return [(each.bits, 24 * each.stretch) for each in world.records(TrafficLine)]
+
+
+def late_slots(world: World) -> list[SlotLine]:
+    regular = [each for each in world.records(SlotLine) if each.slot <= world.syncer.core.slots.last]
+    return regular[len(regular) // 2 :]
+
+
+def share(world: World, name: str) -> float:
+    slots = late_slots(world)
+    return sum(m.id.session.name == name for each in slots for m in each.merged) / len(slots)
+
+
+def upload_bits(world: World, name: str) -> set[int]:
+    return {8 * m.wire_bytes // VALUES for each in late_slots(world) for m in each.merged if m.id.session.name == name}
+
+
+def test_each_learner__uploads_the_bits_that_its_link_carries() -> None:
+    world = ran(line("fast"), line("a", 8), line("b", 4), line("c", 2.2), steps=240)
+    assert [upload_bits(world, name) for name in ("fast", "a", "b", "c")] == [{16}, {4}, {2}, {1}]
+    assert min(share(world, name) for name in "abc") > 0.95
+    assert not changes(world)
+
+
+@pytest.mark.parametrize(("down", "last"), [(8, (4, 24)), (3.5, (2, 24)), (1.8, (2, 48))])
+def test_bits_fall_first__and_only_then_the_interval_grows(down: float, last: tuple[int, int]) -> None:
+    world = ran(line("a", 0, down), line("b", 0, down), steps=480)
+    assert changes(world)[-1] == last
+    assert share(world, "a") > 0.95
+    assert 3 * sum(each.stretch for each in world.records(QuorumLine)) == 480
+
+
+def test_round_trips__lengthen_the_interval() -> None:
+    world = ran(*(line(name, step_ns=15 * MS, latency_ns=80 * MS) for name in "ab"))
+    assert changes(world) == [(16, 48)]
+    assert "round trip of 160 ms" in world.records(TrafficLine)[0].reason
+    assert share(world, "a") > 0.95
+
+
+@pytest.mark.parametrize(("up", "down"), [(0.3, 0), (0, 2), (0.07, 0), (0, 0.8)])
+def test_one_weak_link__does_not_degrade_the_others__and_is_still_merged(up: float, down: float) -> None:
+    world = ran(line("a"), line("weak", up, down), steps=1440)
+    assert changes(world) == ([(4, 24)] if down else [])
+    assert share(world, "a") > 0.95
+    assert len({s.fragment for s in world.records(SlotLine) for m in s.merged if m.id.session.name == "weak"}) == 8
+    assert share(world, "weak") > 0.5 * (up / 1.3 or down / 16)
+
+
+@pytest.mark.parametrize(("up", "down"), [(0.7, 0), (0, 1.2)])
+def test_private_site__keeps_its_share_of_the_weight(up: float, down: float) -> None:
+    world = ran(line("a", private=True), line("b", private=True), line("weak", up, down, private=True))
+    assert changes(world)[-1][1] == 72
+    assert share(world, "weak") > 0.95
+    assert {m.weight for each in late_slots(world) for m in each.merged} == {1.0}
+
+
+def test_syncer_on_a_home_line() -> None:
+    home = Site(name="home", up_bytes_per_s=20 * BIT, down_bytes_per_s=4 * BIT)
+    world = ran(*(line(name, site="home") for name in "abcd"), sites=[home], steps=1920)
+    assert changes(world)[-1] in [(2, 72), (2, 96)]
+    assert len(changes(world)) <= 4
+    assert min(share(world, name) for name in "abcd") > 0.95
+
+
+def test_link_that_drops_to_a_tenth_and_recovers__is_followed_both_ways__also_by_the_next_syncer() -> None:
+    world = world_of(line("a", 8, 80), steps=1440)
+
+    def slow_down(factor: float) -> None:
+        world.agents["a"].up_rate.factor = world.agents["a"].down_rate.factor = factor
+
+    world.at(20 * S, lambda: slow_down(10))
+    world.at(55 * S, lambda: world.syncer.die(S))
+    world.at(80 * S, lambda: slow_down(1))
+    world.run()
+    before = [each for each in world.records(TrafficLine) if each.now_ns < 80 * S]
+    assert (before[-1].bits, before[-1].stretch) == (4, 3)
+    assert changes(world)[-1] == (16, 24)
+    assert len(changes(world)) <= 6
+
+
+@pytest.mark.parametrize("bits", [16, 2, 1])
+def test_explicit_settings_win(bits: int) -> None:
+    world = ran(line("fast"), line("a", 1, 2), line("b", 1, 2), bits=bits, stretch_max=1, steps=240)
+    assert not changes(world)
+    assert upload_bits(world, "fast") == {bits}
+    assert {each.bits for each in late_slots(world)} == {max(2, bits)}
+
+
+def test_final_round__waits_for_a_weak_learner_no_longer_than_its_work_is_worth() -> None:
+    world = ran(line("a"), line("weak", 0.1, step_ns=2 * S), steps=4800)
+    times = {each.phase: each.now_ns for each in world.records(PhaseLine)}
+    assert times["finished"] - times["final"] < world.config.lease_interval_ns + S
+
+
+def test_console_and_status__explain_the_traffic() -> None:
+    world, console = ran(line("a", 0, 1.8), steps=480), ConsoleLines(intervals=False)
+    run = RunLine(0, "", world.config.to_dict(), "", world.layout.fragment_sizes, {}, ())
+    lines = [text for record in (run, *world.syncer.tape) for text in console.feed(record)]
+    assert any("on: interval 48, 2-bit updates, because a has a downlink of 0.0375 MB/s" in text for text in lines)
+    now = status(console.view)
+    assert now.slot == now.slots < 100
+    assert now.sent_gb_per_hour == pytest.approx(2.25 / 2 * BIT * 3600 / 1e9, rel=0.05)
+    assert now.received_gb_per_hour == pytest.approx(16 / 2 * BIT * 3600 / 1e9, rel=0.05)
+
+
+def test_need_that_keeps_changing__is_followed_less_and_less_often() -> None:
+    steady, chance, values = Hysteresis(8, 8), random.Random(0), [1]
+    for turn in range(200):
+        need = 1 + turn % 2
+        for _ in range(chance.randint(8, 100)):
+            values.append(steady.next(values[-1], need, need))
+    assert set(values[len(values) // 4 :]) == {2}
+    for _ in range(64 * 8):
+        values.append(steady.next(values[-1], 1, 1))
+    assert values[-1] == 1

@@ -1,0 +1,90 @@
+"""A tensor that is too large for a fragment is cut into rows, and is whole again wherever a user sees it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file, save_file
+from torch import nn
+
+from atoll.learner.model_fragments import ModelFragments
+from atoll.learner.ranks.block_copies import BlockFragments
+from atoll.learner.ranks.blocks import Blocks, Share
+from atoll.protocol.config import RunConfig
+from atoll.protocol.messages import Version
+from atoll.storage.final_model import FinalFragment, export_model
+from atoll.storage.initial_model import check_fits, load_fragment
+from atoll.storage.merged_model import MergedFragment, assemble
+from atoll.tensors.flat import change_some, gather, gather_some
+from atoll.tensors.layout import TensorSpec, fragments_of, make_layout
+from atoll.tensors.local_tensors import Region
+from research.tensor_models import Heap
+
+SHAPE, V0 = (1001, 300), Version(1, 0)
+LAYOUT = make_layout([TensorSpec("w", SHAPE, "float32")], 3)
+VALUES = torch.randn(SHAPE, generator=torch.Generator().manual_seed(0))
+
+
+def test_large_embedding__no_longer_limits_the_number_of_fragments() -> None:
+    specs = [TensorSpec("embed", (128_256, 2048), "float32", averaged=True)]
+    specs += [TensorSpec(f"mlp{i:02}", (8192, 2048), "float32") for i in range(48)]
+    layout = make_layout(specs, fragments_of(specs, 24))
+    assert (len(layout.fragments), layout.tensors()) == (24, tuple(specs))
+    assert layout.balance <= 1.25
+    assert layout.size == sum(spec.size for spec in specs)
+    assert layout == make_layout(specs[::-1], 24)
+
+
+def test_files__hold_the_whole_tensor(tmp_path: Path) -> None:
+    save_file({"w": VALUES}, path := tmp_path / "init.safetensors")
+    check_fits(path, LAYOUT)
+    flats = [load_fragment(path, fragment) for fragment in LAYOUT.fragments]
+    final = export_model(tmp_path, "r", LAYOUT, [FinalFragment(V0, flat, "") for flat in flats])
+    pulled = assemble("r", LAYOUT, "fp32", [MergedFragment(V0, 0, flat.tobytes()) for flat in flats])
+    assert torch.equal(load_file(final)["w"], VALUES)
+    assert torch.equal(pulled.tensors["w"], VALUES)
+
+
+@pytest.mark.parametrize("values", [VALUES, VALUES.T.contiguous().T], ids=["contiguous", "transposed"])
+def test_copies_of_the_gpu_path__touch_each_value_once(values: torch.Tensor) -> None:
+    model = {"w": nn.Parameter(values.clone())}
+    for fragment in LAYOUT.fragments:
+        gather_some(model, fragment, 5, found := torch.empty(fragment.size - 5))
+        assert torch.equal(found, gather({"w": VALUES}, fragment)[5:])
+        change_some(model, fragment, 0, fragment.size, lambda theta, at: 2 * theta)
+    assert torch.equal(model["w"], 2 * VALUES)
+
+
+BLOCKS = {
+    "whole": [((0, 0), SHAPE)],
+    "rows": [((0, 0), (100, 300)), ((100, 0), (500, 300)), ((600, 0), (401, 300))],
+    "columns": [((0, 0), (1001, 7)), ((0, 7), (1001, 293))],
+}
+
+
+@pytest.mark.parametrize("kind", BLOCKS)
+def test_ranks__capture_and_apply_their_part_of_each_slice__even_if_it_is_empty(kind: str) -> None:
+    config, heap = RunConfig(run_id="r", steps=3, fragments=3, interval=3, payload="fp32"), Heap(LAYOUT, "fp32")
+    regions = [Region(*block, True) for block in BLOCKS[kind]]
+    models = [nn.ParameterDict({"w": torch.ones(region.shape)}) for region in regions]
+    ranks: list[ModelFragments] = []
+    for model, region in zip(models, regions, strict=True):
+        share = Share(LAYOUT, {"w": region})
+        assert share.is_all == (kind == "whole")
+        ranks.append(BlockFragments(model, share, config, Blocks(share, "fp32", heap), None))
+        ranks[-1].capture_seed(anchors=False)
+        for index in range(3):
+            ranks[-1].begin_apply(index, 0, "adopt", subtract_sent=False).finish()
+            ranks[-1].revert(index)
+        model["w"].data += region.of(VALUES)
+    for index, fragment in enumerate(LAYOUT.fragments):
+        for rank in ranks:
+            rank.begin_capture(index).finish()
+        assert heap.upload(index) == gather({"w": VALUES}, fragment).numpy().tobytes()
+        heap.staging(0, 4 * fragment.size)[:] = gather({"w": 3 * VALUES}, fragment).numpy().tobytes()
+        for rank in ranks:
+            rank.begin_apply(index, 0, "rebase", subtract_sent=True).finish()
+    for model, region in zip(models, regions, strict=True):
+        assert torch.equal(model["w"], region.of(3 * VALUES))
