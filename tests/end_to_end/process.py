@@ -204,6 +204,7 @@ def rank(
     learners: int = 1,
     machines: int = 1,
     late: bool = False,
+    width: int = 10,
 ) -> int:
     """One rank of a learner of `count`. how: plain (nobody averages gradients) | ddp | fsdp | hsdp | tp.
 
@@ -232,7 +233,7 @@ def rank(
         mine = number * learners // count
         process_group, name = groups[mine], f"{name}{mine}"
     torch.manual_seed(0)
-    model, optimizer = sharded(how if count > 1 else "plain", count, process_group)
+    model, optimizer = sharded(how if count > 1 else "plain", count, process_group, width)
     torch.manual_seed(0 if how == "tp" else 1 + number)
     evaluated = torch.randn(4, 16)
     try:
@@ -331,12 +332,12 @@ def contribution(
     return 0
 
 
-def sharded(how: str, count: int, group: Any = None) -> tuple[Any, Any]:
+def sharded(how: str, count: int, group: Any = None, width: int = 10) -> tuple[Any, Any]:
     """(model, optimizer). group: of the replicas, else all. 10 rows do not divide by 4: the last rank has fewer."""
     import torch
     from torch import nn
 
-    model: Any = nn.Sequential(nn.Linear(16, 10), nn.Tanh(), nn.Linear(10, 16))
+    model: Any = nn.Sequential(nn.Linear(16, width), nn.Tanh(), nn.Linear(width, 16))
     if how == "ddp":
         model = nn.parallel.DistributedDataParallel(model, process_group=group)
     elif how in ("fsdp", "hsdp"):
@@ -353,7 +354,7 @@ def sharded(how: str, count: int, group: Any = None) -> tuple[Any, Any]:
 
         mesh = init_device_mesh("cpu", (count,))
         parallelize_module(model, mesh, {"0": ColwiseParallel(), "2": RowwiseParallel()})
-    return model, torch.optim.SGD(model.parameters(), lr=0.01)
+    return model, torch.optim.SGD(model.parameters(), lr=0.1 / width)
 
 
 def loop(**given: Any) -> int:

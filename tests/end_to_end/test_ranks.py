@@ -37,16 +37,19 @@ def served(start: Start, request: pytest.FixtureRequest) -> Process:
 LATE, FAR = {"late": True}, {"machines": 2}
 LONG = {"steps": 160}
 """Such an accelerator has a fragment ready for one slot of four: of 40 slots, not of 10, so that a few surely merge."""
+WIDE, SLICED = {"width": 8192}, LONG | {"bits": 2, "fragments": 4}
+"""Tensors that are quantized, and cut into rows of which some ranks hold none."""
 SLOW = pytest.mark.slow("tests/end_to_end/test_ranks.py::test_ranks__are_one_learner__that_ends_with_equal_bits_on_all")
 
 
 @pytest.mark.parametrize(("how", "count", "options", "served"), [
     ("ddp", 2, {}, {}),
     *(pytest.param(*case, marks=SLOW) for case in (
-        ("fsdp", 2, LATE, LONG | {"bits": 2}), ("ddp", 2, LATE | FAR, LONG),
+        ("fsdp", 2, LATE | WIDE, SLICED), ("ddp", 2, LATE | FAR, LONG),
         ("fsdp", 2, {}, {}), ("tp", 2, {}, {}), ("hsdp", 4, {}, {}), ("ddp", 2, FAR, {}), ("fsdp", 2, FAR, {}),
-        ("tp", 2, FAR, {}), ("plain", 1, LATE, LONG), ("ddp", 2, LATE, LONG), ("fsdp", 2, LATE | FAR, LONG),
-        ("hsdp", 4, LATE | FAR, LONG | {"bits": 2}),
+        ("tp", 2, FAR, {}), ("tp", 2, WIDE, SLICED),
+        ("plain", 1, LATE, LONG), ("ddp", 2, LATE, LONG), ("fsdp", 2, LATE | FAR, LONG),
+        ("hsdp", 4, LATE | FAR | WIDE, SLICED),
     )),
 ], indirect=["served"])  # fmt: skip
 def test_ranks__are_one_learner__that_ends_with_equal_bits_on_all(

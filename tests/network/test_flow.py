@@ -11,7 +11,7 @@ from statistics import median
 
 import pytest
 
-from atoll.network.flow import CONNECTION_BYTES, ConnectionCount, Flight, Flow, Window
+from atoll.network.flow import CONNECTION_BYTES, ConnectionCount, Flight, Flow, OneWayDelays, Window
 from atoll.protocol.bulk_messages import CONNECTIONS_MAX
 
 MS, S = 1_000_000, 1_000_000_000
@@ -123,3 +123,12 @@ def test_window__does_not_shrink_because_of_an_overloaded_syncer() -> None:
         window = Window()
         window.answered(window.sent(1000, 0), 100 * MS, S, may_shrink=may_shrink)
         assert (window.size_bytes < Window().size_bytes) is may_shrink
+
+
+@pytest.mark.parametrize("offset_ns", [5, 10**15])
+def test_wait_in_one_direction__is_not_blamed_on_the_other__whatever_the_peers_clock(offset_ns: int) -> None:
+    delays = OneWayDelays()
+    delays.pinged(0, offset_ns + 20 * MS, 40 * MS)
+    delays.pinged(S, offset_ns + S + 90 * MS, S + 110 * MS)
+    assert delays.of(2 * S, offset_ns + 2 * S + 120 * MS, 2 * S + 145 * MS) == (100 * MS, 5 * MS)
+    assert delays.of(2 * S, 2**62, 2 * S + 145 * MS) == (105 * MS, 0)

@@ -101,7 +101,7 @@ def test_syncer_on_a_home_line() -> None:
 
 
 def test_link_that_drops_to_a_tenth_and_recovers__is_followed_both_ways__also_by_the_next_syncer() -> None:
-    world = world_of(line("a", 8, 80), steps=1440)
+    world = world_of(line("a", 8, 150), steps=1440)
 
     def slow_down(factor: float) -> None:
         world.agents["a"].up_rate.factor = world.agents["a"].down_rate.factor = factor
@@ -142,7 +142,7 @@ def test_console_and_status__explain_the_traffic() -> None:
 
 
 def test_need_that_keeps_changing__is_followed_less_and_less_often() -> None:
-    steady, chance, values = Hysteresis(8, 8), random.Random(0), [1]
+    steady, chance, values = Hysteresis(8), random.Random(0), [1]
     for turn in range(200):
         need = 1 + turn % 2
         for _ in range(chance.randint(8, 100)):

@@ -57,29 +57,29 @@ def test_links_drop_to_a_tenth_and_recover__the_run_follows__survives_its_syncer
             def settled() -> bool:
                 found[:] = merges(run.path)[since:][-24:]
                 stretch = [1, *(line.stretch for line in lines(run, TrafficLine))][-1]
-                fitting = [line for line in found if len(line.merged) == 2 and (line.bits < 16) == thin]
+                fitting = [line for line in found if len(line.merged) == 2 and (line.bits < 4) == thin]
                 return len(fitting) == 24 and (stretch > 1) == thin
 
             wait_for(settled, f"the traffic of {'thin' if thin else 'good'} links", of=run.processes["syncer"])
             return found
 
-        limit(10, 80)
+        limit(10, 20)
         options = "--listen", f"{HUB}:7700", "--min-ready", 2, "--steps", 10**6, "--keep-contributions"
         run = WanRun(hub, tmp_path, *options)
         for name, site in zip("ab", sites, strict=True):
             run.start(site, name, STAND_IN, VALUES, 0.1, ATOLL_STEP_LOGS=str(run.path / "steps"))
         assert upload_bits(settle(thin=False)) > 3
-        limit(1, 8)
+        limit(1, 2)
         assert upload_bits(settle(thin=True)) < 2.5
         run.processes["syncer"].kill()
         run.processes["syncer"].wait()
         run.start(hub, "syncer", "-m", "atoll", "syncer", "--run", run.path, *options)
         assert settle(thin=True)[-1].version.epoch == 2
-        limit(10, 80)
+        limit(10, 20)
         assert upload_bits(settle(thin=False)) > 3
         ask_to_stop(run.path)
         assert run.summary()["yield"] == 1
-        assert audit(run.path) is None
+        assert "all equal" in audit(run.path)
 
 
 def test_join__outlasts_its_timeout_while_bytes_arrive__and_skips_what_it_holds(tmp_path: Path) -> None:

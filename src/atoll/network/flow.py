@@ -146,6 +146,30 @@ class ConnectionCount:
             self._before, self.wanted = (self.wanted, rate), trial
 
 
+class OneWayDelays:
+    """Splits the delay of a piece between the two directions, with timestamps of a clock that is not synchronized.
+
+    On a home line, the request for a download waits behind uploads. That says nothing about the downlink's rate.
+    """
+
+    def __init__(self) -> None:
+        self._pings_ns: deque[tuple[int, int]] = deque(maxlen=ROUND_TRIPS_KEPT)
+
+    def pinged(self, sent_ns: int, clock_ns: int, now_ns: int) -> None:
+        """Record a message without data. clock_ns: the peer's timestamp; 0: it has none."""
+        if clock_ns:
+            self._pings_ns.append((clock_ns - sent_ns, now_ns - clock_ns))
+
+    def of(self, sent_ns: int, clock_ns: int, now_ns: int) -> tuple[int, int]:
+        """Return how much longer than the quickest recent ping a request, and its answer, were on their way."""
+        if not self._pings_ns:
+            return 0, 0
+        up_ns, down_ns = min(self._pings_ns, key=sum)
+        both_ns = max(0, now_ns - sent_ns - up_ns - down_ns)
+        request_ns = min(max(0, clock_ns - sent_ns - up_ns), both_ns)
+        return request_ns, both_ns - request_ns
+
+
 class Flow:
     """Measures one direction of a link. Rates count only the time in use, so pauses between slots do not lower them."""
 
@@ -195,7 +219,7 @@ class Flow:
         left_ns = now_ns - self.round_trip_ns
         busy_ns = max(left_ns - max(begun_ns, self._free_ns), size_bytes / BYTES_PER_NS_MAX)
         span_ns = max(SECOND_NS, MEASURING_ROUND_TRIPS * self.round_trip_ns)
-        kept = exp((self._answered_ns - now_ns) / span_ns)
+        kept = exp(min(0, self._answered_ns - now_ns) / span_ns)
         self._recent_bytes, self._recent_ns = kept * self._recent_bytes + size_bytes, kept * self._recent_ns + busy_ns
         self._free_ns, self._answered_ns = max(self._free_ns, left_ns), now_ns
         if not self._since_ns:

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple, Protocol
 import grpc
 
 from atoll.network.endpoint import Endpoint
-from atoll.network.flow import Flight, Flow, Window
+from atoll.network.flow import Flight, Flow, OneWayDelays, Window
 from atoll.network.route import HopError
 from atoll.protocol.bulk_messages import ANSWER, CONNECTIONS_MAX, Answer, Request
 from atoll.protocol.channel import BULK, BULK_OPTIONS
@@ -73,7 +73,7 @@ class ConnectionPool:
 
     def __init__(self, method: str = "Transfer", most: int = CONNECTIONS_MAX) -> None:
         self._method, self._most = f"/{BULK}/{method}", most
-        self.flow = Flow()
+        self.flow, self._delays = Flow(), OneWayDelays()
         self.unreachable = ""
         """Why the server cannot be reached; empty if the last attempt succeeded."""
         self._endpoint: Endpoint | None = None
@@ -87,7 +87,7 @@ class ConnectionPool:
         """Close all connections, and connect to `endpoint` unless it is None. opening: each stream's first message."""
         for connection in list(self._connections):
             self._close(connection)
-        self._endpoint, self._opening = endpoint, opening
+        self._endpoint, self._opening, self._delays = endpoint, opening, OneWayDelays()
         self.flow.interrupted()
         self._resize()
 
@@ -178,9 +178,12 @@ class ConnectionPool:
             self.flow.interrupted()
         if flight.size_bytes:
             connection.window.answered(flight, self.flow.target_ns, now_ns, may_shrink=not answer.overloaded)
-            self.flow.answered(request_bytes + len(answer.chunk.data), begun_ns, now_ns)
+            request_ns, answer_ns = self._delays.of(flight.sent_ns, answer.clock_ns, now_ns)
+            span_ns = (begun_ns, now_ns - answer_ns) if answer.upload else (begun_ns + request_ns, now_ns)
+            self.flow.answered(request_bytes + len(answer.chunk.data), *span_ns)
         if future is None and flight.sent_ns:
             self.flow.pinged(now_ns - flight.sent_ns)
+            self._delays.pinged(flight.sent_ns, answer.clock_ns, now_ns)
         elif future is not None and not future.done():
             future.set_result(answer)
         self._resize()

@@ -137,6 +137,8 @@ class Answer:
     """Number of connections that the receiver may use in each direction."""
     overloaded: bool = False
     """Requests wait for the syncer's processor, so smaller pieces or more connections would only make that worse."""
+    clock_ns: int = 0
+    """The sender's monotonic clock before a download or after an upload, to tell which direction was slow."""
 
 
 # ------------------------------------------------------------ observers

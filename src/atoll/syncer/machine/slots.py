@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from atoll.common.state_machine import Average
+from atoll.common.state_machine import YOUNG, Average
 from atoll.protocol.messages import Finishing, Pace, Progress, SessionId
 from atoll.protocol.notice_rules import is_power_of_two
 from atoll.protocol.reasons import Reason, ReasonCode
@@ -52,6 +52,7 @@ class SlotEngine:
         """N: the run ends after this slot."""
         self.progress = RunProgress(ctx, roster)
         self._traffic = TrafficControl(ctx, roster)
+        self._review_after = 0
         self._closed_progress = 0.0
         self.live: dict[int, Slot] = {}
         """Unsettled slots by number."""
@@ -80,6 +81,7 @@ class SlotEngine:
         self._ctx.tuned = tuned(self._config, dict(standing.changes)) if standing.changes else self._config
         self.reached = self.closed = min(standing.reached, self.last)
         self.progress.done = self._closed_progress = standing.progress
+        self._review_after = self.reached + YOUNG  # reports that were queued distort the first step times
         for number in standing.unsettled:
             if number <= self.last:
                 slot = Slot(number, self._config.fragment_of(number))
@@ -219,7 +221,9 @@ class SlotEngine:
             ),
             sync=number == self.last,  # learners stop training, so the next syncer must end with this slot too
         )
-        if number < self.last and (step_ns := self._roster.kth_step_ns(self.quorum_size())) is not None:
+        step_ns = self._roster.kth_step_ns(self.quorum_size())
+
+        if self._review_after < number < self.last and step_ns is not None:
             self._traffic.review(number + 1, step_ns)
 
     def _grace_ns(self) -> int:

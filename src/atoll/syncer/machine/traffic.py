@@ -1,7 +1,8 @@
 """Fits the bits of updates, and the interval, to the learners' links (R36).
 
-Traffic is reduced quickly and raised slowly: only when the links have had room to spare for several rounds, and for
-twice as many after each time that it had to be reduced again.
+The finest grid costs no loss, so it is used at once. Anything coarser waits for a round, in which the agents may find
+that more connections help. Traffic rises again when the links have had room for two rounds, and for twice as many after
+each time that this proved wrong.
 """
 
 from __future__ import annotations
@@ -14,31 +15,32 @@ from atoll.protocol.messages import LinkSpeed
 from atoll.storage.records import TrafficLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.members import Member, Roster
-from atoll.tensors.bits import UPDATE_BITS_HARMLESS
+from atoll.tensors.bits import PLAIN, UPDATE_BITS_HARMLESS
 
-SPARE = 1.3
-"""Factor by which the links must be faster than necessary before the traffic rises."""
+SPARE, PLAIN_SPARE = 1.3, 3.0
+"""Factor by which the links must be faster than necessary before the traffic rises. Ending the quantization needs
+more: it gains little, and TCP may move large updates at a far lower rate than small ones."""
 CALM_ROUNDS, CALM_ROUNDS_MAX = 2, 64
 RUN_ROUNDS_MIN = 8
 """The interval never grows so long that the run has fewer rounds."""
 
 
 class Hysteresis:
-    """Steadies a value of which more means less traffic. rise_slots: how long a need must last to raise it."""
+    """Steadies a value of which more means less traffic. It rises when a need has lasted for a round."""
 
-    def __init__(self, rise_slots: int, round_slots: int) -> None:
-        self._rise_slots, self._round_slots = rise_slots, round_slots
+    def __init__(self, round_slots: int) -> None:
+        self._round_slots = round_slots
         self._calm_rounds = CALM_ROUNDS
         self._above: list[int] = []
         self._below: list[int] = []
         self._slots_since_fall: int | None = None
 
-    def next(self, value: int, needed: int, ample: int) -> int:
+    def next(self, value: int, needed: int, ample: int, *, at_once: bool = False) -> int:
         """Return the value for the next slot. needed: the least that works. ample: the least with room to spare."""
         self._above = [*self._above, needed] if needed > value else []
         self._below = [*self._below, ample] if ample < value else []
         since = self._slots_since_fall = None if self._slots_since_fall is None else self._slots_since_fall + 1
-        if len(self._above) >= self._rise_slots:
+        if len(self._above) >= (1 if at_once else self._round_slots):
             if since is not None:
                 soon = since < CALM_ROUNDS_MAX * self._round_slots
                 self._calm_rounds = min(2 * self._calm_rounds, CALM_ROUNDS_MAX) if soon else CALM_ROUNDS
@@ -55,8 +57,8 @@ class TrafficControl:
         config = self._config = ctx.config
         self._ctx, self._roster = ctx, roster
         self._fit = LinkFit.of(config, ctx.layout)
-        self._stretch = Hysteresis(config.fragments, config.fragments)
-        self._fewer_bits = Hysteresis(1, config.fragments)
+        self._stretch = Hysteresis(config.fragments)
+        self._fewer_bits = Hysteresis(config.fragments)
         self._stretch_max = max(1, min(config.stretch_max, config.slots // (RUN_ROUNDS_MIN * config.fragments)))
 
     def review(self, slot: int, step_ns: float) -> None:
@@ -85,7 +87,10 @@ class TrafficControl:
             for_weakest = max(self._fit.update_bits(weakest.link, round_ns), UPDATE_BITS_HARMLESS)
             return min(self._fit.update_bits(main.link, round_ns), for_weakest)
 
-        bits = -self._fewer_bits.next(-self._ctx.traffic.bits, -fitting(round_ns), -fitting(round_ns / SPARE))
+        ample = min(fitting(round_ns / SPARE), max(fitting(round_ns / PLAIN_SPARE), UPDATE_BITS_HARMLESS))
+        current = self._ctx.traffic.bits
+        needed = max(fitting(round_ns), UPDATE_BITS_HARMLESS) if current == PLAIN else fitting(round_ns)
+        bits = -self._fewer_bits.next(-current, -needed, -ample, at_once=current == PLAIN)
         return bits, _cause(main if bits < UPDATE_BITS_HARMLESS else weakest, "downlink")
 
     def _decisive(self, ready: list[Member], need: Callable[[LinkSpeed], float]) -> Member:

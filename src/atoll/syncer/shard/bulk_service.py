@@ -284,9 +284,10 @@ class BulkService:
         if queued and time.monotonic_ns() - arrived_ns > OVERLOAD_NS:
             self._overloaded_until_ns = time.monotonic_ns() + SECOND_NS
 
-    def _answer(self, **fields: Any) -> bytes:
-        overloaded = time.monotonic_ns() < self._overloaded_until_ns
-        return encode(Answer(connections_max=self._connections_max, overloaded=overloaded, **fields))
+    def _answer(self, clock_ns: int = 0, **fields: Any) -> bytes:
+        clock_ns = clock_ns or time.monotonic_ns()
+        overloaded = clock_ns < self._overloaded_until_ns
+        return encode(Answer(connections_max=self._connections_max, overloaded=overloaded, clock_ns=clock_ns, **fields))
 
     # ------------------------------------------------------------ uploads
 
@@ -358,14 +359,15 @@ class BulkService:
         newest = await self._served(session, piece)
         if newest is None:
             return self._answer()
-        published = self._pin(session, piece, newest)
+        published, begun_ns = self._pin(session, piece, newest), time.monotonic_ns()
         parts, seq = published.download(piece.base), published.newest_merged.get(session, 0)
         size_bytes, merged = sum(map(len, parts)), Merged(session.generation, seq) if seq else Merged()
         digests, coded = b"" if piece.start else published.digests, size_bytes < len(published.data)
         header = DownloadHeader(published.version, published.slot, size_bytes, published.hash, digests, merged, coded)
 
         def answer() -> bytes:
-            return self._answer(download=header, chunk=Chunk(_cut(parts, piece.start, piece.start + piece.size_bytes)))
+            data = _cut(parts, piece.start, piece.start + piece.size_bytes)
+            return self._answer(begun_ns, download=header, chunk=Chunk(data))
 
         encoded = answer() if piece.size_bytes <= ENCODE_BYTES else await self._pool.begin(answer)
         await self._throttle(session, len(encoded))
