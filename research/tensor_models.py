@@ -102,7 +102,7 @@ class ModelBody(ABC):
         return [self._uploaded(fragment) for fragment in range(len(self._fragments.capture_seed(anchors=anchors)))]
 
     def apply(self, fragment: int, payload: Tensor, how: str, *, subtract_sent: bool) -> None:
-        """Take an update: adopt | overwrite | rebase."""
+        """Take an update: adopt | overwrite | rebase | damped."""
         torch.frombuffer(self._heap.staging(0, len(payload)), dtype=torch.uint8).copy_(payload)
         self._fragments.apply(fragment, 0, how, subtract_sent=subtract_sent)
 

@@ -160,6 +160,7 @@ def _spec(index: int, machine: Machine, task: Task, layout: Layout) -> LearnerSp
         name=f"l{index}",
         step_ns=round(STEP_NS / machine.speed),
         tokens=round(task.rows * machine.batch) * task.row_tokens,
+        holds_version_0=True,
         private=machine.site is not None,
         latency_ns=THIN_LATENCY_NS if machine.thin else MS,
         up_bytes_per_s=THIN_UP * default_bytes_per_s if machine.thin else 0.0,

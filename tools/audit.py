@@ -376,10 +376,7 @@ def check_model(run, theta, version, newest, spans):
         held, _ = whole([run.dir / "staged" / name for name, _ in newest[p]], "staged", run.trained[p], ends[-1])
         for own, (name, hashes) in zip(spans[p], newest[p]):
             found = {name: share_digest(tensor, own, ends) for name, tensor in held.items()}
-            must(
-                found.items() <= hashes.items() and digest([held["theta"]], ends) == told,
-                f"{name} is not the final one",
-            )
+            must(found.items() <= hashes.items() and digest([held["theta"]], ends) == told, f"{name} is outdated")
 
 
 def check_pace(run):
@@ -418,8 +415,8 @@ def check_pace(run):
             needed = len(ready) if locked else max(1, min(conf["quorum"] or (len(ready) + 1) // 2, len(ready)))
             if not (locked or conf["quorum"]):  # learners that are behind do not count
                 needed = min(needed, x["needed"])
-            must(x["stretch"] == stretch <= conf["stretch_max"], f"length of slot {x['slot']}")
-            covered += stretch
+            must(x["stretch"] == (stretch if x["needed"] else 1) <= conf["stretch_max"], f"length of slot {x['slot']}")
+            covered += x["stretch"]
             by_steps = covered * run.s / conf["steps"] if conf["steps"] else x["progress"]
             must(progress < 1 and progress <= x["progress"] == by_steps, f"progress of slot {x['slot']}")
             progress = x["progress"]

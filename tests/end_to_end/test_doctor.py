@@ -58,7 +58,7 @@ def test_doctor__ticket_route_and_link_of_a_run(start, tmp_path, capsys, monkeyp
     monkeypatch.setattr(doctor, "free_memory", lambda: FreeSpace(7, "this job"))
     found = checks(capsys, address, status=1)
     assert found["link"].startswith("PROBLEM")
-    assert "link allows at most" in found["link"]
+    assert "link needs an interval" in found["link"]
     assert "this job has only 0.0 MiB left; give this job more" in found["model"]
     assert found["route"] == f"ok {address} is reachable without a proxy"
     syncer.kill()

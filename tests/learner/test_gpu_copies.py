@@ -90,7 +90,7 @@ class Twin:
             self.copies.add(self.device.begin_capture(fragment), Captured(fragment))
             self.busy[fragment] = "captured"
             return
-        how, less = self.chance.choice(["rebase", "rebase", "overwrite"]), fragment in self.sent
+        how, less = self.chance.choice(["rebase", "damped", "overwrite"]), fragment in self.sent
         self.stage(fragment)
         copy = self.device.begin_apply(fragment, 0, how, subtract_sent=less)
         if self.chance.random() < 0.5:  # the host does not wait for what the device has to wait for

@@ -39,7 +39,7 @@ def model_of_two() -> nn.Sequential:
 
 
 @pytest.mark.parametrize("subtract_sent", [True, False])
-@pytest.mark.parametrize("how", ["overwrite", "rebase"])
+@pytest.mark.parametrize("how", ["overwrite", "rebase", "damped"])
 def test_apply__gives_every_tensor_its_own_values(how: str, subtract_sent: bool) -> None:
     """A fragment of four tensors, trained further since its capture, against the formulas of `apply_update` (R7)."""
     model, chance = model_of_two(), torch.Generator().manual_seed(1)
@@ -59,7 +59,8 @@ def test_apply__gives_every_tensor_its_own_values(how: str, subtract_sent: bool)
     update = torch.randn(layout.fragments[0].size, generator=chance)
     memory.staging(0, update.nbytes)[:] = update.numpy().tobytes()
     sent = torch.frombuffer(memory.upload(0), dtype=torch.float32).clone() if subtract_sent else None
-    expected = update if how == "overwrite" else rebase(fragments.theta(0), fragments.anchor(0), update, sent)
+    keep = 0.5 if how == "damped" else 1.0
+    expected = update if how == "overwrite" else rebase(fragments.theta(0), fragments.anchor(0), update, sent, keep)
     fragments.apply(0, 0, how, subtract_sent=subtract_sent)
     assert torch.equal(fragments.theta(0), expected)
     assert torch.equal(fragments.anchor(0), update)

@@ -7,10 +7,17 @@ from typing import Any
 
 import pytest
 
+from atoll.learner.machine.events import ShutdownRequested
+from atoll.learner.machine.link import Link
 from atoll.monitor.console_lines import ConsoleLines
 from atoll.monitor.status import status
+from atoll.plan.simulator.fake_models import FakeModel
 from atoll.plan.simulator.specs import MS, LearnerSpec, S, Site
+from atoll.plan.simulator.world import Unchecked
+from atoll.protocol.link_fit import LinkFit
 from atoll.storage.records import PhaseLine, QuorumLine, RunLine, SlotLine, TrafficLine
+from atoll.storage.run_snapshot import RunSnapshot
+from atoll.syncer.machine.events import PauseRequested
 from atoll.syncer.machine.traffic import Hysteresis
 from tests.simulation.world import World
 
@@ -71,7 +78,7 @@ def test_bits_fall_first__and_only_then_the_interval_grows(down: float, last: tu
 def test_round_trips__lengthen_the_interval() -> None:
     world = ran(*(line(name, step_ns=15 * MS, latency_ns=80 * MS) for name in "ab"))
     assert changes(world) == [(16, 48)]
-    assert "round trip of 160 ms" in world.records(TrafficLine)[0].reason
+    assert "round trip of 160 ms" in world.records(TrafficLine)[0].stretch_reason
     assert share(world, "a") > 0.95
 
 
@@ -134,8 +141,9 @@ def test_console_and_status__explain_the_traffic() -> None:
     world, console = ran(line("a", 0, 1.8), steps=480), ConsoleLines(intervals=False)
     run = RunLine(0, "", world.config.to_dict(), "", world.layout.fragment_sizes, {}, ())
     lines = [text for record in (run, *world.syncer.tape) for text in console.feed(record)]
-    assert any("on: interval 48, 2-bit updates, because a has a downlink of 0.0375 MB/s" in text for text in lines)
+    assert any("on: 2-bit downloads (a has a downlink of 300 kbit/s), interval 48 (a has" in text for text in lines)
     now = status(console.view)
+    assert now.upload_bits == 16
     assert now.slot == now.slots < 100
     assert now.sent_gb_per_hour == pytest.approx(2.25 / 2 * BIT * 3600 / 1e9, rel=0.05)
     assert now.received_gb_per_hour == pytest.approx(16 / 2 * BIT * 3600 / 1e9, rel=0.05)
@@ -151,3 +159,55 @@ def test_need_that_keeps_changing__is_followed_less_and_less_often() -> None:
     for _ in range(64 * 8):
         values.append(steady.next(values[-1], 1, 1))
     assert values[-1] == 1
+
+
+def test_sparse_changes__are_not_mistaken_for_a_slow_link() -> None:
+    """A code of 100 bytes that takes 5 ms says nothing about the time that a usual one would take."""
+    world = world_of(line("a"))
+    fit = LinkFit.of(world.config, world.layout)
+    for dense in (0, 1):
+        link = Link(fit)
+        for fragment in 2 * [*range(8)]:
+            link.up.coded(fragment, 1.0 if fragment < dense else 0.004)
+            link.up.add(fragment, 1e6 if fragment < dense else 2e4)
+        link.choose_bits(S)
+        assert (link.bits, link.up.bytes_per_s) == (4, 1e6 if dense else 2e4)
+        assert fit.shortest_round(link.speed(0))[0] < S
+
+
+@pytest.mark.parametrize("length", [{"steps": 480}, {"steps": 0, "tokens": 480_000}])
+def test_short_run__keeps_eight_rounds(length: dict[str, int]) -> None:
+    assert changes(ran(line("a", 0.3), **length)) == [(16, 48)]
+
+
+def test_pause__skips_no_more_steps_than_usual__and_keeps_the_norms(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(World, "checkers_type", Unchecked)  # they do not know the slots of a pause
+    world = world_of(line("a", 0.3), steps=2400)
+    world.run_until(lambda: world.syncer.core.slots.closed >= 60, limit_s=3600)
+    world.agents["a"].learner.push(ShutdownRequested(world.clock.now_ns + 60 * S))
+    world.run_until(lambda: not len(world.syncer.core.roster), limit_s=100)
+    world.syncer.feed(PauseRequested())
+    assert changes(world)[-1][1] > 4 * 24
+    assert {each.stretch for each in world.records(QuorumLine) if not each.needed} == {1}
+    snapshot = RunSnapshot(world.config.norm_steps_max)
+    for record in world.syncer.tape:
+        snapshot.feed(record)
+    assert min(len(each.norms) for each in snapshot.record().seen) >= 4
+
+
+def test_lock_modes__quantize_only_uploads() -> None:
+    world = ran(line("a"), mode="streaming", bits=2, stretch_max=1, steps=48)
+    assert (upload_bits(world, "a"), {each.bits for each in late_slots(world)}) == ({2}, {16})
+
+
+@pytest.mark.parametrize(("latency_ms", "how"), [(1, "rebase"), (100, "damped"), (400, "rebase")])
+def test_rebase__is_damped_only_after_a_moderate_delay(latency_ms: int, how: str) -> None:
+    applied = []
+
+    class Recording(FakeModel):
+        def apply(self, fragment: int, payload: Any, how: str, *, subtract_sent: bool) -> None:
+            applied.append(how)
+            super().apply(fragment, payload, how, subtract_sent=subtract_sent)
+
+    ran(line("a", latency_ns=latency_ms * MS), steps=240, stretch_max=1, make_body=Recording)
+    assert set(applied[40:60]) == {how}

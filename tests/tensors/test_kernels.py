@@ -133,11 +133,11 @@ def test_capture_and_rebase__are_those_of_plain_torch(seed: int, size: int, kind
     kernels.capture(theta.numpy(), anchor, sent)
     wide = decode(anchor.view(np.uint8), kind, size)
     assert sent.tobytes() == encode(displacement(theta, wide), kind).numpy().tobytes()
-    for taken in (None, sent):
+    for taken, keep in ((None, 1.0), (sent, 1.0), (sent, 0.5)):
         ours, held = theta.numpy().copy(), old.copy()
-        kernels.rebase(ours, held, update, taken)
+        kernels.rebase(ours, held, update, taken, keep)
         less = None if taken is None else decode(taken.view(np.uint8), kind, size)
-        expected = rebase(theta, wide, decode(update.view(np.uint8), kind, size), less)
+        expected = rebase(theta, wide, decode(update.view(np.uint8), kind, size), less, keep)
         assert ours.tobytes() == expected.numpy().tobytes()
         assert held.tobytes() == update.tobytes()
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from atoll.storage.operator_requests import ask_to_stop
-from atoll.storage.records import SlotLine, TrafficLine
+from atoll.storage.records import SessionEndLine, SlotLine, TrafficLine
 from tests.launcher.looking import merges
 from tests.tapes import audit
 from tests.waiting import wait_for
@@ -78,6 +78,8 @@ def test_links_drop_to_a_tenth_and_recover__the_run_follows__survives_its_syncer
         limit(10, 20)
         assert upload_bits(settle(thin=False)) > 3
         ask_to_stop(run.path)
+        wait_for((run.path / "model" / "manifest.json").exists, "the model")
+        assert not lines(run, SessionEndLine), "the model is written while learners still download it"
         assert run.summary()["yield"] == 1
         assert "all equal" in audit(run.path)
 

@@ -16,6 +16,7 @@ from atoll.common.byte_intervals import ByteIntervals
 from atoll.common.memory_limits import free_memory
 from atoll.network.pool import BrokenError, ConnectionPool
 from atoll.protocol.bulk_messages import (
+    NO_VERSION,
     Answer,
     DownloadHeader,
     DownloadPiece,
@@ -123,7 +124,7 @@ class Downloads:
         self._partials: dict[int, _Partial] = {}
         """Remains of broken downloads, by fragment."""
         self._bases: dict[int, _Base | None] = {}
-        self._may_quantize = config.bits_choices != (PLAIN,)
+        self._may_quantize = config.update_bits != (PLAIN,)
         self._attempts = itertools.count(1)
 
     def forget_partial(self, staging: int) -> None:
@@ -165,10 +166,10 @@ class Downloads:
         """Return the values that this learner holds. At the start, its upload buffers hold its own weights."""
         if action.exact:
             return None
-        if action.fragment in self._bases or action.version.n:
+        if action.fragment in self._bases or action.version.n > CHAIN_MAX:
             return self._bases.get(action.fragment)
         own, cuts = self._buffers.upload(action.fragment), self._grids[action.fragment].cuts
-        return _Base(action.version, identity(await off_loop(lambda: range_digests(own, cuts), cuts[-1])), own)
+        return _Base(NO_VERSION, identity(await off_loop(lambda: range_digests(own, cuts), cuts[-1])), own)
 
     def _staging(self, action: StartDownload, staging: int) -> Writable:
         return self._buffers.staging(staging, action.fragment, action.size_bytes, exact=action.exact)

@@ -73,6 +73,8 @@ class _Upload:
             if not all(start < stop <= self._size_bytes for start, stop in self._spans):
                 raise WireError(f"the shard misses bytes outside the {self._size_bytes} of the upload")
         self._digests = asyncio.create_task(off_loop(lambda: range_digests(self._values, cuts), cuts[-1]))
+        if self._code:
+            await self._digests  # or their time would count as the link's, and might exceed it
         await self._pool.move(self, self._spans)
 
     async def _coded(self) -> bytes:

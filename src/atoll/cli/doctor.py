@@ -22,7 +22,7 @@ from atoll.monitor.remote_model import NetworkReader, layout_of
 from atoll.network.speed_test import measure_speed
 from atoll.protocol.bulk_messages import Observed
 from atoll.protocol.config import RunConfig
-from atoll.protocol.link_fit import LOAD, LinkFit
+from atoll.protocol.link_fit import LinkFit
 from atoll.protocol.messages import LinkSpeed
 from atoll.protocol.shared_memory import plan_of
 from atoll.protocol.ticket import JOIN, access_to, source_of
@@ -165,9 +165,9 @@ def _link(reader: NetworkReader, observed: Observed) -> Iterator[Check]:
 def judge_link(text: str, link: LinkSpeed, fit: LinkFit, round_ns: int) -> Check:
     """Apply the rule of the run (R36) to a link. text: describes the link."""
     shortest_ns, limit = fit.shortest_round(link)
-    if LOAD * shortest_ns > round_ns:
-        share = f"at most {round_ns / LOAD / shortest_ns:.0%} of the merges at the current interval"
-        return Check("link", f"{text}. The {limit} allows {share}; the machine helps more with a faster one", ok=False)
+    if shortest_ns > round_ns:
+        need = f"an interval {shortest_ns / round_ns:.1f} times as long as the current one"
+        return Check("link", f"{text}. The {limit} needs {need}; expect missed merges or a longer interval", ok=False)
     up, down = fit.upload_bits(link, round_ns), fit.update_bits(link, round_ns)
     bits = "" if up == down == PLAIN else f" (bits per parameter: {up} up, {down} down)"
     return Check("link", f"{text}, enough for this run{bits}")

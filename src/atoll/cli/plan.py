@@ -198,12 +198,9 @@ def _links(plan: Prediction) -> str:
     tight = max(plan.links, key=lambda link: link.used)
     needs = format_quantity(tight.has * tight.used / LOAD, "rate")
     if tight.used > LOAD:
-        advice = f"The link of {tight.site} is too full:\n  it needs about {needs}."
+        advice = f"The link of {tight.site} is too full:\n  it needs about {needs} to take part in every merge."
     else:
-        advice = (
-            f"The busiest link is that of {tight.site}:\n  at this interval it needs at least {needs}; a longer "
-            "interval needs less."
-        )
+        advice = f"The busiest link is that of {tight.site}:\n  this traffic needs {needs}; fewer bits need less."
     return (
         f"{table(rows, indent='  ')}\n  Traffic is steady. {advice}\n"
         "  On time: share of contributions that arrive before their slot is merged."

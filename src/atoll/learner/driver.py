@@ -65,6 +65,7 @@ from atoll.protocol.messages import Announce, LearnerMessage, Leave, Report, Row
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.validation import one_line
 from atoll.storage.step_log import SessionLogs
+from atoll.tensors.bits import CHAIN_MAX
 
 _log = logging.getLogger("atoll")
 WAKE_S = 0.25
@@ -138,8 +139,8 @@ class JoinedLearner(DataOrder, OptimizerState):
         logs.begin(self.generation)
         executor.fragments.set_constants(dict(connection.welcome.constants))
         self._client.outlive(lambda: self._machine.past(), self.settings.run_id)
-        if not connection.welcome.slot:
-            executor.do(CaptureSeed(check=False))  # the agent does not download fragments that have these values
+        if connection.welcome.slot < CHAIN_MAX * self.settings.fragments:
+            executor.do(CaptureSeed(check=False))  # if these values are version 0, the agent downloads only changes
         for staging in range(self.settings.staging_buffers):
             self._client.send(StagingFreed(staging))
         self._handle(connection.events[0])

@@ -14,7 +14,7 @@ from atoll.errors import ConfigError
 from atoll.learner.gpu.fragment_copies import GpuCopies
 from atoll.learner.pending_copies import DONE, PendingCopy
 from atoll.tensors import kernels
-from atoll.tensors.apply_update import rebase, rebase_buffers
+from atoll.tensors.apply_update import KEEP, rebase, rebase_buffers
 from atoll.tensors.codec import decode_fragment, encode_fragment
 from atoll.tensors.flat import gather, scatter_
 from atoll.tensors.layout import Fragment, Layout, TensorSpec
@@ -232,13 +232,12 @@ class ModelFragments:
         return tuple(sizes)
 
     def apply(self, fragment: int, staging: int, how: str, *, subtract_sent: bool, exact: bool = False) -> None:
-        """Apply the update at `staging` and make it the anchor. how: adopt | overwrite | rebase. exact: it is in
-        fp32."""
+        """Apply the update at `staging` and make it the anchor. The arguments are those of ApplyUpdate."""
         raw = self._staging(fragment, staging, "fp32" if exact else self._payload)
-        if how == "rebase" and len(raw) != len(self._anchors[fragment]):
+        if how in KEEP and len(raw) != len(self._anchors[fragment]):
             self._apply_exact(fragment, raw, subtract_sent=subtract_sent)
             return
-        if how != "rebase":
+        if how not in KEEP:
             self._write(fragment, self._decode(raw, fragment))
             self._keep(fragment, raw)
             return
@@ -248,7 +247,7 @@ class ModelFragments:
         held, less = self._values(anchor, fragment), None if sent is None else self._values(sent, fragment)
 
         def apply(theta: np.ndarray, at: slice) -> None:
-            kernels.rebase(theta, held[at], update[at], None if less is None else less[at])
+            kernels.rebase(theta, held[at], update[at], None if less is None else less[at], KEEP[how])
 
         self._each(fragment, apply, write=True)
 

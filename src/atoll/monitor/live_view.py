@@ -39,7 +39,8 @@ def draw(now: Status, waits: str, width: int) -> RenderableType:
     parts: list[RenderableType] = [_head(now), _bar(now, width), _learners(now.learners, width)]
     if now.received_gb_per_hour is not None:
         traffic = f"{now.received_gb_per_hour:,.2f} GB/h in, {now.sent_gb_per_hour:,.2f} GB/h out"
-        parts.append(Text(f"traffic: {traffic}; {now.exchange}", style="dim"))
+        uploads = "" if now.upload_bits is None else f"{now.upload_bits:.2g}-bit uploads, "
+        parts.append(Text(f"syncer traffic: {traffic}; {uploads}{now.exchange}", style="dim"))
     if now.shards:
         parts.append(Text(f"shards: {', '.join(map(_shard, now.shards))}", style="dim"))
     parts += [Text(line, style="bold") for line in now.slots_now]

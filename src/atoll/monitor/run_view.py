@@ -216,13 +216,13 @@ class RunView:
 
     @property
     def exchange(self) -> str:
-        """The interval and the bits of updates in words, with the reason for their newest change."""
+        """The interval and the bits of updates in words, with their reasons."""
         if self.config is None:
             return ""
-        bits = self.config.first_update_bits if self.traffic is None else self.traffic.bits
-        updates = f"updates in {self.config.payload}" if bits == PLAIN else f"{bits}-bit updates"
-        reason = "" if self.traffic is None else f", because {self.traffic.reason}"
-        return f"interval {self.stretch * self.config.interval}, {updates}{reason}"
+        line = self.traffic or TrafficLine(0, 0, self.config.update_bits[0])
+        downloads = f"downloads in {self.config.payload}" if line.bits == PLAIN else f"{line.bits}-bit downloads"
+        parts = (downloads, line.bits_reason), (f"interval {line.stretch * self.config.interval}", line.stretch_reason)
+        return ", ".join(f"{text} ({reason})" if reason else text for text, reason in parts)
 
     @property
     def position(self) -> str:

@@ -84,6 +84,8 @@ class Status:
     received_gb_per_hour: float | None
     sent_gb_per_hour: float | None
     """The syncer's recent traffic, without retries and without whole downloads of learners that join or lag."""
+    upload_bits: float | None
+    """Mean bits per parameter of recent contributions."""
     exchange: str
     """The interval and the bits of updates in words."""
     learners: list[LearnerStatus]
@@ -117,6 +119,7 @@ def status(view: RunView) -> Status:
         min(1.0, view.merged_fragments / computed) if computed else None,
         view.participation.mean,
         *_gb_per_hour(view),
+        _upload_bits(view),
         view.exchange,
         learners,
         _shards(view),
@@ -130,6 +133,12 @@ def _gb_per_hour(view: RunView) -> tuple[float | None, float | None]:
     hours = seconds(rows[0].closed_ns, rows[-1].closed_ns) / 3600 if rows else 0.0
     received, sent = sum(row.received_bytes for row in rows[1:]), sum(row.sent_bytes for row in rows[1:])
     return ratio(received / 1e9, hours), ratio(sent / 1e9, hours)
+
+
+def _upload_bits(view: RunView) -> float | None:
+    rows, sizes = newest(view, view.fragments), view.run.fragment_sizes if view.run is not None else ()
+    values = sum(len(row.merged) * sizes[row.fragment] for row in rows)
+    return ratio(8 * sum(row.received_bytes for row in rows), values)
 
 
 def _shards(view: RunView) -> list[ShardStatus]:

@@ -213,8 +213,8 @@ def _interval(sites: Sites, groups: tuple[Group, ...], bits: int, choices: list[
         return requested
     interval, limit = _shortest(sites, groups, bits)
     what, used = _fullest(sites, groups, interval, bits)
-    cause = "the default" if interval == INTERVAL else f"{limit} allows no shorter one"
-    reason = f"{cause}; {what} is busy {used:.0%} of the time"
+    default = f"the default; {what} is busy {used:.0%} of the time"
+    reason = default if interval == INTERVAL else f"{limit} allows no shorter one"
     if interval > INTERVAL_PUBLISHED:
         reason += f". No published run shows the quality above {INTERVAL_PUBLISHED}"
     choices.append(Choice("interval", interval, reason))
@@ -230,7 +230,7 @@ def _fragments(sites: Sites, interval: int, choices: list[Choice]) -> int:
         return requested
     found = _even(interval)
     size = format_quantity(model_bytes(sites) / found, "size")
-    reason = f"{size} each, so that links are used steadily; a model with few tensors needs fewer"
+    reason = f"{size} each in bf16, so that links are used steadily"
     choices.append(Choice("fragments", found, reason))
     return found
 

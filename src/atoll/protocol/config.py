@@ -96,7 +96,8 @@ class Method:
     """auto weights learners by their throughput, or by their data if it is private; paper uses tokens times tokens
     per step."""
     apply: str | None = None
-    """rebase keeps work that was done while an update was on its way; overwrite drops it, as in the paper."""
+    """rebase keeps work that was done while an update was on its way, at half the length if the update is late;
+    overwrite drops it, as in the paper."""
     bits: int | None = None
     """Bits per parameter on the wire: 16, 4, 3, 2 or 1. Use 2 where traffic costs money. Default: as many as the
     links can carry."""
@@ -255,13 +256,14 @@ class RunConfig(Method):
         return (self.apply, self.payload) == ("rebase", "bf16")
 
     @property
-    def bits_choices(self) -> tuple[int, ...]:
+    def upload_bits(self) -> tuple[int, ...]:
         """The bits that uploads may have, finest first. Results of the lock modes must not depend on timing."""
         return BITS if not self.bits and self._keeps_residuals and not self.locked else (self.bits or PLAIN,)
 
     @property
-    def first_update_bits(self) -> int:
-        return max(self.bits or PLAIN, UPDATE_BITS_MIN)
+    def update_bits(self) -> tuple[int, ...]:
+        """The bits that updates may have. In the lock modes, no final round makes up for their rounding errors."""
+        return (PLAIN,) if self.locked else tuple(max(bits, UPDATE_BITS_MIN) for bits in self.upload_bits)
 
     @property
     def staging_buffers(self) -> int:

@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from atoll.common.units import format_quantity
 from atoll.protocol.config import RunConfig
-from atoll.protocol.messages import LinkSpeed
-from atoll.tensors.bits import PLAIN, UPDATE_BITS_MIN, wire_bytes
+from atoll.protocol.messages import MILLION, LinkSpeed
+from atoll.tensors.bits import PLAIN, wire_bytes
 from atoll.tensors.layout import Layout, TensorSpec, make_layout
 
 LOAD = 0.7
@@ -41,8 +42,7 @@ class LinkFit(NamedTuple):
         def sizes(choices: Iterable[int]) -> dict[int, int]:
             return {bits: sum(wire_bytes(f, config.payload, bits) for f in layout.fragments) for bits in choices}
 
-        choices = config.bits_choices
-        return cls(config.fragments, sizes(choices), sizes(max(bits, UPDATE_BITS_MIN) for bits in choices))
+        return cls(config.fragments, sizes(config.upload_bits), sizes(config.update_bits))
 
     @classmethod
     def of_size(cls, parameters: float, fragments: int, bits: int) -> LinkFit:
@@ -53,35 +53,31 @@ class LinkFit(NamedTuple):
 
     def upload_bits(self, link: LinkSpeed, round_ns: float) -> int:
         """Return the most bits with which the link can upload every fragment in a round, or else the fewest."""
-        return self._finest(self.upload_bytes, link.up_bytes_per_s, round_ns)
+        return self._finest(self.upload_bytes, link.up_bytes_per_s, link.up_ppm, round_ns)[0]
 
     def update_bits(self, link: LinkSpeed, round_ns: float) -> int:
         """Like `upload_bits`, for downloads."""
-        return self._finest(self.update_bytes, link.down_bytes_per_s, round_ns)
+        return self._finest(self.update_bytes, link.down_bytes_per_s, link.down_ppm, round_ns)[0]
 
-    def _finest(self, sizes_bytes: dict[int, int], bytes_per_s: int, round_ns: float) -> int:
-        if bytes_per_s > CODER_BYTES_PER_S:
-            return max(sizes_bytes)
+    def _finest(self, sizes_bytes: dict[int, int], bytes_per_s: int, ppm: int, round_ns: float) -> tuple[int, float]:
+        """Return the bits, and the time in ns that the whole model then takes."""
         # A fragment must go up and come down within a round. With few fragments, that leaves less time for each way.
         available_ns = round_ns * min(1.0, self.fragments / 4)
         for bits, size_bytes in sizes_bytes.items():
             limit_ns = max(available_ns * (PLAIN_LOAD if bits == PLAIN else LOAD), self.fragments * BRIEF_NS)
-            if _takes_ns(size_bytes, bytes_per_s) <= limit_ns:
-                return bits
-        return min(sizes_bytes)
+            takes_ns = size_bytes * (1 if bits == PLAIN else ppm / MILLION) / bytes_per_s * 1e9 if bytes_per_s else 0.0
+            if takes_ns <= limit_ns or bytes_per_s > CODER_BYTES_PER_S:
+                break
+        return bits, takes_ns
 
     def shortest_round(self, link: LinkSpeed) -> tuple[float, str]:
         """Return the shortest round in ns in which the link takes part in every merge, and what limits it."""
-        up_ns = _takes_ns(self.upload_bytes[self.upload_bits(link, 0)], link.up_bytes_per_s)
-        down_ns = _takes_ns(self.update_bytes[self.update_bits(link, 0)], link.down_bytes_per_s)
+        _, up_ns = self._finest(self.upload_bytes, link.up_bytes_per_s, link.up_ppm, 0)
+        _, down_ns = self._finest(self.update_bytes, link.down_bytes_per_s, link.down_ppm, 0)
         up_ns, down_ns = (0.0 if each <= self.fragments * BRIEF_NS else each for each in (up_ns, down_ns))
         travel_ns = ROUND_TRIPS * link.round_trip_ns
         _, limit = max((up_ns, "uplink"), (down_ns, "downlink"), (travel_ns, "round trip"))
         return max(up_ns, down_ns, (up_ns + down_ns) / self.fragments + travel_ns) / LOAD, limit
-
-
-def _takes_ns(size_bytes: int, bytes_per_s: int) -> float:
-    return size_bytes / bytes_per_s * 1e9 if bytes_per_s else 0.0
 
 
 def decisive(needs: list[tuple[float, float]], *, everyone: bool = False) -> int:
@@ -99,9 +95,9 @@ def decisive(needs: list[tuple[float, float]], *, everyone: bool = False) -> int
 
 
 def describe(link: LinkSpeed, limit: str) -> str:
-    """Return a phrase such as "an uplink of 2.5 MB/s". limit: as from `shortest_round`."""
+    """Return a phrase such as "an uplink of 20 Mbit/s". limit: as from `shortest_round`."""
     if limit == "round trip":
         return f"a round trip of {link.round_trip_ns / 1e6:,.0f} ms"
     if limit == "uplink":
-        return f"an uplink of {link.up_bytes_per_s / 1e6:.3g} MB/s"
-    return f"a downlink of {link.down_bytes_per_s / 1e6:.3g} MB/s"
+        return f"an uplink of {format_quantity(link.up_bytes_per_s, 'rate')}"
+    return f"a downlink of {format_quantity(link.down_bytes_per_s, 'rate')}"

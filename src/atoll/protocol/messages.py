@@ -38,6 +38,7 @@ ADDRESS_LENGTH_MAX = 300
 APPLIED_MAX = 100_000
 ROWS_MAX = 2**40
 RANGES_MAX = 16
+MILLION = 1_000_000
 DATA_WEIGHT_MIN, DATA_WEIGHT_MAX = 1e-9, 1e18
 SETTINGS_MAX = 256
 Setting = tuple[Word, str | int | float]
@@ -129,11 +130,16 @@ NO_PROGRESS = Progress()
 
 
 class LinkSpeed(NamedTuple):
-    """[up_bytes_per_s, down_bytes_per_s, round_trip_ns] that a learner has measured recently; 0: unknown."""
+    """[up_bytes_per_s, down_bytes_per_s, round_trip_ns, up_ppm, down_ppm] as recently measured; 0: unknown.
+
+    ppm: the size of quantized payloads, in millionths of the usual size. Sparse changes need far less.
+    """
 
     up_bytes_per_s: Count = 0
     down_bytes_per_s: Count = 0
     round_trip_ns: Count = 0
+    up_ppm: Annotated[int, UpTo(MILLION)] = MILLION
+    down_ppm: Annotated[int, UpTo(MILLION)] = MILLION
 
 
 NO_LINK = LinkSpeed()
@@ -425,6 +431,8 @@ class UpdateReady:
     """Size of its quantized difference to the version before (R19); 0: there is none."""
     exact: bool = False
     """In fp32 whatever the run's format: the last update (R22)."""
+    bits: int = PLAIN
+    """Bits of the difference."""
 
 
 @dataclass(frozen=True, slots=True)

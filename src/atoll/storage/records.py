@@ -11,6 +11,7 @@ tensors.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from math import sqrt
 from typing import Annotated, NamedTuple
 
 from atoll.common.limits import Longest
@@ -79,6 +80,15 @@ class KnownSession:
     """Newest contribution that was not merged, for each fragment that has one."""
 
 
+def step_norm(norm: float, steps: int, steps_max: int) -> float:
+    """Return |Delta| / sqrt(steps), which is comparable between contributions of different length (R25).
+
+    Above `steps_max` steps, after an outage, the norm may have grown in proportion to the steps, and no faster, so it
+    is scaled down accordingly.
+    """
+    return norm / sqrt(steps) if steps <= steps_max else norm * sqrt(steps_max) / steps
+
+
 class SeenNorms(NamedTuple):
     """Norms of a fragment's merged contributions, kept for a restarted syncer (R25)."""
 
@@ -119,7 +129,9 @@ class TrafficLine:
     """Bits per parameter of updates."""
     stretch: int = 1
     """Factor of the interval."""
-    reason: str = ""
+    bits_reason: str = ""
+    stretch_reason: str = ""
+    """The link that each value follows; empty if the value is the initial one."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field
-from math import sqrt
 
 from atoll.common.limits import COUNT_MAX
 from atoll.protocol.messages import ContributionId, SessionId
@@ -37,6 +36,7 @@ from atoll.storage.records import (
     SlotLine,
     StopLine,
     TrafficLine,
+    step_norm,
 )
 
 INITIAL = RunState()
@@ -138,8 +138,8 @@ class RunSnapshot:
             session.merged[fragment] = session.merged.get(fragment, 0) + merged.c_tokens
             session.computed = max(session.computed, merged.computed)
             seen = self._norms.setdefault(fragment, deque(maxlen=NORM_HISTORY))
-            if merged.c_steps <= self._steps_max:
-                seen.append(merged.norm / sqrt(merged.c_steps))
+            if merged.c_steps <= self._steps_max * (self._traffic.stretch if self._traffic else 1):
+                seen.append(step_norm(merged.norm, merged.c_steps, self._steps_max))
 
     # ------------------------------------------------------------ the head of a tape file
 

@@ -30,7 +30,7 @@ from atoll.protocol import channel as wire_channel
 from atoll.protocol.messages import Refuse, SessionId, ShardsAt, Welcome
 from atoll.protocol.validation import one_line
 from atoll.storage import operator_requests
-from atoll.storage.records import NoticeLine, Record, SessionEndLine
+from atoll.storage.records import NoticeLine, PhaseLine, Record, SessionEndLine
 from atoll.storage.run_directory import gone_text, is_gone
 from atoll.storage.site_tickets import SiteTicket
 from atoll.syncer.access import AccessControl
@@ -149,6 +149,7 @@ class SyncerServer:
         """Open the ports, serve until the run is over, and close; return the exit status."""
         self._loop = asyncio.get_running_loop()
         self._done: asyncio.Future[int] = self._loop.create_future()
+        self._early_export: asyncio.Task[str | None] | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
         # Before the first await, because asyncio's own handler would cancel the current task.
         self._handle_signals()
@@ -383,6 +384,8 @@ class SyncerServer:
         self._tape_writer.write(record, sync=sync)
         if isinstance(record, SessionEndLine):
             self._shards.session_over(record.session)
+        elif isinstance(record, PhaseLine) and record.phase == "finished":
+            self._early_export = self._loop.create_task(self._export_early())
 
     def _on_record(self, record: Record) -> None:
         if self._options.on_record is not None:
@@ -532,8 +535,15 @@ class SyncerServer:
     async def _write_last_lines(self) -> None:
         self._tape_writer.write_kept()
 
+    async def _export_early(self) -> str | None:
+        """Write the final model while learners download it, which takes long on a thin link."""
+        try:
+            return await self._shards.export()
+        except OSError:
+            return None  # the end of the run retries, and reports the error
+
     async def _export(self) -> str | None:
-        return await self._shards.export()
+        return (await self._early_export if self._early_export else None) or await self._shards.export()
 
 
 def _to_stderr(text: str) -> None:

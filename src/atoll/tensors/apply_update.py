@@ -12,6 +12,9 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
+KEEP = {"rebase": 1.0, "damped": 0.5}
+"""Factor of the learner's own displacement in each kind of rebase. Powers of two, so the product is exact."""
+
 
 def displacement(theta: Tensor, anchor: Tensor) -> Tensor:
     """r = theta - A."""
@@ -23,15 +26,15 @@ def overwrite(anchor_new: Tensor) -> Tensor:
     return anchor_new.detach().clone()
 
 
-def rebase(theta: Tensor, anchor: Tensor, anchor_new: Tensor, sent: Tensor | None) -> Tensor:
-    """theta' = A' + r, with r = theta - A, minus `sent` if A' contains the contribution (None otherwise).
+def rebase(theta: Tensor, anchor: Tensor, anchor_new: Tensor, sent: Tensor | None, keep: float = 1.0) -> Tensor:
+    """theta' = A' + r * keep, with r = theta - A, minus `sent` if A' contains the contribution (None otherwise).
 
     Computed in fp32 in the order theta - A, - sent, A' + r. Rounding errors of the payload format remain in r (R20).
     """
     rest = torch.sub(theta, anchor)
     if sent is not None:
         rest = torch.sub(rest, sent)
-    return torch.add(anchor_new, rest)
+    return torch.add(anchor_new, rest, alpha=keep)
 
 
 def rebase_buffers(theta: Tensor, base: Tensor, anchor_new: Tensor) -> Tensor:

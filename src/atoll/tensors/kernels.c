@@ -310,27 +310,28 @@ EXPORT void atoll_capture(const float *theta, const void *anchor, int wide, i64 
         capture(theta, anchor, 0, n, sent);
 }
 
-INLINE void rebase(float *theta, void *anchor, const void *update, const void *sent, int wide, i64 n) {
+INLINE void rebase(float *theta, void *anchor, const void *update, const void *sent, int wide, i64 n, float keep) {
     for (i64 i = 0; i < n; i++) {
         float rest = theta[i] - load(anchor, i, wide);
         if (sent)
             rest = rest - load(sent, i, wide);
         float fresh = load(update, i, wide);
-        theta[i] = fresh + rest;
+        theta[i] = fresh + rest * keep;
         store(anchor, i, fresh, wide);
     }
 }
 
-/* theta' = update + ((theta - anchor) - sent), and anchor' = update. sent NULL: nothing of it is in the update. */
-EXPORT void atoll_rebase(float *theta, void *anchor, const void *update, const void *sent, int wide, i64 n) {
+/* theta' = update + ((theta - anchor) - sent) * keep, and anchor' = update. sent NULL: it is not in the update. */
+EXPORT void atoll_rebase(float *theta, void *anchor, const void *update, const void *sent, int wide, i64 n,
+                         float keep) {
     if (wide && sent)
-        rebase(theta, anchor, update, sent, 1, n);
+        rebase(theta, anchor, update, sent, 1, n, keep);
     else if (wide)
-        rebase(theta, anchor, update, NULL, 1, n);
+        rebase(theta, anchor, update, NULL, 1, n, keep);
     else if (sent)
-        rebase(theta, anchor, update, sent, 0, n);
+        rebase(theta, anchor, update, sent, 0, n, keep);
     else
-        rebase(theta, anchor, update, NULL, 0, n);
+        rebase(theta, anchor, update, NULL, 0, n, keep);
 }
 
 /* ---------------------------------------------------------------- quantization */

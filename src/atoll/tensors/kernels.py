@@ -33,7 +33,7 @@ _SIGNATURES: dict[str, tuple[list[Any], Any]] = {
         _INT,
     ),
     "atoll_capture": ([_POINTER, _POINTER, _INT, _LONG, _POINTER], None),
-    "atoll_rebase": ([_POINTER, _POINTER, _POINTER, _POINTER, _INT, _LONG], None),
+    "atoll_rebase": ([_POINTER, _POINTER, _POINTER, _POINTER, _INT, _LONG, _FLOAT], None),
     "atoll_quantize": ([_POINTER, _POINTER, _LONG, _DOUBLE, _POINTER, _POINTER], _INT),
     "atoll_dequantize": ([_POINTER, _POINTER, _POINTER, _LONG, _POINTER], None),
     "atoll_pack": ([_POINTER, _LONG, _POINTER, _POINTER], _LONG),
@@ -152,19 +152,19 @@ def capture(theta: np.ndarray, anchor: Payload, sent: Payload) -> None:
         library.atoll_capture(address(theta), address(anchor), _wide(sent), len(theta), address(sent))
 
 
-def rebase(theta: np.ndarray, anchor: Payload, update: Payload, sent: Payload | None) -> None:
-    """theta' = update + ((theta - anchor) - sent) and anchor' = update, in place (R7).
+def rebase(theta: np.ndarray, anchor: Payload, update: Payload, sent: Payload | None, keep: float = 1.0) -> None:
+    """theta' = update + ((theta - anchor) - sent) * keep and anchor' = update, in place (R7).
 
     sent None: nothing that was sent is in the update.
     """
     library = _load()
     if isinstance(library, str):
         rest = theta - kernels_numpy.widened(anchor)
-        theta[:] = kernels_numpy.widened(update) + (rest if sent is None else rest - kernels_numpy.widened(sent))
+        theta[:] = kernels_numpy.widened(update) + (rest if sent is None else rest - kernels_numpy.widened(sent)) * keep
         anchor[:] = update
     else:
         held = None if sent is None else address(sent)
-        library.atoll_rebase(address(theta), address(anchor), address(update), held, _wide(update), len(theta))
+        library.atoll_rebase(address(theta), address(anchor), address(update), held, _wide(update), len(theta), keep)
 
 
 def quantize(values: Payload, base: Payload | None, spacing: float) -> tuple[np.ndarray, np.ndarray]:

@@ -172,7 +172,8 @@ class Tape:
         assert refused == outside, f"slot {record.slot}: norms refused {refused}, by the history {outside}"
         stretch, _ = self._world.checkers.traffic.of_slot.get(record.slot, (1, 16))
         seen.extend(norm for key, norm, _ in sorted(candidates) if not self._is_long(key, stretch))
-        self._merged_norms[record.fragment].extend(norm for key, norm in merged if not self._is_long(key))
+        stretch = self._world.checkers.traffic.stretch
+        self._merged_norms[record.fragment].extend(norm for key, norm in merged if not self._is_long(key, stretch))
 
     def _is_long(self, key: tuple[SessionId, int], stretch: int = 1) -> bool:
         """What a learner did in a long outage is far, and no fault."""

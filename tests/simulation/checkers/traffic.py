@@ -15,7 +15,7 @@ class Traffic:
 
     def __init__(self, world: World) -> None:
         self._config = world.config
-        self.stretch, self._bits = 1, max(2, world.config.bits or 16)
+        self.stretch, self._bits = 1, 16 if world.config.locked else max(2, world.config.bits or 16)
         self._covered = self._stretch_slot = self._bits_slot = 0
         self.of_slot: dict[int, tuple[int, int]] = {}
         """Stretch and bits of each regular slot."""
@@ -38,7 +38,7 @@ class Traffic:
 
     def _changed(self, line: TrafficLine) -> None:
         config = self._config
-        assert line.reason
+        assert bool(line.stretch_reason) == (line.stretch > 1)
         assert 1 <= line.stretch <= config.stretch_max, "an explicit interval wins"
         if line.stretch != self.stretch:
             rounds = 1 if line.stretch > self.stretch else 2

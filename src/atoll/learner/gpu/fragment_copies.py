@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from atoll.learner.gpu.streams import Accelerator, Event, accelerator_of
 from atoll.learner.pending_copies import PendingCopy
 from atoll.protocol.shared_memory import SharedMemory
-from atoll.tensors.apply_update import displacement, overwrite, rebase, rebase_buffers
+from atoll.tensors.apply_update import KEEP, displacement, overwrite, rebase, rebase_buffers
 from atoll.tensors.codec import PAYLOADS
 from atoll.tensors.flat import RUN_VALUES, change_some, gather_some
 from atoll.tensors.layout import Fragment
@@ -84,7 +84,7 @@ class GpuCopies:
         self, tensors: Mapping[str, Tensor], fragment: Fragment, update: Tensor, anchor: Tensor, sent: Tensor | None, *,
         how: str,
     ) -> PendingCopy:  # fmt: skip
-        """Apply `update` to theta as `how` says (overwrite | rebase), and make it the anchor.
+        """Apply `update` to theta as `how` says (overwrite | rebase | damped), and make it the anchor.
 
         The transfer to the device begins now. The model changes when the copy ends; then `update` and `sent` are free.
         """
@@ -139,7 +139,7 @@ class Arrival:
         update, anchor, *sent = (values[at] for values in self._scratch)
         if self._how == "overwrite":
             return overwrite(update)
-        return rebase(theta, anchor, update, sent[0] if sent else None)
+        return rebase(theta, anchor, update, sent[0] if sent else None, KEEP[self._how])
 
     def _changed_statistics(self, theta: Tensor, at: slice) -> Tensor:
         fresh, base = self._fresh[at], self._base[at]

@@ -97,8 +97,8 @@ class ApplyUpdate:
     """Apply a staged update to the model, at this boundary or a later one, and make it the anchor (R7). Answered by
     UpdateApplied.
 
-    how: adopt (first parameters) | overwrite | rebase. subtract_sent: the update contains what the fragment's upload
-    buffer holds, so rebase subtracts it from the learner's own work.
+    how: adopt (first parameters) | overwrite | rebase | damped (a rebase that keeps half). subtract_sent: the update
+    contains what the fragment's upload buffer holds, so rebase subtracts it from the learner's own work.
     """
 
     fragment: int

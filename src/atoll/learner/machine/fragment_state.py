@@ -136,12 +136,12 @@ class LearnerFragment:
         self.last_named = 0
         self.passed = max(self.passed, slot)
 
-    def view(self, bits: int) -> FragmentView:
-        """Return what the planner needs for a contribution with these bits."""
+    def view(self, size_bytes: int) -> FragmentView:
+        """Return what the planner needs for a contribution of this size."""
         anchor, newest = self.anchor, self.newest
         assert anchor is not None
         return FragmentView(
-            self.wire_bytes[bits],
+            size_bytes,
             self.settled,
             self.ledger.local_steps > 0,
             anchor.n,

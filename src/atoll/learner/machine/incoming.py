@@ -15,6 +15,9 @@ from atoll.protocol.agent_messages import UpdateArrived
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Outcome
 
+DAMPED_FROM, DAMPED_TO = 1 / 8, 1 / 2
+"""Delays of an update at which the rebase is damped, as shares of the contribution's steps."""
+
 
 class IncomingUpdates:
     """Updates of one session. act: receives actions. copies_take_time: `applied` is called later; otherwise at once."""
@@ -94,10 +97,22 @@ class IncomingUpdates:
             return
         first = own.anchor is None or joining
         contains = not first and own.contains_unsettled(update, self._generation)
-        own.applying = PendingUpdate(update, "adopt" if first else self._config.apply, contains)
+        how = "adopt" if first else "damped" if contains and self._is_delayed(own) else self._config.apply
+        own.applying = PendingUpdate(update, how, contains)
         self._act(ApplyUpdate(fragment, update.version, update.staging, own.applying.how, contains, update.exact))
         if not self._copies_take_time:
             self.applied(fragment)
+
+    def _is_delayed(self, own: LearnerFragment) -> bool:
+        """Whether the learner trained so long while it waited that it should keep only half of that change (R7).
+
+        Those steps partly repeat what the update brings, and the sum would overshoot (docs/QUALITY.md). After a much
+        longer wait, such as an outage, they are mostly new work.
+        """
+        assert own.unsettled is not None
+        config, steps, sent_steps = self._config, own.ledger.local_steps, own.unsettled.announce.c_steps
+        late = config.apply == "rebase" and not config.locked and steps > config.overlap
+        return late and DAMPED_FROM * sent_steps <= steps <= DAMPED_TO * sent_steps
 
     def applied(self, fragment: int) -> None:
         """Record that the update is in the model: it is the fragment's anchor now."""

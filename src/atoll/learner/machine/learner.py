@@ -240,7 +240,7 @@ class Learner:
             case UploadConfirmed():
                 self._out.confirmed(event)
             case UpdateArrived():
-                self._link.down.add(event.bytes_per_s)
+                self._link.down.add(event.fragment, event.bytes_per_s)
                 self._incoming.receive(event)
             case UpdateApplied():
                 self._on_update_applied(event)
@@ -298,7 +298,10 @@ class Learner:
 
     def _on_update_ready(self, message: UpdateReady) -> None:
         self._uploads = ""
-        self.fragments[message.fragment].receive(message)
+        own = self.fragments[message.fragment]
+        own.receive(message)
+        if message.coded_bytes and message.bits in own.wire_bytes:
+            self._link.down.coded(message.fragment, message.coded_bytes / own.wire_bytes[message.bits])
 
     def _on_stream_lost(self, event: StreamLost) -> None:
         self._uploads = ""
@@ -424,7 +427,8 @@ class Learner:
             probe=not self._out.unsettled
             and self._forecast.closed >= self._incoming.idle_since + self._config.fragments,
         )
-        return CapturePlanner(self._config, horizon, [own.view(self._link.bits) for own in self.fragments])
+        views = [own.view(self._out.expected_bytes(index, self._link.bits)) for index, own in enumerate(self.fragments)]
+        return CapturePlanner(self._config, horizon, views)
 
     def _lock_due(self) -> bool:
         """Whether a contribution is `overlap` steps old and its update has not been applied (R9)."""

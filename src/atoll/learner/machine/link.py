@@ -3,29 +3,42 @@
 from __future__ import annotations
 
 from collections import deque
-from statistics import median_low
+from statistics import fmean, median_low
 
 from atoll.common.limits import COUNT_MAX
 from atoll.protocol.link_fit import LinkFit
-from atoll.protocol.messages import LinkSpeed
+from atoll.protocol.messages import MILLION, LinkSpeed
 
 SAMPLES = 5
 """Number of transfers whose median counts. It ignores a single stall, and follows a real change after three."""
+UNMEASURED_BITS = 2
+"""For a learner that has not transferred anything yet. Too few bits cost little, but too many cost whole merges."""
 ASYMMETRY = 8
 """Until the first upload, the uplink is assumed to be this many times slower than the downlink, as on a home line."""
 
 
-class Rate:
-    """The recent rate of one direction."""
+class Direction:
+    """The recent transfers in one direction."""
 
     def __init__(self) -> None:
         self._samples: deque[int] = deque(maxlen=SAMPLES)
         self.bytes_per_s = 0
         """0 while unknown."""
+        self._shares: dict[int, float] = {}
+        self.ppm = MILLION
+        """As in LinkSpeed."""
 
-    def add(self, bytes_per_s: float) -> None:
-        """Record the rate of a transfer; 0 is ignored."""
-        if bytes_per_s:
+    def coded(self, fragment: int, share: float) -> None:
+        """Record the size of a quantized payload, as a share of the usual size."""
+        self._shares[fragment] = min(1.0, share)
+        self.ppm = int(MILLION * fmean(self._shares.values()))
+
+    def share(self, fragment: int) -> float:
+        return self._shares.get(fragment, 1.0)
+
+    def add(self, fragment: int, bytes_per_s: float) -> None:
+        """Record the rate of a transfer. That of a nearly empty fragment would only measure overhead."""
+        if bytes_per_s and self.share(fragment) >= self.ppm / MILLION / 2:
             self._samples.append(max(1, int(min(bytes_per_s, COUNT_MAX))))
             self.bytes_per_s = median_low(self._samples)
 
@@ -35,13 +48,16 @@ class Link:
 
     def __init__(self, fit: LinkFit) -> None:
         self._fit = fit
-        self.up, self.down = Rate(), Rate()
+        self.up, self.down = Direction(), Direction()
         self.bits = max(fit.upload_bytes)
         """Bits per parameter of the next contribution."""
 
     def choose_bits(self, round_ns: float) -> None:
         bytes_per_s = self.up.bytes_per_s or self.down.bytes_per_s // ASYMMETRY
-        self.bits = self._fit.upload_bits(LinkSpeed(bytes_per_s), round_ns)
+        if not bytes_per_s and UNMEASURED_BITS in self._fit.upload_bytes:
+            self.bits = UNMEASURED_BITS
+        else:
+            self.bits = self._fit.upload_bits(LinkSpeed(bytes_per_s, up_ppm=self.up.ppm), round_ns)
 
     def speed(self, round_trip_ns: int) -> LinkSpeed:
-        return LinkSpeed(self.up.bytes_per_s, self.down.bytes_per_s, round_trip_ns)
+        return LinkSpeed(self.up.bytes_per_s, self.down.bytes_per_s, round_trip_ns, self.up.ppm, self.down.ppm)

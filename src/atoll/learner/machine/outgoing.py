@@ -58,11 +58,18 @@ class OutgoingContributions:
 
     def uploaded(self, event: UploadDone) -> None:
         """Record that the uplink has finished with a contribution, or must send it again."""
-        self._link.up.add(event.moved_bytes / max(event.duration_ns, 1) * 1e9)
-        unsettled = self._fragments[event.fragment].unsettled
+        own = self._fragments[event.fragment]
+        unsettled = own.unsettled
         if unsettled is not None and unsettled.seq == event.seq:
             unsettled.uploaded = event.left
             unsettled.confirmed &= event.left
+            if event.left and event.moved_bytes and unsettled.announce.bits != PLAIN:
+                self._link.up.coded(event.fragment, event.moved_bytes / own.wire_bytes[unsettled.announce.bits])
+        self._link.up.add(event.fragment, event.moved_bytes / max(event.duration_ns, 1) * 1e9)
+
+    def expected_bytes(self, fragment: int, bits: int) -> int:
+        """Return the size that a contribution will probably have on the wire."""
+        return int(self._fragments[fragment].wire_bytes[bits] * (1 if bits == PLAIN else self._link.up.share(fragment)))
 
     def confirmed(self, event: UploadConfirmed) -> None:
         """Record that the shards have all bytes of a contribution."""
@@ -112,9 +119,7 @@ class OutgoingContributions:
     def _backlog_bytes(self) -> list[int]:
         """Return the unsent bytes per transfer, in order. The first one counts in full: less was worse
         (docs/LOG.md)."""
-        return [
-            self._fragments[u.announce.fragment].wire_bytes[u.announce.bits] for u in self.unsettled if not u.uploaded
-        ]
+        return [self.expected_bytes(u.announce.fragment, u.announce.bits) for u in self.unsettled if not u.uploaded]
 
     def go_in_turn(self, closed: int, last: int, now_ns: int) -> None:
         """Every s steps, capture the fragment of the first slot that has not closed and is not named yet.

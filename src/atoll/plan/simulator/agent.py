@@ -86,7 +86,7 @@ class SimAgent:
         """Unanswered uploads by shard, fragment and seq."""
         self._fetching: list[Transfer] = []
         """Active downloads."""
-        self._held: dict[int, Version] = {}
+        self._held = dict.fromkeys(range(world.config.fragments), Version(1, 0)) if spec.holds_version_0 else {}
         """Bases of differences."""
         self.downloaded_bytes: dict[int, int] = {}
         """Size of each fragment's newest download."""
@@ -339,7 +339,9 @@ class SimAgent:
             if self._sending.get((action.shard, fragment, seq)) is not transfer:
                 return
             del self._sending[action.shard, fragment, seq]
-            ended = UploadEnded(fragment, seq, result, transfer.begun_bytes, int(transfer.busy_ns), action.shard)
+            size_bytes = transfer.total_bytes if transfer.begun_bytes else 0
+            takes_ns = int(transfer.busy_ns * size_bytes / max(1, transfer.begun_bytes))
+            ended = UploadEnded(fragment, seq, result, size_bytes, takes_ns, action.shard)
             clock.call_after(latency_ns, lambda: self.feed(ended))
 
         def ended(transfer: Transfer) -> None:

@@ -33,7 +33,7 @@ class SimulatedModel(Protocol):
         """Return version 0 of every fragment; with `anchors` the anchors instead, for a run that lost its files."""
 
     def apply(self, fragment: int, payload: Any, how: str, *, subtract_sent: bool) -> None:
-        """Apply an update. how: adopt | overwrite | rebase."""
+        """Apply an update. how: adopt | overwrite | rebase | damped."""
 
     def revert(self, fragment: int) -> None:
         """Reset a fragment to its anchor."""

@@ -63,6 +63,8 @@ class Published:
 
     def download_bytes(self, held: Version | None, whole_bytes: int) -> int:
         """Return the size of the download for a learner that holds this version."""
+        if held == self.version:
+            return 0
         if held is None or held not in dict(self.chain):
             return whole_bytes
         return min(whole_bytes, sum(size_bytes for base, size_bytes in self.chain if base >= held))

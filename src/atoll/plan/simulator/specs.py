@@ -37,6 +37,8 @@ class LearnerSpec:
     site: str = ""
     """Learners of one site share its link; empty: no shared link."""
     joins_at_ns: int = 0
+    holds_version_0: bool = False
+    """Its initial weights are the run's, so it does not download them."""
     copy_ns: int = 0
     """Mean time of a copy between model and buffers, varied by half; 0: instantaneous."""
 

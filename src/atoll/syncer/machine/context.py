@@ -18,7 +18,7 @@ class Context:
         self.tuned = config
         """The settings with the operators' changes, for slots without a quorum so far."""
         self.fleet = NO_FLEET
-        self.traffic = TrafficLine(0, 1, config.first_update_bits)
+        self.traffic = TrafficLine(0, 1, config.update_bits[0])
         self.layout = layout
         self.now_ns = 0
         self.data = DataLedger()

@@ -10,13 +10,13 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from math import isfinite, sqrt
+from math import isfinite
 from statistics import median
 from typing import NamedTuple
 
 from atoll.common.state_machine import Table
 from atoll.protocol.messages import Announce, ContributionId, SessionId
-from atoll.storage.records import NORM_HISTORY
+from atoll.storage.records import NORM_HISTORY, step_norm
 from atoll.syncer.machine.events import ContributionArrived
 
 NORM_HISTORY_MIN = 16
@@ -87,13 +87,7 @@ class Contribution:
         return 0 if self.admitted_at_ns is None else self.admitted_at_ns - self.announced_at_ns
 
     def step_norm(self, steps_max: int) -> float:
-        """Return |Delta| / sqrt(c_steps), which is comparable between contributions of different length (R25).
-
-        Above `steps_max` steps, after an outage, the norm may have grown in proportion to the steps, and no faster, so
-        it is scaled down accordingly.
-        """
-        steps = self.announce.c_steps
-        return self.norm / sqrt(steps) if steps <= steps_max else self.norm * sqrt(steps_max) / steps
+        return step_norm(self.norm, self.announce.c_steps, steps_max)
 
     def move(self, cause: str) -> None:
         self.state = CONTRIBUTION.move(self.state, cause)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from atoll.common.state_machine import Table
 from atoll.errors import ConfigError
+from atoll.protocol.config import SECOND_NS
 from atoll.protocol.messages import FinalRound, Finished, Finishing, Refuse
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.records import PhaseLine, RunState, SettingsLine, StartLine, StopLine
@@ -24,6 +25,7 @@ from atoll.syncer.machine.tuning import ENDED
 from atoll.syncer.machine.weighting import FRESH_ROUNDS
 
 FINISH_TRANSFERS = 4
+DOWNLOAD_MAX_NS = 3600 * SECOND_NS
 PATIENCE = 10
 """Moving bytes extend the finish, but to at most this many times its regular limit."""
 STRAGGLER_ROUND_TRIPS = 24
@@ -188,14 +190,17 @@ class Finish:
         return int(self._config.lease_interval_ns + whole_ns + 2 * step_ns)
 
     def _download_ns(self) -> int:
-        """Return the time of the slowest download of the final model, which is far larger than a quantized upload."""
+        """Return ample time for the slowest download of the final model, which is far larger than any upload."""
         rates = [rate for m in self._roster.present() if (rate := m.link.down_bytes_per_s)]
-        return int(sum(self._ctx.layout.payload_sizes("fp32")) / min(rates) * 1e9) if rates else 0
+        size_bytes = FINISH_TRANSFERS * sum(self._ctx.layout.payload_sizes("fp32"))
+        return min(size_bytes * SECOND_NS // min(rates), DOWNLOAD_MAX_NS) if rates else 0
 
     def _set_deadline(self) -> None:
         bound_ns = self._bound_ns()
         self._deadline_ns = self._ctx.now_ns + bound_ns
-        self._latest_ns = self._ctx.now_ns + PATIENCE * (bound_ns + self._download_ns())
+        self._latest_ns = (
+            self._ctx.now_ns + PATIENCE * bound_ns + (self._download_ns() if self.phase == "finished" else 0)
+        )
         self._began_ns = self._ctx.now_ns
 
     def _find_strongest(self) -> list[Member]:
@@ -214,7 +219,8 @@ class Finish:
         """
         assert self._deadline_ns is not None
         now_ns = self._ctx.now_ns
-        travel_ns = STRAGGLER_ROUND_TRIPS * max((m.link.round_trip_ns for m in self._roster.present()), default=0)
+        round_trip_ns = max((m.link.round_trip_ns for m in self._roster.present()), default=0)
+        travel_ns = STRAGGLER_ROUND_TRIPS * min(round_trip_ns, self._config.lease_interval_ns)
         wait_ns = max(now_ns - self._began_ns, self._config.lease_interval_ns, self._worth_ns(), travel_ns)
         self._latest_ns = min(self._latest_ns, now_ns + wait_ns)
         self._slots.final_deadline_ns = self._deadline_ns = min(self._deadline_ns, self._latest_ns)

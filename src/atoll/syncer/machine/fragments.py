@@ -11,6 +11,7 @@ from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.contributions import NormHistory
 from atoll.syncer.machine.events import Publish
 from atoll.syncer.machine.members import Member, Roster
+from atoll.tensors.bits import PLAIN
 
 
 def staged_name(fragment: int, version: Version) -> str:
@@ -34,6 +35,7 @@ class FragmentState:
     update_hash: str = ""
     update_bytes: int = 0
     coded_bytes: int = 0
+    bits: int = PLAIN
     exact: bool = False
     """Whether the update is in fp32 (R22)."""
     staged: tuple[StagedFile, ...] = ()
@@ -116,6 +118,7 @@ class CommittedFragments:
                 merged,
                 state.coded_bytes,
                 state.exact,
+                state.bits,
             ),
         )
 

@@ -227,7 +227,8 @@ class Merging:
         fragment.version = version
         fragment.slot = fragment.settled_slot = slot.number
         fragment.update_hash, fragment.update_bytes = slot.merge.update_hash, slot.merge.update_bytes
-        fragment.exact, fragment.staged, fragment.coded_bytes = slot.exact, slot.staged, slot.merge.coded_bytes
+        fragment.exact, fragment.staged = slot.exact, slot.staged
+        fragment.coded_bytes, fragment.bits = slot.merge.coded_bytes, slot.bits
         newest = fragment.newest_merged | {c.session: c.announce.seq for c in slot.inputs}
         fragment.newest_merged = {
             session: newest[session] for session in sorted(newest) if self._roster.by_session(session)

@@ -38,11 +38,11 @@ class RunProgress:
         left = 0 if self._config.tokens else self._config.slots - self._covered
         return min(self._ctx.traffic.stretch, left) if left else self._ctx.traffic.stretch
 
-    def reach(self, slot: int, step_ns: int) -> None:
+    def reach(self, slot: int, stretch: int, step_ns: int) -> None:
         """Measure the progress at a slot's quorum. step_ns: duration of one step of the run, times the stretch."""
         config, roster = self._config, self._roster
         if not config.tokens:
-            self.done = (self._covered + self.stretch) / config.slots
+            self.done = (self._covered + stretch) / config.slots
             return
         self._first_slot_ns = self._first_slot_ns or self._ctx.now_ns
         missing = any(m.founder and not m.reported_steps for m in roster.present())

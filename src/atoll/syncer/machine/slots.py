@@ -198,11 +198,12 @@ class SlotEngine:
         fragment, rates = self._config.fragment_of(number), self._rates()
         slot = Slot(number, fragment, first_ns=first_ns, quorum_ns=now_ns, needed=needed, rates=rates)
         slot.move("quorum")
-        slot.grace_ns, slot.stretch, slot.bits = self._grace_ns(), self.progress.stretch, self._ctx.traffic.bits
+        slot.grace_ns, slot.bits = self._grace_ns(), self._ctx.traffic.bits
+        slot.stretch = self.progress.stretch if needed else 1  # nobody trains the steps of a slot that a pause opens
         self.live[number] = slot
         self.reached = number
         self._first_clock_ns = None
-        self.progress.reach(number, self._step_ns())
+        self.progress.reach(number, slot.stretch, self._step_ns())
         if self.progress.done >= 1:
             self.last = number
         self._ctx.write(

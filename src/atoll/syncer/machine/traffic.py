@@ -59,7 +59,6 @@ class TrafficControl:
         self._fit = LinkFit.of(config, ctx.layout)
         self._stretch = Hysteresis(config.fragments)
         self._fewer_bits = Hysteresis(config.fragments)
-        self._stretch_max = max(1, min(config.stretch_max, config.slots // (RUN_ROUNDS_MIN * config.fragments)))
 
     def review(self, slot: int, step_ns: float) -> None:
         """Decide the traffic from `slot` on. step_ns: the duration of one step of the run."""
@@ -68,17 +67,23 @@ class TrafficControl:
         stretch, stretch_cause = self._next_stretch(ready, round_ns)
         bits, bits_cause = self._next_bits(ready, stretch * round_ns)
         if (stretch, bits) != (before.stretch, before.bits):
-            reason = stretch_cause if stretch > before.stretch else bits_cause if bits < before.bits else ""
-            self._ctx.traffic = TrafficLine(self._ctx.now_ns, slot, bits, stretch, reason or "the links have room")
+            reasons = bits_cause if bits < self._config.update_bits[0] else "", stretch_cause if stretch > 1 else ""
+            self._ctx.traffic = TrafficLine(self._ctx.now_ns, slot, bits, stretch, *reasons)
             self._ctx.write(self._ctx.traffic)
 
     def _next_stretch(self, ready: list[Member], round_ns: float) -> tuple[int, str]:
-        if self._stretch_max == 1:
+        if self._config.stretch_max == 1:
             return 1, ""
         member = self._decisive(ready, lambda link: self._fit.shortest_round(link)[0])
         shortest_ns, limit = self._fit.shortest_round(member.link)
-        needed, ample = (min(max(1, ceil(spare * shortest_ns / round_ns)), self._stretch_max) for spare in (1, SPARE))
+        most = max(1, int(min(self._config.stretch_max, self._run_rounds(ready, round_ns) / RUN_ROUNDS_MIN)))
+        needed, ample = (min(max(1, ceil(spare * shortest_ns / round_ns)), most) for spare in (1, SPARE))
         return self._stretch.next(self._ctx.traffic.stretch, needed, ample), _cause(member, limit)
+
+    def _run_rounds(self, ready: list[Member], round_ns: float) -> float:
+        """Return the length of the run in rounds of the usual interval."""
+        config, round_tokens = self._config, round_ns * sum(map(self._roster.throughput, ready))
+        return config.tokens / max(1.0, round_tokens) if config.tokens else config.steps / config.interval
 
     def _next_bits(self, ready: list[Member], round_ns: float) -> tuple[int, str]:
         main, weakest = self._decisive(ready, _download_s), max(ready, key=lambda m: _download_s(m.link))
@@ -100,7 +105,7 @@ class TrafficControl:
 
 
 def _download_s(link: LinkSpeed) -> float:
-    return 1 / link.down_bytes_per_s if link.down_bytes_per_s else 0.0
+    return link.down_ppm / link.down_bytes_per_s if link.down_bytes_per_s else 0.0
 
 
 def _cause(member: Member, limit: str) -> str:

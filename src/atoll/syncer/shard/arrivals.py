@@ -235,7 +235,11 @@ class Arrival:
         if not self.coded_bytes:
             return self.payload, tuple(await asyncio.gather(*(self._checks[i] for i in range(len(self.grid)))))
         self._decoding = self._decoding or pool.begin(partial(self._decode, self.payload))
-        return await self._decoding
+        try:
+            return await self._decoding
+        except (OSError, MemoryError):
+            self._decoding = None
+            raise
 
     def _forget(self, damaged: Sequence[int]) -> None:
         """Count these ranges as missing, or all of a code."""

@@ -272,7 +272,7 @@ class BulkService:
         await self._wait_for_turn()
         request = REQUEST.read(data)
         if request.upload is not None:
-            return self._answer(upload=await self._upload(session, request.upload))
+            return await self._upload(session, request.upload)
         if request.download is not None:
             return await self._download(session, request.download)
         return self._answer()
@@ -291,16 +291,20 @@ class BulkService:
 
     # ------------------------------------------------------------ uploads
 
-    async def _upload(self, session: SessionId, piece: UploadPiece) -> UploadState:
+    async def _upload(self, session: SessionId, piece: UploadPiece) -> bytes:
         key = ContributionId(session, piece.fragment, piece.seq)
-        arrival = await self._expected(key, piece.admission)
+        arrival, stored_ns = await self._expected(key, piece.admission), 0
         if arrival is not None and not arrival.complete:
             await self._store(arrival, piece)
+            stored_ns = time.monotonic_ns()
             inspected = await arrival.check(self._pool)
             if inspected is not None and self._incoming.get(key) is arrival:
                 self._on_complete(arrival, inspected)
-                return UploadState(complete=True)
-        # Meanwhile the contribution may have been discarded, or held and admitted again.
+                return self._answer(stored_ns, upload=UploadState(complete=True))
+        return self._answer(stored_ns, upload=self._state_of(key, piece))
+
+    def _state_of(self, key: ContributionId, piece: UploadPiece) -> UploadState:
+        """Look the contribution up anew: meanwhile it may have been discarded, or held and admitted again."""
         arrival = self._incoming.get(key)
         if arrival is None:
             return HELD if key in self._held else UNWANTED
