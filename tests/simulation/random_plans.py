@@ -16,6 +16,8 @@ HEAL_AT = 0.6
 """Share of the run's expected time after which nothing breaks any more by the clock."""
 CHANGING_LINKS = 0.3
 """Share of the plans whose links slow down and recover, in runs that are long enough to adapt their interval."""
+CHANGING_LINKS_FROM = 1_000_000
+"""From this seed on, all plans are of that kind."""
 LIMIT_FACTOR = 12
 ANYWHERE = tuple(kind for kind in FAULTS if kind not in ("shard dies", "syncer dies", "files lost", "set"))
 """Faults that can happen in every run."""
@@ -48,13 +50,14 @@ CALM = 0.2
 def draw(seed: int) -> Plan:
     """Everything, from the seed."""
     chance = random.Random(seed)
-    if random.Random(f"outage/{seed}").random() < OUTAGE:  # its own chance: other seeds stay what they were
+    changing = seed >= CHANGING_LINKS_FROM
+    if random.Random(f"outage/{seed}").random() < OUTAGE and not changing:  # its own chance keeps other seeds the same
         return _outage(chance, seed)
-    if chance.random() < THIN:
+    if chance.random() < THIN and not changing:
         return _thin(chance, seed)
     settings = _settings(chance)
     links = random.Random(f"links/{seed}")
-    changing = links.random() < CHANGING_LINKS
+    changing |= links.random() < CHANGING_LINKS
     if changing:
         settings |= {"mode": "decoupled", "apply": "rebase", "stretch_max": 16, "bits": links.choice((0, 0, 0, 2))}
         settings |= {"stale_max": links.choice((1, 6, 6)), "steps": links.randint(16, 32) * settings["interval"]}
