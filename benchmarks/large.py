@@ -45,8 +45,8 @@ def sum_of_r27(memory_bytes: int) -> int:
     return memory_bytes + ranges + LEARNERS * IN_FLIGHT_BYTES + BASE_BYTES
 
 
-def measure(layout: Any, memory_bytes: int, slots: int, folder: Path, *, limited: bool) -> dict[str, float]:
-    words = ["--min-ready", str(LEARNERS), "--quorum", str(LEARNERS), "--steps", str(10**6)]
+def measure(layout: Any, memory_bytes: int, slots: int, folder: Path, bits: str, *, limited: bool) -> dict[str, float]:
+    words = ["--min-ready", str(LEARNERS), "--quorum", str(LEARNERS), "--steps", str(10**6), "--bits", bits]
     words += ["--fragments", str(FRAGMENTS), "--interval", str(FRAGMENTS), "--memory", str(memory_bytes)]
     expected = sum_of_r27(memory_bytes)
     with tempfile.TemporaryDirectory(dir=folder) as name:
@@ -73,6 +73,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--values", type=int, default=10**9)
     parser.add_argument("--memory", default="2G")
+    parser.add_argument("--bits", default="16", help="of the updates that the syncer makes; players always use bf16")
     parser.add_argument("--slots", type=int, default=48)
     parser.add_argument("--dir", type=Path, default=Path("runs"))
     parser.add_argument("--only", choices=["asked", "least"])
@@ -86,7 +87,7 @@ def main() -> None:
         if args.only not in (None, name):
             continue
         found[name] = {"memory_gib": round(memory_bytes / 2**30, 2)}
-        found[name] |= measure(layout, memory_bytes, args.slots, args.dir, limited=not args.unlimited)
+        found[name] |= measure(layout, memory_bytes, args.slots, args.dir, args.bits, limited=not args.unlimited)
         print(name, found[name], flush=True)
     write("large", {**circumstances(), "values": layout.size, "slots": args.slots, **found})
 

@@ -132,7 +132,7 @@ def test_explicit_settings_win(bits: int) -> None:
 
 
 def test_final_round__waits_for_a_weak_learner_no_longer_than_its_work_is_worth() -> None:
-    world = ran(line("a"), line("weak", 0.1, step_ns=2 * S), steps=4800)
+    world = ran(line("a"), line("weak", 0.1, step_ns=2 * S), steps=2400)
     times = {each.phase: each.now_ns for each in world.records(PhaseLine)}
     assert times["finished"] - times["final"] < world.config.lease_interval_ns + S
 

@@ -124,6 +124,7 @@ class Downloads:
         self._partials: dict[int, _Partial] = {}
         """Remains of broken downloads, by fragment."""
         self._bases: dict[int, _Base | None] = {}
+        """By fragment, from its first download on. None: no copy is kept."""
         self._may_quantize = config.update_bits != (PLAIN,)
         self._attempts = itertools.count(1)
 
@@ -137,7 +138,7 @@ class Downloads:
         requested: is called, perhaps repeatedly, once all pieces are requested.
         """
         cuts = (self._exact_grids if action.exact else self._grids)[action.fragment].cuts
-        share, action = cuts[-1] / action.size_bytes, replace(action, size_bytes=cuts[-1])
+        share, action = cuts[-1] / max(1, action.size_bytes), replace(action, size_bytes=cuts[-1])
         progress, target = self._resume(action), self._staging(action, action.staging)
         base = await self._base_of(action)
         incoming = self._incoming(action, progress, base, requested)

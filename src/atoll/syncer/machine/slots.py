@@ -223,7 +223,6 @@ class SlotEngine:
             sync=number == self.last,  # learners stop training, so the next syncer must end with this slot too
         )
         step_ns = self._roster.kth_step_ns(self.quorum_size())
-
         if self._review_after < number < self.last and step_ns is not None:
             self._traffic.review(number + 1, step_ns)
 

@@ -12,7 +12,7 @@ import contextlib
 import time
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -234,6 +234,11 @@ class BulkService:
                     while (data := await context.read()) is not grpc.aio.EOF and session in self.sessions:
                         await context.write(await self._handle(session, data))
                         del data  # or every idle stream would keep its last piece
+
+    def end_streams(self) -> None:
+        """End all streams. gRPC prints a traceback for each handler that is still waiting when the process exits."""
+        for call in chain.from_iterable(self._streams.values()):
+            call.end(grpc.StatusCode.UNAVAILABLE, "the syncer is exiting")
 
     async def _admit(self, opening: OpenTransfer, context: Any) -> SessionId:
         session = opening.session

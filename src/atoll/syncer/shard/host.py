@@ -134,7 +134,8 @@ class ShardHost:
         """Do nothing: there is no other process to notify that the run is over."""
 
     def leave(self) -> None:
-        """Do nothing: there is no other process to notify."""
+        """End the transfers, because the process exits."""
+        self._bulk.end_streams()
 
     async def export(self) -> str | None:
         """Write model/ and return its path, or None if nothing is committed."""
