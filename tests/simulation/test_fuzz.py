@@ -33,3 +33,7 @@ def test_ten_runs_of_a_seed_give_equal_traces() -> None:
 
     first = trace()
     assert all(trace() == first for _ in range(9))
+
+
+def test_new_session__while_lost_files_are_recovered_after_the_last_slot__learns_that_the_run_ends() -> None:
+    run_plan(draw(1_000_774))

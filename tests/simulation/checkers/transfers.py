@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -145,8 +144,8 @@ class Transfers:
             return
         if world.was_disturbed(agent.name):
             return
-        sizes = Counter(world.fragment_bytes)
-        transfer_ns = max(sizes) / spec.up_bytes_per_s * 1e9  # the next one does not wait for an answer
+        size_bytes = world.wire_bytes(announce.fragment, announce.bits)
+        transfer_ns = size_bytes / spec.up_bytes_per_s * 1e9  # the next one does not wait for an answer
         waiting = agent.core.uploads.left + 1
         left = waiting - int(spec.step_ns / transfer_ns)
         most = LEFT_MAX + TOLERATED + (LET_IN if world.syncer.memory_bytes is not None else 0)

@@ -278,7 +278,7 @@ class Finish:
         return True
 
     def send_phase(self, member: Member) -> None:
-        """Repeat the messages of the current phase to a learner that reconnects."""
+        """Repeat the messages of the current phase to a learner that connects."""
         # A run that was stopped while its files were lost drains only after a learner has uploaded the values.
         stopped = self.phase == "running" and self._slots.closed >= self._slots.last
         if stopped or self.phase in ("draining", "final", "finished"):

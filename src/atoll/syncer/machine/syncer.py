@@ -297,7 +297,6 @@ class Syncer:
             self._ctx.act(CloseStream(member.stream))
         self.roster.attach(member, event.stream)
         self._welcome(member, resumed=True)
-        self.finish.send_phase(member)
 
     def _welcome(self, member: Member, *, resumed: bool) -> None:
         self._ctx.send(
@@ -320,6 +319,7 @@ class Syncer:
             self.fragments.send_all(member)
         else:
             self._seeding.resend_request(member)
+        self.finish.send_phase(member)
 
     def _end_session(self, member: Member, reason: Reason, message: Replaced | Refuse | None = None) -> None:
         """End a session and its incomplete contributions. Complete ones are still merged (R6, R14)."""
