@@ -92,7 +92,7 @@ def test_thin_links__take_fewer_bits_and_keep_the_interval() -> None:
     assert all(link.arrives > 0.95 and max(link.up, link.down) < 0.7 * link.has for link in plan.links)
 
 
-@pytest.mark.parametrize("change", ["run.quorum=2", "sites.a.link=40Mbit/s", "syncer.speed=30 MB/s"])
+@pytest.mark.parametrize("change", ["run.quorum=2", "sites.a.link=40Mbit/s", "syncer.speed=10 MB/s"])
 def test_the_command_for_the_syncer__is_one(change: str) -> None:
     described = sites(SMALL, change)
     chosen = setup(described)

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from atoll.common.units import format_quantity
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import MILLION, LinkSpeed
 from atoll.tensors.bits import PLAIN, wire_bytes
@@ -18,7 +17,7 @@ from atoll.tensors.layout import Layout, TensorSpec, make_layout
 LOAD = 0.7
 """Share of the time for which transfers may keep a link busy. The rest absorbs jitter and missed slots."""
 PLAIN_LOAD = 0.35
-"""The same without quantization. The finest grid costs no loss, but the delay of a long transfer does."""
+"""Load limit without quantization. It is lower because long transfers hurt quality, while 4-bit values do not."""
 ROUND_TRIPS = 2.5
 """Round trips between two captures of a fragment: one to learn of the merge, one to download it, and a margin."""
 BRIEF_NS = 10_000_000
@@ -99,5 +98,10 @@ def describe(link: LinkSpeed, limit: str) -> str:
     if limit == "round trip":
         return f"a round trip of {link.round_trip_ns / 1e6:,.0f} ms"
     if limit == "uplink":
-        return f"an uplink of {format_quantity(link.up_bytes_per_s, 'rate')}"
-    return f"a downlink of {format_quantity(link.down_bytes_per_s, 'rate')}"
+        return f"an uplink of {_mbit(link.up_bytes_per_s)}"
+    return f"a downlink of {_mbit(link.down_bytes_per_s)}"
+
+
+def _mbit(bytes_per_s: int) -> str:
+    mbit = 8e-6 * bytes_per_s
+    return f"{mbit:.2g} Mbit/s" if mbit < 10 else f"{mbit:,.0f} Mbit/s"

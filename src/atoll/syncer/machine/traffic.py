@@ -1,8 +1,8 @@
 """Fits the bits of updates, and the interval, to the learners' links (R36).
 
 The finest grid costs no loss, so it is used at once. Anything coarser waits for a round, in which the agents may find
-that more connections help. Traffic rises again when the links have had room for two rounds, and for twice as many after
-each time that this proved wrong.
+that more connections help. Traffic rises again after two rounds with spare bandwidth. This wait doubles whenever an
+increase is soon reverted.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ RUN_ROUNDS_MIN = 8
 
 
 class Hysteresis:
-    """Steadies a value of which more means less traffic. It rises when a need has lasted for a round."""
+    """Keeps a setting from oscillating. Higher values mean less traffic; it rises after a round of overload."""
 
     def __init__(self, round_slots: int) -> None:
         self._round_slots = round_slots
