@@ -10,6 +10,7 @@ import pytest
 from atoll.errors import JoinError
 from atoll.monitor.remote_model import NetworkReader
 from atoll.protocol.tls import CERT
+from atoll.storage.operator_requests import ask_to_stop
 from tests.end_to_end.test_access import join_error
 from tests.end_to_end.test_reconnect import FAST, counts_add_up
 from tests.tls import paths_of
@@ -38,7 +39,7 @@ def answers_in_the_clear(port: int) -> bool:
 )
 def test_run__with_tls__is_encrypted_everywhere(start, tmp_path, monkeypatch, shards: int) -> None:
     environ, run = paths_of("run"), tmp_path / "run"
-    syncer = start("syncer", environ, settings={**SETTINGS, "shards": shards})
+    syncer = start("syncer", environ, settings={**SETTINGS, "shards": shards, "steps": 10**6})
     where = syncer.expect("listening")
     address = f"127.0.0.1:{where['port']}"
     far = [start("shard", environ, syncer=address, run_dir=str(run)) for _ in range(shards if shards > 1 else 0)]
@@ -50,7 +51,9 @@ def test_run__with_tls__is_encrypted_everywhere(start, tmp_path, monkeypatch, sh
     b = start("learner", cert, address=address, name="b")
     monkeypatch.setenv(CERT, environ[CERT])
     a.expect("step", lambda line: line["n"] > 8)
+    b.expect("step", lambda line: line["n"] > 8)
     assert NetworkReader(address).read()[0].tensors
+    ask_to_stop(run)  # a run of a fixed length could end during the read
     assert a.expect("done")["hash"] == b.expect("done")["hash"]
     assert [each.wait() for each in (a, b, syncer, *far)] == [0] * (3 + len(far))
     counts_add_up(run)

@@ -145,7 +145,7 @@ def test_status__of_a_run_that_is_over_has_its_mean_speed_and_each_learners_last
 
 def test_finding__a_learner_unmerged_for_long_with_its_reason() -> None:
     thin = LearnerSpec(name="thin", up_bytes_per_s=20_000)
-    made = world([*equal(2), thin], fragment_values=10_000, overlap=1, steps=400)
+    made = world([*equal(2), thin], fragment_values=10_000, overlap=1, steps=400, bits=16, stale_max=1)
     view, kinds = RunView(), set()
     texts = []
     for line in tape_of(made):
@@ -186,7 +186,7 @@ def test_finding__work_that_is_on_its_way_is_no_waste(who: str, fragments: int) 
 def test_finding__waste() -> None:
     thin = [LearnerSpec(name=name, up_bytes_per_s=20_000) for name in ("a", "b")]
     view, texts = RunView(), []
-    for line in tape_of(world([*equal(1), *thin], fragment_values=10_000, overlap=1, steps=400)):
+    for line in tape_of(world([*equal(1), *thin], fragment_values=10_000, overlap=1, steps=400, bits=16, stale_max=1)):
         view.feed(line)
         texts += [finding.text for finding in findings(view) if finding.kind == "yield"]
     assert any(re.match(r"only \d+% of what was computed in the last \d+ slots was merged; ", text) for text in texts)
