@@ -144,7 +144,7 @@ def test_status__of_a_run_that_is_over_has_its_mean_speed_and_each_learners_last
 
 
 def test_finding__a_learner_unmerged_for_long_with_its_reason() -> None:
-    thin = LearnerSpec(name="thin", up_bytes_per_s=20_000)
+    thin = LearnerSpec(name="thin", up_bytes_per_s=5_000)
     made = world([*equal(2), thin], fragment_values=10_000, overlap=1, steps=400, bits=16, stale_max=1)
     view, kinds = RunView(), set()
     texts = []
