@@ -46,7 +46,7 @@ audit: install
 mutants: install
 	$(BIN)/python tools/mutants.py
 
-# For a GPU machine without network: docs/PERFORMANCE.md, "On a GPU".
+# For a GPU machine without network: docs/reference/performance.md, "On a GPU".
 gpu-wheels: install
 	$(BIN)/python tools/gpu_wheels.py
 

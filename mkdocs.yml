@@ -6,37 +6,37 @@ hooks: [tools/site_files.py]
 nav:
   - Start: README.md
   - Adopt:
-      - Your training loop: JOIN.md
-      - Trainer, PEFT, Accelerate, Lightning: HUGGINGFACE.md
-      - Several GPUs per learner: RANKS.md
-      - API: API.md
+      - Your training loop: guide/training-loop.md
+      - Trainer, PEFT, Accelerate, Lightning: guide/hugging-face.md
+      - Several GPUs per learner: guide/multi-gpu.md
+      - API: reference/api.md
   - Run:
-      - One machine or many: CLUSTERS.md
-      - Across the internet: NETWORKS.md
-      - Failures: FAILURES.md
-      - Ends and exit statuses: ENDS.md
-      - Security: SECURITY.md
-  - Watch: WATCH.md
+      - One machine or many: guide/clusters.md
+      - Across the internet: guide/networks.md
+      - Failures: guide/failures.md
+      - Ends and exit statuses: reference/shutdown.md
+      - Security: guide/security.md
+  - Watch: guide/monitoring.md
   - Choose settings:
-      - Settings: CHOOSING.md
-      - What to expect: EXPECT.md
-      - Plan speed and cost: PLANNING.md
-      - Model quality: QUALITY.md
-      - Performance: PERFORMANCE.md
+      - Settings: guide/configuration.md
+      - What to expect: guide/scaling.md
+      - Plan speed and cost: guide/planning.md
+      - Model quality: reference/quality.md
+      - Performance: reference/performance.md
       - Beside other systems: benchmarks/peers/README.md
-  - How it works: METHOD.md
+  - How it works: guide/how-it-works.md
   - Internals:
-      - Architecture: ARCHITECTURE.md
-      - Protocol: PROTOCOL.md
-      - Arithmetic: ARITHMETIC.md
-      - Messages: WIRE.md
-      - Tape: TAPE.md
-      - summary.json: SUMMARY.md
-      - Research simulators: RESEARCH.md
+      - Architecture: internals/architecture.md
+      - Protocol: internals/protocol.md
+      - Arithmetic: internals/numerics.md
+      - Messages: internals/wire-format.md
+      - Tape: internals/tape.md
+      - summary.json: reference/summary-json.md
+      - Research simulators: internals/paper.md
   - Contribute:
-      - Change and test: CONTRIBUTING.md
-      - Simulation: SIMULATION.md
-      - Publish a version: RELEASING.md
+      - Change and test: internals/contributing.md
+      - Simulation: internals/simulation.md
+      - Publish a version: internals/releasing.md
 theme:
   name: material
   font: false

@@ -1,6 +1,6 @@
 """What is an extra machine worth? Trains small models on unequal fleets, with real state machines in virtual time.
 
-    python benchmarks/speedup.py                                   the table, and docs/speedup.png
+    python benchmarks/speedup.py                                   the table, and docs/images/speedup.png
     python benchmarks/speedup.py --recipes gpt --fleets 16 --seeds 1
     python benchmarks/speedup.py --recipes gpt --fleets 4 --settings bits=1
 
@@ -307,7 +307,7 @@ def main(options: Options) -> None:
     finally:
         pool.shutdown(cancel_futures=True)
     is_default = replace(options, again=False, jobs=Options.jobs) == Options()
-    picture = (ROOT / "docs" if is_default else OUT) / "speedup.png"
+    picture = (ROOT / "docs/images" if is_default else OUT) / "speedup.png"
     draw(studies, picture)
     print(f"Loss over time: {picture.relative_to(ROOT)}")
 

@@ -1,1 +1,1 @@
-"""Experiments behind docs/QUALITY.md and docs/RESEARCH.md: `python -m research goodput`."""
+"""Experiments behind docs/reference/quality.md and docs/internals/paper.md: `python -m research goodput`."""

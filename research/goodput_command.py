@@ -31,7 +31,7 @@ class Goodput:
     """Simulate failures, and say which share of the paid chip time trains.
 
     The rules of slots are the core's own. Every figure stands with its 95% interval. How it works, what was assumed and
-    how it compares with the published figures: docs/RESEARCH.md.
+    how it compares with the published figures: docs/internals/paper.md.
     """
 
     chips: str = "1.2M"
@@ -279,7 +279,7 @@ def _tables(found: dict[str, Any]) -> Iterator[str]:
         f"95% intervals: at most ±{max(cell.ours.within for cell in cells):.1f}. Within tolerance of the "
         f"{right['cells']} cells that were not fitted:\n{right['simulated']} simulated, {right['formula']} by the "
         f"formula 1 / (1 + 24 s x chips per learner / MTBI),\n{right['interpolated']} by interpolation between the "
-        "fitted rows. So this table proves little; docs/RESEARCH.md says what does."
+        "fitted rows. So this table proves little; docs/internals/paper.md says what does."
     )
     yield table(_unequal_rows(found["unequal"]))
     yield table(_scavenging_rows(found["scavenging"]))

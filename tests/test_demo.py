@@ -54,5 +54,5 @@ def test_adopting__takes_as_many_lines_as_is_said() -> None:
         text = page.read_text()
         numbers = [int(found) for found in re.findall(r"  # (\d)\b", text)]
         assert numbers == [1, 2, 3, 4], page
-    for page in [ROOT / "README.md", ROOT / "examples" / "minimal.py", *(ROOT / "docs").glob("[!L]*.md")]:
+    for page in [ROOT / "README.md", ROOT / "examples" / "minimal.py", *(ROOT / "docs").glob("*/*.md")]:
         assert {found.lower() for found in SAID.findall(page.read_text())} <= {"four"}, page

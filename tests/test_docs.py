@@ -16,7 +16,7 @@ from atoll.cli.arguments import parse
 from atoll.cli.main import COMMANDS
 
 ROOT = Path(__file__).parent.parent
-PROTOCOL = (ROOT / "docs" / "PROTOCOL.md").read_text()
+PROTOCOL = (ROOT / "docs/internals/protocol.md").read_text()
 ROWS = [line for line in PROTOCOL.splitlines() if re.match(r"\| R\d+ ", line)]
 HAZARDS = [line for line in PROTOCOL.splitlines() if re.match(r"\| H\d+ ", line)]
 
@@ -91,10 +91,10 @@ def test_no_placeholder_is_left_in_what_people_read() -> None:
     assert words - {"ATOLL_ADDRESS", "ATOLL_JOIN", "ATOLL_NAME"} - known == set()
 
 
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("[!L]*.md"))]
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*/*.md"))]
 MEANINGS = {
-    "QUALITY.md": {"RDA": "radial-directional averaging"},
-    "ARCHITECTURE.md": {"anchor": "as it last received it", "quorum": "enough learners", "fragments": "cut into"},
+    "reference/quality.md": {"RDA": "radial-directional averaging"},
+    "internals/architecture.md": {"anchor": "as it last received it", "quorum": "enough learners", "fragments": "cut into"},
 }  # fmt: skip
 NOT_UNDERSTOOD = (
     "Only the first one comes before that is earned",
@@ -118,7 +118,7 @@ def test_architecture__names_only_files_that_exist() -> None:
     files = [
         path.as_posix() for folder in ("src", "tests", "research", "tools") for path in (ROOT / folder).rglob("*.py")
     ]
-    named = set(re.findall(r"[\w/]+\.py\b", (ROOT / "docs" / "ARCHITECTURE.md").read_text()))
+    named = set(re.findall(r"[\w/]+\.py\b", (ROOT / "docs/internals/architecture.md").read_text()))
     assert len(named) > 40
     assert {name for name in named if not any(file.endswith(f"/{name}") for file in files)} == set()
 

@@ -58,14 +58,14 @@ def test_pages__show_the_stored_results() -> None:
     options = speedup.Options()
     results = speedup.Results(options, pool=None)  # nothing may be left to train
     tables = {name: list(speedup.Study(name, options, results).table()) for name in options.recipes}
-    page, readme = (ROOT / "docs" / "QUALITY.md").read_text(), (ROOT / "README.md").read_text()
+    page, readme = (ROOT / "docs/reference/quality.md").read_text(), (ROOT / "README.md").read_text()
     assert [line for table in tables.values() for line in table if line not in page] == []
     rows = ["|".join(line.split("|")[:3]) for line in tables["gpt"][1:]]
     assert [row for row in rows if row not in readme] == []
 
 
 def test_page__the_published_table_is_that_of_its_command() -> None:
-    assert "\n".join(published.table()) in (ROOT / "docs" / "EXPECT.md").read_text()
+    assert "\n".join(published.table()) in (ROOT / "docs/guide/scaling.md").read_text()
 
 
 def test_break_even__is_where_more_tokens_make_up_for_the_gap() -> None:

@@ -1,4 +1,4 @@
-"""Write the pictures of the state machines into docs/PROTOCOL.md, from the transition tables."""
+"""Write the pictures of the state machines into docs/internals/protocol.md, from the transition tables."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from atoll.syncer.machine.finish import PHASE
 from atoll.syncer.machine.members import MEMBER
 from atoll.syncer.machine.slot import SLOT
 
-PAGE = Path(__file__).parent.parent / "docs" / "PROTOCOL.md"
+PAGE = Path(__file__).parent.parent / "docs/internals/protocol.md"
 BEGIN, END = "<!-- pictures -->", "<!-- /pictures -->"
 TABLES = (PHASE, MEMBER, SLOT, CONTRIBUTION, LEARNER)
 

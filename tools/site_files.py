@@ -9,7 +9,7 @@ from typing import Any
 from mkdocs.structure.files import File, Files
 
 ROOT = Path(__file__).parent.parent
-LINK = re.compile(r"\]\((?:\.\./)?((?:benchmarks|examples|src|tests)/[^)]+)\)")
+LINK = re.compile(r"\]\((?:\.\./)*((?:benchmarks|examples|src|tests)/[^)]+)\)")
 
 
 def on_files(files: Files, config: Any) -> None:
@@ -23,4 +23,5 @@ def on_files(files: Files, config: Any) -> None:
 
 def on_page_markdown(markdown: str, **_: Any) -> str:
     """Correct links: in the site, all pages and files are below one folder."""
-    return re.sub(r"\]\((?:(\.\./\.\./)docs/|\.\./(?!\.\./)|docs/)", lambda found: f"]({found[1] or ''}", markdown)
+    markdown = re.sub(r"\]\(\.\./\.\./(?!docs/)", "](../", markdown)
+    return re.sub(r"(\]\((?:\.\./)*)docs/", r"\1", markdown)

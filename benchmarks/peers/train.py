@@ -81,7 +81,7 @@ def save(state: dict[str, Any], path: Path) -> None:
 
 
 def train_with_atoll(args: argparse.Namespace, model: nn.Module, data: Any) -> None:
-    """Train as docs/JOIN.md describes. The syncer writes the model."""
+    """Train as docs/guide/training-loop.md describes. The syncer writes the model."""
     import atoll
 
     optimizer = make_optimizer(model, lr=LOCAL_RATE, weight_decay=WEIGHT_DECAY)

@@ -46,4 +46,4 @@ trainer = Trainer(
     train_dataset=[{"input_ids": row, "labels": row} for row in rows],
     callbacks=[AtollCallback()],
 )
-trainer.train()  # until the run is over; docs/HUGGINGFACE.md says how to use the model, or the adapters
+trainer.train()  # until the run is over; docs/guide/hugging-face.md says how to use the model, or the adapters

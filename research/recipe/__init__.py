@@ -1,1 +1,1 @@
-"""The model, data and optimizers of the trials behind docs/QUALITY.md."""
+"""The model, data and optimizers of the trials behind docs/reference/quality.md."""

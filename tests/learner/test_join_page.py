@@ -1,4 +1,4 @@
-"""The snippets of docs/JOIN.md run as they stand there."""
+"""The snippets of docs/guide/training-loop.md run as they stand there."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from atoll.learner.permutation import rows_at
 from tests.end_to_end.conftest import ROOT, Start, start  # noqa: F401  (a fixture)
 from tests.learner.test_shared_rows import Reader
 
-SNIPPETS = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "JOIN.md").read_text(), flags=re.DOTALL)
+SNIPPETS = re.findall(r"```python\n(.*?)```", (ROOT / "docs/guide/training-loop.md").read_text(), flags=re.DOTALL)
 
 
 def snippet(words: str) -> str:

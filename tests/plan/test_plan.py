@@ -271,7 +271,7 @@ def test_command__json(capsys: Said) -> None:
 def test_the_page_has_every_key() -> None:
     from atoll.plan.sites import documented
 
-    page = (Path(__file__).parent.parent.parent / "docs" / "PLANNING.md").read_text()
+    page = (Path(__file__).parent.parent.parent / "docs/guide/planning.md").read_text()
     assert [row for row in documented() if row not in page] == []
     assert len(list(documented())) == sum(map(len, TABLES.values()))
 

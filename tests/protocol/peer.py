@@ -1,4 +1,4 @@
-"""A learner by docs/WIRE.md alone, without Atoll: `python peer.py HOST PORT` joins a run of one fragment in fp32, hands
+"""A learner by docs/internals/wire-format.md alone, without Atoll: `python peer.py HOST PORT` joins a run of one fragment in fp32, hands
 in its work until something of it is merged, and leaves."""
 
 import hashlib

@@ -1,4 +1,4 @@
-"""docs/WIRE.md is enough: a peer that knows nothing else takes part in a real run."""
+"""docs/internals/wire-format.md is enough: a peer that knows nothing else takes part in a real run."""
 
 from __future__ import annotations
 

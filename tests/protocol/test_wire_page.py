@@ -1,4 +1,4 @@
-"""docs/WIRE.md shows the messages as their classes describe them. Arrays must name their fields."""
+"""docs/internals/wire-format.md shows the messages as their classes describe them. Arrays must name their fields."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from atoll.protocol.messages import PROTOCOL_VERSION
 from tests.protocol.samples import EXAMPLES
 
-PAGE = (Path(__file__).parent.parent.parent / "docs" / "WIRE.md").read_text("utf-8")
+PAGE = (Path(__file__).parent.parent.parent / "docs/internals/wire-format.md").read_text("utf-8")
 
 
 def arrays_in(hint: Any) -> set[type]:

@@ -15,7 +15,7 @@ from research.__main__ import main
 from research.bandwidth_table import cells
 
 Said = pytest.CaptureFixture[str]
-DOCS = Path(__file__).parent.parent.parent / "docs"
+DOCS = Path(__file__).parent.parent.parent / "docs/images"
 ONE_LAYER = Network(parameters=1e9, layers=1, step_s=1.0)
 
 

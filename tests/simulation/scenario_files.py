@@ -2,7 +2,7 @@
 
     plan = load("outage.toml"); plan = named("half-speed"); text = dumps(plan); loads(text, plan.name) == plan
 
-docs/SIMULATION.md has every key. The files that come with Atoll are in `tests/simulation/scenarios/`.
+docs/internals/simulation.md has every key. The files that come with Atoll are in `tests/simulation/scenarios/`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The example of docs/SIMULATION.md runs, and `keys` names everything that a scenario file may have."""
+"""The example of docs/internals/simulation.md runs, and `keys` names everything that a scenario file may have."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.simulation.scenario_files import SETTINGS, loads
 from tests.simulation.scenario_keys import FAULT, LEARNER, SITE, TOP
 from tests.simulation.search import watched
 
-PAGE = (Path(__file__).parent.parent.parent / "docs" / "SIMULATION.md").read_text()
+PAGE = (Path(__file__).parent.parent.parent / "docs/internals/simulation.md").read_text()
 
 
 def test_keys__has_every_key_and_fault(capsys: pytest.CaptureFixture[str]) -> None:

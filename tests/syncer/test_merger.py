@@ -78,7 +78,7 @@ class Bench:
 
 
 def by_torch(layout: Layout, settings: RunConfig, theta, momentum, sent: list[Sent]):
-    """The same with the functions that docs/ARITHMETIC.md describes."""
+    """The same with the functions that docs/internals/numerics.md describes."""
     [fragment] = layout.fragments
     cut = fragment.parameters.size
     flats = [decode_fragment(each.payload.tobytes(), fragment, settings.payload) for each in sent]

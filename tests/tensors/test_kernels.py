@@ -1,4 +1,4 @@
-"""The compiled passes, numpy and plain torch give the same bits (docs/ARITHMETIC.md)."""
+"""The compiled passes, numpy and plain torch give the same bits (docs/internals/numerics.md)."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from tests.waiting import wait_for
 from tests.wan.links import Machine
 
-PAGE = Path(__file__).parents[2] / "docs/NETWORKS.md"
+PAGE = Path(__file__).parents[2] / "docs/guide/networks.md"
 PASSWORD = "open-sesame"
 
 

@@ -32,7 +32,7 @@ TRAFFIC_SHARE_MAX = 0.2
 class Options:
     """Recommend settings for training on your sites, and predict speed, time, cost, traffic and memory.
 
-    A small file describes the sites; docs/PLANNING.md lists its keys. Included examples: two-gpus, three-labs,
+    A small file describes the sites; docs/guide/planning.md lists its keys. Included examples: two-gpus, three-labs,
     spot-regions, million-chips. Exit status 1 means that the plan cannot finish; a message has the reason.
     """
 
@@ -105,7 +105,7 @@ def _sections(
     yield f"{head}{size} parameters, {tokens} tokens, {counts}"
     if any(group.chips > 1 for group in plan.setup.groups):
         yield (
-            "Each learner here is a job of several chips, started with torchrun (docs/RANKS.md).\n"
+            "Each learner here is a job of several chips, started with torchrun (docs/guide/multi-gpu.md).\n"
             "So far, Atoll has been tested with learners of up to 4 processes."
         )
     if before is not None:
@@ -161,7 +161,7 @@ def _commands(sites: Sites, setup: Setup) -> str:
         each = "" if group.learners == 1 else f", {group.learners} times"
         start = "python" if group.chips == 1 else f"torchrun --nproc-per-node {min(group.chips, BOX_CHIPS):.0f}"
         lines.append(f"  ATOLL_JOIN=TICKET {start} train.py   # at {group.site.name}{each}")
-    lines.append("  The first command prints the ticket. train.py is your script with atoll.join (docs/JOIN.md).")
+    lines.append("  The first command prints the ticket. train.py is your script with atoll.join (docs/guide/training-loop.md).")
     return "\n".join(lines)
 
 
@@ -235,5 +235,5 @@ def _notices(plan: Prediction) -> Iterator[str]:
         )
     yield (
         "Times and costs are for equal tokens. A decoupled run needs slightly more tokens for the same loss; "
-        "see docs/EXPECT.md."
+        "see docs/guide/scaling.md."
     )

@@ -199,7 +199,7 @@ def access_of(options: RunOptions, run: Path, host: str, port: int) -> tuple[Cre
     if not credentials.tls and (forwarded or not is_loopback(host)):
         warn(
             "neither traffic nor the token is encrypted, because ATOLL_TOKEN is set without a certificate; unset it, "
-            f"or set {CERT} and {KEY} too (docs/JOIN.md)"
+            f"or set {CERT} and {KEY} too (docs/guide/training-loop.md)"
         )
     return credentials, address
 

@@ -121,7 +121,7 @@ def join(
         data_weight: With `shared=False`, this learner's weight relative to the others, such as `len(dataset)`. Pass it
             on all learners or on none.
         process_group: The ranks of this learner, as a process group or a mesh of one dimension. Default: all ranks of
-            `torch.distributed`. All of them call `join` and are one learner (docs/RANKS.md).
+            `torch.distributed`. All of them call `join` and are one learner (docs/guide/multi-gpu.md).
         timeout_s: Seconds to wait for the syncer and the parameters, not counting transfers in progress.
         options: Settings that few scripts need.
 

@@ -32,12 +32,12 @@ HEAD_START_S = 2.0
 PROXY_REPLY_BYTES_MAX = 16_384
 PROXY_REMEDIES = {
     401: "put the right user and password into https_proxy, as in http://USER:PASSWORD@HOST:PORT",
-    403: "the proxy might allow only port 443; put the syncer behind a web server (docs/NETWORKS.md)",
+    403: "the proxy might allow only port 443; put the syncer behind a web server (docs/guide/networks.md)",
 }
 PROXY_REMEDIES[407] = PROXY_REMEDIES[401]
 HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0"
 HTTP2_SETTINGS = b"\4"
-IS_IT_RUNNING = "check that the syncer is running and that its port is open or forwarded (docs/NETWORKS.md)"
+IS_IT_RUNNING = "check that the syncer is running and that its port is open or forwarded (docs/guide/networks.md)"
 
 
 class HopError(SyncerGoneError):
@@ -225,7 +225,7 @@ async def _upgrade(stream: TcpStream, url: str) -> WebStream:
     from websockets.asyncio.client import connect
     from websockets.exceptions import InvalidStatus, WebSocketException
 
-    remedy = "check that the syncer is running and that this URL leads to its WebSocket port (docs/NETWORKS.md)"
+    remedy = "check that the syncer is running and that this URL leads to its WebSocket port (docs/guide/networks.md)"
     cert_file = os.environ.get("SSL_CERT_FILE")
     trust = _web_trust(cert_file) if url.startswith("https") else None
     async with _hop("WebSocket", f"{url} did not open a connection", remedy):
@@ -240,7 +240,7 @@ async def _upgrade(stream: TcpStream, url: str) -> WebStream:
             raise HopError("TLS", f"the server at {url} does not speak HTTPS; check the URL's port") from None
         except InvalidStatus as error:
             if error.response.status_code in (200, 426):
-                remedy = "the web server must forward the Upgrade and Connection headers (docs/NETWORKS.md)"
+                remedy = "the web server must forward the Upgrade and Connection headers (docs/guide/networks.md)"
             raise HopError("WebSocket", f"{url} answers with HTTP {error.response.status_code}; {remedy}") from None
         except (WebSocketException, ValueError):
             raise HopError("WebSocket", f"{url} redirects or does not speak WebSocket; {remedy}") from None
@@ -268,7 +268,7 @@ async def _check_certificate(stream: Stream, tls: Tls) -> None:
                 raise ConnectionResetError from None
         except ssl.SSLCertVerificationError as error:
             problem = f"the server's certificate does not match the join ticket or {CERT} ({error.verify_message})"
-            remedy = "check whether another run uses this port, or a proxy inspects TLS (docs/NETWORKS.md)"
+            remedy = "check whether another run uses this port, or a proxy inspects TLS (docs/guide/networks.md)"
             raise HopError("TLS", f"{problem}; {remedy}", final=True) from None
         except ssl.SSLError:
             remedy = f"check the port, or set {CERT} and {KEY} for the syncer too"

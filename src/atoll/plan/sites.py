@@ -306,7 +306,7 @@ def _sites(tables: dict[str, Any], model: Model, name: str) -> Iterator[Site]:
 
 
 def documented() -> Iterator[str]:
-    """Yield a Markdown table row for each key, for docs/PLANNING.md."""
+    """Yield a Markdown table row for each key, for docs/guide/planning.md."""
     for table, keys in TABLES.items():
         title = "sites.NAME" if table == "sites" else table
         for key in keys:

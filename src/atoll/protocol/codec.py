@@ -1,7 +1,7 @@
 """Converts messages to bytes and back (msgpack).
 
 A dataclass is a map by field names, a NamedTuple an array. One write to a control stream carries an `Envelope`
-(docs/WIRE.md). Invalid input raises WireError and nothing else.
+(docs/internals/wire-format.md). Invalid input raises WireError and nothing else.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ A payload is coded range by range, by itself or as its difference to a base. The
 the decoder will compute, so both sides hold the same bits, and the sender knows what is left to send later.
 
 A range is the length of a zstd frame in 4 bytes, and the frame. That holds the scales (fp32), the tensors that are not
-quantized, and the symbols and overflow of `kernels.pack`. docs/ARITHMETIC.md, section 10, defines the numbers.
+quantized, and the symbols and overflow of `kernels.pack`. docs/internals/numerics.md, section 10, defines the numbers.
 """
 
 from __future__ import annotations

@@ -46,7 +46,7 @@ def load_tls(environ: Mapping[str, str] = os.environ, *, listens: bool = False) 
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=certificate.decode("ascii"))
     except (ssl.SSLError, ValueError) as error:
-        raise ConfigError(f"{CERT}={cert!r} has no certificate in PEM: {error}; docs/JOIN.md makes one") from error
+        raise ConfigError(f"{CERT}={cert!r} has no certificate in PEM: {error}; docs/guide/training-loop.md makes one") from error
     if not listens:
         return Tls(certificate)
     if not key:
@@ -56,7 +56,7 @@ def load_tls(environ: Mapping[str, str] = os.environ, *, listens: bool = False) 
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(cert, key, password=_no_password)
     except (ssl.SSLError, ValueError) as error:
         raise ConfigError(
-            f"{KEY}={key!r} is not the key of {CERT}={cert!r}: {error}; docs/JOIN.md makes both"
+            f"{KEY}={key!r} is not the key of {CERT}={cert!r}: {error}; docs/guide/training-loop.md makes both"
         ) from error
     return Tls(certificate, secret)
 

@@ -1,6 +1,6 @@
 /* Fused passes over the bytes of fragments. Compiled when the package is built (pyproject.toml), loaded by kernels.py.
 
-   Their arithmetic is docs/ARITHMETIC.md, to the last bit: every operation is one IEEE operation, in the order told
+   Their arithmetic is docs/internals/numerics.md, to the last bit: every operation is one IEEE operation, in the order told
    there. So no fast-math, and no contraction of a product and a sum into one operation. kernels_numpy.py does the same in
    numpy; tests compare both.
 

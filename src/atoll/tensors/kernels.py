@@ -1,6 +1,6 @@
 """Loads the compiled kernels, or falls back to numpy.
 
-Both give the same bits (docs/ARITHMETIC.md, R17). A payload is a numpy array over its bytes, whose dtype says what it
+Both give the same bits (docs/internals/numerics.md, R17). A payload is a numpy array over its bytes, whose dtype says what it
 is: uint16 holds bf16, float32 is fp32. No torch here: the syncer works without it.
 
 The library is an optional extension that is compiled when Atoll is installed. It is loaded with ctypes, which releases

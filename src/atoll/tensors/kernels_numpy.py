@@ -96,7 +96,7 @@ def directions(sent: Sequence[np.ndarray], coefficients: Sequence[float]) -> np.
 
 
 def outer(sent: Sequence[np.ndarray], coefficients: Sequence[float], scale: float, state: State) -> Stepped:
-    """Six fp32 operations, each rounded, in the order of docs/ARITHMETIC.md, section 7."""
+    """Six fp32 operations, each rounded, in the order of docs/internals/numerics.md, section 7."""
     lr, mu = np.float32(state.lr), np.float32(state.mu)
     zero = np.zeros(len(state.theta), dtype=np.float32)
     with np.errstate(over="ignore", invalid="ignore"):
@@ -116,7 +116,7 @@ def outer(sent: Sequence[np.ndarray], coefficients: Sequence[float], scale: floa
 
 
 def quantize(values: np.ndarray, base: np.ndarray | None, spacing: float) -> tuple[np.ndarray, np.ndarray]:
-    """Levels and scales of values - base (docs/ARITHMETIC.md, section 10)."""
+    """Levels and scales of values - base (docs/internals/numerics.md, section 10)."""
     with np.errstate(all="ignore"):
         x = widened(values) - (np.float32(0) if base is None else widened(base))
     blocks = [_quantize_block(x[start : start + BLOCK_VALUES], spacing) for start in range(0, len(x), BLOCK_VALUES)]

@@ -155,7 +155,7 @@ class Tape:
         return self._step_norm(key, norm)
 
     def _norm_history(self, record: SlotLine, merged: list[tuple[tuple[SessionId, int], float]]) -> None:
-        """R25 again: the history of all seen, more than half, one voice (docs/PROTOCOL.md)."""
+        """R25 again: the history of all seen, more than half, one voice (docs/internals/protocol.md)."""
         others = self._judged.pop(record.slot, [])
         seen = self._norms[record.fragment]
         candidates = [(key, norm, False) for key, norm in merged] + others

@@ -1,7 +1,7 @@
 """Weights of the contributions in a merge, and the size of its outer step (R17).
 
-The aim is that no machine makes the model worse. docs/QUALITY.md has the trials behind each choice, and
-docs/ARITHMETIC.md the order of the operations.
+The aim is that no machine makes the model worse. docs/reference/quality.md has the trials behind each choice, and
+docs/internals/numerics.md the order of the operations.
 """
 
 from __future__ import annotations

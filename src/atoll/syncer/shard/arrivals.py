@@ -92,7 +92,7 @@ def inspect_range(payload: np.ndarray, grid: Grid, index: int, kind: str) -> Ins
 
 
 def norm(sums: Iterable[float]) -> float:
-    """Return the norm of a tensor from the sums of its blocks, in order (docs/ARITHMETIC.md, section 5).
+    """Return the norm of a tensor from the sums of its blocks, in order (docs/internals/numerics.md, section 5).
 
     `sum` is not used, because newer versions of Python round differently.
     """

@@ -210,7 +210,7 @@ class Merger:
         return _figures(done, rows, sent)
 
     def _mixes(self, fragment: int, sent: Sequence[Sent], shares: Sequence[float], rates: OuterRates) -> list[Mix]:
-        """Apply the merge rule to every parameter of the fragment (docs/ARITHMETIC.md, section 6)."""
+        """Apply the merge rule to every parameter of the fragment (docs/internals/numerics.md, section 6)."""
         tensors = self._layout.fragments[fragment].parameters.tensors
         norms = [tuple(each.norms[index] for each in sent) for index in range(len(tensors))]
         rules = [MERGE_RULES["average" if tensor.averaged else self._config.merge] for tensor in tensors]
