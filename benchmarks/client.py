@@ -20,8 +20,8 @@ from common import circumstances, write
 from torch import nn
 
 from atoll.learner.model_fragments import ModelFragments
+from atoll.learner.pytorch.names import specs_of
 from atoll.tensors.layout import make_layout
-from atoll.tensors.names import specs_of
 from research.tensor_models import Heap
 
 GOALS_NS = {"capture": 1.2, "apply": 1.8}

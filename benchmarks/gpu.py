@@ -29,11 +29,11 @@ from overhead import start_syncer
 from torch import nn
 
 import atoll
-from atoll.learner.gpu.fragment_copies import GpuCopies
-from atoll.learner.gpu.streams import Accelerator, Event, accelerator_of
 from atoll.learner.model_fragments import ModelFragments
+from atoll.learner.pytorch.gpu.fragment_copies import GpuCopies
+from atoll.learner.pytorch.gpu.streams import Accelerator, Event, accelerator_of
+from atoll.learner.pytorch.names import specs_of
 from atoll.tensors.layout import make_layout
-from atoll.tensors.names import specs_of
 from research.tensor_models import Heap
 
 SIZES = {"100M": (1024, 12, 65_536), "1B": (2560, 19, 32_768)}

@@ -29,12 +29,12 @@ import torch
 from common import ROOT, circumstances
 from overhead import FRAGMENTS, INTERVAL, Loop
 
+from atoll.learner.pytorch.names import specs_of
 from atoll.plan import link_effects
 from atoll.plan.link_effects import Exchange, Learner, simulate
 from atoll.storage.records import ClosedLine, OutcomeLine, ReportLine, SlotLine
 from atoll.storage.tape import read_tape
 from atoll.tensors.layout import make_layout
-from atoll.tensors.names import specs_of
 from research.recipe.model import build_model
 from tests.wan.links import HUB, LINKS, limited_to, network
 

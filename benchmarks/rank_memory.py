@@ -24,7 +24,7 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 import atoll
-from atoll.learner.ranks.blocks import Blocks
+from atoll.learner.pytorch.ranks.blocks import Blocks
 
 RANKS, WIDTH, STEPS = 2, 2048, 30
 # Else the allocator keeps what was freed, up to 3 GB, and more of it in one process than in another.

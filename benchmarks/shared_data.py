@@ -15,8 +15,8 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
+from atoll.learner.data.sampler import Sampler
 from atoll.learner.machine.shared_rows import SharedRows
-from atoll.learner.sampler import Sampler
 from atoll.plan.simulator.learner import SimLearner
 from atoll.plan.simulator.specs import MS, LearnerSpec, S
 from atoll.plan.simulator.world import Unchecked, World

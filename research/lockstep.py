@@ -21,10 +21,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from atoll.learner.pytorch.names import parameters_by_name, specs_of
 from atoll.protocol.config import INTERVAL, RunConfig
 from atoll.syncer.machine.weighting import Work, weigh
 from atoll.tensors.layout import Layout, fragments_of, make_layout
-from atoll.tensors.names import parameters_by_name, specs_of
 from research.outer import nesterov
 from research.recipe.data import Corpus
 from research.recipe.evaluate import evaluate

@@ -16,13 +16,13 @@ import numpy as np
 import torch
 from torch import nn
 
+from atoll.learner.pytorch.names import specs_of
 from atoll.plan.simulator.specs import MS, LearnerSpec, S
 from atoll.plan.simulator.world import World
 from atoll.protocol.config import INTERVAL, STRETCH_MAX
 from atoll.protocol.messages import SessionId
 from atoll.storage.records import SessionEndLine, SlotLine
 from atoll.tensors.layout import Layout, fragments_of, make_layout
-from atoll.tensors.names import specs_of
 from research.recipe.schedule import rate_factor
 from research.recipe.training import WARMUP, set_rate, train_step
 from research.tasks import Batch, Task

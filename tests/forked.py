@@ -16,7 +16,7 @@ from multiprocessing.connection import Connection
 from typing import Any
 
 SERVER = multiprocessing.get_context("forkserver")
-SERVER.set_forkserver_preload(["torch", "torch._dynamo", "atoll.learner.join"])
+SERVER.set_forkserver_preload(["torch", "torch._dynamo", "atoll.learner.pytorch.join"])
 
 
 class Forked:

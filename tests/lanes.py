@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import torch
 
-from atoll.learner.gpu.streams import Accelerator
+from atoll.learner.pytorch.gpu.streams import Accelerator
 
 
 class LateMark:

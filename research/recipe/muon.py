@@ -14,8 +14,8 @@ import torch
 from torch import Tensor, nn
 
 from atoll.errors import ConfigError
-from atoll.tensors.local_tensors import local_of, region_of
-from atoll.tensors.names import parameters_by_name, specs_of
+from atoll.learner.pytorch.local_tensors import local_of, region_of
+from atoll.learner.pytorch.names import parameters_by_name, specs_of
 
 MUON_LR = 0.02
 """Peak learning rate of Muon."""

@@ -17,7 +17,7 @@ def __getattr__(name: str) -> Any:
         from atoll.errors import check_assertions
 
         check_assertions()
-        from atoll.learner.join import join
+        from atoll.learner.pytorch.join import join
 
         return join
     if name == "JoinOptions":
@@ -25,11 +25,11 @@ def __getattr__(name: str) -> Any:
 
         return JoinOptions
     if name == "load":
-        from atoll.learner.load import load
+        from atoll.learner.pytorch.load import load
 
         return load
     if name in ("Sampler", "shards"):
-        from atoll.learner import sampler
+        from atoll.learner.data import sampler
 
         return getattr(sampler, name)
     raise AttributeError(f"module 'atoll' has no attribute {name!r}")

@@ -142,7 +142,7 @@ def learner(
 
     import atoll
     from atoll.errors import AtollError
-    from atoll.learner.agent_client import _Hung
+    from atoll.learner.process.agent_client import _Hung
     from atoll.tensors.hashing import digest_text
 
     torch.set_num_threads(1)
@@ -220,7 +220,7 @@ def rank(
 
     os.environ |= {"ATOLL_MACHINE": str(number * machines // count), "MASTER_ADDR": "127.0.0.1"}
     if late:
-        from atoll.learner.gpu import fragment_copies
+        from atoll.learner.pytorch.gpu import fragment_copies
         from tests.lanes import late_accelerator
 
         fragment_copies.accelerator_of = lambda devices: late_accelerator(number, prompt=True)
@@ -283,11 +283,11 @@ def contribution(
     import torch.distributed as dist
     from torch.distributed.fsdp import fully_shard
 
-    from atoll.learner.ranks.block_copies import fragments_of
-    from atoll.learner.ranks.blocks import share_of
+    from atoll.learner.pytorch.names import specs_of
+    from atoll.learner.pytorch.ranks.block_copies import fragments_of
+    from atoll.learner.pytorch.ranks.blocks import share_of
     from atoll.protocol.config import RunConfig
     from atoll.tensors.layout import make_layout
-    from atoll.tensors.names import specs_of
     from research.recipe.model import build_model
     from research.recipe.training import make_optimizer
     from research.tensor_models import Heap

@@ -18,8 +18,9 @@ from safetensors.numpy import load_file
 
 import atoll
 from atoll.errors import ConfigError, FinishedError, JoinError, RunError
-from atoll.learner.argument_checks import check_optimizers
-from atoll.learner.connection import connect
+from atoll.learner.process.connection import connect
+from atoll.learner.pytorch.checks.arguments import check_optimizers
+from atoll.learner.pytorch.names import specs_of
 from atoll.learner.step_timers import Timers
 from atoll.protocol.agent_pipe import Setup
 from atoll.storage import records
@@ -29,7 +30,6 @@ from atoll.syncer.driver import serve
 from atoll.syncer.options import SyncerOptions
 from atoll.tensors.hashing import digest_text
 from atoll.tensors.layout import fingerprint
-from atoll.tensors.names import specs_of
 from tests.relay import Relay
 from tests.tapes import tape_lines
 
@@ -213,7 +213,7 @@ def test_refusals(start, tmp_path, monkeypatch) -> None:
 def test_join__with_nobody_there__names_the_address(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("atoll.learner.connection.QUIET_S", 0.0)
+    monkeypatch.setattr("atoll.learner.process.connection.QUIET_S", 0.0)
     began = time.monotonic()
     with pytest.raises(JoinError, match=r"no syncer answers at 127\.0\.0\.1:9\. "):
         atoll.join(*small_model(), address="127.0.0.1:9", name="a", timeout_s=1.5)
@@ -279,8 +279,8 @@ def test_settings_file__tells_what_the_tape_tells(start, tmp_path) -> None:
 
 
 def test_join__names_what_stays_local(caplog: pytest.LogCaptureFixture) -> None:
-    from atoll.learner.argument_checks import warn_of_local_state
-    from atoll.tensors.names import specs_of
+    from atoll.learner.pytorch.checks.arguments import warn_of_local_state
+    from atoll.learner.pytorch.names import specs_of
 
     model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2))
     model[0].bias.requires_grad_(False)

@@ -12,9 +12,9 @@ import psutil
 import pytest
 
 from atoll.errors import RunError
-from atoll.learner import agent_client as client_module
-from atoll.learner.agent_client import AgentClient, _Hung
 from atoll.learner.machine.events import AgentRestarted
+from atoll.learner.process import agent_client as client_module
+from atoll.learner.process.agent_client import AgentClient, _Hung
 from atoll.protocol.agent_messages import AgentHistory, StreamLost
 from atoll.protocol.agent_pipe import Setup
 from atoll.storage import records

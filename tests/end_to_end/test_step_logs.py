@@ -15,7 +15,7 @@ import pytest
 import torch
 
 import atoll
-from atoll.learner.agent_client import AgentClient
+from atoll.learner.process.agent_client import AgentClient
 from atoll.protocol.agent_messages import FromLearner
 from atoll.protocol.agent_pipe import Setup
 from atoll.protocol.messages import Counters, Report, Welcome

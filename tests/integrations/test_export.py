@@ -17,9 +17,9 @@ from transformers import (
 
 from atoll.cli.main import main
 from atoll.errors import RunError
+from atoll.learner.pytorch.names import ModelTensors, specs_of
 from atoll.storage.initial_model import check_fits
 from atoll.tensors.layout import make_layout
-from atoll.tensors.names import ModelTensors, specs_of
 from tests.scripts.tiny_gpt2 import tiny_gpt2
 
 

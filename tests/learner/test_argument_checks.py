@@ -18,7 +18,8 @@ from torch import nn
 import atoll
 from atoll.common.python_process import python_command
 from atoll.errors import AtollError, ConfigError, JoinError
-from atoll.learner.argument_checks import (
+from atoll.learner.options import JoinOptions, check_waits
+from atoll.learner.pytorch.checks.arguments import (
     check_model,
     check_name,
     check_optimizers,
@@ -28,7 +29,6 @@ from atoll.learner.argument_checks import (
     optimizers_of,
     tokens_of,
 )
-from atoll.learner.options import JoinOptions, check_waits
 
 MODEL = nn.Linear(2, 2)
 SGD = torch.optim.SGD(MODEL.parameters(), lr=0.1)

@@ -6,12 +6,12 @@ import pytest
 import torch
 from torch import nn
 
-from atoll.learner.ranks.block_copies import BlockFragments
-from atoll.learner.ranks.blocks import Blocks, Share
+from atoll.learner.pytorch.local_tensors import Region
+from atoll.learner.pytorch.ranks.block_copies import BlockFragments
+from atoll.learner.pytorch.ranks.blocks import Blocks, Share
 from atoll.protocol.config import RunConfig
 from atoll.tensors.codec import decode, encode
 from atoll.tensors.layout import TensorSpec, make_layout
-from atoll.tensors.local_tensors import Region
 from research.tensor_models import Heap, Wire
 
 ROWS, COLUMNS = 30, 70

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from atoll.learner.connection_log import ConnectionLog
+from atoll.learner.process.log_lines import ConnectionLog
 from atoll.protocol.agent_messages import MessageReceived, StreamLost
 from atoll.protocol.messages import Welcome
 

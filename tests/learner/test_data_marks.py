@@ -13,7 +13,7 @@ import pytest
 import torch
 from torch import nn
 
-from atoll.learner.data_marks import BATCHES, BatchMarks, FrozenMarks
+from atoll.learner.pytorch.checks.checksums import BATCHES, BatchMarks, FrozenMarks
 from atoll.protocol.notice_rules import other_weights, same_order
 
 

@@ -18,9 +18,9 @@ from torch.utils.data import (
 )
 
 from atoll.errors import ConfigError
-from atoll.learner import sampler as sampler_module
-from atoll.learner.data_order import DataOrder, data_choice_of, reorder, share
-from atoll.learner.permutation import rows_at
+from atoll.learner.data import sampler as sampler_module
+from atoll.learner.data.permutation import rows_at
+from atoll.learner.pytorch.data_order import DataOrder, data_choice_of, reorder, share
 from tests.learner.test_shared_rows import Reader
 
 ROWS = torch.arange(32)

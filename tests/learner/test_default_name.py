@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 
-from atoll.learner.default_name import hold_default_name, release_name
+from atoll.learner.process.default_name import hold_default_name, release_name
 
 
 def test_default_names__differ_while_they_are_held__and_come_back(monkeypatch) -> None:

@@ -6,8 +6,8 @@ import logging
 
 import pytest
 
-from atoll.learner.exit_warnings import warn_at_the_end, warn_of_leaving
 from atoll.learner.machine.ledger import LearnerLedger
+from atoll.learner.process.log_lines import warn_at_the_end, warn_of_leaving
 from atoll.protocol.reasons import ReasonCode
 
 SIZES = (30, 10)

@@ -8,14 +8,14 @@ import pytest
 import torch
 from torch import nn
 
-from atoll.learner.gpu.fragment_copies import GpuCopies
 from atoll.learner.machine.events import Captured, UpdateApplied
 from atoll.learner.model_fragments import ModelFragments
 from atoll.learner.pending_copies import PendingCopies
+from atoll.learner.pytorch.gpu.fragment_copies import GpuCopies
+from atoll.learner.pytorch.names import specs_of
 from atoll.tensors import flat
 from atoll.tensors.codec import PAYLOADS
 from atoll.tensors.layout import make_layout
-from atoll.tensors.names import specs_of
 from research.tensor_models import Heap
 from tests.lanes import LateLane, late_accelerator
 

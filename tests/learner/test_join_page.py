@@ -16,9 +16,9 @@ from torch.utils.data import DataLoader
 
 import atoll
 from atoll.errors import SyncerLostError
-from atoll.learner.argument_checks import checked_metrics
-from atoll.learner.data_order import DataOrder
-from atoll.learner.permutation import rows_at
+from atoll.learner.data.permutation import rows_at
+from atoll.learner.pytorch.checks.arguments import checked_metrics
+from atoll.learner.pytorch.data_order import DataOrder
 from tests.end_to_end.conftest import ROOT, Start, start  # noqa: F401  (a fixture)
 from tests.learner.test_shared_rows import Reader
 

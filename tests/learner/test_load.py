@@ -10,11 +10,11 @@ import torch
 from torch import nn
 
 import atoll
+from atoll.learner.pytorch.backend import gather
+from atoll.learner.pytorch.names import ModelTensors, specs_of
 from atoll.protocol.messages import Version
 from atoll.storage.final_model import FinalFragment, export_model
-from atoll.tensors.flat import gather
 from atoll.tensors.layout import make_layout
-from atoll.tensors.names import ModelTensors, specs_of
 
 
 class Tied(nn.Module):

@@ -9,9 +9,9 @@ from torch.nn.utils import parametrizations, prune
 
 from atoll.errors import LayoutError
 from atoll.learner.model_fragments import ModelFragments
-from atoll.tensors.apply_update import rebase
+from atoll.learner.pytorch.gpu.arithmetic import rebase
+from atoll.learner.pytorch.names import specs_of
 from atoll.tensors.layout import Layout, make_layout
-from atoll.tensors.names import specs_of
 
 
 class Memory:

@@ -12,10 +12,10 @@ import torch
 from torch import nn
 
 from atoll.errors import RunError
-from atoll.learner.deferred_interrupt import DeferredInterrupt
-from atoll.learner.model_monitor import LOOK_EVERY_STEPS, UPDATES_UNDONE_MAX, ModelMonitor
+from atoll.learner.process.signals import DeferredInterrupt
+from atoll.learner.pytorch.checks.model_monitor import LOOK_EVERY_STEPS, UPDATES_UNDONE_MAX, ModelMonitor
+from atoll.learner.pytorch.names import specs_of
 from atoll.tensors.layout import make_layout
-from atoll.tensors.names import specs_of
 
 
 def attached(model: nn.Module) -> ModelMonitor:

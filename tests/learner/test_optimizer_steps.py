@@ -10,8 +10,8 @@ import torch
 from torch import nn
 
 from atoll.errors import ConfigError
-from atoll.learner.optimizer_state import OptimizerState
-from atoll.learner.optimizer_steps import PATIENCE, OptimizerSteps
+from atoll.learner.pytorch.optimizer_state import OptimizerState
+from atoll.learner.pytorch.optimizer_steps import PATIENCE, OptimizerSteps
 from atoll.protocol.config import RunConfig
 
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-from atoll.learner.optimizer_weights import LAST_STEP, OptimizerWeights
+from atoll.learner.pytorch.checks.optimizer_weights import LAST_STEP, OptimizerWeights
 
 
 class Lookahead:

@@ -7,8 +7,8 @@ import pytest
 from torch import nn
 
 from atoll.errors import ConfigError, JoinError
-from atoll.learner.ranks.messages import Failed
-from atoll.learner.ranks.rendezvous import RankInfo, check_agreement, check_parallel, counts_batch, group_of
+from atoll.learner.pytorch.ranks.messages import Failed
+from atoll.learner.pytorch.ranks.rendezvous import RankInfo, check_agreement, check_parallel, counts_batch, group_of
 
 CARD = RankInfo("here", model="3 tensors", optimizers="AdamW", options={"address": "a:1", "name": "x"})
 

@@ -11,7 +11,8 @@ from atoll.errors import AtollError, RunOverError
 
 SCRIPT = """
 import torch
-from atoll.learner import connection, join
+from atoll.learner.process import connection
+from atoll.learner.pytorch import join
 from atoll.protocol.agent_messages import MessageReceived
 from atoll.protocol.messages import Refuse
 

@@ -15,10 +15,10 @@ from torch.utils.data import DataLoader
 
 import atoll
 from atoll.errors import ConfigError
-from atoll.learner import sampler
-from atoll.learner.leased_data import LeasedData
+from atoll.learner.data import sampler
+from atoll.learner.data.leases import LeasedData
+from atoll.learner.data.permutation import rows_at
 from atoll.learner.machine.shared_rows import REPEAT_NS, SharedRows
-from atoll.learner.permutation import rows_at
 from atoll.protocol.messages import NO_ROWS, RowRange, RowsGranted, RowsRead
 
 ROWS = 1000

@@ -13,7 +13,7 @@ import pytest
 
 from atoll.errors import ConfigError
 from atoll.learner.machine.events import Captured, End, ShutdownRequested, UpdateApplied
-from atoll.learner.termination import NOTICE, Termination
+from atoll.learner.process.signals import NOTICE, Termination
 from atoll.protocol.agent_messages import StreamLost, UploadConfirmed
 from atoll.protocol.messages import Finishing, Leave, Outcome
 from atoll.protocol.reasons import Reason, ReasonCode
@@ -120,7 +120,7 @@ def test_notice__that_is_no_number__is_named(monkeypatch: pytest.MonkeyPatch) ->
 
 HANGS = """
 import signal, time
-from atoll.learner.termination import Termination
+from atoll.learner.process.signals import Termination
 termination = Termination()
 termination.watch()
 print("ready", flush=True)

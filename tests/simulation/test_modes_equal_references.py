@@ -12,10 +12,10 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from atoll.learner.pytorch.names import specs_of
 from atoll.plan.simulator.specs import LearnerSpec
 from atoll.protocol.messages import SessionId
 from atoll.tensors.layout import make_layout
-from atoll.tensors.names import specs_of
 from research.tensor_models import ModelBody, TensorMerger
 from tests.simulation.world import World
 

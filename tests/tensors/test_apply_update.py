@@ -11,11 +11,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 
-from atoll.tensors.apply_update import displacement, overwrite, rebase, rebase_buffers, revert
+from atoll.learner.pytorch.backend import gather, scatter_
+from atoll.learner.pytorch.gpu.arithmetic import displacement, overwrite, rebase, rebase_buffers, revert
+from atoll.learner.pytorch.names import parameters_by_name, specs_of
 from atoll.tensors.codec import decode, encode
-from atoll.tensors.flat import gather, scatter_
 from atoll.tensors.layout import Fragment, TensorSpec, make_layout
-from atoll.tensors.names import parameters_by_name, specs_of
 from research.merge import merge_fragment
 from research.outer import nesterov
 

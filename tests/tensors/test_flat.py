@@ -10,9 +10,9 @@ import torch
 from torch import nn
 
 from atoll.errors import ConfigError, LayoutError
-from atoll.tensors.flat import gather, scatter_
+from atoll.learner.pytorch.backend import gather, scatter_
+from atoll.learner.pytorch.names import parameters_by_name, specs_of
 from atoll.tensors.layout import Fragment, TensorSpec, make_layout
-from atoll.tensors.names import parameters_by_name, specs_of
 
 
 class Tied(nn.Module):

@@ -10,8 +10,8 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from atoll.learner.pytorch.gpu.arithmetic import displacement, rebase
 from atoll.tensors import kernels, kernels_numpy
-from atoll.tensors.apply_update import displacement, rebase
 from atoll.tensors.codec import decode, encode
 from atoll.tensors.kernels_numpy import BLOCK_VALUES
 from atoll.tensors.layout import TensorSpec, make_layout

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from atoll.errors import ConfigError
-from atoll.tensors.local_tensors import local_of, region_of
+from atoll.learner.pytorch.local_tensors import local_of, region_of
 
 
 class Replicate:

@@ -10,16 +10,16 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 
 from atoll.learner.model_fragments import ModelFragments
-from atoll.learner.ranks.block_copies import BlockFragments
-from atoll.learner.ranks.blocks import Blocks, Share
+from atoll.learner.pytorch.backend import change_some, gather, gather_some
+from atoll.learner.pytorch.local_tensors import Region
+from atoll.learner.pytorch.ranks.block_copies import BlockFragments
+from atoll.learner.pytorch.ranks.blocks import Blocks, Share
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Version
 from atoll.storage.final_model import FinalFragment, export_model
 from atoll.storage.initial_model import check_fits, load_fragment
 from atoll.storage.merged_model import MergedFragment, assemble
-from atoll.tensors.flat import change_some, gather, gather_some
 from atoll.tensors.layout import TensorSpec, fragments_of, make_layout
-from atoll.tensors.local_tensors import Region
 from research.tensor_models import Heap
 
 SHAPE, V0 = (1001, 300), Version(1, 0)

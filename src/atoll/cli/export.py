@@ -79,7 +79,7 @@ def merged_model(file: Path, like: str) -> Any:
     """Return the model `like` with the values of `file`. Tensors that the file lacks keep theirs."""
     import transformers
 
-    from atoll.learner.load import load
+    from atoll.learner.pytorch.load import load
 
     try:
         classes = transformers.AutoConfig.from_pretrained(like, trust_remote_code=False).architectures or ["None"]

@@ -161,7 +161,9 @@ def _commands(sites: Sites, setup: Setup) -> str:
         each = "" if group.learners == 1 else f", {group.learners} times"
         start = "python" if group.chips == 1 else f"torchrun --nproc-per-node {min(group.chips, BOX_CHIPS):.0f}"
         lines.append(f"  ATOLL_JOIN=TICKET {start} train.py   # at {group.site.name}{each}")
-    lines.append("  The first command prints the ticket. train.py is your script with atoll.join (docs/guide/training-loop.md).")
+    lines.append(
+        "  The first command prints the ticket. train.py is your script with atoll.join (docs/guide/training-loop.md)."
+    )
     return "\n".join(lines)
 
 

@@ -17,7 +17,7 @@ from transformers import TrainerCallback, TrainerControl, TrainerState, Training
 import atoll
 from atoll.errors import ConfigError
 from atoll.integrations.batch_counter import BatchCounter
-from atoll.learner.data_order import reorder
+from atoll.learner.pytorch.data_order import reorder
 
 _log = logging.getLogger("atoll")
 ENDLESS_STEPS = 10**9

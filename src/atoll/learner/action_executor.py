@@ -7,8 +7,8 @@ from typing import assert_never
 
 from atoll.learner.machine.events import ApplyUpdate, Capture, Captured, CaptureSeed, ModelAction, Revert, UpdateApplied
 from atoll.learner.model_fragments import ModelFragments
-from atoll.learner.model_monitor import ModelMonitor
 from atoll.learner.pending_copies import PendingCopies, PendingCopy
+from atoll.learner.pytorch.checks.model_monitor import ModelMonitor
 from atoll.learner.step_timers import Timers
 from atoll.tensors.bits import PLAIN
 

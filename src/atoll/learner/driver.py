@@ -28,14 +28,7 @@ from atoll.common.script_state import OVER, TRAINED, report_state
 from atoll.common.state_machine import Wake
 from atoll.errors import END_ERRORS, DivergedError, FinishedError, JoinError, RunError
 from atoll.learner.action_executor import ActionExecutor
-from atoll.learner.argument_checks import loss_of, tokens_of
-from atoll.learner.connection import Connection, run_over
-from atoll.learner.connection_log import ConnectionLog
-from atoll.learner.data_marks import BatchMarks, FrozenMarks
-from atoll.learner.data_order import DataOrder
-from atoll.learner.deferred_interrupt import DeferredInterrupt
-from atoll.learner.exit_warnings import pending_tokens, warn_at_the_end, warn_of_leaving
-from atoll.learner.leased_data import LeasedData
+from atoll.learner.data.leases import LeasedData
 from atoll.learner.loss_jumps import LossJumps
 from atoll.learner.loss_sum import LossSum
 from atoll.learner.machine.events import (
@@ -52,13 +45,17 @@ from atoll.learner.machine.events import (
     Stepped,
 )
 from atoll.learner.machine.learner import Learner
-from atoll.learner.optimizer_state import OptimizerState
-from atoll.learner.optimizer_steps import OptimizerSteps
-from atoll.learner.optimizer_weights import OptimizerWeights
+from atoll.learner.process.connection import Connection, run_over
+from atoll.learner.process.log_lines import ConnectionLog, TransferLog, pending_tokens, warn_at_the_end, warn_of_leaving
+from atoll.learner.process.signals import EXIT_TERMINATED, DeferredInterrupt, Termination
+from atoll.learner.pytorch.checks.arguments import loss_of, tokens_of
+from atoll.learner.pytorch.checks.checksums import BatchMarks, FrozenMarks
+from atoll.learner.pytorch.checks.optimizer_weights import OptimizerWeights
+from atoll.learner.pytorch.data_order import DataOrder
+from atoll.learner.pytorch.optimizer_state import OptimizerState
+from atoll.learner.pytorch.optimizer_steps import OptimizerSteps
 from atoll.learner.step_metrics import StepMetrics
 from atoll.learner.step_timers import Timers
-from atoll.learner.termination import EXIT_TERMINATED, Termination
-from atoll.learner.transfer_log import TransferLog
 from atoll.protocol.agent_messages import FromLearner, MessageReceived, SeedOffered, SessionBegun, StagingFreed
 from atoll.protocol.agent_pipe import AgentCost
 from atoll.protocol.messages import Announce, LearnerMessage, Leave, Report, RowsGranted, SeedProgress, Welcome

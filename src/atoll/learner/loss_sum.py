@@ -7,7 +7,7 @@ import math
 import torch
 from torch import Tensor
 
-from atoll.learner.async_host_copy import AsyncHostCopy
+from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
 
 
 class LossSum:

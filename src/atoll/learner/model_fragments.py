@@ -11,15 +11,15 @@ import torch
 from torch import Tensor, nn
 
 from atoll.errors import ConfigError
-from atoll.learner.gpu.fragment_copies import GpuCopies
 from atoll.learner.pending_copies import DONE, PendingCopy
+from atoll.learner.pytorch.backend import gather, scatter_
+from atoll.learner.pytorch.gpu.arithmetic import KEEP, rebase, rebase_buffers
+from atoll.learner.pytorch.gpu.fragment_copies import GpuCopies
+from atoll.learner.pytorch.local_tensors import LocalTensors
+from atoll.learner.pytorch.names import ModelTensors, set_constants
 from atoll.tensors import kernels
-from atoll.tensors.apply_update import KEEP, rebase, rebase_buffers
 from atoll.tensors.codec import decode_fragment, encode_fragment
-from atoll.tensors.flat import gather, scatter_
 from atoll.tensors.layout import Fragment, Layout, TensorSpec
-from atoll.tensors.local_tensors import LocalTensors
-from atoll.tensors.names import ModelTensors, set_constants
 
 
 class Buffers(Protocol):

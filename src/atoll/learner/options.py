@@ -7,11 +7,11 @@ from dataclasses import dataclass, fields
 
 from atoll.common.units import quantity
 from atoll.errors import ConfigError
-from atoll.learner.gpu.fragment_copies import SNAPSHOT
+from atoll.learner.pytorch.gpu.fragment_copies import SNAPSHOT
+from atoll.learner.pytorch.names import BUFFERS
 from atoll.protocol.config import SYNCER_WAIT_NS, choice
 from atoll.protocol.validation import NAME_PATTERN
 from atoll.tensors.layout import EXTRA_LENGTH_MAX
-from atoll.tensors.names import BUFFERS
 
 SITE_LENGTH_MAX = 32
 WAIT_MAX_S = 31 * 86_400.0

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from itertools import takewhile
 
 from atoll.errors import AtollError
-from atoll.learner.gpu.streams import Event
 from atoll.learner.machine.events import Captured, UpdateApplied
+from atoll.learner.pytorch.gpu.streams import Event
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,8 +9,8 @@ from typing import Any
 from torch import Tensor
 
 from atoll.errors import ConfigError
-from atoll.learner.argument_checks import checked_metrics
-from atoll.learner.async_host_copy import AsyncHostCopy
+from atoll.learner.pytorch.checks.arguments import checked_metrics
+from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
 from atoll.protocol.messages import Metrics
 
 _log = logging.getLogger("atoll")

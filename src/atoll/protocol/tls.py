@@ -46,7 +46,9 @@ def load_tls(environ: Mapping[str, str] = os.environ, *, listens: bool = False) 
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=certificate.decode("ascii"))
     except (ssl.SSLError, ValueError) as error:
-        raise ConfigError(f"{CERT}={cert!r} has no certificate in PEM: {error}; docs/guide/training-loop.md makes one") from error
+        raise ConfigError(
+            f"{CERT}={cert!r} has no certificate in PEM: {error}; docs/guide/training-loop.md makes one"
+        ) from error
     if not listens:
         return Tls(certificate)
     if not key:

@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from atoll.errors import ConfigError
+from atoll.learner.pytorch.names import specs_of
 from atoll.tensors.layout import BALANCE_MAX, largest_balanced_fragments, make_layout
-from atoll.tensors.names import specs_of
 from research.recipe.model import MODELS, ByteModel, Experts, ModelConfig, build_model, rotate
 
 NANO = ModelConfig(layers=2, width=16, heads=2, hidden=24, context=12)

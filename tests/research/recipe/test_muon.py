@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from atoll.errors import ConfigError
-from atoll.learner.argument_checks import check_optimizers
+from atoll.learner.pytorch.checks.arguments import check_optimizers
 from research.recipe.data import Corpus, batches
 from research.recipe.model import ByteModel, ModelConfig
 from research.recipe.muon import MUON_LR, check_muon, hidden_matrices, make_muon

@@ -1,0 +1,1 @@
+"""Shares the rows of a data set among learners (R16)."""

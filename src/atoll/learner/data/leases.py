@@ -1,0 +1,103 @@
+"""Requests rows of the shared data set from the syncer, for the sampler (R16)."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from atoll.learner.data.sampler import register_reader
+from atoll.learner.machine.shared_rows import NEW_SESSION, SharedRows
+from atoll.learner.process.agent_client import AgentClient
+from atoll.protocol.agent_messages import FromLearner, MessageReceived
+from atoll.protocol.messages import RowsGranted
+
+FIRST_ROWS_S = 20.0
+"""Longest wait of the first batch for its rows."""
+WAKE_S = 0.25
+
+
+class FollowerData:
+    """The DataReader of the other ranks, which receive their leases from rank 0."""
+
+    has_one_process = False
+
+    def __init__(self, run_id: str, rank: int, ranks: int, receive: Callable[[], Sequence[RowsGranted]]) -> None:
+        """receive: waits for the first leases from rank 0."""
+        self.rows = SharedRows()
+        self.drawn = 0
+        self.run_id, self.rank, self.ranks = run_id, rank, ranks
+        self._receive = receive
+        register_reader(self)
+
+    def stepped(self) -> None:
+        """Count the rows that the training loop has received."""
+        self.rows.stepped(self.drawn, time.monotonic_ns())
+
+    def wait_for_rows(self) -> None:
+        """Return when the first rows are leased."""
+        for answer in self._receive():
+            self.rows.granted(answer)
+
+
+class LeasedData:
+    """The DataReader of a learner with one process, or of rank 0."""
+
+    rank = 0
+
+    def __init__(self, run_id: str, client: AgentClient) -> None:
+        self.rows = SharedRows()
+        self.drawn = 0
+        self.run_id, self.ranks = run_id, 1
+        self.send_first: Callable[[tuple[RowsGranted, ...]], None] | None = None
+        """Sends the first leases to the other ranks; None without other ranks."""
+        self._answers: list[RowsGranted] = []
+        self._client = client
+        register_reader(self)
+
+    @property
+    def has_one_process(self) -> bool:
+        """Whether the learner is a single process."""
+        return self.send_first is None
+
+    def stepped(self) -> None:
+        """Count the rows that the training loop has received, and request more in time."""
+        if self.rows.dataset_rows:
+            now_ns = time.monotonic_ns()
+            self.rows.stepped(self.drawn, now_ns)
+            self._ask(now_ns)
+
+    def _ask(self, now_ns: int) -> None:
+        request = self.rows.request(now_ns)
+        if request is not None:
+            self._client.send(FromLearner(request))
+
+    def granted(self, answer: RowsGranted) -> None:
+        """Process an answer from the syncer."""
+        self.rows.granted(answer)
+        if self.send_first is not None:
+            self._answers.append(answer)
+
+    def begin_session(self) -> None:
+        """Continue in a new session, on all ranks after the same answers."""
+        self.granted(NEW_SESSION)
+
+    def take_answers(self) -> tuple[RowsGranted, ...]:
+        """Return the answers that the other ranks have not received."""
+        answers, self._answers = tuple(self._answers), []
+        return answers
+
+    def wait_for_rows(self) -> None:
+        """Return when the first rows are leased. Other messages are handled at the next step."""
+        others: list[Any] = []
+        give_up_s = time.monotonic() + FIRST_ROWS_S
+        while self.rows.waiting and time.monotonic() < give_up_s:
+            self._ask(time.monotonic_ns())
+            for item in self._client.wait(WAKE_S):
+                if isinstance(item, MessageReceived) and isinstance(item.message, RowsGranted):
+                    self.granted(item.message)
+                else:
+                    others.append(item)
+        self._client.put_back(others)
+        if self.send_first is not None:
+            self.send_first(self.take_answers())

@@ -1,0 +1,1 @@
+"""The learner as a process: its agent, its signals and its log."""

@@ -1,0 +1,316 @@
+"""Starts the agent process, restarts it if it dies, and exchanges messages with it.
+
+gRPC never runs in the training process, so that data loader workers may be forked at any time (hazard 38). An agent
+that dies or hangs is replaced by a new one of the same session, and training continues meanwhile (R28).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import os
+import selectors
+import signal
+import socket
+import subprocess
+import time
+import weakref
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from typing import Any
+
+from atoll.common.python_process import held_signals, python_command
+from atoll.errors import JoinError, RunError
+from atoll.learner.machine.events import AgentRestarted
+from atoll.learner.process.default_name import release_name
+from atoll.protocol.agent_messages import AgentHistory, StreamLost
+from atoll.protocol.agent_pipe import AgentCost, BulkTrouble, Pipe, PipeError, Setup
+from atoll.protocol.shared_memory import SharedMemory, create_file
+
+_log = logging.getLogger("atoll")
+EXIT_WAIT_S = 5.0
+RESTART_FIRST_S = 1.0
+RESTART_LAST_S = 60.0
+STEADY_S = 60.0
+"""Seconds after which an agent counts as healthy: its successor starts without a delay."""
+HUNG_S = 60.0
+"""Seconds without a heartbeat in shared memory after which an agent counts as hung."""
+START_S = 300.0
+"""Limit for the first heartbeat, which takes long if many processes load their code from one slow disk."""
+LOOK_S = 5.0
+"""Seconds between the two checks that an agent must fail, because this process may have been suspended itself."""
+_clients: weakref.WeakSet[AgentClient] = weakref.WeakSet()
+"""Clients of this process."""
+
+
+class AgentClient:
+    """The agent of one learner, as seen by its training process. One agent process may follow another."""
+
+    def __init__(self, setup: Setup, *, hung_s: float = HUNG_S) -> None:
+        self._setup = setup
+        with _startable():
+            self._memory_fd = create_file()
+        self.memory = SharedMemory(self._memory_fd)
+        self.cost: AgentCost | None = None
+        self.bulk_trouble: BulkTrouble | None = None
+        self.restarts = 0
+        self._pid = os.getpid()
+        self._past: Callable[[], AgentHistory] | None = None
+        self._waiting_items: list[Any] = []
+        self._closing = False
+        self._hung = _Hung(hung_s)
+        self._restart_at_s = 0.0
+        self._restart_wait_s = 0.0
+        with contextlib.ExitStack() as undo:
+            undo.callback(self.memory.release)
+            with _startable():
+                self._start(setup)
+            undo.pop_all()
+        _clients.add(self)
+        _drop_all_in_children()
+
+    def outlive(self, past: Callable[[], AgentHistory], run_id: str) -> None:
+        """Replace agents that end from now on. `past` returns the session's state for the next one."""
+        self._past = past
+        self._setup = replace(self._setup, run_id=run_id, name_wait_ns=0)
+
+    def _start(self, setup: Setup) -> None:
+        ours, theirs = socket.socketpair()
+        self.pipe: Pipe | None = Pipe(ours)
+        self._started_s = time.monotonic()
+        self._hung.begin(self.memory.beats, self._started_s)
+        with theirs:
+            numbers = [str(theirs.fileno()), str(self._memory_fd), str(self._pid)]
+            try:
+                with held_signals():
+                    self.process = subprocess.Popen(
+                        python_command("atoll.agent.main", *numbers),
+                        pass_fds=(theirs.fileno(), self._memory_fd),
+                        stdin=subprocess.DEVNULL,
+                    )
+            except OSError:
+                self.pipe.close()
+                self.pipe = None
+                raise
+        self.pipe.send(setup)
+
+    # ------------------------------------------------------------ frames
+
+    def flush(self) -> None:
+        """Make the agent read what was sent. Called once per step, so that it wakes up once."""
+        if self.pipe is not None:
+            try:
+                self.pipe.flush()
+            except PipeError as error:
+                self._lost(str(error))
+
+    def poll(self) -> list[Any]:
+        """Return received items without blocking. Raises RunError if the agent ended before the session began."""
+        items: list[Any] = []
+        if self.pipe is not None:
+            try:
+                items = self._sorted(self.pipe.receive())
+                self._look()
+            except PipeError as error:
+                self._lost(str(error))
+        items += self._waiting_items
+        self._waiting_items = []
+        # Only after everything that the old agent sent was handled: the buffers that it filled are in use until then.
+        return items or self._restarted()
+
+    def put_back(self, items: list[Any]) -> None:
+        """Let the next `poll` return these items first."""
+        self._waiting_items = items + self._waiting_items
+
+    def wait(self, timeout_s: float) -> list[Any]:
+        """Return the items that arrive within `timeout_s`; an empty list if none does."""
+        self.flush()
+        if self._waiting_items:
+            return self.poll()
+        if self.pipe is None:
+            time.sleep(max(0.0, min(timeout_s, self._restart_at_s - time.monotonic())))
+            return self.poll()
+        # `select` cannot be used: a training process may have more than 1,024 open files.
+        with selectors.DefaultSelector() as selector:
+            wanted = selectors.EVENT_READ | (selectors.EVENT_WRITE if self.pipe.sending else 0)
+            selector.register(self.pipe.sock, wanted)
+            ready = selector.select(max(0.0, timeout_s))
+        if not ready:
+            self._look_without_frames()
+            return []
+        return self.poll()
+
+    def send(self, item: Any) -> None:
+        """Send an item at the next `flush` or `wait`. Without an agent it is dropped, and `AgentRestarted` makes up for
+        it."""
+        if self.pipe is not None:
+            try:
+                self.pipe.put(item)
+            except PipeError as error:
+                self._lost(str(error))
+
+    def _sorted(self, items: list[Any]) -> list[Any]:
+        for item in items:
+            if isinstance(item, AgentCost):
+                self.cost = item
+            elif isinstance(item, BulkTrouble):
+                self.bulk_trouble = item if item.reason else None
+        return [item for item in items if not isinstance(item, AgentCost | BulkTrouble)]
+
+    # ------------------------------------------------------------ an agent that ends or hangs (R28)
+
+    def _look(self) -> None:
+        if self._hung.seen(self.memory.beats, time.monotonic()):
+            raise PipeError(f"it has given no sign for {self._hung.limit_s:.0f} s")
+
+    def _look_without_frames(self) -> None:
+        try:
+            self._look()
+        except PipeError as error:
+            self._lost(str(error))
+
+    def _lost(self, reason: str) -> None:
+        """Give up this agent, keep what it still sent, and schedule the next one."""
+        assert self.pipe is not None
+        with contextlib.suppress(PipeError):
+            while message := self.pipe.receive():
+                self._waiting_items += self._sorted(message)
+        self.pipe.close()
+        self.pipe = None
+        how = self._end_of_process(reason)
+        if self._closing:
+            return
+        if self._past is None:
+            raise RunError(f"the agent process of this learner {how} before it had joined; start the script again")
+        lived_s = time.monotonic() - self._started_s
+        short = lived_s < STEADY_S and self.restarts
+        self._restart_wait_s = min(max(2 * self._restart_wait_s, RESTART_FIRST_S), RESTART_LAST_S) if short else 0.0
+        self._restart_at_s = time.monotonic() + self._restart_wait_s
+        after = f" in {self._restart_wait_s:.0f} s" if self._restart_wait_s else ""
+        _log.warning("the agent process of this learner %s; training continues, and a new one starts%s", how, after)
+        self._waiting_items.append(StreamLost(f"the agent process {how}", of_agent=True))
+
+    def _end_of_process(self, reason: str) -> str:
+        """Make sure that the process has ended and cannot write to the memory any more. Returns how it ended."""
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self.process.wait(1.0)
+        code = self.process.returncode
+        if code is None:
+            self.process.kill()
+            self.process.wait()
+            return f"was ended ({reason})"
+        return f"was killed by signal {_signal_name(-code)}" if code < 0 else f"ended (status {code})"
+
+    def _restarted(self) -> list[Any]:
+        """Start the next agent if it is due."""
+        if self.pipe is not None or self._closing or self._past is None or time.monotonic() < self._restart_at_s:
+            return []
+        self.restarts += 1
+        try:
+            self._start(replace(self._setup, past=self._past()))
+        except (OSError, PipeError) as error:
+            self.pipe = None
+            self._restart_wait_s = min(max(2 * self._restart_wait_s, RESTART_FIRST_S), RESTART_LAST_S)
+            self._restart_at_s = time.monotonic() + self._restart_wait_s
+            _log.warning("no agent process can be started (%s); retrying in %.0f s", error, self._restart_wait_s)
+            return []
+        return [AgentRestarted()]
+
+    # ------------------------------------------------------------ the end
+
+    def finish(self) -> None:
+        """Let the agent deliver the last message and end, then clean up. May be called repeatedly."""
+        if os.getpid() != self._pid or self._closing:
+            return
+        self._closing = True
+        deadline = time.monotonic() + EXIT_WAIT_S
+        with contextlib.suppress(ValueError, OSError):
+            while self.pipe is not None and self.cost is None and time.monotonic() < deadline:
+                self.wait(deadline - time.monotonic())
+        self._close(EXIT_WAIT_S)
+
+    def abandon(self) -> None:
+        """End the agent at once, because joining failed."""
+        self._closing = True
+        self.process.kill()
+        self._close(EXIT_WAIT_S)
+
+    def _close(self, wait_s: float) -> None:
+        if self.pipe is not None:
+            self.pipe.close()
+        try:
+            self.process.wait(wait_s)
+        except subprocess.TimeoutExpired:
+            self.process.kill()
+            self.process.wait()
+        self.memory.release()
+        release_name(self._setup.name)
+
+    def drop_in_child(self) -> None:
+        """Close a forked child's copies of the sockets, which would keep the agent alive and the name in use."""
+        release_name(self._setup.name)
+        if self.pipe is not None:
+            with contextlib.suppress(OSError):
+                self.pipe.close()
+
+
+@contextlib.contextmanager
+def _startable() -> Iterator[None]:
+    """Raise JoinError if the system lacks descriptors, processes or memory for an agent."""
+    try:
+        yield
+    except OSError as error:
+        raise JoinError(
+            f"no agent process can be started for this learner ({error.strerror}); raise the limits of this process "
+            "(`ulimit -n` for open files, `ulimit -u` for processes)"
+        ) from error
+
+
+class _Hung:
+    """Detects an agent whose heartbeats have stopped."""
+
+    def __init__(self, limit_s: float) -> None:
+        self._limit_s = limit_s
+        self._look_s = min(LOOK_S, limit_s / 2)
+        self.begin(0, time.monotonic())
+
+    @property
+    def limit_s(self) -> float:
+        """Seconds that the agent may be silent at present."""
+        return max(START_S, self._limit_s) if self._starting else self._limit_s
+
+    def begin(self, beats: int, now_s: float) -> None:
+        """Watch a new agent. beats: number of heartbeats of the agents before it."""
+        self._starting = True
+        self._beats = beats
+        self._changed_s = now_s
+        self._suspect_s: float | None = None
+
+    def seen(self, beats: int, now_s: float) -> bool:
+        """Check the number of heartbeats. Returns True if the agent hangs."""
+        if beats != self._beats:
+            self._starting, self._beats, self._changed_s, self._suspect_s = False, beats, now_s, None
+        elif now_s >= self._changed_s + self.limit_s:
+            if self._suspect_s is None:
+                self._suspect_s = now_s
+            return now_s >= self._suspect_s + self._look_s
+        return False
+
+
+def _signal_name(number: int) -> str:
+    try:
+        return signal.Signals(number).name
+    except ValueError:
+        return str(number)
+
+
+@functools.cache
+def _drop_all_in_children() -> None:
+    """Register the fork handler, once per process."""
+
+    def drop() -> None:
+        for client in list(_clients):
+            client.drop_in_child()
+
+    os.register_at_fork(after_in_child=drop)

@@ -1,0 +1,81 @@
+"""Connects to the syncer: starts the agent process and waits until the syncer has granted a session."""
+
+from __future__ import annotations
+
+import logging
+import time
+from typing import Any, NamedTuple
+
+from atoll.common.script_state import OVER, report_state
+from atoll.errors import JoinError, RunOverError
+from atoll.learner.process.agent_client import AgentClient
+from atoll.learner.step_timers import Timers
+from atoll.protocol.agent_messages import MessageReceived, StreamLost
+from atoll.protocol.agent_pipe import Setup
+from atoll.protocol.config import RunConfig
+from atoll.protocol.messages import Refuse, Welcome
+from atoll.protocol.shared_memory import plan_of
+from atoll.tensors.layout import Layout, make_layout
+
+_log = logging.getLogger("atoll")
+QUIET_S = 5.0
+"""Seconds without a reply before `join` logs that it is still trying."""
+
+
+class Connection(NamedTuple):
+    """A session that the syncer has granted, and the agent that serves it."""
+
+    setup: Setup
+    client: AgentClient
+    welcome: Welcome
+    events: list[Any]
+    """The Welcome and what arrived behind it, for the state machine."""
+    settings: RunConfig
+    layout: Layout
+
+
+def connect(setup: Setup, deadline_s: float, timers: Timers) -> Connection:
+    """Join the run as `setup` says, until `deadline_s` by time.monotonic(). Raises JoinError with the remedy."""
+    client = AgentClient(setup)
+    try:
+        with timers.timed("parameters"):
+            events = _welcomed(client, setup, deadline_s)
+        welcome = events[0].message
+        assert isinstance(welcome, Welcome)
+        settings = RunConfig.from_dict(dict(welcome.settings))
+        layout = make_layout(setup.tensors, settings.fragments)
+        client.memory.reserve(plan_of(layout, settings))
+    except BaseException:
+        client.abandon()
+        raise
+    return Connection(setup, client, welcome, events, settings, layout)
+
+
+def run_over(address: str, reason: str) -> RunOverError:
+    """Log that nothing is left to do, and return the error that ends the script without a word."""
+    report_state(OVER)
+    error = RunOverError(f"nothing is left to do{f' at {address}' if address else ''}: {reason}")
+    _log.warning("%s", error)
+    return error
+
+
+def _welcomed(client: AgentClient, setup: Setup, deadline_s: float) -> list[Any]:
+    """Return what the agent received, from the Welcome on."""
+    reason, logged, quiet_until_s = "It has not answered yet", "", time.monotonic() + QUIET_S
+    while (now_s := time.monotonic()) < deadline_s:
+        if now_s >= quiet_until_s and reason != logged:  # a firewall that drops packets is found only later
+            left_s, logged = deadline_s - now_s, reason
+            _log.warning("not in the run at %s yet, trying for another %.0f s. %s", setup.address, left_s, reason)
+        items = client.wait((deadline_s if logged else min(quiet_until_s, deadline_s)) - now_s)
+        for index, item in enumerate(items):
+            if isinstance(item, StreamLost):
+                reason = item.reason or reason
+            elif isinstance(item, MessageReceived) and isinstance(item.message, Refuse):
+                if item.message.kind == "finished":
+                    raise run_over(setup.address, item.message.message)
+                if item.message.kind in ("token", "ticket"):
+                    raise JoinError(f"cannot join the run at {setup.address}. {item.message.message}")
+                raise JoinError(f"the syncer at {setup.address} refused: {item.message.message}")
+            elif isinstance(item, MessageReceived) and isinstance(item.message, Welcome):
+                return items[index:]
+    raise JoinError(f"no syncer answers at {setup.address}. {reason}")

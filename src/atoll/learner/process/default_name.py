@@ -1,0 +1,45 @@
+"""The name of a learner whose script gives none.
+
+A learner that is started again gets the same name, so that its row in status and dashboard goes on. Learners of one
+machine get different ones: each process holds its name as an abstract Unix socket, which disappears with the process.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+import uuid
+from contextlib import suppress
+from hashlib import blake2b
+
+from atoll.learner.pytorch.checks.arguments import NAME_LENGTH_MAX
+
+TRIES = 1000
+_held: dict[str, socket.socket] = {}
+
+
+def hold_default_name() -> str:
+    """Return a free name of this machine, and hold it until `release_name`."""
+    # Machines often have equal host names, such as "localhost"; hardly ever with the same network card.
+    machine = blake2b(uuid.getnode().to_bytes(8), digest_size=2).hexdigest()
+    host = re.sub(r"[^A-Za-z0-9._-]", "-", socket.gethostname()) or "learner"
+    with suppress(OSError):  # no descriptors, which the agent's start reports, or a sandbox without such sockets
+        for number in range(1, TRIES):
+            tail = f"-{machine}" + (f"-{number}" if number > 1 else "")
+            name = host[: NAME_LENGTH_MAX - len(tail)] + tail
+            holder = socket.socket(socket.AF_UNIX)
+            try:
+                holder.bind(f"\0atoll-{name}")
+            except OSError:  # another learner has it
+                holder.close()
+            else:
+                _held[name] = holder
+                return name
+    return host[:50] + f"-{os.getpid()}"
+
+
+def release_name(name: str) -> None:
+    """Let another learner have this name, at any site. Does nothing if it was given by the user."""
+    if (holder := _held.pop(name.partition("@")[0], None)) is not None:
+        holder.close()

@@ -1,0 +1,150 @@
+"""Log lines for the user: lost connections, refused work, long transfers, and work that was not merged."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from typing import Any
+
+from atoll.common.units import format_quantity
+from atoll.learner.machine.ledger import LearnerLedger
+from atoll.protocol.agent_messages import MessageReceived, StreamLost
+from atoll.protocol.messages import Advice, Outcome, SeedProgress, Welcome
+from atoll.protocol.notice_rules import LOST_SHARE_MIN, is_power_of_two
+from atoll.protocol.reasons import Reason, ReasonCode
+
+_log = logging.getLogger("atoll")
+
+
+class ConnectionLog:
+    """Logs what the agent reports, before the state machine handles it."""
+
+    def __init__(self, address: str) -> None:
+        self._address = address
+        self._away: StreamLost | None = None
+        self._refused = 0
+        self.joined = False
+        """False until the learner has joined. Until then `join` reports problems itself."""
+
+    @property
+    def eviction(self) -> str:
+        """Why the syncer has just ended this session; empty if it has not."""
+        away = self._away
+        return away.reason if away is not None and away.refusal == "evicted" else ""
+
+    def receive(self, item: Any, progress: float) -> None:
+        """Handle one event. progress: progress of the run, 0 to 1."""
+        if isinstance(item, StreamLost):
+            self._lost(item, progress)
+        elif isinstance(item, MessageReceived) and isinstance(item.message, Welcome):
+            if self._away is not None and self.joined:
+                what = "is reached again" if self._away.of_agent else "is back"
+                _log.warning("the syncer at %s %s", self._address, what)
+            self._away = None
+        elif isinstance(item, MessageReceived) and isinstance(item.message, Advice):
+            _log.warning("%s", item.message.text)
+        elif (
+            isinstance(item, MessageReceived)
+            and isinstance(item.message, Outcome)
+            and item.message.outcome == "refused"
+        ):
+            self._refusal(item.message.reason)
+
+    def _lost(self, item: StreamLost, progress: float) -> None:
+        """Log a lost connection once, and again if a syncer answers but refuses. The client logs lost agents itself."""
+        before, self._away = self._away, item
+        known = before is not None and (before.refusal, before.of_agent) == (item.refusal, item.of_agent)
+        if not self.joined or known or item.of_agent:
+            return
+        what = "refuses this learner" if item.refusal else "does not answer"
+        _log.warning(
+            "the syncer at %s %s (%s); training continues offline from %.0f%% of the run while the agent reconnects",
+            self._address,
+            what,
+            item.reason or "connection closed",
+            100 * progress,
+        )
+
+    def _refusal(self, reason: Reason) -> None:
+        """Log the first refusal, and again whenever their number has doubled."""
+        self._refused += 1
+        if is_power_of_two(self._refused):
+            often = "" if self._refused == 1 else f" ({self._refused} times so far)"
+            _log.warning("the syncer refused work of this learner%s: %s", often, reason.with_remedy())
+
+
+EVERY_S = 10.0
+WAITS = {"parameters": "loading the model", "finish": "uploading the last work and loading the final model"}
+
+
+class TransferLog:
+    """Follows one wait. moved_bytes: the agent's counter. Times are those of time.monotonic()."""
+
+    def __init__(self, fragments: int, moved_bytes: int, now_s: float) -> None:
+        self._fragments = fragments
+        self._first_bytes = self._moved_bytes = moved_bytes
+        self._begun_s = self._moved_s = self._logged_s = now_s
+        self._seed: SeedProgress | None = None
+
+    @property
+    def busy_s(self) -> float:
+        """Time from the start of the wait until bytes last moved. It does not count toward a timeout."""
+        return self._moved_s - self._begun_s
+
+    def seed_moved(self, seed: SeedProgress, now_s: float) -> None:
+        self._seed, self._moved_s = seed, now_s
+
+    def update(self, cause: str, loaded: int, moved_bytes: int, now_s: float) -> None:
+        """Log a line if one is due. loaded: the number of fragments that the wait has brought."""
+        if moved_bytes > self._moved_bytes:
+            self._moved_bytes, self._moved_s = moved_bytes, now_s
+        if cause not in WAITS or self._moved_s < self._logged_s + EVERY_S:
+            return
+        if self._seed is None or loaded:
+            size = format_quantity(moved_bytes - self._first_bytes, "size")
+            _log.warning("%s: %d of %d fragments loaded, %s transferred", WAITS[cause], loaded, self._fragments, size)
+        else:
+            name, done = self._seed.name, self._seed.fragments
+            _log.warning("%s is uploading the initial model: %d of %d fragments", name, done, self._fragments)
+        self._logged_s, self._seed = now_s, None
+
+
+def pending_tokens(sizes: Sequence[int], ledger: LearnerLedger) -> float:
+    """Return the tokens whose work has no outcome yet: the mean over the fragments, weighted by size."""
+    return _mean(sizes, [fragment.pending for fragment in ledger.fragments])
+
+
+def warn_of_leaving(
+    name: str, sizes: Sequence[int], ledger: LearnerLedger, progress: float, reason: ReasonCode
+) -> None:
+    """Warn about what a learner loses that leaves before the run is over."""
+    if not ledger.tokens or reason == ReasonCode.DIVERGED:  # that raises an error, which says enough
+        return
+    pending = pending_tokens(sizes, ledger)
+    _log.warning(
+        "learner %s leaves at %.0f%% of the run: of its %s tokens the last %s are not merged yet; complete uploads "
+        "are still merged, the rest is lost%s",
+        name,
+        100 * progress,
+        f"{ledger.tokens:,}",
+        f"{pending:,.0f}",
+        "" if reason != ReasonCode.LEFT else "; to take part to the end, go over the data again until step() is False",
+    )
+
+
+def warn_at_the_end(name: str, sizes: Sequence[int], ledger: LearnerLedger) -> None:
+    """Warn if a learner stayed to the end and lost more of its work than the end of any run costs."""
+    lost = _mean(sizes, [fragment.lost for fragment in ledger.fragments])
+    if lost > LOST_SHARE_MIN * ledger.tokens:
+        _log.warning(
+            "the run is over, and %.1f%% of the work of learner %s (%.0f of %d tokens) is not merged: it was refused, "
+            "or had not arrived when the run ended",
+            100 * lost / ledger.tokens,
+            name,
+            lost,
+            ledger.tokens,
+        )
+
+
+def _mean(sizes: Sequence[int], tokens: Sequence[int]) -> float:
+    return sum(size * count for size, count in zip(sizes, tokens, strict=True)) / sum(sizes)

@@ -1,0 +1,124 @@
+"""SIGTERM and Ctrl-C. Both wait for a step boundary, where the model and its token counts agree."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import signal
+import threading
+import time
+from types import FrameType, TracebackType
+from typing import Any
+
+from atoll.errors import ConfigError, RunError
+from atoll.learner.options import check_waits
+
+NOTICE = "ATOLL_NOTICE"
+NOTICE_S = 8.0
+"""Docker kills a container 10 s after SIGTERM. The rest is for leaving the run and for the end of the script."""
+EXIT_TERMINATED = 128 + signal.SIGTERM
+
+
+def load_notice_s() -> float:
+    """Return the seconds between SIGTERM and the learner's end, from ATOLL_NOTICE. Raises ConfigError."""
+    text = os.environ.get(NOTICE, str(NOTICE_S))
+    try:
+        notice_s = float(text)
+    except ValueError:
+        raise ConfigError(f"{NOTICE}={text!r:.60} must be a number of seconds") from None
+    check_waits(**{NOTICE: notice_s})
+    return notice_s
+
+
+class Termination:
+    """Receives SIGTERM from `watch` to `close`, and passes it on to the script's own handler.
+
+    Without such a handler, the process is killed by SIGTERM if the learner is still open at the deadline.
+    """
+
+    def __init__(self) -> None:
+        self._notice_s = load_notice_s()
+        self._pid = os.getpid()
+        self._previous: Any = None
+        self._killer: threading.Timer | None = None
+        self.deadline_ns: int | None = None
+        """Time by time.monotonic_ns() at which the learner leaves at the latest. None: no signal has arrived."""
+
+    @property
+    def left_s(self) -> float | None:
+        """Seconds until the deadline."""
+        return None if self.deadline_ns is None else max(0.0, (self.deadline_ns - time.monotonic_ns()) / 1e9)
+
+    def watch(self) -> None:
+        """Receive signals from now on. Does nothing outside the main thread, or if SIGTERM is ignored."""
+        if threading.current_thread() is threading.main_thread():
+            handler = signal.getsignal(signal.SIGTERM)
+            if handler not in (None, signal.SIG_IGN):
+                self._previous = handler
+                signal.signal(signal.SIGTERM, self._receive)
+
+    def _receive(self, number: int, frame: FrameType | None) -> None:
+        if os.getpid() != self._pid:  # a forked data loader worker
+            signal.signal(number, self._previous)
+            os.kill(os.getpid(), number)
+            return
+        if self.deadline_ns is None:
+            self.request(self._notice_s)
+            if self._previous is signal.SIG_DFL:
+                self._killer = threading.Timer(self._notice_s, _kill)
+                self._killer.daemon = True
+                self._killer.start()
+        if callable(self._previous):
+            self._previous(number, frame)
+
+    def request(self, notice_s: float) -> None:
+        """Set the deadline, unless it is earlier already."""
+        deadline_ns = time.monotonic_ns() + int(notice_s * 1e9)
+        self.deadline_ns = deadline_ns if self.deadline_ns is None else min(self.deadline_ns, deadline_ns)
+
+    def close(self) -> None:
+        """Restore the script's handler. May be called repeatedly."""
+        if self._killer is not None:
+            self._killer.cancel()
+        on_main_thread = threading.current_thread() is threading.main_thread()
+        if on_main_thread and signal.getsignal(signal.SIGTERM) == self._receive:
+            signal.signal(signal.SIGTERM, self._previous)
+
+
+def _kill() -> None:
+    """End this process by SIGTERM, from any thread."""
+    ctypes.CDLL(None).signal(int(signal.SIGTERM), None)  # signal.signal works only in the main thread
+    os.kill(os.getpid(), signal.SIGTERM)
+
+
+class DeferredInterrupt:
+    """While entered, delays SIGINT and delivers it at the end. Only one thread may enter it."""
+
+    def __init__(self) -> None:
+        self.noted = False
+        self._handler: Any = None
+        self._lock = threading.Lock()
+
+    def __enter__(self) -> DeferredInterrupt:
+        if not self._lock.acquire(blocking=False):
+            raise RunError("step() is being called from another thread; call it from one thread, one after another")
+        self.noted, self._handler = False, None
+        if threading.current_thread() is threading.main_thread():
+            handler = signal.getsignal(signal.SIGINT)
+            if callable(handler):
+                self._handler = handler
+                signal.signal(signal.SIGINT, self._note)
+        return self
+
+    def _note(self, number: int, frame: FrameType | None) -> None:
+        self.noted = True
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        handler, self._handler = self._handler, None
+        if handler is not None:
+            signal.signal(signal.SIGINT, handler)
+        self._lock.release()
+        if self.noted and handler is not None:
+            handler(signal.SIGINT, None)

@@ -1,0 +1,1 @@
+"""The PyTorch backend: `atoll.join` and `atoll.Learner`."""

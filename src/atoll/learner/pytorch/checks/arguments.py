@@ -1,0 +1,348 @@
+"""Validates what a script passes to `atoll.join` and `step`."""
+
+from __future__ import annotations
+
+import logging
+import multiprocessing
+import operator
+import os
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from atoll.common.cores import usable_cores
+from atoll.common.limits import METRIC_PATTERN, METRIC_RULE
+from atoll.errors import ConfigError, JoinError
+from atoll.learner.pytorch.names import has_address, identity_of, local_names
+from atoll.protocol.messages import METRICS_MAX
+from atoll.protocol.validation import NAME_PATTERN
+from atoll.tensors import kernels
+from atoll.tensors.layout import DTYPES, PARAMETER, TensorSpec
+
+_log = logging.getLogger("atoll")
+NAME_LENGTH_MAX = 64
+TOKENS_MAX = 2**48
+"""Per step. Sums over a session stay far below 2**63."""
+METRIC_NAME = re.compile(METRIC_PATTERN)
+STEPS_OF_ONE = {"bfloat16": 256, "float16": 2048}
+"""Inverse of the smallest relative change of a value in this format."""
+
+
+# ---------------------------------------------------------------- who may join at all
+
+
+def check_process() -> None:
+    """Raise JoinError in a multiprocessing worker that runs the user's script again."""
+    if getattr(multiprocessing.current_process(), "_inheriting", False):  # a spawned one that still imports the script
+        raise JoinError(
+            "atoll.join was called in a worker that multiprocessing started, which runs the script again; put the "
+            'script below `if __name__ == "__main__":`'
+        )
+
+
+def _ranks() -> int:
+    distributed = torch.distributed
+    if not distributed.is_available() or not distributed.is_initialized():
+        return 1
+    return int(distributed.get_world_size())
+
+
+def check_name(name: str) -> None:
+    """Raise ConfigError if no learner can have this name."""
+    if not isinstance(name, str) or not NAME_PATTERN.fullmatch(name):
+        raise ConfigError(f"name={str(name)[:80]!r} must be 1 to {NAME_LENGTH_MAX} letters, digits, '.', '_' or '-'")
+
+
+# ---------------------------------------------------------------- model and optimizers
+
+
+def check_model(model: Any) -> None:
+    """Raise ConfigError if the model is no module, or cannot be merged: lazy, on the meta device, or of another
+    dtype."""
+    if not isinstance(model, nn.Module):
+        given = model.__name__ if isinstance(model, type) else type(model).__name__
+        hint = "; call it to build one" if isinstance(model, type) else "; join takes (model, optimizer)"
+        raise ConfigError(f"model={given} is not a torch.nn.Module{hint}")
+    if isinstance(model, torch.jit.ScriptModule):
+        raise ConfigError("model is a TorchScript module; join with the module it was made of, which has its tensors")
+    if torch.is_inference_mode_enabled():
+        raise ConfigError("join was called inside torch.inference_mode(), where nothing trains; call it outside")
+    parameters = dict(model.named_parameters())
+    for name, parameter in parameters.items():
+        if isinstance(parameter, nn.parameter.UninitializedParameter):
+            raise ConfigError(f"parameter {name!r} is lazy and has no shape yet; run one forward pass before join")
+        if parameter.is_inference():
+            raise ConfigError(
+                f"parameter {name!r} was made inside torch.inference_mode() and can never be trained; build the model "
+                "outside of it"
+            )
+        if parameter.device.type == "meta":
+            raise ConfigError(f"parameter {name!r} is on the meta device; give it memory (model.to_empty) before join")
+        if parameter.requires_grad:
+            _check_values(name, parameter)
+    _check_memory({name: parameter for name, parameter in parameters.items() if parameter.requires_grad})
+
+
+def _check_values(name: str, parameter: Tensor) -> None:
+    dtype = str(parameter.dtype).removeprefix("torch.")
+    if dtype not in DTYPES or parameter.is_sparse:
+        what = "sparse" if parameter.is_sparse else dtype
+        raise ConfigError(f"parameter {name!r} is {what}; what is trained must be dense and one of {', '.join(DTYPES)}")
+    if not parameter.numel():
+        raise ConfigError(f"parameter {name!r} has no values (shape {list(parameter.shape)}); freeze or remove it")
+
+
+@dataclass(frozen=True, slots=True)
+class _Place:
+    """The bytes that a parameter occupies, from `start` to `stop`, possibly with gaps between its values."""
+
+    name: str
+    parameter: Tensor
+    start: int
+    stop: int
+
+    @property
+    def dense(self) -> bool:
+        return bool(self.stop - self.start == self.parameter.nbytes)
+
+
+def _place(name: str, parameter: Tensor) -> _Place:
+    values = parameter.numel()
+    if not parameter.is_contiguous():
+        values = 1 + sum((size - 1) * step for size, step in zip(parameter.shape, parameter.stride(), strict=True))
+    if values < parameter.numel():
+        raise ConfigError(f"parameter {name!r} has values that share memory, as after `expand`; clone() it")
+    start = parameter.data_ptr()
+    return _Place(name, parameter, start, start + values * parameter.element_size())
+
+
+def _check_memory(trainable: dict[str, Tensor]) -> None:
+    """Raise ConfigError if parameters overlap in memory, unless they are tied: the same values in the same shape."""
+    places = [_place(name, parameter) for name, parameter in trainable.items() if has_address(parameter)]
+    before: dict[torch.device, list[_Place]] = {}
+    for place in sorted(places, key=lambda place: (place.start, place.name)):
+        reaching = [other for other in before.get(place.parameter.device, []) if other.stop > place.start]
+        for other in reaching:
+            if identity_of(other.parameter) != identity_of(place.parameter) and _overlap(other, place):
+                raise ConfigError(
+                    f"parameters {other.name!r} and {place.name!r} share memory, but are not equal in shape and "
+                    "strides; tie them as one Parameter, or clone() one"
+                )
+        before[place.parameter.device] = [*reaching, place]
+
+
+def _overlap(first: _Place, second: _Place) -> bool:
+    """Whether two parameters with overlapping ranges share a byte."""
+    if first.dense and second.dense:
+        return True
+    start = min(first.start, second.start)
+    taken = torch.zeros(max(first.stop, second.stop) - start, dtype=torch.bool, device="cpu")
+    _bytes_of(first, taken, start).fill_(True)
+    return bool(_bytes_of(second, taken, start).any())
+
+
+def _bytes_of(place: _Place, memory: Tensor, start: int) -> Tensor:
+    """View the bytes of a parameter in `memory`, which stands for the addresses from `start` on."""
+    size = place.parameter.element_size()
+    strides = [step * size for step in place.parameter.stride()]
+    return memory.as_strided([*place.parameter.shape, size], [*strides, 1], place.start - start)
+
+
+def optimizers_of(optimizer: Any) -> list[Any]:
+    """Return the optimizers as a list: one or several objects with `param_groups`. Raises ConfigError for anything
+    else."""
+    if _has_groups(optimizer):
+        return [optimizer]
+    if isinstance(optimizer, Iterable) and not isinstance(optimizer, str | bytes | dict | nn.Module):
+        several = list(optimizer)
+        if several and all(map(_has_groups, several)):
+            return several
+    given = optimizer.__name__ if isinstance(optimizer, type) else type(optimizer).__name__
+    raise ConfigError(
+        f"optimizer={given} has no param_groups; give a torch optimizer, one that wraps it, or a list of them"
+    )
+
+
+def _has_groups(optimizer: Any) -> bool:
+    if isinstance(optimizer, type | nn.Module):
+        return False
+    groups = getattr(optimizer, "param_groups", None)
+    return isinstance(groups, list | tuple) and all(isinstance(group, dict) and "params" in group for group in groups)
+
+
+def check_optimizers(model: nn.Module, optimizers: list[Any]) -> None:
+    """Raise ConfigError for a trainable parameter without an optimizer, or a foreign tensor in an optimizer."""
+    held = [p for optimizer in optimizers for group in optimizer.param_groups for p in group["params"]]
+    held_ids = {id(parameter) for parameter in held}
+    own = {id(p): (name, p) for name, p in model.named_parameters()}
+    for identity, (name, parameter) in own.items():
+        if parameter.requires_grad and identity not in held_ids:
+            raise ConfigError(f"parameter {name!r} is trainable but not in the optimizer; add it, or freeze it")
+    for parameter in held:  # it may hold frozen ones, which torch's optimizers skip
+        if id(parameter) not in own:
+            shape = list(parameter.shape)
+            raise ConfigError(f"the optimizer holds a tensor {shape} that is not a parameter of the model")
+
+
+def warn_of_optimizers(optimizers: list[Any]) -> None:
+    """Warn about an optimizer that has weights of its own, which updates of the run do not reach."""
+    for optimizer in optimizers:
+        if "ScheduleFree" in type(optimizer).__name__:
+            _log.warning(
+                "%s keeps a second copy of the weights, which the other learners' work does not reach: do not call "
+                "optimizer.eval() in this run, and evaluate the run's model file; or use AdamW with a schedule",
+                type(optimizer).__name__,
+            )
+
+
+def warn_of_local_state(model: nn.Module, tensors: tuple[TensorSpec, ...]) -> None:
+    """Warn about tensors of the model that are not part of the run."""
+    local = local_names(model, tensors)
+    if local:
+        names = ", ".join(local[:3]) + (", ..." if len(local) > 3 else "")
+        told = "%d tensors stay with this learner and are not in the merged model (frozen, or local buffers): %s"
+        _log.warning(told, len(local), names)
+
+
+def warn_of_precision(tensors: tuple[TensorSpec, ...]) -> None:
+    """Warn about parameters in a format so coarse that small changes vanish."""
+    coarse = sorted({spec.dtype for spec in tensors if spec.kind == PARAMETER and spec.dtype in STEPS_OF_ONE})
+    if coarse:
+        _log.warning(
+            "parameters are in %s, where a value changes by at least 1/%d of itself or not at all: small steps, and "
+            "small changes that come from other learners, are lost; keep parameters in float32 and compute in bfloat16 "
+            "(torch.autocast, or MixedPrecisionPolicy of fully_shard)",
+            coarse[0],
+            STEPS_OF_ONE[coarse[0]],
+        )
+
+
+def name_from_environment(*, one_learner_per_rank: bool) -> str | None:
+    """Return ATOLL_NAME, with the rank if each is a learner. Raises ConfigError if ranks would join under one name."""
+    name = os.environ.get("ATOLL_NAME")
+    if not name or _started_ranks() == 1:
+        return name
+    if one_learner_per_rank:
+        return f"{name}.{os.environ.get('RANK', '0')}"
+    if _ranks() == 1:
+        raise ConfigError(
+            f"torchrun started {_started_ranks()} processes of this script, but torch.distributed is not initialized; "
+            "call torch.distributed.init_process_group() before atoll.join, and they are one learner"
+        )
+    return name
+
+
+def _started_ranks() -> int:
+    found = os.environ.get("WORLD_SIZE", "")
+    return int(found) if found.isdecimal() else 1
+
+
+def limit_threads() -> None:
+    """Use no more threads than the container has cores: PyTorch counts those of the machine."""
+    cores = usable_cores()
+    if torch.get_num_threads() > cores:
+        _log.warning("using %d threads instead of %d, one per core of this job", cores, torch.get_num_threads())
+        torch.set_num_threads(cores)
+
+
+def warn_of_environment() -> None:
+    """Warn about slow kernels, and about ranks without a process group, which may be meant as one learner."""
+    if kernels.missing():
+        _log.warning("exchanging fragments is many times slower than necessary: %s", kernels.missing())
+    if _started_ranks() > 1 == _ranks():
+        told = (
+            "WORLD_SIZE=%d is set, but torch.distributed is not initialized: each process becomes a learner of its "
+            "own. To make them one learner, call torch.distributed.init_process_group() before atoll.join"
+        )
+        _log.warning(told, _started_ranks())
+
+
+# ---------------------------------------------------------------- a step
+
+
+def tokens_of(tokens: Any) -> int:
+    """Return the tokens of a step as an int. Accepts any whole number: int, numpy, a tensor with one value."""
+    found: int | None = None
+    if isinstance(tokens, Tensor) and tokens.numel() == 1 and not (tokens.is_floating_point() or tokens.is_meta):
+        tokens = tokens.item()
+    if not isinstance(tokens, bool) and not (isinstance(tokens, Tensor) and tokens.is_meta):
+        try:
+            found = operator.index(tokens)
+        except TypeError:
+            found = None
+    if found is None or not 0 <= found <= TOKENS_MAX:
+        raise ConfigError(
+            f"tokens={_shown(tokens)} must be a whole number from 0 to 2**48: the tokens of this step (0: an empty "
+            "batch)"
+        )
+    return found
+
+
+def loss_of(loss: Any) -> float | Tensor | None:
+    """Return the loss of a step: a float, or the tensor with one value as it is. Raises ConfigError for anything
+    else."""
+    if loss is None:
+        return None
+    number = _number(loss)
+    if number is None and isinstance(loss, Tensor):
+        what = f"{list(loss.shape)}{' on the meta device' if loss.is_meta else ''}"
+        raise ConfigError(f"loss is a tensor {what}; give its mean over the batch, one real value")
+    if number is None:
+        raise ConfigError(f"loss={_shown(loss)} must be a number, a tensor of one value, or None")
+    return number
+
+
+def checked_metrics(metrics: Any, names: set[str]) -> dict[str, float | Tensor]:
+    """Return the metrics of a step: floats, and tensors with one value as they are. Raises ConfigError for anything
+    else.
+
+    names: those of earlier steps; new ones are added.
+    """
+    if metrics is None:
+        return {}
+    if not isinstance(metrics, dict):
+        raise ConfigError(f"metrics={_shown(metrics)} must be a dict, such as {{'grad_norm': 1.2}}")
+    for name in metrics.keys() - names:
+        if not isinstance(name, str) or not METRIC_NAME.fullmatch(name):
+            raise ConfigError(f"the name {_shown(name)} in metrics must be {METRIC_RULE}")
+    if len(names | metrics.keys()) > METRICS_MAX:
+        raise ConfigError(
+            f"metrics has {len(names | metrics.keys())} different names so far, and {METRICS_MAX} are allowed; pass "
+            "fewer, with the same names in each step"
+        )
+    found = {name: _metric(name, value) for name, value in metrics.items()}
+    names.update(found)
+    return found
+
+
+def _metric(name: str, value: Any) -> float | Tensor:
+    if hasattr(value, "full_tensor"):  # reading it needs all ranks, and they may not all pass it
+        raise ConfigError(f"metrics[{name!r}] is a DTensor; pass its full_tensor() instead")
+    number = _number(value)
+    if number is None:
+        raise ConfigError(f"metrics[{name!r}]={_shown(value)} must be a number or a tensor of one value")
+    return number
+
+
+def _number(value: Any) -> float | Tensor | None:
+    """Return a number as a float, a tensor with one real value as it is, and None for anything else."""
+    if isinstance(value, Tensor):
+        return None if value.numel() != 1 or value.is_complex() or value.is_meta else value
+    try:
+        return None if isinstance(value, str | bytes | bytearray) else float(value)
+    except (TypeError, ValueError, OverflowError):
+        return None
+
+
+def _shown(value: Any) -> str:
+    """Format a value for a message, including numbers with too many digits for `repr`."""
+    if isinstance(value, Tensor):
+        return f"a tensor {list(value.shape)}"
+    try:
+        return " ".join(repr(value).split())[:60]
+    except ValueError:
+        return f"a {type(value).__name__}"

@@ -1,0 +1,198 @@
+"""Marks by which the syncer recognizes learners that read the same data, or that started from other weights."""
+
+from __future__ import annotations
+
+import math
+import zlib
+from collections.abc import Iterator, Mapping
+from itertools import islice
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
+
+BATCHES = 8
+"""Batches of a session that are marked: enough to tell an order, and only a moment of training."""
+TENSORS, VALUES, SUMMED = 1024, 64, 2**20
+"""At most so many tensors, and values of each, are sampled; a batch's sum has more values."""
+FROZEN_MARKS = 16
+PARTS = 64
+"""At most so many parts of a model are watched if it is not called as a whole."""
+
+
+def _spread(tensor: Tensor, count: int) -> Tensor:
+    """Return at most `count` values. The odd stride meets other pixels in each image."""
+    flat = tensor.detach().reshape(-1)
+    return flat[:: len(flat) // count | 1][:count].to(torch.float32)
+
+
+def _checksum(tensor: Tensor) -> Tensor:
+    """Return some values and the sum of many, as integers: their sum is exact on any device."""
+    bits = _spread(tensor.abs() if tensor.is_complex() else tensor, SUMMED).view(torch.int32)
+    return torch.cat([bits[:: len(bits) // VALUES | 1], bits.sum().reshape(1)])
+
+
+class _Inputs:
+    """What a module has received last. Its hook only assigns, so a compiled model stays one graph."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self.module = module
+        self.latest: tuple[Any, ...] = ()
+        self.compiled, self.is_copy = False, False
+        self.hook = module.register_forward_pre_hook(self._see, with_kwargs=True)
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Make copies of the model, such as a moving average, or a saved one, mark nothing."""
+        return {"is_copy": True}
+
+    def _see(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        if not self.is_copy and module.training and torch.is_grad_enabled():
+            self.latest = args, kwargs
+            self.compiled = torch.compiler.is_compiling()
+
+    def take(self) -> tuple[Any, ...]:
+        """Return them, and forget them."""
+        latest, self.latest = self.latest, ()
+        return latest
+
+
+class BatchMarks:
+    """Checksums of the first batches that a model trains on."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._samples: list[list[AsyncHostCopy]] = []
+        self._inputs = [_Inputs(model)]
+
+    def stepped(self) -> None:
+        """Mark what the model has received since the last step."""
+        latest = [inputs.take() for inputs in self._inputs]
+        if not latest or len(self._samples) == BATCHES:
+            return
+        tensors = [tensor for tensor in _tensors(latest) if _is_data(tensor)]
+        if tensors:
+            self._samples.append([AsyncHostCopy(_checksum(tensor)) for tensor in tensors[:TENSORS]])
+        elif not self._samples:
+            self._look_deeper()
+        if len(self._samples) == BATCHES and not self.compiled:  # without its hook, a model would be compiled again
+            self.close()
+
+    def _look_deeper(self) -> None:
+        """Watch the parts of a model that is not called itself, as in Lightning."""
+        modules = [inputs.module for inputs in self._inputs]
+        if all(module.training for module in modules):
+            self.close()
+            parts = dict.fromkeys(part for module in modules for part in module.children())
+            trained = (part for part in parts if any(p.requires_grad for p in part.parameters()))
+            watchable = (part for part in trained if not isinstance(part, torch.jit.ScriptModule))  # it takes no hooks
+            self._inputs = [_Inputs(part) for part in islice(watchable, PARTS)]
+
+    @property
+    def compiled(self) -> bool:
+        """Whether the model has been seen to run compiled."""
+        return any(inputs.compiled for inputs in self._inputs)
+
+    def close(self) -> None:
+        """Leave the model alone from now on."""
+        for inputs in self._inputs:
+            inputs.hook.remove()
+        self._inputs = []
+
+    @property
+    def marks(self) -> tuple[int, ...]:
+        """One checksum per batch once all are known, else nothing."""
+        if len(self._samples) < BATCHES or not all(copy.known for batch in self._samples for copy in batch):
+            return ()
+        return tuple(zlib.crc32(b"".join(copy.get().numpy().tobytes() for copy in batch)) for batch in self._samples)
+
+
+def _tensors(inputs: Any) -> Iterator[Tensor]:
+    """Find the tensors in the arguments of a forward pass."""
+    if isinstance(inputs, Tensor):
+        yield inputs
+    elif isinstance(inputs, Mapping):
+        yield from _tensors(tuple(inputs.values()))
+    elif isinstance(inputs, tuple | list):
+        for each in inputs[:TENSORS]:
+            yield from _tensors(each)
+
+
+def _is_data(tensor: Tensor) -> bool:
+    """Whether it has values to sample, and is neither a parameter nor computed from one."""
+    has_values = tensor.layout is torch.strided and tensor.device.type != "meta" and tensor.numel() > 0
+    is_special = tensor.is_nested or tensor.is_quantized or hasattr(tensor, "__tensor_flatten__")
+    return has_values and not is_special and tensor.grad_fn is None and not isinstance(tensor, nn.Parameter)
+
+
+class _Use:
+    """Whether a module has been called."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self.seen = False
+        self.hook = module.register_forward_pre_hook(self._see)
+
+    def _see(self, module: nn.Module, args: tuple[Any, ...]) -> None:
+        self.seen = True
+
+
+class FrozenMarks:
+    """Figures of the frozen parameters that a model uses, nearly equal for equal weights, in any precision.
+
+    Unused are adapters that are switched off, and a head that PEFT has replaced: they may differ.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        self._figures = _frozen_figures(model)
+        self._uses: dict[nn.Module, _Use] = {}
+        self._steps = 0
+        self.marks: tuple[float, ...] = ()
+        """A checksum that says which parameters are used, then the figures. Empty while unknown, if nothing is frozen,
+        if the model is compiled, or if this process does not have the values: they are sharded or quantized."""
+
+    def stepped(self, *, compiled: bool) -> None:
+        """Watch which modules are called, from the second step on: then it is known whether the model is compiled."""
+        if not self._figures:
+            return
+        self._steps += 1
+        if compiled or any(_is_compiled(module) for module, _ in self._figures):
+            self.close()
+        elif self._steps == 1:
+            self._uses = {module: _Use(module) for module in dict.fromkeys(module for module, _ in self._figures)}
+        elif self._steps > BATCHES:
+            self.marks = self._sum_up()
+            self.close()
+
+    def _sum_up(self) -> tuple[float, ...]:
+        used = [index for index, (module, _) in enumerate(self._figures) if self._uses[module].seen]
+        marks = [0.0] * FROZEN_MARKS
+        for index in used:
+            marks[index % FROZEN_MARKS] += self._figures[index][1]
+        return (float(zlib.crc32(repr(used).encode())), *marks) if used else ()
+
+    def close(self) -> None:
+        """Leave the model alone from now on."""
+        for use in self._uses.values():
+            use.hook.remove()
+        self._figures, self._uses = [], {}
+
+
+def _is_compiled(module: nn.Module) -> bool:
+    is_script = isinstance(module, torch.jit.ScriptModule)  # takes no hooks
+    return is_script or getattr(module, "_compiled_call_impl", None) is not None
+
+
+def _frozen_figures(model: nn.Module) -> list[tuple[nn.Module, float]]:
+    """Return a figure for each of up to TENSORS frozen parameters, and the module that has it."""
+    named = [(name, p) for name, p in model.named_parameters() if not p.requires_grad]
+    frozen = [p for _, p in sorted(named, key=lambda one: one[0])]
+    if not frozen or any(hasattr(p, "placements") or p.is_meta or not p.is_floating_point() for p in frozen):
+        return []
+    owners = {id(p): module for module in model.modules() for p in module.parameters(recurse=False)}
+    return [(owners[id(p)], _figure(p)) for p in frozen[:: max(1, len(frozen) // TENSORS)]]
+
+
+def _figure(parameter: Tensor) -> float:
+    values = _spread(parameter, VALUES).cpu()
+    norm = float(values.norm())
+    return float(values[::2].sum() - values[1::2].sum()) / norm if 0 < norm < math.inf else 0.0

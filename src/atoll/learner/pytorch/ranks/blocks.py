@@ -1,0 +1,112 @@
+"""The part of each fragment that one rank holds."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from functools import cached_property
+
+from torch import Tensor, nn
+
+from atoll.learner.model_fragments import Buffers, staging_of, upload_of
+from atoll.learner.pending_copies import PendingCopy
+from atoll.learner.pytorch.gpu.streams import Event
+from atoll.learner.pytorch.local_tensors import Region, region_of
+from atoll.learner.pytorch.names import ModelTensors
+from atoll.tensors.layout import PARAMETER, PAYLOAD_BYTES, Fragment, Layout, RowSlice, TensorSpec
+
+
+@dataclass(frozen=True)
+class Share:
+    """What one rank holds of a model."""
+
+    whole: Layout
+    """Layout of the whole model."""
+    regions: Mapping[str, Region]
+    """Held values by tensor."""
+
+    @cached_property
+    def own(self) -> Layout:
+        """Layout with only what this rank holds."""
+        return replace(self.whole, fragments=tuple(map(self._own_part, self.whole.fragments)))
+
+    def _own_part(self, fragment: Fragment) -> Fragment:
+        return Fragment(fragment.index, tuple(spec for spec in map(self._own_spec, fragment.tensors) if spec.size))
+
+    def _own_spec(self, spec: TensorSpec) -> TensorSpec:
+        block = self.regions[spec.name]
+        local = replace(spec.whole, shape=block.shape)
+        if isinstance(spec, RowSlice):
+            return local.slice_rows(max(0, spec.first_row - block.starts[0]), self.region(spec).shape[0])
+        return local
+
+    def region(self, spec: TensorSpec) -> Region:
+        """Return the held values of a fragment's tensor."""
+        block = self.regions[spec.name]
+        return block.within(spec.rows) if isinstance(spec, RowSlice) else block
+
+    @property
+    def is_all(self) -> bool:
+        """Whether it holds every value."""
+        return self.own == self.whole
+
+
+def share_of(model: nn.Module, layout: Layout, *, leads: bool) -> Share:
+    """Return this rank's share. Raises ConfigError for a tensor with an unsupported placement."""
+    tensors = ModelTensors(model)
+    specs = [spec for fragment in layout.fragments for spec in fragment.tensors]
+    return Share(layout, {spec.name: region_of(spec.name, tensors[spec.name], first=leads) for spec in specs})
+
+
+class Blocks:
+    """Copies a rank's blocks between a whole fragment's payload and one with only these blocks."""
+
+    def __init__(self, share: Share, payload: str, buffers: Buffers) -> None:
+        self._share = share
+        self._payload = payload
+        self._buffers = buffers
+
+    def put(self, fragment: int, own: Tensor, captured: PendingCopy) -> PendingCopy:
+        """Store what a capture produces."""
+
+        def end() -> None:
+            captured.end()
+            self.write(fragment, own)
+
+        return PendingCopy(captured.mark, end)
+
+    def get(self, fragment: int, staging: int | None, payload: str, own: Tensor, after: Event | None) -> Event | None:
+        """Copy this rank's part of an update, or of what was sent, at once. after: when `own` is free."""
+        if after is not None:
+            after.synchronize()
+        self.read(fragment, staging, payload, own)
+        return None
+
+    def write(self, fragment: int, own: Tensor) -> None:
+        """Write this rank's part of a contribution into the upload buffer."""
+        for region, theirs, ours in self._blocks(fragment, self._payload, upload_of(self._buffers, fragment), own):
+            if region.first:
+                theirs.copy_(ours)
+
+    def read(self, fragment: int, staging: int | None, payload: str, own: Tensor) -> None:
+        """Read this rank's part of an update into `own`. staging None: of what was sent."""
+        if staging is None:
+            whole = upload_of(self._buffers, fragment)
+        else:
+            whole = staging_of(self._buffers, self._share.whole.fragments[fragment], staging, payload)
+        for _, theirs, ours in self._blocks(fragment, payload, whole, own):
+            ours.copy_(theirs)
+
+    def _blocks(
+        self, fragment: int, payload: str, whole: Tensor, own: Tensor
+    ) -> Iterator[tuple[Region, Tensor, Tensor]]:
+        """Yield this rank's block of each tensor: in the whole fragment's payload, and in its own."""
+        start = own_start = 0
+        for spec in self._share.whole.fragments[fragment].tensors:
+            region = self._share.region(spec)
+            width = PAYLOAD_BYTES[payload if spec.kind == PARAMETER else "fp32"]
+            stop, own_stop = start + width * spec.size, own_start + width * region.size
+            if region.size:
+                theirs = region.of(whole[start:stop].view(*spec.shape, width))
+                yield region, theirs, own[own_start:own_stop].view(*region.shape, width)
+            start, own_start = stop, own_stop

@@ -1,0 +1,271 @@
+"""Messages between rank 0 and the others, and the socket that carries them.
+
+A socket instead of a collective of torch.distributed: the end of a rank is noticed at once, whatever the backend, and
+no message waits behind the collectives of a training step. It is a Unix socket on one machine, otherwise TCP.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import struct
+import weakref
+from functools import cache
+from typing import Any, ClassVar
+
+import msgspec
+
+from atoll import errors
+from atoll.errors import AtollError, RunError
+from atoll.learner.machine.events import ApplyUpdate, Capture, CaptureSeed, Revert
+from atoll.learner.pytorch.local_tensors import Region
+from atoll.protocol.codec import Kinds, Shape, encode
+from atoll.protocol.messages import RowsGranted
+from atoll.protocol.validation import WireError
+
+ORDER_BYTES_MAX = 16 * 1024 * 1024
+KEEP_ALIVE = {"TCP_NODELAY": 1, "TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 4, "TCP_USER_TIMEOUT": 30_000}
+"""A machine that vanishes is noticed after 30 s."""
+_LENGTH = struct.Struct("<I")
+
+
+class RankMessage(msgspec.Struct, frozen=True):
+    """A message from the leader or to it."""
+
+
+class Begin(RankMessage, frozen=True):
+    """The leader has joined. Ranks on the same machine also receive the descriptor of the shared memory."""
+
+    name: str
+    generation: int
+    settings: dict[str, Any]
+    constants: dict[str, bytes]
+    exact_loss: bool
+    """Every step's loss is logged: read it, even if that waits for an accelerator."""
+    take_time: bool
+    """Captures and updates end only with `EndCopies`."""
+
+
+class EndCopies(RankMessage, frozen=True):
+    """End the `count` oldest captures and updates."""
+
+    count: int
+
+
+class NextStep(RankMessage, frozen=True):
+    """The boundary is over: train the next step."""
+
+    progress: float
+    steps: int
+    generation: int
+    rows: tuple[RowsGranted, ...] = ()
+    """New leases of the learner."""
+
+
+class FirstRows(RankMessage, frozen=True):
+    """The first leases of the learner, without which its samplers cannot begin."""
+
+    rows: tuple[RowsGranted, ...]
+    dataset_rows: int
+
+
+class Over(RankMessage, frozen=True):
+    """The learner has ended. Fields as in learner.machine.events.End."""
+
+    ok: bool
+    kind: str
+    reason: str
+    progress: float
+    steps: int
+
+
+class Failed(RankMessage, frozen=True):
+    """An exception on one rank, which all others raise too."""
+
+    kind: str
+    text: str
+
+    NAMES: ClassVar[dict[str, type[AtollError]]] = {
+        name: kind for name, kind in vars(errors).items() if isinstance(kind, type) and issubclass(kind, AtollError)
+    }
+
+    @classmethod
+    def of(cls, error: BaseException) -> Failed:
+        """Keep the type of Atoll's own errors, and only of those."""
+        known = type(error).__name__ in cls.NAMES
+        return cls(type(error).__name__, str(error) if known else f"{type(error).__name__}: {error}")
+
+    def error(self, who: str) -> AtollError:
+        """Return the exception to raise. who: where it happened."""
+        kind = self.NAMES.get(self.kind)
+        return RunError(f"{who} of this learner failed ({self.text})") if kind is None else kind(self.text)
+
+
+class RankHello(RankMessage, frozen=True):
+    """First message of a rank."""
+
+    rank: int
+    secret: str
+    """Secret that the leader distributed through torch.distributed."""
+    blocks: bool = False
+    """This connection carries the blocks of a rank on another machine."""
+
+
+class Stepped(RankMessage, frozen=True):
+    """A rank has trained its part of a step. loss_sum: sum of tokens * loss since it joined, as far as it is known."""
+
+    tokens: int
+    loss_sum: float
+    finite: bool
+    skipped: bool
+    ready: int
+    """Number of this rank's copies that can end."""
+    notice_s: float | None = None
+    """Seconds until this rank is killed; None: it has received no SIGTERM."""
+
+
+class Done(RankMessage, frozen=True):
+    """An action was carried out. mark: see ModelMonitor.mark."""
+
+    mark: int | None
+
+
+# ---------------------------------------------------------------- of a rank on another machine
+
+
+class HeldBlocks(RankMessage, frozen=True):
+    """Values that a rank holds of each tensor."""
+
+    regions: dict[str, Region]
+
+
+class PutBlocks(RankMessage, frozen=True):
+    """The rank's blocks of a contribution follow. Answered with the same message once they are in the upload buffer."""
+
+    fragment: int
+
+
+class GetBlocks(RankMessage, frozen=True):
+    """Request for the rank's blocks of an update. staging None: of what was sent."""
+
+    fragment: int
+    staging: int | None
+    payload: str
+
+
+ACTIONS = (Capture, CaptureSeed, ApplyUpdate, Revert)
+"""Actions that every rank carries out on its part of the model."""
+_KINDS = Kinds(
+    *ACTIONS,
+    Begin,
+    EndCopies,
+    NextStep,
+    FirstRows,
+    Over,
+    Failed,
+    RankHello,
+    Stepped,
+    Done,
+    HeldBlocks,
+    PutBlocks,
+    GetBlocks,
+)
+_FRAME = Shape(tuple[str, msgspec.Raw])
+_links: weakref.WeakSet[Link] = weakref.WeakSet()
+
+
+class LinkLostError(AtollError):
+    """The other rank is gone."""
+
+
+class Link:
+    """One end of the socket between the leader and another rank. Calls block."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        sock.setblocking(True)
+        if sock.family != socket.AF_UNIX:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            for name, value in KEEP_ALIVE.items():
+                if hasattr(socket, name):  # not every system has all
+                    sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+        self.sock = sock
+        _links.add(self)
+        _close_all_in_children()
+
+    def send(self, message: Any, descriptors: tuple[int, ...] = ()) -> None:
+        """Send a message. Raises LinkLostError if the other rank is gone."""
+        body = encode((type(message).__name__, message))
+        assert len(body) <= ORDER_BYTES_MAX
+        try:
+            if descriptors and self.sock.family == socket.AF_UNIX:
+                socket.send_fds(self.sock, [_LENGTH.pack(len(body))], descriptors)
+            else:
+                body = _LENGTH.pack(len(body)) + body
+            self.sock.sendall(body)
+        except OSError as error:
+            raise LinkLostError(str(error)) from error
+
+    def send_bytes(self, data: memoryview) -> None:
+        """Send bytes, preceded by their number."""
+        try:
+            self.sock.sendall(data)
+        except OSError as error:
+            raise LinkLostError(str(error)) from error
+
+    def receive_into(self, data: memoryview | bytearray) -> None:
+        """Fill `data` with received bytes."""
+        view = memoryview(data)
+        while len(view):
+            try:
+                count = self.sock.recv_into(view)
+            except OSError as error:
+                raise LinkLostError(str(error)) from error
+            if not count:
+                raise LinkLostError("it ended")
+            view = view[count:]
+
+    def receive(self, most_bytes: int = ORDER_BYTES_MAX) -> Any:
+        """Return the next message."""
+        return self._body(self._read(_LENGTH.size), most_bytes)
+
+    def receive_with_descriptor(self) -> tuple[Any, int]:
+        """Return the next message and the descriptor that came with it; -1: none."""
+        try:
+            length, descriptors, _, _ = socket.recv_fds(self.sock, _LENGTH.size, 1)
+        except OSError as error:
+            raise LinkLostError(str(error)) from error
+        order = self._body(length + self._read(_LENGTH.size - len(length)))
+        return order, descriptors[0] if descriptors else -1
+
+    def _body(self, length: bytes, most_bytes: int = ORDER_BYTES_MAX) -> Any:
+        (size,) = _LENGTH.unpack(length)
+        if size > most_bytes:
+            raise LinkLostError(f"an order of {size} bytes was announced")
+        try:
+            kind, body = _FRAME.decode(self._read(size))
+            return _KINDS.shape(kind).decode(body)
+        except WireError as error:
+            raise LinkLostError(str(error)) from error
+
+    def _read(self, size: int) -> bytes:
+        data = bytearray(size)
+        self.receive_into(data)
+        return bytes(data)
+
+    def close(self) -> None:
+        """Close the socket, which wakes both sides."""
+        with contextlib.suppress(OSError):
+            self.sock.shutdown(socket.SHUT_RDWR)
+        self.sock.close()
+
+
+@cache
+def _close_all_in_children() -> None:
+    """Close the links in forked data loader workers: one that outlives its rank must not look like it."""
+
+    def close() -> None:
+        for link in list(_links):
+            link.sock.close()
+
+    os.register_at_fork(after_in_child=close)

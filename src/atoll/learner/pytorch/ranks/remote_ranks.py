@@ -1,0 +1,116 @@
+"""Copies the blocks of ranks on other machines over the network.
+
+Each of these ranks has a connection for them beside the one for messages.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from concurrent.futures import Future, ThreadPoolExecutor
+
+import torch
+from torch import Tensor
+
+from atoll.errors import RunError
+from atoll.learner.model_fragments import Buffers
+from atoll.learner.pending_copies import PendingCopy
+from atoll.learner.pytorch.gpu.streams import Event
+from atoll.learner.pytorch.ranks.blocks import Blocks, Share
+from atoll.learner.pytorch.ranks.messages import GetBlocks, HeldBlocks, Link, LinkLostError, PutBlocks
+from atoll.tensors.layout import Layout
+
+_log = logging.getLogger("atoll")
+
+
+class Moved:
+    """Completion of a transfer."""
+
+    def __init__(self, future: Future[None]) -> None:
+        self._future = future
+
+    def query(self) -> bool:
+        """Whether the transfer has ended, successfully or not."""
+        return self._future.done()
+
+    def synchronize(self) -> None:
+        """Wait for the transfer. Raises RunError if rank 0 is gone."""
+        try:
+            self._future.result()
+        except LinkLostError as error:
+            raise RunError(
+                f"rank 0 of this learner cannot be reached any more ({error}); start all its ranks again "
+                "(torchrun --max-restarts does)"
+            ) from error
+
+
+class RemoteBlocks:
+    """Transfers the blocks of a rank on another machine, one after another, while it trains."""
+
+    def __init__(self, link: Link, share: Share) -> None:
+        self._link = link
+        self._uploads = any(region.first and region.size for region in share.regions.values())
+        self._link.send(HeldBlocks(dict(share.regions)))
+        self._worker = ThreadPoolExecutor(1, "atoll-porter")
+
+    def put(self, fragment: int, own: Tensor, captured: PendingCopy) -> PendingCopy:
+        """Send what a capture produces as soon as it is complete."""
+        if not self._uploads:
+            return captured
+
+        def carry() -> None:
+            if captured.mark is not None:
+                captured.mark.synchronize()
+            self._link.send(PutBlocks(fragment))
+            self._link.send_bytes(own.numpy().data)
+            self._link.receive()
+
+        return PendingCopy(Moved(self._worker.submit(carry)), captured.end)
+
+    def get(self, fragment: int, staging: int | None, payload: str, own: Tensor, after: Event | None) -> Event:
+        """Fetch this rank's part of an update, or of what was sent, into `own`. Returns the mark of the transfer."""
+
+        def carry() -> None:
+            if after is not None:
+                after.synchronize()
+            self._link.send(GetBlocks(fragment, staging, payload))
+            self._link.receive_into(own.numpy().data)
+
+        return Moved(self._worker.submit(carry))
+
+    def close(self) -> None:
+        """Give up transfers in progress."""
+        self._link.close()
+        self._worker.shutdown(wait=False, cancel_futures=True)
+
+
+def serve(link: Link, layout: Layout, payload: str, buffers: Buffers) -> None:
+    """Start a thread on rank 0 that serves one `RemoteBlocks` until either side is gone."""
+
+    def work() -> None:
+        try:
+            share = Share(layout, link.receive().regions)
+            blocks = Blocks(share, payload, buffers)
+            while True:
+                _answer(link, share, blocks, payload)
+        except LinkLostError:
+            pass
+        except Exception:
+            _log.exception("a request from a rank on another machine failed")
+        finally:
+            link.close()  # and the rank ends
+
+    threading.Thread(target=work, name="atoll-far-rank", daemon=True).start()
+
+
+def _answer(link: Link, share: Share, blocks: Blocks, payload: str) -> None:
+    asked = link.receive()
+    code = payload if isinstance(asked, PutBlocks) else asked.payload
+    own = torch.empty(share.own.fragments[asked.fragment].payload_bytes(code), dtype=torch.uint8, device="cpu")
+    if isinstance(asked, PutBlocks):
+        link.receive_into(own.numpy().data)
+        blocks.write(asked.fragment, own)
+        link.send(asked)
+    else:
+        blocks.read(asked.fragment, asked.staging, asked.payload, own)
+        link.send_bytes(own.numpy().data)
