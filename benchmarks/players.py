@@ -115,7 +115,9 @@ class Player:
                 each.cancel()
 
     def _connect(self, pool: ConnectionPool) -> None:
-        pool.aim(Endpoint(Access(self._address)), codec.encode(OpenTransfer(self._config.run_id, self._session)))
+        pool.set_endpoint(
+            Endpoint(Access(self._address)), codec.encode(OpenTransfer(self._config.run_id, self._session))
+        )
 
     async def _write(self, call: Any) -> None:
         while True:

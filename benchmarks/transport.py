@@ -111,7 +111,7 @@ async def measure(ports: list[int], megabytes: int, pairs: int, pipe: Any) -> di
     ways = {}
     for name, port, tls in zip(("checked", "tls"), ports, (Tls(), load_tls()), strict=False):
         ways[name] = Uploads(ConnectionPool(), Buffers(memory), own, lambda event: None)
-        ways[name].pool.aim(Endpoint(Access(f"127.0.0.1:{port}", "", tls)), encode(OpenTransfer("r", SESSION)))
+        ways[name].pool.set_endpoint(Endpoint(Access(f"127.0.0.1:{port}", "", tls)), encode(OpenTransfer("r", SESSION)))
     channel = grpc.aio.insecure_channel(f"127.0.0.1:{ports[0]}", options=BULK_OPTIONS)
     kinds = ["bare", *ways]
     rows, data, used, seqs = [], memory.upload(0), dict.fromkeys(kinds, 0.0), itertools.count(1)

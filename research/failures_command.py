@@ -20,8 +20,8 @@ ROWS = 8
 class Train:
     """Train small models for real, in virtual time and in one process, while learners are killed and come back.
 
-    Every figure is the mean over seeds, with the standard deviation between them. docs/internals/paper.md has a table, and
-    what was assumed.
+    Every figure is the mean over seeds, with the standard deviation between them. docs/internals/paper.md has a table,
+    and what was assumed.
     """
 
     model: str = "tiny"

@@ -94,8 +94,12 @@ def test_no_placeholder_is_left_in_what_people_read() -> None:
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*/*.md"))]
 MEANINGS = {
     "reference/quality.md": {"RDA": "radial-directional averaging"},
-    "internals/architecture.md": {"anchor": "as it last received it", "quorum": "enough learners", "fragments": "cut into"},
-}  # fmt: skip
+    "internals/architecture.md": {
+        "anchor": "as it last received it",
+        "quorum": "enough learners",
+        "fragments": "cut into",
+    },
+}
 NOT_UNDERSTOOD = (
     "Only the first one comes before that is earned",
     "steps of the K-th fastest learner one fragment has its turn",

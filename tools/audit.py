@@ -1,7 +1,7 @@
 """Redo a run from what it left behind, with plain torch and nothing of atoll: from version 0, the kept contributions,
 the tape and the step logs every merge and outer step up to the hash of model/, every clock and quorum, every book and
-every figure of summary.json (docs/internals/numerics.md, docs/reference/summary-json.md). What lacks a step log is named, the rest is checked.
-Exit: 0 equal, 1 not equal, 2 it cannot be read."""
+every figure of summary.json (docs/internals/numerics.md, docs/reference/summary-json.md). What lacks a step log is
+named, the rest is checked. Exit: 0 equal, 1 not equal, 2 it cannot be read."""
 
 import json
 import math

@@ -70,7 +70,7 @@ class DamagedError(RunError):
 
     def __init__(self, damage: str) -> None:
         super().__init__(
-            f"{damage}; restore the file from a copy, or continue without it: atoll syncer --run RUN --accept-loss"
+            f"{damage}; restore the file from a copy, or continue without it: atoll syncer --run RUN --allow-data-loss"
         )
         self._damage = damage
 

@@ -54,7 +54,7 @@ class Rig:
         )
 
     def reconnect(self) -> None:
-        self.pool.aim(Endpoint(Access(self.address)), encode(OpenTransfer("r", SESSION)))
+        self.pool.set_endpoint(Endpoint(Access(self.address)), encode(OpenTransfer("r", SESSION)))
 
     def upload(self, fragment: int) -> memoryview:
         return memoryview(self.data)
@@ -103,7 +103,7 @@ def served(scenario: Callable[[Rig], Awaitable[None]], connections: int = 3) -> 
         try:
             await asyncio.wait_for(scenario(rig), 60)
         finally:
-            rig.pool.aim(None)
+            rig.pool.set_endpoint(None)
             await server.stop(None)
             threads.close()
 

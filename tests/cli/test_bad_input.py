@@ -108,7 +108,7 @@ def test_syncer__a_port_in_use_is_named(here, capsys):
 def test_syncer__options_that_exclude_each_other(here, capsys):
     assert "min_ready" in refused(capsys, "syncer", "--run", "run", "--min-ready", "0")
     assert "--run is missing" in refused(capsys, "syncer")
-    assert "accept_loss needs a run to continue" in refused(capsys, "syncer", "--run", "new", "--accept-loss")
+    assert "allow_data_loss needs a run to continue" in refused(capsys, "syncer", "--run", "new", "--allow-data-loss")
 
 
 def test_run__that_joins_another__needs_a_directory_of_its_own(here, capsys, monkeypatch):

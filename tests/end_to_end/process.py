@@ -142,7 +142,7 @@ def learner(
 
     import atoll
     from atoll.errors import AtollError
-    from atoll.learner.process.agent_client import _Hung
+    from atoll.learner.process.agent_client import HangDetector
     from atoll.tensors.hashing import digest_text
 
     torch.set_num_threads(1)
@@ -158,7 +158,7 @@ def learner(
         options=atoll.JoinOptions(name_wait_s=name_wait_s, offline_timeout_s=offline_timeout_s),
     )
     if hung_s:
-        join._client._hung = _Hung(hung_s)
+        join._client._hung = HangDetector(hung_s)
     agent = join._client.process.pid
     say("joined", generation=join.generation, agent=agent, grpc="grpc" in sys.modules, pid=os.getpid())
     go = True

@@ -14,7 +14,7 @@ import pytest
 from atoll.errors import RunError
 from atoll.learner.machine.events import AgentRestarted
 from atoll.learner.process import agent_client as client_module
-from atoll.learner.process.agent_client import AgentClient, _Hung
+from atoll.learner.process.agent_client import AgentClient, HangDetector
 from atoll.protocol.agent_messages import AgentHistory, StreamLost
 from atoll.protocol.agent_pipe import Setup
 from atoll.storage import records
@@ -88,7 +88,7 @@ def test_agent__stopped__is_replaced(start, tmp_path) -> None:
     learner.expect("done")
     assert [learner.wait(), syncer.wait()] == [0, 0]
     learner.kill()
-    assert "was ended (it has given no sign for 2 s); training continues" in learner.errors
+    assert "was ended (it has sent no heartbeat for 2 s); training continues" in learner.errors
 
 
 # ---------------------------------------------------------------- the syncer
@@ -174,7 +174,7 @@ def test_fresh_syncer_of_the_same_run__goes_on_with_the_learners_it_finds(start,
 
 
 def test_heartbeats_that_stand_still__are_looked_at_twice() -> None:
-    hung = _Hung(60.0)
+    hung = HangDetector(60.0)
     hung.begin(0, 0.0)
     assert not hung.seen(1, 0.0)
     assert not hung.seen(1, 59.0)
@@ -186,7 +186,7 @@ def test_heartbeats_that_stand_still__are_looked_at_twice() -> None:
 
 
 def test_agent__that_starts_slowly__is_not_taken_for_hung() -> None:
-    hung = _Hung(60.0)
+    hung = HangDetector(60.0)
     hung.begin(7, 0.0)
     assert not any(hung.seen(7, now_s) for now_s in (0.0, 60.0, 120.0, 299.0))
     assert not hung.seen(7, 300.0)
@@ -226,7 +226,7 @@ def test_agent__dead_before_the_learner_joined__is_an_error(client) -> None:
 
 
 def test_agent__that_dies_again_and_again__is_started_ever_more_rarely(client, monkeypatch) -> None:
-    client.outlive(lambda: AgentHistory(1, (), (0,)), "run")
+    client.enable_restart(lambda: AgentHistory(1, (), (0,)), "run")
     waits = []
     for _ in range(9):
         client.process.kill()

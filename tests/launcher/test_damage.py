@@ -27,8 +27,8 @@ def test_lost_file__the_run_continues_from_the_newest_intact_one(start_atoll, tm
     before = merges(run)
     (run / "staged" / before[-1].staged[0].name).write_bytes(b"")
     refused = start_atoll("run", *words, str(SCRIPT))
-    assert "atoll syncer --run RUN --accept-loss" in refused.communicate(timeout=60)[0]
-    syncer = start_atoll("syncer", *words, "--accept-loss")
+    assert "atoll syncer --run RUN --allow-data-loss" in refused.communicate(timeout=60)[0]
+    syncer = start_atoll("syncer", *words, "--allow-data-loss")
     wait_for(lambda: "listens at" in syncer.stdout.readline(), "the syncer listens")
     learner = start_atoll("run", str(SCRIPT), ATOLL_JOIN=str(run))
     assert (learner.wait(120), syncer.wait(60)) == (0, 0)
@@ -50,7 +50,7 @@ def test_lost_model__the_run_continues_with_what_learners_hold(start_atoll, tmp_
     syncer.kill()
     syncer.wait()
     shutil.rmtree(run / "staged")
-    assert "--from-learners" in start_atoll(*words, "--accept-loss").communicate(timeout=60)[0]
+    assert "--from-learners" in start_atoll(*words, "--allow-data-loss").communicate(timeout=60)[0]
     again = start_atoll(*words, "--from-learners")
     out = again.communicate(timeout=240)[0]
     assert (again.returncode, learners.wait(60)) == (0, 0), out

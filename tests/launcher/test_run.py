@@ -112,7 +112,7 @@ def test_a_script_that_ends_without_joining__leaves_the_others_alone(tmp_path: P
         )
         for name, words in (("l1", ["true"]), ("l2", ["sleep", "99"]))
     ]
-    run = LocalRun(run_dir=tmp_path, scripts=scripts, notice_s=1.0, show=said.append)
+    run = LocalRun(run_dir=tmp_path, scripts=scripts, shutdown_timeout_s=1.0, show=said.append)
     for script in scripts:
         script.child.start()
     assert scripts[0].child.wait(time.monotonic() + 10)
@@ -129,7 +129,7 @@ def test_a_script_that_has_not_joined_after_ten_minutes__is_named(tmp_path: Path
     run = LocalRun(
         run_dir=tmp_path / "run",
         scripts=[Script(child=sleeping, state_file=tmp_path / "l1")],
-        notice_s=1.0,
+        shutdown_timeout_s=1.0,
         show=said.append,
     )
     sleeping.start()

@@ -58,7 +58,11 @@ def tracked(run_dir: Path, script: str) -> tuple[LocalRun, Child, list[str]]:
     tracker = Processes(run_dir=run_dir, environ=os.environ).tracker("wandb")
     tracker.command = ["sh", "-c", script]
     tracker.start()
-    return LocalRun(run_dir=run_dir, scripts=[], tracker=tracker, notice_s=1.0, show=said.append), tracker, said
+    return (
+        LocalRun(run_dir=run_dir, scripts=[], tracker=tracker, shutdown_timeout_s=1.0, show=said.append),
+        tracker,
+        said,
+    )
 
 
 def test_tracker_that_fails__is_told_once(tmp_path: Path) -> None:

@@ -54,7 +54,19 @@ class Started:
         """before: words in front of `atoll run`."""
         self.mark = uuid.uuid4().hex
         (folder / "script.py").write_text(SCRIPT)
-        words = [sys.executable, "-m", "atoll", "run", "--learners", "2", "--notice", "1", "--run", "run", "script.py"]
+        words = [
+            sys.executable,
+            "-m",
+            "atoll",
+            "run",
+            "--learners",
+            "2",
+            "--shutdown-timeout",
+            "1",
+            "--run",
+            "run",
+            "script.py",
+        ]
         out = subprocess.DEVNULL if terminal is None else terminal
         self.launcher = subprocess.Popen(
             [*before, *words],

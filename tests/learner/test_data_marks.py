@@ -13,13 +13,13 @@ import pytest
 import torch
 from torch import nn
 
-from atoll.learner.pytorch.checks.checksums import BATCHES, BatchMarks, FrozenMarks
+from atoll.learner.pytorch.checks.checksums import BATCHES, BatchChecksums, FrozenChecksums
 from atoll.protocol.notice_rules import other_weights, same_order
 
 
 def marks_of(seed: int, batches: int = BATCHES, *, fixed: bool = False) -> tuple[int, ...]:
     model = nn.Linear(4, 4)
-    marks = BatchMarks(model)
+    marks = BatchChecksums(model)
     data = torch.Generator().manual_seed(seed)
     first = torch.randn(8, 4, generator=data)
     for _ in range(batches):
@@ -60,7 +60,7 @@ def test_pictures_with_an_empty_border__are_recognized__however_the_model_is_fed
     def marks_of(seed: int) -> tuple[int, ...]:
         torch.manual_seed(seed)
         model = Net()
-        marks, call = BatchMarks(model), FEEDS[feed](model)
+        marks, call = BatchChecksums(model), FEEDS[feed](model)
         for _ in range(BATCHES + 2):
             picture = torch.zeros(8, 1, 28, 28)
             picture[:, :, 8:20, 8:20] = torch.rand(8, 1, 12, 12)
@@ -77,7 +77,7 @@ def test_pictures_with_an_empty_border__are_recognized__however_the_model_is_fed
 def test_texts_that_share_a_few_rows__are_not_the_same_data() -> None:
     def marks_of(seed: int) -> tuple[int, ...]:
         model, data = nn.Embedding(256, 4), torch.Generator().manual_seed(seed)
-        marks = BatchMarks(model)
+        marks = BatchChecksums(model)
         for index in range(BATCHES):
             shared = torch.full((7, 128), index)
             model(torch.cat([shared, torch.randint(256, (1, 128), generator=data)]))
@@ -90,7 +90,7 @@ def test_texts_that_share_a_few_rows__are_not_the_same_data() -> None:
 
 def test_a_batch_is_not_kept_after_its_step() -> None:
     model, x = nn.Linear(4, 4), torch.randn(2, 4)
-    marks, kept = BatchMarks(model), weakref.ref(x)
+    marks, kept = BatchChecksums(model), weakref.ref(x)
     model(x)
     marks.stepped()
     del x
@@ -112,7 +112,7 @@ def test_shifted_batches_are_another_order() -> None:
 
 
 def frozen_marks(model: nn.Module, call: Callable[[], object] | None = None) -> tuple[float, ...]:
-    marks = FrozenMarks(model)
+    marks = FrozenChecksums(model)
     for _ in range(BATCHES + 1):
         if call is None:
             for module in model.modules():
@@ -183,7 +183,7 @@ def test_nothing_is_compared__without_frozen_values() -> None:
 
 def test_copies_of_the_model__mark_nothing(tmp_path: Path) -> None:
     model = nn.Linear(4, 4)
-    marks = BatchMarks(model)
+    marks = BatchChecksums(model)
     model(torch.randn(2, 4))
     torch.save(model, tmp_path / "model.pt")
     for copied in (copy.deepcopy(model), torch.load(tmp_path / "model.pt", weights_only=False)):
@@ -205,7 +205,7 @@ def test_a_model_that_is_compiled_later__is_compiled_once() -> None:
         return graph
 
     model = nn.Linear(4, 4)
-    marks = BatchMarks(model)
+    marks = BatchChecksums(model)
     compiled = torch.compile(model, backend=backend, fullgraph=True)
     for _ in range(2 * BATCHES):
         compiled(torch.randn(2, 4)).sum().backward()

@@ -19,7 +19,7 @@ from atoll.learner.machine.events import (
     Stepped,
     UpdateApplied,
 )
-from atoll.learner.machine.learner import Learner
+from atoll.learner.machine.learner import LearnerMachine
 from atoll.protocol.agent_messages import MessageReceived, StreamLost, UpdateArrived
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import (
@@ -55,13 +55,13 @@ class Hand:
         offline_timeout_ns: int = 10**18,
         in_place: bool = False,
         progress_steps: int = 0,
-        copies_take_time: bool = False,
+        async_copies: bool = False,
         **settings: Any,
     ) -> None:
         values: dict[str, Any] = {"run_id": "r", "steps": 40, "fragments": P, "interval": 4, **settings}
         self.config = RunConfig(**values)
         layout = make_layout([TensorSpec(f"t{i}", (10,), "float32") for i in range(P)], P)
-        self.core = Learner(
+        self.core = LearnerMachine(
             self.config,
             layout,
             "a",
@@ -69,7 +69,7 @@ class Hand:
             offline_timeout_ns=offline_timeout_ns,
             in_place=in_place,
             progress=progress_steps / self.config.steps,
-            copies_take_time=copies_take_time,
+            async_copies=async_copies,
         )
         self.now_ns = 1
         self.receive(Welcome(7, 1, False, (), 0, 0, "running", (Merged(), Merged())))
@@ -382,9 +382,9 @@ def test_lock__what_is_heard_in_the_middle_of_a_step_does_not_begin_the_finish()
     assert hand.core.state == "finishing"
 
 
-def test_copies_that_take_time__leave_the_fragment_alone_until_they_are_done() -> None:
+def test_copies_that_async_copies__leave_the_fragment_alone_until_they_are_done() -> None:
     """On an accelerator: neither captured, taken nor reverted meanwhile, and announced only when it can be sent."""
-    hand = Hand(adopt=False, copies_take_time=True)
+    hand = Hand(adopt=False, async_copies=True)
     for fragment in range(P):
         assert only(hand.update(fragment, 0), ApplyUpdate)
         assert hand.core.waiting == "parameters"
@@ -405,9 +405,9 @@ def test_copies_that_take_time__leave_the_fragment_alone_until_they_are_done() -
     assert [a.fragment for a in only(after, ApplyUpdate)] == [fragment]
 
 
-def test_copies_that_take_time__first_parameters_that_are_newer_already_are_waited_for() -> None:
+def test_copies_that_async_copies__first_parameters_that_are_newer_already_are_waited_for() -> None:
     """Found by search: training began, and then what it had trained was adopted away."""
-    hand = Hand(adopt=False, copies_take_time=True)
+    hand = Hand(adopt=False, async_copies=True)
     hand.update(0, 0)
     hand.feed(UpdateApplied(0))
     assert only(hand.update(0, 1, slot=2), ApplyUpdate), "a newer one has come"

@@ -13,7 +13,7 @@ import pytest
 
 from atoll.errors import ConfigError
 from atoll.learner.machine.events import Captured, End, ShutdownRequested, UpdateApplied
-from atoll.learner.process.signals import NOTICE, Termination
+from atoll.learner.process.signals import SHUTDOWN_TIMEOUT, Termination
 from atoll.protocol.agent_messages import StreamLost, UploadConfirmed
 from atoll.protocol.messages import Finishing, Leave, Outcome
 from atoll.protocol.reasons import Reason, ReasonCode
@@ -66,8 +66,8 @@ def test_sigterm__at_the_end_of_the_run_it_takes_part_in_the_final_round() -> No
     assert [type(a.message) for a in hand.feed(StreamLost("gone"))[:1]] == [Leave]
 
 
-def test_sigterm__copies_that_take_time_are_announced_first() -> None:
-    hand = Hand(copies_take_time=True, adopt=False)
+def test_sigterm__copies_that_async_copies_are_announced_first() -> None:
+    hand = Hand(async_copies=True, adopt=False)
     for fragment in range(2):
         hand.update(fragment, 0)
     for fragment in range(2):
@@ -113,8 +113,8 @@ def test_an_ignored_sigterm__stays_ignored(handler: list[int]) -> None:
 
 
 def test_notice__that_is_no_number__is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(NOTICE, "soon")
-    with pytest.raises(ConfigError, match="ATOLL_NOTICE='soon' must be a number"):
+    monkeypatch.setenv(SHUTDOWN_TIMEOUT, "soon")
+    with pytest.raises(ConfigError, match="ATOLL_SHUTDOWN_TIMEOUT='soon' must be a number"):
         Termination()
 
 
@@ -130,7 +130,9 @@ while True:
 
 
 def test_no_step_boundary_within_the_notice__the_process_ends_by_sigterm() -> None:
-    process = subprocess.Popen([sys.executable, "-c", HANGS], stdout=subprocess.PIPE, env={**os.environ, NOTICE: "0.2"})
+    process = subprocess.Popen(
+        [sys.executable, "-c", HANGS], stdout=subprocess.PIPE, env={**os.environ, SHUTDOWN_TIMEOUT: "0.2"}
+    )
     assert process.stdout is not None
     with process.stdout as lines:
         assert lines.readline() == b"ready\n"

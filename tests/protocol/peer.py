@@ -1,5 +1,5 @@
-"""A learner by docs/internals/wire-format.md alone, without Atoll: `python peer.py HOST PORT` joins a run of one fragment in fp32, hands
-in its work until something of it is merged, and leaves."""
+"""A learner by docs/internals/wire-format.md alone, without Atoll: `python peer.py HOST PORT` joins a run of one
+fragment in fp32, hands in its work until something of it is merged, and leaves."""
 
 import hashlib
 import queue

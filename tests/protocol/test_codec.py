@@ -1,4 +1,5 @@
-"""Everything that travels comes back as it was; whatever else comes in, only WireError comes out (docs/internals/wire-format.md)."""
+"""Everything that travels comes back as it was; whatever else comes in, only WireError comes out
+(docs/internals/wire-format.md)."""
 
 from __future__ import annotations
 

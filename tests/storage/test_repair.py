@@ -68,7 +68,7 @@ def test_lost_lines__fragments_take_the_newest_files_that_are_whole(run) -> None
     tape = newest_file(run.path / "tape")
     lines = tape.read_bytes().split(b"\n")
     spoil(tape, len(b"\n".join(lines[:5])) + 3)  # the line of slot 4
-    with pytest.raises(RunError, match="--accept-loss"):
+    with pytest.raises(RunError, match="--allow-data-loss"):
         list(read_tape(run.path / "tape"))
     said = repair_run(run.path)
     assert "everything after line 4 is lost" in said[0]

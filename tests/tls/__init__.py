@@ -1,4 +1,5 @@
-"""Two certificates with their keys, made by the command of docs/guide/training-loop.md. They protect nothing: the keys are public."""
+"""Two certificates with their keys, made by the command of docs/guide/training-loop.md. They protect nothing: the keys
+are public."""
 
 from __future__ import annotations
 

@@ -55,7 +55,7 @@ class Bulk:
             self._uploads.append(Uploads(ConnectionPool(most=most), buffers, own, send))
             self._downloads.append(Downloads(ConnectionPool(most=most), buffers, own, grids(row, "fp32"), config))
 
-    def aim(self, endpoints: Sequence[Endpoint | None], opening: bytes = b"") -> None:
+    def set_endpoints(self, endpoints: Sequence[Endpoint | None], opening: bytes = b"") -> None:
         """Connect to the shards whose address has changed. None: the shard is away. opening: the OpenTransfer."""
         if len(endpoints) != len(self._addresses):
             raise WireError(f"the run has {len(self._addresses)} shards, not {len(endpoints)}")
@@ -63,12 +63,12 @@ class Bulk:
             address = "" if endpoint is None else endpoint.address
             if address != self._addresses[number]:
                 self._addresses[number] = address
-                self._uploads[number].pool.aim(endpoint, opening)
-                self._downloads[number].pool.aim(endpoint, opening)
+                self._uploads[number].pool.set_endpoint(endpoint, opening)
+                self._downloads[number].pool.set_endpoint(endpoint, opening)
 
     def disconnect(self) -> None:
         """Close all connections. Running transfers break, and are resumed later."""
-        self.aim([None] * len(self._addresses))
+        self.set_endpoints([None] * len(self._addresses))
 
     @property
     def trouble(self) -> tuple[str, str]:

@@ -269,14 +269,14 @@ class AgentDriver:
             return "replaced by a newer stream"
         code, details = await connection.call.code(), await connection.call.details()
         if code is grpc.StatusCode.INTERNAL:
-            code, details = await self._unspoken_end(channel) or (code, details)
+            code, details = await self._probe_status(channel) or (code, details)
         failure = self._syncer.failure(code, details)
         if failure.final:
             kind = "ticket" if code is grpc.StatusCode.PERMISSION_DENIED else "token"
             self.dispatch(FromSyncer(Refuse(kind, one_line(str(failure)))))
         return one_line(str(failure))
 
-    async def _unspoken_end(self, channel: grpc.aio.Channel) -> tuple[grpc.StatusCode, str] | None:
+    async def _probe_status(self, channel: grpc.aio.Channel) -> tuple[grpc.StatusCode, str] | None:
         """Return how a stream ends on which nothing is written; None if it continues.
 
         A write that fails because the peer ended the stream hides the peer's status behind INTERNAL (grpc issue 36066).
@@ -343,7 +343,7 @@ class AgentDriver:
 
     def _aim(self, shards: list[Endpoint | None]) -> None:
         assert self._bulk is not None
-        self._bulk.aim(shards, codec.encode(OpenTransfer(self._run_id, self._session)))
+        self._bulk.set_endpoints(shards, codec.encode(OpenTransfer(self._run_id, self._session)))
 
     def _pulse(self) -> None:
         """Show the training process that this process does not hang."""

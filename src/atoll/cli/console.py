@@ -148,8 +148,8 @@ def console_for(options: Shown, shown_notices: Sequence[str] = ()) -> Console:
     return LiveConsole(shown_notices)
 
 
-def accept_loss(run_dir: Path) -> None:
-    """Implement `--accept-loss`: repair a run and warn about what was lost."""
+def allow_data_loss(run_dir: Path) -> None:
+    """Implement `--allow-data-loss`: repair a run and warn about what was lost."""
     from atoll.storage.repair import repair_run
     from atoll.syncer.bootstrap import check_unclaimed
 

@@ -35,7 +35,7 @@ from atoll.storage.tape import TapeReader
 from atoll.syncer.credentials import local_host, write_ticket
 from atoll.syncer.options import new_run_id
 
-NOTICE_S = 8.0
+SHUTDOWN_TIMEOUT_S = 8.0
 NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9._-]+")
 
 
@@ -61,7 +61,7 @@ class Run(Shown, RunOptions):
     model file as its last argument, and must end its output with a number."""
     track: str | None = None
     """Log the metrics of the run to wandb or tensorboard, as `atoll track` does."""
-    notice: float = NOTICE_S
+    shutdown_timeout: float = SHUTDOWN_TIMEOUT_S
     """Seconds that learners have to upload their work when the run is paused."""
 
 
@@ -74,8 +74,8 @@ def main(argv: Sequence[str]) -> int:
     between("learners", options.learners, 1, LEARNERS_MAX)
     between("shards", options.shards or 1, 1, SHARDS_MAX)
     options.length()
-    if not 0 <= options.notice <= 3600:
-        raise ConfigError(f"notice={options.notice} must be between 0 and 3600 seconds")
+    if not 0 <= options.shutdown_timeout <= 3600:
+        raise ConfigError(f"shutdown_timeout={options.shutdown_timeout} must be between 0 and 3600 seconds")
     command = runnable(command)
     if note := sharing_notice(os.environ, options.learners):
         warn(note)
@@ -141,8 +141,8 @@ def join_run(options: Run, run_dir: Path, command: Sequence[str]) -> int:
     console = Console(quiet=options.quiet)
     run = LocalRun(
         run_dir=run_dir,
-        scripts=Processes(run_dir=run_dir, environ=os.environ).scripts(command, names, options.notice),
-        notice_s=options.notice,
+        scripts=Processes(run_dir=run_dir, environ=os.environ).scripts(command, names, options.shutdown_timeout),
+        shutdown_timeout_s=options.shutdown_timeout,
         show=console.show,
     )
     console.show(f"{', '.join(names)} joining; logs are in {run_dir / 'logs'}")
@@ -248,10 +248,10 @@ def local_run(
     return LocalRun(
         run_dir=run_dir,
         syncer=processes.syncer(options, 0 if console.view.run else options.learners),
-        scripts=processes.scripts(command, names, options.notice, joined),
+        scripts=processes.scripts(command, names, options.shutdown_timeout, joined),
         others=shards + ([processes.evaluation(evaluation)] if evaluation else []),
         tracker=processes.tracker(options.track) if options.track else None,
-        notice_s=options.notice,
+        shutdown_timeout_s=options.shutdown_timeout,
         show=console.show,
         follow=follow,
     )

@@ -21,8 +21,8 @@ class ShardCommand:
     """Store and merge a part of a run's model, for a syncer that was started with --shards. Needs no GPU.
 
     With the run's own directory as --run it finds the syncer by itself. Elsewhere give --address, and set the same
-    ATOLL_TOKEN, ATOLL_TLS_CERT and ATOLL_TLS_KEY as for the syncer (docs/guide/training-loop.md). The shard ends with the run. If it
-    dies, merges wait while learners keep training; the same command continues.
+    ATOLL_TOKEN, ATOLL_TLS_CERT and ATOLL_TLS_KEY as for the syncer (docs/guide/training-loop.md). The shard ends with
+    the run. If it dies, merges wait while learners keep training; the same command continues.
     """
 
     run: Path

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from atoll.cli.arguments import parse
-from atoll.cli.console import Console, Shown, accept_loss, console_for, remember, warn
+from atoll.cli.console import Console, Shown, allow_data_loss, console_for, remember, warn
 from atoll.common.allocator import tune_allocator
 from atoll.common.atomic_files import write_atomic
 from atoll.common.priority import yield_to_training
@@ -41,7 +41,7 @@ class SyncerCommand(Shown, RunOptions):
 
     run: Path
     """Directory of the run: new or empty, or with a run to continue."""
-    accept_loss: bool = False
+    allow_data_loss: bool = False
     """Continue although files of the run are damaged or lost, from the newest intact ones."""
     from_learners: bool = False
     """Continue although all model files are lost, with the parameters of a learner that is still training. The tape
@@ -58,11 +58,11 @@ def main(argv: Sequence[str]) -> int:
     if options.min_ready < 1:
         raise ConfigError(f"min_ready={options.min_ready} must be at least 1")
     begun = owner_of(options.run) is not None
-    for name in ("accept_loss", "from_learners"):
+    for name in ("allow_data_loss", "from_learners"):
         if getattr(options, name) and not begun:
             raise ConfigError(f"{name} needs a run to continue, but {options.run} has none; omit it")
-    if options.from_learners and options.accept_loss:
-        raise ConfigError("from_learners and accept_loss exclude each other; give one of them")
+    if options.from_learners and options.allow_data_loss:
+        raise ConfigError("from_learners and allow_data_loss exclude each other; give one of them")
     if begun:
         check_settings(options)
         if is_over(options.run):
@@ -75,8 +75,8 @@ def main(argv: Sequence[str]) -> int:
     syncer_options = syncer_options_of(options, console, resume=begun)
     if options.metrics is not None:
         syncer_options = with_metrics(syncer_options, options.metrics, console)
-    if options.accept_loss:
-        accept_loss(options.run)
+    if options.allow_data_loss:
+        allow_data_loss(options.run)
     if begun:
         remember(options.run, console, options.init)
     return serve_run(syncer_options, console)

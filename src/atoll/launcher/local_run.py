@@ -94,7 +94,7 @@ class LocalRun:
 
     run_dir: Path
     scripts: list[Script]
-    notice_s: float
+    shutdown_timeout_s: float
     show: Callable[[str], None]
     syncer: Child | None = None
     others: list[Child] = field(default_factory=list)
@@ -181,7 +181,7 @@ class LocalRun:
     def _look_after_syncer(self, syncer: Child) -> int | None:
         code = syncer.code
         if code == EXIT_OVER:
-            self._wait([script.child for script in self.scripts], time.monotonic() + self.notice_s)
+            self._wait([script.child for script in self.scripts], time.monotonic() + self.shutdown_timeout_s)
             ending = [script.child for script in self.scripts if script.state == OVER] + self.others
             if names := [child.name for child in ending if child.running]:
                 self.show(f"the run is over; waiting for the end of {', '.join(names)} (Ctrl-C ends them)")
@@ -228,7 +228,7 @@ class LocalRun:
             return
         if child.running:
             script.trained = script.trained or script.state == TRAINED
-            silent = not script.state and self.run_dir.exists()  # its state is in there
+            silent = not script.state and self.run_dir.exists()  # the state file lives in run_dir
             if not script.warned and silent and time.monotonic() - child.started_s > JOIN_SLOW_S:
                 script.warned = True
                 self.show(f"{child.name} has run for 10 minutes without calling atoll.join; see {child.log}")
@@ -280,7 +280,7 @@ class LocalRun:
             self.show("leaving: learners upload their work; press Ctrl-C again to skip this")
         for script in self.scripts:
             script.child.signal(signal.SIGTERM)
-        self._wait([script.child for script in self.scripts], time.monotonic() + self.notice_s)
+        self._wait([script.child for script in self.scripts], time.monotonic() + self.shutdown_timeout_s)
         if self.syncer is not None:
             self.syncer.signal(signal.SIGTERM)
             self._wait([self.syncer], math.inf)  # writing a large model takes a while

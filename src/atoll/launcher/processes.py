@@ -61,16 +61,26 @@ class Processes:
         return child
 
     def scripts(
-        self, command: Sequence[str], names: Sequence[str], notice_s: float, environ: Mapping[str, str] | None = None
+        self,
+        command: Sequence[str],
+        names: Sequence[str],
+        shutdown_timeout_s: float,
+        environ: Mapping[str, str] | None = None,
     ) -> list[Script]:
         """Return one script for each learner. environ: further variables for them."""
         logs, scripts = self.run_dir / "logs", []
         for index, name in enumerate(names):
             state_file = logs / f"{name}.state"
             state_file.unlink(missing_ok=True)
-            own = {"ATOLL_NAME": name, "ATOLL_NOTICE": f"{notice_s:g}", STATE_FILE: os.path.abspath(state_file)}
+            own = {
+                "ATOLL_NAME": name,
+                "ATOLL_SHUTDOWN_TIMEOUT": f"{shutdown_timeout_s:g}",
+                STATE_FILE: os.path.abspath(state_file),
+            }
             all_of_it = learner_environment(self.environ, index, len(names)) | own | dict(environ or {})
-            child = Child(name=name, command=command, log=logs / f"{name}.log", environ=all_of_it, grace_s=notice_s)
+            child = Child(
+                name=name, command=command, log=logs / f"{name}.log", environ=all_of_it, grace_s=shutdown_timeout_s
+            )
             scripts.append(Script(child=child, state_file=state_file))
         return scripts
 

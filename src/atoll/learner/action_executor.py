@@ -16,13 +16,13 @@ from atoll.tensors.bits import PLAIN
 class ActionExecutor:
     """Reads and writes the model of one rank.
 
-    take_time: captures and updates take time, on a GPU or in a learner on several machines. They are finished when
+    async_copies: captures and updates take time, on a GPU or in a learner on several machines. They are finished when
     `end` returns them; otherwise when `do` returns.
     """
 
-    def __init__(self, fragments: ModelFragments, monitor: ModelMonitor, timers: Timers, *, take_time: bool) -> None:
+    def __init__(self, fragments: ModelFragments, monitor: ModelMonitor, timers: Timers, *, async_copies: bool) -> None:
         self.fragments = fragments
-        self.take_time = take_time
+        self.async_copies = async_copies
         self.monitor = monitor
         self._timers = timers
         self._copies = PendingCopies()
@@ -75,7 +75,7 @@ class ActionExecutor:
             self._begin(replace(copy, end=write), UpdateApplied(fragment))
 
     def _begin(self, copy: PendingCopy, done: Captured | UpdateApplied) -> None:
-        if self.take_time:
+        if self.async_copies:
             self._copies.add(copy, done)
         else:
             copy.finish()

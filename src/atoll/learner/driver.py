@@ -44,12 +44,12 @@ from atoll.learner.machine.events import (
     ShutdownRequested,
     Stepped,
 )
-from atoll.learner.machine.learner import Learner
+from atoll.learner.machine.learner import LearnerMachine
 from atoll.learner.process.connection import Connection, run_over
 from atoll.learner.process.log_lines import ConnectionLog, TransferLog, pending_tokens, warn_at_the_end, warn_of_leaving
 from atoll.learner.process.signals import EXIT_TERMINATED, DeferredInterrupt, Termination
 from atoll.learner.pytorch.checks.arguments import loss_of, tokens_of
-from atoll.learner.pytorch.checks.checksums import BatchMarks, FrozenMarks
+from atoll.learner.pytorch.checks.checksums import BatchChecksums, FrozenChecksums
 from atoll.learner.pytorch.checks.optimizer_weights import OptimizerWeights
 from atoll.learner.pytorch.data_order import DataOrder
 from atoll.learner.pytorch.optimizer_state import OptimizerState
@@ -115,7 +115,7 @@ class JoinedLearner(DataOrder, OptimizerState):
         self._timers = timers
         self._logs = logs
         self._model, self._optimizer_steps = model, optimizer_steps
-        self._batch_marks, self._frozen_marks = BatchMarks(model), FrozenMarks(model)
+        self._batch_marks, self._frozen_marks = BatchChecksums(model), FrozenChecksums(model)
         self._optimizer_weights = OptimizerWeights(optimizer_steps.given)
         self._offline_timeout_ns = int(offline_timeout_s * 1e9)
         self._losses = LossSum()
@@ -135,7 +135,7 @@ class JoinedLearner(DataOrder, OptimizerState):
         self._machine = self._new_machine()
         logs.begin(self.generation)
         executor.fragments.set_constants(dict(connection.welcome.constants))
-        self._client.outlive(lambda: self._machine.past(), self.settings.run_id)
+        self._client.enable_restart(lambda: self._machine.past(), self.settings.run_id)
         if connection.welcome.slot < CHAIN_MAX * self.settings.fragments:
             executor.do(CaptureSeed(check=False))  # if these values are version 0, the agent downloads only changes
         for staging in range(self.settings.staging_buffers):
@@ -295,14 +295,14 @@ class JoinedLearner(DataOrder, OptimizerState):
 
     # ------------------------------------------------------------ stepping
 
-    def _new_machine(self, **options: Any) -> Learner:
-        return Learner(
+    def _new_machine(self, **options: Any) -> LearnerMachine:
+        return LearnerMachine(
             self.settings,
             self._layout,
             self.name,
             self.generation,
             offline_timeout_ns=self._offline_timeout_ns,
-            copies_take_time=self._executor.take_time,
+            async_copies=self._executor.async_copies,
             **options,
         )
 

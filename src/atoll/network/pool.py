@@ -83,7 +83,7 @@ class ConnectionPool:
         self._pinged_ns = self._lost_ns = 0
         self._reason = "not connected"
 
-    def aim(self, endpoint: Endpoint | None, opening: bytes = PING) -> None:
+    def set_endpoint(self, endpoint: Endpoint | None, opening: bytes = PING) -> None:
         """Close all connections, and connect to `endpoint` unless it is None. opening: each stream's first message."""
         for connection in list(self._connections):
             self._close(connection)

@@ -56,7 +56,7 @@ class _Zeros:
 async def measure_speed(endpoint: Endpoint, *, up: bool) -> Speed:
     """Measure one direction for 2 to 20 seconds. Raises BrokenError."""
     pool = ConnectionPool("Measure")
-    pool.aim(endpoint)
+    pool.set_endpoint(endpoint)
     try:
         async with asyncio.timeout(TIMEOUT_S):
             await pool.ask(Request())
@@ -68,5 +68,5 @@ async def measure_speed(endpoint: Endpoint, *, up: bool) -> Speed:
             f"almost nothing arrived in {TIMEOUT_S:.0f} s; it is far too slow, or the syncer hangs"
         ) from None
     finally:
-        pool.aim(None)
+        pool.set_endpoint(None)
     return Speed(zeros.bytes_per_s, pool.flow.connections.settled, pool.flow.round_trip_ns / 1e9)

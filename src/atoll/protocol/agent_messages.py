@@ -85,7 +85,7 @@ class AgentHistory:
     staging_buffers: tuple[int, ...]
     """Free staging buffers."""
     epoch: int = 0
-    """Highest epoch that the learner has obeyed (R13)."""
+    """Highest syncer epoch seen (R13)."""
     holder: str = ""
     """Holder of that epoch."""
 

@@ -199,7 +199,7 @@ class Hello:
     extra: Annotated[str, Longest(EXTRA_LENGTH_MAX)] = ""
     """JoinOptions.compatibility_tag. Part of the fingerprint."""
     epoch: int = 0
-    """Highest epoch that this learner has obeyed (R13)."""
+    """Highest syncer epoch seen (R13)."""
     anchors: PerFragment[Anchor] = ()
     """Anchors per fragment; empty: not given (R13)."""
     rank: int = 0

@@ -38,7 +38,7 @@ def repair_run(run_dir: Path) -> tuple[str, ...]:
         return ()
     config = RunConfig.from_dict(settings)
     rundir = open_rundir(run_dir, config.run_id)
-    past = past_of(rundir.tape, config.norm_steps_max, accept_loss=True)
+    past = past_of(rundir.tape, config.norm_steps_max, allow_data_loss=True)
     rows = past.standing.committed.rows()
     files = StagedFragments(rundir.staged, layout, config.shards)
     reused = any(files.is_reused(row) for row in rows)

@@ -312,14 +312,14 @@ class Past(NamedTuple):
     """Reason why later lines cannot be read."""
 
 
-def past_of(folder: Path, steps_max: int, *, accept_loss: bool = False) -> Past:
+def past_of(folder: Path, steps_max: int, *, allow_data_loss: bool = False) -> Past:
     """Read a tape from its newest head on. steps_max: see `storage.run_snapshot.RunSnapshot`.
 
-    Raises RunError if it is damaged. accept_loss: return the lines before the damage instead.
+    Raises RunError if it is damaged. allow_data_loss: return the lines before the damage instead.
     """
     standing, lines, last_ns, stop = RunSnapshot(steps_max), 0, 0, 0
     lost: list[str] = []
-    files = tape_files(folder, lost if accept_loss else None)
+    files = tape_files(folder, lost if allow_data_loss else None)
     if not files:
         return Past(standing)
     try:
@@ -329,7 +329,7 @@ def past_of(folder: Path, steps_max: int, *, accept_loss: bool = False) -> Past:
                 standing.feed(entry.record)
                 last_ns = max(last_ns, entry.record.now_ns)
     except RunError as error:
-        if not accept_loss:
+        if not allow_data_loss:
             raise
         lost.append(error.damage)
     return Past(standing, (*files[:-1], TapeFile(files[-1].name, stop)), lines, last_ns, "; ".join(lost))

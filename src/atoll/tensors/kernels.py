@@ -1,7 +1,7 @@
 """Loads the compiled kernels, or falls back to numpy.
 
-Both give the same bits (docs/internals/numerics.md, R17). A payload is a numpy array over its bytes, whose dtype says what it
-is: uint16 holds bf16, float32 is fp32. No torch here: the syncer works without it.
+Both give the same bits (docs/internals/numerics.md, R17). A payload is a numpy array over its bytes, whose dtype says
+what it is: uint16 holds bf16, float32 is fp32. No torch here: the syncer works without it.
 
 The library is an optional extension that is compiled when Atoll is installed. It is loaded with ctypes, which releases
 the interpreter lock while it works.
@@ -59,7 +59,7 @@ def _load() -> ctypes.CDLL | str:
 
 
 def missing() -> str:
-    """Why numpy does the work, many times slower; empty if it does not."""
+    """Return why the C extension failed to load, or an empty string if it is loaded."""
     found = _load()
     return found if isinstance(found, str) else ""
 

@@ -141,7 +141,7 @@ class Connect:
     generation: int
     delay_ns: int
     epoch: int = 0
-    """Highest epoch that this learner has obeyed, for Hello (R13)."""
+    """Highest syncer epoch seen, for Hello (R13)."""
     holder: str = ""
     """Holder of that epoch."""
 

@@ -195,7 +195,7 @@ class CapturePlanner:
         """Whether the anchor will be at most `stale_max` versions old at the merge of `slot`, if the slots before it
         merge.
 
-        A slot that closed more than a round ago and made no version that was announced was empty.
+        Treats slots that closed more than a round ago without an update as empty.
         """
         settled_to = max(view.newest_slot, self._at.closed - self._config.fragments, 0)
         first = self._config.next_slot_of(fragment, settled_to)

@@ -15,7 +15,7 @@ from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Declare, FinalRound, Finished, Finishing, Version
 
 
-class LastRound:
+class FinalRoundState:
     """The final round of one session. act: receives actions."""
 
     def __init__(

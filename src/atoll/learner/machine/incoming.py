@@ -20,7 +20,7 @@ DAMPED_FROM, DAMPED_TO = 1 / 8, 1 / 2
 
 
 class IncomingUpdates:
-    """Updates of one session. act: receives actions. copies_take_time: `applied` is called later; otherwise at once."""
+    """Updates of one session. act: receives actions. async_copies: `applied` is called later; otherwise at once."""
 
     def __init__(
         self,
@@ -31,7 +31,7 @@ class IncomingUpdates:
         forecast: Forecast,
         act: Callable[[LearnerAction], None],
         *,
-        copies_take_time: bool,
+        async_copies: bool,
     ) -> None:
         self._config = config
         self._fragments = fragments
@@ -39,7 +39,7 @@ class IncomingUpdates:
         self._outgoing = outgoing
         self._forecast = forecast
         self._act = act
-        self._copies_take_time = copies_take_time
+        self._async_copies = async_copies
         self._outcomes: list[Outcome] = []
         self.idle_since = 0
         """T when a contribution was last settled."""
@@ -100,14 +100,14 @@ class IncomingUpdates:
         how = "adopt" if first else "damped" if contains and self._is_delayed(own) else self._config.apply
         own.applying = PendingUpdate(update, how, contains)
         self._act(ApplyUpdate(fragment, update.version, update.staging, own.applying.how, contains, update.exact))
-        if not self._copies_take_time:
+        if not self._async_copies:
             self.applied(fragment)
 
     def _is_delayed(self, own: LearnerFragment) -> bool:
         """Whether the learner trained so long while it waited that it should keep only half of that change (R7).
 
-        Those steps partly repeat what the update brings, and the sum would overshoot (docs/reference/quality.md). After a much
-        longer wait, such as an outage, they are mostly new work.
+        Those steps partly repeat what the update brings, and the sum would overshoot (docs/reference/quality.md). After
+        a much longer wait, such as an outage, they are mostly new work.
         """
         assert own.unsettled is not None
         config, steps, sent_steps = self._config, own.ledger.local_steps, own.unsettled.announce.c_steps

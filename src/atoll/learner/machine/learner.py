@@ -28,7 +28,7 @@ from atoll.learner.machine.events import (
     Stepped,
     UpdateApplied,
 )
-from atoll.learner.machine.final_round import LastRound
+from atoll.learner.machine.final_round import FinalRoundState
 from atoll.learner.machine.fragment_state import LearnerFragment
 from atoll.learner.machine.incoming import IncomingUpdates
 from atoll.learner.machine.ledger import LearnerLedger
@@ -90,14 +90,14 @@ LEARNER = Table(
 )
 
 
-class Learner:
+class LearnerMachine:
     """State machine of one session. Settings and generation come from the syncer's Welcome.
 
     offline_timeout_ns: how long it trains without a syncer (R28).
     in_place: the syncer lost the session before this one. Training goes on, and its steps do not count until the first
         parameters have arrived.
     progress: progress of the session before, 0 to 1.
-    copies_take_time: captures and updates end with an event of their own, later than the action.
+    async_copies: captures and updates end with an event of their own, later than the action.
     """
 
     def __init__(
@@ -110,7 +110,7 @@ class Learner:
         offline_timeout_ns: int = SYNCER_WAIT_NS,
         in_place: bool = False,
         progress: float = 0.0,
-        copies_take_time: bool = False,
+        async_copies: bool = False,
     ) -> None:
         self._config = config
         self._name = name
@@ -127,7 +127,7 @@ class Learner:
         ]
         self._link = Link(LinkFit.of(config, layout))
         self._out = OutgoingContributions(
-            config, self.fragments, self.ledger, self._link, self._actions.append, copies_take_time=copies_take_time
+            config, self.fragments, self.ledger, self._link, self._actions.append, async_copies=async_copies
         )
         self._in_place = in_place
         self._offline = OfflineProgress(config, wait_ns=offline_timeout_ns, progress=progress)
@@ -136,18 +136,18 @@ class Learner:
         self._forecast = Forecast(config, self.ledger, self._step_ns)
         self._incoming = IncomingUpdates(
             config, self.fragments, generation, self._out, self._forecast, self._actions.append,
-            copies_take_time=copies_take_time,
+            async_copies=async_copies,
         )  # fmt: skip
         self._joined_at = 0
         self._merged: tuple[Merged, ...] = ()
         """Newest merged contributions of this session, according to its last Welcome."""
-        self._uploads = ""
+        self._anchor_upload = ""
         """asked | uploaded: the syncer needs this learner's anchors, because the run's files are lost."""
         self._reported_steps = 0
         self._boundary_ns: int | None = None
-        self._standing = True
+        self._at_boundary = True
         """Whether the training thread is at a boundary, rather than in the middle of a step."""
-        self._last = LastRound(config, self.fragments, self._out, self._actions.append)
+        self._last = FinalRoundState(config, self.fragments, self._out, self._actions.append)
         self._shutdown = Shutdown(config, self.fragments, self._out)
         self.ended: End | None = None
 
@@ -217,11 +217,11 @@ class Learner:
         if self.state != "over":
             self._dispatch(event)
             if isinstance(event, Stepped):
-                self._standing = True
+                self._at_boundary = True
             self._offline.look(self.ledger.steps, now_ns)
-            if self.state != "over" and self._standing and self.waiting is not None:
+            if self.state != "over" and self._at_boundary and self.waiting is not None:
                 self._while_waiting()
-            self._standing = self._standing and self.waiting is not None
+            self._at_boundary = self._at_boundary and self.waiting is not None
         actions = self._actions.copy()
         self._actions.clear()
         return actions
@@ -297,14 +297,14 @@ class Learner:
         self._forecast.receive_pace(message, self._received_at_ns)
 
     def _on_update_ready(self, message: UpdateReady) -> None:
-        self._uploads = ""
+        self._anchor_upload = ""
         own = self.fragments[message.fragment]
         own.receive(message)
         if message.coded_bytes and message.bits in own.wire_bytes:
             self._link.down.coded(message.fragment, message.coded_bytes / own.wire_bytes[message.bits])
 
     def _on_stream_lost(self, event: StreamLost) -> None:
-        self._uploads = ""
+        self._anchor_upload = ""
         self._offline.lost(self._now_ns)
 
     def _on_seed_request(self, message: SeedRequest) -> None:
@@ -312,9 +312,9 @@ class Learner:
         if self.state == "joining":
             self._actions.append(CaptureSeed())
         else:
-            self._uploads = "asked"
+            self._anchor_upload = "asked"
 
-    def _upload_all(self) -> None:
+    def _upload_anchors(self) -> None:
         """Upload the anchors once no contribution is unsettled, because the upload buffers are needed for them.
 
         A merged contribution that is missing from the anchors is lost. It still counts as merged, so
@@ -322,14 +322,14 @@ class Learner:
         """
         on_its_way = [(own, merged) for own, merged in zip(self.fragments, self._merged, strict=True) if own.unsettled]
         settled = all(own.is_in(merged, self._generation) for own, merged in on_its_way)
-        if self._uploads != "asked" or not settled or any(own.copying for own in self.fragments):
+        if self._anchor_upload != "asked" or not settled or any(own.copying for own in self.fragments):
             return
         for own, _ in on_its_way:
             assert own.unsettled is not None
             self._actions.append(Revert(own.unsettled.announce.fragment))
             own.ledger.apply(contains_in_flight=True, overwrite=True)
             own.not_merged(own.unsettled.slot)
-        self._uploads = "uploaded"
+        self._anchor_upload = "uploaded"
         self._actions.append(CaptureSeed(anchors=True))
 
     def _on_refuse(self, message: Refuse) -> None:
@@ -359,12 +359,12 @@ class Learner:
         if self._may_finish():
             self._enter_finish()
             return
-        if self._uploads:
-            self._upload_all()
+        if self._anchor_upload:
+            self._upload_anchors()
         elif self._config.locked:
-            self._out.go_in_turn(self._forecast.closed, self._last.last_regular_slot, self._now_ns)
+            self._out.capture_in_turn(self._forecast.closed, self._last.last_regular_slot, self._now_ns)
         elif self._offline.connected:
-            self._out.go_ahead(self._planner(), self._now_ns)
+            self._out.capture_planned(self._planner(), self._now_ns)
         self._report_if_due()
         self._check_offline()
 
@@ -444,8 +444,8 @@ class Learner:
         if self._may_shut_down():
             self._leave(Reason(ReasonCode.INTERRUPTED))
             self._end(True, "terminated by SIGTERM", "terminated")
-        elif self._uploads:
-            self._upload_all()
+        elif self._anchor_upload:
+            self._upload_anchors()
         elif self.state == "joining":
             self._adopt()
         elif self.state == "finishing":
@@ -463,7 +463,7 @@ class Learner:
             return False
         if self.state == "joining" or not self._offline.connected or self._now_ns >= deadline_ns:
             return True
-        if self._uploads or self.state == "finishing" or self._may_finish():
+        if self._anchor_upload or self.state == "finishing" or self._may_finish():
             return False
         return self._shutdown.advance(self._forecast.closed, self._last.last_regular_slot, self._now_ns)
 

@@ -22,7 +22,7 @@ from atoll.tensors.bits import PLAIN
 
 
 class OutgoingContributions:
-    """Contributions of one session. act: receives actions. copies_take_time: `captured` is called later; otherwise at
+    """Contributions of one session. act: receives actions. async_copies: `captured` is called later; otherwise at
     once."""
 
     def __init__(
@@ -33,14 +33,14 @@ class OutgoingContributions:
         link: Link,
         act: Callable[[LearnerAction], None],
         *,
-        copies_take_time: bool,
+        async_copies: bool,
     ) -> None:
         self._config = config
         self._fragments = fragments
         self._ledger = ledger
         self._link = link
         self._act = act
-        self._copies_take_time = copies_take_time
+        self._async_copies = async_copies
         self._seq = 0
         self._last_in_turn = 0
         """Step of the newest capture in turn."""
@@ -99,7 +99,7 @@ class OutgoingContributions:
         own.captured(announce, probe=probe)
         own.capturing_since_ns = now_ns
         self._act(Capture(announce))
-        if not self._copies_take_time:
+        if not self._async_copies:
             self.captured(fragment, now_ns)
 
     def captured(self, fragment: int, now_ns: int) -> None:
@@ -111,7 +111,7 @@ class OutgoingContributions:
         own.capturing_since_ns = None
         self._act(SendMessage(replace(own.unsettled.announce, counters=self._ledger.counters())))
 
-    def go_ahead(self, planner: CapturePlanner, now_ns: int) -> None:
+    def capture_planned(self, planner: CapturePlanner, now_ns: int) -> None:
         """Capture what the planner chooses."""
         for fragment, slot in planner.plan(self._backlog_bytes(), self._link.up.bytes_per_s):
             self.capture(fragment, slot, now_ns, probe=planner.probes)
@@ -121,7 +121,7 @@ class OutgoingContributions:
         (docs/LOG.md)."""
         return [self.expected_bytes(u.announce.fragment, u.announce.bits) for u in self.unsettled if not u.uploaded]
 
-    def go_in_turn(self, closed: int, last: int, now_ns: int) -> None:
+    def capture_in_turn(self, closed: int, last: int, now_ns: int) -> None:
         """Every s steps, capture the fragment of the first slot that has not closed and is not named yet.
 
         A slot whose contribution was missed before it closed is named again, because the others wait for it. closed:

@@ -22,7 +22,7 @@ class Shutdown:
         self._fragments = fragments
         self._outgoing = outgoing
         self.deadline_ns: int | None = None
-        """Time at which the learner leaves at the latest; None: nobody has asked it to."""
+        """Time at which the learner leaves at the latest; None until shutdown is requested."""
 
     def advance(self, closed: int, last_slot: int, now_ns: int) -> bool:
         """Capture what can be captured now, oldest work first. Returns True when the shards have confirmed everything.

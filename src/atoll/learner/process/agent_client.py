@@ -38,7 +38,7 @@ HUNG_S = 60.0
 """Seconds without a heartbeat in shared memory after which an agent counts as hung."""
 START_S = 300.0
 """Limit for the first heartbeat, which takes long if many processes load their code from one slow disk."""
-LOOK_S = 5.0
+RECHECK_S = 5.0
 """Seconds between the two checks that an agent must fail, because this process may have been suspended itself."""
 _clients: weakref.WeakSet[AgentClient] = weakref.WeakSet()
 """Clients of this process."""
@@ -56,10 +56,10 @@ class AgentClient:
         self.bulk_trouble: BulkTrouble | None = None
         self.restarts = 0
         self._pid = os.getpid()
-        self._past: Callable[[], AgentHistory] | None = None
+        self._get_state: Callable[[], AgentHistory] | None = None
         self._waiting_items: list[Any] = []
         self._closing = False
-        self._hung = _Hung(hung_s)
+        self._hung = HangDetector(hung_s)
         self._restart_at_s = 0.0
         self._restart_wait_s = 0.0
         with contextlib.ExitStack() as undo:
@@ -70,9 +70,9 @@ class AgentClient:
         _clients.add(self)
         _drop_all_in_children()
 
-    def outlive(self, past: Callable[[], AgentHistory], run_id: str) -> None:
-        """Replace agents that end from now on. `past` returns the session's state for the next one."""
-        self._past = past
+    def enable_restart(self, get_state: Callable[[], AgentHistory], run_id: str) -> None:
+        """Replace agents that end from now on. `get_state` returns the session's state for the next one."""
+        self._get_state = get_state
         self._setup = replace(self._setup, run_id=run_id, name_wait_ns=0)
 
     def _start(self, setup: Setup) -> None:
@@ -110,8 +110,8 @@ class AgentClient:
         items: list[Any] = []
         if self.pipe is not None:
             try:
-                items = self._sorted(self.pipe.receive())
-                self._look()
+                items = self._filter_status(self.pipe.receive())
+                self._check_heartbeat()
             except PipeError as error:
                 self._lost(str(error))
         items += self._waiting_items
@@ -137,7 +137,7 @@ class AgentClient:
             selector.register(self.pipe.sock, wanted)
             ready = selector.select(max(0.0, timeout_s))
         if not ready:
-            self._look_without_frames()
+            self._restart_if_hung()
             return []
         return self.poll()
 
@@ -150,7 +150,7 @@ class AgentClient:
             except PipeError as error:
                 self._lost(str(error))
 
-    def _sorted(self, items: list[Any]) -> list[Any]:
+    def _filter_status(self, items: list[Any]) -> list[Any]:
         for item in items:
             if isinstance(item, AgentCost):
                 self.cost = item
@@ -160,13 +160,13 @@ class AgentClient:
 
     # ------------------------------------------------------------ an agent that ends or hangs (R28)
 
-    def _look(self) -> None:
+    def _check_heartbeat(self) -> None:
         if self._hung.seen(self.memory.beats, time.monotonic()):
-            raise PipeError(f"it has given no sign for {self._hung.limit_s:.0f} s")
+            raise PipeError(f"it has sent no heartbeat for {self._hung.limit_s:.0f} s")
 
-    def _look_without_frames(self) -> None:
+    def _restart_if_hung(self) -> None:
         try:
-            self._look()
+            self._check_heartbeat()
         except PipeError as error:
             self._lost(str(error))
 
@@ -175,13 +175,13 @@ class AgentClient:
         assert self.pipe is not None
         with contextlib.suppress(PipeError):
             while message := self.pipe.receive():
-                self._waiting_items += self._sorted(message)
+                self._waiting_items += self._filter_status(message)
         self.pipe.close()
         self.pipe = None
         how = self._end_of_process(reason)
         if self._closing:
             return
-        if self._past is None:
+        if self._get_state is None:
             raise RunError(f"the agent process of this learner {how} before it had joined; start the script again")
         lived_s = time.monotonic() - self._started_s
         short = lived_s < STEADY_S and self.restarts
@@ -204,11 +204,11 @@ class AgentClient:
 
     def _restarted(self) -> list[Any]:
         """Start the next agent if it is due."""
-        if self.pipe is not None or self._closing or self._past is None or time.monotonic() < self._restart_at_s:
+        if self.pipe is not None or self._closing or self._get_state is None or time.monotonic() < self._restart_at_s:
             return []
         self.restarts += 1
         try:
-            self._start(replace(self._setup, past=self._past()))
+            self._start(replace(self._setup, past=self._get_state()))
         except (OSError, PipeError) as error:
             self.pipe = None
             self._restart_wait_s = min(max(2 * self._restart_wait_s, RESTART_FIRST_S), RESTART_LAST_S)
@@ -267,12 +267,12 @@ def _startable() -> Iterator[None]:
         ) from error
 
 
-class _Hung:
+class HangDetector:
     """Detects an agent whose heartbeats have stopped."""
 
     def __init__(self, limit_s: float) -> None:
         self._limit_s = limit_s
-        self._look_s = min(LOOK_S, limit_s / 2)
+        self._recheck_s = min(RECHECK_S, limit_s / 2)
         self.begin(0, time.monotonic())
 
     @property
@@ -294,7 +294,7 @@ class _Hung:
         elif now_s >= self._changed_s + self.limit_s:
             if self._suspect_s is None:
                 self._suspect_s = now_s
-            return now_s >= self._suspect_s + self._look_s
+            return now_s >= self._suspect_s + self._recheck_s
         return False
 
 

@@ -13,21 +13,21 @@ from typing import Any
 from atoll.errors import ConfigError, RunError
 from atoll.learner.options import check_waits
 
-NOTICE = "ATOLL_NOTICE"
-NOTICE_S = 8.0
+SHUTDOWN_TIMEOUT = "ATOLL_SHUTDOWN_TIMEOUT"
+SHUTDOWN_TIMEOUT_S = 8.0
 """Docker kills a container 10 s after SIGTERM. The rest is for leaving the run and for the end of the script."""
 EXIT_TERMINATED = 128 + signal.SIGTERM
 
 
-def load_notice_s() -> float:
-    """Return the seconds between SIGTERM and the learner's end, from ATOLL_NOTICE. Raises ConfigError."""
-    text = os.environ.get(NOTICE, str(NOTICE_S))
+def load_shutdown_timeout_s() -> float:
+    """Return the seconds between SIGTERM and the learner's end, from ATOLL_SHUTDOWN_TIMEOUT. Raises ConfigError."""
+    text = os.environ.get(SHUTDOWN_TIMEOUT, str(SHUTDOWN_TIMEOUT_S))
     try:
-        notice_s = float(text)
+        shutdown_timeout_s = float(text)
     except ValueError:
-        raise ConfigError(f"{NOTICE}={text!r:.60} must be a number of seconds") from None
-    check_waits(**{NOTICE: notice_s})
-    return notice_s
+        raise ConfigError(f"{SHUTDOWN_TIMEOUT}={text!r:.60} must be a number of seconds") from None
+    check_waits(**{SHUTDOWN_TIMEOUT: shutdown_timeout_s})
+    return shutdown_timeout_s
 
 
 class Termination:
@@ -37,7 +37,7 @@ class Termination:
     """
 
     def __init__(self) -> None:
-        self._notice_s = load_notice_s()
+        self._shutdown_timeout_s = load_shutdown_timeout_s()
         self._pid = os.getpid()
         self._previous: Any = None
         self._killer: threading.Timer | None = None
@@ -63,17 +63,17 @@ class Termination:
             os.kill(os.getpid(), number)
             return
         if self.deadline_ns is None:
-            self.request(self._notice_s)
+            self.request(self._shutdown_timeout_s)
             if self._previous is signal.SIG_DFL:
-                self._killer = threading.Timer(self._notice_s, _kill)
+                self._killer = threading.Timer(self._shutdown_timeout_s, _kill)
                 self._killer.daemon = True
                 self._killer.start()
         if callable(self._previous):
             self._previous(number, frame)
 
-    def request(self, notice_s: float) -> None:
+    def request(self, shutdown_timeout_s: float) -> None:
         """Set the deadline, unless it is earlier already."""
-        deadline_ns = time.monotonic_ns() + int(notice_s * 1e9)
+        deadline_ns = time.monotonic_ns() + int(shutdown_timeout_s * 1e9)
         self.deadline_ns = deadline_ns if self.deadline_ns is None else min(self.deadline_ns, deadline_ns)
 
     def close(self) -> None:

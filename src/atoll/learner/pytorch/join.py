@@ -23,7 +23,7 @@ from atoll.learner.model_fragments import ModelFragments
 from atoll.learner.options import JoinOptions, check_waits
 from atoll.learner.process.connection import Connection, connect, run_over
 from atoll.learner.process.default_name import hold_default_name
-from atoll.learner.process.signals import load_notice_s
+from atoll.learner.process.signals import load_shutdown_timeout_s
 from atoll.learner.pytorch.checks.arguments import (
     check_model,
     check_name,
@@ -176,7 +176,7 @@ def join(
                 "together, join with one module that holds both, such as torch.nn.ModuleList([a, b])"
             )
         logs = SessionLogs(folder, called)
-        load_notice_s()
+        load_shutdown_timeout_s()
         restarted = os.environ.get(RESTARTS, "0") != "0"
         name_wait_s = options.name_wait_s if options.name_wait_s is not None else NAME_WAIT_S * restarted
         setup = Setup(
@@ -225,7 +225,7 @@ def _join_alone(model: nn.Module, prepared: Prepared) -> JoinedLearner:
         layout, payload, memory = connection.layout, connection.settings.payload, connection.client.memory
         copies = gpu_copies_of(model, payload, memory, prepared.gpu_buffer_bytes)
         fragments = ModelFragments(model, layout, payload, memory, copies)
-        executor = ActionExecutor(fragments, ModelMonitor(model, layout), timers, take_time=copies is not None)
+        executor = ActionExecutor(fragments, ModelMonitor(model, layout), timers, async_copies=copies is not None)
         return JoinedLearner(model, connection, executor, timers, *prepared.for_learner)
 
     return _start(prepared, build)

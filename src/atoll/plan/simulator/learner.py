@@ -24,7 +24,7 @@ from atoll.learner.machine.events import (
     Stepped,
     UpdateApplied,
 )
-from atoll.learner.machine.learner import Learner
+from atoll.learner.machine.learner import LearnerMachine
 from atoll.plan.simulator.reader import SimReader
 from atoll.plan.simulator.specs import MS, TAIL_FACTOR
 from atoll.protocol.agent_messages import (
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from atoll.plan.simulator.agent import SimAgent
     from atoll.plan.simulator.world import World
 
-NOTICE_NS = 8_000 * MS
+SHUTDOWN_TIMEOUT_NS = 8_000 * MS
 """Time from SIGTERM to the kill."""
 WAKE_NS = 250 * MS
 """Interval at which a waiting thread checks for events, as in the real driver."""
@@ -55,14 +55,14 @@ class SimLearner:
         self._world = world
         self.agent = agent
         self.session = session
-        self.core: Learner = Learner(
+        self.core: LearnerMachine = LearnerMachine(
             world.config,
             world.layout,
             session.name,
             session.generation,
             in_place=before is not None,
             progress=0.0 if before is None else before.core.progress,
-            copies_take_time=agent.spec.copy_ns > 0,
+            async_copies=agent.spec.copy_ns > 0,
         )
         self._copies: deque[tuple[int, Callable[[], None]]] = deque()
         """Copies in progress: when each ends, and what to do at the first step boundary after that."""
@@ -130,7 +130,7 @@ class SimLearner:
         """Simulate SIGTERM: the learner uploads its work from its next step boundary on, or from now on if it is
         waiting.
         """
-        self._terminated_ns = self._world.clock.now_ns + NOTICE_NS
+        self._terminated_ns = self._world.clock.now_ns + SHUTDOWN_TIMEOUT_NS
         if self.blocked:
             self.agent.awake(self._shut_down)
 

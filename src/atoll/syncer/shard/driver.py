@@ -189,7 +189,7 @@ class Shard:
             return
         for fragment in range(len(seed.files)):
             self._service.discard(ContributionId(seed.session, fragment, 0))
-        self._seed_room.set()  # an upload that waits for it then finds that it is no longer wanted
+        self._seed_room.set()  # wake blocked uploads so that they cancel
         if not self._has_stream(seed.session):
             self._service.forget(seed.session)
 

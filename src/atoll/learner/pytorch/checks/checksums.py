@@ -58,7 +58,7 @@ class _Inputs:
         return latest
 
 
-class BatchMarks:
+class BatchChecksums:
     """Checksums of the first batches that a model trains on."""
 
     def __init__(self, model: nn.Module) -> None:
@@ -136,7 +136,7 @@ class _Use:
         self.seen = True
 
 
-class FrozenMarks:
+class FrozenChecksums:
     """Figures of the frozen parameters that a model uses, nearly equal for equal weights, in any precision.
 
     Unused are adapters that are switched off, and a head that PEFT has replaced: they may differ.

@@ -110,7 +110,7 @@ class FollowingLearner(DataOrder, OptimizerState):
         fragments = self._hold(model, layout, blocks, descriptor)
         fragments.set_constants(begin.constants)
         self._model_monitor = ModelMonitor(model, layout)
-        self._executor = ActionExecutor(fragments, self._model_monitor, self._timers, take_time=begin.take_time)
+        self._executor = ActionExecutor(fragments, self._model_monitor, self._timers, async_copies=begin.async_copies)
 
     def _hold(self, model: nn.Module, layout: Layout, blocks: list[Link], descriptor: int) -> ModelFragments:
         payload = self.settings.payload

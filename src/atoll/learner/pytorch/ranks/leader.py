@@ -93,7 +93,7 @@ class RankGroup:
         loss_sum = sum(sums) - sum(self._loss_sums)
         self._loss_sums = sums
         self.ready = min(step.ready for step in steps)
-        self.notices_s = [step.notice_s for step in steps if step.notice_s is not None]
+        self.notices_s = [step.shutdown_timeout_s for step in steps if step.shutdown_timeout_s is not None]
         finite = all(step.finite for step in steps)
         return sum(step.tokens for step in steps), loss_sum if finite else math.nan, [step.skipped for step in steps]
 
@@ -107,7 +107,7 @@ class GroupExecutor(ActionExecutor):
     """Carries out every action on all ranks at once, each on its own part of the model."""
 
     def __init__(self, group: RankGroup, own: ActionExecutor, timers: Timers) -> None:
-        super().__init__(own.fragments, own.monitor, timers, take_time=own.take_time)
+        super().__init__(own.fragments, own.monitor, timers, async_copies=own.async_copies)
         self._group = group
 
     def do(self, action: ModelAction) -> int | tuple[int, ...] | None:
@@ -157,14 +157,14 @@ def group_executor(
     welcome, settings, layout = connection.welcome, connection.settings, connection.layout
     memory, payload = connection.client.memory, settings.payload
     copies = gpu_copies_of(model, payload, memory, gpu_buffer_bytes)
-    take_time = copies is not None or bool(group.blocks)
+    async_copies = copies is not None or bool(group.blocks)
     name, constants = connection.setup.name, dict(welcome.constants)
-    begin = Begin(name, welcome.generation, dict(welcome.settings), constants, exact_loss, take_time)
+    begin = Begin(name, welcome.generation, dict(welcome.settings), constants, exact_loss, async_copies)
     group.send(begin, (memory.fd,))
     for link in group.blocks:
         serve(link, layout, payload, memory)
     fragments = fragments_of(model, share_of(model, layout, leads=True), settings, memory, copies, leads=True)
-    own = ActionExecutor(fragments, ModelMonitor(model, layout), timers, take_time=take_time)
+    own = ActionExecutor(fragments, ModelMonitor(model, layout), timers, async_copies=async_copies)
     return GroupExecutor(group, own, timers)
 
 
@@ -189,8 +189,8 @@ class LeadingLearner(JoinedLearner):
         self._stepping = True
         with self._timers.timed("ranks"):
             others, loss_sum, others_skipped = self._group.stepped()
-        for notice_s in self._group.notices_s:
-            self._termination.request(notice_s)
+        for shutdown_timeout_s in self._group.notices_s:
+            self._termination.request(shutdown_timeout_s)
         if any(other != skipped for other in others_skipped):
             raise RunError(
                 "skipped= differs between the ranks of this learner, and so do their models now; pass the "

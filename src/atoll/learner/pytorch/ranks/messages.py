@@ -43,7 +43,7 @@ class Begin(RankMessage, frozen=True):
     constants: dict[str, bytes]
     exact_loss: bool
     """Every step's loss is logged: read it, even if that waits for an accelerator."""
-    take_time: bool
+    async_copies: bool
     """Captures and updates end only with `EndCopies`."""
 
 
@@ -121,7 +121,7 @@ class Stepped(RankMessage, frozen=True):
     skipped: bool
     ready: int
     """Number of this rank's copies that can end."""
-    notice_s: float | None = None
+    shutdown_timeout_s: float | None = None
     """Seconds until this rank is killed; None: it has received no SIGTERM."""
 
 
