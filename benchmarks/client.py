@@ -19,10 +19,10 @@ import torch
 from common import circumstances, write
 from torch import nn
 
-from atoll.learner.model_fragments import ModelFragments
+from atoll.learner.model_fragments import LocalBuffers, ModelFragments
+from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.names import specs_of
 from atoll.tensors.layout import make_layout
-from research.tensor_models import Heap
 
 GOALS_NS = {"capture": 1.2, "apply": 1.8}
 WIDTH = 2048
@@ -59,8 +59,8 @@ def main() -> None:
     torch.set_num_threads(1)
     model = Matrices(args.values)
     layout = make_layout(specs_of(model), min(args.fragments, len(model.layers)))
-    heap = Heap(layout, "bf16")
-    fragments = ModelFragments(model, layout, "bf16", heap)
+    heap = LocalBuffers(layout, "bf16")
+    fragments = ModelFragments(TorchBackend(model), layout, "bf16", heap)
     fragments.capture_seed(anchors=False)
     for fragment, size in enumerate(layout.payload_sizes("bf16")):
         heap.staging(0, size)[:] = heap.upload(fragment)

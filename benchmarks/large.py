@@ -27,8 +27,8 @@ LEARNERS, FRAGMENTS = 4, 24
 WIDTH = 4096
 BASE_BYTES = 300 * 2**20
 """Python, gRPC and their threads, of a syncer that holds no tensor: half of it is reserved and never touched."""
-IN_FLIGHT_BYTES = 16 * 2**20
-"""Chunks of one learner on their way through gRPC, up and down."""
+IN_FLIGHT_BYTES = 48 * 2**20
+"""Chunks of one learner on their way through gRPC, up and down, on all connections of its pools."""
 
 
 def layout_of(values: int) -> Any:

@@ -2,6 +2,7 @@
 
     python benchmarks/overhead.py
     python benchmarks/overhead.py --model small --pairs 12 --window-s 20 --steps 48
+    python benchmarks/overhead.py --model jax
 
 Both loops are the same training step on the same kind of data in the same two processes; the joined one calls
 learner.step. While one kind runs, the other stands still. Ratio of a pair: joined tokens/s over bare tokens/s of the
@@ -32,7 +33,7 @@ from research.recipe.model import build_model
 from research.recipe.training import PRESETS, make_optimizer, train_step
 
 LEARNERS = 2
-GOALS = {"tiny": 0.97, "small": 0.98}
+GOALS = {"tiny": 0.97, "small": 0.98, "jax": 0.97}
 """Tokens per second of the joined loop over those of the bare one."""
 FRAGMENTS, INTERVAL = 8, 24
 EXAMPLE = ROOT / "examples" / "language_model" / "train.py"
@@ -56,7 +57,7 @@ class Loop:
             batch=preset.batch,
             length=preset.length,
         )
-        self.learner = None
+        self.learner: Any = None
         if learner_address is not None:
             self.learner = atoll.join(
                 self.model, self.optimizer, address=learner_address, name=f"l{index}", timeout_s=600.0
@@ -68,6 +69,9 @@ class Loop:
         loss = train_step(self.model, self.optimizer, inputs, targets, clip=1.0, who="benchmark")
         return self.learner is None or self.learner.step(tokens=self.tokens, loss=loss)
 
+    def synchronize(self) -> None:
+        """Wait for the steps that are still running."""
+
     def window(self, seconds: float) -> dict[str, float]:
         """Train for so long; tokens per second, and what step() and the agent took of it."""
         before, steps, started = self.costs(), 0, time.perf_counter()
@@ -75,6 +79,7 @@ class Loop:
             if not self.step():
                 raise SystemExit("the run ended before the benchmark did")
             steps += 1
+        self.synchronize()
         elapsed = time.perf_counter() - started
         after = self.costs()
         spent = {name: after[name] - before[name] for name in after}
@@ -89,11 +94,34 @@ class Loop:
         return {"step_s": self.learner.timings["step"] / 1e9, "agent_s": times.user + times.system}
 
 
+class JaxLoop(Loop):
+    """The same with JAX, on the batches of the tiny model."""
+
+    def __init__(self, model: str, index: int, learner_address: str | None) -> None:
+        import jax_loop
+
+        super().__init__("tiny", index, None)
+        self._train_step = jax_loop.train_step
+        self._params, self._state = jax_loop.initial_state(next(self.data)[0].numpy())
+        if learner_address is not None:
+            self.learner, self._params = atoll.jax.join(self._params, learner_address, name=f"l{index}", timeout_s=600)
+
+    def step(self) -> bool:
+        inputs, targets = (each.numpy() for each in next(self.data))
+        self._params, self._state, self._loss = self._train_step(self._params, self._state, inputs, targets)
+        if self.learner is not None:
+            self._params = self.learner.step(self._params, tokens=self.tokens, loss=self._loss)
+        return self.learner is None or bool(self.learner.running)
+
+    def synchronize(self) -> None:
+        self._loss.block_until_ready()
+
+
 def worker(model: str, index: int, address: str, pipe: Any) -> None:
     """One process with both loops; does the windows that it is told to."""
     os.sched_setaffinity(0, {index % (os.cpu_count() or 1)})
     torch.set_num_threads(1)
-    joined, bare = Loop(model, index, address), Loop(model, index, None)
+    joined, bare = ((JaxLoop if model == "jax" else Loop)(model, index, each) for each in (address, None))
     assert joined.learner is not None
     for loop in (joined, bare):
         loop.window(1.0)
@@ -204,16 +232,16 @@ def main() -> None:
     parser.add_argument("--model", choices=GOALS, default="tiny")
     parser.add_argument("--pairs", type=int, default=20)
     parser.add_argument("--window-s", type=float, default=12.0)
-    parser.add_argument("--steps", type=int, default=600, help="of the undisturbed run")
+    parser.add_argument("--steps", type=int, default=600, help="of the undisturbed PyTorch run; 0 skips it")
     args = parser.parse_args()
     result = alternate(args.model, args.pairs, args.window_s)
-    result["undisturbed"] = undisturbed(args.model, args.steps)
     goals = {
         f"joined_over_bare >= {GOALS[args.model]}": result["joined_over_bare"]["median"] >= GOALS[args.model],
         "client_share <= 0.02": result["client_share"] <= 0.02,
-        "yield >= 0.97": result["undisturbed"]["yield"] >= 0.97,
-        "participation >= 0.95": result["undisturbed"]["participation"]["mean"] >= 0.95,
     }
+    if args.model != "jax" and args.steps:
+        result["undisturbed"] = run = undisturbed(args.model, args.steps)
+        goals |= {"yield >= 0.97": run["yield"] >= 0.97, "participation >= 0.95": run["participation"]["mean"] >= 0.95}
     write(f"overhead-{args.model}", {**circumstances(), "model": args.model, **result, "goals": goals})
 
 

@@ -7,35 +7,19 @@ from abc import ABC, abstractmethod
 import torch
 from torch import Tensor, nn
 
-from atoll.learner.model_fragments import ModelFragments
+from atoll.learner.model_fragments import LocalBuffers, ModelFragments
+from atoll.learner.pytorch.backend import TorchBackend
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Announce
 from atoll.protocol.quantized import encode_range
 from atoll.syncer.machine.events import OuterRates
 from atoll.tensors.bits import PLAIN
-from atoll.tensors.codec import decode, encode
 from atoll.tensors.layout import Layout
 from atoll.tensors.merge_weights import normalised
 from atoll.tensors.ranges import Grid
+from research.codec import decode, encode
 from research.merge import average, merge_fragment
 from research.outer import nesterov
-
-
-class Heap:
-    """Buffers of one learner in ordinary memory (learner.model_fragments.Buffers); one staging: updates are taken at
-    once."""
-
-    def __init__(self, layout: Layout, payload: str) -> None:
-        self._uploads = [bytearray(size) for size in layout.payload_sizes(payload)]
-        self._staging = bytearray(max(map(len, self._uploads)))
-
-    def upload(self, fragment: int) -> memoryview:
-        """The upload buffer of a fragment."""
-        return memoryview(self._uploads[fragment])
-
-    def staging(self, staging: int, size_bytes: int) -> memoryview:
-        """Where the update that is taken lies."""
-        return memoryview(self._staging)[:size_bytes]
 
 
 class Wire:
@@ -73,8 +57,8 @@ class ModelBody(ABC):
         self.model = model
         self._layout = layout
         self.wire = Wire(layout)
-        self._heap = Heap(layout, payload)
-        self._fragments = ModelFragments(model, layout, payload, self._heap)
+        self._heap = LocalBuffers(layout, payload)
+        self._fragments = ModelFragments(TorchBackend(model), layout, payload, self._heap)
 
     @abstractmethod
     def step(self, tokens: int) -> None:
@@ -82,11 +66,11 @@ class ModelBody(ABC):
 
     def flat(self, fragment: int) -> Tensor:
         """Theta of a fragment, fp32 [P]."""
-        return self._fragments.theta(fragment)
+        return torch.from_numpy(self._fragments.theta(fragment))
 
     def anchor(self, fragment: int) -> Tensor:
         """The version that it follows, fp32 [P]."""
-        return self._fragments.anchor(fragment)
+        return torch.from_numpy(self._fragments.anchor(fragment))
 
     def _uploaded(self, fragment: int) -> Tensor:
         return torch.frombuffer(self._heap.upload(fragment), dtype=torch.uint8).clone()
@@ -99,7 +83,8 @@ class ModelBody(ABC):
 
     def capture_seed(self, *, anchors: bool) -> list[Tensor]:
         """Version 0 of every fragment, encoded."""
-        return [self._uploaded(fragment) for fragment in range(len(self._fragments.capture_seed(anchors=anchors)))]
+        self._fragments.capture_seed(anchors=anchors)
+        return [self._uploaded(fragment.index) for fragment in self._layout.fragments]
 
     def apply(self, fragment: int, payload: Tensor, how: str, *, subtract_sent: bool) -> None:
         """Take an update: adopt | overwrite | rebase | damped."""

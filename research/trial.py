@@ -123,7 +123,7 @@ class TraineeBody(ModelBody):
         self._world, self._session, self._row_tokens = world, session, task.row_tokens
 
     def step(self, tokens: int) -> None:
-        core = next(learner.core for learner in self._world.sessions if learner.session == self._session)
+        core = next(learner.machine for learner in self._world.sessions if learner.session == self._session)
         self.trainee.train(core.progress, self._reader.draw(tokens // self._row_tokens))
 
 
@@ -147,7 +147,9 @@ def decoupled(trial: Trial, task: Task, disturb: Callable[[World], None] = lambd
     )
     disturb(world)
     world.run()
-    finished = next(x.session for x in world.sessions if x.core.ended is not None and x.core.ended.kind == "finished")
+    finished = next(
+        x.session for x in world.sessions if x.machine.ended is not None and x.machine.ended.kind == "finished"
+    )
     tokens = sum(line.tokens for line in world.records(SessionEndLine))
     time = world.records(SlotLine)[-1].now_ns / STEP_NS
     outcome = _outcome(trial, task, bodies[finished].model, bodies[min(bodies)].trainee.losses, tokens, time)

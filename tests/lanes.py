@@ -10,7 +10,7 @@ import torch
 from atoll.learner.pytorch.gpu.streams import Accelerator
 
 
-class LateMark:
+class LateEvent:
     """Each question lets the lane do a little more, or nothing."""
 
     def __init__(self, lane: LateLane, position: int) -> None:
@@ -36,11 +36,14 @@ class LateLane:
     def do(self, work: Callable[[], object]) -> None:
         self._work.append(work)
 
-    def mark(self) -> LateMark:
-        return LateMark(self, len(self._work))
+    def record(self) -> LateEvent:
+        return LateEvent(self, len(self._work))
 
-    def wait(self, mark: LateMark) -> None:
-        self._work.append(mark.synchronize)
+    def wait(self, event: LateEvent) -> None:
+        self._work.append(event.synchronize)
+
+    def stall(self) -> None:
+        """It is late anyway."""
 
     def run(self, until: int | None = None) -> None:
         """Up to that position; None: all that was given."""
@@ -58,8 +61,8 @@ class PromptLane(LateLane):
         super().do(work)
         self.run()
 
-    def wait(self, mark: LateMark) -> None:
-        super().wait(mark)
+    def wait(self, event: LateEvent) -> None:
+        super().wait(event)
         self.run()
 
 
@@ -67,4 +70,4 @@ def late_accelerator(seed: int, *, prompt: bool = False) -> Accelerator:
     """prompt: only the side lane is late."""
     chance = random.Random(seed)
     training = (PromptLane if prompt else LateLane)(chance)
-    return Accelerator(torch.device("cpu"), training, LateLane(chance), lambda memory: None)
+    return Accelerator(torch.device("cpu"), training, LateLane(chance), lambda memory: None, lambda: 2**30)

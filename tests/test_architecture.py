@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import graphlib
 import subprocess
 import sys
 from functools import cache
@@ -28,11 +29,11 @@ ALLOWED = {
     "syncer": {"network", "storage", *BASE},
     "monitor": {"network", "storage", *BASE},
     "launcher": {"syncer", "monitor", "storage", *BASE},
-    "plan": {"learner.machine", "agent.machine", "syncer.machine", "storage", *BASE},
+    "plan": {"learner", "agent.machine", "syncer.machine", "storage", *BASE},
     "integrations": {"learner"},
     "cli": {"integrations", "launcher", "plan", "learner", "syncer", "monitor", "network", "storage", *BASE},
 }
-"""Besides, every folder may import `atoll.errors`. `learner.machine`: only that part of it."""
+"""Besides, every folder may import `atoll.errors`. `agent.machine`: only that part of it."""
 PURE = {
     "__future__", "abc", "bisect", "collections", "dataclasses", "enum", "functools", "hashlib", "heapq", "itertools",
     "math", "operator", "re", "statistics", "types", "typing",
@@ -113,9 +114,25 @@ def test_no_torch_on_this_path(module: str) -> None:
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
+@pytest.mark.parametrize(("package", "folder"), [("torch", "pytorch"), ("jax", "jax")])
+def test_a_framework_stays_in_its_folder(package: str, folder: str) -> None:
+    gates = {"__init__.py", "jax.py", "cli/export.py", "cli/plan.py"}  # these check that it is installed
+    gates |= {"integrations/transformers.py", "integrations/batch_counter.py"}
+    for path in modules():
+        file = path.relative_to(SOURCE).as_posix()
+        uses = [name for name in imports(path) if package in name.split(".") or f"learner.{folder}" in name]
+        assert not uses or file.startswith(f"learner/{folder}/") or file in gates, f"{file} imports {uses}"
+
+
+def test_no_import_cycles__not_even_for_annotations() -> None:
+    graph = {path: set(filter(None, map(file_of, imports(path)))) for path in modules() if path.name != "__init__.py"}
+    graphlib.TopologicalSorter(graph).prepare()
+
+
 def test_no_orphan_modules() -> None:
     """Every module is imported by another, is a package, or is started by name."""
-    known = {"atoll.__main__", "atoll.cli.main", *(module for module, _ in COMMANDS.values())}
+    known = {"atoll.learner.jax.doctor", "atoll.learner.pytorch.doctor"}
+    known |= {"atoll.__main__", "atoll.cli.main", *(module for module, _ in COMMANDS.values())}
     for path in (path for folder in ("src", "tests", "research") for path in (ROOT / folder).rglob("*.py")):
         known |= imports(path)
         known |= {word.strip("\"'(),:") for word in path.read_text().split() if "atoll." in word}

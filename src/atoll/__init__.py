@@ -1,35 +1,39 @@
 """Atoll: one model trained on islands of compute. `import atoll; learner = atoll.join(model, optimizer)`.
 
-Names are resolved on first use, so that processes which need no torch (the agent, the simulator) never import it.
+Names are resolved on first use, because PyTorch and JAX are optional, and only training scripts need them.
 """
 
 from __future__ import annotations
 
-from typing import Any
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
 
 from atoll.common.version import __version__
+from atoll.errors import require
 
-__all__ = ["JoinOptions", "Sampler", "__version__", "join", "load", "shards"]
+if TYPE_CHECKING:
+    from atoll.learner.data.sampler import Sampler, shards
+    from atoll.learner.options import JoinOptions
+    from atoll.learner.pytorch.api import Learner
+    from atoll.learner.pytorch.join import join
+    from atoll.learner.pytorch.load import load
+
+__all__ = ["JoinOptions", "Learner", "Sampler", "__version__", "join", "load", "shards"]
+_MODULES = {
+    "join": "pytorch.join",
+    "load": "pytorch.load",
+    "Learner": "pytorch.api",
+    "JoinOptions": "options",
+    "Sampler": "data.sampler",
+    "shards": "data.sampler",
+}
 
 
 def __getattr__(name: str) -> Any:
-    if name == "join":
-        from atoll.errors import check_assertions
-
-        check_assertions()
-        from atoll.learner.pytorch.join import join
-
-        return join
-    if name == "JoinOptions":
-        from atoll.learner.options import JoinOptions
-
-        return JoinOptions
-    if name == "load":
-        from atoll.learner.pytorch.load import load
-
-        return load
-    if name in ("Sampler", "shards"):
-        from atoll.learner.data import sampler
-
-        return getattr(sampler, name)
-    raise AttributeError(f"module 'atoll' has no attribute {name!r}")
+    if name == "jax":
+        return import_module("atoll.jax")
+    if name not in _MODULES:
+        raise AttributeError(f"module 'atoll' has no attribute {name!r}")
+    if _MODULES[name].startswith("pytorch."):
+        require("torch", f"atoll.{name} (for JAX, use atoll.jax.{name})")
+    return getattr(import_module(f"atoll.learner.{_MODULES[name]}"), name)

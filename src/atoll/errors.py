@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable
 from difflib import get_close_matches
+from importlib.util import find_spec
 from typing import Any
 
 BITS_MAX = 63
@@ -137,6 +138,18 @@ def check_assertions() -> None:
     """ConfigError under `python -O`: the core's rules are assertions, and what breaks one must stop."""
     if not __debug__:
         raise ConfigError("python -O leaves out Atoll's checks; start it without -O and PYTHONOPTIMIZE")
+
+
+def is_installed(package: str) -> bool:
+    """Return whether an optional package is installed, without importing it."""
+    spec = find_spec(package)
+    return spec is not None and spec.origin is not None  # a folder of that name is found too, but has no origin
+
+
+def require(package: str, purpose: str) -> None:
+    """Raise RunError unless an optional package is installed."""
+    if not is_installed(package):
+        raise RunError(f"{purpose} needs {package}: pip install {package}")
 
 
 def nearest(word: str, known: Iterable[str]) -> str:

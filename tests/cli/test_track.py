@@ -87,7 +87,9 @@ def test_restart__sends_the_same_figures_for_the_same_slots(run: Path) -> None:
     assert tracked(run) == tracked(run)
 
 
-@pytest.mark.parametrize(("to", "module"), [("wandb", "wandb"), ("tensorboard", "torch.utils.tensorboard")])
+@pytest.mark.parametrize(
+    ("to", "module"), [("wandb", "wandb"), ("tensorboard", "tensorboard.summary.writer.event_file_writer")]
+)
 def test_missing_tracker__is_one_line_with_the_command_that_installs_it(
     run: Path, to: str, module: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -121,8 +121,8 @@ def put_out(join: Any) -> None:
     from atoll.protocol.agent_messages import FromLearner
     from atoll.protocol.messages import Counters, Report
 
-    zeros = (0,) * len(join._executor.fragments.sizes)
-    join._client.send(FromLearner(Report(Counters(overwritten=zeros, lost=zeros))))
+    zeros = (0,) * join.settings.fragments
+    join._rank.client.send(FromLearner(Report(Counters(overwritten=zeros, lost=zeros))))
 
 
 def learner(
@@ -158,8 +158,8 @@ def learner(
         options=atoll.JoinOptions(name_wait_s=name_wait_s, offline_timeout_s=offline_timeout_s),
     )
     if hung_s:
-        join._client._hung = HangDetector(hung_s)
-    agent = join._client.process.pid
+        join._rank.client._hung = HangDetector(hung_s)
+    agent = join._rank.client.process.pid
     say("joined", generation=join.generation, agent=agent, grpc="grpc" in sys.modules, pid=os.getpid())
     go = True
     while go:
@@ -182,7 +182,7 @@ def learner(
         except AtollError as error:
             say("failed", error=type(error).__name__, text=str(error), steps=join.steps, progress=join.progress)
             return 1
-        agent, generation = join._client.process.pid, join.generation
+        agent, generation = join._rank.client.process.pid, join.generation
         say("step", n=join.steps, agent=agent, generation=generation, progress=join.progress)
     flat = torch.cat([p.detach().reshape(-1) for _, p in sorted(model.named_parameters())])
     cost = join.agent_cost
@@ -220,10 +220,10 @@ def rank(
 
     os.environ |= {"ATOLL_MACHINE": str(number * machines // count), "MASTER_ADDR": "127.0.0.1"}
     if late:
-        from atoll.learner.pytorch.gpu import fragment_copies
+        from atoll.learner.pytorch import copy_path
         from tests.lanes import late_accelerator
 
-        fragment_copies.accelerator_of = lambda devices: late_accelerator(number, prompt=True)
+        copy_path.accelerator_of = lambda devices: late_accelerator(number, prompt=True)
     torch.set_num_threads(1)
     if count > 1:
         dist.init_process_group("gloo", store=dist.FileStore(meet, count), rank=number, world_size=count)
@@ -283,6 +283,8 @@ def contribution(
     import torch.distributed as dist
     from torch.distributed.fsdp import fully_shard
 
+    from atoll.learner.model_fragments import LocalBuffers
+    from atoll.learner.pytorch.backend import TorchBackend
     from atoll.learner.pytorch.names import specs_of
     from atoll.learner.pytorch.ranks.block_copies import fragments_of
     from atoll.learner.pytorch.ranks.blocks import share_of
@@ -290,7 +292,6 @@ def contribution(
     from atoll.tensors.layout import make_layout
     from research.recipe.model import build_model
     from research.recipe.training import make_optimizer
-    from research.tensor_models import Heap
 
     torch.set_num_threads(1)
     model: Any = build_model("tiny", 0)
@@ -299,10 +300,10 @@ def contribution(
         dist.init_process_group("gloo", store=dist.FileStore(meet, count), rank=number, world_size=count)
         for module in (*model.blocks, model):
             fully_shard(module)
-    heap = Heap(layout, payload)
+    heap = LocalBuffers(layout, payload)
     share = share_of(model, layout, leads=number == 0)
     config = RunConfig(run_id="r", steps=steps, fragments=1, interval=1, payload=payload)
-    fragments = fragments_of(model, share, config, heap, None, leads=number == 0)
+    fragments = fragments_of(TorchBackend(model), share, config, heap, None, leads=number == 0)
     fragments.capture_seed(anchors=False)
     dist.barrier() if count > 1 else None
     for rank in range(count):  # version 0 is what all have uploaded

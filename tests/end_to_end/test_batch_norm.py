@@ -122,7 +122,7 @@ def test_what_must_agree_beside_the_tensors(start: Start) -> None:
     served = start("syncer", settings=SETTINGS)
     address = f"127.0.0.1:{served.expect('listening')['port']}"
 
-    def join(name: str, **options: str) -> atoll.learner.driver.JoinedLearner:
+    def join(name: str, **options: str) -> atoll.Learner:
         model = net()
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         return atoll.join(

@@ -104,7 +104,7 @@ def test_exception_in_the_middle_of_a_step__the_learner_says_that_it_broke(
     def fail(fragment: int) -> None:
         raise MemoryError("no memory")
 
-    monkeypatch.setattr(learner._executor.fragments, "capture", fail)
+    monkeypatch.setattr(learner._local.fragments, "capture", fail)
 
     def train() -> None:
         for _ in range(100):

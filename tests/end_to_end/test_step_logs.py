@@ -61,7 +61,7 @@ def step(model: torch.nn.Module, learner: atoll.JoinedLearner, tokens: int) -> b
 def is_put_out(learner: atoll.JoinedLearner) -> None:
     """Its syncer hears what cannot be, ends its session, and grants another one (R28)."""
     counters = Counters(10**6, 10, 0.0, (50, 50), (50, 50))
-    learner._client.send(FromLearner(Report(counters)))
+    learner._rank.client.send(FromLearner(Report(counters)))
 
 
 def is_granted_a_session_and_dies(setup: Setup) -> None:
@@ -91,7 +91,7 @@ def test_steps_dir__audit_is_equal__two_sessions_of_one_learner_and_one_that_was
     folder = tmp_path / "run" / "steps"
     model, learner = join(address, step_log_dir=folder)
     first, going_on = learner.generation, True
-    is_granted_a_session_and_dies(learner._setup)
+    is_granted_a_session_and_dies(learner._rank._connection.setup)
     while going_on and learner.steps < 6:
         step(model, learner, 0)  # an empty batch, and one that a scaler skipped, have no row
         going_on = step(model, learner, 3 + learner.steps)

@@ -13,7 +13,7 @@ import transformers
 import atoll
 from atoll.errors import ConfigError
 from atoll.integrations.transformers import AtollCallback
-from atoll.learner.pytorch.data_order import DataChoice
+from atoll.learner.data.leases import DataChoice
 from tests.scripts.tiny_gpt2 import LENGTH, loss_of, rows, tiny_gpt2, trainer_of
 
 WARMUP = "warmup_ratio" if transformers.__version__.startswith("4.") else "warmup_steps"

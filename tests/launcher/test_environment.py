@@ -14,10 +14,27 @@ from atoll.launcher.environment import gpus_of, learner_environment, share_of, s
 def test_gpus__those_of_the_environment_or_all(tmp_path: Path) -> None:
     for name in ("nvidia0", "nvidia1", "nvidiactl", "nvidia-uvm", "null"):
         (tmp_path / name).touch()
-    assert gpus_of({}, tmp_path) == ["0", "1"]
-    assert gpus_of({"CUDA_VISIBLE_DEVICES": "3, GPU-5a"}, tmp_path) == ["3", "GPU-5a"]
-    assert gpus_of({"CUDA_VISIBLE_DEVICES": ""}, tmp_path) == gpus_of({"CUDA_VISIBLE_DEVICES": "-1"}, tmp_path) == []
-    assert gpus_of({}, tmp_path / "none") == []
+    (tmp_path / "nvidia2").mkdir()  # cannot be opened, like a GPU of another job
+    assert gpus_of({}, tmp_path).names == ["0", "1"]
+    assert gpus_of({"CUDA_VISIBLE_DEVICES": "3, GPU-5a"}, tmp_path).names == ["3", "GPU-5a"]
+    assert not any(gpus_of({"CUDA_VISIBLE_DEVICES": none}, tmp_path).names for none in ("", "-1"))
+    assert gpus_of({}, tmp_path / "none").names == []
+
+
+@pytest.mark.parametrize(
+    ("driver", "variable"),
+    [("dxg", "CUDA_VISIBLE_DEVICES"), ("kfd", "HIP_VISIBLE_DEVICES"), ("dri", "ZE_AFFINITY_MASK")],
+)
+def test_gpus__of_any_vendor__are_counted_by_torch(driver: str, variable: str, tmp_path: Path, monkeypatch) -> None:
+    (tmp_path / driver).touch()
+    (tmp_path / "torch.py").write_text(
+        f"class version: hip = {driver == 'kfd'}\n"
+        f"class cuda: device_count = lambda: {2 * (driver != 'dri')}\n"
+        "class xpu: device_count = lambda: 2\n"
+    )
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    assert gpus_of({}, tmp_path) == (variable, ["0", "1"])
+    assert learner_environment({variable: "4,5"}, 1, 2)[variable] == "5"
 
 
 @pytest.mark.parametrize(
@@ -34,6 +51,7 @@ def test_learners__that_share_gpus_are_warned() -> None:
     assert sharing_notice(environ, 3) == "3 learners share 2 GPUs; each will be slower"
     own = learner_environment(environ, 2, 3)
     assert (own["CUDA_VISIBLE_DEVICES"], own["OMP_NUM_THREADS"]) == ("4", "7")
+    assert own["XLA_PYTHON_CLIENT_PREALLOCATE"] == "false"
 
 
 @pytest.mark.parametrize(

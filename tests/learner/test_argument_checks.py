@@ -18,20 +18,36 @@ from torch import nn
 import atoll
 from atoll.common.python_process import python_command
 from atoll.errors import AtollError, ConfigError, JoinError
+from atoll.learner.join import check_name, prepare_process
 from atoll.learner.options import JoinOptions, check_waits
 from atoll.learner.pytorch.checks.arguments import (
     check_model,
-    check_name,
     check_optimizers,
-    check_process,
-    checked_metrics,
-    loss_of,
     optimizers_of,
-    tokens_of,
 )
+from atoll.learner.step_values import StepMetrics
+from tests.learner.test_step_values import SCALAR, step_values
 
 MODEL = nn.Linear(2, 2)
 SGD = torch.optim.SGD(MODEL.parameters(), lr=0.1)
+
+
+def reported(tokens, loss):
+    (values := step_values()).add_batch(tokens, loss)
+    return values.end_step()
+
+
+def tokens_of(tokens):
+    return reported(tokens, None)[0]
+
+
+def loss_of(loss):
+    return reported(1, loss)[1]
+
+
+def checked_metrics(given, metrics):
+    metrics.add(given)
+    return dict(metrics.pop())
 
 
 class Wrapped:
@@ -70,7 +86,7 @@ def test_loss__a_number_or_one_value() -> None:
     for loss in (1, 1.5, np.float32(1.5), True):
         assert isinstance(loss_of(loss), float)
     tensor = torch.tensor([1.0])
-    assert loss_of(tensor) is tensor
+    assert loss_of(tensor) == 1.0
     assert loss_of(None) is None
     for wrong in (torch.ones(3), "high", "0.5", b"0.5", [1.0, 2.0], MODEL, 10**400, -(10**5000),
                   torch.ones(1, device="meta"), torch.ones(1, dtype=torch.complex64)):  # fmt: skip
@@ -80,7 +96,7 @@ def test_loss__a_number_or_one_value() -> None:
 
 
 def test_metrics__numbers_under_names_that_a_tracker_can_show() -> None:
-    names: set[str] = set()
+    names = StepMetrics(SCALAR)
     tensor = torch.tensor(1.0)
     assert checked_metrics({"train/acc": 1, "grad_norm": tensor}, names) == {"train/acc": 1.0, "grad_norm": tensor}
     assert checked_metrics(None, names) == checked_metrics({}, names) == {}
@@ -192,7 +208,7 @@ def test_names_and_addresses__of_any_type() -> None:
 def test_spawned_worker__that_imports_the_script__is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(multiprocessing.current_process(), "_inheriting", True, raising=False)
     with pytest.raises(JoinError, match="__main__"):
-        check_process()
+        prepare_process()
 
 
 def test_children__see_the_standard_library_first(tmp_path) -> None:

@@ -6,13 +6,15 @@ import pytest
 import torch
 from torch import nn
 
+from atoll.learner.model_fragments import LocalBuffers
+from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.local_tensors import Region
 from atoll.learner.pytorch.ranks.block_copies import BlockFragments
 from atoll.learner.pytorch.ranks.blocks import Blocks, Share
 from atoll.protocol.config import RunConfig
-from atoll.tensors.codec import decode, encode
 from atoll.tensors.layout import TensorSpec, make_layout
-from research.tensor_models import Heap, Wire
+from research.codec import decode, encode
+from research.tensor_models import Wire
 
 ROWS, COLUMNS = 30, 70
 LAYOUT = make_layout([TensorSpec("weight", (ROWS, COLUMNS), "float32")], 1)
@@ -31,12 +33,12 @@ class Half(nn.Module):
 def test_learner_alone_whose_work_is_merged_whole__stays_where_it_is(bits: int) -> None:
     """With an outer step of 1 the update is the anchor and what was sent. What was not sent is still there."""
     config = RunConfig(run_id="r", steps=8, fragments=1, interval=1)
-    heap = Heap(LAYOUT, "bf16")
+    heap = LocalBuffers(LAYOUT, "bf16")
     models, ranks = [], []
     for start, rows in ((0, 13), (13, 17)):
         share = Share(LAYOUT, {"weight": Region((start, 0), (rows, COLUMNS), True)})
         models.append(Half(rows))
-        ranks.append(BlockFragments(models[-1], share, config, Blocks(share, "bf16", heap), None))
+        ranks.append(BlockFragments(TorchBackend(models[-1]), share, config, Blocks(share, "bf16", heap), None))
     for rank in ranks:
         rank.begin_apply(0, 0, "adopt", subtract_sent=False).finish()
     trained = [torch.randn(model.weight.shape, generator=torch.Generator().manual_seed(1)) for model in models]

@@ -17,7 +17,7 @@ from atoll.learner.pytorch.checks.checksums import BATCHES, BatchChecksums, Froz
 from atoll.protocol.notice_rules import other_weights, same_order
 
 
-def marks_of(seed: int, batches: int = BATCHES, *, fixed: bool = False) -> tuple[int, ...]:
+def checksums_of(seed: int, batches: int = BATCHES, *, fixed: bool = False) -> tuple[int, ...]:
     model = nn.Linear(4, 4)
     marks = BatchChecksums(model)
     data = torch.Generator().manual_seed(seed)
@@ -28,7 +28,7 @@ def marks_of(seed: int, batches: int = BATCHES, *, fixed: bool = False) -> tuple
         with torch.no_grad():
             model.train()(torch.randn(8, 4))
         marks.stepped()
-    return marks.marks
+    return marks.checksums
 
 
 class Net(nn.Module):
@@ -57,7 +57,7 @@ FEEDS: dict[str, Callable[[Net], Callable[[torch.Tensor], torch.Tensor]]] = {
 
 @pytest.mark.parametrize("feed", FEEDS)
 def test_pictures_with_an_empty_border__are_recognized__however_the_model_is_fed(feed: str) -> None:
-    def marks_of(seed: int) -> tuple[int, ...]:
+    def checksums_of(seed: int) -> tuple[int, ...]:
         torch.manual_seed(seed)
         model = Net()
         marks, call = BatchChecksums(model), FEEDS[feed](model)
@@ -68,24 +68,24 @@ def test_pictures_with_an_empty_border__are_recognized__however_the_model_is_fed
             marks.stepped()
         marks.close()
         assert not any(module._forward_pre_hooks for module in model.modules())
-        return marks.marks
+        return marks.checksums
 
-    assert same_order(marks_of(1), marks_of(1))
-    assert not same_order(marks_of(1), marks_of(2))
+    assert same_order(checksums_of(1), checksums_of(1))
+    assert not same_order(checksums_of(1), checksums_of(2))
 
 
 def test_texts_that_share_a_few_rows__are_not_the_same_data() -> None:
-    def marks_of(seed: int) -> tuple[int, ...]:
+    def checksums_of(seed: int) -> tuple[int, ...]:
         model, data = nn.Embedding(256, 4), torch.Generator().manual_seed(seed)
         marks = BatchChecksums(model)
         for index in range(BATCHES):
             shared = torch.full((7, 128), index)
             model(torch.cat([shared, torch.randint(256, (1, 128), generator=data)]))
             marks.stepped()
-        return marks.marks
+        return marks.checksums
 
-    assert same_order(marks_of(1), marks_of(1))
-    assert not same_order(marks_of(1), marks_of(2))
+    assert same_order(checksums_of(1), checksums_of(1))
+    assert not same_order(checksums_of(1), checksums_of(2))
 
 
 def test_a_batch_is_not_kept_after_its_step() -> None:
@@ -99,15 +99,17 @@ def test_a_batch_is_not_kept_after_its_step() -> None:
 
 
 def test_the_same_order_is_recognized__and_nothing_else() -> None:
-    assert same_order(marks_of(1), marks_of(1))
-    assert not same_order(marks_of(1), marks_of(2))
-    assert not same_order(marks_of(1, fixed=True), marks_of(1, fixed=True)), "one batch again and again has no order"
-    assert marks_of(1, BATCHES - 1) == ()
+    assert same_order(checksums_of(1), checksums_of(1))
+    assert not same_order(checksums_of(1), checksums_of(2))
+    assert not same_order(checksums_of(1, fixed=True), checksums_of(1, fixed=True)), (
+        "one batch again and again has no order"
+    )
+    assert checksums_of(1, BATCHES - 1) == ()
     assert not same_order((), ())
 
 
 def test_shifted_batches_are_another_order() -> None:
-    marks = marks_of(1)
+    marks = checksums_of(1)
     assert not same_order(marks, (*marks[1:], marks[0]))
 
 
@@ -122,7 +124,7 @@ def frozen_marks(model: nn.Module, call: Callable[[], object] | None = None) -> 
             call()
         marks.stepped(compiled=False)
     assert not any(module._forward_pre_hooks for module in model.modules())
-    return marks.marks
+    return marks.checksums
 
 
 def frozen_model(seed: int = 0) -> nn.Module:
@@ -153,25 +155,25 @@ def test_one_frozen_tensor_that_differs__is_noticed() -> None:
 def test_frozen_parameters_that_the_model_does_not_use__may_differ() -> None:
     """As in PEFT: an adapter that is switched off, and the head that it has replaced."""
 
-    def marks_of(unused: float, used: float = 1.0) -> tuple[float, ...]:
+    def checksums_of(unused: float, used: float = 1.0) -> tuple[float, ...]:
         model = frozen_model()
         model.spare = nn.Linear(48, 2).requires_grad_(False)
         nn.init.normal_(model.spare.weight, std=unused)
         model[3].weight.data[:, ::2] *= used
         return frozen_marks(model, lambda: [layer(torch.randn(1, 48)) for layer in list(model)[:-1]])
 
-    assert marks_of(1.0)
-    assert not other_weights(marks_of(1.0), marks_of(2.0))
-    assert other_weights(marks_of(1.0), marks_of(1.0, used=-1.0))
+    assert checksums_of(1.0)
+    assert not other_weights(checksums_of(1.0), checksums_of(2.0))
+    assert other_weights(checksums_of(1.0), checksums_of(1.0, used=-1.0))
 
 
 def test_learners_that_use_other_parameters__are_not_compared() -> None:
-    def marks_of(seed: int, layers: int) -> tuple[float, ...]:
+    def checksums_of(seed: int, layers: int) -> tuple[float, ...]:
         model = frozen_model(seed)
         return frozen_marks(model, lambda: model[:layers](torch.randn(1, 48)))
 
-    assert other_weights(marks_of(0, 5), marks_of(1, 5))
-    assert not other_weights(marks_of(0, 5), marks_of(1, 6))
+    assert other_weights(checksums_of(0, 5), checksums_of(1, 5))
+    assert not other_weights(checksums_of(0, 5), checksums_of(1, 6))
 
 
 def test_nothing_is_compared__without_frozen_values() -> None:
@@ -190,10 +192,10 @@ def test_copies_of_the_model__mark_nothing(tmp_path: Path) -> None:
         copied(torch.randn(2, 4))
         assert all(hook.__self__.is_copy for hook in copied._forward_pre_hooks.values())
     for _ in range(BATCHES):
-        assert marks.marks == ()
+        assert marks.checksums == ()
         model(torch.randn(2, 4))
         marks.stepped()
-    assert len(marks.marks) == BATCHES
+    assert len(marks.checksums) == BATCHES
     assert not model._forward_pre_hooks
 
 
@@ -210,5 +212,5 @@ def test_a_model_that_is_compiled_later__is_compiled_once() -> None:
     for _ in range(2 * BATCHES):
         compiled(torch.randn(2, 4)).sum().backward()
         marks.stepped()
-    assert len(marks.marks) == BATCHES
+    assert len(marks.checksums) == BATCHES
     assert len(graphs) == 1

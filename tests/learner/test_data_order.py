@@ -18,9 +18,11 @@ from torch.utils.data import (
 )
 
 from atoll.errors import ConfigError
+from atoll.learner.api import BaseLearner
 from atoll.learner.data import sampler as sampler_module
+from atoll.learner.data.leases import Leases, data_choice_of
 from atoll.learner.data.permutation import rows_at
-from atoll.learner.pytorch.data_order import DataOrder, data_choice_of, reorder, share
+from atoll.learner.pytorch.data_order import DataOrder, reorder, share
 from tests.learner.test_shared_rows import Reader
 
 ROWS = torch.arange(32)
@@ -40,8 +42,11 @@ class Buckets(Sampler[list[int]]):
 
 
 class Session(DataOrder):
+    data_seed = BaseLearner.data_seed
+
     def __init__(self, name: str, generation: int = 1) -> None:
-        self.name, self.generation = name, generation
+        self.name, self.generation, self.running = name, generation, True
+        super().__init__(Leases(), seed=lambda: self.data_seed, running=lambda: self.running)
 
 
 def loaders() -> dict[str, DataLoader]:
@@ -109,7 +114,7 @@ def test_batches__share_the_rows_of_a_loader__unless_it_has_an_order_of_its_own(
     for kind, loader in loaders().items():
         reader = Reader(leased=32)
         session = Session("a")
-        session._data = reader
+        session._reader = reader
         found = torch.cat(list(islice(session.batches(loader), 4))).tolist()
         shared = kind not in ("own batch sampler", "weighted")
         assert (found == rows_at(0, 16, 32, "r").tolist()) == shared, kind
@@ -118,7 +123,7 @@ def test_batches__share_the_rows_of_a_loader__unless_it_has_an_order_of_its_own(
 
 def test_another_loop_over_persistent_workers__does_not_end_training() -> None:
     session = Session("a")
-    session._data = Reader(leased=320)
+    session._reader = Reader(leased=320)
     loader = DataLoader(ROWS, batch_size=4, shuffle=True, num_workers=1, persistent_workers=True)
     batches = session.batches(loader)
     next(batches)
@@ -129,7 +134,7 @@ def test_another_loop_over_persistent_workers__does_not_end_training() -> None:
 @pytest.mark.parametrize("workers", [0, 1])
 def test_other_loops_over_a_shared_loader__see_each_row_once(workers: int) -> None:
     session = Session("a")
-    session._data = Reader(leased=320)
+    session._reader = Reader(leased=320)
     loader = DataLoader(ROWS, batch_size=4, shuffle=True, num_workers=workers)
     batches = session.batches(loader)
     read = [next(batches).tolist()]
@@ -141,14 +146,14 @@ def test_other_loops_over_a_shared_loader__see_each_row_once(workers: int) -> No
 
 def test_a_loader_without_shuffling__is_shared_in_its_order() -> None:
     session = Session("a")
-    session._data = Reader(leased=48)
+    session._reader = Reader(leased=48)
     found = torch.cat(list(islice(session.batches(DataLoader(ROWS, batch_size=4)), 12))).tolist()
     assert found == [*range(32), *range(16)]
 
 
 def test_two_loaders_at_once__have_different_orders() -> None:
     session = Session("a")
-    session._data = Reader(leased=320)
+    session._reader = Reader(leased=320)
     first, second = (session.batches(DataLoader(ROWS, batch_size=8, shuffle=True)) for _ in range(2))
     pairs = [(a.tolist(), b.tolist()) for a, b in islice(zip(first, second, strict=True), 4)]
     assert all(a != b for a, b in pairs)

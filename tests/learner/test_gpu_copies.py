@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import random
+from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
 
-from atoll.learner.machine.events import Captured, UpdateApplied
-from atoll.learner.model_fragments import ModelFragments
-from atoll.learner.pending_copies import PendingCopies
+from atoll.learner.action_executor import ActionExecutor
+from atoll.learner.machine.events import ApplyUpdate, Capture, Captured
+from atoll.learner.model_fragments import LocalBuffers, ModelFragments
+from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.gpu.fragment_copies import GpuCopies
 from atoll.learner.pytorch.names import specs_of
-from atoll.tensors import flat
-from atoll.tensors.codec import PAYLOADS
+from atoll.learner.step_timers import Timers
 from atoll.tensors.layout import make_layout
-from research.tensor_models import Heap
+from research.codec import PAYLOADS
 from tests.lanes import LateLane, late_accelerator
 
 FRAGMENTS = 3
@@ -32,17 +34,17 @@ def model(seed: int, dtype: torch.dtype) -> nn.Module:
 class Twin:
     """A model on the CPU, and the same on an accelerator that is late."""
 
-    def __init__(self, seed: int, payload: str, dtype: torch.dtype, snapshot_bytes: int) -> None:
+    def __init__(self, seed: int, payload: str, dtype: torch.dtype, budget_bytes: int) -> None:
         self.chance = random.Random(seed)
         self.accelerator = late_accelerator(seed, prompt=seed % 2 == 1)
         self.models = [model(seed, dtype) for _ in range(2)]
         layout = make_layout(specs_of(self.models[0]), FRAGMENTS)
         self.layout, self.payload = layout, payload
-        self.heaps = [Heap(layout, payload) for _ in range(2)]
-        passes = GpuCopies(self.accelerator, payload, snapshot_bytes)
-        self.host = ModelFragments(self.models[0], layout, payload, self.heaps[0])
-        self.device = ModelFragments(self.models[1], layout, payload, self.heaps[1], passes)
-        self.copies = PendingCopies()
+        self.heaps = [LocalBuffers(layout, payload) for _ in range(2)]
+        passes = GpuCopies(self.accelerator, TorchBackend(self.models[1]).tensors, payload, budget_bytes)
+        self.host = ModelFragments(TorchBackend(self.models[0]), layout, payload, self.heaps[0])
+        self.device = ModelFragments(TorchBackend(self.models[1]), layout, payload, self.heaps[1], passes)
+        self.copies = ActionExecutor(self.device.begin, Timers(), async_copies=True)
         self.busy: dict[int, str] = {}
         self.sent: set[int] = set()
 
@@ -75,7 +77,7 @@ class Twin:
         for fragment in range(FRAGMENTS):
             self.stage(fragment)
             self.host.apply(fragment, 0, "adopt", subtract_sent=False)
-            self.copies.add(self.device.begin_apply(fragment, 0, "adopt", subtract_sent=False), UpdateApplied(fragment))
+            self.copies.do(ApplyUpdate(fragment, None, 0, "adopt", False))
             assert self.copies.ready == 1
             self.end(1)
 
@@ -87,21 +89,19 @@ class Twin:
         fragment = self.chance.choice(free)
         if self.chance.random() < 0.5 or staged:
             self.host.capture(fragment)
-            self.copies.add(self.device.begin_capture(fragment), Captured(fragment))
+            self.copies.do(Capture(SimpleNamespace(fragment=fragment, bits=16)))
             self.busy[fragment] = "captured"
             return
         how, less = self.chance.choice(["rebase", "damped", "overwrite"]), fragment in self.sent
         self.stage(fragment)
-        copy = self.device.begin_apply(fragment, 0, how, subtract_sent=less)
         if self.chance.random() < 0.5:  # the host does not wait for what the device has to wait for
-            copy.end()
+            self.device.begin_apply(fragment, 0, how, subtract_sent=less).end()
             self.host.apply(fragment, 0, how, subtract_sent=less)
             self.sent.discard(fragment)
-            assert copy.mark is not None
-            copy.mark.synchronize()  # the staging buffer is used again
+            assert np.array_equal(self.host.anchor(fragment), self.device.anchor(fragment)), "a revert would be stale"
             return
         self.busy[fragment] = how
-        self.copies.add(copy, UpdateApplied(fragment))
+        self.copies.do(ApplyUpdate(fragment, None, 0, how, less))
 
     def end(self, count: int) -> None:
         for done in self.copies.end(count):
@@ -119,26 +119,23 @@ class Twin:
         assert isinstance(lane, LateLane)
         lane.run()
         for fragment in range(FRAGMENTS):
-            assert torch.equal(self.host.theta(fragment), self.device.theta(fragment)), (
+            assert np.array_equal(self.host.theta(fragment), self.device.theta(fragment)), (
                 f"theta of {fragment}: CPU != GPU"
             )
             if fragment not in self.busy:
-                same = torch.equal(self.host.anchor(fragment), self.device.anchor(fragment))
+                same = np.array_equal(self.host.anchor(fragment), self.device.anchor(fragment))
                 assert same, f"anchor of {fragment}: CPU != GPU"
 
 
 SEEDS = pytest.mark.slow("tests/learner/test_gpu_copies.py::test_late_lanes__change_no_bit")
 
 
-@pytest.mark.parametrize("snapshot_bytes", [10**6, 160], ids=["whole", "in parts"])
+@pytest.mark.parametrize("budget_bytes", [10**6, 1000, 512], ids=["ample", "room for one", "scarce"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=["fp32 model", "bf16 model"])
 @pytest.mark.parametrize("payload", ["bf16", "fp32"])
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=SEEDS) for seed in range(1, 5))])
-def test_late_lanes__change_no_bit(
-    seed: int, payload: str, dtype: torch.dtype, snapshot_bytes: int, monkeypatch
-) -> None:
-    monkeypatch.setattr(flat, "RUN_VALUES", 16)
-    twin = Twin(seed, payload, dtype, snapshot_bytes)
+def test_late_lanes__change_no_bit(seed: int, payload: str, dtype: torch.dtype, budget_bytes: int) -> None:
+    twin = Twin(seed, payload, dtype, budget_bytes)
     twin.adopt()
     twin.check()
     for _ in range(60):
@@ -148,6 +145,6 @@ def test_late_lanes__change_no_bit(
             twin.begin(staged=any(how != "captured" for how in twin.busy.values()))
         if twin.chance.random() < 0.3:
             twin.check()
-    twin.end(len(twin.copies))
+    twin.end(twin.copies.pending)
     twin.check()
     assert not twin.busy

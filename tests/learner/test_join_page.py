@@ -17,10 +17,11 @@ from torch.utils.data import DataLoader
 import atoll
 from atoll.errors import SyncerLostError
 from atoll.learner.data.permutation import rows_at
-from atoll.learner.pytorch.checks.arguments import checked_metrics
 from atoll.learner.pytorch.data_order import DataOrder
+from atoll.learner.step_values import StepMetrics
 from tests.end_to_end.conftest import ROOT, Start, start  # noqa: F401  (a fixture)
 from tests.learner.test_shared_rows import Reader
+from tests.learner.test_step_values import SCALAR
 
 SNIPPETS = re.findall(r"```python\n(.*?)```", (ROOT / "docs/guide/training-loop.md").read_text(), flags=re.DOTALL)
 
@@ -61,14 +62,14 @@ def test_a_loader_that_is_shorter_than_the_run__trains_to_its_end__and_the_file_
 
 
 def test_metrics__are_those_that_step_takes() -> None:
-    told: list[Any] = []
-    learner = SimpleNamespace(step=lambda tokens, loss, metrics: told.append(checked_metrics(metrics, set())))
+    found = StepMetrics(SCALAR)
+    learner = SimpleNamespace(step=lambda tokens, loss, metrics: found.add(metrics))
     exec(snippet("grad_norm"), names() | {"learner": learner, "norm": torch.tensor(1.5)})
-    assert told == [{"grad_norm": 1.5}]
+    assert found.pop() == (("grad_norm", 1.5),)
 
 
 @pytest.mark.parametrize(("before", "after", "skipped"), [(2.0, 1.0, True), (2.0, 2.0, False), (1.0, 2.0, False)])
-def test_scaler__a_step_that_it_skipped_is_told(before: float, after: float, skipped: bool) -> None:
+def test_scaler__a_step_that_it_skipped_is_warned(before: float, after: float, skipped: bool) -> None:
     told, scales = [], iter([before, after])
     space = names()
     space["scaler"] = SimpleNamespace(get_scale=lambda: next(scales), step=lambda _: None, update=lambda: None)
@@ -112,8 +113,7 @@ def test_accumulation__counts_all_its_batches_over_the_end_of_epochs(accumulate:
     space["loader"] = [(inputs + index, targets) for index in range(10)]
     count, loss_of = 5, space["loss_of"]
     space["loss_of"] = lambda out, targets: read.append(out) or loss_of(out, targets)
-    order = DataOrder()
-    order.name, order.generation = "a", 1
+    order = DataOrder(Reader(), seed=lambda: 1, running=lambda: True)
     step = lambda **given: told.append(given["tokens"]) or len(told) < count  # noqa: E731
     space["learner"] = SimpleNamespace(step=step, batches=order.batches)
     exec(snippet("islice"), space)

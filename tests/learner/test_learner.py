@@ -212,7 +212,7 @@ def test_without_a_syncer__the_end_of_the_run_is_an_error_that_says_so() -> None
     assert "the end of the run; 56 steps that this learner trained meanwhile are not merged" in end.reason
 
 
-def test_without_a_syncer__nobody_waits_longer_than_told() -> None:
+def test_without_a_syncer__nobody_waits_longer_than_warned() -> None:
     hand = Hand(offline_timeout_ns=2 * S)
     hand.feed(StreamLost("reset"))
     actions = [a for _ in range(19) for a in hand.step()]

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 import atoll
-from atoll.learner.pytorch.backend import gather
+from atoll.learner.pytorch.flat import gather
 from atoll.learner.pytorch.names import ModelTensors, specs_of
 from atoll.protocol.messages import Version
 from atoll.storage.final_model import FinalFragment, export_model

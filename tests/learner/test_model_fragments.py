@@ -2,36 +2,23 @@
 
 from __future__ import annotations
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
 from torch.nn.utils import parametrizations, prune
 
 from atoll.errors import LayoutError
-from atoll.learner.model_fragments import ModelFragments
+from atoll.learner.model_fragments import LocalBuffers, ModelFragments
+from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.gpu.arithmetic import rebase
 from atoll.learner.pytorch.names import specs_of
-from atoll.tensors.layout import Layout, make_layout
-
-
-class Memory:
-    """Buffers of one process."""
-
-    def __init__(self, layout: Layout) -> None:
-        self._sizes = layout.payload_sizes("fp32")
-        self._uploads = [bytearray(size) for size in self._sizes]
-        self._staging_buffers = [bytearray(max(self._sizes)) for _ in self._sizes]
-
-    def upload(self, fragment: int) -> memoryview:
-        return memoryview(self._uploads[fragment])
-
-    def staging(self, staging: int, size_bytes: int) -> memoryview:
-        return memoryview(self._staging_buffers[staging])[:size_bytes]
+from atoll.tensors.layout import make_layout
 
 
 def fragments_of(model: nn.Module) -> ModelFragments:
     layout = make_layout(specs_of(model), 1)
-    return ModelFragments(model, layout, "fp32", Memory(layout))
+    return ModelFragments(TorchBackend(model), layout, "fp32", LocalBuffers(layout, "fp32"))
 
 
 def model_of_two() -> nn.Sequential:
@@ -41,11 +28,11 @@ def model_of_two() -> nn.Sequential:
 @pytest.mark.parametrize("subtract_sent", [True, False])
 @pytest.mark.parametrize("how", ["overwrite", "rebase", "damped"])
 def test_apply__gives_every_tensor_its_own_values(how: str, subtract_sent: bool) -> None:
-    """A fragment of four tensors, trained further since its capture, against the formulas of `apply_update` (R7)."""
+    """A fragment of four tensors, trained further since its capture, against the formulas in torch (R7)."""
     model, chance = model_of_two(), torch.Generator().manual_seed(1)
     layout = make_layout(specs_of(model), 1)
-    memory = Memory(layout)
-    fragments = ModelFragments(model, layout, "fp32", memory)
+    memory = LocalBuffers(layout, "fp32")
+    fragments = ModelFragments(TorchBackend(model), layout, "fp32", memory)
 
     def train() -> None:
         with torch.no_grad():
@@ -59,11 +46,12 @@ def test_apply__gives_every_tensor_its_own_values(how: str, subtract_sent: bool)
     update = torch.randn(layout.fragments[0].size, generator=chance)
     memory.staging(0, update.nbytes)[:] = update.numpy().tobytes()
     sent = torch.frombuffer(memory.upload(0), dtype=torch.float32).clone() if subtract_sent else None
+    theta, anchor = torch.from_numpy(fragments.theta(0)), torch.from_numpy(fragments.anchor(0))
     keep = 0.5 if how == "damped" else 1.0
-    expected = update if how == "overwrite" else rebase(fragments.theta(0), fragments.anchor(0), update, sent, keep)
+    expected = update if how == "overwrite" else rebase(theta, anchor, update, sent, keep)
     fragments.apply(0, 0, how, subtract_sent=subtract_sent)
-    assert torch.equal(fragments.theta(0), expected)
-    assert torch.equal(fragments.anchor(0), update)
+    assert np.array_equal(fragments.theta(0), expected)
+    assert np.array_equal(fragments.anchor(0), update)
 
 
 def test_module_replaced_by_one_of_its_shape__is_followed() -> None:

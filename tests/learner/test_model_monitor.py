@@ -13,7 +13,7 @@ from torch import nn
 
 from atoll.errors import RunError
 from atoll.learner.process.signals import DeferredInterrupt
-from atoll.learner.pytorch.checks.model_monitor import LOOK_EVERY_STEPS, UPDATES_UNDONE_MAX, ModelMonitor
+from atoll.learner.pytorch.checks.model_monitor import CHECK_EVERY_STEPS, UPDATES_UNDONE_MAX, ModelMonitor
 from atoll.learner.pytorch.names import specs_of
 from atoll.tensors.layout import make_layout
 
@@ -33,7 +33,7 @@ def test_unfrozen_and_frozen_later__is_said_once(caplog: pytest.LogCaptureFixtur
     assert not said(caplog)
     model[0].requires_grad_(True)
     model[1].bias.requires_grad_(False)
-    for step in range(3 * LOOK_EVERY_STEPS):
+    for step in range(3 * CHECK_EVERY_STEPS):
         watch.stepped(step)
     unfrozen, frozen = said(caplog)
     assert "'0.bias', '0.weight' was added or became trainable after atoll.join" in unfrozen
@@ -76,7 +76,7 @@ def test_changes_of_structure_after_join__are_said_once(change, words, caplog) -
     watch.stepped(0)
     assert not said(caplog)
     change(model)
-    for step in range(3 * LOOK_EVERY_STEPS):
+    for step in range(3 * CHECK_EVERY_STEPS):
         watch.stepped(step)
     (told,) = said(caplog)
     assert words in told
@@ -126,7 +126,7 @@ def test_optimizer_with_weights_of_its_own__is_said_once(caplog: pytest.LogCaptu
         apply()
         watch.after_update(0)
     [line] = said(caplog)
-    assert "undoes what is taken" in line
+    assert "overwrites merged updates" in line
 
 
 @pytest.fixture
@@ -156,7 +156,7 @@ def test_ctrl_c__in_the_middle_of_a_step__comes_at_its_end() -> None:
         assert not whole.noted
 
 
-def test_two_threads__the_second_is_told() -> None:
+def test_two_threads__the_second_is_warned() -> None:
     whole, errors = DeferredInterrupt(), []
 
     def other() -> None:
@@ -178,12 +178,12 @@ def test_two_threads__the_second_is_told() -> None:
 def test_eval_mode__that_was_left_on__is_said_once(caplog: pytest.LogCaptureFixture) -> None:
     model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
     watch = attached(model)
-    for step in range(3 * LOOK_EVERY_STEPS):
-        model.train(step % LOOK_EVERY_STEPS != 0 or step % (2 * LOOK_EVERY_STEPS) != 0)
+    for step in range(3 * CHECK_EVERY_STEPS):
+        model.train(step % CHECK_EVERY_STEPS != 0 or step % (2 * CHECK_EVERY_STEPS) != 0)
         watch.stepped(step)
     assert not said(caplog), "back again before the next look"
     model.eval()
-    for step in range(5 * LOOK_EVERY_STEPS):
+    for step in range(5 * CHECK_EVERY_STEPS):
         watch.stepped(step)
     (told,) = said(caplog)
     assert "call model.train() before training" in told
@@ -192,6 +192,6 @@ def test_eval_mode__that_was_left_on__is_said_once(caplog: pytest.LogCaptureFixt
 def test_eval_mode__of_a_model_that_is_the_same_in_both__is_no_matter(caplog: pytest.LogCaptureFixture) -> None:
     model = nn.Sequential(nn.Linear(2, 2), nn.LayerNorm(2)).eval()
     watch = attached(model)
-    for step in range(5 * LOOK_EVERY_STEPS):
+    for step in range(5 * CHECK_EVERY_STEPS):
         watch.stepped(step)
     assert not said(caplog)

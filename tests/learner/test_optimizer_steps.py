@@ -10,15 +10,25 @@ import torch
 from torch import nn
 
 from atoll.errors import ConfigError
-from atoll.learner.pytorch.optimizer_state import OptimizerState
-from atoll.learner.pytorch.optimizer_steps import PATIENCE, OptimizerSteps
-from atoll.protocol.config import RunConfig
+from atoll.learner.pytorch.optimizers import ACCUMULATION_MAX, OptimizerState, OptimizerSteps
+from tests.learner.test_step_values import step_values
 
 
-def make() -> tuple[torch.optim.Optimizer, OptimizerSteps, nn.Module]:
+class Steps:
+    """Combines the two parts as `Learner.step` does."""
+
+    def __init__(self, optimizers: list) -> None:
+        self.steps, self.values = OptimizerSteps(optimizers), step_values()
+
+    def add(self, tokens: int, loss: float | None, skipped: bool) -> tuple[int, float | None] | None:
+        self.values.add_batch(tokens, loss)
+        return self.values.end_step() if self.steps.ends_step(skipped=skipped) else None
+
+
+def make() -> tuple[torch.optim.Optimizer, Steps, nn.Module]:
     model = nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    return optimizer, OptimizerSteps([optimizer]), model
+    return optimizer, Steps([optimizer]), model
 
 
 def test_batches_are_summed_up_until_the_optimizer_steps() -> None:
@@ -45,7 +55,7 @@ def test_wrapped_optimizers_are_watched_too() -> None:
             self.optimizer = optimizer
 
     optimizer, _, model = make()
-    steps = OptimizerSteps([Wrapper(optimizer)])
+    steps = Steps([Wrapper(optimizer)])
     model(torch.ones(2)).sum().backward()
     assert steps.add(1, None, skipped=False) is None
     optimizer.step()
@@ -55,7 +65,7 @@ def test_wrapped_optimizers_are_watched_too() -> None:
 def test_without_gradients_or_hooks__each_call_is_a_step() -> None:
     _, steps, _ = make()
     assert [steps.add(5, 1.0, skipped=False) for _ in range(3)] == [(5, 1.0)] * 3
-    assert OptimizerSteps([object()]).add(5, None, skipped=False) == (5, None)
+    assert Steps([object()]).add(5, None, skipped=False) == (5, None)
 
 
 def test_an_optimizer_that_was_replaced__is_noticed(caplog: pytest.LogCaptureFixture) -> None:
@@ -64,8 +74,8 @@ def test_an_optimizer_that_was_replaced__is_noticed(caplog: pytest.LogCaptureFix
     optimizer.step()
     assert steps.add(1, None, skipped=False) == (1, None)
     with caplog.at_level(logging.WARNING):
-        found = [steps.add(1, None, skipped=False) for _ in range(PATIENCE + 2)]
-    assert [each for each in found if each] == [(PATIENCE, None), (1, None), (1, None)]
+        found = [steps.add(1, None, skipped=False) for _ in range(ACCUMULATION_MAX + 2)]
+    assert [each for each in found if each] == [(ACCUMULATION_MAX, None), (1, None), (1, None)]
     assert "has not stepped in 256 calls" in caplog.text
 
 
@@ -80,10 +90,9 @@ class Learner(OptimizerState):
     """A learner with AdamW and a parameter that gets no gradient."""
 
     def __init__(self, name: str) -> None:
-        self.name, self.settings = name, RunConfig(run_id="r", steps=8, fragments=1, interval=8)
         self._model = nn.ModuleDict({"used": nn.Linear(2, 1), "unused": nn.Linear(2, 1)})
         self.optimizer = torch.optim.AdamW(self._model.parameters(), lr=0.1)
-        self._optimizer_steps = OptimizerSteps([self.optimizer])
+        super().__init__(self._model, OptimizerSteps([self.optimizer]), name, "r")
 
     def train(self) -> None:
         self._model["used"](torch.ones(2)).sum().backward()
@@ -101,7 +110,7 @@ def test_optimizer_state__is_saved_and_loaded__and_counts_no_step(tmp_path: Path
     weight = "used.weight"
     assert new.state_dict()["optimizer"]["state"][weight]["step"] == 3
     new._model["used"](torch.ones(2)).sum().backward()
-    assert new._optimizer_steps.add(5, None, skipped=False) is None, "its first batch waits for the optimizer"
+    assert not new._optimizer_steps.ends_step(), "its first batch waits for the optimizer"
     other.load_state_dict(torch.load(tmp_path / "a.pt"))
     assert "that of learner a in run r, and this is b in r" in caplog.text
     with pytest.raises(ConfigError, match="no state of a learner"):

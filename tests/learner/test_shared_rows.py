@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 import atoll
 from atoll.errors import ConfigError
 from atoll.learner.data import sampler
-from atoll.learner.data.leases import LeasedData
+from atoll.learner.data.leases import LeasedData, Leases
 from atoll.learner.data.permutation import rows_at
 from atoll.learner.machine.shared_rows import REPEAT_NS, SharedRows
 from atoll.protocol.messages import NO_ROWS, RowRange, RowsGranted, RowsRead
@@ -35,11 +35,12 @@ def test_permutation__has_every_row_once__and_another_order_in_each_epoch(rows: 
     assert (across[: rows - rows // 2] == found[rows // 2 :]).all(), "the same, whichever part is asked for"
 
 
-class Reader:
+class Reader(Leases):
     """A learner whose first lease has `leased` rows."""
 
     def __init__(self, leased: int = ROWS, rank: int = 0, ranks: int = 1) -> None:
-        self.rows, self.drawn, self.run_id, self.rank, self.ranks = SharedRows(), 0, "r", rank, ranks
+        super().__init__()
+        self.run_id, self.rank, self.ranks = "r", rank, ranks
         self.has_one_process = ranks == 1
         self._leased = leased
         self.now_ns = 0
@@ -174,7 +175,7 @@ def test_shards__a_file_counts_as_read_when_the_next_begins(monkeypatch: pytest.
 
 
 def test_sampler__without_a_learner_or_rows__says_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sampler, "_newest", None)
+    monkeypatch.setattr(sampler, "_newest", {})
     with pytest.raises(ConfigError, match=r"call atoll\.join first"):
         next(iter(atoll.Sampler(range(3))))
     with pytest.raises(ConfigError, match="has no rows"):

@@ -86,7 +86,7 @@ def test_budget__more_machines_finish_sooner(count: int, mode: str) -> None:
     world = world_of(*equal(count), tokens=BUDGET, mode=mode)
     assert training_s(world) == pytest.approx(60 / count, rel=0.06)
     assert BUDGET <= merged_tokens(world) < 1.06 * BUDGET
-    assert {learner.core.progress for learner in world.sessions} == {1.0}
+    assert {learner.machine.progress for learner in world.sessions} == {1.0}
     assert status(fold(tape_of(world))).position == "100% of 600k tokens"
 
 
@@ -98,7 +98,7 @@ def test_budget__lost_tokens_are_trained_again__across_restarts_of_the_syncer() 
         world.at(second * S, lambda: world.syncer.die(300 * MS))
     world.run()
     assert BUDGET <= merged_tokens(world) < 1.04 * BUDGET
-    assert sum(learner.core.ledger.tokens for learner in world.sessions) > 1.1 * BUDGET
+    assert sum(learner.machine.ledger.tokens for learner in world.sessions) > 1.1 * BUDGET
 
 
 def test_budget__is_not_spent_by_uploads_that_never_arrive() -> None:
@@ -117,7 +117,7 @@ def test_budget__an_offline_learner_counts_only_its_own_tokens() -> None:
     world = world_of(*equal(4), tokens=4 * BUDGET)
     world.at(6 * S, lambda: world.syncer.die(60 * S))
     world.run_until(lambda: world.clock.now_ns > 30 * S, limit_s=60)
-    assert world.sessions[0].core.progress == pytest.approx(0.2, abs=0.02)
+    assert world.sessions[0].machine.progress == pytest.approx(0.2, abs=0.02)
 
 
 def test_budget__is_not_spent_by_another_unit_while_the_others_compile() -> None:
@@ -177,7 +177,7 @@ def test_another_kind_of_data__is_refused__and_the_run_goes_on(first: dict[str, 
     world = world_of(replace(STRONG, **first), LearnerSpec(name="x", joins_at_ns=4 * S, **second), steps=96)
     world.at(2 * S, lambda: world.syncer.die(300 * MS))
     world.run_until(lambda: not any(x.alive for x in world.sessions) and world.syncer.over, limit_s=60)
-    assert [learner.core.ended.kind for learner in world.sessions] == ["finished", "refused"]
+    assert [learner.machine.ended.kind for learner in world.sessions] == ["finished", "refused"]
     assert {each.id.session.name for line in world.records(SlotLine) for each in line.merged} == {"strong"}
     assert any(text.startswith("x was refused") for text in status(fold(tape_of(world))).warnings)
 

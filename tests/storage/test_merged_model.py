@@ -20,9 +20,9 @@ from atoll.storage import staged_fragments as whole
 from atoll.storage.records import PhaseLine, StagedFile
 from atoll.storage.tape import newest_file
 from atoll.syncer.machine.fragments import staged_name
-from atoll.tensors.codec import decode, encode
 from atoll.tensors.layout import TensorSpec, make_layout
 from atoll.tensors.ranges import Grid
+from research.codec import decode, encode
 from tests.storage.fake_run import FRAGMENTS, SPECS, FakeRun
 
 
@@ -51,7 +51,7 @@ def test_read__after_each_slot__has_every_fragment_at_its_newest(run) -> None:
 def test_read__has_the_models_names_shapes_and_dtypes_and_the_published_bits(run) -> None:
     run.begin(5)
     model = merged_model.MergedReader(run.path).read()
-    assert {name: (tuple(t.shape), t.dtype) for name, t in model.tensors.items()} == {
+    assert {name: (tuple(t.shape), getattr(torch, t.dtype.name)) for name, t in model.tensors.items()} == {
         "a": ((2, 3), torch.float32),
         "b": ((5,), torch.bfloat16),
         "c": ((4,), torch.float32),
@@ -59,7 +59,10 @@ def test_read__has_the_models_names_shapes_and_dtypes_and_the_published_bits(run
     assert model.aliases == {"c": ("d",)}
     for fragment, version in zip(run.layout.fragments, model.versions, strict=True):
         published = decode(encode(run.theta(fragment.index, version.n), "bf16"), "bf16", fragment.size)
-        assert torch.equal(torch.cat([model.tensors[t.name].float().flatten() for t in fragment.tensors]), published)
+        assert torch.equal(
+            torch.cat([torch.from_numpy(model.tensors[t.name].astype("f4")).flatten() for t in fragment.tensors]),
+            published,
+        )
     exact = FakeRun(run.path.parent / "exact", payload="fp32")
     exact.begin(5)
     assert merged_model.MergedReader(exact.path).read().hash != model.hash
@@ -241,7 +244,9 @@ def test_written__is_a_model_file_that_says_what_it_is(run, tmp_path) -> None:
     assert os.listdir(to) == [path.name]
     loaded = load_file(path)
     assert loaded.keys() == model.tensors.keys()
-    assert all(torch.equal(loaded[name], tensor) for name, tensor in model.tensors.items())
+    assert all(
+        loaded[name].view(torch.uint8).numpy().tobytes() == tensor.tobytes() for name, tensor in model.tensors.items()
+    )
     with safe_open(path, framework="pt") as file:
         metadata = file.metadata()
     assert metadata["slot"] == "4"

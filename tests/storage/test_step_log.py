@@ -127,11 +127,12 @@ def test_session_logs__a_folder_that_goes_away_ends_no_training(tmp_path, caplog
         SessionLogs(folder, "a").begin(1)
 
 
-def test_session_logs__without_a_folder_nothing_is_written_and_no_loss_is_read():
-    logs, loss = SessionLogs(None, "a"), object()
+def test_session_logs__without_a_folder_nothing_is_written(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    logs = SessionLogs(None, "a")
     logs.begin(1)
     logs.write(4, 0.5)
-    assert logs.read(loss) is loss
+    assert not list(tmp_path.iterdir())
     logs.close()
 
 

@@ -22,12 +22,12 @@ from atoll.syncer.machine.events import Input, Merge, OuterRates, Publish
 from atoll.syncer.shard import versions as shard_state
 from atoll.syncer.shard.arrivals import inspect_range, tensor_norms
 from atoll.syncer.shard.merger import Merger, Sent
-from atoll.tensors.codec import decode_fragment, encode_fragment
 from atoll.tensors.hashing import payload_identity
 from atoll.tensors.layout import BUFFER, Layout, TensorSpec, make_layout
 from atoll.tensors.merge_rules import MERGE_RULES
 from atoll.tensors.merge_weights import normalised
 from atoll.tensors.ranges import RANGE_VALUES, Grid
+from research.codec import decode_fragment, encode_fragment
 from research.merge import average, merge_fragment
 from research.outer import nesterov
 from tests.protocol.test_quantized import decoded

@@ -16,11 +16,11 @@ from atoll.syncer.machine.events import Input, Merge, MergeDone, OuterRates
 from atoll.syncer.remote_shards import joined_by
 from atoll.syncer.shard.arrivals import inspect_range, tensor_norms
 from atoll.syncer.shard.merger import Merger, Sent
-from atoll.tensors.codec import encode_fragment
 from atoll.tensors.layout import BUFFER, TensorSpec, make_layout
 from atoll.tensors.ranges import RANGE_VALUES, Grid
 from atoll.tensors.scattered_bytes import Scattered
 from atoll.tensors.shard_parts import holders_of, layout_of, parts_of
+from research.codec import encode_fragment
 from tests.syncer.test_merger import WEIGHTS, Bench, config
 
 SPECS = (

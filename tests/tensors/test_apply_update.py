@@ -11,11 +11,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 
-from atoll.learner.pytorch.backend import gather, scatter_
-from atoll.learner.pytorch.gpu.arithmetic import displacement, overwrite, rebase, rebase_buffers, revert
+from atoll.learner.pytorch.flat import gather, scatter_
+from atoll.learner.pytorch.gpu.arithmetic import rebase, rebase_buffers
 from atoll.learner.pytorch.names import parameters_by_name, specs_of
-from atoll.tensors.codec import decode, encode
 from atoll.tensors.layout import Fragment, TensorSpec, make_layout
+from research.codec import decode, encode
 from research.merge import merge_fragment
 from research.outer import nesterov
 
@@ -61,7 +61,7 @@ def test_nesterov__equals_numpy_bit_for_bit_and_leaves_its_arguments():
 @given(values, values)
 def test_hazard_1__one_learner_lands_on_its_own_weights(anchor, theta):
     a, b = vector(anchor), vector(theta)
-    delta = -decode(encode(displacement(b, a), "fp32"), "fp32", 20)
+    delta = -decode(encode(torch.sub(b, a), "fp32"), "fp32", 20)
     merged = merge_fragment([delta], [123.0], fragment_of(20), "average")
     landed, _ = nesterov(a, torch.zeros(20), merged, lr=1.0, mu=0.0)
     peak = torch.maximum(a.abs(), b.abs())
@@ -79,15 +79,6 @@ def test_hazard_6__many_small_bf16_deltas_add_up_without_bias():
         swallowed = swallowed - delta.bfloat16()
     torch.testing.assert_close(theta, torch.full((8,), 1 + steps * 2.0**-12), rtol=1e-5, atol=0)
     assert swallowed.float().max() == 1.0  # what a syncer in bf16 would do
-
-
-@law
-@given(values, values, values)
-def test_overwrite_and_revert__are_copies_of_the_anchor(theta, anchor, anchor_new):
-    new = vector(anchor_new)
-    for taken in (overwrite(new), revert(new)):
-        assert torch.equal(taken, new)
-        assert taken.data_ptr() != new.data_ptr()
 
 
 @law
@@ -125,7 +116,7 @@ def test_rebase__what_the_codec_lost_comes_with_the_next_contribution():
     for _ in range(200):
         step = torch.rand(64, generator=rng) + 1.0
         theta, work = theta + step, work + step
-        sent = decode(encode(displacement(theta, anchor), "bf16"), "bf16", 64)
+        sent = decode(encode(torch.sub(theta, anchor), "bf16"), "bf16", 64)
         received += sent
         anchor_new = anchor + sent
         theta = rebase(theta, anchor, anchor_new, sent)
@@ -186,11 +177,11 @@ def test_diloco__lock_step_equals_the_reference(kind):
         for i, (model, inner) in enumerate(zip(models, inners, strict=True)):
             for h in range(INNER):
                 inner_step(model, inner, i, turn * INNER + h)
-            sent.append(-displacement(gather(parameters_by_name(model), fragment), theta))
+            sent.append(-torch.sub(gather(parameters_by_name(model), fragment), theta))
         merged = merge_fragment(sent, [INNER * 8.0] * LEARNERS, fragment, "average")
         theta, momentum = nesterov(theta, momentum, merged, lr=0.7, mu=0.9)
         for model in models:
-            scatter_(parameters_by_name(model), fragment, overwrite(theta))
+            scatter_(parameters_by_name(model), fragment, theta)
     expected = gather(parameters_by_name(reference_diloco(kind)), fragment)
     torch.testing.assert_close(theta, expected, rtol=1e-5, atol=1e-6)
     assert not torch.allclose(theta, gather(parameters_by_name(a_model()), fragment), atol=0.01)
@@ -237,11 +228,11 @@ def test_streaming__two_fragments_one_step_of_overlap_equal_the_reference():
         if (j := arriving.pop(step, None)) is not None:
             for i, model in enumerate(models):
                 anchors[i][j] = theta[j]
-                scatter_(parameters_by_name(model), fragments[j], overwrite(theta[j]))
+                scatter_(parameters_by_name(model), fragments[j], theta[j])
         if step % 2 == 1:
             j = step // 2 % 2
             now = [gather(parameters_by_name(model), fragments[j]) for model in models]
-            sent = [-displacement(t, anchors[i][j]) for i, t in enumerate(now)]
+            sent = [-torch.sub(t, anchors[i][j]) for i, t in enumerate(now)]
             merged = merge_fragment(sent, [32.0] * LEARNERS, fragments[j], "average")
             theta[j], momentum[j] = nesterov(theta[j], momentum[j], merged, lr=0.4, mu=0.9)
             arriving[step + TAU] = j

@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from atoll.errors import ConfigError
-from atoll.tensors.codec import PAYLOADS, decode, encode, payload_bytes
 from atoll.tensors.hashing import digest_text
+from research.codec import PAYLOADS, decode, encode, payload_bytes
 
 floats = st.lists(st.floats(width=32, min_value=-(2.0**127), max_value=2.0**127), max_size=40)
 

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from atoll.errors import ConfigError, LayoutError
-from atoll.learner.pytorch.backend import gather, scatter_
+from atoll.learner.pytorch.flat import gather, scatter_
 from atoll.learner.pytorch.names import parameters_by_name, specs_of
 from atoll.tensors.layout import Fragment, TensorSpec, make_layout
 
@@ -85,11 +85,10 @@ def test_gather_scatter__transposed_memory_keeps_logical_order():
     assert weight.tolist() == [[0, 1], [2, 3], [4, 5]]
 
 
-def test_gather__is_a_copy_and_reuses_out():
+def test_gather__is_a_copy():
     model = Tied()
     fragment = make_layout(specs_of(model), 1).fragments[0]
-    out = torch.empty(fragment.size)
-    assert gather(parameters_by_name(model), fragment, out) is out
+    out = gather(parameters_by_name(model), fragment)
     kept = out.clone()
     with torch.no_grad():
         model.mid.weight.zero_()

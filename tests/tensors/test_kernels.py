@@ -10,12 +10,12 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from atoll.learner.pytorch.gpu.arithmetic import displacement, rebase
+from atoll.learner.pytorch.gpu.arithmetic import rebase
 from atoll.tensors import kernels, kernels_numpy
-from atoll.tensors.codec import decode, encode
 from atoll.tensors.kernels_numpy import BLOCK_VALUES
 from atoll.tensors.layout import TensorSpec, make_layout
 from atoll.tensors.merge_weights import normalised
+from research.codec import decode, encode
 from research.merge import fragment_norm, merge_fragment
 from research.outer import nesterov
 
@@ -132,7 +132,7 @@ def test_capture_and_rebase__are_those_of_plain_torch(seed: int, size: int, kind
     sent, old = np.empty(size, DTYPES[kind]), anchor.copy()
     kernels.capture(theta.numpy(), anchor, sent)
     wide = decode(anchor.view(np.uint8), kind, size)
-    assert sent.tobytes() == encode(displacement(theta, wide), kind).numpy().tobytes()
+    assert sent.tobytes() == encode(torch.sub(theta, wide), kind).numpy().tobytes()
     for taken, keep in ((None, 1.0), (sent, 1.0), (sent, 0.5)):
         ours, held = theta.numpy().copy(), old.copy()
         kernels.rebase(ours, held, update, taken, keep)

@@ -9,8 +9,9 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import nn
 
-from atoll.learner.model_fragments import ModelFragments
-from atoll.learner.pytorch.backend import change_some, gather, gather_some
+from atoll.learner.model_fragments import LocalBuffers, ModelFragments
+from atoll.learner.pytorch.backend import TorchBackend
+from atoll.learner.pytorch.flat import gather, pieces, tensors_of
 from atoll.learner.pytorch.local_tensors import Region
 from atoll.learner.pytorch.ranks.block_copies import BlockFragments
 from atoll.learner.pytorch.ranks.blocks import Blocks, Share
@@ -20,7 +21,6 @@ from atoll.storage.final_model import FinalFragment, export_model
 from atoll.storage.initial_model import check_fits, load_fragment
 from atoll.storage.merged_model import MergedFragment, assemble
 from atoll.tensors.layout import TensorSpec, fragments_of, make_layout
-from research.tensor_models import Heap
 
 SHAPE, V0 = (1001, 300), Version(1, 0)
 LAYOUT = make_layout([TensorSpec("w", SHAPE, "float32")], 3)
@@ -44,16 +44,19 @@ def test_files__hold_the_whole_tensor(tmp_path: Path) -> None:
     final = export_model(tmp_path, "r", LAYOUT, [FinalFragment(V0, flat, "") for flat in flats])
     pulled = assemble("r", LAYOUT, "fp32", [MergedFragment(V0, 0, flat.tobytes()) for flat in flats])
     assert torch.equal(load_file(final)["w"], VALUES)
-    assert torch.equal(pulled.tensors["w"], VALUES)
+    assert torch.equal(torch.from_numpy(pulled.tensors["w"]), VALUES)
 
 
 @pytest.mark.parametrize("values", [VALUES, VALUES.T.contiguous().T], ids=["contiguous", "transposed"])
-def test_copies_of_the_gpu_path__touch_each_value_once(values: torch.Tensor) -> None:
+@pytest.mark.parametrize("values_max", [170, 1000])
+def test_copies_of_the_gpu_path__touch_each_value_once(values: torch.Tensor, values_max: int) -> None:
     model = {"w": nn.Parameter(values.clone())}
     for fragment in LAYOUT.fragments:
-        gather_some(model, fragment, 5, found := torch.empty(fragment.size - 5))
-        assert torch.equal(found, gather({"w": VALUES}, fragment)[5:])
-        change_some(model, fragment, 0, fragment.size, lambda theta, at: 2 * theta)
+        found = list(pieces(tensors_of(model, fragment), values_max))
+        assert max(piece.numel() for piece in found) <= values_max
+        assert torch.equal(torch.cat([piece.flatten() for piece in found]), gather({"w": VALUES}, fragment))
+        for piece in found:
+            piece.mul_(2)
     assert torch.equal(model["w"], 2 * VALUES)
 
 
@@ -66,14 +69,14 @@ BLOCKS = {
 
 @pytest.mark.parametrize("kind", BLOCKS)
 def test_ranks__capture_and_apply_their_part_of_each_slice__even_if_it_is_empty(kind: str) -> None:
-    config, heap = RunConfig(run_id="r", steps=3, fragments=3, interval=3, payload="fp32"), Heap(LAYOUT, "fp32")
+    config, heap = RunConfig(run_id="r", steps=3, fragments=3, interval=3, payload="fp32"), LocalBuffers(LAYOUT, "fp32")
     regions = [Region(*block, True) for block in BLOCKS[kind]]
     models = [nn.ParameterDict({"w": torch.ones(region.shape)}) for region in regions]
     ranks: list[ModelFragments] = []
     for model, region in zip(models, regions, strict=True):
         share = Share(LAYOUT, {"w": region})
         assert share.is_all == (kind == "whole")
-        ranks.append(BlockFragments(model, share, config, Blocks(share, "fp32", heap), None))
+        ranks.append(BlockFragments(TorchBackend(model), share, config, Blocks(share, "fp32", heap), None))
         ranks[-1].capture_seed(anchors=False)
         for index in range(3):
             ranks[-1].begin_apply(index, 0, "adopt", subtract_sent=False).finish()

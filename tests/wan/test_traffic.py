@@ -24,7 +24,7 @@ import sys, torch, atoll
 torch.manual_seed(int(sys.argv[1]))
 model = torch.nn.Linear(1000, 1000, bias=False)
 learner = atoll.join(model, torch.optim.SGD(model.parameters()), timeout_s=8, options=atoll.JoinOptions(name_wait_s=0))
-print(learner._client.memory.progress_bytes, model.weight.sum().item(), flush=True)
+print(learner._rank.client.memory.progress_bytes, model.weight.sum().item(), flush=True)
 learner.close()
 """
 

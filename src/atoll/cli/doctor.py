@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import os
+import platform
 import shutil
+import subprocess
+import sys
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain
@@ -16,8 +20,9 @@ import tyro
 from atoll.cli.arguments import parse
 from atoll.common.cores import usable_cores
 from atoll.common.memory_limits import GIB, free_memory, gib
-from atoll.errors import AtollError, JoinError
-from atoll.launcher.environment import THREADS, gpus_of
+from atoll.common.version import __version__
+from atoll.errors import AtollError, JoinError, is_installed
+from atoll.launcher.environment import NO_PREALLOCATION, THREADS, gpus_of
 from atoll.monitor.remote_model import NetworkReader, layout_of
 from atoll.network.speed_test import measure_speed
 from atoll.protocol.bulk_messages import Observed
@@ -33,6 +38,8 @@ SHARED_MEMORY = Path("/dev/shm")
 SHARED_MEMORY_MIN_BYTES = GIB // 4
 DISK_MIN_BYTES = GIB
 MB = 1e6
+FRAMEWORKS = {"PyTorch": "torch", "JAX": "jax"}
+SELF_CHECK_TIMEOUT_S = 300
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,6 +47,7 @@ class Doctor:
     """Check whether this machine and its network are ready for a run.
 
     The link to the syncer is measured for 2 to 20 seconds in each direction. Exit status 1 indicates a problem.
+    The output contains no ticket or token, so you can paste it into a bug report.
     """
 
     where: tyro.conf.Positional[str] = ""
@@ -76,7 +84,14 @@ def main(argv: Sequence[str]) -> int:
 
 def machine_checks() -> Iterator[Check]:
     """Check what a learner needs from its machine."""
-    yield _gpus()
+    yield Check("Atoll", f"version {__version__}, Python {platform.python_version()}, {platform.platform()}")
+    if kernels.missing():
+        yield Check("install", kernels.missing(), ok=False)
+    installed = [topic for topic, package in FRAMEWORKS.items() if is_installed(package)]
+    if not installed:
+        yield Check("install", "neither PyTorch nor JAX is installed, so this machine can be a syncer, but no learner")
+    with ThreadPoolExecutor() as pool:
+        yield from pool.map(_framework, installed)
     cores, threads = usable_cores(), os.environ.get(THREADS, "")
     if threads.isdecimal() and int(threads) > cores:
         yield Check("cores", f"{THREADS}={threads}, but this job may use only {cores}; set it to {cores}", ok=False)
@@ -99,17 +114,22 @@ def machine_checks() -> Iterator[Check]:
     yield Check("disk", f"{gib(free_bytes)} free in {Path.cwd()}{more}", free_bytes >= DISK_MIN_BYTES)
 
 
-def _gpus() -> Check:
-    import torch
-
-    gpus, built = gpus_of(os.environ), f"PyTorch {torch.__version__}"
-    if kernels.missing():
-        return Check("install", kernels.missing(), ok=False)
-    if gpus and not torch.cuda.is_available():
-        return Check(
-            "GPU", f"{len(gpus)} found, but {built} cannot use any; install a build for your driver's CUDA", ok=False
+def _framework(topic: str) -> Check:
+    """Run a framework's self-check in a child process, because a broken driver can crash or hang it."""
+    command = [sys.executable, "-P", "-m", f"atoll.learner.{topic.lower()}.doctor"]
+    try:
+        child = subprocess.run(
+            command, env=NO_PREALLOCATION | os.environ, capture_output=True, text=True, timeout=SELF_CHECK_TIMEOUT_S
         )
-    return Check("GPU", f"{torch.cuda.device_count() or 'none'}, {built}")
+    except subprocess.TimeoutExpired:
+        return Check(topic, f"the self-check did not end in {SELF_CHECK_TIMEOUT_S} s; check the GPU's driver", ok=False)
+    text = "; ".join(child.stdout.splitlines())
+    if child.returncode:
+        reason = (child.stderr.strip() or f"exit status {child.returncode}").splitlines()[-1]
+        return Check(topic, f"{text} FAILED ({reason}); please paste this output into a bug report", ok=False)
+    if "no GPU" in text and (gpus := gpus_of(os.environ).names):
+        return Check(topic, f"{text}. This machine has {len(gpus)}; install a build for your GPU's driver", ok=False)
+    return Check(topic, text)
 
 
 # ------------------------------------------------------------ the run

@@ -6,7 +6,6 @@ import re
 import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +13,7 @@ import tyro
 from safetensors import SafetensorError
 
 from atoll.cli.arguments import parse
-from atoll.errors import ConfigError, LayoutError, RunError
+from atoll.errors import ConfigError, LayoutError, RunError, require
 from atoll.storage.final_model import FILE
 
 WEIGHTS = ("*.safetensors", "*.bin", "*.pt", "*.pth", "*.h5", "*.msgpack", "*.onnx", "*.index.json", ".*")
@@ -47,8 +46,8 @@ def main(argv: Sequence[str]) -> int:
         raise RunError(f"{options.run} has no model yet; save one with: atoll pull {options.run} --to DIR")
     if options.to.exists():
         raise ConfigError(f"to={str(options.to)!r} exists; give a new folder")
-    if not find_spec("transformers"):
-        raise RunError("atoll export needs transformers: pip install transformers")
+    require("transformers", "atoll export")
+    require("torch", "atoll export")
     folder = folder_of(options.like)
     if options.to.resolve().is_relative_to(folder.resolve()):
         raise ConfigError(f"to={str(options.to)!r} is inside like={options.like!r}; give a folder outside it")

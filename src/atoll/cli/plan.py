@@ -13,7 +13,7 @@ import tyro
 from atoll.cli.arguments import parse
 from atoll.cli.tables import as_json, table, tracked
 from atoll.common.units import format_quantity
-from atoll.errors import ConfigError
+from atoll.errors import ConfigError, require
 from atoll.plan.predict import Change, Impossible, Prediction, predict, worse
 from atoll.plan.recommend import Choice, Setup
 from atoll.plan.sites import Sites, read
@@ -72,6 +72,7 @@ def main(argv: Sequence[str]) -> int:
 
 def parameters_of(script: str, name: str) -> float:
     """Return the number of parameters of the model made by FILE.py:FUNCTION, without allocating them."""
+    require("torch", name)
     import torch
 
     path, colon, function = script.rpartition(":")

@@ -18,8 +18,8 @@ from typing import get_type_hints
 from atoll.cli.arguments import parse
 from atoll.cli.console import Console, Shown, console_for, remember, warn
 from atoll.cli.syncer import access_of, check_length, how_to_join
-from atoll.errors import ConfigError
-from atoll.integrations.trackers import check_tracker, is_installed
+from atoll.errors import ConfigError, is_installed
+from atoll.integrations.trackers import check_tracker
 from atoll.launcher.environment import sharing_notice
 from atoll.launcher.local_run import EXIT_OVER, LocalRun
 from atoll.launcher.options import RunOptions, length_text

@@ -46,7 +46,8 @@ class BatchCounter:
         losses = [(loss, 1.0 if is_share else count / tokens) for count, loss, is_share in batches if loss is not None]
         if not losses:
             return tokens, None
-        total = sum(loss * share for loss, share in losses)
+        device = losses[0][0].device  # the replicas of nn.DataParallel each have their own
+        total = sum(loss.to(device) * share for loss, share in losses)
         if batches[0][2] and torch.distributed.is_initialized():
             total = total * torch.distributed.get_world_size()  # shares of the mean over all ranks
         return tokens, total

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -73,22 +73,25 @@ class TensorBoardTracker:
 
     def __init__(self, run_dir: Path, run_id: str) -> None:
         try:
-            from torch.utils.tensorboard import SummaryWriter
+            from tensorboard.summary.writer.event_file_writer import EventFileWriter
         except ImportError as error:
             raise RunError("atoll track --to tensorboard needs tensorboard: pip install tensorboard") from error
-        self._folder, self._writer = run_dir / "tensorboard", SummaryWriter
+        self._folder, self._writer = run_dir / "tensorboard", EventFileWriter
         self._writers: dict[str, Any] = {}
         print(f"show the figures with: tensorboard --logdir {self._folder}", flush=True)
 
     def log(self, name: str, slots: int, figures: Mapping[str, float]) -> None:
+        from tensorboard.compat.proto.event_pb2 import Event
+
         if name not in self._writers:
-            self._writers[name] = self._writer(self._folder / name, purge_step=0)
-        writer = self._writers[name]
-        for key, value in figures.items():
-            writer.add_scalar(key, value, slots)
+            self._writers[name] = self._writer(str(self._folder / name))
+            self._writers[name].add_event(Event(step=0, session_log={"status": "START"}))  # purges older events
+        writer, points = self._writers[name], [(key, value, slots) for key, value in figures.items()]
         if "loss" in figures:
-            for axis in ("steps", "tokens"):
-                writer.add_scalar(f"loss_over_{axis}", figures["loss"], figures[axis])
+            points += [(f"loss_over_{axis}", figures["loss"], int(figures[axis])) for axis in ("steps", "tokens")]
+        for tag, value, step in points:
+            summary = {"value": [{"tag": tag, "simple_value": value}]}
+            writer.add_event(Event(wall_time=time.time(), step=step, summary=summary))
         writer.flush()
 
     def close(self) -> None:
@@ -103,9 +106,3 @@ def check_tracker(option: str, name: str) -> None:
     """Raise ConfigError if there is no tracker of this name."""
     if name not in TRACKERS:
         raise ConfigError(f"{option}={name!r} is unknown; use one of {', '.join(TRACKERS)}")
-
-
-def is_installed(tracker: str) -> bool:
-    """Whether its package is installed, which has the same name."""
-    spec = find_spec(tracker)
-    return spec is not None and spec.origin is not None  # a folder of that name is found too, but has no origin

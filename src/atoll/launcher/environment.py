@@ -2,24 +2,66 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import os
-import re
+import subprocess
+import sys
 from collections.abc import Mapping
 from pathlib import Path
+from typing import NamedTuple
 
 from atoll.common.cores import usable_cores
 
-GPUS = "CUDA_VISIBLE_DEVICES"
 THREADS = "OMP_NUM_THREADS"
-GPU_DEVICE = re.compile(r"nvidia\d+")
+CUDA, HIP, XPU = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ZE_AFFINITY_MASK"
+NO_PREALLOCATION = {"XLA_PYTHON_CLIENT_PREALLOCATE": "false"}
+"""Otherwise JAX takes most of a GPU's memory at its start."""
+DRIVERS = ("nvidiactl", "kfd", "dri", "dxg")
+"""Device files of NVIDIA, AMD, Intel and WSL. Without any, we save the seconds that importing torch takes."""
+COUNT_GPUS = f"""import torch
+if torch.cuda.device_count(): print({HIP!r} if torch.version.hip else {CUDA!r}, torch.cuda.device_count())
+elif torch.xpu.device_count(): print({XPU!r}, torch.xpu.device_count())"""
+COUNT_TIMEOUT_S = 120
 
 
-def gpus_of(environ: Mapping[str, str], devices: Path = Path("/dev")) -> list[str]:
-    """Return the GPUs that this process may use, as CUDA_VISIBLE_DEVICES names them."""
-    if GPUS in environ:
-        return [name.strip() for name in environ[GPUS].split(",") if name.strip() and name.strip() != "-1"]
-    found = [name for name in os.listdir(devices) if GPU_DEVICE.fullmatch(name)] if devices.is_dir() else []
-    return [str(number) for number in range(len(found))]
+class Gpus(NamedTuple):
+    """The GPUs that a process may use."""
+
+    variable: str
+    """The vendor's environment variable that selects them."""
+    names: list[str]
+
+
+def gpus_of(environ: Mapping[str, str], devices: Path = Path("/dev")) -> Gpus:
+    """Return the GPUs that the environment names, or else all that this process can use."""
+    for variable in (HIP, CUDA, XPU):
+        if variable in environ:
+            names = map(str.strip, environ[variable].split(","))
+            return Gpus(variable, [name for name in names if name not in ("", "-1")])
+    variable, count = _count_gpus(devices)
+    return Gpus(variable, [str(number) for number in range(count)])
+
+
+@functools.cache
+def _count_gpus(devices: Path) -> tuple[str, int]:
+    """Ask torch in a child process. If it is missing or finds none, count the NVIDIA GPUs that can be opened."""
+    if any((devices / name).exists() for name in DRIVERS):
+        with contextlib.suppress(subprocess.SubprocessError, ValueError):
+            command = [sys.executable, "-P", "-c", COUNT_GPUS]
+            found = subprocess.run(command, capture_output=True, text=True, timeout=COUNT_TIMEOUT_S, check=True)
+            *_, variable, count = found.stdout.split()
+            return variable, int(count)
+    return CUDA, sum(map(_can_open, devices.glob("nvidia[0-9]*")))
+
+
+def _can_open(device: Path) -> bool:
+    """A container or a Slurm job may show GPUs that it forbids."""
+    try:
+        os.close(os.open(device, os.O_RDWR))
+    except OSError:
+        return False
+    return True
 
 
 def share_of(gpus: list[str], learner: int, learners: int) -> list[str]:
@@ -32,14 +74,17 @@ def share_of(gpus: list[str], learner: int, learners: int) -> list[str]:
 
 def learner_environment(environ: Mapping[str, str], learner: int, learners: int) -> dict[str, str]:
     """Return the environment of one learner's script. A thread count that the user has set stays."""
-    gpus, cores = gpus_of(environ), usable_cores()
-    share = {GPUS: ",".join(share_of(gpus, learner, learners))} if gpus else {}
-    return {THREADS: str(max(1, cores // learners)), **environ, **share, "PYTHONUNBUFFERED": "1"}
+    defaults, share = {THREADS: str(max(1, usable_cores() // learners))}, {}
+    if learners > 1 and (gpus := gpus_of(environ)).names:
+        names = ",".join(share_of(gpus.names, learner, learners))
+        share = {gpus.variable: names} | ({CUDA: names} if CUDA in environ else {})  # ROCm reads both
+        defaults |= NO_PREALLOCATION if learners > len(gpus.names) else {}
+    return {**defaults, **environ, **share, "PYTHONUNBUFFERED": "1"}
 
 
 def sharing_notice(environ: Mapping[str, str], learners: int) -> str | None:
     """Return a warning if learners have to share GPUs."""
-    gpus = gpus_of(environ)
+    gpus = gpus_of(environ).names if learners > 1 else []
     if not gpus or learners <= len(gpus):
         return None
     return f"{learners} learners share {len(gpus)} GPU{'s' * (len(gpus) > 1)}; each will be slower"

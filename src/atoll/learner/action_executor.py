@@ -1,105 +1,106 @@
-"""Carries out the machine's actions on the model: capture, apply an update, revert."""
+"""Carries out the machine's actions on the model, and tracks the copies that are still running."""
 
 from __future__ import annotations
 
-from dataclasses import replace
-from typing import assert_never
+import contextlib
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import takewhile
+from typing import Protocol
 
-from atoll.learner.machine.events import ApplyUpdate, Capture, Captured, CaptureSeed, ModelAction, Revert, UpdateApplied
-from atoll.learner.model_fragments import ModelFragments
-from atoll.learner.pending_copies import PendingCopies, PendingCopy
-from atoll.learner.pytorch.checks.model_monitor import ModelMonitor
+from atoll.errors import AtollError
+from atoll.learner.machine.events import ApplyUpdate, Capture, Captured, CaptureSeed, ModelAction, UpdateApplied
 from atoll.learner.step_timers import Timers
-from atoll.tensors.bits import PLAIN
+
+
+class Event(Protocol):
+    """The completion of background work, such as a CUDA event."""
+
+    def query(self) -> bool:
+        """Return whether the work is done."""
+
+    def synchronize(self) -> None:
+        """Wait until the work is done."""
+
+
+@dataclass(frozen=True, slots=True)
+class PendingCopy:
+    """A copy in progress. After its event, `end` does the rest at a step boundary."""
+
+    event: Event | None
+    """None if there is nothing to wait for."""
+    end: Callable[[], None]
+
+    @property
+    def ready(self) -> bool:
+        """Whether `finish` would return without waiting."""
+        return self.event is None or self.event.query()
+
+    def finish(self) -> None:
+        """Wait for the event, then end the copy."""
+        if self.event is not None:
+            self.event.synchronize()
+        self.end()
+
+
+DONE = PendingCopy(None, lambda: None)
 
 
 class ActionExecutor:
-    """Reads and writes the model of one rank.
+    """Ends copies in the order in which they began. All ranks of a learner end the same ones at each boundary.
 
-    async_copies: captures and updates take time, on a GPU or in a learner on several machines. They are finished when
-    `end` returns them; otherwise when `do` returns.
+    Args:
+        begin: Starts an action on the model.
+        timers: Receives the time spent.
+        async_copies: Captures and updates run beside training until `end` returns them. Otherwise `do` completes them.
     """
 
-    def __init__(self, fragments: ModelFragments, monitor: ModelMonitor, timers: Timers, *, async_copies: bool) -> None:
-        self.fragments = fragments
+    def __init__(self, begin: Callable[[ModelAction], PendingCopy], timers: Timers, *, async_copies: bool) -> None:
         self.async_copies = async_copies
-        self.monitor = monitor
+        self.updates = 0
+        """Number of updates that have reached the model."""
+        self._begin = begin
         self._timers = timers
-        self._copies = PendingCopies()
+        self._copies: deque[tuple[PendingCopy, Captured | UpdateApplied]] = deque()
 
-    def do(self, action: ModelAction) -> int | tuple[int, ...] | None:
-        """Carry out one action. Returns `ModelMonitor.mark` for Capture, and the sizes in bytes for CaptureSeed."""
-        # On all ranks alike, whatever they have to do: FSDP2 gathers a parameter for the next pass only where it is
-        # sharded, and would wait forever for a rank that has it whole.
-        self.fragments.refresh()
-        match action:
-            case Capture():
-                self.fragments.quantized[action.announce.fragment] = action.announce.bits != PLAIN
-                return self._capture(action.announce.fragment)
-            case ApplyUpdate():
-                self._apply(action)
-            case Revert():
-                with self._timers.timed("apply"):
-                    self.fragments.revert(action.fragment)
-            case CaptureSeed():
-                with self._timers.timed("capture"):
-                    return self.fragments.capture_seed(anchors=action.anchors, check=action.check)
-            case _:
-                assert_never(action)
-        return None
-
-    def capture_seed(self, action: CaptureSeed) -> tuple[int, ...]:
-        """Carry out `action`; return the size in bytes of every fragment."""
-        sizes_bytes = self.do(action)
-        assert isinstance(sizes_bytes, tuple)
-        return sizes_bytes
-
-    def _capture(self, fragment: int) -> int | None:
-        with self._timers.timed("capture"):
-            mark = self.monitor.mark(fragment)
-            self._begin(self.fragments.begin_capture(fragment), Captured(fragment))
-        return mark
-
-    def _apply(self, action: ApplyUpdate) -> None:
-        fragment, monitor = action.fragment, self.monitor
-        with self._timers.timed("apply"):
-            copy = self.fragments.begin_apply(
-                fragment, action.staging, action.how, subtract_sent=action.subtract_sent, exact=action.exact
-            )
-
-            def write() -> None:
-                monitor.before_update(fragment)
-                copy.end()
-                monitor.after_update(fragment)
-
-            self._begin(replace(copy, end=write), UpdateApplied(fragment))
-
-    def _begin(self, copy: PendingCopy, done: Captured | UpdateApplied) -> None:
-        if self.async_copies:
-            self._copies.add(copy, done)
-        else:
-            copy.finish()
-
-    # ------------------------------------------------------------ copies that take time
+    def do(self, action: ModelAction) -> None:
+        """Start one action."""
+        with self._timers.timed("capture" if isinstance(action, Capture | CaptureSeed) else "apply"):
+            copy = self._begin(action)
+            if self.async_copies and isinstance(action, Capture):
+                self._copies.append((copy, Captured(action.announce.fragment)))
+            elif self.async_copies and isinstance(action, ApplyUpdate):
+                self._copies.append((copy, UpdateApplied(action.fragment)))
+            else:
+                copy.finish()
+                self.updates += isinstance(action, ApplyUpdate)
 
     @property
-    def begun(self) -> int:
+    def pending(self) -> int:
         """Number of copies that have not ended."""
         return len(self._copies)
 
     @property
     def ready(self) -> int:
         """Number of copies, from the oldest on, that can end without waiting."""
-        return self._copies.ready
+        return sum(1 for _ in takewhile(lambda pending: pending[0].ready, self._copies))
 
     def end(self, count: int) -> list[Captured | UpdateApplied]:
-        """End the `count` oldest copies at this boundary, waiting for them if necessary."""
-        if not count:
-            return []
-        self.fragments.refresh()
-        with self._timers.timed("apply"):
-            return list(self._copies.end(count))
+        """End the `count` oldest copies, waiting if necessary. Returns the events for the state machine."""
+        events = []
+        for _ in range(count):
+            copy, event = self._copies.popleft()
+            with self._timers.timed("apply"):
+                copy.finish()
+            self.updates += isinstance(event, UpdateApplied)
+            events.append(event)
+        return events
 
     def drop_copies(self) -> None:
-        """Wait until nothing moves any more, and leave the model as it is."""
-        self._copies.drop()
+        """Wait until no copy uses the buffers, and leave the model as it is."""
+        while self._copies:
+            copy, _ = self._copies.popleft()
+            if copy.event is not None:
+                with contextlib.suppress(AtollError):  # another rank is gone
+                    copy.event.synchronize()

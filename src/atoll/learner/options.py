@@ -7,13 +7,14 @@ from dataclasses import dataclass, fields
 
 from atoll.common.units import quantity
 from atoll.errors import ConfigError
-from atoll.learner.pytorch.gpu.fragment_copies import SNAPSHOT
-from atoll.learner.pytorch.names import BUFFERS
 from atoll.protocol.config import SYNCER_WAIT_NS, choice
 from atoll.protocol.validation import NAME_PATTERN
 from atoll.tensors.layout import EXTRA_LENGTH_MAX
 
+BUFFERS = ("average", "local")
+"""Ways to handle buffers (R29)."""
 SITE_LENGTH_MAX = 32
+GPU_BUFFER_MIN_BYTES = 2**16
 WAIT_MAX_S = 31 * 86_400.0
 
 
@@ -37,8 +38,8 @@ class JoinOptions:
     """Text that must be equal for all learners, for what shapes do not show, such as "relu, dropout 0.1"."""
     step_log_dir: str | os.PathLike[str] | None = None
     """Folder for this learner's step log, which the audit needs. Use RUN/steps if the run is on this machine."""
-    gpu_buffer_limit: str = SNAPSHOT
-    """GPU memory for copying a fragment, by default 1 GiB. Training waits while a larger one is copied in parts."""
+    gpu_buffer_limit: str = "auto"
+    """GPU memory for all of PyTorch's copies together, such as "1 GiB". "auto" takes at most 10% of the free memory."""
     one_learner_per_rank: bool = False
     """Make each rank of `torch.distributed` a learner by itself."""
 
@@ -55,10 +56,8 @@ class JoinOptions:
             offline_timeout_s=self.offline_timeout_s, name_wait_s=0.0 if self.name_wait_s is None else self.name_wait_s
         )
         choice("buffers", self.buffers, BUFFERS)
-        if quantity(self.gpu_buffer_limit, "size", "gpu_buffer_limit") < 1:
-            raise ConfigError(
-                f"gpu_buffer_limit={self.gpu_buffer_limit!r} must be 1 byte or more, such as {SNAPSHOT!r}"
-            )
+        if self.gpu_buffer_bytes is not None and self.gpu_buffer_bytes < GPU_BUFFER_MIN_BYTES:
+            raise ConfigError(f"gpu_buffer_limit={self.gpu_buffer_limit!r} must be 'auto', or '64 KiB' or more")
         tag = self.compatibility_tag
         if len(tag) > EXTRA_LENGTH_MAX or not (tag.isprintable() or not tag):
             raise ConfigError(
@@ -69,6 +68,15 @@ class JoinOptions:
     def bytes_s(self) -> float:
         """The rate limit in bytes per second; 0: none."""
         return quantity(self.rate_limit, "rate", "rate_limit") if self.rate_limit else 0.0
+
+    @property
+    def gpu_buffer_bytes(self) -> int | None:
+        """`gpu_buffer_limit` in bytes; None for "auto"."""
+        limit = self.gpu_buffer_limit
+        return None if limit == "auto" else int(quantity(limit, "size", "gpu_buffer_limit"))
+
+
+DEFAULTS = JoinOptions()
 
 
 def check_site(site: str) -> str:

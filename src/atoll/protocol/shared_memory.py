@@ -3,7 +3,7 @@
     page 0            four int64: own steps (training process), waiting by R9 (training process),
                       bulk bytes moved (agent), heartbeats (agent)
     upload buffers    one per fragment: the contribution that is unsettled, or the fragment of version 0
-    some staging_buffers       each as large as the largest fragment: updates that arrived and wait for a step boundary
+    staging buffers   each as large as the largest fragment: updates that arrived and wait for a step boundary
 
 Without torch: both sides see flat memoryviews. An anonymous file (memfd, else an unlinked temporary one) is inherited
 by its descriptor, so that nothing has a name that outlives a crash.
@@ -109,7 +109,8 @@ class SharedMemory:
         if memory is not None and memory.free_bytes < plan.total_bytes:
             raise JoinError(_no_memory(plan, f"{memory.where} has {gib(memory.free_bytes)} left"))
         try:
-            os.posix_fallocate(self.fd, 0, plan.total_bytes)
+            if hasattr(os, "posix_fallocate"):  # macOS lacks it
+                os.posix_fallocate(self.fd, 0, plan.total_bytes)
         except OSError as error:
             raise JoinError(_no_memory(plan, error.strerror or str(error))) from error
         self.grow(plan)

@@ -1,7 +1,4 @@
-"""Reads the model file that a run starts from (`--init`).
-
-The file may contain dtypes that only torch supports. torch is imported only when values are read.
-"""
+"""Reads the model file that a run starts from (`--init`)."""
 
 from __future__ import annotations
 
@@ -15,6 +12,7 @@ import numpy as np
 from safetensors import SafetensorError
 
 from atoll.errors import RunError
+from atoll.storage.tensor_file import CODES
 from atoll.storage.weight_files import open_weights
 from atoll.tensors.layout import BUFFER, Fragment, Layout, RowSlice, TensorSpec
 
@@ -53,7 +51,7 @@ def load_fragment(path: Path, fragment: Fragment) -> np.ndarray:
     with _reading(path) as file:
         names = set(file.keys())
         found = [_values(file, _name_of(file, names, spec.whole, path), spec) for spec in fragment.tensors]
-        return np.concatenate([tensor.float().reshape(-1).numpy() for tensor in found])
+        return np.concatenate([tensor.astype(np.float32).reshape(-1) for tensor in found])
 
 
 def _values(file: Any, name: str, spec: TensorSpec) -> Any:
@@ -77,9 +75,9 @@ def with_constants_of(path: Path, layout: Layout) -> Layout:
 def _constant(file: Any, names: set[str], spec: TensorSpec) -> TensorSpec:
     matches = [name for name in (spec.name, *spec.aliases) if name in names]
     found = file.get_tensor(matches[0]) if matches else None
-    if found is None or tuple(found.shape) != spec.shape or str(found.dtype) != f"torch.{spec.dtype}":
+    if found is None or tuple(found.shape) != spec.shape or str(found.dtype) != spec.dtype:
         return spec
-    return replace(spec, value=found.contiguous().numpy().tobytes())
+    return replace(spec, value=found.tobytes())
 
 
 def check_model_file(path: Path) -> None:
@@ -97,4 +95,6 @@ def _name_of(file: Any, names: set[str], spec: TensorSpec, path: Path) -> str:
     shape = tuple(file.get_slice(matches[0]).get_shape())
     if shape != spec.shape:
         raise RunError(f"init file {path} has {matches[0]!r} as {list(shape)}, the learner {spec.describe()}{REMEDY}")
+    if (dtype := file.get_slice(matches[0]).get_dtype()) not in CODES.values():
+        raise RunError(f"init file {path} has {matches[0]!r} as {dtype}; save it in float32, bfloat16 or float16")
     return matches[0]

@@ -16,10 +16,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
-import torch
 from safetensors import SafetensorError, safe_open
-from safetensors.torch import save
-from torch import Tensor
+from safetensors.numpy import save
 
 from atoll.common.atomic_files import write_atomic
 from atoll.common.limits import COUNT_MAX
@@ -62,8 +60,8 @@ class MergedModel:
     """Hash of all payload hashes in fragment order: equal for equal published bits."""
     fingerprint: str
     """Fingerprint of the model's tensors."""
-    tensors: Mapping[str, Tensor]
-    """CPU tensors by canonical name, in the model's shapes and dtypes; tied tensors once."""
+    tensors: Mapping[str, np.ndarray]
+    """Arrays by canonical name, in the model's shapes and dtypes; tied tensors once."""
     aliases: Mapping[str, tuple[str, ...]]
     """Other names of tied tensors."""
     damage: tuple[str, ...] = ()
@@ -75,13 +73,11 @@ def assemble(run_id: str, layout: Layout, payload: str, fragments: Sequence[Merg
 
     payload: bf16 | fp32, the run's format; the last updates of a run are always fp32 (R22).
     """
-    tensors = {
-        spec.name: torch.empty(spec.shape, dtype=getattr(torch, spec.dtype), device="cpu") for spec in layout.tensors()
-    }
+    tensors = {spec.name: np.empty(spec.shape, dtype=spec.dtype) for spec in layout.tensors()}
     for fragment, merged in zip(layout.fragments, fragments, strict=True):
         flat = decode_fragment(merged.data, fragment, fragment.payload_of(len(merged.data), payload))
         for spec, start, stop in fragment.offsets():
-            tensors[spec.name].view(-1)[spec.start : spec.start + spec.size] = flat[start:stop]
+            tensors[spec.name].reshape(-1)[spec.start : spec.start + spec.size] = flat[start:stop]
     tensors |= constants_of(layout)
     return MergedModel(
         run_id=run_id,
@@ -102,13 +98,9 @@ def whole_hash(payload_hashes: Iterable[str]) -> str:
     return digest_text("\n".join(payload_hashes).encode())
 
 
-def constants_of(layout: Layout) -> dict[str, Tensor]:
+def constants_of(layout: Layout) -> dict[str, np.ndarray]:
     """Return the integer tensors of version 0 by name (R29)."""
-    found = {}
-    for spec in layout.constants:
-        flat = torch.frombuffer(bytearray(spec.value), dtype=getattr(torch, spec.dtype))
-        found[spec.name] = flat.view(spec.shape)
-    return found
+    return {spec.name: np.frombuffer(spec.value, dtype=spec.dtype).reshape(spec.shape) for spec in layout.constants}
 
 
 # ------------------------------------------------------------------------------------------------ reading a run
@@ -224,7 +216,7 @@ class MergedReader:
                 return None
             version, slot, theta = self._read_older(self._files, row, theta)
         payload = "fp32" if row.exact and version == row.version else self._payload
-        data = memoryview(encode_fragment(torch.from_numpy(theta), fragment, payload).numpy()).cast("B")
+        data = encode_fragment(theta, fragment, payload).data
         return MergedFragment(version, slot, data)
 
     def _read_older(
@@ -275,7 +267,7 @@ def newest_written(directory: Path) -> tuple[Path, dict[str, str]] | None:
     """Return the newest file that `write_merged` wrote to `directory` and its metadata, or None."""
     for path in sorted(directory.glob(f"{FILE_PREFIX}*{FILE_SUFFIX}"), reverse=True):
         try:
-            with safe_open(os.fspath(path), framework="pt") as file:
+            with safe_open(os.fspath(path), framework="numpy") as file:
                 metadata = dict(file.metadata() or {})
         except (OSError, SafetensorError):
             continue

@@ -188,7 +188,7 @@ class RunLine:
     fragment_sizes: tuple[int, ...]
     """Trained values per fragment."""
     versions: dict[str, str]
-    """Versions of Atoll, torch and Python. Filled in by the driver."""
+    """Versions of Atoll, numpy and Python. Filled in by the driver."""
     layout: tuple[tuple[tuple[str, int, bool], ...], ...]
     """Tensors of each fragment in order: (name or name[first row:end], number of values, averaged)."""
     buffer_sizes: tuple[int, ...] = ()

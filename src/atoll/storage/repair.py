@@ -12,8 +12,6 @@ from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
-import torch
-
 from atoll.errors import FROM_LEARNERS, RunError
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Version
@@ -80,7 +78,7 @@ class _LostCommit(NamedTuple):
         theta = files.read(*where, "theta") if self.row.exact else files.published(*where)
         if isinstance(theta, str):
             raise RunError(f"{theta}: it was intact when last read; the disk loses data: copy the run to another")
-        update = memoryview(encode_fragment(torch.from_numpy(theta.copy()), fragment, kind).numpy()).cast("B")
+        update = encode_fragment(theta, fragment, kind).data
         version = Version(epoch, max(self.row.version.n, self.replacement.version.n) + 1)
         update_hash = payload_identity(update, Grid(fragment, kind).cuts)
         return RestoredLine(

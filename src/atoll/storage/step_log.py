@@ -15,7 +15,7 @@ import time
 from collections import deque
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self
+from typing import Self
 
 import msgspec
 
@@ -166,11 +166,6 @@ class SessionLogs:
         self._log: StepLog | None = None
         self._sessions = self._step = 0
 
-    @property
-    def wanted(self) -> bool:
-        """Whether step logs are written."""
-        return self._folder is not None
-
     def begin(self, generation: int) -> None:
         """Start the log of a new session. If that fails, raise RunError for the first session, later only warn."""
         if self._folder is None:
@@ -183,12 +178,6 @@ class SessionLogs:
             if self._sessions == 1:
                 raise
             _logger.warning("%s; training continues without it", error)
-
-    def read(self, loss: Any) -> Any:
-        """Return a tensor's value if it will be logged (this waits for the GPU), otherwise the tensor itself."""
-        if self._log is None or loss is None:
-            return loss
-        return float(loss.detach() if hasattr(loss, "detach") else loss)
 
     def write(self, tokens: int, loss: float | None) -> None:
         """Log the session's next counted step."""

@@ -68,8 +68,8 @@ def check_unclaimed(path: Path) -> None:
 
 
 def versions() -> dict[str, str]:
-    """Return the versions of Atoll, Python and torch."""
-    return {"atoll": __version__, "python": platform.python_version(), "torch": version("torch")}
+    """Return the versions of Atoll, Python and numpy."""
+    return {"atoll": __version__, "python": platform.python_version(), "numpy": version("numpy")}
 
 
 class Bootstrap:

@@ -83,7 +83,7 @@ class SyncerOptions:
     on_notice: Callable[[str], None] | None = None
     """Called with each line for people, which otherwise goes to stderr."""
     versions: Mapping[str, str] = field(default_factory=dict)
-    """Further versions for the first tape line, besides those of Atoll, Python and torch."""
+    """Further versions for the first tape line, besides those of Atoll, Python and numpy."""
 
     def __post_init__(self) -> None:
         settings = {"run_id": new_run_id(), "fragments": 1, **self.settings}

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from math import prod
+from types import EllipsisType
 from typing import Annotated
 
 from atoll.common.limits import Longest, UpTo, Word
@@ -40,6 +41,7 @@ CONSTANTS_BYTES_MAX = 1024 * 1024
 EXTRA_LENGTH_MAX = 200
 PARAMETER, BUFFER, CONSTANT = "parameter", "buffer", "constant"
 KINDS = (PARAMETER, BUFFER, CONSTANT)
+PYTORCH = "pytorch"
 EMBEDDING_WORDS = ("embed", "wte", "wpe", "lm_head", "unembed")
 
 
@@ -64,6 +66,8 @@ class TensorSpec:
     values of version 0 everywhere."""
     value: Annotated[bytes, Longest(CONSTANTS_BYTES_MAX)] = b""
     """Values of a constant, row-major and little-endian. They may differ between learners when they join."""
+    framework: Word = PYTORCH
+    """Frameworks order the values of equal layers differently, so a run accepts only one."""
 
     @property
     def size(self) -> int:
@@ -74,6 +78,11 @@ class TensorSpec:
     def whole(self) -> TensorSpec:
         """The model's tensor that these values belong to."""
         return self
+
+    @property
+    def rows(self) -> slice | EllipsisType:
+        """The index that selects these values in `whole`."""
+        return ...
 
     @property
     def start(self) -> int:
@@ -95,7 +104,8 @@ class TensorSpec:
         shape = ",".join(map(str, self.shape))
         tied = f" = {' = '.join(self.aliases)}" if self.aliases else ""
         marks = f"{' averaged' if self.averaged else ''}{'' if self.kind == PARAMETER else f' {self.kind}'}"
-        return f"{self.name}{tied} {self.dtype}[{shape}]{marks}"
+        framework = "" if self.framework == PYTORCH else f" ({self.framework})"
+        return f"{self.name}{tied} {self.dtype}[{shape}]{marks}{framework}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -357,6 +367,8 @@ def balance_warning(layout: Layout) -> str | None:
 
 def first_difference(ours: Sequence[TensorSpec], theirs: Sequence[TensorSpec]) -> str | None:
     """Describe the first tensor, in name order, in which two models differ; None if they are equal."""
+    if ours and theirs and ours[0].framework != theirs[0].framework:
+        return f"the run uses the framework {ours[0].framework!r}, and the learner {theirs[0].framework!r}"
     run = {tensor.name: tensor for tensor in ours}
     learner = {tensor.name: tensor for tensor in theirs}
     for name in sorted(run.keys() | learner.keys()):

@@ -19,8 +19,9 @@ The drivers call the hooks below; a broken rule is an AssertionError that says w
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
+from atoll.plan.simulator.agent import SimAgent
 from atoll.protocol.messages import Announce, ContributionId, SessionId
 from atoll.storage.records import Record, SlotLine
 from atoll.syncer.machine.events import (
@@ -172,7 +173,7 @@ class Checkers:
 
     def captured(self, learner: SimLearner, announce: Announce) -> None:
         self.waits.captured(learner, announce)
-        self.transfers.captured(learner.agent, announce)
+        self.transfers.captured(cast("SimAgent", learner.agent), announce)
 
     def waits_for(self, learner: SimLearner, cause: str) -> None:
         self.waits.waits(learner, cause)
@@ -190,7 +191,7 @@ class Checkers:
         self.ledgers.check()
         self.waits.passed(learner)
         self.budget.passed(learner)
-        self.transfers.staging_buffers(learner.agent)
+        self.transfers.staging_buffers(cast("SimAgent", learner.agent))
 
     # ------------------------------------------------------------ the end
 

@@ -62,7 +62,7 @@ class Budget:
         for learner in self._world.sessions:
             worth, merged = self._worth(learner.agent.spec.tokens), self._merged[learner.session] / config.fragments
             least += worth * merged
-            ledger = learner.core.ledger
+            ledger = learner.machine.ledger
             overwritten = sum(each.overwritten for each in ledger.fragments) / config.fragments
             most += worth * (ledger.tokens if learner.session in ready else merged + overwritten)
             ready.discard(learner.session)
@@ -78,5 +78,5 @@ class Budget:
 
     def passed(self, learner: SimLearner) -> None:
         """Check a learner's progress after a step."""
-        before, self._seen[learner.session] = self._seen.get(learner.session, 0.0), learner.core.progress
-        assert before <= learner.core.progress <= 1, f"{learner.session}: progress fell from {before}"
+        before, self._seen[learner.session] = self._seen.get(learner.session, 0.0), learner.machine.progress
+        assert before <= learner.machine.progress <= 1, f"{learner.session}: progress fell from {before}"

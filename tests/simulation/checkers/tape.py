@@ -223,9 +223,9 @@ class Tape:
             self._check_session(end, session)
         final = world.syncer.core.fragments.versions()
         for learner in world.sessions:
-            if learner.core.ended is not None and learner.core.ended.kind == "finished":
+            if learner.machine.ended is not None and learner.machine.ended.kind == "finished":
                 learner.body.check_end()
-                assert tuple(learner.core.anchors) == final, f"{learner.session} does not hold the final version"
+                assert tuple(learner.machine.anchors) == final, f"{learner.session} does not hold the final version"
                 assert tuple(learner.held) == final, f"{learner.session} did not take the final version"
 
     def _check_session(self, end: SessionEndLine, session: SessionId) -> None:

@@ -47,7 +47,7 @@ class Books:
         member = self._world.syncer.core.roster.by_session(learner.session)
         if member is None:
             return
-        core, account = learner.core, member.account
+        core, account = learner.machine, member.account
         tokens, over = core.ledger.tokens, core.over
         assert account.received.tokens <= tokens, f"{learner.session}: the syncer heard more than was computed"
         for fragment, ledger in enumerate(core.ledger.fragments):

@@ -105,7 +105,7 @@ class Transfers:
         if learner is None or not learner.alive or not agent.alive or agent.asleep:
             return
         on_its_way = sum(isinstance(event, UpdateArrived) for event in learner.queued)
-        held = len(learner.core.staged()) + on_its_way + len(agent.core._staging_buffers)
+        held = len(learner.machine.staged()) + on_its_way + len(agent.core._staging_buffers)
         held += len(agent.core._asked)
         assert held == self._world.config.staging_buffers, (
             f"{agent.name} knows of {held} staging buffers of {self._world.config.staging_buffers}"

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
+from atoll.plan.simulator.agent import SimAgent
 from atoll.protocol.messages import Announce, SessionId
 
 if TYPE_CHECKING:
@@ -34,7 +35,7 @@ class Waits:
             f"not {tuple(announce.anchor)} (hazard 2)"
         )
         assert announce.slot % config.fragments == fragment, f"slot {announce.slot} does not serve fragment {fragment}"
-        assert announce.own_step == learner.core.ledger.steps
+        assert announce.own_step == learner.machine.ledger.steps
         assert 1 <= announce.c_steps <= announce.own_step
         tokens = announce.c_steps * learner.agent.spec.tokens
         assert announce.c_tokens == tokens, f"{session}: {announce.c_steps} steps weigh {announce.c_tokens}"
@@ -47,7 +48,7 @@ class Waits:
 
     def uploaded(self, learner: SimLearner, payloads: list[Any]) -> None:
         """R12: its anchors, and with them nothing of its own is on its way."""
-        left = [each for each in learner.core.fragments if each.unsettled is not None]
+        left = [each for each in learner.machine.fragments if each.unsettled is not None]
         assert not left, f"{learner.session} hands its anchors in over what it has on its way: {left}"
         self._captured.pop(learner.session, None)
         self._uploaded[learner.session] = payloads
@@ -67,7 +68,7 @@ class Waits:
 
     def steps(self, learner: SimLearner) -> None:
         """A step is about to be booked: first parameters are there, the run is not over, and no lock is overrun."""
-        assert not learner.core.over, "a step after the end"
+        assert not learner.machine.over, "a step after the end"
         published = self._world.syncer.published
         for fragment, held in enumerate(learner.held):
             assert held >= (1, 0), f"{learner.session} trains without parameters of fragment {fragment} (hazard 8)"
@@ -75,23 +76,25 @@ class Waits:
 
     def begins(self, learner: SimLearner) -> None:
         """R22: one that knows of the end begins no step that counts; in the lock modes up to `overlap` more."""
-        ending = learner.core._last.last_slot is not None and learner.core.counts and not self._world.config.locked
+        ending = (
+            learner.machine._last.last_slot is not None and learner.machine.counts and not self._world.config.locked
+        )
         assert not ending, f"{learner.session} begins a step and knows that the run is ending"
 
     def passed(self, learner: SimLearner) -> None:
         """R9: in decoupled an update is taken at the first boundary after it arrived."""
         if not self._world.config.locked and learner.alive:
-            back = [own.arrived for own in learner.core.fragments if own.arrived is not None and not own.copying]
+            back = [own.arrived for own in learner.machine.fragments if own.arrived is not None and not own.copying]
             assert not back, f"{learner.session} holds updates back: {back}"
 
     def waits(self, learner: SimLearner, cause: str) -> None:
         """R9: a training thread waits in four places."""
-        core, config = learner.core, self._world.config
+        core, config = learner.machine, self._world.config
         if cause == "parameters":
             assert core.ledger.steps == 0, f"{learner.session} waits for parameters in the middle of its session"
         elif cause == "lock":
             assert config.locked, f"{learner.session} waits for others in decoupled mode"
-            knows = learner.agent.stream is None and not learner.agent.unread
+            knows = cast("SimAgent", learner.agent).stream is None and not cast("SimAgent", learner.agent).unread
             assert not knows, f"{learner.session} waits for others and has no stream"
             mine = self._captured.get(learner.session, {}).values()
             due = [a for a in mine if a.own_step + config.overlap <= core.ledger.steps]

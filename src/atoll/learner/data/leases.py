@@ -2,30 +2,80 @@
 
 from __future__ import annotations
 
+import numbers
 import time
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple, cast
 
+from atoll.errors import ConfigError
 from atoll.learner.data.sampler import register_reader
 from atoll.learner.machine.shared_rows import NEW_SESSION, SharedRows
 from atoll.learner.process.agent_client import AgentClient
 from atoll.protocol.agent_messages import FromLearner, MessageReceived
-from atoll.protocol.messages import RowsGranted
+from atoll.protocol.messages import DATA_WEIGHT_MAX, DATA_WEIGHT_MIN, RowsGranted
 
 FIRST_ROWS_S = 20.0
 """Longest wait of the first batch for its rows."""
 WAKE_S = 0.25
 
 
-class FollowerData:
+class DataChoice(NamedTuple):
+    """The arguments `shared` and `data_weight` of `atoll.join`. A weight of 0 means that none was given."""
+
+    shared: bool = True
+    weight: float = 0.0
+
+
+def data_choice_of(shared: object, weight: object) -> DataChoice:
+    """Check the arguments `shared` and `data_weight`. Raises ConfigError."""
+    if not isinstance(shared, bool):
+        raise ConfigError(f"shared={shared!r:.60} must be True or False")
+    if weight is None:
+        return DataChoice(shared)
+    is_number = isinstance(weight, numbers.Real) and not isinstance(weight, bool)
+    if not is_number or not DATA_WEIGHT_MIN <= cast(float, weight) <= DATA_WEIGHT_MAX:
+        raise ConfigError(
+            f"data_weight={weight!r:.60} must be a number between {DATA_WEIGHT_MIN:g} and {DATA_WEIGHT_MAX:g}, such "
+            "as len(dataset)"
+        )
+    if shared:
+        raise ConfigError(f"data_weight={weight} is for private data; also pass shared=False, or omit it")
+    return DataChoice(shared, float(cast(float, weight)))
+
+
+class Leases:
+    """The rows that a learner may read, and the kind of data that it reports to the syncer."""
+
+    def __init__(self) -> None:
+        self.rows = SharedRows()
+        self.drawn = 0
+        self.choice = DataChoice()
+        self.has_private_loader = False
+        """Whether `batches` was called with shared=False."""
+        self.private, self.weight = False, 0.0
+
+    def declare(self) -> None:
+        """Set the kind of data, at the first step. A private loader beside a shared one does not count."""
+        self.private = not self.choice.shared or (self.has_private_loader and not self.rows.dataset_rows)
+        self.weight = self.choice.weight
+
+    def granted(self, answer: RowsGranted) -> None:
+        """Process an answer from the syncer."""
+        self.rows.granted(answer)
+
+    def begin_session(self) -> None:
+        """Continue in a new session, on all ranks after the same answers."""
+        self.granted(NEW_SESSION)
+
+
+class FollowerData(Leases):
     """The DataReader of the other ranks, which receive their leases from rank 0."""
 
     has_one_process = False
 
     def __init__(self, run_id: str, rank: int, ranks: int, receive: Callable[[], Sequence[RowsGranted]]) -> None:
         """receive: waits for the first leases from rank 0."""
-        self.rows = SharedRows()
-        self.drawn = 0
+        super().__init__()
         self.run_id, self.rank, self.ranks = run_id, rank, ranks
         self._receive = receive
         register_reader(self)
@@ -40,14 +90,13 @@ class FollowerData:
             self.rows.granted(answer)
 
 
-class LeasedData:
+class LeasedData(Leases):
     """The DataReader of a learner with one process, or of rank 0."""
 
     rank = 0
 
     def __init__(self, run_id: str, client: AgentClient) -> None:
-        self.rows = SharedRows()
-        self.drawn = 0
+        super().__init__()
         self.run_id, self.ranks = run_id, 1
         self.send_first: Callable[[tuple[RowsGranted, ...]], None] | None = None
         """Sends the first leases to the other ranks; None without other ranks."""
@@ -73,14 +122,9 @@ class LeasedData:
             self._client.send(FromLearner(request))
 
     def granted(self, answer: RowsGranted) -> None:
-        """Process an answer from the syncer."""
-        self.rows.granted(answer)
+        super().granted(answer)
         if self.send_first is not None:
             self._answers.append(answer)
-
-    def begin_session(self) -> None:
-        """Continue in a new session, on all ranks after the same answers."""
-        self.granted(NEW_SESSION)
 
     def take_answers(self) -> tuple[RowsGranted, ...]:
         """Return the answers that the other ranks have not received."""

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import weakref
 from collections.abc import Iterator, Sequence, Sized
 from typing import Any, Protocol, TypeVar
-
-import torch
-from torch.utils.data import get_worker_info
 
 from atoll.errors import ConfigError
 from atoll.learner.data.permutation import rows_at
@@ -37,10 +35,11 @@ class DataReader(Protocol):
         """Return when the first rows are leased, or after some seconds without an answer."""
 
 
-_newest: weakref.ref[Any] | None = None
+_newest: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+"""The learner that joined last, by process id: a forked loader worker has none."""
 
 
-class Sampler(torch.utils.data.Sampler[int]):  # type: ignore[misc]
+class Sampler:
     """Draws this learner's share of the rows. Each row is read once per epoch, even if learners join and leave.
 
     A pass over the loader has no end: leave it when `step` returns False. All learners must have the same data set.
@@ -118,13 +117,12 @@ class Sampler(torch.utils.data.Sampler[int]):  # type: ignore[misc]
 
 def register_reader(reader: DataReader) -> None:
     """Make this the learner of samplers that have none."""
-    global _newest
-    _newest = weakref.ref(reader)
+    _newest[os.getpid()] = reader
 
 
 def newest_reader() -> DataReader:
     """Return the learner that joined last. Raises ConfigError if none has."""
-    reader: DataReader | None = _newest() if _newest is not None and get_worker_info() is None else None
+    reader: DataReader | None = _newest.get(os.getpid())
     if reader is None:
         raise ConfigError(
             "the data is shared among learners, but this process has none; call atoll.join first, and read the data in "

@@ -71,6 +71,9 @@ LearnerEvent = (
 
 # ---------------------------------------------------------------- actions
 
+KEEP = {"rebase": 1.0, "damped": 0.5}
+"""Factor of the learner's own displacement in each kind of rebase. Powers of two, so the product is exact."""
+
 
 @dataclass(frozen=True, slots=True)
 class Capture:

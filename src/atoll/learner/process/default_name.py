@@ -13,8 +13,7 @@ import uuid
 from contextlib import suppress
 from hashlib import blake2b
 
-from atoll.learner.pytorch.checks.arguments import NAME_LENGTH_MAX
-
+NAME_LENGTH_MAX = 64
 TRIES = 1000
 _held: dict[str, socket.socket] = {}
 

@@ -1,139 +1,105 @@
-"""Copies between a model's tensors and a flat fragment.
-
-A flat fragment is a 1-D fp32 tensor. It holds the fragment's tensors in order, row-major and without gaps
-(`Fragment.offsets`).
-"""
+"""The `ModelBackend` of a torch module."""
 
 from __future__ import annotations
 
-import contextlib
-import operator
-from collections.abc import Callable, Iterator, Mapping
-from typing import cast
+import importlib
+from typing import Any
 
+import numpy as np
 import torch
-from torch import Tensor
-from torch._utils import _unflatten_dense_tensors  # many times faster than in Python
+from torch import Tensor, nn
 
-from atoll.errors import ConfigError, LayoutError
-from atoll.learner.pytorch.names import ModelTensors
-from atoll.tensors.layout import Fragment, RowSlice, TensorSpec
-
-RUN_VALUES = 4 * 1024 * 1024
-"""Most values that are processed at once, to avoid temporary memory of the size of a whole fragment."""
-
-
-_SHAPE, _DEVICE = operator.attrgetter("shape"), operator.attrgetter("device")
-"""Loops over thousands of tensors run in C with these: in Python they cost more than the copies."""
+from atoll.common.units import format_quantity
+from atoll.errors import ConfigError
+from atoll.learner.backend import DeviceScalar, ModelBackend
+from atoll.learner.pytorch.flat import PIECE_VALUES, TRACED, gather, scatter_, tensors_of
+from atoll.learner.pytorch.gpu.fragment_copies import GpuCopies
+from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
+from atoll.learner.pytorch.local_tensors import LocalTensors, local_of
+from atoll.learner.pytorch.names import specs_of
+from atoll.tensors.layout import Fragment, TensorSpec
 
 
-def _parameter(params: Mapping[str, Tensor], spec: TensorSpec) -> Tensor:
-    return _checked(params.get(spec.name), spec)
+class TorchBackend(ModelBackend):
+    """The values of `model` that this rank holds. buffers: see `JoinOptions.buffers`."""
+
+    def __init__(self, model: nn.Module, buffers: str = "average") -> None:
+        self.model = model
+        self.tensors = LocalTensors(model)
+        self.devices = {local_of(parameter).device for parameter in model.parameters() if parameter.requires_grad}
+        self.gpu_copies: GpuCopies | None = None
+        """Set if copies run beside training."""
+        self._buffers = buffers
+        self._plain_copies = 0
+
+    @property
+    def reads_without_waiting(self) -> bool:
+        """Whether diagnostics can sample the model at no cost to training."""
+        return self.gpu_copies is not None or all(device.type == "cpu" for device in self.devices)
+
+    def specs(self) -> tuple[TensorSpec, ...]:
+        return specs_of(self.model, self._buffers)
+
+    def read(self, part: Fragment) -> np.ndarray:
+        self._before_copy()
+        values: np.ndarray = gather(self.tensors, part, self._piece_values).numpy()
+        return values
+
+    def write(self, part: Fragment, values: np.ndarray) -> None:
+        self._before_copy()
+        scatter_(self.tensors, part, torch.from_numpy(values), self._piece_values)
+        self._cut_trace()
+
+    def views(self, part: Fragment, *, write: bool) -> list[np.ndarray] | None:
+        if part.has_small_tensors:  # a call per tensor would cost more than a copy
+            return None
+        self.tensors.refresh()
+        tensors = tensors_of(self.tensors, part)
+        if not all(map(_is_flat_host_memory, tensors)):
+            return None
+        if write:
+            for tensor in tensors:
+                torch.autograd.graph.increment_version(tensor)
+        return [tensor.detach().view(-1).numpy() for tensor in tensors]
+
+    def scalar(self, value: Any) -> Any:
+        if not isinstance(value, Tensor) or value.numel() != 1 or value.is_meta:
+            return value
+        if not all(placement.is_replicate() for placement in getattr(value, "placements", ())):
+            raise ConfigError("step() got a DTensor that is not replicated; pass its full_tensor() instead")
+        value = local_of(value.detach())
+        if value.is_cpu or value.is_complex():
+            return value.item()
+        if self.gpu_copies is not None:
+            copy = AsyncHostCopy(value)
+            return DeviceScalar(lambda: copy.ready, lambda: copy.get().item())
+        # The next plain copy waits for the device anyway. The clone is for scripts that reuse the tensor.
+        copies = self._plain_copies
+        return DeviceScalar(lambda: self._plain_copies > copies, value.clone().item)
+
+    def describe(self) -> str:
+        devices = " and ".join(sorted(map(str, self.devices)))
+        if self.gpu_copies is None:
+            return f"{devices}, plain copies"
+        budget = format_quantity(self.gpu_copies.budget_bytes, "size")
+        return f"{devices}, background copies, up to {budget} of extra GPU memory"
+
+    @property
+    def _piece_values(self) -> int:
+        return PIECE_VALUES if self.gpu_copies is None else self.gpu_copies.piece_values
+
+    def _before_copy(self) -> None:
+        self.tensors.refresh()
+        self._plain_copies += 1
+        self._cut_trace()
+
+    def _cut_trace(self) -> None:
+        """Keep copies out of the training step's graph, which would otherwise be compiled again for each fragment."""
+        for device in self.devices:
+            if device.type in TRACED:
+                importlib.import_module(TRACED[device.type]).mark_step()
 
 
-def _parameters(params: Mapping[str, Tensor], fragment: Fragment) -> list[Tensor]:
-    specs = fragment.tensors
-    found = params.several(specs) if isinstance(params, ModelTensors) else [params.get(spec.name) for spec in specs]
-    with contextlib.suppress(AttributeError):  # a tensor is missing
-        if not fragment.has_slices and all(map(operator.eq, map(_SHAPE, found), fragment.shapes)):
-            return cast(list[Tensor], found)
-    return [_checked(parameter, spec) for parameter, spec in zip(found, specs, strict=True)]
-
-
-def _checked(parameter: Tensor | None, spec: TensorSpec) -> Tensor:
-    if parameter is None:
-        raise LayoutError(
-            f"tensor {spec.name!r} is missing in the model; join with the run's model, and do not remove or replace "
-            "its tensors afterwards (weight norm, pruning)"
-        )
-    if tuple(parameter.shape) != spec.whole.shape:
-        raise LayoutError(
-            f"tensor {spec.name!r} is {list(parameter.shape)} in the model, {list(spec.whole.shape)} in the run; "
-            "join with the run's model"
-        )
-    return parameter.detach()[spec.rows] if isinstance(spec, RowSlice) else parameter
-
-
-def _check_flat(flat: Tensor, fragment: Fragment) -> None:
-    if flat.dtype != torch.float32 or tuple(flat.shape) != (fragment.size,):
-        raise ConfigError(
-            f"flat tensor {flat.dtype}{list(flat.shape)} must be torch.float32[{fragment.size}] "
-            f"for fragment {fragment.index}"
-        )
-
-
-def _common_device(tensors: list[Tensor]) -> torch.device | None:
-    """Return the device of all tensors, or None if there are several."""
-    devices = set(map(_DEVICE, tensors))
-    return devices.pop() if len(devices) == 1 else None
-
-
-def gather(params: Mapping[str, Tensor], fragment: Fragment, out: Tensor | None = None) -> Tensor:
-    """Copy a fragment from the parameters to fp32 [fragment.size].
-
-    out: any tensor of that size. Default: a new one on the parameters' device, or on the CPU if they are on several.
-    Parameters may have any float dtype. The cast to fp32 is exact, except from float64.
-    """
-    values = _parameters(params, fragment)
-    device = _common_device(values)
-    flat = torch.empty(fragment.size, dtype=torch.float32, device=device or "cpu") if out is None else out
-    _check_flat(flat, fragment)
-    with torch.no_grad():
-        if fragment.has_small_tensors and device is not None and isinstance(params, ModelTensors):
-            copy, parts = params.staging(fragment, device)
-            torch._foreach_copy_(parts, values)
-            flat.copy_(copy)
-        else:
-            torch._foreach_copy_(_unflatten_dense_tensors(flat, values), values)
-    return flat
-
-
-def scatter_(params: Mapping[str, Tensor], fragment: Fragment, flat: Tensor) -> None:
-    """Write a fragment, fp32 [fragment.size] on any device, to the parameters. Narrower dtypes round to nearest.
-
-    All shapes are checked before the first write, so an error leaves the model unchanged.
-    """
-    _check_flat(flat, fragment)
-    targets = _parameters(params, fragment)
-    device = _common_device(targets)
-    with torch.no_grad():
-        if fragment.has_small_tensors and device is not None and isinstance(params, ModelTensors):
-            copy, values = params.staging(fragment, device)
-            copy.copy_(flat)
-        else:
-            values = _unflatten_dense_tensors(flat.to(device or "cpu"), targets)
-        torch._foreach_copy_(targets, values)
-
-
-# ---------------------------------------------------------------- parts of a fragment
-
-
-def runs(fragment: Fragment, start: int, stop: int) -> Iterator[tuple[TensorSpec, slice, slice]]:
-    """Yield the pieces of flat values `start` to `stop`: (tensor, slice within it, slice relative to `start`)."""
-    for spec, first, last in fragment.offsets():
-        for begin in range(max(first, start), min(last, stop), RUN_VALUES):
-            end = min(begin + RUN_VALUES, last, stop)
-            yield spec, slice(begin - first, end - first), slice(begin - start, end - start)
-
-
-def gather_some(params: Mapping[str, Tensor], fragment: Fragment, start: int, out: Tensor) -> None:
-    """Fill `out` (fp32, any device) with values of the flat fragment from `start` on."""
-    with torch.no_grad():
-        for spec, inside, at in runs(fragment, start, start + len(out)):
-            out[at].copy_(_parameter(params, spec).reshape(-1)[inside])
-
-
-def change_some(
-    params: Mapping[str, Tensor], fragment: Fragment, start: int, stop: int, change: Callable[[Tensor, slice], Tensor]
-) -> None:
-    """Apply theta' = change(theta, at) to values `start` to `stop` in place, piece by piece.
-
-    theta: fp32 [n] on the parameter's device. at: position of these values relative to `start`.
-    """
-    with torch.no_grad():
-        for spec, inside, at in runs(fragment, start, stop):
-            parameter = _parameter(params, spec)
-            flat = parameter.reshape(-1)
-            flat[inside].copy_(change(flat[inside].to(torch.float32), at))
-            if flat.data_ptr() != parameter.data_ptr():  # reshape had to copy
-                parameter.copy_(flat.view(parameter.shape))
+def _is_flat_host_memory(tensor: Tensor) -> bool:
+    is_plain = type(tensor) in (nn.Parameter, Tensor)
+    return bool(is_plain and tensor.is_cpu and tensor.dtype == torch.float32 and tensor.is_contiguous())

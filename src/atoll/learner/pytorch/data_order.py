@@ -2,104 +2,56 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
-import numbers
-import zlib
-from collections.abc import Callable, Iterable, Iterator
-from typing import Any, NamedTuple, TypeVar, cast
+from collections.abc import Callable, Generator, Iterable, Iterator
+from typing import Any, TypeVar
 
 import torch
 from torch.utils.data import BatchSampler, RandomSampler, SequentialSampler
 from torch.utils.data.distributed import DistributedSampler
 
 from atoll.errors import ConfigError
+from atoll.learner.api import SEED_MAX
 from atoll.learner.data.sampler import DataReader, Sampler
-from atoll.protocol.messages import DATA_WEIGHT_MAX, DATA_WEIGHT_MIN
 
-SEED_MAX = 2**31
 Batch = TypeVar("Batch")
 ORDERS = (RandomSampler, SequentialSampler, DistributedSampler)
 """Samplers that draw each row once."""
 
 
-class DataChoice(NamedTuple):
-    """The arguments `shared` and `data_weight` of `atoll.join`. A weight of 0 means that none was given."""
-
-    shared: bool = True
-    weight: float = 0.0
-
-
-def data_choice_of(shared: object, weight: object) -> DataChoice:
-    """Check the arguments `shared` and `data_weight`. Raises ConfigError."""
-    if not isinstance(shared, bool):
-        raise ConfigError(f"shared={shared!r:.60} must be True or False")
-    if weight is None:
-        return DataChoice(shared)
-    is_number = isinstance(weight, numbers.Real) and not isinstance(weight, bool)
-    if not is_number or not DATA_WEIGHT_MIN <= cast(float, weight) <= DATA_WEIGHT_MAX:
-        raise ConfigError(
-            f"data_weight={weight!r:.60} must be a number between {DATA_WEIGHT_MIN:g} and {DATA_WEIGHT_MAX:g}, such "
-            "as len(dataset)"
-        )
-    if shared:
-        raise ConfigError(f"data_weight={weight} is for private data; also pass shared=False, or omit it")
-    return DataChoice(shared, float(cast(float, weight)))
-
-
 class DataOrder:
-    """The part of a learner that concerns its data. Equal on all its ranks."""
+    """Implements `Learner.batches`. reader: the learner's `Leases`, which are also a `DataReader`."""
 
-    name: str
-    generation: int
-    data_choice = DataChoice()
-    _data: Any = None
-    _own_loader = False
-    """Whether `batches` was called with shared=False."""
-    _sharing = False
-    """Whether a loop over shared data is in progress."""
-    _run_over = False
-    """Whether `step` has returned False."""
-
-    @property
-    def data_seed(self) -> int:
-        """Seed for shuffling: different for each learner and after a restart, equal on all ranks of a learner."""
-        return zlib.crc32(f"{self.name} {self.generation}".encode()) % SEED_MAX
-
-    def _reads_private_data(self) -> bool:
-        """Return whether the script declared private data. A second loader beside a shared one does not count."""
-        return not self.data_choice.shared or (self._own_loader and not self._data.rows.dataset_rows)
+    def __init__(self, reader: Any, *, seed: Callable[[], int], running: Callable[[], bool]) -> None:
+        self._reader, self._seed, self._running = reader, seed, running
+        self._sharing = False
+        """Whether a loop over shared data is in progress."""
 
     def batches(self, loader: Iterable[Batch], *, shared: bool = True) -> Iterator[Batch]:
-        """Yield batches of the loader until the run is over, then none.
-
-        The learners of a run share the rows of a `DataLoader`: each row is read once per epoch, by one of them. All
-        must have the same data set. Streams, loaders with a custom sampler, and a second loader at the same time are
-        not shared: each learner reads all of their data, in its own order if they shuffle.
-
-        Args:
-            loader: A `DataLoader`, or anything else that yields batches.
-            shared: Set this to False if each learner has its own data. Before the first step, this has the same
-                effect as `shared=False` in `atoll.join`.
-        """
-        if self._run_over:  # a loop over epochs goes around this one
+        if not self._running():  # a loop over epochs goes around this one
             return
-        self._own_loader |= not shared
-        shared = shared and self.data_choice.shared
-        restore = share(loader, self._data) if shared and not self._sharing else None
-        if restore is not None:
-            self._sharing = True
-            try:
-                while restore is not None and not self._run_over:
-                    for batch in loader:
-                        restore()  # other loops over this loader still end
-                        yield batch
-                    restore = share(loader, self._data)  # one over persistent workers has ended this pass
-            finally:
-                if restore is not None:
-                    restore()
-                self._sharing = False
-            return
-        reorder(loader, self.data_seed)
+        self._reader.has_private_loader |= not shared
+        restore = share(loader, self._reader) if shared and self._reader.choice.shared and not self._sharing else None
+        endless = self._in_own_order(loader) if restore is None else self._shared(loader, restore)
+        with contextlib.closing(endless):
+            while self._running():
+                yield next(endless)
+
+    def _shared(self, loader: Iterable[Batch], restore: Callable[[], None]) -> Generator[Batch, None, None]:
+        self._sharing = True
+        try:
+            while True:
+                for batch in loader:
+                    restore()  # other loops over this loader still end
+                    yield batch
+                share(loader, self._reader)  # one over persistent workers has ended this pass
+        finally:
+            restore()
+            self._sharing = False
+
+    def _in_own_order(self, loader: Iterable[Batch]) -> Generator[Batch, None, None]:
+        reorder(loader, self._seed())
         parts = (loader, getattr(loader, "dataset", None), *_samplers(loader))
         for epoch in itertools.count():
             for part in parts:

@@ -31,8 +31,6 @@ from atoll.tensors.layout import (
     is_embedding_like,
 )
 
-BUFFERS = ("average", "local")
-"""Ways to handle buffers (R29)."""
 WRAPPER_ATTRIBUTES = frozenset({"_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module"})
 """Attributes in which torch.compile, FSDP and activation checkpointing keep the wrapped module."""
 MODULE_WRAPPERS = (nn.parallel.DistributedDataParallel, nn.DataParallel)
@@ -79,8 +77,10 @@ def _refs(model: nn.Module) -> Iterator[tuple[str, TensorRef]]:
 
 
 def has_address(tensor: Tensor) -> bool:
-    """Whether its memory address can be compared; subclasses (DTensor) and meta tensors have no address."""
-    return type(tensor) in (nn.Parameter, Tensor) and tensor.device.type != "meta" and tensor.numel() > 0
+    """Whether its memory address can be compared; subclasses (DTensor), and meta, lazy and XLA tensors have none."""
+    if type(tensor) not in (nn.Parameter, Tensor) or tensor.device.type in ("meta", "lazy", "xla"):
+        return False
+    return bool(tensor.numel() and tensor.layout is torch.strided and tensor.data_ptr())
 
 
 def identity_of(tensor: Tensor) -> Hashable:
@@ -141,7 +141,8 @@ def _kind_of(ref: TensorRef, tensor: Tensor) -> str | None:
     if _dtype(tensor) in CONSTANT_BYTES:
         return None if tensor.device.type == "meta" else CONSTANT
     # Non-finite values would be refused (R25); such a buffer is a mask, not a statistic.
-    finite = _dtype(tensor) in DTYPES and (tensor.device.type == "meta" or bool(torch.isfinite(tensor).all()))
+    values = tensor.cpu() if type(tensor) is Tensor and not tensor.is_meta else tensor  # spares the device's memory
+    finite = _dtype(tensor) in DTYPES and (tensor.device.type == "meta" or bool(torch.isfinite(values).all()))
     return BUFFER if finite else None
 
 
@@ -248,14 +249,14 @@ class ModelTensors(Mapping[str, Tensor]):
             self._places[id(specs)] = specs, [({}, "") if ref is None else (ref.home, ref.leaf) for ref in refs]
         return [home.get(leaf) for home, leaf in self._places[id(specs)][1]]
 
-    def staging(self, fragment: Fragment, device: torch.device) -> tuple[Tensor, Sequence[Tensor]]:
+    def staging(self, fragment: Fragment) -> tuple[Tensor, Sequence[Tensor]]:
         """Return memory for the values of a fragment: flat (fp32), and as its tensors. Valid until the next call.
 
         Creating thousands of views costs more than copying their values, so they are kept.
         """
         size, specs = fragment.size, fragment.tensors
-        if size > len(self._copy) or device != self._copy.device:
-            self._copy, self._views = torch.empty(size, dtype=torch.float32, device=device), {}
+        if size > len(self._copy):
+            self._copy, self._views = torch.empty(size, dtype=torch.float32, device="cpu"), {}
         if id(specs) not in self._views:
             parts = self._copy[:size].split([spec.size for spec in specs])
             self._views[id(specs)] = [part.view(spec.shape) for part, spec in zip(parts, specs, strict=True)]

@@ -6,7 +6,7 @@ import random
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, assert_never
+from typing import Any, assert_never
 
 from atoll.agent.machine.agent import Agent
 from atoll.agent.machine.events import (
@@ -31,10 +31,12 @@ from atoll.agent.machine.events import (
 from atoll.common.state_machine import SetTimer, Wake
 from atoll.learner.machine.events import LearnerEvent
 from atoll.plan.simulator.clock import Timer
+from atoll.plan.simulator.environment import Environment
 from atoll.plan.simulator.learner import SimLearner
 from atoll.plan.simulator.links import Bulk, Line, Rate, Transfer
 from atoll.plan.simulator.shard import Published
 from atoll.plan.simulator.specs import MS, LearnerSpec
+from atoll.plan.simulator.syncer import SimSyncer
 from atoll.protocol.agent_messages import AgentHistory, MessageReceived, StagingFreed
 from atoll.protocol.messages import (
     PROTOCOL_VERSION,
@@ -51,17 +53,16 @@ from atoll.protocol.messages import (
 )
 from atoll.syncer.machine.events import BulkProgress
 
-if TYPE_CHECKING:
-    from atoll.plan.simulator.world import World
-
 NAME_WAIT_NS = 60_000 * MS
 
 
 class SimAgent:
     """Driver of the agent's state machine in virtual time."""
 
-    def __init__(self, world: World, spec: LearnerSpec, past: AgentHistory | None = None) -> None:
-        self._world = world
+    def __init__(
+        self, world: Environment, syncer: SimSyncer, spec: LearnerSpec, past: AgentHistory | None = None
+    ) -> None:
+        self._world, self._syncer = world, syncer
         self.spec = spec
         self.core = Agent(name_wait_ns=NAME_WAIT_NS, past=past)
         self._chance = random.Random(f"agent/{world.seed}/{spec.name}/{len(world.processes)}")
@@ -147,7 +148,7 @@ class SimAgent:
         if not self.alive:
             return
         learner = self.learner
-        steps = learner.core.ledger.steps if learner is not None else 0
+        steps = learner.machine.ledger.steps if learner is not None else 0
         waiting = learner is not None and learner.blocked
         self._feed(HeartbeatDue(steps, waiting, 0))
         interval_ns = self._world.config.heartbeat_interval_ns
@@ -165,7 +166,7 @@ class SimAgent:
 
     def _close_at_syncer(self, stream: int) -> None:
         delay_ns = self.spec.latency_ns + self._world.linger_ns
-        self._world.clock.call_after(delay_ns, lambda: self._world.syncer.stream_closed(stream))
+        self._world.clock.call_after(delay_ns, lambda: self._syncer.stream_closed(stream))
 
     def die_alone(self) -> None:
         """Simulate kill -9 of the agent only; its learner keeps training and starts a new one at its next boundary
@@ -177,7 +178,7 @@ class SimAgent:
 
     def heir(self, past: AgentHistory) -> SimAgent:
         """Start the next agent of the same session, with the shared memory that this one left."""
-        agent = SimAgent(self._world, self.spec, past)
+        agent = SimAgent(self._world, self._syncer, self.spec, past)
         agent.session, agent.learner = self.session, self.learner
         agent.uploads, agent.staging_buffers = self.uploads, self.staging_buffers
         agent.up_rate, agent.down_rate = self.up_rate, self.down_rate
@@ -244,13 +245,13 @@ class SimAgent:
     def _arrive(self, stream: int, message: object) -> None:
         """Deliver a message to the syncer, unless the connection was cut in transit."""
         if stream == self.stream or not self._world.lossy:
-            self._world.syncer.received(stream, message)
+            self._syncer.received(stream, message)
 
     def _done(self) -> None:
         self.alive = False
         if self.stream is not None:
             stream = self.stream
-            self.up.send(lambda: self._world.syncer.stream_closed(stream))
+            self.up.send(lambda: self._syncer.stream_closed(stream))
 
     def _plan_connect(self, action: Connect) -> None:
         delay_ns = self._chance.uniform(0.5, 1.0) * action.delay_ns
@@ -259,13 +260,13 @@ class SimAgent:
     def _connect(self, generation: int) -> None:
         if not self.alive:
             return
-        if self._control_cuts or not self._world.syncer.alive:
+        if self._control_cuts or not self._syncer.alive:
             self._feed(ConnectionLost("cut"))
             return
         stream = self._world.new_stream()
         self.stream, self._welcomed = stream, False
         hello = self._hello(generation)
-        self.up.send(lambda: self._world.syncer.stream_opened(stream, self, hello))
+        self.up.send(lambda: self._syncer.stream_opened(stream, self, hello))
 
     def _hello(self, generation: int) -> Hello:
         layout = self._world.layout
@@ -326,14 +327,14 @@ class SimAgent:
 
     def _bulk_moved(self) -> None:
         if self.session is not None:
-            self._world.syncer.feed(BulkProgress(self.session))
+            self._syncer.feed(BulkProgress(self.session))
 
     def _start_upload(self, action: StartUpload) -> None:
         session, clock, latency_ns = self.session, self._world.clock, self.spec.latency_ns
         assert session is not None
         self._world.checkers.transfers.upload_begins(self, action)
         began_ns, fragment, seq = clock.now_ns, action.fragment, action.seq
-        shard, key = self._world.syncer.shards[action.shard], ContributionId(session, fragment, seq)
+        shard, key = self._syncer.shards[action.shard], ContributionId(session, fragment, seq)
 
         def answer(result: str) -> None:
             if self._sending.get((action.shard, fragment, seq)) is not transfer:
@@ -393,7 +394,7 @@ class SimAgent:
         """Request a fragment from all shards, and again from those that returned an older version than others."""
         clock, latency_ns, session = self._world.clock, self.spec.latency_ns, self.session
         assert session is not None
-        fragment, staging, shards = action.fragment, action.staging, self._world.syncer.shards
+        fragment, staging, shards = action.fragment, action.staging, self._syncer.shards
         self._world.checkers.transfers.download_begins(self, fragment)
         found: dict[int, Published | None] = {}
 

@@ -8,14 +8,11 @@ learner that applies it must find what was committed. This immediately reveals w
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
+from atoll.plan.simulator.environment import Environment
 from atoll.protocol.messages import Announce, SessionId
 from atoll.syncer.machine.events import OuterRates
-
-if TYPE_CHECKING:
-    from atoll.plan.simulator.world import World
-
 
 OWN_WEIGHTS = 10**15
 
@@ -61,7 +58,7 @@ class Merger(Protocol):
 class FakeModel:
     """Represents displacements as token counts, and each anchor as the token count of its version."""
 
-    def __init__(self, world: World, session: SessionId) -> None:
+    def __init__(self, world: Environment, session: SessionId) -> None:
         fragments = world.config.fragments
         self.displacement = [OWN_WEIGHTS] * fragments
         """OWN_WEIGHTS stands for the learner's initial weights, which must never be sent."""
@@ -112,7 +109,7 @@ class FakeModel:
 class FakeMerger:
     """Represents Theta of a fragment as the number of tokens merged into it."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: Environment) -> None:
         self._theta = [0] * world.config.fragments
         self._staged = [0] * world.config.fragments
 

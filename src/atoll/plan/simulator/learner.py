@@ -1,45 +1,39 @@
-"""Drives the learner's state machine."""
+"""Runs the real `LearnerCore` in virtual time, with a simulated model, agent and training loop."""
 
 from __future__ import annotations
 
 import random
 from collections import deque
 from collections.abc import Callable, Iterable
-from dataclasses import replace
-from typing import TYPE_CHECKING, assert_never
+from typing import Any, NamedTuple, Protocol, assert_never
 
 from atoll.common.state_machine import Wake
+from atoll.learner.action_executor import DONE, ActionExecutor, PendingCopy
+from atoll.learner.core import LearnerCore, ToAgent
 from atoll.learner.machine.events import (
     AgentRestarted,
     ApplyUpdate,
     Capture,
-    Captured,
     CaptureSeed,
     End,
-    Free,
     LearnerEvent,
+    ModelAction,
     Revert,
-    SendMessage,
     ShutdownRequested,
-    Stepped,
-    UpdateApplied,
 )
 from atoll.learner.machine.learner import LearnerMachine
+from atoll.learner.step_timers import Timers
+from atoll.plan.simulator.clock import Clock
+from atoll.plan.simulator.environment import Environment
+from atoll.plan.simulator.fake_models import SimulatedModel
 from atoll.plan.simulator.reader import SimReader
-from atoll.plan.simulator.specs import MS, TAIL_FACTOR
+from atoll.plan.simulator.specs import MS, TAIL_FACTOR, LearnerSpec
 from atoll.protocol.agent_messages import (
+    AgentHistory,
     FromLearner,
-    MessageReceived,
-    SeedOffered,
-    SessionBegun,
-    StagingFreed,
     StreamLost,
 )
-from atoll.protocol.messages import Announce, Leave, Report, RowsGranted, SessionId, Timings, Welcome
-
-if TYPE_CHECKING:
-    from atoll.plan.simulator.agent import SimAgent
-    from atoll.plan.simulator.world import World
+from atoll.protocol.messages import Announce, SessionId, Timings
 
 SHUTDOWN_TIMEOUT_NS = 8_000 * MS
 """Time from SIGTERM to the kill."""
@@ -47,28 +41,56 @@ WAKE_NS = 250 * MS
 """Interval at which a waiting thread checks for events, as in the real driver."""
 
 
-class SimLearner:
-    """Driver of the learner's state machine in virtual time."""
+class Agent(Protocol):
+    """The simulated agent, as its learner uses it."""
 
-    def __init__(self, world: World, agent: SimAgent, session: SessionId, before: SimLearner | None = None) -> None:
-        """before: the previous session, which the syncer no longer accepts; this one continues it (R28)."""
+    spec: LearnerSpec
+    learner: SimLearner | None
+    uploads: dict[int, Any]
+    staging_buffers: dict[int, Any]
+
+    def feed(self, event: ToAgent, /) -> None: ...
+    def awake(self, action: Callable[[], None], /) -> None: ...
+    def heir(self, past: AgentHistory, /) -> Agent: ...
+    def die(self) -> None: ...
+
+
+class CopyEvent(NamedTuple):
+    """The end of a copy on a simulated accelerator."""
+
+    clock: Clock
+    at_ns: int
+
+    def query(self) -> bool:
+        return self.clock.now_ns >= self.at_ns
+
+    def synchronize(self) -> None:
+        """Take no time. The core waits for an unfinished copy only when its session is replaced."""
+
+
+class SimLearner:
+    """One session of a learner, and the `Host` of its core during that session."""
+
+    def __init__(self, world: Environment, agent: Agent, session: SessionId, before: SimLearner | None = None) -> None:
+        """before: the previous session, which the syncer no longer accepts; this one takes over its core (R28)."""
         self._world = world
         self.agent = agent
         self.session = session
-        self.core: LearnerMachine = LearnerMachine(
-            world.config,
-            world.layout,
-            session.name,
-            session.generation,
-            in_place=before is not None,
-            progress=0.0 if before is None else before.core.progress,
-            async_copies=agent.spec.copy_ns > 0,
+        self.body: SimulatedModel = world.make_body(world, session)
+        spec = agent.spec
+        self.reader: SimReader = (
+            before.reader if before else SimReader(world.dataset_rows, spec.rows, spec.batches_ahead)
         )
-        self._copies: deque[tuple[int, Callable[[], None]]] = deque()
-        """Copies in progress: when each ends, and what to do at the first step boundary after that."""
-        self.body = world.make_body(world, session)
-        rows = world.dataset_rows, agent.spec.rows, agent.spec.batches_ahead
-        self.reader: SimReader = before.reader if before is not None else SimReader(*rows)
+        self.reader.private, self.reader.weight = spec.private, spec.data_weight
+        executor = ActionExecutor(self._begin, Timers(), async_copies=spec.copy_ns > 0)
+        self._core: LearnerCore
+        if before is None:
+            self._core = LearnerCore(self, world.config, world.layout, session, executor, self.reader)
+        else:
+            self._core = before._core
+            self._core.host, self._core.executor = self, executor
+        self.machine = self._core.machine
+        self._heir: SimLearner | None = None
         self.held: list[tuple[int, int]] = [(-1, -1)] * len(world.fragment_bytes)
         self.blocked_ns: dict[str, int] = {}
         self.hung_until_ns = 0
@@ -102,7 +124,7 @@ class SimLearner:
     @property
     def trained(self) -> bool:
         """Whether it has ever had values of the run's model, in this session or an earlier one."""
-        return self.core.state != "joining" or self._continues
+        return self.machine.state != "joining" or self._continues
 
     @property
     def queued(self) -> Iterable[LearnerEvent]:
@@ -135,103 +157,86 @@ class SimLearner:
             self.agent.awake(self._shut_down)
 
     def _shut_down(self) -> None:
-        if self._terminated_ns is not None and self.alive and not self.core.over:
+        if self._terminated_ns is not None and self.alive and not self.machine.over:
             self._handle(ShutdownRequested(self._terminated_ns))
 
     def _handle(self, event: LearnerEvent) -> None:
-        self._world.checkers.touched(self)
         self._world.checkers.sessions.receives(self, event)
+        self._call_core(self._core.handle, event)
+
+    def _call_core(self, method: Callable[..., None], *arguments: object) -> None:
+        self._world.checkers.touched(self)
         self._busy = True
-        for action in self.core.handle(event, now_ns=self._world.clock.now_ns):
-            match action:
-                case SendMessage():
-                    self._send(action)
-                case Capture():
-                    self._capture(action)
-                case ApplyUpdate():
-                    self._apply(action)
-                case Free():
-                    self.agent.feed(StagingFreed(action.staging))
-                case Revert():
-                    self.body.revert(action.fragment)
-                case CaptureSeed():
-                    self._capture_seed(action)
-                case End():
-                    self._end(action)
-                case _:
-                    assert_never(action)
+        method(*arguments)
         self._busy = False
+        if self.machine.ended is not None and self.alive:
+            self._end(self.machine.ended)
+        if self._heir is not None:
+            heir, self._heir = self._heir, None
+            heir._busy = False
+            heir._drain()
+            heir._continue()
 
     def _drain(self) -> None:
         while self._queue and self.alive:
-            if self._is_another_session(self._queue[0]):
-                self._begin_session()
-                return
-            event = self._queue.popleft()
-            if isinstance(event, MessageReceived) and isinstance(event.message, RowsGranted):
-                self.reader.rows.granted(event.message)
-            self._handle(event)
+            self._handle(self._queue.popleft())
         if self._agent_died and self.alive:
             self._agent_died = False
-            self.agent = self.agent.heir(self.core.past())
+            self.agent = self.agent.heir(self.machine.past())
             self._handle(AgentRestarted())
-
-    # ------------------------------------------------------------ new agents and new sessions (R28)
 
     def agent_died(self) -> None:
         self._agent_died = True
         self.push(StreamLost("the agent ended"))
 
-    def _is_another_session(self, event: LearnerEvent) -> bool:
-        message = event.message if isinstance(event, MessageReceived) else None
-        return isinstance(message, Welcome) and message.generation != self.session.generation
+    # ------------------------------------------------------------ called by the core
 
-    def _begin_session(self) -> None:
-        """Continue in the new generation that the syncer granted."""
+    def now_ns(self) -> int:
+        return self._world.clock.now_ns
+
+    def send(self, item: ToAgent) -> None:
+        self.agent.feed(item)
+
+    def timings(self) -> Timings:
+        return Timings(tuple(sorted(self.blocked_ns.items())))
+
+    def session_replaced(self, old: LearnerMachine) -> None:
         self.alive = False
         self._world.checkers.sessions.succeeded(self.session)
-        welcome = self._queue[0]
-        assert isinstance(welcome, MessageReceived)
-        assert isinstance(welcome.message, Welcome)
-        session = SessionId(self.session.name, welcome.message.generation)
-        heir = SimLearner(self._world, self.agent, session, self)
-        self.agent.learner = heir
+        heir = self._heir = self.agent.learner = SimLearner(self._world, self.agent, self._core.session, self)
         self._world.sessions.append(heir)
-        heir.reader.rows.begin_session()
         heir.hung_until_ns, heir.slow, heir._terminated_ns = self.hung_until_ns, self.slow, self._terminated_ns
-        self.agent.feed(SessionBegun(session.generation))
-        for staging in self.core.staged():
-            self.agent.feed(StagingFreed(staging))
-        heir._queue = self._queue
-        heir._drain()
-        heir._continue()
+        heir._queue, heir._busy = self._queue, True
 
-    # ------------------------------------------------------------ actions
+    def _begin(self, action: ModelAction) -> PendingCopy:
+        match action:
+            case Capture():
+                return self._capture(action.announce)
+            case ApplyUpdate():
+                return self._apply(action)
+            case Revert():
+                self.body.revert(action.fragment)
+            case CaptureSeed():
+                self._capture_seed(action)
+            case _:
+                assert_never(action)
+        return DONE
 
-    def _capture(self, action: Capture) -> None:
-        announce = action.announce
+    # ------------------------------------------------------------ the model
+
+    def _capture(self, announce: Announce) -> PendingCopy:
         self._world.checkers.captured(self, announce)
         payload = self.body.capture(announce)
+        return self._copy(lambda: self.agent.uploads.update({announce.fragment: payload}))
 
-        def captured() -> None:
-            self.agent.uploads[announce.fragment] = payload
-
-        self._copy(captured, Captured(announce.fragment))
-
-    def _copy(self, end: Callable[[], None], event: LearnerEvent) -> None:
-        """Simulate a copy. It takes time with an accelerator; in main memory it completes at once, without an event."""
-        copy_ns = self.agent.spec.copy_ns
+    def _copy(self, end: Callable[[], None]) -> PendingCopy:
+        """Simulate a copy, which takes time only with an accelerator."""
+        clock, copy_ns = self._world.clock, self.agent.spec.copy_ns
         if not copy_ns:
-            end()
-            return
-
-        def ended() -> None:
-            end()
-            self._handle(event)
-
-        until_ns = self._world.clock.now_ns + int(self._chance.uniform(0.5, 1.5) * copy_ns)
-        self._copies.append((until_ns, ended))
-        self._world.clock.call_at(until_ns, lambda: self.agent.awake(self._check_copies))
+            return PendingCopy(None, end)
+        until_ns = clock.now_ns + int(self._chance.uniform(0.5, 1.5) * copy_ns)
+        clock.call_at(until_ns, lambda: self.agent.awake(self._check_copies))
+        return PendingCopy(CopyEvent(clock, until_ns), end)
 
     def _check_copies(self) -> None:
         """Finish copies if the thread is waiting, without delaying them to the next step."""
@@ -240,17 +245,16 @@ class SimLearner:
             self._continue()
 
     def _end_copies(self) -> None:
-        while self._copies and self._copies[0][0] <= self._world.clock.now_ns and self.alive:
-            self._copies.popleft()[1]()
+        if ready := self._core.executor.ready:
+            self._call_core(self._core.end_copies, ready)
 
     def _capture_seed(self, action: CaptureSeed) -> None:
         payloads = self.body.capture_seed(anchors=action.anchors)
         if action.anchors:
             self._world.checkers.waits.uploaded(self, payloads)
         self.agent.uploads.update(enumerate(payloads))
-        self.agent.feed(SeedOffered(tuple(self._world.fragment_bytes)))
 
-    def _apply(self, action: ApplyUpdate) -> None:
+    def _apply(self, action: ApplyUpdate) -> PendingCopy:
         assert tuple(action.version) > self.held[action.fragment], "updates are applied once, and versions only grow"
         payload = self.agent.staging_buffers[action.staging]
 
@@ -258,17 +262,7 @@ class SimLearner:
             self.held[action.fragment] = (action.version.epoch, action.version.n)
             self.body.apply(action.fragment, payload, action.how, subtract_sent=action.subtract_sent)
 
-        self._copy(applied, UpdateApplied(action.fragment))
-
-    def _send(self, action: SendMessage) -> None:
-        message = action.message
-        if isinstance(message, Report | Announce | Leave):
-            spec, rows = self.agent.spec, self.reader.rows.read
-            counters = replace(message.counters, rows=rows, private=spec.private, data_weight=spec.data_weight)
-            message = replace(message, counters=counters)
-        if isinstance(message, Report):
-            message = replace(message, timings=Timings(tuple(sorted(self.blocked_ns.items()))))
-        self.agent.feed(FromLearner(message))
+        return self._copy(applied)
 
     def _end(self, action: End) -> None:
         self._world.checkers.sessions.ends(self, action)
@@ -280,10 +274,10 @@ class SimLearner:
 
     def _continue(self) -> None:
         """Train the next step, or keep waiting."""
-        if not self.alive or self.core.over:
+        if not self.alive or self.machine.over:
             return
         now_ns = self._world.clock.now_ns
-        cause = self.core.waiting
+        cause = self.machine.waiting
         if cause is not None:
             self._world.checkers.waits_for(self, cause)
             if self._blocked_since_ns is None:
@@ -342,13 +336,12 @@ class SimLearner:
         if not self.alive:
             return
         tokens = self.agent.spec.tokens
-        if self.core.counts:
+        if self.machine.counts:
             self._world.checkers.steps(self)
             self.body.step(tokens)
             self._read_batch()
-        self._handle(Stepped(tokens, 1.0))
-        self._end_copies()
+        self._call_core(self._core.step, tokens, 1.0)
         self._world.after_learner(self)
-        if self.core.waiting is not None:
+        if self.machine.waiting is not None:
             self._drain()
         self._continue()

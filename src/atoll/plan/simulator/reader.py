@@ -5,18 +5,17 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Sequence
 
-from atoll.learner.machine.shared_rows import SharedRows
+from atoll.learner.data.leases import Leases
 from atoll.protocol.messages import RowsRequest
 
 
-class SimReader:
+class SimReader(Leases):
     """Reads batches of `batch_rows`, and holds `ahead` batches ready."""
 
     def __init__(self, dataset_rows: int, batch_rows: int, ahead: int) -> None:
-        self.rows = SharedRows()
+        super().__init__()
         self.rows.dataset_rows, self.rows.first_rows = dataset_rows, 16 * batch_rows
         self._batch_rows, self._ahead = batch_rows, ahead
-        self._drawn = 0
         self._held: deque[int] = deque()
 
     def next_batch(self) -> Sequence[int]:
@@ -24,13 +23,13 @@ class SimReader:
         if not self.rows.dataset_rows or self.rows.waiting:
             return ()
         while len(self._held) < (1 + self._ahead) * self._batch_rows:
-            self._held.append(self.rows.at(self._drawn).start)
-            self._drawn += 1
+            self._held.append(self.rows.at(self.drawn).start)
+            self.drawn += 1
         return [self._held.popleft() for _ in range(self._batch_rows)]
 
     def stepped(self, now_ns: int) -> RowsRequest | None:
         """Count what the loop has received. Returns a request if it is time for one."""
         if not self.rows.dataset_rows:
             return None
-        self.rows.stepped(self._drawn, now_ns)
+        self.rows.stepped(self.drawn, now_ns)
         return self.rows.request(now_ns)

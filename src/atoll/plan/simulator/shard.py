@@ -11,8 +11,10 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from math import hypot, sqrt
-from typing import TYPE_CHECKING, Any, assert_never
+from typing import Any, Protocol, assert_never
 
+from atoll.plan.simulator.disk import Disk
+from atoll.plan.simulator.environment import Environment
 from atoll.plan.simulator.links import Line
 from atoll.protocol.messages import Announce, ContributionId, Merged, SessionId, Version
 from atoll.storage.records import StagedFile
@@ -37,11 +39,9 @@ from atoll.syncer.machine.events import (
     Stage,
     StageDone,
     StageSeed,
+    SyncerEvent,
 )
 from atoll.tensors.bits import CHAIN_MAX, PLAIN
-
-if TYPE_CHECKING:
-    from atoll.plan.simulator.world import World
 
 SEED_RETRY_NS = 2_000_000_000
 WAIT_NS = 5_000_000_000
@@ -75,12 +75,26 @@ class Published:
         return Merged() if seq is None else Merged(session.generation, seq)
 
 
+class Coordinator(Protocol):
+    """The syncer, as its shards use it."""
+
+    disk: Disk
+    shards: list[SimShard]
+
+    def feed(self, event: SyncerEvent, /) -> None: ...
+    def awake(self, action: Callable[[], None], /) -> None: ...
+    def living(self, action: Callable[[], None], /) -> Callable[[], None]: ...
+    def truth(self, key: Any, announce: Any, /) -> tuple[bool, bool, float]: ...
+
+
 class SimShard:
     """One shard of a world."""
 
-    def __init__(self, world: World, number: int, *, merge_ns: int, link_ns: int | None) -> None:
+    def __init__(
+        self, world: Environment, syncer: Coordinator, number: int, *, merge_ns: int, link_ns: int | None
+    ) -> None:
         """link_ns: latency to the syncer; None: same process."""
-        self._world = world
+        self._world, self._syncer = world, syncer
         self.number = number
         self.alive = True
         self._merge_ns = merge_ns
@@ -154,7 +168,7 @@ class SimShard:
         self._early = {check: broken for check, broken in self._early.items() if not check()}
 
     def _answer(self, event: ShardAnswer) -> None:
-        syncer = self._world.syncer
+        syncer = self._syncer
         if self._apart:
             self._send_syncer(lambda: syncer.feed(FromShard(self.number, event)))
         else:
@@ -172,20 +186,20 @@ class SimShard:
         if self._apart or not self.alive:
             act()
         else:
-            self._world.syncer.awake(act)
+            self._syncer.awake(act)
 
     def die(self, for_ns: int) -> bool:
         """Simulate kill -9, followed by a restart after a time. Returns False if it cannot die separately."""
         if not self._apart or not self.alive:
             return False
         self.halt()
-        self._send_syncer(lambda: self._world.syncer.feed(ShardLost(self.number)))
+        self._send_syncer(lambda: self._syncer.feed(ShardLost(self.number)))
         self._later(for_ns, self._return)
         return True
 
     def _send_syncer(self, send: Callable[[], None]) -> None:
         """Send something to the syncer; it is lost if the syncer dies in the meantime."""
-        self._up.send(self._world.syncer.living(send))
+        self._up.send(self._syncer.living(send))
 
     def halt(self) -> None:
         """Die together with the syncer."""
@@ -208,7 +222,7 @@ class SimShard:
 
     def _return(self) -> None:
         self.alive = True
-        session, syncer = self._session, self._world.syncer
+        session, syncer = self._session, self._syncer
 
         def back() -> None:
             self._session_at_syncer = session
@@ -220,7 +234,7 @@ class SimShard:
 
     def _merge(self, action: Merge) -> None:
         world = self._world
-        if world.syncer.disk.full:
+        if self._syncer.disk.full:
             self._later(self._merge_ns, lambda: self._answer(DiskFailed(action.slot, NO_SPACE)))
             return
         payloads = [self._arrived[each.id] for each in action.inputs]
@@ -243,7 +257,7 @@ class SimShard:
 
     def part_bytes(self, size_bytes: int) -> int:
         """Return the size of one shard's part, rounded up."""
-        return -(-size_bytes // len(self._world.syncer.shards))
+        return -(-size_bytes // len(self._syncer.shards))
 
     def _name(self, file: str) -> str:
         """Return the shard's own name for a file."""
@@ -261,13 +275,13 @@ class SimShard:
 
     def _write(self, file: str, version: Version, then: Callable[[bool], None]) -> None:
         session = self._session
-        self._world.syncer.disk.replace(file, version, lambda ok: then(ok) if session == self._session else None)
+        self._syncer.disk.replace(file, version, lambda ok: then(ok) if session == self._session else None)
 
     def _publish(self, action: Publish) -> None:
         """Adopt a version and serve it; after a crash it is read from disk."""
         fragment, version = action.fragment, action.version
         [file] = [each.name for each in action.staged if each.name.startswith(self._name(""))]
-        assert self._world.syncer.disk.safe(file) == [version], f"shard {self.number} has no {version} of {fragment}"
+        assert self._syncer.disk.safe(file) == [version], f"shard {self.number} has no {version} of {fragment}"
         if self._committed.get(fragment, (None, None))[0] != version:
             assert self._files[fragment] == (file, version)
             self._committed[fragment] = version, self._merger.published(fragment)
@@ -421,8 +435,8 @@ class SimShard:
 
     def _part_of(self, key: ContributionId, announce: Announce) -> tuple[bool, bool, float]:
         """Return (hash ok, finite, norm) of its part. Faults affect only one part."""
-        hash_ok, finite, norm = self._world.syncer.truth(key, announce)
-        count = len(self._world.syncer.shards)
+        hash_ok, finite, norm = self._syncer.truth(key, announce)
+        count = len(self._syncer.shards)
         here = announce.seq % count == self.number
         return hash_ok or not here, finite or not here, norm if count == 1 else norm / sqrt(count)
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from atoll.common.state_machine import SetTimer, Wake
 from atoll.plan.simulator.clock import Timer
 from atoll.plan.simulator.disk import Disk
+from atoll.plan.simulator.environment import Environment
 from atoll.plan.simulator.shard import NO_SPACE, Published, SimShard, whole_norm
 from atoll.protocol.messages import Announce, ContributionId, Hello, SyncerMessage
 from atoll.storage.committed import Committed
@@ -37,10 +38,6 @@ from atoll.syncer.machine.events import (
 )
 from atoll.syncer.machine.syncer import Syncer
 
-if TYPE_CHECKING:
-    from atoll.plan.simulator.world import World
-
-
 PAUSED_NS = 1_000_000_000
 """Time until a paused run is resumed."""
 
@@ -67,7 +64,7 @@ class SimSyncer:
 
     def __init__(
         self,
-        world: World,
+        world: Environment,
         *,
         merge_ns: int,
         commit_ns: int,
@@ -90,7 +87,7 @@ class SimSyncer:
         self.models_written = 0
         """Number of models written before the end of the run."""
         link_ns = shard_link_ns if shards > 1 else None
-        self.shards = [SimShard(world, number, merge_ns=merge_ns, link_ns=link_ns) for number in range(shards)]
+        self.shards = [SimShard(world, self, number, merge_ns=merge_ns, link_ns=link_ns) for number in range(shards)]
         self.published: dict[int, Published] = {}
         """Newest published version of each fragment."""
         self._truths: dict[ContributionId, tuple[bool, bool, float]] = {}

@@ -13,20 +13,16 @@ from functools import partial
 from typing import Any, TypeVar
 
 from atoll.plan.simulator.agent import SimAgent
-from atoll.plan.simulator.clock import Clock
+from atoll.plan.simulator.environment import Environment, Unchecked
 from atoll.plan.simulator.fake_models import FakeMerger, FakeModel, Merger, SimulatedModel
 from atoll.plan.simulator.learner import SimLearner
-from atoll.plan.simulator.links import Rate
 from atoll.plan.simulator.specs import MS, LearnerSpec, S, Site
 from atoll.plan.simulator.syncer import SimSyncer
-from atoll.protocol.agent_messages import AgentHistory
 from atoll.protocol.config import RunConfig
-from atoll.protocol.messages import Announce, SessionId
-from atoll.syncer.machine.events import SyncerEvent
-from atoll.tensors.bits import wire_bytes
+from atoll.protocol.messages import SessionId
 from atoll.tensors.layout import Layout, TensorSpec, make_layout
 
-__all__ = ["MS", "LearnerSpec", "S", "World"]
+__all__ = ["MS", "LearnerSpec", "S", "Unchecked", "World"]
 EVENTS_MAX = 20_000_000
 
 
@@ -38,22 +34,12 @@ def even_layout(fragments: int, values: int) -> Layout:
 Line = TypeVar("Line")
 
 
-class Unchecked:
-    """Null object in place of checkers: ignores every call."""
-
-    def __init__(self, world: object = None) -> None:
-        pass
-
-    def __getattr__(self, name: str) -> Unchecked:
-        return self
-
-    def __call__(self, *args: object, **kwargs: object) -> None:
-        return None
-
-
-class World:
+class World(Environment):
     """Build it, schedule faults with `at`, then `run`."""
 
+    sessions: list[SimLearner]
+    agents: dict[str, SimAgent]
+    processes: list[SimAgent]
     checkers_type: type[Any] = Unchecked
     """Receives every event. tests/simulation/world.py has an implementation that checks the rules of the protocol."""
 
@@ -82,7 +68,6 @@ class World:
         make_merger: Callable[[World], Merger] = FakeMerger,
         **settings: Any,
     ) -> None:
-        self.seed = seed
         self.learners = learners
         self.make_body = make_body
         self.make_merger = make_merger
@@ -93,9 +78,8 @@ class World:
             self.merge_path_ns += 2 * merge_ns + 8 * shard_link_ns
         self.lossy = lossy
         self.dataset_rows = dataset_rows
-        """Length of the shared data set; 0: learners have data of their own."""
         self.asked_steps = steps
-        self.config = RunConfig(
+        config = RunConfig(
             run_id=f"sim-{seed}",
             steps=steps,
             fragments=fragments,
@@ -103,15 +87,7 @@ class World:
             learners=len(learners) if expected is None else expected,
             **settings,
         )
-        self.layout = layout if layout is not None else even_layout(fragments, fragment_values)
-        self.fragment_bytes = list(self.layout.payload_sizes(self.config.payload))
-        self.clock = Clock()
-        self.sessions: list[SimLearner] = []
-        self.agents: dict[str, SimAgent] = {}
-        """Newest process of each name."""
-        self.processes: list[SimAgent] = []
-        self._sites = {s.name: (Rate(s.up_bytes_per_s), Rate(s.down_bytes_per_s)) for s in sites}
-        self._streams = 0
+        super().__init__(seed, config, layout or even_layout(fragments, fragment_values), sites)
         self.checkers = self.checkers_type(self)
         self.syncer = SimSyncer(
             self,
@@ -130,18 +106,6 @@ class World:
 
     # ------------------------------------------------------------ causing events
 
-    def new_stream(self) -> int:
-        self._streams += 1
-        return self._streams
-
-    def wire_bytes(self, fragment: int, bits: int) -> int:
-        """Return the size of a contribution or a difference."""
-        return wire_bytes(self.layout.fragments[fragment], self.config.payload, bits)
-
-    def site_rates(self, spec: LearnerSpec, *, up: bool) -> list[Rate]:
-        """Return the shared link of a learner's site, if it has one."""
-        return [self._sites[spec.site][0 if up else 1]] if spec.site else []
-
     def join(self, spec: LearnerSpec) -> SimAgent:
         """Start a learner process now."""
         agent = self.start_process(spec)
@@ -150,17 +114,10 @@ class World:
 
     def start_process(self, spec: LearnerSpec) -> SimAgent:
         """Start another process under a name that may be in use; it takes over only if the first one is gone."""
-        agent = SimAgent(self, spec)
+        agent = SimAgent(self, self.syncer, spec)
         self.processes.append(agent)
         agent.start()
         return agent
-
-    def replace_agent(self, old: SimAgent, new: SimAgent, past: AgentHistory) -> None:
-        """Register the new agent of an existing session."""
-        if self.agents.get(old.name) is old:
-            self.agents[old.name] = new
-        self.processes.append(new)
-        self.checkers.transfers.replace_agent(new, past)
 
     def at(self, at_ns: int, action: Callable[[], None]) -> None:
         """Schedule an action at a virtual time."""
@@ -180,38 +137,6 @@ class World:
         learner = self.agents[name].learner
         if learner is not None:
             learner.hung_until_ns = self.clock.now_ns + for_ns
-
-    # ------------------------------------------------------------ faults, overridden by tests
-
-    def fault_of(self, announce: Announce) -> tuple[bool, bool, float]:
-        """Return (hash ok, finite, norm) of an arriving contribution."""
-        return True, True, 1.0
-
-    def merge_is_finite(self) -> bool:
-        """Whether a merge of finite inputs is finite."""
-        return True
-
-    def download_is_whole(self) -> bool:
-        """Whether a download's bytes match their hash."""
-        return True
-
-    def calm_from(self, name: str) -> int | None:
-        """Return the time from which on nothing disturbs this learner (empty: the syncer), or None if unknown."""
-        return None
-
-    def was_disturbed(self, name: str) -> bool:
-        """Whether anything has disturbed this learner or the syncer."""
-        return True
-
-    # ------------------------------------------------------------ called by the drivers
-
-    def after_syncer(self, event: SyncerEvent) -> None:
-        """Called after the syncer has handled an event and executed its actions."""
-        self.checkers.after_syncer(event)
-
-    def after_learner(self, learner: SimLearner) -> None:
-        """Called after a learner has passed a step boundary."""
-        self.checkers.after_learner(learner)
 
     # ------------------------------------------------------------ running
 

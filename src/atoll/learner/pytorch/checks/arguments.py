@@ -1,12 +1,9 @@
-"""Validates what a script passes to `atoll.join` and `step`."""
+"""Validates what a script passes to `atoll.join`."""
 
 from __future__ import annotations
 
 import logging
-import multiprocessing
-import operator
 import os
-import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
@@ -15,33 +12,11 @@ import torch
 from torch import Tensor, nn
 
 from atoll.common.cores import usable_cores
-from atoll.common.limits import METRIC_PATTERN, METRIC_RULE
-from atoll.errors import ConfigError, JoinError
+from atoll.errors import ConfigError
 from atoll.learner.pytorch.names import has_address, identity_of, local_names
-from atoll.protocol.messages import METRICS_MAX
-from atoll.protocol.validation import NAME_PATTERN
-from atoll.tensors import kernels
-from atoll.tensors.layout import DTYPES, PARAMETER, TensorSpec
+from atoll.tensors.layout import DTYPES, TensorSpec
 
 _log = logging.getLogger("atoll")
-NAME_LENGTH_MAX = 64
-TOKENS_MAX = 2**48
-"""Per step. Sums over a session stay far below 2**63."""
-METRIC_NAME = re.compile(METRIC_PATTERN)
-STEPS_OF_ONE = {"bfloat16": 256, "float16": 2048}
-"""Inverse of the smallest relative change of a value in this format."""
-
-
-# ---------------------------------------------------------------- who may join at all
-
-
-def check_process() -> None:
-    """Raise JoinError in a multiprocessing worker that runs the user's script again."""
-    if getattr(multiprocessing.current_process(), "_inheriting", False):  # a spawned one that still imports the script
-        raise JoinError(
-            "atoll.join was called in a worker that multiprocessing started, which runs the script again; put the "
-            'script below `if __name__ == "__main__":`'
-        )
 
 
 def _ranks() -> int:
@@ -49,12 +24,6 @@ def _ranks() -> int:
     if not distributed.is_available() or not distributed.is_initialized():
         return 1
     return int(distributed.get_world_size())
-
-
-def check_name(name: str) -> None:
-    """Raise ConfigError if no learner can have this name."""
-    if not isinstance(name, str) or not NAME_PATTERN.fullmatch(name):
-        raise ConfigError(f"name={str(name)[:80]!r} must be 1 to {NAME_LENGTH_MAX} letters, digits, '.', '_' or '-'")
 
 
 # ---------------------------------------------------------------- model and optimizers
@@ -204,28 +173,15 @@ def warn_of_local_state(model: nn.Module, tensors: tuple[TensorSpec, ...]) -> No
     local = local_names(model, tensors)
     if local:
         names = ", ".join(local[:3]) + (", ..." if len(local) > 3 else "")
-        told = "%d tensors stay with this learner and are not in the merged model (frozen, or local buffers): %s"
-        _log.warning(told, len(local), names)
+        message = "%d tensors stay with this learner and are not in the merged model (frozen, or local buffers): %s"
+        _log.warning(message, len(local), names)
 
 
-def warn_of_precision(tensors: tuple[TensorSpec, ...]) -> None:
-    """Warn about parameters in a format so coarse that small changes vanish."""
-    coarse = sorted({spec.dtype for spec in tensors if spec.kind == PARAMETER and spec.dtype in STEPS_OF_ONE})
-    if coarse:
-        _log.warning(
-            "parameters are in %s, where a value changes by at least 1/%d of itself or not at all: small steps, and "
-            "small changes that come from other learners, are lost; keep parameters in float32 and compute in bfloat16 "
-            "(torch.autocast, or MixedPrecisionPolicy of fully_shard)",
-            coarse[0],
-            STEPS_OF_ONE[coarse[0]],
-        )
-
-
-def name_from_environment(*, one_learner_per_rank: bool) -> str | None:
-    """Return ATOLL_NAME, with the rank if each is a learner. Raises ConfigError if ranks would join under one name."""
+def name_of_rank(*, one_learner_per_rank: bool) -> str | None:
+    """Return ATOLL_NAME with the rank if each rank is a learner. Raises ConfigError if ranks would share a name."""
     name = os.environ.get("ATOLL_NAME")
     if not name or _started_ranks() == 1:
-        return name
+        return None
     if one_learner_per_rank:
         return f"{name}.{os.environ.get('RANK', '0')}"
     if _ranks() == 1:
@@ -233,7 +189,7 @@ def name_from_environment(*, one_learner_per_rank: bool) -> str | None:
             f"torchrun started {_started_ranks()} processes of this script, but torch.distributed is not initialized; "
             "call torch.distributed.init_process_group() before atoll.join, and they are one learner"
         )
-    return name
+    return None
 
 
 def _started_ranks() -> int:
@@ -250,99 +206,10 @@ def limit_threads() -> None:
 
 
 def warn_of_environment() -> None:
-    """Warn about slow kernels, and about ranks without a process group, which may be meant as one learner."""
-    if kernels.missing():
-        _log.warning("exchanging fragments is many times slower than necessary: %s", kernels.missing())
+    """Warn about ranks without a process group, which may be meant as one learner."""
     if _started_ranks() > 1 == _ranks():
-        told = (
+        message = (
             "WORLD_SIZE=%d is set, but torch.distributed is not initialized: each process becomes a learner of its "
             "own. To make them one learner, call torch.distributed.init_process_group() before atoll.join"
         )
-        _log.warning(told, _started_ranks())
-
-
-# ---------------------------------------------------------------- a step
-
-
-def tokens_of(tokens: Any) -> int:
-    """Return the tokens of a step as an int. Accepts any whole number: int, numpy, a tensor with one value."""
-    found: int | None = None
-    if isinstance(tokens, Tensor) and tokens.numel() == 1 and not (tokens.is_floating_point() or tokens.is_meta):
-        tokens = tokens.item()
-    if not isinstance(tokens, bool) and not (isinstance(tokens, Tensor) and tokens.is_meta):
-        try:
-            found = operator.index(tokens)
-        except TypeError:
-            found = None
-    if found is None or not 0 <= found <= TOKENS_MAX:
-        raise ConfigError(
-            f"tokens={_shown(tokens)} must be a whole number from 0 to 2**48: the tokens of this step (0: an empty "
-            "batch)"
-        )
-    return found
-
-
-def loss_of(loss: Any) -> float | Tensor | None:
-    """Return the loss of a step: a float, or the tensor with one value as it is. Raises ConfigError for anything
-    else."""
-    if loss is None:
-        return None
-    number = _number(loss)
-    if number is None and isinstance(loss, Tensor):
-        what = f"{list(loss.shape)}{' on the meta device' if loss.is_meta else ''}"
-        raise ConfigError(f"loss is a tensor {what}; give its mean over the batch, one real value")
-    if number is None:
-        raise ConfigError(f"loss={_shown(loss)} must be a number, a tensor of one value, or None")
-    return number
-
-
-def checked_metrics(metrics: Any, names: set[str]) -> dict[str, float | Tensor]:
-    """Return the metrics of a step: floats, and tensors with one value as they are. Raises ConfigError for anything
-    else.
-
-    names: those of earlier steps; new ones are added.
-    """
-    if metrics is None:
-        return {}
-    if not isinstance(metrics, dict):
-        raise ConfigError(f"metrics={_shown(metrics)} must be a dict, such as {{'grad_norm': 1.2}}")
-    for name in metrics.keys() - names:
-        if not isinstance(name, str) or not METRIC_NAME.fullmatch(name):
-            raise ConfigError(f"the name {_shown(name)} in metrics must be {METRIC_RULE}")
-    if len(names | metrics.keys()) > METRICS_MAX:
-        raise ConfigError(
-            f"metrics has {len(names | metrics.keys())} different names so far, and {METRICS_MAX} are allowed; pass "
-            "fewer, with the same names in each step"
-        )
-    found = {name: _metric(name, value) for name, value in metrics.items()}
-    names.update(found)
-    return found
-
-
-def _metric(name: str, value: Any) -> float | Tensor:
-    if hasattr(value, "full_tensor"):  # reading it needs all ranks, and they may not all pass it
-        raise ConfigError(f"metrics[{name!r}] is a DTensor; pass its full_tensor() instead")
-    number = _number(value)
-    if number is None:
-        raise ConfigError(f"metrics[{name!r}]={_shown(value)} must be a number or a tensor of one value")
-    return number
-
-
-def _number(value: Any) -> float | Tensor | None:
-    """Return a number as a float, a tensor with one real value as it is, and None for anything else."""
-    if isinstance(value, Tensor):
-        return None if value.numel() != 1 or value.is_complex() or value.is_meta else value
-    try:
-        return None if isinstance(value, str | bytes | bytearray) else float(value)
-    except (TypeError, ValueError, OverflowError):
-        return None
-
-
-def _shown(value: Any) -> str:
-    """Format a value for a message, including numbers with too many digits for `repr`."""
-    if isinstance(value, Tensor):
-        return f"a tensor {list(value.shape)}"
-    try:
-        return " ".join(repr(value).split())[:60]
-    except ValueError:
-        return f"a {type(value).__name__}"
+        _log.warning(message, _started_ranks())

@@ -1,4 +1,4 @@
-"""Marks by which the syncer recognizes learners that read the same data, or that started from other weights."""
+"""Checksums by which the syncer recognizes learners that read the same data, or that started from other weights."""
 
 from __future__ import annotations
 
@@ -11,31 +11,26 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from atoll.learner.pytorch.flat import sample
 from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
 
 BATCHES = 8
-"""Batches of a session that are marked: enough to tell an order, and only a moment of training."""
+"""Batches of a session that get a checksum: enough to tell an order, and only a moment of training."""
 TENSORS, VALUES, SUMMED = 1024, 64, 2**20
 """At most so many tensors, and values of each, are sampled; a batch's sum has more values."""
-FROZEN_MARKS = 16
+FROZEN_SUMS = 16
 PARTS = 64
 """At most so many parts of a model are watched if it is not called as a whole."""
 
 
-def _spread(tensor: Tensor, count: int) -> Tensor:
-    """Return at most `count` values. The odd stride meets other pixels in each image."""
-    flat = tensor.detach().reshape(-1)
-    return flat[:: len(flat) // count | 1][:count].to(torch.float32)
-
-
 def _checksum(tensor: Tensor) -> Tensor:
     """Return some values and the sum of many, as integers: their sum is exact on any device."""
-    bits = _spread(tensor.abs() if tensor.is_complex() else tensor, SUMMED).view(torch.int32)
+    bits = sample(tensor.abs() if tensor.is_complex() else tensor, SUMMED).view(torch.int32)
     return torch.cat([bits[:: len(bits) // VALUES | 1], bits.sum().reshape(1)])
 
 
 class _Inputs:
-    """What a module has received last. Its hook only assigns, so a compiled model stays one graph."""
+    """The newest inputs of a module. Its hook only assigns, so a compiled model stays one graph."""
 
     def __init__(self, module: nn.Module) -> None:
         self.module = module
@@ -44,7 +39,7 @@ class _Inputs:
         self.hook = module.register_forward_pre_hook(self._see, with_kwargs=True)
 
     def __getstate__(self) -> dict[str, Any]:
-        """Make copies of the model, such as a moving average, or a saved one, mark nothing."""
+        """Make copies of the model, such as a moving average, or a saved one, record nothing."""
         return {"is_copy": True}
 
     def _see(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
@@ -52,8 +47,8 @@ class _Inputs:
             self.latest = args, kwargs
             self.compiled = torch.compiler.is_compiling()
 
-    def take(self) -> tuple[Any, ...]:
-        """Return them, and forget them."""
+    def pop(self) -> tuple[Any, ...]:
+        """Pop the recorded inputs."""
         latest, self.latest = self.latest, ()
         return latest
 
@@ -66,19 +61,19 @@ class BatchChecksums:
         self._inputs = [_Inputs(model)]
 
     def stepped(self) -> None:
-        """Mark what the model has received since the last step."""
-        latest = [inputs.take() for inputs in self._inputs]
+        """Checksum the model's inputs since the last step."""
+        latest = [inputs.pop() for inputs in self._inputs]
         if not latest or len(self._samples) == BATCHES:
             return
         tensors = [tensor for tensor in _tensors(latest) if _is_data(tensor)]
         if tensors:
             self._samples.append([AsyncHostCopy(_checksum(tensor)) for tensor in tensors[:TENSORS]])
         elif not self._samples:
-            self._look_deeper()
+            self._watch_children()
         if len(self._samples) == BATCHES and not self.compiled:  # without its hook, a model would be compiled again
             self.close()
 
-    def _look_deeper(self) -> None:
+    def _watch_children(self) -> None:
         """Watch the parts of a model that is not called itself, as in Lightning."""
         modules = [inputs.module for inputs in self._inputs]
         if all(module.training for module in modules):
@@ -94,15 +89,15 @@ class BatchChecksums:
         return any(inputs.compiled for inputs in self._inputs)
 
     def close(self) -> None:
-        """Leave the model alone from now on."""
+        """Remove the hooks."""
         for inputs in self._inputs:
             inputs.hook.remove()
         self._inputs = []
 
     @property
-    def marks(self) -> tuple[int, ...]:
+    def checksums(self) -> tuple[int, ...]:
         """One checksum per batch once all are known, else nothing."""
-        if len(self._samples) < BATCHES or not all(copy.known for batch in self._samples for copy in batch):
+        if len(self._samples) < BATCHES or not all(copy.ready for batch in self._samples for copy in batch):
             return ()
         return tuple(zlib.crc32(b"".join(copy.get().numpy().tobytes() for copy in batch)) for batch in self._samples)
 
@@ -137,44 +132,44 @@ class _Use:
 
 
 class FrozenChecksums:
-    """Figures of the frozen parameters that a model uses, nearly equal for equal weights, in any precision.
+    """Signatures of the frozen parameters that a model uses, nearly equal for equal weights, in any precision.
 
     Unused are adapters that are switched off, and a head that PEFT has replaced: they may differ.
     """
 
     def __init__(self, model: nn.Module) -> None:
-        self._figures = _frozen_figures(model)
+        self._signatures = _frozen_signatures(model)
         self._uses: dict[nn.Module, _Use] = {}
         self._steps = 0
-        self.marks: tuple[float, ...] = ()
-        """A checksum that says which parameters are used, then the figures. Empty while unknown, if nothing is frozen,
-        if the model is compiled, or if this process does not have the values: they are sharded or quantized."""
+        self.checksums: tuple[float, ...] = ()
+        """A checksum that says which parameters are used, then the signatures. Empty while unknown, or if the model
+        is compiled or has no plain frozen tensors."""
 
     def stepped(self, *, compiled: bool) -> None:
         """Watch which modules are called, from the second step on: then it is known whether the model is compiled."""
-        if not self._figures:
+        if not self._signatures:
             return
         self._steps += 1
-        if compiled or any(_is_compiled(module) for module, _ in self._figures):
+        if compiled or any(_is_compiled(module) for module, _ in self._signatures):
             self.close()
         elif self._steps == 1:
-            self._uses = {module: _Use(module) for module in dict.fromkeys(module for module, _ in self._figures)}
+            self._uses = {module: _Use(module) for module in dict.fromkeys(module for module, _ in self._signatures)}
         elif self._steps > BATCHES:
-            self.marks = self._sum_up()
+            self.checksums = self._sum_up()
             self.close()
 
     def _sum_up(self) -> tuple[float, ...]:
-        used = [index for index, (module, _) in enumerate(self._figures) if self._uses[module].seen]
-        marks = [0.0] * FROZEN_MARKS
+        used = [index for index, (module, _) in enumerate(self._signatures) if self._uses[module].seen]
+        sums = [0.0] * FROZEN_SUMS
         for index in used:
-            marks[index % FROZEN_MARKS] += self._figures[index][1]
-        return (float(zlib.crc32(repr(used).encode())), *marks) if used else ()
+            sums[index % FROZEN_SUMS] += self._signatures[index][1]
+        return (float(zlib.crc32(repr(used).encode())), *sums) if used else ()
 
     def close(self) -> None:
-        """Leave the model alone from now on."""
+        """Remove the hooks."""
         for use in self._uses.values():
             use.hook.remove()
-        self._figures, self._uses = [], {}
+        self._signatures, self._uses = [], {}
 
 
 def _is_compiled(module: nn.Module) -> bool:
@@ -182,17 +177,17 @@ def _is_compiled(module: nn.Module) -> bool:
     return is_script or getattr(module, "_compiled_call_impl", None) is not None
 
 
-def _frozen_figures(model: nn.Module) -> list[tuple[nn.Module, float]]:
-    """Return a figure for each of up to TENSORS frozen parameters, and the module that has it."""
+def _frozen_signatures(model: nn.Module) -> list[tuple[nn.Module, float]]:
+    """Return a signature for each of up to TENSORS frozen parameters, and the module that has it."""
     named = [(name, p) for name, p in model.named_parameters() if not p.requires_grad]
     frozen = [p for _, p in sorted(named, key=lambda one: one[0])]
-    if not frozen or any(hasattr(p, "placements") or p.is_meta or not p.is_floating_point() for p in frozen):
+    if not frozen or any(type(p.data) is not Tensor or p.is_meta or not p.is_floating_point() for p in frozen):
         return []
     owners = {id(p): module for module in model.modules() for p in module.parameters(recurse=False)}
-    return [(owners[id(p)], _figure(p)) for p in frozen[:: max(1, len(frozen) // TENSORS)]]
+    return [(owners[id(p)], _signature(p)) for p in frozen[:: max(1, len(frozen) // TENSORS)]]
 
 
-def _figure(parameter: Tensor) -> float:
-    values = _spread(parameter, VALUES).cpu()
+def _signature(parameter: Tensor) -> float:
+    values = sample(parameter, VALUES).cpu()
     norm = float(values.norm())
     return float(values[::2].sum() - values[1::2].sum()) / norm if 0 < norm < math.inf else 0.0

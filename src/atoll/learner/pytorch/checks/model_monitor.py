@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import zlib
 from collections import Counter, deque
 from collections.abc import Hashable
 
@@ -11,13 +10,14 @@ import torch
 from torch import Tensor, nn
 
 from atoll.errors import ConfigError
+from atoll.learner.pytorch.flat import sample
 from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
 from atoll.learner.pytorch.local_tensors import local_of
 from atoll.learner.pytorch.names import ModelTensors, identity_of
 from atoll.tensors.layout import PARAMETER, Layout
 
 _log = logging.getLogger("atoll")
-LOOK_EVERY_STEPS = 16
+CHECK_EVERY_STEPS = 16
 TENSORS_PER_STEP = 50
 """A model with many tensors is looked at less often, so that the cost per step stays the same."""
 SAMPLE_VALUES = 64
@@ -25,8 +25,27 @@ UPDATES_WATCHED = 50
 UPDATES_UNDONE_MAX = 3
 NEAR = 0.5
 EVALS_SEEN = 2
-OF_MODES = (nn.modules.batchnorm._NormBase, nn.modules.dropout._DropoutNd)
+MODE_DEPENDENT = (nn.modules.batchnorm._NormBase, nn.modules.dropout._DropoutNd)
 """Modules that behave differently in eval mode."""
+
+
+class FragmentSamples:
+    """Samples the largest parameter of each fragment."""
+
+    def __init__(self, model: nn.Module, layout: Layout) -> None:
+        self._tensors = ModelTensors(model)
+        self._names = [max(each.parameters.tensors, key=lambda spec: spec.size).name for each in layout.fragments]
+
+    def is_sharded(self, fragment: int) -> bool:
+        return hasattr(self._tensors.get(self._names[fragment]), "placements")
+
+    def take(self, fragment: int) -> AsyncHostCopy:
+        """Start to copy some of its current values, as fp32."""
+        self._tensors.refresh()
+        tensor = self._tensors.get(self._names[fragment])
+        if tensor is None:
+            return AsyncHostCopy(torch.empty(0, device="cpu", dtype=torch.float32))
+        return AsyncHostCopy(sample(local_of(tensor), SAMPLE_VALUES))
 
 
 class ModelMonitor:
@@ -35,50 +54,47 @@ class ModelMonitor:
     def __init__(self, model: nn.Module, layout: Layout) -> None:
         self._model = model
         self._tensors = ModelTensors(model)
-        self._look_every_steps = max(LOOK_EVERY_STEPS, len(self._tensors) // TENSORS_PER_STEP)
+        self._check_every_steps = max(CHECK_EVERY_STEPS, len(self._tensors) // TENSORS_PER_STEP)
         specs = [spec for fragment in layout.fragments for spec in fragment.tensors]
         self._trained = {spec.name for spec in specs if spec.kind == PARAMETER}
         self._tied = {alias: spec.name for spec in specs for alias in spec.aliases}
-        self._largest = [
-            max(fragment.parameters.tensors, key=lambda spec: spec.size).name for fragment in layout.fragments
-        ]
+        self._samples = FragmentSamples(model, layout)
         self._whole = {name for name in self._trained if not hasattr(self._tensors.get(name), "placements")}
-        self._told: set[str] = set()
+        self._warned: set[str] = set()
         self._before: AsyncHostCopy | None = None
         self._updated: tuple[int, AsyncHostCopy, AsyncHostCopy] | None = None
         self._stepped_on: deque[tuple[AsyncHostCopy, AsyncHostCopy, AsyncHostCopy]] = deque()
-        self._marked: AsyncHostCopy | None = None
         self._updates = self._undone = self._evals = 0
 
     def stepped(self, step: int) -> None:
         """Run the checks that are due. Called at the start of `step`."""
         self._check_applied()
-        if step % self._look_every_steps == 0:
-            self._look_at_the_model()
+        if step % self._check_every_steps == 0:
+            self._check_model()
 
     # ------------------------------------------------------------ trained, frozen, tied or untied since
 
-    def _look_at_the_model(self) -> None:
+    def _check_model(self) -> None:
         self._tensors.refresh()
         now = {name: tensor for name, tensor in self._tensors.items() if tensor.requires_grad and tensor.is_leaf}
-        self._look_at_the_mode()
-        self._look_at_placements(now)
-        self._look_at_what_is_trained(set(now))
-        self._look_at_ties({name: identity_of(tensor) for name, tensor in now.items()})
+        self._check_mode()
+        self._check_placements(now)
+        self._check_trained(set(now))
+        self._check_ties({name: identity_of(tensor) for name, tensor in now.items()})
 
-    def _look_at_the_mode(self) -> None:
+    def _check_mode(self) -> None:
         """Warn about a model that was left in eval mode. Seen twice in a row, because `step` may be called in an
         evaluation."""
         self._evals = 0 if self._model.training else self._evals + 1
-        if self._evals == EVALS_SEEN and any(isinstance(module, OF_MODES) for module in self._model.modules()):
-            self._say_once(
+        if self._evals == EVALS_SEEN and any(isinstance(module, MODE_DEPENDENT) for module in self._model.modules()):
+            self._warn_once(
                 "eval",
                 "the model is in eval mode while it trains, so dropout is off and batch norms keep old statistics; "
                 "call model.train() before training and after each evaluation (from_pretrained returns a model in eval "
                 "mode)",
             )
 
-    def _look_at_placements(self, now: dict[str, Tensor]) -> None:
+    def _check_placements(self, now: dict[str, Tensor]) -> None:
         """Raise if a parameter's sharding changed: nothing can be exchanged any more."""
         sharded = sorted(name for name in self._whole & now.keys() if hasattr(now[name], "placements"))
         if sharded:
@@ -86,42 +102,42 @@ class ModelMonitor:
                 f"{_names(sharded)} was sharded after atoll.join; call fully_shard or parallelize_module before it"
             )
 
-    def _look_at_what_is_trained(self, now: set[str]) -> None:
+    def _check_trained(self, now: set[str]) -> None:
         new = sorted(now - self._trained - self._tied.keys())
         frozen = sorted(self._trained - now)
         if new:
-            self._say_once(
+            self._warn_once(
                 "new",
                 f"{_names(new)} was added or became trainable after atoll.join: this is not exchanged and not in the "
                 "merged model; join again with all trainable parameters",
             )
         if frozen:
-            self._say_once(
+            self._warn_once(
                 "frozen",
                 f"{_names(frozen)} was frozen after atoll.join: it is still exchanged, and changes with every update",
             )
 
-    def _look_at_ties(self, now: dict[str, Hashable]) -> None:
+    def _check_ties(self, now: dict[str, Hashable]) -> None:
         """Warn about parameters that were tied or untied after joining."""
         untied = sorted(name for name, first in self._tied.items() if name in now and now[name] != now.get(first))
         places = Counter(now[name] for name in self._trained if name in now)
         shared = sorted(name for name in self._trained if name in now and places[now[name]] > 1)
         if untied:
-            self._say_once(
+            self._warn_once(
                 "untied",
                 f"{_names(untied)} was tied to another parameter at atoll.join and is not any more: it is not "
                 "exchanged, and the merged model has it tied; join again with the model as it is now",
             )
         if shared:
-            self._say_once(
+            self._warn_once(
                 "shared",
                 f"{_names(shared)} became one parameter after atoll.join: the run holds them apart, and each update of "
                 "one overwrites the other; join again with the model as it is now",
             )
 
-    def _say_once(self, kind: str, text: str) -> None:
-        if kind not in self._told:
-            self._told.add(kind)
+    def _warn_once(self, kind: str, text: str) -> None:
+        if kind not in self._warned:
+            self._warned.add(kind)
             _log.warning("%s", text)
 
     # ------------------------------------------------------------ an optimizer with weights of its own
@@ -131,40 +147,20 @@ class ModelMonitor:
         self._before = None
         if self._updates < UPDATES_WATCHED:
             self._updates += 1
-            self._tensors.refresh()
-            self._before = self._sample(fragment)
+            self._before = self._samples.take(fragment)
 
     def after_update(self, fragment: int) -> None:
         """Remember a sample of the fragment as the update left it."""
         if self._before is not None:
-            self._updated = fragment, self._before, self._sample(fragment)
-
-    def mark(self, fragment: int) -> int | None:
-        """Return a checksum of the previous capture, equal on ranks with equal values. Call it at each capture.
-
-        None if ranks hold different values, or if there was no capture. Without this check nobody would notice replicas
-        that drift apart because their gradients are not averaged.
-        """
-        before, self._marked = self._marked, None
-        self._tensors.refresh()
-        if not hasattr(self._tensors.get(self._largest[fragment]), "placements"):
-            self._marked = self._sample(fragment)
-        return None if before is None else zlib.crc32(before.get().numpy().tobytes())
-
-    def _sample(self, fragment: int) -> AsyncHostCopy:
-        tensor = self._tensors.get(self._largest[fragment])
-        if tensor is None:
-            return AsyncHostCopy(torch.empty(0, device="cpu", dtype=torch.float32))
-        flat = local_of(tensor).detach().reshape(-1)
-        return AsyncHostCopy(flat[:: max(1, len(flat) // SAMPLE_VALUES)].to(torch.float32))
+            self._updated = fragment, self._before, self._samples.take(fragment)
 
     def _check_applied(self) -> None:
         """Check whether the optimizer stepped from the updated weights, or wrote back older ones."""
         if self._updated is not None:
             (fragment, before, after), self._updated = self._updated, None
-            self._stepped_on.append((before, after, self._sample(fragment)))
-        while self._stepped_on and self._stepped_on[0][-1].known:
-            self._compare(*(sample.get() for sample in self._stepped_on.popleft()))
+            self._stepped_on.append((before, after, self._samples.take(fragment)))
+        while self._stepped_on and self._stepped_on[0][-1].ready:
+            self._compare(*(copy.get() for copy in self._stepped_on.popleft()))
 
     def _compare(self, before: Tensor, after: Tensor, now: Tensor) -> None:
         if now.shape != after.shape:
@@ -173,9 +169,9 @@ class ModelMonitor:
         undone = float((now - before).norm()) < NEAR * change < float((now - after).norm())
         self._undone = self._undone + 1 if undone else 0
         if self._undone == UPDATES_UNDONE_MAX:
-            self._say_once(
+            self._warn_once(
                 "undone",
-                "the optimizer undoes what is taken from the run: it keeps a copy of the weights of its own (master "
+                "the optimizer overwrites merged updates: it keeps a copy of the weights of its own (master "
                 "weights) and writes it back, so this learner drifts away from the others; use one that steps the "
                 "model's own parameters",
             )

@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from atoll.learner.pytorch.flat import sample
 from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
 
 _log = logging.getLogger("atoll")
@@ -31,7 +32,7 @@ class OptimizerWeights:
         self._steps = 0
         self._parameter: Tensor | None = None
         self._others: list[weakref.ref[Tensor]] = []
-        self._looks: deque[tuple[int, AsyncHostCopy]] = deque()
+        self._comparisons: deque[tuple[int, AsyncHostCopy]] = deque()
         self._differed: set[int] = set()
 
     def stepped(self) -> None:
@@ -43,10 +44,10 @@ class OptimizerWeights:
             self._find()
         for index, other in enumerate(self._others):
             if self._parameter is not None and (tensor := other()) is not None:
-                self._looks.append((index, AsyncHostCopy(_equal(tensor, self._parameter))))
-        while self._looks and self._looks[0][1].known:
-            index, look = self._looks.popleft()
-            self._judge(index, equal=bool(look.get()))
+                self._comparisons.append((index, AsyncHostCopy(_equal(tensor, self._parameter))))
+        while self._comparisons and self._comparisons[0][1].ready:
+            index, comparison = self._comparisons.popleft()
+            self._record(index, equal=bool(comparison.get()))
         if self._steps > LAST_STEP:
             self._end()
 
@@ -60,13 +61,13 @@ class OptimizerWeights:
             alike = (tensor for tensor in found if _is_plain(tensor) and tensor.shape == largest.shape)
             self._others = [weakref.ref(t) for t in alike if t.device == largest.device and t.data_ptr() not in known]
 
-    def _judge(self, index: int, *, equal: bool) -> None:
+    def _record(self, index: int, *, equal: bool) -> None:
         if not equal:
             self._differed.add(index)
         elif index in self._differed:
             _log.warning(
                 "the optimizer keeps weights of its own and writes them into the model every few steps, as Lookahead "
-                "does: this undoes part of what is taken from the run, and mixes in this learner's first weights; use "
+                "does: this overwrites part of the merged updates, and mixes in this learner's first weights; use "
                 "the optimizer inside it"
             )
             self._end()
@@ -74,7 +75,7 @@ class OptimizerWeights:
     def _end(self) -> None:
         self._steps = LAST_STEP + 1
         self._optimizers, self._parameter, self._others = [], None, []
-        self._looks.clear()
+        self._comparisons.clear()
 
 
 def _is_plain(tensor: Tensor) -> bool:
@@ -83,8 +84,7 @@ def _is_plain(tensor: Tensor) -> bool:
 
 def _equal(one: Tensor, other: Tensor) -> Tensor:
     """Whether a sample of their values is equal, as a tensor: nothing waits for the GPU."""
-    one, other = (each.detach().reshape(-1)[:: each.numel() // VALUES | 1] for each in (one, other))
-    return (one.to(other.dtype) == other).all()
+    return (sample(one, VALUES).to(other.dtype) == sample(other, VALUES)).all()
 
 
 def _tensors(parts: Any, seen: set[int]) -> Iterator[Tensor]:

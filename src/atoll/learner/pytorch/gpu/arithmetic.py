@@ -1,29 +1,12 @@
-"""Effects of an update on a learner's fragment: overwrite, rebase, revert.
+"""The formulas of an update in torch, with the same bits as those in `model_fragments.py`.
 
-A learner holds two versions of each fragment: theta, which it trains, and the anchor A, exactly as received. Its
-displacement is r = theta - A. It sends sent = decode(encode(r)), and the syncer merges Delta = -sent. All tensors are
-flat fp32 [P] (see `gather`). No function writes in place, and no result shares memory with an argument.
-
-After most updates the same formulas run in place instead: `kernels.rebase` on a CPU, `learner/pytorch/gpu/` on a GPU.
+theta is what the learner trains, A its anchor, and A' the update. No function writes in place.
 """
 
 from __future__ import annotations
 
 import torch
 from torch import Tensor
-
-KEEP = {"rebase": 1.0, "damped": 0.5}
-"""Factor of the learner's own displacement in each kind of rebase. Powers of two, so the product is exact."""
-
-
-def displacement(theta: Tensor, anchor: Tensor) -> Tensor:
-    """r = theta - A."""
-    return torch.sub(theta, anchor)
-
-
-def overwrite(anchor_new: Tensor) -> Tensor:
-    """theta' = A': the paper's rule. Discards training since the capture."""
-    return anchor_new.detach().clone()
 
 
 def rebase(theta: Tensor, anchor: Tensor, anchor_new: Tensor, sent: Tensor | None, keep: float = 1.0) -> Tensor:
@@ -46,8 +29,3 @@ def rebase_buffers(theta: Tensor, base: Tensor, anchor_new: Tensor) -> Tensor:
     """
     moved = torch.add(anchor_new, torch.sub(theta, base))
     return torch.maximum(torch.minimum(moved, torch.maximum(anchor_new, theta)), torch.minimum(anchor_new, theta))
-
-
-def revert(anchor: Tensor) -> Tensor:
-    """theta' = A, r = 0: discards the work on a fragment after its contribution was refused (R25)."""
-    return anchor.detach().clone()

@@ -1,171 +1,168 @@
-"""Captures a fragment and applies an update on the GPU, beside training.
+"""Captures fragments and applies updates on the GPU, beside training, within one memory budget.
 
-On the training stream, a capture copies the fragment once within the device, and an update changes it once. The
-transfers to and from host memory and the arithmetic of a capture run on a second stream. Temporary tensors belong to
-the training stream, so their memory is free again as soon as their last use was queued.
+If the budget has room, a copy gets a buffer on the device. The training stream then only fills or reads that buffer,
+and a second stream does the transfers. Otherwise the training stream does the transfers itself, piece by piece.
 
-The same operations in the same order give the same bits as on a CPU.
+Buffers belong to the training stream, so they can be freed as soon as their last use on it is queued.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator
 from functools import partial
+from typing import NamedTuple
 
+import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
-from atoll.learner.pending_copies import PendingCopy
-from atoll.learner.pytorch.backend import RUN_VALUES, change_some, gather_some
-from atoll.learner.pytorch.gpu.arithmetic import KEEP, displacement, overwrite, rebase, rebase_buffers
-from atoll.learner.pytorch.gpu.streams import Accelerator, Event, accelerator_of
-from atoll.learner.pytorch.local_tensors import local_of
-from atoll.protocol.shared_memory import SharedMemory
-from atoll.tensors.codec import PAYLOADS
+from atoll.learner.action_executor import Event, PendingCopy
+from atoll.learner.machine.events import KEEP
+from atoll.learner.pytorch.flat import PIECE_VALUES, pieces, tensors_of
+from atoll.learner.pytorch.gpu.arithmetic import rebase, rebase_buffers
+from atoll.learner.pytorch.gpu.streams import Accelerator
+from atoll.learner.pytorch.names import ModelTensors
 from atoll.tensors.layout import Fragment
 
-SNAPSHOT = "1 GiB"
-SNAPSHOT_BYTES = 1024**3
-"""GPU memory that a capture or an update may take. Training waits while larger fragments are copied in parts."""
-Piece = tuple[int, int]
-"""(start, stop)"""
+PAYLOADS = {"bf16": torch.bfloat16, "fp32": torch.float32}
+WORKSPACE_SHARE = 0.25
+"""Largest share of the budget for the temporary tensors of the arithmetic."""
+WORKSPACE_BYTES_PER_VALUE = 64
+"""Upper bound for the temporary tensors of a piece, on both streams together."""
 
 
-def pieces(size: int, most: int) -> list[Piece]:
-    """Split `size` values into parts of at most `most`. Returns one empty part for size 0."""
-    return [(start, min(start + most, size)) for start in range(0, size, max(1, most))] or [(0, 0)]
+class Piece(NamedTuple):
+    """Some consecutive values of a fragment."""
+
+    theta: Tensor
+    """A view into the model or into a snapshot."""
+    span: slice
+    """Its bytes in a payload."""
+    dtype: torch.dtype
+    """Its format in a payload."""
+    is_parameter: bool
+
+    def load(self, payload: Tensor) -> Tensor:
+        """Return its values in a payload (uint8, on the host or the device), on the device."""
+        raw = payload[self.span]
+        misaligned = raw.storage_offset() % self.dtype.itemsize != 0  # buffers follow any number of bf16 values
+        return raw.to(self.theta.device, non_blocking=True, copy=misaligned).view(self.dtype).view(self.theta.shape)
+
+    def store(self, payload: Tensor, values: Tensor) -> None:
+        """Write values into a payload."""
+        payload[self.span].copy_(values.to(self.dtype).reshape(-1).view(torch.uint8), non_blocking=True)
 
 
 class GpuCopies:
-    """Copies for one model on one device. Payloads are in host memory that the device can access."""
+    """The `FastCopies` of a model on one GPU. All copies together take at most `budget_bytes` of its memory."""
 
-    def __init__(self, device: Accelerator, payload: str, snapshot_bytes: int = SNAPSHOT_BYTES) -> None:
-        self.device = device
-        self.dtype = PAYLOADS[payload]
-        self.snapshot_bytes = snapshot_bytes
+    def __init__(self, accelerator: Accelerator, tensors: ModelTensors, payload: str, budget_bytes: int) -> None:
+        self.budget_bytes = budget_bytes
+        self.piece_values = min(PIECE_VALUES, int(WORKSPACE_SHARE * budget_bytes) // WORKSPACE_BYTES_PER_VALUE)
+        self._free_bytes = budget_bytes - WORKSPACE_BYTES_PER_VALUE * self.piece_values
+        self._accelerator = accelerator
+        self._training, self._side = accelerator.training, accelerator.side
+        self._tensors = tensors
+        self._dtype = PAYLOADS[payload]
 
-    def values(self, raw: Tensor, fragment: Fragment) -> Tensor:
-        """Return the parameters of a payload."""
-        return raw[: fragment.parameters.size * self.dtype.itemsize].view(self.dtype)
+    def allocate(self, size_bytes: int) -> np.ndarray:
+        return self._accelerator.host_memory(size_bytes)
 
-    def statistics(self, raw: Tensor, fragment: Fragment) -> Tensor:
-        """Return the buffers of a payload (R29) as bytes, because they may start at any address."""
-        return raw[fragment.parameters.size * self.dtype.itemsize :]
+    def supports(self, fragment: Fragment) -> bool:
+        return all(tensor.device == self._accelerator.device for tensor in tensors_of(self._tensors, fragment))
 
-    def empty(self, size: int, dtype: torch.dtype) -> Tensor:
-        """Allocate on the device, for the training stream."""
-        return torch.empty(size, dtype=dtype, device=self.device.device)
-
-    def after_training(self, *work: Callable[[], object]) -> Event:
-        """Queue work on the copy stream, behind everything that the training stream has been given so far."""
-        self.device.side.wait(self.device.training.mark())
-        for each in work:
-            self.device.side.do(each)
-        return self.device.side.mark()
-
-    def capture(self, tensors: Mapping[str, Tensor], fragment: Fragment, anchor: Tensor, upload: Tensor) -> PendingCopy:
-        """Write encode(theta - anchor), and the buffers as they are, into `upload`."""
-        part, training = fragment.parameters, self.device.training
-        held, sent = self.values(anchor, fragment), self.values(upload, fragment)
-        parts = pieces(part.size, self.snapshot_bytes // torch.float32.itemsize)
-        snapshot, statistics = self.empty(parts[0][1], torch.float32), self.empty(fragment.buffers.size, torch.float32)
-        training.do(partial(gather_some, tensors, fragment.buffers, 0, statistics))
-        mark = self.after_training(partial(copy, self.statistics(upload, fragment), statistics.view(torch.uint8)))
-        for start, stop in parts:
-            if start:
-                training.wait(mark)
-            theta = snapshot[: stop - start]
-            training.do(partial(gather_some, tensors, part, start, theta))
-            mark = self.after_training(partial(send, theta, held[start:stop], sent[start:stop]))
-        in_use = [snapshot, statistics]
-        return PendingCopy(mark, in_use.clear)
+    def capture(self, fragment: Fragment, anchor: np.ndarray, upload: np.ndarray) -> PendingCopy:
+        model = list(self._pieces(fragment))
+        encode = partial(_encode, anchor=torch.from_numpy(anchor), upload=torch.from_numpy(upload))
+        buffers = self._reserve(1, fragment.size * torch.float32.itemsize)
+        if not buffers:
+            self._training.do(partial(encode, model))
+            return PendingCopy(self._training.record(), lambda: None)
+        flat = buffers[0].view(torch.float32).split([piece.theta.numel() for piece in model])
+        snapshot = [piece._replace(theta=own.view(piece.theta.shape)) for piece, own in zip(model, flat, strict=True)]
+        self._training.do(partial(_copy, [piece.theta for piece in snapshot], [piece.theta for piece in model]))
+        return PendingCopy(self._in_background(partial(encode, snapshot)), partial(self._release, buffers))
 
     def apply(
-        self, tensors: Mapping[str, Tensor], fragment: Fragment, update: Tensor, anchor: Tensor, sent: Tensor | None, *,
-        how: str,
-    ) -> PendingCopy:  # fmt: skip
-        """Apply `update` to theta as `how` says (overwrite | rebase | damped), and make it the anchor.
+        self, fragment: Fragment, update: np.ndarray, anchor: np.ndarray, sent: np.ndarray | None, how: str
+    ) -> PendingCopy:
+        host = [torch.from_numpy(raw) for raw in (update, anchor, sent) if raw is not None]
+        buffers = self._reserve(len(host), len(update))
+        if not buffers:
+            return PendingCopy(None, partial(self._apply_now, fragment, host, how))
+        # The device writes the update back as the new anchor, which saves the host a copy.
+        event = self._in_background(partial(_copy, [*buffers, host[1]], [*host, buffers[0]]))
 
-        The transfer to the device begins now. The model changes when the copy ends; then `update` and `sent` are free.
-        """
-        arrival = Arrival(self, tensors, fragment, (update, anchor) if sent is None else (update, anchor, sent), how)
-        return PendingCopy(arrival.mark, arrival.end)
+        def end() -> None:
+            self._training.wait(event)
+            self._training.do(partial(_update, list(self._pieces(fragment)), how, *buffers))
+            self._release(buffers)
 
+        return PendingCopy(event, end)
 
-class Arrival:
-    """An update on its way into the model."""
+    def _apply_now(self, fragment: Fragment, host: list[Tensor], how: str) -> None:
+        self._training.do(partial(_update, list(self._pieces(fragment)), how, *host, store_anchor=True))
+        self._training.record().synchronize()  # the staging buffer is reused after this
 
-    def __init__(
-        self, passes: GpuCopies, tensors: Mapping[str, Tensor], fragment: Fragment, raw: tuple[Tensor, ...], how: str
-    ) -> None:
-        """raw: the update, the anchor, and what was sent if the update contains it."""
-        self._passes, self._tensors, self._fragment, self._how = passes, tensors, fragment, how
-        self._sources = [passes.values(each, fragment) for each in raw]
-        most = passes.snapshot_bytes // (len(raw) * passes.dtype.itemsize)
-        self._first, *self._rest = pieces(fragment.parameters.size, most)
-        self._scratch = [passes.empty(self._first[1], passes.dtype) for _ in raw]
-        self._fresh, self._base = (passes.empty(fragment.buffers.size, torch.float32) for _ in range(2))
-        update, anchor, base = (passes.statistics(each, fragment) for each in (*raw[:2], raw[-1]))
-        passes.after_training(
-            partial(copy, self._fresh.view(torch.uint8), update),
-            partial(copy, self._base.view(torch.uint8), base),
-            partial(copy, anchor, self._fresh.view(torch.uint8)),
-        )
-        self.mark = self._fetch(*self._first)
+    def _pieces(self, fragment: Fragment) -> Iterator[Piece]:
+        start = 0
+        for part, dtype in ((fragment.parameters, self._dtype), (fragment.buffers, torch.float32)):
+            for theta in pieces(tensors_of(self._tensors, part), self.piece_values):
+                stop = start + theta.numel() * dtype.itemsize
+                yield Piece(theta, slice(start, stop), dtype, part is fragment.parameters)
+                start = stop
 
-    def _fetch(self, start: int, stop: int) -> Event:
-        """Overwrite the anchor with the update on the way back from the device, which saves the host a copy."""
-        scratch = [target[: stop - start] for target in self._scratch]
-        ways = [
-            partial(copy, target, source[start:stop]) for target, source in zip(scratch, self._sources, strict=True)
-        ]
-        return self._passes.after_training(*ways, partial(copy, self._sources[1][start:stop], scratch[0]))
+    def _in_background(self, work: Callable[[], object]) -> Event:
+        """Queue work on the second stream, behind everything that is queued on the training stream."""
+        self._side.wait(self._training.record())
+        self._side.do(work)
+        return self._side.record()
 
-    def end(self) -> None:
-        """Change the model, behind the transfer. The caller need not have waited for it."""
-        self._passes.device.training.wait(self.mark)
-        self._change(self._fragment.parameters, self._first, self._changed)
-        for piece in self._rest:
-            mark = self._fetch(*piece)
-            self._passes.device.training.wait(mark)
-            self._change(self._fragment.parameters, piece, self._changed)
-            mark.synchronize()  # else the host's memory would be free while it is read
-        self._change(self._fragment.buffers, (0, len(self._fresh)), self._changed_statistics)
+    def _reserve(self, count: int, size_bytes: int) -> list[Tensor]:
+        """Return `count` buffers on the device, or none if the budget or the device has no room."""
+        if count * size_bytes > self._free_bytes:
+            return []
+        try:
+            device = self._accelerator.device
+            buffers = [torch.empty(size_bytes, dtype=torch.uint8, device=device) for _ in range(count)]
+        except torch.cuda.OutOfMemoryError:
+            return []
+        self._free_bytes -= count * size_bytes
+        return buffers
 
-    def _change(self, part: Fragment, piece: Piece, change: Callable[[Tensor, slice], Tensor]) -> None:
-        self._passes.device.training.do(partial(change_some, self._tensors, part, *piece, change))
-
-    def _changed(self, theta: Tensor, at: slice) -> Tensor:
-        update, anchor, *sent = (values[at] for values in self._scratch)
-        if self._how == "overwrite":
-            return overwrite(update)
-        return rebase(theta, anchor, update, sent[0] if sent else None, KEEP[self._how])
-
-    def _changed_statistics(self, theta: Tensor, at: slice) -> Tensor:
-        fresh, base = self._fresh[at], self._base[at]
-        return overwrite(fresh) if self._how == "overwrite" else rebase_buffers(theta, base, fresh)
+    def _release(self, buffers: list[Tensor]) -> None:
+        self._free_bytes += sum(map(len, buffers))
+        buffers.clear()
 
 
-def copy(target: Tensor, source: Tensor) -> None:
-    """Copy between device and host, in the order of the stream."""
-    target.copy_(source, non_blocking=True)
+def _copy(targets: list[Tensor], sources: list[Tensor]) -> None:
+    for target, source in zip(targets, sources, strict=True):
+        target.copy_(source, non_blocking=True)
 
 
-def send(theta: Tensor, anchor: Tensor, sent: Tensor) -> None:
-    """Write encode(theta - anchor) to `sent`. theta is on the device, the others are in host memory."""
-    for start, stop in pieces(len(theta), RUN_VALUES):
-        held = anchor[start:stop].to(theta.device, non_blocking=True)
-        copy(sent[start:stop], displacement(theta[start:stop], held).to(sent.dtype))
+def _encode(model: list[Piece], anchor: Tensor, upload: Tensor) -> None:
+    for piece in model:
+        theta = piece.theta.float()
+        piece.store(upload, theta - piece.load(anchor) if piece.is_parameter else theta)
 
 
-def gpu_copies_of(model: nn.Module, payload: str, memory: SharedMemory | None, snapshot_bytes: int) -> GpuCopies | None:
-    """Return the copies for a model on one GPU. None for a model on the CPU or on several devices.
-
-    memory: the shared memory that the GPU must be able to access.
-    """
-    accelerator = accelerator_of({local_of(parameter).device for parameter in model.parameters()})
-    if accelerator is None:
-        return None
-    if memory is not None:
-        accelerator.reach(memory.everything)
-    return GpuCopies(accelerator, payload, snapshot_bytes)
+def _update(
+    model: list[Piece],
+    how: str,
+    update: Tensor,
+    anchor: Tensor,
+    sent: Tensor | None = None,
+    *,
+    store_anchor: bool = False,
+) -> None:
+    for piece in model:
+        theta, new = piece.theta, piece.load(update)
+        if how == "overwrite":
+            theta.copy_(new)
+        elif piece.is_parameter:
+            merged = None if sent is None else piece.load(sent)
+            theta.copy_(rebase(theta.float(), piece.load(anchor), new, merged, KEEP[how]))
+        else:
+            theta.copy_(rebase_buffers(theta.float(), piece.load(anchor if sent is None else sent), new))
+        if store_anchor:
+            piece.store(anchor, new)

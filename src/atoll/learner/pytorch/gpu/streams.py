@@ -1,4 +1,4 @@
-"""CUDA streams, events and pinned memory: the only file that knows CUDA.
+"""CUDA streams, events and pinned memory.
 
 The rest of this folder uses only `Stream` and `Event`, so tests can replace them with streams that are late on purpose.
 """
@@ -11,25 +11,19 @@ import logging
 import mmap
 import weakref
 from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from atoll.learner.action_executor import Event
+
 _log = logging.getLogger("atoll")
+STALL_CYCLES = 2_000_000
 PORTABLE = 1
 """cudaHostRegisterPortable: usable by all devices of the process."""
-
-
-class Event(Protocol):
-    """A point in a stream."""
-
-    def query(self) -> bool:
-        """Whether all work before it is done."""
-
-    def synchronize(self) -> None:
-        """Wait until all work before it is done."""
 
 
 class Stream(Protocol):
@@ -38,38 +32,39 @@ class Stream(Protocol):
     def do(self, work: Callable[[], object]) -> None:
         """Queue work."""
 
-    def mark(self) -> Event:
+    def record(self) -> Event:
         """Return the point behind all work that has been queued so far."""
 
-    def wait(self, mark: Event) -> None:
+    def wait(self, event: Event) -> None:
         """Let work that is queued from now on start after a point of another stream. Does not block the caller."""
 
+    def stall(self) -> None:
+        """Queue about a millisecond of idling, for the self-check."""
 
+
+@dataclass
 class Accelerator:
-    """One device, with the streams that a learner uses.
+    """One device, with the streams that a learner uses."""
 
-    training: the stream of the script's own work. side: a stream for copies. pin: makes host memory accessible to the
-    device while the result exists.
-    """
+    device: torch.device
+    training: Stream
+    """The stream of the script's own work."""
+    side: Stream
+    """A stream for copies."""
+    register: Callable[[memoryview], object]
+    """Makes host memory accessible to the device while the result exists."""
+    free_bytes: Callable[[], int]
+    _registered: list[object] = field(default_factory=list)
 
-    def __init__(
-        self, device: torch.device, training: Stream, side: Stream, pin: Callable[[memoryview], object]
-    ) -> None:
-        self.device = device
-        self.training = training
-        self.side = side
-        self._pin = pin
-        self._pins: list[object] = []
-
-    def reach(self, memory: memoryview) -> None:
+    def pin(self, memory: memoryview) -> None:
         """Make host memory accessible to the device while this object exists."""
-        self._pins.append(self._pin(memory))
+        self._registered.append(self.register(memory))
 
-    def host_memory(self, size_bytes: int) -> Tensor:
+    def host_memory(self, size_bytes: int) -> np.ndarray:
         """Allocate such memory: uint8 [size_bytes] on the CPU."""
         memory = memoryview(mmap.mmap(-1, max(1, size_bytes)))
-        self.reach(memory)
-        return torch.frombuffer(memory, dtype=torch.uint8)[:size_bytes]
+        self.pin(memory)
+        return np.frombuffer(memory, dtype=np.uint8)[:size_bytes]
 
 
 # ---------------------------------------------------------------- CUDA
@@ -91,39 +86,44 @@ class CudaStream:
         with torch.no_grad(), torch.cuda.stream(self._stream):
             work()
 
-    def mark(self) -> Event:
+    def record(self) -> Event:
         """Record an event."""
         event: Any = torch.cuda.Event()
         event.record(self._stream)
         return event  # type: ignore[no-any-return]
 
-    def wait(self, mark: Event) -> None:
+    def wait(self, event: Event) -> None:
         """Make the stream wait for an event."""
-        self._stream.wait_event(mark)
+        self._stream.wait_event(event)
+
+    def stall(self) -> None:
+        self.do(lambda: torch.cuda._sleep(STALL_CYCLES))
 
 
 class PinnedMemory:
-    """Registers host memory with CUDA and keeps it alive."""
+    """Registers host memory with CUDA and keeps it alive. If that fails, copies still work, but they block."""
 
-    def __init__(self, memory: memoryview) -> None:
+    def __init__(self, device: torch.device, memory: memoryview) -> None:
         array = np.frombuffer(memory, dtype=np.uint8)
-        address = int(array.ctypes.data)
-        status = int(torch.cuda.cudart().cudaHostRegister(address, array.nbytes, PORTABLE))
+        with torch.cuda.device(device):  # otherwise every rank would create a context on GPU 0
+            status = int(torch.cuda.cudart().cudaHostRegister(array.ctypes.data, array.nbytes, PORTABLE))
         if status == 0:
-            weakref.finalize(self, _unregister, address, array).atexit = False
-        else:
-            _say_slow(status)
+            weakref.finalize(self, _unregister, device, array).atexit = False
+            return
+        with contextlib.suppress(RuntimeError):  # CUDA keeps the error until the next kernel launch raises it
+            torch.ones(1, dtype=torch.float32, device=device)
+        _warn_unpinned(status)
 
 
-def _unregister(address: int, array: np.ndarray) -> None:
+def _unregister(device: torch.device, array: np.ndarray) -> None:
     """Unregister the memory. `array` has kept it alive, because copies may still be running."""
-    with contextlib.suppress(RuntimeError):  # of a device that has failed
-        torch.cuda.synchronize()
-        torch.cuda.cudart().cudaHostUnregister(address)
+    with contextlib.suppress(RuntimeError), torch.cuda.device(device):  # the device may have failed
+        torch.cuda.synchronize(device)
+        torch.cuda.cudart().cudaHostUnregister(array.ctypes.data)
 
 
 @functools.cache
-def _say_slow(status: int) -> None:
+def _warn_unpinned(status: int) -> None:
     _log.warning(
         "host memory cannot be registered with CUDA (error %d); training waits for copies between GPU and host", status
     )
@@ -134,11 +134,13 @@ def accelerator_of(devices: Collection[torch.device]) -> Accelerator | None:
     [device, *others] = devices or [torch.device("cpu")]
     if others or device.type != "cuda":
         return None
-    return Accelerator(device, CudaStream(device), CudaStream(device, torch.cuda.Stream(device)), PinnedMemory)
+    streams = CudaStream(device), CudaStream(device, torch.cuda.Stream(device))
+    register = functools.partial(PinnedMemory, device)
+    return Accelerator(device, *streams, register, lambda: torch.cuda.mem_get_info(device)[0])
 
 
 class AsyncHostCopy:
-    """A copy of a tensor as it is at this point of the current CUDA stream. On the CPU it is complete at once."""
+    """A copy of a tensor as it is at this point of the current CUDA stream. Other devices block until it is done."""
 
     def __init__(self, values: Tensor) -> None:
         values = values.detach()
@@ -152,7 +154,7 @@ class AsyncHostCopy:
         self._copied.record(torch.cuda.current_stream(values.device))
 
     @property
-    def known(self) -> bool:
+    def ready(self) -> bool:
         """Whether `get` returns without waiting."""
         return self._copied is None or self._copied.query()
 

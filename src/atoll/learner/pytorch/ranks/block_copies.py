@@ -5,25 +5,25 @@ from __future__ import annotations
 from functools import partial
 from typing import Protocol
 
-from torch import Tensor, nn
+import numpy as np
 
-from atoll.learner.model_fragments import Allocate, Buffers, ModelFragments, allocate_for
-from atoll.learner.pending_copies import DONE, PendingCopy
-from atoll.learner.pytorch.gpu.fragment_copies import GpuCopies
-from atoll.learner.pytorch.gpu.streams import Event
+from atoll.learner.action_executor import DONE, Event, PendingCopy
+from atoll.learner.backend import ModelBackend
+from atoll.learner.model_fragments import Buffers, FastCopies, LocalBuffers, ModelFragments
 from atoll.learner.pytorch.ranks.blocks import Blocks, Share
 from atoll.protocol.config import RunConfig
-from atoll.tensors.layout import Layout
 
 
 class BlockMemory(Protocol):
     """Holds the payloads of whole fragments: `Blocks` on this machine, `RemoteBlocks` on another."""
 
-    def put(self, fragment: int, own: Tensor, captured: PendingCopy) -> PendingCopy:
+    def put(self, fragment: int, own: np.ndarray, captured: PendingCopy) -> PendingCopy:
         """Store what a capture produces."""
 
-    def get(self, fragment: int, staging: int | None, payload: str, own: Tensor, after: Event | None) -> Event | None:
-        """Fetch this rank's part of an update into `own`. Returns a mark after which it is complete; None: it is
+    def get(
+        self, fragment: int, staging: int | None, payload: str, own: np.ndarray, after: Event | None
+    ) -> Event | None:
+        """Fetch this rank's part of an update into `own`. Returns an event after which it is complete; None: it is
         complete.
 
         staging None: fetch what was sent. Calls are carried out in order.
@@ -38,50 +38,20 @@ class Replica(ModelFragments):
         """Do nothing: the leader captures."""
         return DONE
 
-    def capture_seed(self, *, anchors: bool, check: bool = True) -> tuple[int, ...]:
+    def capture_seed(self, *, anchors: bool, check: bool = True) -> None:
         """Do nothing: the leader captures."""
-        return ()
-
-
-class OwnBuffers:
-    """Buffers for the blocks of one rank, in its own memory."""
-
-    def __init__(self, layout: Layout, payload: str, allocate: Allocate) -> None:
-        self._upload_bytes = layout.payload_sizes(payload)
-        self._staging_bytes = max(layout.payload_sizes("fp32"))
-        self._allocate = allocate
-        self._uploads: dict[int, Tensor] = {}
-        self._staging: dict[int, Tensor] = {}
-
-    def upload(self, fragment: int) -> memoryview:
-        """Return the buffer for what this rank sends of a fragment."""
-        if fragment not in self._uploads:
-            self._uploads[fragment] = self._allocate(self._upload_bytes[fragment])
-        return memoryview(self._uploads[fragment].numpy())
-
-    def staging(self, staging: int, size_bytes: int) -> memoryview:
-        """Return the buffer for this rank's part of a staged update."""
-        if staging not in self._staging:
-            self._staging[staging] = self._allocate(self._staging_bytes)
-        return memoryview(self._staging[staging].numpy())[:size_bytes]
 
 
 class BlockFragments(ModelFragments):
     """A rank that holds a block of each tensor, and moves only that."""
 
     def __init__(
-        self, model: nn.Module, share: Share, config: RunConfig, memory: BlockMemory, passes: GpuCopies | None
+        self, backend: ModelBackend, share: Share, config: RunConfig, memory: BlockMemory, fast: FastCopies | None
     ) -> None:
         payload = config.payload
-        super().__init__(model, share.own, payload, OwnBuffers(share.own, payload, allocate_for(passes)), passes)
-        self._share = share
+        super().__init__(backend, share.own, payload, LocalBuffers(share.own, payload, fast), fast)
         self._memory = memory
-        self._read: dict[int, Event | None] = {}
-
-    @property
-    def sizes(self) -> tuple[int, ...]:
-        """Number of trained values per fragment, over all ranks."""
-        return self._share.whole.fragment_sizes
+        self._staging_read: dict[int, Event | None] = {}
 
     def revert(self, fragment: int) -> None:
         if self._holds(fragment):
@@ -97,12 +67,11 @@ class BlockFragments(ModelFragments):
             return DONE
         return self._memory.put(fragment, self._upload(fragment), super().begin_capture(fragment))
 
-    def capture_seed(self, *, anchors: bool, check: bool = True) -> tuple[int, ...]:
-        """Write version 0 or the anchors. Returns the sizes of the whole fragments in bytes."""
+    def capture_seed(self, *, anchors: bool, check: bool = True) -> None:
+        """Write version 0 or the anchors."""
         super().capture_seed(anchors=anchors, check=check)
         for fragment in filter(self._holds, range(len(self._layout.fragments))):
             self._memory.put(fragment, self._upload(fragment), DONE).finish()
-        return self._share.whole.payload_sizes(self._payload)
 
     def begin_apply(
         self, fragment: int, staging: int, how: str, *, subtract_sent: bool, exact: bool = False
@@ -115,20 +84,20 @@ class BlockFragments(ModelFragments):
         own = self._staging(fragment, staging, payload)
         if subtract_sent and self.quantized.get(fragment):
             self._memory.get(fragment, None, self._payload, self._upload(fragment), None)
-        fetched = self._memory.get(fragment, staging, payload, own, self._read.get(staging))
+        fetched = self._memory.get(fragment, staging, payload, own, self._staging_read.get(staging))
         if fetched is None:
             return self._begun(staging, begin())
         return PendingCopy(fetched, lambda: self._begun(staging, begin()).end())
 
     def _begun(self, staging: int, copy: PendingCopy) -> PendingCopy:
-        self._read[staging] = copy.mark
+        self._staging_read[staging] = copy.event
         return copy
 
 
 def fragments_of(
-    model: nn.Module, share: Share, config: RunConfig, buffers: Buffers, passes: GpuCopies | None, *, leads: bool
+    backend: ModelBackend, share: Share, config: RunConfig, buffers: Buffers, fast: FastCopies | None, *, leads: bool
 ) -> ModelFragments:
     """Return the fragments of a rank on the leader's machine."""
     if not share.is_all:
-        return BlockFragments(model, share, config, Blocks(share, config.payload, buffers), passes)
-    return (ModelFragments if leads else Replica)(model, share.whole, config.payload, buffers, passes)
+        return BlockFragments(backend, share, config, Blocks(share, config.payload, buffers), fast)
+    return (ModelFragments if leads else Replica)(backend, share.whole, config.payload, buffers, fast)

@@ -6,11 +6,12 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
 
+import numpy as np
+import torch
 from torch import Tensor, nn
 
+from atoll.learner.action_executor import Event, PendingCopy
 from atoll.learner.model_fragments import Buffers, staging_of, upload_of
-from atoll.learner.pending_copies import PendingCopy
-from atoll.learner.pytorch.gpu.streams import Event
 from atoll.learner.pytorch.local_tensors import Region, region_of
 from atoll.learner.pytorch.names import ModelTensors
 from atoll.tensors.layout import PARAMETER, PAYLOAD_BYTES, Fragment, Layout, RowSlice, TensorSpec
@@ -23,11 +24,18 @@ class Share:
     whole: Layout
     """Layout of the whole model."""
     regions: Mapping[str, Region]
-    """Held values by tensor."""
+    """Held values by tensor; empty if there are no other ranks."""
+
+    @classmethod
+    def whole_model(cls, layout: Layout) -> Share:
+        """Return the share of a learner's only process."""
+        return cls(layout, {})
 
     @cached_property
     def own(self) -> Layout:
         """Layout with only what this rank holds."""
+        if not self.regions:
+            return self.whole
         return replace(self.whole, fragments=tuple(map(self._own_part, self.whole.fragments)))
 
     def _own_part(self, fragment: Fragment) -> Fragment:
@@ -45,7 +53,7 @@ class Share:
         block = self.regions[spec.name]
         return block.within(spec.rows) if isinstance(spec, RowSlice) else block
 
-    @property
+    @cached_property
     def is_all(self) -> bool:
         """Whether it holds every value."""
         return self.own == self.whole
@@ -66,29 +74,31 @@ class Blocks:
         self._payload = payload
         self._buffers = buffers
 
-    def put(self, fragment: int, own: Tensor, captured: PendingCopy) -> PendingCopy:
+    def put(self, fragment: int, own: np.ndarray, captured: PendingCopy) -> PendingCopy:
         """Store what a capture produces."""
 
         def end() -> None:
             captured.end()
             self.write(fragment, own)
 
-        return PendingCopy(captured.mark, end)
+        return PendingCopy(captured.event, end)
 
-    def get(self, fragment: int, staging: int | None, payload: str, own: Tensor, after: Event | None) -> Event | None:
+    def get(
+        self, fragment: int, staging: int | None, payload: str, own: np.ndarray, after: Event | None
+    ) -> Event | None:
         """Copy this rank's part of an update, or of what was sent, at once. after: when `own` is free."""
         if after is not None:
             after.synchronize()
         self.read(fragment, staging, payload, own)
         return None
 
-    def write(self, fragment: int, own: Tensor) -> None:
+    def write(self, fragment: int, own: np.ndarray) -> None:
         """Write this rank's part of a contribution into the upload buffer."""
         for region, theirs, ours in self._blocks(fragment, self._payload, upload_of(self._buffers, fragment), own):
             if region.first:
                 theirs.copy_(ours)
 
-    def read(self, fragment: int, staging: int | None, payload: str, own: Tensor) -> None:
+    def read(self, fragment: int, staging: int | None, payload: str, own: np.ndarray) -> None:
         """Read this rank's part of an update into `own`. staging None: of what was sent."""
         if staging is None:
             whole = upload_of(self._buffers, fragment)
@@ -98,7 +108,7 @@ class Blocks:
             ours.copy_(theirs)
 
     def _blocks(
-        self, fragment: int, payload: str, whole: Tensor, own: Tensor
+        self, fragment: int, payload: str, whole: np.ndarray, own: np.ndarray
     ) -> Iterator[tuple[Region, Tensor, Tensor]]:
         """Yield this rank's block of each tensor: in the whole fragment's payload, and in its own."""
         start = own_start = 0
@@ -107,6 +117,6 @@ class Blocks:
             width = PAYLOAD_BYTES[payload if spec.kind == PARAMETER else "fp32"]
             stop, own_stop = start + width * spec.size, own_start + width * region.size
             if region.size:
-                theirs = region.of(whole[start:stop].view(*spec.shape, width))
-                yield region, theirs, own[own_start:own_stop].view(*region.shape, width)
+                theirs = region.of(torch.from_numpy(whole[start:stop]).view(*spec.shape, width))
+                yield region, theirs, torch.from_numpy(own[own_start:own_stop]).view(*region.shape, width)
             start, own_start = stop, own_stop

@@ -4,25 +4,18 @@ from __future__ import annotations
 
 import contextlib
 import math
-from types import TracebackType
+from collections.abc import Callable, Iterator
 from typing import Any
 
-from torch import Tensor, nn
-
-from atoll.errors import END_ERRORS, ConfigError, FinishedError, RunError
+from atoll.errors import ConfigError, RunError
 from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.data.leases import FollowerData
-from atoll.learner.loss_sum import LossSum
-from atoll.learner.model_fragments import ModelFragments
-from atoll.learner.process.signals import EXIT_TERMINATED, DeferredInterrupt, Termination
-from atoll.learner.pytorch.checks.arguments import loss_of, tokens_of
-from atoll.learner.pytorch.checks.model_monitor import ModelMonitor
-from atoll.learner.pytorch.data_order import DataOrder
-from atoll.learner.pytorch.gpu.fragment_copies import SNAPSHOT_BYTES, gpu_copies_of
-from atoll.learner.pytorch.optimizer_state import OptimizerState
-from atoll.learner.pytorch.optimizer_steps import OptimizerSteps
-from atoll.learner.pytorch.ranks.block_copies import BlockFragments, fragments_of
-from atoll.learner.pytorch.ranks.blocks import share_of
+from atoll.learner.driver import Status
+from atoll.learner.join import Prepared
+from atoll.learner.machine.events import End
+from atoll.learner.process.signals import DeferredInterrupt, Termination
+from atoll.learner.pytorch.local_model import LocalModel
+from atoll.learner.pytorch.ranks.blocks import Share, share_of
 from atoll.learner.pytorch.ranks.messages import (
     Begin,
     Done,
@@ -37,256 +30,120 @@ from atoll.learner.pytorch.ranks.messages import (
 )
 from atoll.learner.pytorch.ranks.remote_ranks import RemoteBlocks
 from atoll.learner.pytorch.ranks.rendezvous import Connections, Group, counts_batch, ranks_with_own_data
-from atoll.learner.step_metrics import StepMetrics
+from atoll.learner.pytorch.ranks.replica_check import ReplicaCheck
 from atoll.learner.step_timers import Timers
-from atoll.protocol.agent_pipe import AgentCost, Setup
 from atoll.protocol.config import RunConfig
-from atoll.protocol.messages import RowsGranted
+from atoll.protocol.messages import Report, RowsGranted, SessionId
 from atoll.protocol.shared_memory import SharedMemory, plan_of
-from atoll.tensors.layout import Layout, make_layout
+from atoll.tensors.layout import make_layout
 
 
-class FollowingLearner(DataOrder, OptimizerState):
-    """What `atoll.join` returns on all ranks but the first. It has the same methods as `JoinedLearner`.
+class Follower:
+    """The `Rank` of all ranks but the first. Creating it waits until the model holds the run's parameters."""
 
-    Rank 0 has the agent and the step log.
-    """
-
-    name: str
-    """Name of the learner, which all ranks share."""
-    generation: int
-    """This session of the name."""
-    settings: RunConfig
-    """Settings of the run."""
-    progress_at_join: float
-    """Progress of the run when this learner joined, 0 to 1."""
-    progress: float
-    """Progress of the run at the last boundary, 0 to 1. Equal on all ranks."""
-    steps: int
-    """Steps of the learner since it joined."""
-
-    def __init__(
-        self,
-        model: nn.Module,
-        setup: Setup,
-        connected: Connections,
-        group: Group,
-        optimizer_steps: OptimizerSteps,
-        snapshot_bytes: int = SNAPSHOT_BYTES,
-    ) -> None:
-        [self._link] = connected.links
-        self._model, self._optimizer_steps = model, optimizer_steps
-        self._remote_blocks: RemoteBlocks | None = None
-        self._timers = Timers()
-        self._whole = DeferredInterrupt()
-        self._termination = Termination()
-        self._losses = LossSum()
-        self._metrics = StepMetrics()
-        self._over = ""
-        self._waits_for = "parameters"
-        self._memory: SharedMemory | None = None
+    def __init__(self, local: LocalModel, prepared: Prepared, connections: Connections, group: Group) -> None:
+        [self._link], model = connections.links, local.backend.model
+        self.timers, self.interrupt, self._termination = Timers(), DeferredInterrupt(), Termination()
+        self.report_hooks: list[Callable[[Report], Report]] = []
+        """Never called, because only rank 0 reports to the syncer."""
         self._counts_batch = counts_batch(model)
         ranks = ranks_with_own_data(model, group.count)
-        self._data = FollowerData(setup.run_id, group.rank % max(1, ranks), ranks, self._first_rows)
-        self._snapshot_bytes = snapshot_bytes
-        try:
-            self._begin(model, setup, connected.blocks)
-            self._receive()
-        except BaseException as error:
-            self._send(error)
-            self._disconnect()
-            raise
-        self.progress_at_join = self.progress
-        self._waits_for = "ranks"
+        self.data = FollowerData(prepared.setup.run_id, group.rank % max(1, ranks), ranks, self._first_rows)
+        self.data.choice = prepared.data_choice
+        with contextlib.ExitStack() as self._resources, self._sharing_errors():
+            self._resources.callback(self._link.close)
+            self._attach(local, prepared, connections.blocks)
+            self._follow("parameters")
+            self._resources = self._resources.pop_all()
         self._termination.watch()
 
-    def _begin(self, model: nn.Module, setup: Setup, blocks: list[Link]) -> None:
-        begin, descriptor = self._first_order()
-        self.name, self.generation = begin.name, begin.generation
+    def _attach(self, local: LocalModel, prepared: Prepared, blocks: list[Link]) -> None:
+        begin, descriptor = self._link.receive_with_descriptor()
+        if isinstance(begin, Failed):
+            raise begin.error("rank 0")
+        assert isinstance(begin, Begin)
+        self.status = Status(SessionId(begin.name, begin.generation), 0, 0.0)
         self.settings = RunConfig.from_dict(begin.settings)
-        self._exact_loss = begin.exact_loss
-        self._data.run_id = self.settings.run_id
-        layout = make_layout(setup.tensors, self.settings.fragments)
-        fragments = self._hold(model, layout, blocks, descriptor)
-        fragments.set_constants(begin.constants)
-        self._model_monitor = ModelMonitor(model, layout)
-        self._executor = ActionExecutor(fragments, self._model_monitor, self._timers, async_copies=begin.async_copies)
+        self.data.run_id = self.settings.run_id
+        layout = make_layout(prepared.setup.tensors, self.settings.fragments)
+        share = share_of(local.backend.model, layout, leads=False)
+        local.attach(share, self.settings, self._open_memory(share, blocks, descriptor), begin.constants, leads=False)
+        self.executor = ActionExecutor(local.begin, self.timers, async_copies=begin.async_copies)
+        self._replicas = ReplicaCheck(local.backend.model, layout)
 
-    def _hold(self, model: nn.Module, layout: Layout, blocks: list[Link], descriptor: int) -> ModelFragments:
-        payload = self.settings.payload
-        share = share_of(model, layout, leads=False)
+    def _open_memory(self, share: Share, blocks: list[Link], descriptor: int) -> SharedMemory | RemoteBlocks:
         if blocks:
-            passes = gpu_copies_of(model, payload, None, self._snapshot_bytes)
-            self._remote_blocks = RemoteBlocks(blocks[0], share)
-            return BlockFragments(model, share, self.settings, self._remote_blocks, passes)
-        self._memory = SharedMemory(descriptor)
-        self._memory.grow(plan_of(layout, self.settings))
-        passes = gpu_copies_of(model, payload, self._memory, self._snapshot_bytes)
-        return fragments_of(model, share, self.settings, self._memory, passes, leads=False)
+            return self._resources.enter_context(contextlib.closing(RemoteBlocks(blocks[0], share)))
+        memory = SharedMemory(descriptor)
+        self._resources.callback(memory.release)
+        memory.grow(plan_of(share.whole, self.settings))
+        return memory
 
-    def _first_order(self) -> tuple[Begin, int]:
-        try:
-            order, descriptor = self._link.receive_with_descriptor()
-        except LinkLostError as error:
-            raise _leader_gone() from error
-        if isinstance(order, Failed):
-            raise order.error("rank 0")
-        assert isinstance(order, Begin)
-        return order, descriptor
+    def step(self, tokens: int, loss: float | None, skipped: bool) -> End | None:
+        with self._sharing_errors():
+            self.data.stepped()
+            tokens, finite = tokens if self._counts_batch else 0, math.isfinite(loss or 0.0)
+            ready, left_s = self.executor.ready, self._termination.left_s
+            self._link.send(Stepped(tokens, loss if finite else None, finite, skipped, ready, left_s))
+            return self._follow("ranks")
 
-    # ------------------------------------------------------------ as of JoinedLearner
-
-    @property
-    def timings(self) -> dict[str, int]:
-        """Nanoseconds per cause that `step` waited or copied, and of `step` itself."""
-        return self._timers.by_name
-
-    @property
-    def agent_cost(self) -> AgentCost | None:
-        """Always None: the agent belongs to rank 0."""
-        return None
-
-    def step(
-        self,
-        tokens: int,
-        loss: float | Tensor | None = None,
-        skipped: bool = False,
-        metrics: dict[str, float | Tensor] | None = None,
-    ) -> bool:
-        """Call on every rank after each optimizer step, with this rank's tokens and mean loss.
-
-        metrics: those of rank 0 are sent; the others are only checked.
-
-        Returns False on all ranks at the same step when the run is over. An error that ends the learner is raised on
-        all ranks.
-        """
-        if self._over:
-            raise FinishedError(f"step() after the end of this learner ({self._over}); leave the loop when it is False")
-        self._metrics.check(metrics, first=not self.steps)
-        whole_step = self._optimizer_steps.add(tokens_of(tokens), loss_of(loss), skipped)
-        if whole_step is None:
-            return True
-        tokens, loss = whole_step
-        with self._whole:
-            self._timers.begin()
-            try:
-                answer = self._step(tokens, loss, skipped)
-            except BaseException as error:
-                self._send(error)
-                self._leave(str(error) or type(error).__name__)
-                raise
-            finally:
-                self._timers.end()
-        return answer is None or self._end(answer)
-
-    def _step(self, tokens: int, loss: float | Tensor | None, skipped: bool) -> Over | None:
-        self._data.stepped()
-        self._model_monitor.stepped(self.steps)
-        counted = tokens if self._counts_batch and not skipped else 0
-        if self._exact_loss and isinstance(loss, Tensor):
-            loss = float(loss.detach())
-        finite = not counted or self._losses.add(counted, loss)
-        loss_sum = self._losses.read()
-        known = loss_sum if math.isfinite(loss_sum) else 0.0
-        try:
-            self._link.send(Stepped(counted, known, finite, skipped, self._executor.ready, self._termination.left_s))
-        except LinkLostError as error:
-            raise _leader_gone() from error
-        return self._receive()
-
-    def _end(self, answer: Over) -> bool:
-        self._leave(answer.reason)
-        if answer.kind == "terminated":
-            raise SystemExit(EXIT_TERMINATED)
-        if not answer.ok:
-            raise END_ERRORS[answer.kind](answer.reason)
-        self._run_over = True
-        return False
-
-    def close(self, error: BaseException | None = None) -> None:
-        """Leave before the run is over, which ends the other ranks too. Does nothing afterwards."""
-        self._leave("closed" if error is None else type(error).__name__)
-
-    def __enter__(self) -> FollowingLearner:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close(error)
-
-    def _leave(self, reason: str) -> None:
-        if self._over:
-            return
-        self._over = reason
-        self._executor.drop_copies()
-        self._disconnect()
+    def close(self, error: BaseException | None) -> None:
+        self.executor.drop_copies()
+        self._resources.close()
         self._termination.close()
 
-    def _send(self, error: BaseException) -> None:
-        """Send an error to rank 0, so that all ranks raise the same one."""
-        if isinstance(error, Exception):
-            with contextlib.suppress(LinkLostError):
-                self._link.send(Failed.of(error))
-
-    def _disconnect(self) -> None:
-        self._link.close()
-        if self._remote_blocks is not None:
-            self._remote_blocks.close()
-        if self._memory is not None:
-            self._memory.release()
-
-    # ------------------------------------------------------------ orders
-
-    def _receive(self) -> Over | None:
-        """Carry out orders until the next step may be trained. Returns Over if the learner has ended."""
+    def _follow(self, cause: str) -> End | None:
+        """Carry out orders until the next step may be trained, or the learner has ended."""
         while True:
-            try:
-                with self._timers.timed(self._waits_for):
-                    order = self._link.receive()
-                if isinstance(order, NextStep | Over):
-                    self.progress, self.steps = order.progress, order.steps
-                if isinstance(order, NextStep):
-                    self._begin_step(order)
+            with self.timers.timed(cause):
+                order = self._link.receive()
+            if isinstance(order, NextStep | FirstRows):  # FirstRows: only rank 0 reads data, and sends on its batches
+                for answer in order.rows:
+                    self.data.granted(answer)
+            match order:
+                case NextStep():
+                    session = SessionId(self.status.session.name, order.generation)
+                    self.status = Status(session, order.steps, order.progress)
                     return None
-                if isinstance(order, Over):
-                    return order
-                if isinstance(order, Failed):
+                case Over():
+                    self.status = Status(self.status.session, order.steps, order.progress)
+                    return End(order.ok, order.reason, order.kind)
+                case Failed():
                     raise order.error("rank 0")
-                if isinstance(order, FirstRows):  # only rank 0 reads data, and sends batches to the others
-                    for answer in order.rows:
-                        self._data.rows.granted(answer)
-                    continue
-                self._link.send(self._done(order))
-            except LinkLostError as error:
-                raise _leader_gone() from error
+                case FirstRows():
+                    pass
+                case _:
+                    self._link.send(self._execute(order))
 
-    def _begin_step(self, order: NextStep) -> None:
-        self.generation = order.generation
-        for answer in order.rows:
-            self._data.rows.granted(answer)
+    def _execute(self, order: Any) -> Done:
+        if isinstance(order, EndCopies):
+            self.executor.end(order.count)
+            return Done(None)
+        self.executor.do(order)
+        return Done(self._replicas.checksum(order))
 
     def _first_rows(self) -> tuple[RowsGranted, ...]:
-        try:
+        with self._sharing_errors():
             order = self._link.receive()
-        except LinkLostError as error:
-            raise _leader_gone() from error
         assert isinstance(order, FirstRows)
-        own = self._data.rows.dataset_rows
+        own = self.data.rows.dataset_rows
         if own != order.dataset_rows:
             raise ConfigError(
-                f"rank {self._data.rank} has {own:,} rows of data, but rank 0 has {order.dataset_rows:,}; give all "
+                f"rank {self.data.rank} has {own:,} rows of data, but rank 0 has {order.dataset_rows:,}; give all "
                 "ranks the same data set, or use learner.batches(loader, shared=False)"
             )
         return order.rows
 
-    def _done(self, order: Any) -> Done:
-        if isinstance(order, EndCopies):
-            self._executor.end(order.count)
-            return Done(None)
-        answer = self._executor.do(order)
-        return Done(answer if isinstance(answer, int) else None)
-
-
-def _leader_gone() -> RunError:
-    return RunError("rank 0 of this learner ended; start all its ranks again (torchrun --max-restarts does)")
+    @contextlib.contextmanager
+    def _sharing_errors(self) -> Iterator[None]:
+        """Send an exception of this block to rank 0, so that all ranks raise the same one."""
+        try:
+            yield
+        except LinkLostError as error:
+            raise RunError(
+                "rank 0 of this learner ended; start all its ranks again (torchrun --max-restarts does)"
+            ) from error
+        except Exception as error:
+            with contextlib.suppress(LinkLostError):
+                self._link.send(Failed.of(error))
+            raise

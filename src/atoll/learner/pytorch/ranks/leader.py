@@ -9,19 +9,16 @@ from __future__ import annotations
 import contextlib
 import math
 import selectors
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
-
-from torch import Tensor, nn
 
 from atoll.errors import RunError
 from atoll.learner.action_executor import ActionExecutor
-from atoll.learner.driver import JoinedLearner
-from atoll.learner.machine.events import Capture, Captured, ModelAction, UpdateApplied
+from atoll.learner.driver import Driver, Status
+from atoll.learner.join import Prepared, start_driver
+from atoll.learner.machine.events import Captured, End, ModelAction, UpdateApplied
 from atoll.learner.process.connection import Connection
-from atoll.learner.pytorch.checks.model_monitor import ModelMonitor
-from atoll.learner.pytorch.gpu.fragment_copies import gpu_copies_of
-from atoll.learner.pytorch.ranks.block_copies import fragments_of
+from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.pytorch.ranks.blocks import share_of
 from atoll.learner.pytorch.ranks.messages import (
     Begin,
@@ -35,8 +32,12 @@ from atoll.learner.pytorch.ranks.messages import (
     Stepped,
 )
 from atoll.learner.pytorch.ranks.remote_ranks import serve
-from atoll.learner.pytorch.ranks.rendezvous import ranks_with_own_data
+from atoll.learner.pytorch.ranks.rendezvous import Connections, ranks_with_own_data
+from atoll.learner.pytorch.ranks.replica_check import ReplicaCheck
 from atoll.learner.step_timers import Timers
+from atoll.learner.step_values import mean_loss
+from atoll.protocol.agent_pipe import AgentCost
+from atoll.tensors.layout import Layout
 
 
 class RankGroup:
@@ -46,11 +47,8 @@ class RankGroup:
         """blocks: links that carry bytes, to ranks on other machines."""
         self._links = list(links)
         self.blocks = list(blocks)
-        self._loss_sums = [0.0] * len(links)
         self.ready = 0
         """Number of copies that can end on all of them."""
-        self.notices_s: list[float] = []
-        """Seconds until ranks that have received SIGTERM are killed."""
 
     @property
     def count(self) -> int:
@@ -86,17 +84,6 @@ class RankGroup:
             raise answer.error(f"rank {index + 1}")
         return answer
 
-    def stepped(self) -> tuple[int, float, list[bool]]:
-        """Return tokens, sum of tokens * loss (nan: not finite) and `skipped` of the other ranks for this step."""
-        steps: list[Stepped] = self.answers()
-        sums = [step.loss_sum for step in steps]
-        loss_sum = sum(sums) - sum(self._loss_sums)
-        self._loss_sums = sums
-        self.ready = min(step.ready for step in steps)
-        self.notices_s = [step.shutdown_timeout_s for step in steps if step.shutdown_timeout_s is not None]
-        finite = all(step.finite for step in steps)
-        return sum(step.tokens for step in steps), loss_sum if finite else math.nan, [step.skipped for step in steps]
-
     def close(self) -> None:
         """Close all links, which ends the other ranks."""
         for link in (*self._links, *self.blocks):
@@ -106,21 +93,21 @@ class RankGroup:
 class GroupExecutor(ActionExecutor):
     """Carries out every action on all ranks at once, each on its own part of the model."""
 
-    def __init__(self, group: RankGroup, own: ActionExecutor, timers: Timers) -> None:
-        super().__init__(own.fragments, own.monitor, timers, async_copies=own.async_copies)
+    def __init__(self, group: RankGroup, local: LocalModel, layout: Layout, timers: Timers) -> None:
+        super().__init__(local.begin, timers, async_copies=local.backend.gpu_copies is not None or bool(group.blocks))
         self._group = group
+        self._replicas = ReplicaCheck(local.backend.model, layout)
 
-    def do(self, action: ModelAction) -> int | tuple[int, ...] | None:
-        """Carry out one action on all ranks; return the answer of this one."""
+    def do(self, action: ModelAction) -> None:
         self._group.send(action)
-        answer = super().do(action)
+        super().do(action)
+        checksum = self._replicas.checksum(action)
         for rank, other in enumerate(self._answers(), 1):
-            if isinstance(action, Capture) and other.mark != answer:
+            if None not in (checksum, other.checksum) and other.checksum != checksum:
                 raise RunError(
                     f"rank 0 and rank {rank} of this learner hold different values of the same parameters; average "
                     "their gradients (DistributedDataParallel), or give JoinOptions(one_learner_per_rank=True)"
                 )
-        return answer
 
     @property
     def ready(self) -> int:
@@ -141,87 +128,78 @@ class GroupExecutor(ActionExecutor):
             return self._group.answers()
 
 
-def group_executor(
-    model: nn.Module,
-    connection: Connection,
-    timers: Timers,
-    group: RankGroup,
-    *,
-    exact_loss: bool,
-    gpu_buffer_bytes: int,
-) -> GroupExecutor:
-    """Tell the other ranks of the session, and prepare their parts of the model beside this one's.
+class Leader:
+    """The `Rank` of rank 0: a driver that steps once for all ranks. Creating it joins the run."""
 
-    exact_loss: every step's loss is written to a log.
-    """
-    welcome, settings, layout = connection.welcome, connection.settings, connection.layout
-    memory, payload = connection.client.memory, settings.payload
-    copies = gpu_copies_of(model, payload, memory, gpu_buffer_bytes)
-    async_copies = copies is not None or bool(group.blocks)
-    name, constants = connection.setup.name, dict(welcome.constants)
-    begin = Begin(name, welcome.generation, dict(welcome.settings), constants, exact_loss, async_copies)
-    group.send(begin, (memory.fd,))
-    for link in group.blocks:
-        serve(link, layout, payload, memory)
-    fragments = fragments_of(model, share_of(model, layout, leads=True), settings, memory, copies, leads=True)
-    own = ActionExecutor(fragments, ModelMonitor(model, layout), timers, async_copies=async_copies)
-    return GroupExecutor(group, own, timers)
+    def __init__(self, local: LocalModel, prepared: Prepared, connections: Connections) -> None:
+        self._local = local
+        self._group = group = RankGroup(connections.links, connections.blocks)
+        with self._sharing_errors():
+            driver = start_driver(local.backend, prepared, self._attach)
+        self._driver: Driver = driver
+        self.settings, self.timers, self.interrupt = driver.settings, driver.timers, driver.interrupt
+        self.executor, self.data, self.report_hooks = driver.executor, driver.data, driver.report_hooks
+        self.data.ranks = ranks_with_own_data(local.backend.model, group.count)
+        self.data.send_first = lambda rows: group.send(FirstRows(rows, self.data.rows.dataset_rows))
+        self._release(None)
 
+    def _attach(self, connection: Connection, timers: Timers) -> GroupExecutor:
+        """Prepare this rank's part of the model, and send the session to the others."""
+        welcome, settings, layout = connection.welcome, connection.settings, connection.layout
+        local, memory, constants = self._local, connection.client.memory, dict(welcome.constants)
+        local.attach(share_of(local.backend.model, layout, leads=True), settings, memory, constants, leads=True)
+        executor, name = GroupExecutor(self._group, local, layout, timers), connection.setup.name
+        begin = Begin(name, welcome.generation, dict(welcome.settings), constants, executor.async_copies)
+        self._group.send(begin, (memory.fd,))
+        for link in self._group.blocks:
+            serve(link, layout, settings.payload, memory)
+        return executor
 
-class LeadingLearner(JoinedLearner):
-    """What `atoll.join` returns on rank 0 of several."""
+    @property
+    def status(self) -> Status:
+        return self._driver.status
 
-    def __init__(self, group: RankGroup, *parts: Any) -> None:
-        self._group = group
-        self._stepping = True
-        super().__init__(*parts)
-        self._data.ranks = ranks_with_own_data(self._model, group.count)
-        self._data.send_first = lambda rows: group.send(FirstRows(rows, self._data.rows.dataset_rows))
+    def step(self, tokens: int, loss: float | None, skipped: bool) -> End | None:
+        with self._sharing_errors():
+            others = self._receive_steps(skipped)
+            batches = [(tokens, loss), *((each.tokens, each.loss if each.finite else math.nan) for each in others)]
+            losses = [(count, loss) for count, loss in batches if count and loss is not None]
+            end = self._driver.step(sum(count for count, _ in batches), mean_loss(losses), skipped)
+        self._release(end)
+        return end
 
-    def start(self, deadline_s: float) -> None:
-        """Wait until the model holds the run's parameters, on all ranks."""
-        super().start(deadline_s)
-        self._release()
+    def close(self, error: BaseException | None) -> AgentCost | None:
+        with contextlib.closing(self._group):
+            return self._driver.close(error)
 
-    def _step(
-        self, tokens: int, loss: float | Tensor | None, skipped: bool, metrics: dict[str, float | Tensor]
-    ) -> None:
-        self._stepping = True
-        with self._timers.timed("ranks"):
-            others, loss_sum, others_skipped = self._group.stepped()
-        for shutdown_timeout_s in self._group.notices_s:
-            self._termination.request(shutdown_timeout_s)
-        if any(other != skipped for other in others_skipped):
-            raise RunError(
-                "skipped= differs between the ranks of this learner, and so do their models now; pass the "
-                "scaler's result after averaging the gradients"
-            )
-        everyone = tokens + others
-        if math.isnan(loss_sum):
-            loss = math.nan
-        elif loss is not None and everyone:
-            value = loss.detach() if isinstance(loss, Tensor) else loss
-            loss = (value * (tokens / everyone) if tokens else 0.0) + loss_sum / everyone
-        super()._step(everyone, loss, skipped, metrics)
-        self._release()
+    def _receive_steps(self, skipped: bool) -> list[Stepped]:
+        with self.timers.timed("ranks"):
+            steps: list[Stepped] = self._group.answers()
+        self._group.ready = min(step.ready for step in steps)
+        for step in steps:
+            if step.shutdown_timeout_s is not None:
+                self._driver.termination.request(step.shutdown_timeout_s)
+            if step.skipped != skipped:
+                raise RunError(
+                    "skipped= differs between the ranks of this learner, and so do their models now; pass the "
+                    "scaler's result after averaging the gradients"
+                )
+        return steps
 
-    def _release(self) -> None:
+    def _release(self, end: End | None) -> None:
         """Let the other ranks train their next step, or end."""
-        self._stepping = False
-        if self._end is None:
-            self._group.send(NextStep(self.progress, self.steps, self.generation, self._data.take_answers()))
+        session, steps, progress = self.status
+        if end is None:
+            self._group.send(NextStep(progress, steps, session.generation, self.data.take_answers()))
         else:
-            end = self._end
-            self._group.send(Over(end.ok, end.kind, end.reason, self.progress, self.steps))
-            self._group.close()
+            self._group.send(Over(end.ok, end.kind, end.reason, progress, steps))
 
-    def _break(self, error: BaseException) -> None:
-        self._group.send(Failed.of(error))
-        super()._break(error)
-        self._group.close()
-
-    def close(self, error: BaseException | None = None) -> None:
-        """Leave the run, which ends the other ranks too."""
-        super().close(error)
-        if not self._stepping:
+    @contextlib.contextmanager
+    def _sharing_errors(self) -> Iterator[None]:
+        """Make the other ranks raise an exception of this block too."""
+        try:
+            yield
+        except BaseException as error:
+            self._group.send(Failed.of(error))
             self._group.close()
+            raise

@@ -41,8 +41,6 @@ class Begin(RankMessage, frozen=True):
     generation: int
     settings: dict[str, Any]
     constants: dict[str, bytes]
-    exact_loss: bool
-    """Every step's loss is logged: read it, even if that waits for an accelerator."""
     async_copies: bool
     """Captures and updates end only with `EndCopies`."""
 
@@ -113,10 +111,10 @@ class RankHello(RankMessage, frozen=True):
 
 
 class Stepped(RankMessage, frozen=True):
-    """A rank has trained its part of a step. loss_sum: sum of tokens * loss since it joined, as far as it is known."""
+    """A rank has trained its part of a step."""
 
     tokens: int
-    loss_sum: float
+    loss: float | None
     finite: bool
     skipped: bool
     ready: int
@@ -126,9 +124,9 @@ class Stepped(RankMessage, frozen=True):
 
 
 class Done(RankMessage, frozen=True):
-    """An action was carried out. mark: see ModelMonitor.mark."""
+    """An action was carried out. checksum: see ReplicaCheck."""
 
-    mark: int | None
+    checksum: int | None
 
 
 # ---------------------------------------------------------------- of a rank on another machine

@@ -9,13 +9,11 @@ import logging
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
 
-import torch
-from torch import Tensor
+import numpy as np
 
 from atoll.errors import RunError
+from atoll.learner.action_executor import Event, PendingCopy
 from atoll.learner.model_fragments import Buffers
-from atoll.learner.pending_copies import PendingCopy
-from atoll.learner.pytorch.gpu.streams import Event
 from atoll.learner.pytorch.ranks.blocks import Blocks, Share
 from atoll.learner.pytorch.ranks.messages import GetBlocks, HeldBlocks, Link, LinkLostError, PutBlocks
 from atoll.tensors.layout import Layout
@@ -23,7 +21,7 @@ from atoll.tensors.layout import Layout
 _log = logging.getLogger("atoll")
 
 
-class Moved:
+class TransferEvent:
     """Completion of a transfer."""
 
     def __init__(self, future: Future[None]) -> None:
@@ -53,30 +51,30 @@ class RemoteBlocks:
         self._link.send(HeldBlocks(dict(share.regions)))
         self._worker = ThreadPoolExecutor(1, "atoll-porter")
 
-    def put(self, fragment: int, own: Tensor, captured: PendingCopy) -> PendingCopy:
+    def put(self, fragment: int, own: np.ndarray, captured: PendingCopy) -> PendingCopy:
         """Send what a capture produces as soon as it is complete."""
         if not self._uploads:
             return captured
 
-        def carry() -> None:
-            if captured.mark is not None:
-                captured.mark.synchronize()
+        def transfer() -> None:
+            if captured.event is not None:
+                captured.event.synchronize()
             self._link.send(PutBlocks(fragment))
-            self._link.send_bytes(own.numpy().data)
+            self._link.send_bytes(own.data)
             self._link.receive()
 
-        return PendingCopy(Moved(self._worker.submit(carry)), captured.end)
+        return PendingCopy(TransferEvent(self._worker.submit(transfer)), captured.end)
 
-    def get(self, fragment: int, staging: int | None, payload: str, own: Tensor, after: Event | None) -> Event:
-        """Fetch this rank's part of an update, or of what was sent, into `own`. Returns the mark of the transfer."""
+    def get(self, fragment: int, staging: int | None, payload: str, own: np.ndarray, after: Event | None) -> Event:
+        """Fetch this rank's part of an update, or of what was sent, into `own`. Returns the event of the transfer."""
 
-        def carry() -> None:
+        def transfer() -> None:
             if after is not None:
                 after.synchronize()
             self._link.send(GetBlocks(fragment, staging, payload))
-            self._link.receive_into(own.numpy().data)
+            self._link.receive_into(own.data)
 
-        return Moved(self._worker.submit(carry))
+        return TransferEvent(self._worker.submit(transfer))
 
     def close(self) -> None:
         """Give up transfers in progress."""
@@ -106,11 +104,11 @@ def serve(link: Link, layout: Layout, payload: str, buffers: Buffers) -> None:
 def _answer(link: Link, share: Share, blocks: Blocks, payload: str) -> None:
     asked = link.receive()
     code = payload if isinstance(asked, PutBlocks) else asked.payload
-    own = torch.empty(share.own.fragments[asked.fragment].payload_bytes(code), dtype=torch.uint8, device="cpu")
+    own = np.empty(share.own.fragments[asked.fragment].payload_bytes(code), dtype=np.uint8)
     if isinstance(asked, PutBlocks):
-        link.receive_into(own.numpy().data)
+        link.receive_into(own.data)
         blocks.write(asked.fragment, own)
         link.send(asked)
     else:
         blocks.read(asked.fragment, asked.staging, asked.payload, own)
-        link.send_bytes(own.numpy().data)
+        link.send_bytes(own.data)

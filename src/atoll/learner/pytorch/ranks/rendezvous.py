@@ -40,9 +40,11 @@ class Group:
     """None: all ranks of torch.distributed."""
     rank: int
     count: int
+    device: torch.device
+    """Where this rank's tensors must be for a collective."""
 
 
-def group_of(ranks: Any) -> Group | None:
+def group_of(ranks: Any, model: Any = None) -> Group | None:
     """Return the ranks of this learner, or None if this process is the only one.
 
     ranks: a process group or a mesh of one dimension; None: all of torch.distributed. Raises ConfigError if it is
@@ -60,7 +62,20 @@ def group_of(ranks: Any) -> Group | None:
     rank, count = dist.get_rank(group), dist.get_world_size(group)
     if rank < 0:
         raise ConfigError("process_group= is a group that this process is not in; give each process its own learner's")
-    return Group(group, rank, count) if count > 1 else None
+    return Group(group, rank, count, collective_device(group, model)) if count > 1 else None
+
+
+def collective_device(group: Any, model: Any) -> torch.device:
+    """Return the CPU if the group serves it, otherwise the model's device.
+
+    The backend's name does not tell: it is "undefined" after a plain `init_process_group()`. The current device is
+    only the last resort, because without `set_device` it is GPU 0 on every rank.
+    """
+    served = [device.type for device in (group or dist.group.WORLD)._device_types]
+    if not served or "cpu" in served:
+        return torch.device("cpu")
+    devices = (parameter.device for parameter in model.parameters()) if isinstance(model, nn.Module) else ()
+    return next((device for device in devices if device.type in served), torch.device(served[0]))
 
 
 class RankInfo(msgspec.Struct, frozen=True):
@@ -93,8 +108,7 @@ def all_gather(group: Group, info: RankInfo) -> list[RankInfo]:
     """Return the info of every rank, in order."""
     data = msgspec.msgpack.encode(info)
     assert len(data) <= INFO_BYTES - 4
-    on_gpu = dist.get_backend(group.group) == "nccl"
-    device = torch.device("cuda", torch.cuda.current_device()) if on_gpu else torch.device("cpu")
+    device = group.device
     padded = len(data).to_bytes(4, "little") + data + bytes(INFO_BYTES - 4 - len(data))
     mine = torch.frombuffer(bytearray(padded), dtype=torch.uint8).to(device)
     all_infos = [torch.empty(INFO_BYTES, dtype=torch.uint8, device=device) for _ in range(group.count)]
@@ -175,23 +189,23 @@ def rendezvous(
 ) -> tuple[Prepared, Connections]:
     """Prepare this rank, check that all ranks could and agree, and connect them."""
     with ExitStack() as stack:
-        door = stack.enter_context(Listener()) if group.rank == 0 else None
+        listener = stack.enter_context(Listener()) if group.rank == 0 else None
         try:
             prepared = prepare()
         except AtollError as error:
             failed = Failed.of(error)
             all_gather(group, RankInfo(host_id(), failed=msgspec.structs.replace(failed, text=failed.text[:TEXT_MAX])))
             raise
-        key = door.key if door else Key()
+        key = listener.key if listener else Key()
         infos = all_gather(group, msgspec.structs.replace(info_of(prepared), host=host_id(), key=key))
         check_agreement(infos)
         far = [rank for rank, info in enumerate(infos) if info.host != infos[0].host]
         key = infos[0].key
         if far:
-            infos = all_gather(group, RankInfo("", key=door.open_to_all() if door else Key()))
+            infos = all_gather(group, RankInfo("", key=listener.open_to_all() if listener else Key()))
             key = infos[0].key
-        if door is not None:
-            return prepared, Connections(*door.admit(group.count - 1, far))
+        if listener is not None:
+            return prepared, Connections(*listener.admit(group.count - 1, far))
         if group.rank not in far:
             return prepared, Connections([connect(key, group.rank)], [])
         return prepared, Connections(

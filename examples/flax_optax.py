@@ -1,0 +1,42 @@
+"""A Flax model trained with Optax, on a toy regression task. Needs `pip install ".[jax]" flax optax`.
+
+atoll run --learners 2 --steps 3000 examples/flax_optax.py
+"""
+
+from functools import partial
+
+import flax.linen as nn
+import jax
+import numpy as np
+import optax
+
+import atoll.jax
+
+model = nn.Sequential([nn.Dense(256), nn.gelu, nn.Dense(256), nn.gelu, nn.Dense(1)])
+optimizer = optax.scale_by_adam()  # the learning rate follows the run, not this learner's steps
+
+
+def make_batch(random):
+    inputs = random.standard_normal((1024, 8), dtype=np.float32)
+    return inputs, np.sin(2 * inputs).sum(axis=1, keepdims=True)
+
+
+def loss_of(params, inputs, targets):
+    return optax.squared_error(model.apply(params, inputs), targets).mean()
+
+
+@partial(jax.jit, donate_argnums=(0, 1))
+def train_step(params, state, learning_rate, inputs, targets):
+    loss, gradients = jax.value_and_grad(loss_of)(params, inputs, targets)
+    directions, state = optimizer.update(gradients, state)
+    return jax.tree.map(lambda p, d: p - learning_rate * d, params, directions), state, loss
+
+
+held_out = make_batch(np.random.default_rng(0))
+learner, params = atoll.jax.join(model.init(jax.random.key(0), held_out[0]))
+state, random = optimizer.init(params), np.random.default_rng(learner.data_seed)
+while learner.running:
+    inputs, targets = make_batch(random)
+    params, state, loss = train_step(params, state, 5e-3 * (1 - learner.progress), inputs, targets)
+    params = learner.step(params, tokens=len(inputs), loss=loss)
+print(f"held-out loss {loss_of(params, *held_out):.4f}")

@@ -1,0 +1,148 @@
+"""The part of a learner that never blocks: it feeds the state machine, carries out its actions, and replaces sessions.
+
+`driver.py` runs it in a training process, and the simulator runs it in virtual time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Protocol, assert_never
+
+from atoll.learner.action_executor import ActionExecutor
+from atoll.learner.data.leases import Leases
+from atoll.learner.machine.events import (
+    ApplyUpdate,
+    Capture,
+    CaptureSeed,
+    End,
+    Free,
+    LearnerEvent,
+    Revert,
+    SendMessage,
+    Stepped,
+)
+from atoll.learner.machine.learner import LearnerMachine
+from atoll.protocol.agent_messages import FromLearner, MessageReceived, SeedOffered, SessionBegun, StagingFreed
+from atoll.protocol.config import SYNCER_WAIT_NS, RunConfig
+from atoll.protocol.messages import Announce, LearnerMessage, Leave, Report, RowsGranted, SessionId, Timings, Welcome
+from atoll.tensors.layout import Layout
+
+ToAgent = FromLearner | SeedOffered | SessionBegun | StagingFreed
+
+
+class Host(Protocol):
+    """The real or simulated process around a core."""
+
+    def now_ns(self) -> int:
+        """Return the monotonic time."""
+
+    def send(self, item: ToAgent) -> None:
+        """Send an item to the agent."""
+
+    def timings(self) -> Timings:
+        """Return how long this session has waited and copied."""
+
+    def session_replaced(self, old: LearnerMachine) -> None:
+        """React to a new session, before the core handles its first event."""
+
+
+class LearnerCore:
+    """One learner, through all its sessions."""
+
+    def __init__(
+        self,
+        host: Host,
+        settings: RunConfig,
+        layout: Layout,
+        session: SessionId,
+        executor: ActionExecutor,
+        data: Leases,
+        offline_timeout_ns: int = SYNCER_WAIT_NS,
+    ) -> None:
+        self.host = host
+        self.session = session
+        self.executor = executor
+        self.report_hooks: list[Callable[[Report], Report]] = []
+        """Functions that add the script's metrics and checksums to each report."""
+        self._settings = settings
+        self._layout = layout
+        self._data = data
+        self._offline_timeout_ns = offline_timeout_ns
+        self._earlier_steps = 0
+        self.machine = self._new_machine(None)
+
+    @property
+    def steps(self) -> int:
+        """Counted steps of all sessions."""
+        return self._earlier_steps + self.machine.ledger.steps
+
+    def handle(self, event: LearnerEvent) -> None:
+        """Handle one event, and carry out the actions that follow from it."""
+        message = event.message if isinstance(event, MessageReceived) else None
+        if isinstance(message, Welcome) and message.generation != self.session.generation and not self.machine.over:
+            self._replace_session(message.generation)
+        elif isinstance(message, RowsGranted):
+            self._data.granted(message)
+        for action in self.machine.handle(event, now_ns=self.host.now_ns()):
+            match action:
+                case Capture() | ApplyUpdate() | Revert():
+                    self.executor.do(action)
+                case SendMessage():
+                    self.host.send(FromLearner(self._completed(action.message)))
+                case Free():
+                    self.host.send(StagingFreed(action.staging))
+                case CaptureSeed():
+                    self.executor.do(action)
+                    self.host.send(SeedOffered(self._layout.payload_sizes(self._settings.payload)))
+                case End():
+                    pass  # hosts read `machine.ended`
+                case _:
+                    assert_never(action)
+
+    def step(self, tokens: int, loss: float) -> None:
+        """Handle a step boundary."""
+        self.handle(Stepped(tokens, loss))
+        self.end_copies(self.executor.ready)
+
+    def end_copies(self, count: int) -> None:
+        """End the oldest copies. The machine is notified after the last of them, because it may begin others."""
+        for event in self.executor.end(count):
+            self.handle(event)
+
+    def _new_machine(self, old: LearnerMachine | None) -> LearnerMachine:
+        return LearnerMachine(
+            self._settings,
+            self._layout,
+            *self.session,
+            offline_timeout_ns=self._offline_timeout_ns,
+            in_place=old is not None,
+            progress=0.0 if old is None else old.progress,
+            async_copies=self.executor.async_copies,
+        )
+
+    def _replace_session(self, generation: int) -> None:
+        """Continue in a new session, because the syncer no longer has the old one (R28)."""
+        old = self.machine
+        self.executor.end(self.executor.pending)  # completes the model; the new session ignores these copies
+        self._earlier_steps += old.ledger.steps
+        self._data.begin_session()
+        self.session = SessionId(self.session.name, generation)
+        self.machine = self._new_machine(old)
+        self.host.session_replaced(old)
+        self.host.send(SessionBegun(generation))
+        for staging in old.staged():
+            self.host.send(StagingFreed(staging))
+
+    def _completed(self, message: LearnerMessage) -> LearnerMessage:
+        """Fill in the fields that the machine does not track."""
+        if isinstance(message, Report | Announce | Leave):
+            data = self._data
+            counters = replace(message.counters, rows=data.rows.read, private=data.private, data_weight=data.weight)
+            message = replace(message, counters=counters)
+        if isinstance(message, Report | Leave):
+            message = replace(message, timings=self.host.timings())
+        if isinstance(message, Report):
+            for hook in self.report_hooks:
+                message = hook(message)
+        return message

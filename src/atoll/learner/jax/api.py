@@ -1,0 +1,130 @@
+"""`atoll.jax.join`, its learner, and `atoll.jax.load`."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any, TypeVar, cast
+
+import jax
+import numpy as np
+from safetensors import SafetensorError
+
+from atoll.errors import ConfigError, LayoutError, RunError
+from atoll.learner.api import BaseLearner
+from atoll.learner.driver import Rank
+from atoll.learner.jax.backend import JaxBackend
+from atoll.learner.join import JoinArguments, join_run
+from atoll.learner.options import DEFAULTS, JoinOptions
+from atoll.storage.weight_files import open_weights
+from atoll.tensors.layout import Fragment
+
+Params = TypeVar("Params")
+
+
+class Learner(BaseLearner):
+    """A JAX learner. As a context manager, it leaves the run at the end of the block."""
+
+    def __init__(self, backend: JaxBackend, rank: Rank) -> None:
+        super().__init__(backend, rank)
+        self._backend = backend
+
+    def step(
+        self,
+        params: Params,
+        tokens: Any,
+        loss: Any = None,
+        skipped: bool = False,
+        metrics: dict[str, Any] | None = None,
+    ) -> Params:
+        """Exchange work with the run. Call this after each optimizer step, outside `jit`, while `running` is True.
+
+        Args:
+            params: The parameters after the step, with the same structure as at `join`.
+            tokens: Number of tokens or examples in the step.
+            loss: Mean loss over them. Pass arrays as they are: Atoll reads them in the background.
+            skipped: Whether the optimizer skipped this step, so that it does not count.
+            metrics: Your own metrics for `atoll track`, such as `{"grad_norm": norm}`.
+
+        Returns:
+            The parameters to continue with. After the last step, these are the run's final parameters.
+
+        Raises:
+            ConfigError: An argument is invalid.
+            DivergedError: The loss is not finite.
+            SystemExit: With status 143 after SIGTERM, once the remaining work is uploaded.
+        """
+        self._backend.hold(params)
+        try:
+            if not self.steps:
+                self._backend.check()
+            self.exchange(tokens, loss, skipped, metrics)
+        finally:
+            params = self._backend.release()
+        return params
+
+
+def join(
+    params: Params,
+    address: str | None = None,
+    *,
+    name: str | None = None,
+    shared: bool = True,
+    data_weight: float | None = None,
+    timeout_s: float = 60.0,
+    options: JoinOptions = DEFAULTS,
+) -> tuple[Learner, Params]:
+    """Join a run. The arguments after `params` are those of `atoll.join`.
+
+    Args:
+        params: A pytree without optimizer state. Its floating-point arrays are exchanged; other leaves stay local.
+
+    Returns:
+        The learner, and the run's parameters with the structure, dtypes and shardings of `params`.
+
+    Raises:
+        ConfigError: An argument cannot work, or JAX runs in several processes.
+        JoinError: The run cannot be joined.
+        RunOverError: The run has ended. Uncaught, this ends the script with status 0.
+    """
+    arguments = JoinArguments(address, name, shared, data_weight, timeout_s, options)
+    if jax.process_count() > 1:
+        raise ConfigError(
+            f"JAX runs in {jax.process_count()} processes, but a JAX learner must be one; start one learner per host, "
+            "without jax.distributed.initialize()"
+        )
+    backend = JaxBackend(params, options.buffers)
+    return Learner(backend, join_run(backend, arguments)), backend.release()
+
+
+def load(params: Params, file: str | os.PathLike[str]) -> Params:
+    """Read a run's model file.
+
+    Args:
+        params: A pytree like the one that was trained.
+        file: `model/model.safetensors` of a run, or a file that `atoll pull` wrote.
+
+    Returns:
+        The file's values, with the structure, dtypes and shardings of `params`. Leaves that it lacks are unchanged.
+
+    Raises:
+        RunError: The file cannot be read.
+        LayoutError: A tensor of the file is not in `params`, or has another shape.
+    """
+    backend = JaxBackend(params)
+    specs = {spec.name: spec for spec in backend.specs()}
+    if Path(file).is_dir():
+        raise RunError(f"{file} is a folder; give a file, such as RUN/model/model.safetensors")
+    try:
+        with open_weights(Path(file)) as source:
+            for name in sorted(source.keys()):
+                values = source.get_tensor(name)
+                if name not in specs or specs[name].shape != values.shape:
+                    raise LayoutError(
+                        f"tensor {name!r} {list(values.shape)} of {file} is not in params; pass the pytree that the "
+                        "run trained"
+                    )
+                backend.write(Fragment(0, (specs[name],)), values.astype(np.float32).reshape(-1))
+    except (OSError, SafetensorError) as error:
+        raise RunError(f"{file} cannot be read: {' '.join(str(error).split())}") from error
+    return cast(Params, backend.release())

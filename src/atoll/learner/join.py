@@ -1,0 +1,197 @@
+"""Joins a run with the model of any framework."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import multiprocessing
+import os
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from atoll.common.script_state import JOINED, report_state
+from atoll.common.stdio import open_missing
+from atoll.common.units import format_quantity
+from atoll.errors import ConfigError, JoinError, check_assertions
+from atoll.learner.action_executor import ActionExecutor
+from atoll.learner.api import running_learners
+from atoll.learner.backend import ModelBackend
+from atoll.learner.data.leases import DataChoice, data_choice_of
+from atoll.learner.driver import Driver
+from atoll.learner.model_fragments import ModelFragments
+from atoll.learner.options import DEFAULTS, JoinOptions, check_waits
+from atoll.learner.process.connection import Connection, connect, run_over
+from atoll.learner.process.default_name import NAME_LENGTH_MAX, hold_default_name
+from atoll.learner.process.signals import load_shutdown_timeout_s
+from atoll.learner.step_timers import Timers
+from atoll.protocol.agent_pipe import Setup
+from atoll.protocol.shared_memory import plan_of
+from atoll.protocol.sites import name_at
+from atoll.protocol.ticket import OVER, Access, access_to, is_over, is_path, is_ticket, site_of, source_of
+from atoll.protocol.validation import NAME_PATTERN
+from atoll.storage.step_log import SessionLogs, check_folder
+from atoll.tensors import kernels
+from atoll.tensors.layout import PARAMETER, TensorSpec, check_tensors, fingerprint
+
+_log = logging.getLogger("atoll")
+RESTARTS = "TORCHELASTIC_RESTART_COUNT"
+"""Environment variable that torchrun sets."""
+NAME_WAIT_S = 60.0
+"""Seconds that a process which torchrun restarted waits for its name: the lease of its last session must expire."""
+RESOLUTION = {"bfloat16": 256, "float16": 2048}
+"""Inverse of the smallest relative change of a value in this format."""
+
+
+@dataclass(frozen=True)
+class JoinArguments:
+    """The arguments of `atoll.join` that all frameworks have."""
+
+    address: str | None = None
+    name: str | None = None
+    shared: bool = True
+    data_weight: float | None = None
+    timeout_s: float = 60.0
+    options: JoinOptions = DEFAULTS
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.options, JoinOptions):
+            raise ConfigError(f"options={self.options!r:.60} must be atoll.JoinOptions(...)")
+
+
+class Prepared(NamedTuple):
+    """Everything that `join` decides before it connects."""
+
+    setup: Setup
+    timeout_s: float
+    logs: SessionLogs
+    options: JoinOptions
+    data_choice: DataChoice
+
+
+def join_run(backend: ModelBackend, arguments: JoinArguments) -> Driver:
+    """Join as a learner of one process, with plain copies. Returns when the model holds the run's parameters.
+
+    Raises:
+        ConfigError: An argument cannot work.
+        JoinError: The run cannot be joined.
+    """
+
+    def attach(connection: Connection, timers: Timers) -> ActionExecutor:
+        fragments = ModelFragments(backend, connection.layout, connection.settings.payload, connection.client.memory)
+        return ActionExecutor(fragments.begin, timers, async_copies=False)
+
+    prepare_process()
+    return start_driver(backend, prepare(backend.specs(), arguments), attach)
+
+
+def prepare_process() -> None:
+    """Make this process ready to start an agent. Raises JoinError in a worker that runs the user's script again."""
+    check_assertions()
+    if getattr(multiprocessing.current_process(), "_inheriting", False):  # a spawned one that still imports the script
+        raise JoinError(
+            "atoll.join was called in a worker that multiprocessing started, which runs the script again; put the "
+            'script below `if __name__ == "__main__":`'
+        )
+    open_missing()  # a daemon may have closed the standard streams, and the agent's pipe would get their numbers
+    report_state(JOINED)
+
+
+def prepare(tensors: tuple[TensorSpec, ...], arguments: JoinArguments, *, leads: bool = True) -> Prepared:
+    """Check the arguments and the environment. leads: False on all ranks of a learner but the first."""
+    options, source = arguments.options, source_of(arguments.address)
+    options.check()
+    check_waits(timeout_s=arguments.timeout_s)
+    load_shutdown_timeout_s()
+    data_choice, access = data_choice_of(arguments.shared, arguments.data_weight), _access(source)
+    check_tensors(tensors)
+    if leads:
+        _warn(tensors)
+    folder = check_folder(options.step_log_dir or os.environ.get("ATOLL_STEP_LOGS"))
+    restarted = os.environ.get(RESTARTS, "0") != "0"
+    name_wait_s = options.name_wait_s if options.name_wait_s is not None else NAME_WAIT_S * restarted
+    setup = Setup(
+        address=access.address,
+        run_id=options.run_id or access.run_id,
+        name=_name(arguments.name, source, leads=leads),
+        fingerprint=fingerprint(tensors, options.compatibility_tag),
+        tensors=tensors,
+        extra=options.compatibility_tag,
+        name_wait_ns=int(name_wait_s * 1e9),
+        site=options.site,
+        bytes_s=options.bytes_s,
+        source=source if is_ticket(source) else "",
+    )
+    return Prepared(setup, arguments.timeout_s + name_wait_s, SessionLogs(folder, setup.name), options, data_choice)
+
+
+def start_driver(
+    backend: ModelBackend, prepared: Prepared, attach: Callable[[Connection, Timers], ActionExecutor]
+) -> Driver:
+    """Connect, `attach` the model to the session, and wait for the parameters. Leaves nothing behind on failure."""
+    deadline_s, timers = time.monotonic() + prepared.timeout_s, Timers()
+    connection = connect(prepared.setup, deadline_s, timers)
+    timeout_s, offline_timeout_s = deadline_s - time.monotonic(), prepared.options.offline_timeout_s
+    try:
+        driver = Driver(connection, attach(connection, timers), timers, prepared.logs, offline_timeout_s)
+        driver.data.choice = prepared.data_choice
+        driver.start(timeout_s)
+    except BaseException:
+        connection.client.abandon()
+        prepared.logs.close(wait_s=0.0)
+        raise
+    _log_joined(connection, backend, driver.status.progress)
+    return driver
+
+
+def check_name(name: str) -> None:
+    """Raise ConfigError if no learner can have this name."""
+    if not isinstance(name, str) or not NAME_PATTERN.fullmatch(name):
+        raise ConfigError(f"name={str(name)[:80]!r} must be 1 to {NAME_LENGTH_MAX} letters, digits, '.', '_' or '-'")
+
+
+def _access(source: str) -> Access:
+    if source == OVER:  # read from a ticket file
+        raise run_over("", "the run is over")
+    if is_path(source) and is_over(source):
+        raise run_over(source, "the run is over")
+    return Access(source) if is_path(source) else access_to(source)
+
+
+def _name(given: str | None, source: str, *, leads: bool) -> str:
+    name = given or os.environ.get("ATOLL_NAME") or (hold_default_name() if leads else "follower")
+    check_name(name)
+    name = name_at(name, site_of(source))
+    if given is None and any(other.name == name for other in running_learners()):
+        raise ConfigError(
+            f"this script is learner {name!r} already; close that one before joining again. To train two models "
+            "together, join with one that holds both, such as torch.nn.ModuleList([a, b])"
+        )
+    return name
+
+
+def _warn(tensors: tuple[TensorSpec, ...]) -> None:
+    if kernels.missing():
+        _log.warning("exchanging fragments is many times slower than necessary: %s", kernels.missing())
+    coarse = sorted({spec.dtype for spec in tensors if spec.kind == PARAMETER and spec.dtype in RESOLUTION})
+    if coarse:
+        _log.warning(
+            "parameters are in %s, where a value changes by at least 1/%d of itself or not at all: small steps, and "
+            "small changes that come from other learners, are lost; keep parameters in float32 and compute in bfloat16 "
+            "(mixed precision)",
+            coarse[0],
+            RESOLUTION[coarse[0]],
+        )
+
+
+def _log_joined(connection: Connection, backend: ModelBackend, progress: float) -> None:
+    """Print to stderr, because `logging` hides everything below a warning by default."""
+    layout, settings = connection.layout, connection.settings
+    memory = format_quantity(
+        plan_of(layout, settings).total_bytes + sum(layout.payload_sizes(settings.payload)), "size"
+    )
+    joined = f"joined run {settings.run_id} as {connection.setup.name!r}, at {progress:.0%}"
+    with contextlib.suppress(OSError, ValueError):  # stderr is closed
+        print(f"atoll: {joined}; {backend.describe()}, {memory} of extra host memory", file=sys.stderr, flush=True)

@@ -1,0 +1,92 @@
+"""Runs the checks that look for mistakes in a training script. A check that crashes is switched off."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any, Generic, TypeVar
+
+from atoll.errors import ConfigError
+from atoll.learner.pytorch.backend import TorchBackend
+from atoll.learner.pytorch.checks.checksums import BatchChecksums, FrozenChecksums
+from atoll.learner.pytorch.checks.model_monitor import ModelMonitor
+from atoll.learner.pytorch.checks.optimizer_weights import OptimizerWeights
+from atoll.protocol.messages import Report
+from atoll.protocol.validation import one_line
+from atoll.tensors.layout import Layout
+
+_log = logging.getLogger("atoll")
+Check = TypeVar("Check")
+Result = TypeVar("Result")
+
+
+class Guarded(Generic[Check]):
+    """A check that ends training only on purpose, with a ConfigError."""
+
+    def __init__(self, topic: str, create: Callable[[], Check], *, enabled: bool = True) -> None:
+        self._topic = topic
+        self._check: Check | None = None
+        if enabled:
+            self._check = self._attempt(create)
+
+    def __call__(self, use: Callable[[Check], Result]) -> Result | None:
+        """Return `use(check)`, or None if the check is switched off."""
+        check = self._check
+        return None if check is None else self._attempt(lambda: use(check))
+
+    def close(self) -> None:
+        """Switch the check off, and remove its hooks from the model."""
+        check, self._check = self._check, None
+        if check is not None and hasattr(check, "close"):
+            with contextlib.suppress(Exception):
+                check.close()
+
+    def _attempt(self, work: Callable[[], Result]) -> Result | None:
+        try:
+            return work()
+        except ConfigError:
+            raise
+        except Exception as error:
+            reason = one_line(f"{type(error).__name__}: {error}")
+            _log.warning("the check for %s failed and is switched off; training continues (%s)", self._topic, reason)
+            self.close()
+            return None
+
+
+class Diagnostics:
+    """All checks of one rank. Those that read values run only on the leader, and only where reading is free."""
+
+    def __init__(self, backend: TorchBackend, layout: Layout, optimizers: Sequence[Any], *, leads: bool) -> None:
+        model = backend.model
+        self._samples = samples = leads and backend.reads_without_waiting
+        self._monitor = Guarded("changes to the model", lambda: ModelMonitor(model, layout))
+        self._batches = Guarded("repeated data", lambda: BatchChecksums(model), enabled=samples)
+        self._frozen = Guarded("different frozen weights", lambda: FrozenChecksums(model), enabled=samples)
+        self._optimizer = Guarded("weights in the optimizer", lambda: OptimizerWeights(optimizers), enabled=samples)
+
+    def after_batch(self) -> None:
+        self._batches(BatchChecksums.stepped)
+        self._frozen(lambda check: check.stepped(compiled=bool(self._batches(lambda batches: batches.compiled))))
+
+    def after_optimizer_step(self, step: int) -> None:
+        self._optimizer(OptimizerWeights.stepped)
+        self._monitor(lambda check: check.stepped(step))
+
+    def watch_update(self, fragment: int, write: Callable[[], None]) -> None:
+        """Call `write`, which changes this fragment of the model."""
+        if self._samples:
+            self._monitor(lambda check: check.before_update(fragment))
+        write()
+        self._monitor(lambda check: check.after_update(fragment))
+
+    def add_to(self, report: Report) -> Report:
+        """Return the report with the checksums that the syncer compares between learners."""
+        batches, frozen = self._batches(lambda check: check.checksums), self._frozen(lambda check: check.checksums)
+        return replace(report, batches=batches or (), frozen=frozen or ())
+
+    def close(self) -> None:
+        """Remove all hooks from the model."""
+        self._batches.close()
+        self._frozen.close()

@@ -1,0 +1,131 @@
+"""Chooses between plain and background copies for a model, after a self-check on its device."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Iterable
+
+import numpy as np
+import torch
+from torch import nn
+
+from atoll.learner.model_fragments import LocalBuffers, ModelFragments, staging_of
+from atoll.learner.options import GPU_BUFFER_MIN_BYTES
+from atoll.learner.pytorch.backend import TorchBackend
+from atoll.learner.pytorch.flat import PIECE_VALUES
+from atoll.learner.pytorch.gpu.fragment_copies import WORKSPACE_BYTES_PER_VALUE, WORKSPACE_SHARE, GpuCopies
+from atoll.learner.pytorch.gpu.streams import Accelerator, accelerator_of
+from atoll.protocol.config import choice
+from atoll.protocol.shared_memory import SharedMemory
+from atoll.protocol.validation import one_line
+from atoll.tensors.codec import encode_fragment
+from atoll.tensors.layout import Layout, make_layout
+
+_log = logging.getLogger("atoll")
+COPIES = "ATOLL_COPIES"
+FREE_MEMORY_SHARE = 0.1
+"""Default limit of the budget. It is small because activations and optimizer state are allocated after `join`."""
+AMPLE_BYTES = 2**20
+"""A budget that holds the model of the self-check. With `SCARCE_BYTES`, that model is copied piece by piece."""
+SCARCE_BYTES = 2**12
+
+
+def copies_setting() -> str:
+    """Return the value of ATOLL_COPIES: auto | plain. Raises ConfigError for any other."""
+    setting = os.environ.get(COPIES) or "auto"
+    choice(COPIES, setting, ("auto", "plain"))
+    return setting
+
+
+def choose_copies(
+    backend: TorchBackend, layout: Layout, payload: str, memory: SharedMemory | None, limit_bytes: int | None
+) -> GpuCopies | None:
+    """Return background copies if the model is on one CUDA device that passes the self-check, otherwise None.
+
+    Both paths give the same bits, so the ranks of a learner need not choose the same one.
+
+    Args:
+        backend: The model.
+        layout: The values that this rank holds.
+        payload: The run's payload format.
+        memory: The agent's buffers, if this rank's GPU accesses them.
+        limit_bytes: The memory budget on the device, or None for the default.
+    """
+    if copies_setting() == "plain":
+        return None
+    try:
+        accelerator = accelerator_of(backend.devices)
+        if accelerator is None:
+            return None
+        dtypes = {spec.dtype for fragment in layout.fragments for spec in fragment.tensors}
+        self_check(accelerator.device, accelerator, dtypes, payload)
+        if memory is not None:
+            accelerator.pin(memory.everything)
+        budget_bytes = limit_bytes or default_budget_bytes(layout, payload, accelerator.free_bytes())
+        return GpuCopies(accelerator, backend.tensors, payload, budget_bytes)
+    except Exception as error:  # the plain path needs nothing of what failed here
+        _log.warning(
+            "background copies failed their self-check (%s); using plain copies, which block training. Please report "
+            "this with the output of `atoll doctor`",
+            one_line(f"{type(error).__name__}: {error}"),
+        )
+        return None
+
+
+def default_budget_bytes(layout: Layout, payload: str, free_bytes: int) -> int:
+    """Return enough for two captures and two updates at a time, if the device can spare it."""
+    pair_bytes = max(layout.payload_sizes("fp32")) + 3 * max(layout.payload_sizes(payload))
+    wanted_bytes = max(2 * pair_bytes / (1 - WORKSPACE_SHARE), WORKSPACE_BYTES_PER_VALUE * PIECE_VALUES)
+    return max(GPU_BUFFER_MIN_BYTES, int(min(wanted_bytes, FREE_MEMORY_SHARE * free_bytes)))
+
+
+def self_check(device: torch.device, accelerator: Accelerator | None, dtypes: Iterable[str], payload: str) -> None:
+    """Compare copies of a small model on `device` with those on the CPU. Raises RuntimeError if any bit differs.
+
+    Checks plain copies and, given an accelerator, background copies with and without room in the budget.
+    """
+    names = sorted({"float32", *dtypes})
+    expected = _exercise(_scratch_model(torch.device("cpu"), names), payload, None, 0)
+    paths = {"plain": 0} | ({} if accelerator is None else {"background": AMPLE_BYTES, "piecewise": SCARCE_BYTES})
+    for path, budget_bytes in paths.items():
+        found = _exercise(_scratch_model(device, names), payload, accelerator if budget_bytes else None, budget_bytes)
+        if wrong := next((result for result in expected if found[result] != expected[result]), None):
+            raise RuntimeError(f"with {path} copies on {device}, the {wrong} differs from the CPU's")
+
+
+def _scratch_model(device: torch.device, dtypes: list[str]) -> nn.Module:
+    """Return a model with odd sizes, a transposed tensor and a buffer. Draws no random numbers."""
+    model = nn.ParameterList([torch.zeros(31, 25, dtype=torch.float32, device=device).T])
+    model.extend([torch.zeros(3, 14, dtype=getattr(torch, dtype), device=device) for dtype in dtypes])
+    model.register_buffer("variance", torch.zeros(7, dtype=torch.float32, device=device))
+    return model
+
+
+def _exercise(model: nn.Module, payload: str, accelerator: Accelerator | None, budget_bytes: int) -> dict[str, bytes]:
+    """Capture and update the model in every way, while it changes as in training. Returns the results by name."""
+    backend, random, results = TorchBackend(model), np.random.default_rng(0), {}
+    layout = make_layout(backend.specs(), 1)
+    [fragment] = layout.fragments
+    fast = None if accelerator is None else GpuCopies(accelerator, backend.tensors, payload, budget_bytes)
+    buffers = LocalBuffers(layout, payload, fast)
+    fragments = ModelFragments(backend, layout, payload, buffers, fast)
+
+    def train() -> None:
+        if accelerator is not None:
+            accelerator.training.stall()  # so that a copy that does not wait for training reads old values
+        for tensor in backend.tensors.values():
+            tensor.detach().neg_()  # exact on any device
+
+    for how in ("adopt", "rebase", "damped", "overwrite"):
+        update = random.uniform(1, 2, fragment.size).astype(np.float32)
+        encode_fragment(update, fragment, payload, staging_of(buffers, fragment, 0, payload))
+        fragments.begin_apply(0, 0, how, subtract_sent=how == "rebase").finish()
+        train()
+        capture = fragments.begin_capture(0)
+        train()
+        capture.finish()
+        results[f"contribution after {how}"] = bytes(buffers.upload(0))
+        results[f"anchor after {how}"] = fragments.anchor(0).tobytes()
+        results[f"model after {how}"] = fragments.theta(0).tobytes()
+    return results

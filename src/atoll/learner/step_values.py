@@ -1,0 +1,192 @@
+"""Validates and collects the tokens, losses and metrics of steps, without waiting for the accelerator.
+
+A value on an accelerator reaches the host a few steps late. Until then, the newest known value stands in for it. Only
+the very first loss and token count are waited for, because nothing could stand in for them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import operator
+import re
+from collections import deque
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from atoll.common.limits import METRIC_PATTERN, METRIC_RULE
+from atoll.errors import ConfigError
+from atoll.learner.backend import DeviceScalar
+from atoll.learner.loss_jumps import LossJumps
+from atoll.protocol.messages import METRICS_MAX, Report
+
+_log = logging.getLogger("atoll")
+TOKENS_MAX = 2**48
+"""Per step. Sums over a session stay far below 2**63."""
+METRIC_NAME = re.compile(METRIC_PATTERN)
+PENDING_STEPS_MAX = 1024
+NOT_A_NUMBER = (TypeError, ValueError, OverflowError, RuntimeError)
+
+
+class Batch(NamedTuple):
+    tokens: int | DeviceScalar
+    loss: float | DeviceScalar | None
+
+
+class PendingStep(NamedTuple):
+    """A step whose values may not have reached the host."""
+
+    batches: list[Batch]
+    estimated_tokens: int
+    follows_update: bool
+
+
+class StepValues:
+    """The values that a script passes to `step`. scalar: see `ModelBackend.scalar`."""
+
+    def __init__(self, scalar: Callable[[Any], Any]) -> None:
+        self._scalar = scalar
+        self._metrics = StepMetrics(scalar)
+        self._jumps = LossJumps()
+        self._batches: list[Batch] = []
+        self._pending: deque[PendingStep] = deque()
+        self._loss: float | None = None
+        self._batch_tokens = self._unreported_tokens = self._updates = 0
+
+    def add_batch(self, tokens: Any, loss: Any, metrics: Any = None, *, first: bool = True) -> None:
+        """Record a batch. Raises ConfigError for an invalid value; for metrics only in the `first` step."""
+        tokens, loss = self._scalar(tokens), self._scalar(loss)
+        if _ready(tokens) or not self._batch_tokens:
+            tokens = self._count(tokens)
+        batch = Batch(tokens, None if loss is None else _number(loss, "loss"))
+        self._metrics.add(metrics, first=first)
+        self._batches.append(batch)
+
+    def end_step(self, *, skipped: bool = False, updates: int = 0) -> tuple[int, float | None]:
+        """Return the tokens and the mean loss to report for the recorded batches. updates: number applied so far."""
+        batches, self._batches = self._batches, []
+        estimate = sum(tokens if isinstance(tokens, int) else self._batch_tokens for tokens, _ in batches)
+        if skipped or not estimate:
+            return 0, None
+        self._pending.append(PendingStep(batches, estimate, updates != self._updates))
+        self._updates = updates
+        has_loss = any(batch.loss is not None for batch in batches)
+        self._receive(wait=(has_loss and self._loss is None) or len(self._pending) > PENDING_STEPS_MAX)
+        tokens = max(1, estimate + self._unreported_tokens)
+        self._unreported_tokens -= tokens - estimate
+        return tokens, self._loss if has_loss else None
+
+    def add_to(self, report: Report) -> Report:
+        """Return the report with the newest metrics."""
+        return replace(report, metrics=self._metrics.pop(), loss_jump=self._jumps.ratio)
+
+    def _receive(self, *, wait: bool) -> None:
+        """Process the steps whose values have arrived."""
+        arrived: list[tuple[int, float]] = []
+        while self._pending and (wait or all(_ready(value) for batch in self._pending[0].batches for value in batch)):
+            step = self._pending.popleft()
+            batches = [(self._count(tokens), loss) for tokens, loss in step.batches]
+            self._unreported_tokens += sum(tokens for tokens, _ in batches) - step.estimated_tokens
+            losses = [(tokens, float(_get(loss))) for tokens, loss in batches if tokens and loss is not None]
+            self._jumps.stepped(mean_loss(losses), follows_update=step.follows_update)
+            arrived += losses
+        if arrived:
+            self._loss = mean_loss(arrived)
+
+    def _count(self, tokens: Any) -> int:
+        tokens, count = _get(tokens), -1
+        with contextlib.suppress(*NOT_A_NUMBER):
+            count = operator.index(tokens)
+        if isinstance(tokens, bool) or not 0 <= count <= TOKENS_MAX:
+            raise ConfigError(
+                f"tokens={_shown(tokens)} must be a whole number from 0 to 2**48: the tokens of this step (0: an empty "
+                "batch)"
+            )
+        self._batch_tokens = count or self._batch_tokens
+        return count
+
+
+class StepMetrics:
+    """The newest value of each of the script's own metrics since the last report."""
+
+    def __init__(self, scalar: Callable[[Any], Any]) -> None:
+        self._scalar = scalar
+        self._names = set[str]()
+        self._warned = False
+        self._newest: dict[str, float] = {}
+        self._pending: dict[str, float | DeviceScalar] = {}
+
+    def add(self, metrics: Any, *, first: bool = True) -> None:
+        """Record the metrics of a step. Invalid ones raise ConfigError in the `first` step, and are skipped later."""
+        if metrics is None:
+            return
+        self._receive()
+        try:
+            self._check_names(metrics)
+            # A copy in progress is not replaced, or none might ever end.
+            names = [name for name in metrics if name not in self._pending]
+            self._pending |= {name: _number(self._scalar(metrics[name]), f"metrics[{name!r}]") for name in names}
+            self._names.update(names)
+        except ConfigError as error:
+            if first:
+                raise
+            if not self._warned:
+                _log.warning("%s; the metrics of such steps are left out", error)
+            self._warned = True
+
+    def pop(self) -> tuple[tuple[str, float], ...]:
+        """Return the finite values that have arrived since the last call."""
+        self._receive()
+        newest, self._newest = self._newest, {}
+        return tuple((name, value) for name, value in newest.items() if math.isfinite(value))
+
+    def _receive(self) -> None:
+        for name in [name for name, value in self._pending.items() if _ready(value)]:
+            self._newest[name] = float(_get(self._pending.pop(name)))
+
+    def _check_names(self, metrics: Any) -> None:
+        if not isinstance(metrics, dict):
+            raise ConfigError(f"metrics={_shown(metrics)} must be a dict, such as {{'grad_norm': 1.2}}")
+        for name in metrics.keys() - self._names:
+            if not isinstance(name, str) or not METRIC_NAME.fullmatch(name):
+                raise ConfigError(f"the name {_shown(name)} in metrics must be {METRIC_RULE}")
+        if (count := len(self._names | metrics.keys())) > METRICS_MAX:
+            raise ConfigError(
+                f"metrics has {count} different names so far, and {METRICS_MAX} are allowed; pass fewer, with the same "
+                "names in each step"
+            )
+
+
+def _ready(value: Any) -> bool:
+    return not isinstance(value, DeviceScalar) or value.ready()
+
+
+def _get(value: Any) -> Any:
+    return value.get() if isinstance(value, DeviceScalar) else value
+
+
+def mean_loss(losses: list[tuple[int, float]]) -> float | None:
+    """Return the mean of (tokens, loss) pairs, or None if there are none."""
+    total = sum(tokens for tokens, _ in losses)
+    return sum(loss * (tokens / total) for tokens, loss in losses) if losses else None
+
+
+def _number(value: Any, name: str) -> float | DeviceScalar:
+    if isinstance(value, DeviceScalar):
+        return value
+    if not isinstance(value, str | bytes | bytearray):
+        with contextlib.suppress(*NOT_A_NUMBER):
+            return float(value)
+    raise ConfigError(f"{name}={_shown(value)} must be a number or a tensor of one real value, such as a batch's mean")
+
+
+def _shown(value: Any) -> str:
+    """Format a value for a message, including numbers with too many digits for `repr`."""
+    if getattr(value, "shape", ()):
+        return f"a tensor {list(value.shape)}"
+    try:
+        return " ".join(repr(value).split())[:60]
+    except ValueError:
+        return f"a {type(value).__name__}"
