@@ -1,5 +1,5 @@
 site_name: Atoll
-site_description: Train one PyTorch model on machines that are far apart, unequal and unreliable
+site_description: Train one model on machines that are far apart, unequal and unreliable
 site_dir: build/site
 exclude_docs: LOG.md
 hooks: [tools/site_files.py]
@@ -9,6 +9,8 @@ nav:
       - Your training loop: guide/training-loop.md
       - Trainer, PEFT, Accelerate, Lightning: guide/hugging-face.md
       - Several GPUs per learner: guide/multi-gpu.md
+      - GPUs, TPUs and other devices: guide/devices.md
+      - JAX: guide/jax.md
       - API: reference/api.md
   - Run:
       - One machine or many: guide/clusters.md

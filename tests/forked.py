@@ -53,6 +53,18 @@ class Forked:
         self._process.kill()
 
 
+def run_forked(work: Callable[..., int], *args: Any, **environ: str) -> str:
+    """Run `work(*args)` in a process that must succeed. Returns its stderr, followed by its stdout."""
+    process = Forked(work, *args, env=os.environ | environ)
+    try:
+        with process.stdout, process.stderr:
+            output = process.stderr.read() + process.stdout.read()
+        assert process.wait(60) == 0, output
+    finally:
+        process.kill()
+    return output
+
+
 def _run(work: Callable[..., int], args: tuple[Any, ...], env: dict[str, str], ends: list[Connection]) -> None:
     os.environ.clear()
     os.environ.update(env)

@@ -10,6 +10,7 @@ import pytest
 from atoll.cli import doctor
 from atoll.cli.main import main
 from atoll.common.memory_limits import FreeSpace
+from atoll.launcher.environment import CUDA, Gpus
 from atoll.network import speed_test
 from atoll.network.endpoint import Endpoint
 from atoll.protocol.channel import BULK
@@ -113,10 +114,11 @@ def test_machine_checks__name_each_limit(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setenv(doctor.THREADS, "4096")
     monkeypatch.setattr(doctor, "SHARED_MEMORY_MIN_BYTES", 2**60)
     monkeypatch.setattr(doctor, "DISK_MIN_BYTES", 2**60)
-    monkeypatch.setattr(doctor, "gpus_of", lambda environ: ["0"])
-    monkeypatch.setattr("torch.cuda.is_available", lambda: False)
+    monkeypatch.setattr(doctor, "gpus_of", lambda environ: Gpus(CUDA, ["0"]))
+    monkeypatch.setattr(doctor, "FRAMEWORKS", {"PyTorch": "torch"})
+    monkeypatch.setenv(CUDA, "")
     found = {check.topic: check for check in doctor.machine_checks()}
-    assert [topic for topic, check in found.items() if check.ok] == ["memory"]
-    assert "install a build for your driver's CUDA" in found["GPU"].text
+    assert [topic for topic, check in found.items() if check.ok] == ["Atoll", "memory"]
+    assert "passed the self-check. This machine has 1; install a build" in found["PyTorch"].text
     assert "set it to" in found["cores"].text
     assert "--shm-size=1g" in found["shm"].text

@@ -121,7 +121,7 @@ def test_another_run_at_the_old_address__is_warned_of__and_training_goes_on_to_i
     other.kill()
 
 
-@pytest.mark.slow("tests/learner/test_learner.py::test_without_a_syncer__nobody_waits_longer_than_told")
+@pytest.mark.slow("tests/learner/test_learner.py::test_without_a_syncer__nobody_waits_longer_than_its_timeout")
 def test_syncer__away_for_its_whole_wait__ends_the_learner_with_that_reason(start, tmp_path) -> None:
     syncer = start("syncer", settings={**FAST, "steps": ENDLESS, "learners": 1})
     learner = start(
@@ -137,7 +137,7 @@ def test_syncer__away_for_its_whole_wait__ends_the_learner_with_that_reason(star
 @pytest.mark.slow(
     "tests/learner/test_learner.py::test_session_in_place__trains_on_and_counts_from_its_first_parameters"
 )
-def test_session__put_out__goes_on_in_a_new_one_in_place(start, tmp_path) -> None:
+def test_session__evicted__continues_in_a_new_one_in_place(start, tmp_path) -> None:
     syncer = start("syncer", settings={**FAST, "steps": 400, "learners": 2})
     address = f"127.0.0.1:{syncer.expect('listening')['port']}"
     a, b = (start("learner", address=address, name=name, put_out_at=60 * (name == "a")) for name in ("a", "b"))

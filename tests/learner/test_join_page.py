@@ -69,7 +69,7 @@ def test_metrics__are_those_that_step_takes() -> None:
 
 
 @pytest.mark.parametrize(("before", "after", "skipped"), [(2.0, 1.0, True), (2.0, 2.0, False), (1.0, 2.0, False)])
-def test_scaler__a_step_that_it_skipped_is_warned(before: float, after: float, skipped: bool) -> None:
+def test_scaler__a_step_that_it_skipped_is_reported(before: float, after: float, skipped: bool) -> None:
     told, scales = [], iter([before, after])
     space = names()
     space["scaler"] = SimpleNamespace(get_scale=lambda: next(scales), step=lambda _: None, update=lambda: None)

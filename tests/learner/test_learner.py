@@ -212,7 +212,7 @@ def test_without_a_syncer__the_end_of_the_run_is_an_error_that_says_so() -> None
     assert "the end of the run; 56 steps that this learner trained meanwhile are not merged" in end.reason
 
 
-def test_without_a_syncer__nobody_waits_longer_than_warned() -> None:
+def test_without_a_syncer__nobody_waits_longer_than_its_timeout() -> None:
     hand = Hand(offline_timeout_ns=2 * S)
     hand.feed(StreamLost("reset"))
     actions = [a for _ in range(19) for a in hand.step()]
@@ -382,7 +382,7 @@ def test_lock__what_is_heard_in_the_middle_of_a_step_does_not_begin_the_finish()
     assert hand.core.state == "finishing"
 
 
-def test_copies_that_async_copies__leave_the_fragment_alone_until_they_are_done() -> None:
+def test_background_copies__leave_the_fragment_alone_until_they_are_done() -> None:
     """On an accelerator: neither captured, taken nor reverted meanwhile, and announced only when it can be sent."""
     hand = Hand(adopt=False, async_copies=True)
     for fragment in range(P):
@@ -405,7 +405,7 @@ def test_copies_that_async_copies__leave_the_fragment_alone_until_they_are_done(
     assert [a.fragment for a in only(after, ApplyUpdate)] == [fragment]
 
 
-def test_copies_that_async_copies__first_parameters_that_are_newer_already_are_waited_for() -> None:
+def test_background_copies__first_parameters_that_are_newer_already_are_waited_for() -> None:
     """Found by search: training began, and then what it had trained was adopted away."""
     hand = Hand(adopt=False, async_copies=True)
     hand.update(0, 0)

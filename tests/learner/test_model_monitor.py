@@ -156,7 +156,7 @@ def test_ctrl_c__in_the_middle_of_a_step__comes_at_its_end() -> None:
         assert not whole.noted
 
 
-def test_two_threads__the_second_is_warned() -> None:
+def test_two_threads__the_second_is_refused() -> None:
     whole, errors = DeferredInterrupt(), []
 
     def other() -> None:

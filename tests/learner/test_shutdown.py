@@ -66,7 +66,7 @@ def test_sigterm__at_the_end_of_the_run_it_takes_part_in_the_final_round() -> No
     assert [type(a.message) for a in hand.feed(StreamLost("gone"))[:1]] == [Leave]
 
 
-def test_sigterm__copies_that_async_copies_are_announced_first() -> None:
+def test_sigterm__background_copies_are_announced_first() -> None:
     hand = Hand(async_copies=True, adopt=False)
     for fragment in range(2):
         hand.update(fragment, 0)

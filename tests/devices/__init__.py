@@ -1,0 +1,1 @@
+"""Learners on other devices and frameworks than PyTorch on a CPU."""

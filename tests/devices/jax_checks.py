@@ -1,0 +1,104 @@
+"""Checks of the JAX backend on four CPU devices. A script, because a process that has started JAX must not fork."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from unittest import mock
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from jax.sharding import AxisType, NamedSharding
+from jax.sharding import PartitionSpec as P
+
+import atoll.jax
+from atoll.errors import ConfigError, LayoutError, RunError
+from atoll.learner.jax.backend import JaxBackend
+from atoll.tensors.layout import make_layout
+from tests.waiting import wait_for
+
+jax.config.update("jax_num_cpu_devices", 4)
+STACKED = (6, 100, 320)
+compilations: list[str] = []
+jax.monitoring.register_event_duration_secs_listener(lambda name, *_, **__: compilations.append(name))
+
+
+def sharded(values: np.ndarray, *axes: object, kind: AxisType = AxisType.Auto) -> jax.Array:
+    return jax.device_put(values, NamedSharding(jax.make_mesh((2, 2), ("x", "y"), (kind, kind)), P(*axes)))
+
+
+def check_round_trip(array: jax.Array) -> None:
+    """Every value goes to its place, and `jit` cannot tell the new array from the old one."""
+    backend, target = JaxBackend([array]), np.arange(array.size, dtype=np.float32).reshape(array.shape) % 251 + 1
+    for fragment in make_layout(backend.specs(), 3 if array.shape == STACKED else 1).fragments:
+        values = np.concatenate([target[spec.rows].ravel() for spec in fragment.tensors])
+        with jax.transfer_guard("disallow"):
+            backend.write(fragment, values)
+            assert np.array_equal(backend.read(fragment), values)
+    [new] = backend.release()
+    assert all(np.array_equal(shard.data, target[shard.index]) for shard in new.addressable_shards)
+    assert (jax.typeof(new), new.sharding, new.committed) == (jax.typeof(array), array.sharding, array.committed)
+    assert not np.asarray(array).any(), "the script's array is intact"
+
+
+def check_round_trips() -> None:
+    zeros = np.zeros(STACKED, np.float32)
+    for array in (jnp.asarray(zeros), jnp.asarray(0.0), jnp.full(3, 0.0), jax.device_put(zeros, jax.devices()[2])):
+        check_round_trip(array)
+    for axes in ((), ("x", "y"), (None, None, ("x", "y"))):
+        check_round_trip(sharded(zeros.astype(jnp.bfloat16), *axes))
+    explicit = sharded(zeros, "x", kind=AxisType.Explicit)
+    with jax.set_mesh(explicit.sharding.mesh):
+        check_round_trip(explicit)
+        check_round_trip(jnp.zeros(3))
+
+
+def check_errors(learner: atoll.jax.Learner, params: dict) -> None:
+    with pytest.raises(ConfigError, match="holds no floating-point arrays"):
+        atoll.jax.join(object())
+    with mock.patch("jax.process_count", lambda: 2), pytest.raises(ConfigError, match="one learner per host"):
+        atoll.jax.join(params)
+    with pytest.raises(ConfigError, match=r"outside jax\.jit"):
+        jax.jit(lambda params: learner.step(params, 1))(params)
+    with pytest.raises(LayoutError, match="structure differs"):
+        learner.step([params], 1)
+    with pytest.raises(LayoutError, match=r"'small' is \[2\], but was \[4\]"):
+        learner.step(params | {"small": np.zeros(2)}, 1)
+    (donated := jnp.zeros(4)).delete()
+    with pytest.raises(ConfigError, match="small was donated"):
+        learner.step(params | {"small": donated}, 1)
+    with pytest.raises(RunError, match="cannot be read"):
+        atoll.jax.load(params, __file__)
+
+
+def train_step(params: dict, loss: jax.Array) -> tuple[dict, jax.Array]:
+    new = {name: 0.9 * params[name] + 0.1 for name in ("layers", "small")} | {"count": params["count"] + 1}
+    return new, 0 * loss + jnp.square(new["layers"] - 1).mean()
+
+
+def check_run(file: Path) -> None:
+    params = {"layers": sharded(np.zeros(STACKED, np.float32), "x", "y"), "small": sharded(np.zeros(4, jnp.bfloat16))}
+    step, loss = jax.jit(train_step, donate_argnums=(0, 1)), sharded(np.float32(0))
+    params, loss = step(*step(params | {"count": sharded(np.int32(-2))}, loss))
+    learner, params = atoll.jax.join(params)
+    check_errors(learner, params)
+    assert any("compile" in name for name in compilations)
+    compilations.clear()
+    while learner.running:
+        params, loss = step(params, loss)
+        params = learner.step(params, tokens=1, loss=loss, metrics={"count": params["count"]})
+    assert not compilations, compilations
+    assert params["count"] == learner.steps, "integers stay with the learner"
+    wait_for(file.exists, "the model file")
+    loaded = atoll.jax.load(jax.tree.map(jnp.zeros_like, params), file)
+    assert all(np.array_equal(loaded[name], params[name]) for name in ("layers", "small"))
+    assert np.asarray(loaded["layers"]).min() > 0.5
+    with pytest.raises(LayoutError, match=r"'layers' .* is not in params"):
+        atoll.jax.load({"small": params["small"]}, file)
+
+
+if __name__ == "__main__":
+    check_round_trips()
+    check_run(Path(sys.argv[1]))

@@ -1,0 +1,177 @@
+"""Things that go wrong only on a GPU. Each case runs in a process of its own, on the stand-in `cuda` device."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from atoll.errors import ConfigError
+from atoll.integrations.batch_counter import BatchCounter
+from atoll.learner.model_fragments import LocalBuffers, ModelFragments
+from atoll.learner.pytorch.backend import TorchBackend
+from atoll.learner.pytorch.copy_path import choose_copies, self_check
+from atoll.learner.pytorch.gpu import fragment_copies
+from atoll.learner.pytorch.optimizers import OptimizerSteps
+from atoll.learner.pytorch.ranks.rendezvous import collective_device
+from atoll.learner.step_values import StepValues
+from atoll.tensors.layout import make_layout
+from tests.devices import stand_in
+from tests.devices.stand_in import state
+from tests.forked import run_forked
+from tests.lanes import late_accelerator
+
+
+def attach(model: nn.Module) -> tuple[TorchBackend, ModelFragments]:
+    backend = TorchBackend(model)
+    layout = make_layout(backend.specs(), 1)
+    backend.gpu_copies = choose_copies(backend, layout, "bf16", None, None)
+    return backend, ModelFragments(backend, layout, "bf16", LocalBuffers(layout, "bf16"), backend.gpu_copies)
+
+
+def exchange(model: nn.Module, after_join: Callable[[], object] = int) -> bool:
+    """Train from 0 to 3, and merge that into an update of 0. Returns whether background copies were chosen."""
+    backend, fragments = attach(model)
+    fragments.apply(0, 0, "adopt", subtract_sent=False)
+    after_join()
+    for tensor in model.state_dict().values():
+        tensor.add_(3)
+    fragments.begin_capture(0).finish()
+    assert (fragments.theta(0) == 3).all()
+    fragments.begin_apply(0, 0, "rebase", subtract_sent=True).finish()
+    assert not fragments.theta(0).any()
+    return backend.gpu_copies is not None
+
+
+def linear(device: str = "cuda:0") -> nn.Module:
+    return nn.Linear(3, 3).to(device)
+
+
+def unusual_models() -> None:
+    torch._foreach_copy_ = mock.Mock(wraps=torch._foreach_copy_)
+    assert exchange(nn.Sequential(linear().bfloat16(), linear(), linear().half()))
+    assert all(tensor.is_cpu for call in torch._foreach_copy_.call_args_list for tensor in call.args[0])
+    (with_cpu_buffer := linear()).register_buffer("mean", torch.ones(2))
+    assert exchange(with_cpu_buffer)
+    assert exchange(moved := linear(), moved.cpu)
+    assert not exchange(nn.Sequential(linear(), linear("cuda:1")))
+
+
+def another_gpu_than_the_first() -> None:
+    assert exchange(linear("cuda:1"))
+    assert state.contexts == {1}
+
+
+def registration_fails() -> None:
+    state.can_register = False
+    assert exchange(linear())
+
+
+def buffers_cannot_be_allocated() -> None:
+    empty = torch.empty
+
+    def scarce(*size: object, **options: object) -> torch.Tensor:
+        if str(options.get("device")) == "cuda:0":
+            raise torch.cuda.OutOfMemoryError
+        return empty(*size, **options)
+
+    assert exchange(linear(), mock.patch("torch.empty", scarce).start)
+
+
+def arithmetic_is_wrong() -> None:
+    rebase = fragment_copies.rebase
+    fragment_copies.rebase = lambda *values: rebase(*values) * (1 + 2**-23)
+    assert not exchange(linear())
+
+
+def streams_are_missing() -> None:
+    del torch.cuda.Stream
+    assert not exchange(linear())
+
+
+def user_chooses_plain_copies() -> None:
+    os.environ["ATOLL_COPIES"] = "plain"
+    assert not exchange(linear())
+    os.environ["ATOLL_COPIES"] = "fast"
+    with pytest.raises(ConfigError, match="ATOLL_COPIES='fast'"):
+        attach(linear())
+
+
+def default_process_group() -> None:
+    """gloo stands in for NCCL: torch registers it for the accelerator only."""
+    with (
+        mock.patch("torch._C._get_accelerator", lambda: torch.device("cuda")),
+        mock.patch.dict(dist.Backend.default_device_backend_map, cuda="gloo"),
+    ):
+        dist.init_process_group(store=dist.HashStore(), rank=0, world_size=1)
+    assert collective_device(None, linear("cuda:1")) == torch.device("cuda:1")
+    assert collective_device(dist.new_group(backend="gloo"), linear()) == torch.device("cpu")
+
+
+def trainer_sees_two_gpus() -> None:
+    class Model(nn.Module):
+        def forward(self, input_ids: torch.Tensor) -> dict[str, torch.Tensor]:
+            return {"loss": input_ids.mean()}
+
+    counter = BatchCounter(model := Model())
+    for index in range(2):  # as nn.DataParallel does
+        model._replicate_for_data_parallel()(input_ids=torch.full((2,), float(index)).to(f"cuda:{index}"))
+    assert counter.take() == (4, 0.5)
+
+
+def cuda_graphs() -> None:
+    """A replay calls no hook, changes no tensor's version, and writes each loss into the same tensor."""
+    model = linear()
+    model.bias.grad = torch.zeros_like(model.bias)
+    steps = OptimizerSteps([optimizer := torch.optim.SGD(model.parameters(), foreach=False)])
+    for _ in range(3):
+        model.bias.grad += 1
+        assert not steps.ends_step(), "accumulation"
+    assert all(steps.ends_step() for _ in range(3)), "recorded before join"
+    with mock.patch.multiple(torch.cuda, is_initialized=lambda: True, is_current_stream_capturing=lambda: True):
+        optimizer.step()
+    assert all(steps.ends_step() for _ in range(3)), "recorded after join"
+    for backend in (TorchBackend(model), attach(model)[0]):
+        values, loss = StepValues(backend.scalar), torch.zeros(()).to("cuda:0")
+        for value in (1, 3):
+            values.add_batch(1, loss.fill_(value))
+        assert values.end_step() == (2, 2.0)
+
+
+WARNINGS = {
+    unusual_models: "",
+    another_gpu_than_the_first: "",
+    registration_fails: "host memory cannot be registered",
+    buffers_cannot_be_allocated: "",
+    arithmetic_is_wrong: "the model after rebase differs from the CPU's); using plain copies",
+    streams_are_missing: "using plain copies",
+    user_chooses_plain_copies: "",
+    default_process_group: "",
+    trainer_sees_two_gpus: "",
+    cuda_graphs: "",
+}
+
+
+def on_cuda(case: Callable[[], None]) -> int:
+    stand_in.install("cuda")
+    case()
+    return 0
+
+
+@pytest.mark.parametrize("case", WARNINGS)
+def test_on_cuda(case: Callable[[], None]) -> None:
+    assert WARNINGS[case] in run_forked(on_cuda, case)
+
+
+def test_self_check__finds_an_event_that_comes_too_early__and_draws_no_random_numbers() -> None:
+    accelerator, random_state = late_accelerator(0, prompt=True), torch.get_rng_state()
+    self_check(accelerator.device, accelerator, ["bfloat16", "float16", "float64"], "bf16")
+    assert torch.equal(torch.get_rng_state(), random_state)
+    accelerator.side.record = accelerator.training.record
+    with pytest.raises(RuntimeError, match="with background copies on cpu, the contribution after adopt differs"):
+        self_check(accelerator.device, accelerator, [], "bf16")

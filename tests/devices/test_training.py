@@ -1,0 +1,75 @@
+"""Whole runs on devices that are not the CPU. `pytest -s` shows the waits, the memory and the compilations."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+import atoll
+from tests.devices import train
+from tests.end_to_end.conftest import ROOT, start  # noqa: F401  (a fixture)
+from tests.end_to_end.test_real_run import address_of
+from tests.forked import run_forked
+from tests.tapes import audit
+
+SETTINGS = {"steps": 72, "interval": 24, "fragments": 3}
+
+
+def check_run(output: str, run: Path) -> dict:
+    """Check that the learner has learned, and ends with the bits of the model file. Returns its result."""
+    result, model = json.loads(output.splitlines()[-1]), train.make_model()
+    print(result)
+    atoll.load(model, run / "model/model.safetensors")
+    assert result["sum"] == train.checksum(model)
+    assert result["loss_ratio"] < 0.2
+    assert result["quiet_steps"] > 10
+    assert result["waits"]["quiet"] == 0
+    return result
+
+
+def test_cuda__under_atoll_run__never_waits__and_passes_the_audit(start_atoll, tmp_path: Path) -> None:
+    options = (f"--{name}={value}" for name, value in SETTINGS.items())
+    launcher = start_atoll("run", "--run", "run", "--keep-contributions", *options, train.__file__, "cuda")
+    output = launcher.communicate()[0]
+    assert launcher.returncode == 0, output
+    joined, result = (tmp_path / "run/logs/l1.log").read_text().splitlines()
+    assert "cuda:0, background copies, up to" in joined
+    assert check_run(result, tmp_path / "run")["waits"]["exchange"] == 0
+    audit(tmp_path / "run")
+
+
+@pytest.mark.parametrize(("budget_kib", "terminate_at"), [(128, 0), (512, 0), (512, 5)])
+def test_cuda__stays_within_its_budget__from_join_to_finish_or_sigterm(
+    start,  # noqa: F811
+    budget_kib: int,
+    terminate_at: int,
+) -> None:
+    """The model has 558 KiB. 512 KiB hold the buffer of one copy, and 128 KiB none."""
+    address = address_of(start("syncer", settings=SETTINGS | {"steps": 24}))
+    output = run_forked(train.main, "cuda", f"{budget_kib} KiB", terminate_at, ATOLL_ADDRESS=address)
+    print(output)
+    assert "background copies, up to" in output
+    assert 0 < json.loads(output.splitlines()[-1])["extra_bytes"] <= budget_kib * 1024
+
+
+@pytest.mark.parametrize("kind", ["lazy", "sim"])
+def test_other_devices__train_with_plain_copies(start, tmp_path: Path, kind: str) -> None:  # noqa: F811
+    syncer = start("syncer", settings=SETTINGS)
+    output = run_forked(train.main, kind, ATOLL_ADDRESS=address_of(syncer))
+    assert syncer.wait() == 0
+    assert f"{kind}:0, plain copies" in output
+    assert len(set(check_run(output, tmp_path / "run")["compilations"][10:])) == 1
+
+
+@pytest.mark.slow("tests/devices/test_training.py::test_other_devices__train_with_plain_copies")
+def test_xla__trains__and_stops_compiling(start, tmp_path: Path) -> None:  # noqa: F811
+    python = os.environ.get("XLA_PYTHON") or pytest.skip("needs XLA_PYTHON, see docs/internals/contributing.md")
+    syncer = start("syncer", settings=SETTINGS | {"steps": 240})
+    environ = {"PJRT_DEVICE": "CPU", "ATOLL_ADDRESS": address_of(syncer), "PYTHONPATH": f"{ROOT}/src:{ROOT}"}
+    output = subprocess.check_output([python, train.__file__, "xla"], env=os.environ | environ, text=True)
+    assert syncer.wait() == 0
+    assert len(set(check_run(output, tmp_path / "run")["compilations"][10:])) == 1
