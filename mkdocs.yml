@@ -1,7 +1,6 @@
 site_name: Atoll
 site_description: Train one model on machines that are far apart, unequal and unreliable
 site_dir: build/site
-exclude_docs: LOG.md
 hooks: [tools/site_files.py]
 nav:
   - Start: README.md
@@ -29,6 +28,7 @@ nav:
   - How it works: guide/how-it-works.md
   - Internals:
       - Architecture: internals/architecture.md
+      - Design decisions: internals/design-decisions.md
       - Protocol: internals/protocol.md
       - Arithmetic: internals/numerics.md
       - Messages: internals/wire-format.md

@@ -85,7 +85,7 @@ def test_pictures_are_current() -> None:
 
 
 def test_no_placeholder_is_left_in_what_people_read() -> None:
-    known = {"HOST", "NAME", "RUN", "PATH", "README", "LICENSE", "LOG", "ARCHITECTURE", "PROTOCOL", "TAPE", "SUMMARY"}
+    known = {"HOST", "NAME", "RUN", "PATH", "README", "LICENSE", "ARCHITECTURE", "PROTOCOL", "TAPE", "SUMMARY"}
     text = (ROOT / "README.md").read_text()
     words = set(re.findall(r"(?<![A-Z_.])[A-Z]{4,}(?:_[A-Z]+)+(?![A-Z_])", text)) - {"ATOLL_TOKEN", "ATOLL_TOKEN_FILE"}
     assert words - {"ATOLL_ADDRESS", "ATOLL_JOIN", "ATOLL_NAME"} - known == set()

@@ -1,4 +1,4 @@
-"""What random worlds found in the core (docs/LOG.md tells the seeds), each as a small scenario of its own."""
+"""Bugs that random simulated runs found in the state machines, each reduced to a small scenario."""
 
 from __future__ import annotations
 

@@ -75,7 +75,7 @@ def test_norms_are_compared_per_root_step() -> None:
 
 
 def test_norms__as_large_as_was_usual_once__are_taken_and_told() -> None:
-    """Late in training honest norms are small, and now and then as large as they all were once (docs/LOG.md)."""
+    """Late in training honest norms are small, and now and then as large as they all were once (R25)."""
     history = NormHistory()
     for _ in range(64):
         judge(history, [contribution(1.0)])

@@ -118,7 +118,7 @@ class OutgoingContributions:
 
     def _backlog_bytes(self) -> list[int]:
         """Return the unsent bytes per transfer, in order. The first one counts in full: less was worse
-        (docs/LOG.md)."""
+        (docs/internals/design-decisions.md)."""
         return [self.expected_bytes(u.announce.fragment, u.announce.bits) for u in self.unsettled if not u.uploaded]
 
     def capture_in_turn(self, closed: int, last: int, now_ns: int) -> None:

@@ -2,7 +2,7 @@
 
 Learns from three errors: wrong predictions of closings, announcements that arrived after their slot had closed, and
 bytes that arrived after collecting had ended. Each of the last two widens a margin at once, and every merge narrows it
-again, because too much caution costs merges (docs/LOG.md).
+again, because too much caution costs merges (docs/internals/design-decisions.md).
 """
 
 from __future__ import annotations
