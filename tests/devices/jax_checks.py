@@ -58,7 +58,7 @@ def check_round_trips() -> None:
 def check_errors(learner: atoll.jax.Learner, params: dict) -> None:
     with pytest.raises(ConfigError, match="holds no floating-point arrays"):
         atoll.jax.join(object())
-    with mock.patch("jax.process_count", lambda: 2), pytest.raises(ConfigError, match="one learner per host"):
+    with mock.patch("jax.process_count", return_value=2), pytest.raises(ConfigError, match="one learner per host"):
         atoll.jax.join(params)
     with pytest.raises(ConfigError, match=r"outside jax\.jit"):
         jax.jit(lambda params: learner.step(params, 1))(params)
