@@ -53,8 +53,8 @@ def start_python(tmp_path: Path) -> Iterator[Callable[..., subprocess.Popen[str]
 
     yield start
     for process in started:
-        process.kill()  # the keepers of `atoll run` end the rest
-        process.communicate()
+        with process:
+            process.kill()  # the keepers of `atoll run` end the rest
 
 
 @pytest.fixture

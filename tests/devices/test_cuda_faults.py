@@ -148,7 +148,7 @@ WARNINGS = {
     another_gpu_than_the_first: "",
     registration_fails: "host memory cannot be registered",
     buffers_cannot_be_allocated: "",
-    arithmetic_is_wrong: "the model after rebase differs from the CPU's); using plain copies",
+    arithmetic_is_wrong: "after rebase differs from the CPU's); using plain copies",
     streams_are_missing: "using plain copies",
     user_chooses_plain_copies: "",
     default_process_group: "",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import subprocess
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -17,12 +18,14 @@ from tests.forked import run_forked
 from tests.tapes import audit
 
 SETTINGS = {"steps": 72, "interval": 24, "fragments": 3}
+COMPILATIONS_MAX = 20
+"""The step, and a few graphs per fragment. When each first appears depends on timing."""
 
 
 def check_run(output: str, run: Path) -> dict:
     """Check that the learner has learned, and ends with the bits of the model file. Returns its result."""
     result, model = json.loads(output.splitlines()[-1]), train.make_model()
-    print(result)
+    print(result | {"compilations": Counter(result["compilations"])})
     atoll.load(model, run / "model/model.safetensors")
     assert result["sum"] == train.checksum(model)
     assert result["loss_ratio"] < 0.2
@@ -62,14 +65,15 @@ def test_other_devices__train_with_plain_copies(start, tmp_path: Path, kind: str
     output = run_forked(train.main, kind, ATOLL_ADDRESS=address_of(syncer))
     assert syncer.wait() == 0
     assert f"{kind}:0, plain copies" in output
-    assert len(set(check_run(output, tmp_path / "run")["compilations"][10:])) == 1
+    assert check_run(output, tmp_path / "run")["compilations"][-1] <= COMPILATIONS_MAX
 
 
 @pytest.mark.slow("tests/devices/test_training.py::test_other_devices__train_with_plain_copies")
 def test_xla__trains__and_stops_compiling(start, tmp_path: Path) -> None:  # noqa: F811
     python = os.environ.get("XLA_PYTHON") or pytest.skip("needs XLA_PYTHON, see docs/internals/contributing.md")
-    syncer = start("syncer", settings=SETTINGS | {"steps": 240})
+    syncer = start("syncer", settings=SETTINGS | {"steps": 960})
     environ = {"PJRT_DEVICE": "CPU", "ATOLL_ADDRESS": address_of(syncer), "PYTHONPATH": f"{ROOT}/src:{ROOT}"}
     output = subprocess.check_output([python, train.__file__, "xla"], env=os.environ | environ, text=True)
     assert syncer.wait() == 0
-    assert len(set(check_run(output, tmp_path / "run")["compilations"][10:])) == 1
+    compilations = check_run(output, tmp_path / "run")["compilations"]
+    assert compilations[-1] <= COMPILATIONS_MAX

@@ -58,8 +58,8 @@ def install(tmp_path: Path) -> Iterator[Callable[..., Command]]:
 
     yield create
     for process in started:
-        process.kill()
-        process.communicate()
+        with process:
+            process.kill()
 
 
 def output_of(process: subprocess.Popen[str], status: int = 0) -> str:
@@ -100,15 +100,19 @@ def test_two_jax_learners__one_is_killed__and_pytorch_is_refused(install, tmp_pa
     words = ("--run", "run", "--learners", "2", "--steps", "1000000", str(ROOT / "examples/flax_optax.py"))
     launcher = python("-m", "atoll", "run", *words)
 
-    def merged(name: str, generation: int) -> int:
-        return sum(each.id.session == (name, generation) for line in merges(run) for each in line.merged)
+    def merged(session: str) -> int:
+        return sum(str(each.id.session) == session for line in merges(run) for each in line.merged)
 
-    wait_for(lambda: merged("l1", 1) and merged("l2", 1), "work of both learners", of=launcher)
+    wait_for(
+        lambda: len({each.id.session for line in merges(run) for each in line.merged}) == 2,
+        "work of both learners",
+        of=launcher,
+    )
     os.kill(pid_of(run, "l2"), signal.SIGKILL)
     model = torch.nn.Linear(2, 2)
     with pytest.raises(JoinError, match="the run uses the framework 'jax', and the learner 'pytorch'"):
         atoll.join(model, torch.optim.SGD(model.parameters()), str(run))
-    wait_for(lambda: merged("l2", 2) >= 20, "work of the restarted learner", of=launcher)
+    wait_for(lambda: merged("l2#3") >= 20, "work of the restarted learner", of=launcher)
     output_of(python("-m", "atoll", "stop", "run"))
     output_of(launcher)
     [loss] = {(run / f"logs/{name}.log").read_text().split("held-out loss")[1] for name in ("l1", "l2")}

@@ -136,12 +136,15 @@ class _Block(NamedTuple):
         if not self.host.size:
             return jax.device_put(data, may_alias=False)  # donating the new array must leave the old one intact
         with jax.default_device(self.shard.device):
-            rows = jax.device_put(self.host.astype(data.dtype), self.shard.device if data.committed else None)
+            rows = self._put(self.host.astype(data.dtype))
             return rows if rows.shape == data.shape and not data.weak_type else _write_rows(data, rows, self._start)
 
     @property
     def _start(self) -> Any:
-        return jax.device_put(np.int32(self.first_row))
+        return self._put(np.int32(self.first_row))
+
+    def _put(self, values: Any) -> Any:
+        return jax.device_put(values, self.shard.device if self.shard.data.committed else None)
 
 
 def _blocks(array: Any, spec: TensorSpec, flat: np.ndarray) -> Iterator[_Block]:

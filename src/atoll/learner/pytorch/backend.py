@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import weakref
 from typing import Any
 
 import numpy as np
@@ -20,6 +21,21 @@ from atoll.learner.pytorch.names import specs_of
 from atoll.tensors.layout import Fragment, TensorSpec
 
 
+class _LateScalar:
+    """A value that is read during the next plain copy, which waits for the device anyway."""
+
+    def __init__(self, value: Tensor) -> None:
+        self._value: Any = value.clone()  # the script may reuse its tensor
+
+    def ready(self) -> bool:
+        return not isinstance(self._value, Tensor)
+
+    def get(self) -> Any:
+        if not self.ready():
+            self._value = self._value.item()
+        return self._value
+
+
 class TorchBackend(ModelBackend):
     """The values of `model` that this rank holds. buffers: see `JoinOptions.buffers`."""
 
@@ -30,7 +46,7 @@ class TorchBackend(ModelBackend):
         self.gpu_copies: GpuCopies | None = None
         """Set if copies run beside training."""
         self._buffers = buffers
-        self._plain_copies = 0
+        self._unread: weakref.WeakSet[_LateScalar] = weakref.WeakSet()
 
     @property
     def reads_without_waiting(self) -> bool:
@@ -73,9 +89,8 @@ class TorchBackend(ModelBackend):
         if self.gpu_copies is not None:
             copy = AsyncHostCopy(value)
             return DeviceScalar(lambda: copy.ready, lambda: copy.get().item())
-        # The next plain copy waits for the device anyway. The clone is for scripts that reuse the tensor.
-        copies = self._plain_copies
-        return DeviceScalar(lambda: self._plain_copies > copies, value.clone().item)
+        self._unread.add(late := _LateScalar(value))
+        return DeviceScalar(late.ready, late.get)
 
     def describe(self) -> str:
         devices = " and ".join(sorted(map(str, self.devices)))
@@ -90,8 +105,9 @@ class TorchBackend(ModelBackend):
 
     def _before_copy(self) -> None:
         self.tensors.refresh()
-        self._plain_copies += 1
         self._cut_trace()
+        while self._unread:
+            self._unread.pop().get()
 
     def _cut_trace(self) -> None:
         """Keep copies out of the training step's graph, which would otherwise be compiled again for each fragment."""
