@@ -45,7 +45,7 @@ docs: dev
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 
 bench: dev
-	$(BIN)/python benchmarks/overhead.py
+	$(BIN)/python -m benchmarks.speed.overhead
 
 audit: install
 	$(BIN)/python tools/audit.py $(RUN)

@@ -24,7 +24,7 @@ nav:
       - Plan speed and cost: guide/planning.md
       - Model quality: reference/quality.md
       - Performance: reference/performance.md
-      - Beside other systems: benchmarks/peers/README.md
+      - Beside other systems: benchmarks/faults/peers/README.md
   - How it works: guide/how-it-works.md
   - Internals:
       - Architecture: internals/architecture.md

@@ -21,7 +21,6 @@ import atoll
 
 ROOT = Path(__file__).parent.parent
 OUT = ROOT / "benchmarks" / "out"
-sys.path.insert(0, str(ROOT))  # research/ and tests/ are not installed
 
 
 def circumstances() -> dict[str, Any]:

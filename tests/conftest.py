@@ -27,7 +27,7 @@ LONG = (
     "end_to_end/test_real_run.py",
     "end_to_end/test_join_and_leave.py",
     "end_to_end/test_restart.py",
-    "research/test_trial.py",
+    "benchmarks/test_trial.py",
 )
 """The files that take longest. Started first, they leave no worker alone at the end."""
 

@@ -74,7 +74,7 @@ def test_imports_follow_the_table() -> None:
             {f"atoll.{each}" for each in ALLOWED.get(folder, ALLOWED) | {folder, "errors"}} if inside else {"atoll"}
         )
         for name in imports(path):
-            assert name.split(".")[0] not in ("tests", "research", "benchmarks"), f"{path} imports {name}"
+            assert name.split(".")[0] not in ("tests", "benchmarks"), f"{path} imports {name}"
             ours = name.startswith("atoll.") and file_of(name) is not None
             assert not ours or any(f"{name}.".startswith(f"{each}.") for each in allowed), f"{path} imports {name}"
 
@@ -133,7 +133,7 @@ def test_no_orphan_modules() -> None:
     """Every module is imported by another, is a package, or is started by name."""
     known = {"atoll.learner.jax.doctor", "atoll.learner.pytorch.doctor"}
     known |= {"atoll.__main__", "atoll.cli.main", *(module for module, _ in COMMANDS.values())}
-    for path in (path for folder in ("src", "tests", "research") for path in (ROOT / folder).rglob("*.py")):
+    for path in (path for folder in ("src", "tests", "benchmarks") for path in (ROOT / folder).rglob("*.py")):
         known |= imports(path)
         known |= {word.strip("\"'(),:") for word in path.read_text().split() if "atoll." in word}
     for path in modules():

@@ -56,7 +56,7 @@ def resolve(name: str) -> object:
     """The object that a dotted path below atoll names."""
     parts = name.split(".")
     for cut in range(len(parts), 0, -1):
-        module = ".".join([*(() if parts[0] in ("tests", "research") else ("atoll",)), *parts[:cut]])
+        module = ".".join([*(() if parts[0] in ("tests", "benchmarks") else ("atoll",)), *parts[:cut]])
         try:
             found = importlib.util.find_spec(module)
         except ModuleNotFoundError:
@@ -120,7 +120,7 @@ def test_letters_and_short_words_are_explained_where_they_are_met_first(page: st
 
 def test_architecture__names_only_files_that_exist() -> None:
     files = [
-        path.as_posix() for folder in ("src", "tests", "research", "tools") for path in (ROOT / folder).rglob("*.py")
+        path.as_posix() for folder in ("src", "tests", "benchmarks", "tools") for path in (ROOT / folder).rglob("*.py")
     ]
     named = set(re.findall(r"[\w/]+\.py\b", (ROOT / "docs/internals/architecture.md").read_text()))
     assert len(named) > 40
@@ -129,7 +129,7 @@ def test_architecture__names_only_files_that_exist() -> None:
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_page__names_only_folders_and_files_that_exist(page: Path) -> None:
-    paths = set(re.findall(r"\b(?:src|tests|research|benchmarks|tools)/[\w/]*(?:\w\.\w+|/)", page.read_text()))
+    paths = set(re.findall(r"\b(?:src|tests|benchmarks|tools)/[\w/]*(?:\w\.\w+|/)", page.read_text()))
     assert {path for path in paths if not (ROOT / path).exists() and "/out/" not in path} == set()
 
 

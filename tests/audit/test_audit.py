@@ -23,9 +23,9 @@ from atoll.monitor.run_view import RunView
 from atoll.monitor.summary import participation
 from atoll.tensors.layout import Fragment, TensorSpec
 from atoll.tensors.merge_rules import MERGE_RULES
-from research.merge import merge_fragment
 from tests.audit.conftest import SCRIPT
 from tests.monitor.worlds import tape_of, write_tape
+from tests.reference.merge import merge_fragment
 from tests.simulation.random_plans import draw
 from tests.simulation.search import watched
 from tests.tapes import tape_path

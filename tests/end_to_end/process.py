@@ -290,8 +290,8 @@ def contribution(
     from atoll.learner.pytorch.ranks.blocks import share_of
     from atoll.protocol.config import RunConfig
     from atoll.tensors.layout import make_layout
-    from research.recipe.model import build_model
-    from research.recipe.training import make_optimizer
+    from benchmarks.recipe.model import build_model
+    from benchmarks.recipe.training import make_optimizer
 
     torch.set_num_threads(1)
     model: Any = build_model("tiny", 0)

@@ -13,8 +13,8 @@ from atoll.learner.pytorch.ranks.block_copies import BlockFragments
 from atoll.learner.pytorch.ranks.blocks import Blocks, Share
 from atoll.protocol.config import RunConfig
 from atoll.tensors.layout import TensorSpec, make_layout
-from research.codec import decode, encode
-from research.tensor_models import Wire
+from tests.reference.codec import decode, encode
+from tests.reference.tensor_models import Wire
 
 ROWS, COLUMNS = 30, 70
 LAYOUT = make_layout([TensorSpec("weight", (ROWS, COLUMNS), "float32")], 1)

@@ -18,8 +18,8 @@ from atoll.learner.pytorch.gpu.fragment_copies import GpuCopies
 from atoll.learner.pytorch.names import specs_of
 from atoll.learner.step_timers import Timers
 from atoll.tensors.layout import make_layout
-from research.codec import PAYLOADS
 from tests.lanes import LateLane, late_accelerator
+from tests.reference.codec import PAYLOADS
 
 FRAGMENTS = 3
 

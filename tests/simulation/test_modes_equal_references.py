@@ -16,7 +16,7 @@ from atoll.learner.pytorch.names import specs_of
 from atoll.plan.simulator.specs import LearnerSpec
 from atoll.protocol.messages import SessionId
 from atoll.tensors.layout import make_layout
-from research.tensor_models import ModelBody, TensorMerger
+from tests.reference.tensor_models import ModelBody, TensorMerger
 from tests.simulation.world import World
 
 SIZE, LEARNERS, TOKENS, RATE = 12, 3, 100, 0.05

@@ -11,7 +11,7 @@ from atoll.plan.simulator.specs import MS, LearnerSpec
 from atoll.plan.simulator.world import World
 from atoll.syncer.machine import merging, weighting
 from atoll.tensors.layout import make_layout
-from research.tensor_models import ModelBody, TensorMerger
+from tests.reference.tensor_models import ModelBody, TensorMerger
 
 
 class Bowl(ModelBody):

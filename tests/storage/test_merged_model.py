@@ -22,7 +22,7 @@ from atoll.storage.tape import newest_file
 from atoll.syncer.machine.fragments import staged_name
 from atoll.tensors.layout import TensorSpec, make_layout
 from atoll.tensors.ranges import Grid
-from research.codec import decode, encode
+from tests.reference.codec import decode, encode
 from tests.storage.fake_run import FRAGMENTS, SPECS, FakeRun
 
 

@@ -27,10 +27,10 @@ from atoll.tensors.layout import BUFFER, Layout, TensorSpec, make_layout
 from atoll.tensors.merge_rules import MERGE_RULES
 from atoll.tensors.merge_weights import normalised
 from atoll.tensors.ranges import RANGE_VALUES, Grid
-from research.codec import decode_fragment, encode_fragment
-from research.merge import average, merge_fragment
-from research.outer import nesterov
 from tests.protocol.test_quantized import decoded
+from tests.reference.codec import decode_fragment, encode_fragment
+from tests.reference.merge import average, merge_fragment
+from tests.reference.outer import nesterov
 
 SPECS = (
     TensorSpec("a", (3, 5), "float32"),

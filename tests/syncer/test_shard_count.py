@@ -20,7 +20,7 @@ from atoll.tensors.layout import BUFFER, TensorSpec, make_layout
 from atoll.tensors.ranges import RANGE_VALUES, Grid
 from atoll.tensors.scattered_bytes import Scattered
 from atoll.tensors.shard_parts import holders_of, layout_of, parts_of
-from research.codec import encode_fragment
+from tests.reference.codec import encode_fragment
 from tests.syncer.test_merger import WEIGHTS, Bench, config
 
 SPECS = (

@@ -9,7 +9,7 @@ from torch import nn
 from atoll.errors import LayoutError
 from atoll.learner.pytorch.names import ModelTensors, local_names, set_constants, specs_of
 from atoll.tensors.layout import BUFFER, CONSTANT, PARAMETER, fingerprint, make_layout
-from research.codec import decode_fragment, encode_fragment
+from tests.reference.codec import decode_fragment, encode_fragment
 
 
 class Net(nn.Module):

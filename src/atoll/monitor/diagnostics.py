@@ -1,6 +1,6 @@
 """Diagnoses a run and recommends changes (`atoll dashboard`).
 
-Each finding includes the figure behind it. A setting is recommended only if benchmarks/speedup.py supports it.
+Each finding includes the figure behind it. A setting is recommended only if `python -m benchmarks.speedup` supports it.
 """
 
 from __future__ import annotations

@@ -26,11 +26,11 @@ INTERVAL_PUBLISHED = 100
 """Longest interval for which a published run kept its quality (Streaming DiLoCo)."""
 OVERLAP = 2
 SHARD_SPEED = 250e6
-"""Bytes of contributions per second that one shard checks and merges (`benchmarks/large.py`)."""
+"""Bytes of contributions per second that one shard checks and merges (`benchmarks/speed/large.py`)."""
 GAIN_MIN = 0.03
 """Smallest gain in training time that justifies doubling the number of learners."""
 DOWN_S, UP_S = 18.0, 13.0
-"""Seconds for which an elastic learner stops after a failure (research.goodput.failures)."""
+"""Seconds for which an elastic learner stops after a failure (benchmarks.paper.goodput.failures)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +82,7 @@ class Setup:
 def working(site: Site, chips: float) -> float:
     """Return the share of time that a learner with this many chips trains: 1 / (1 + failures * cost of each).
 
-    This is a closed form of `research.goodput.failures` for Poisson failures; failures during a stop cost nothing
+    Closed form of `benchmarks.paper.goodput.failures` for Poisson failures; failures during a stop cost nothing
     extra.
     """
     cost_s = DOWN_S + UP_S if site.elastic else site.restart

@@ -1,7 +1,7 @@
 """Clock, quorum and grace as pure functions.
 
 They serve the syncer, for one run (syncer.machine.slots), and the goodput simulator, for many runs at once
-(research.goodput). A `Number` is therefore one number or an array; a caller that passes arrays also passes the
+(benchmarks.paper.goodput). A `Number` is therefore one number or an array; a caller that passes arrays also passes the
 functions that compare two of them (`least=numpy.minimum, most=numpy.maximum`). `RunConfig.quorum_of` returns the size
 of the quorum.
 """

@@ -1,0 +1,1 @@
+"""Runs under crashes, hangs and attacks."""

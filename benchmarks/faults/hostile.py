@@ -1,0 +1,246 @@
+"""A running job under attack from its own machine: learners must notice nothing, and memory must stay bounded.
+
+    python -m benchmarks.faults.hostile --minutes 5
+
+The run has two learners, TLS and a WebSocket port. At the same time come, on both ports: 1,000 connections that say
+nothing, random bytes, TLS handshakes that stop halfway, calls with a wrong token, and, from somebody who has the token,
+uploads under the names of contributions that were merged long ago. The WebSocket port also gets endless headers, huge
+messages, empty frames and pings. A site's ticket is revoked again and again while its call is open, and then used
+anyway. Calls are opened and never read. The figures before the attack stand beside those during it.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import itertools
+import random
+import socket
+import ssl
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import grpc
+import psutil
+
+from atoll.launcher.process_registry import read_listening
+from atoll.monitor.reader import fold_run
+from atoll.monitor.recent import window
+from atoll.network.endpoint import Endpoint
+from atoll.network.route import HTTP2_PREFACE, HopError
+from atoll.protocol.bulk_messages import (
+    ANSWER,
+    Chunk,
+    OpenTransfer,
+    Request,
+    UploadPiece,
+    UploadState,
+)
+from atoll.protocol.channel import BULK_OPTIONS, websocket_port
+from atoll.protocol.codec import encode
+from atoll.protocol.sites import site_token
+from atoll.protocol.ticket import access_to
+from atoll.storage.operator_requests import ask_to_stop
+from atoll.storage.site_tickets import REVOKED, VALID, SiteTicket, digest_of, write_site_ticket
+from atoll.syncer.credentials import new_token
+from benchmarks.common import circumstances, running_job, write
+from tests.launcher.looking import merges, pid_of
+from tests.ports import free_port_pair
+from tests.waiting import wait_for
+
+CONNECTIONS, SLOTS = 1000, 60
+HELLO = bytes.fromhex("16030102000100")
+"""The first bytes of a TLS handshake."""
+UPGRADE = (
+    b"GET / HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: upgrade\r\nSec-WebSocket-Version: 13\r\n"
+    b"Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
+)
+BUSY = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.RESOURCE_EXHAUSTED)
+"""Under attack, a call may fail in these ways too."""
+
+
+class Attack:
+    """Attacks one syncer from several threads until it is stopped."""
+
+    def __init__(self, run: Path) -> None:
+        where = read_listening(run)
+        assert where is not None
+        self._run, self._ports = run, (where.port, websocket_port(where.port))
+        self._access = access_to(str(run))
+        self.revocations_s: list[float] = []
+        self._merged = [line.merged[0].id for line in merges(run)]
+        self._over = threading.Event()
+        self.count: Counter[str] = Counter()
+        kinds = (
+            self.hold,
+            self.garbage,
+            self.half,
+            self.wrong_token,
+            self.replay,
+            self.websocket,
+            self.revoked,
+            self.unread,
+        )
+        self._pool = ThreadPoolExecutor(len(kinds))
+        self._attackers = [self._pool.submit(self._repeat, kind) for kind in kinds]
+
+    def _repeat(self, kind: Callable[[], None]) -> None:
+        while not self._over.is_set():
+            with contextlib.suppress(OSError, HopError):
+                kind()
+            self.count[kind.__name__] += 1
+
+    def _connect(self) -> socket.socket:
+        return socket.create_connection(("127.0.0.1", random.choice(self._ports)), timeout=5)
+
+    def hold(self) -> None:
+        """Open connections, and say nothing."""
+        with contextlib.ExitStack() as held:
+            for _ in range(CONNECTIONS):
+                held.enter_context(self._connect())
+            self._over.wait(5)
+
+    def garbage(self) -> None:
+        """Send random bytes."""
+        with self._connect() as sock:
+            for _ in range(16):
+                sock.sendall(random.randbytes(65_536))
+
+    def half(self) -> None:
+        """Begin a handshake, and wait."""
+        with self._connect() as sock:
+            sock.sendall(HELLO)
+            self._over.wait(0.1)
+
+    def websocket(self) -> None:
+        """Send more than the WebSocket port should keep, and read nothing."""
+        headers = UPGRADE[:-2] + (b"X: " + b"x" * 8000 + b"\r\n") * 100
+        huge = UPGRADE + b"\x82\xff" + (2**40).to_bytes(8, "big") + bytes(2**20)
+        pings = UPGRADE + (b"\x89\xfd" + bytes(4 + 125)) * 8000
+        crumbs = UPGRADE + b"\x02\x80" + bytes(4) + (b"\x00\x80" + bytes(4)) * 500
+        with contextlib.ExitStack() as held:
+            for data in random.choices((UPGRADE, headers, huge, pings, crumbs), k=100):
+                with contextlib.suppress(OSError):
+                    held.enter_context(socket.create_connection(("127.0.0.1", self._ports[1]), 5)).sendall(data)
+            self._over.wait(1)
+
+    def unread(self) -> None:
+        """Open thousands of calls on one connection without a token, and never read the refusals."""
+        context = ssl.create_default_context(cadata=self._access.tls.certificate.decode())
+        context.verify_flags = ssl.VERIFY_DEFAULT
+        context.set_alpn_protocols(["h2"])
+        fields = {":method": "POST", ":scheme": "https", ":path": "/atoll.Control/Session", ":authority": "atoll"}
+        fields |= {"content-type": "application/grpc", "te": "trailers"}
+        block = "".join(f"\0{len(key):c}{key}{len(value):c}{value}" for key, value in fields.items()).encode()
+        plain = socket.create_connection(("127.0.0.1", self._ports[0]), 5)
+        with context.wrap_socket(plain, server_hostname="atoll") as sock:
+            sock.sendall(HTTP2_PREFACE)
+            for stream in range(1, 200_000, 2):
+                sock.sendall(len(block).to_bytes(3) + b"\1\4" + stream.to_bytes(4) + block)  # a HEADERS frame
+                if self._over.wait(0.0003):
+                    return
+
+    def wrong_token(self) -> None:
+        """Call both services with a wrong token: refused."""
+        for method in ("Control/Observe", "Bulk/Transfer"):
+            answer = self._call(method, "wrong", [b""])
+            assert answer in (grpc.StatusCode.UNAUTHENTICATED, *BUSY), f"{method}: {answer!r}"
+
+    def replay(self) -> None:
+        """Upload under the name of a merged contribution, with the right token: unwanted."""
+        session, fragment, seq = random.choice(self._merged)
+        piece = UploadPiece(fragment, seq, chunk=Chunk(memoryview(bytes(1000))))
+        messages = map(encode, (OpenTransfer(self._access.run_id, session), Request(piece)))
+        answer = self._call("Bulk/Transfer", self._access.token, messages)
+        assert answer in BUSY or ANSWER.read(answer).upload == UploadState(unwanted=True), repr(answer)
+
+    def revoked(self) -> None:
+        """Keep a call open while its ticket is revoked, and then send large messages with that ticket: refused."""
+        token, ended = site_token("evil", new_token()), threading.Event()
+        ticket = SiteTicket("evil", digest_of(token), False, 0.0, VALID)
+        write_site_ticket(self._run, ticket)
+        endpoint = self._endpoint(token)
+        with endpoint.blocking_channel(BULK_OPTIONS) as channel, contextlib.suppress(grpc.RpcError):
+            ping_and_wait = itertools.chain([encode(Request())], iter(ended.wait, True))
+            call = channel.stream_stream("/atoll.Bulk/Measure")(ping_and_wait, metadata=endpoint.metadata)
+            next(call)
+            write_site_ticket(self._run, replace(ticket, state=REVOKED))
+            revoked_s = time.monotonic()
+            assert call.code() is grpc.StatusCode.PERMISSION_DENIED
+            self.revocations_s.append(time.monotonic() - revoked_s)
+            for method in ("Control/Session", "Control/Observe", "Bulk/Transfer", "Bulk/Fetch", "Bulk/Measure"):
+                answer = self._call(method, token, [bytes(2**21)])
+                assert answer in (grpc.StatusCode.PERMISSION_DENIED, *BUSY), f"{method}: {answer!r}"
+        ended.set()
+
+    def _endpoint(self, token: str) -> Endpoint:
+        address = random.choice((f"127.0.0.1:{self._ports[0]}", self._access.address))
+        return Endpoint(self._access._replace(address=address, token=token))
+
+    def _call(self, method: str, token: str, messages: Iterable[bytes]) -> Any:
+        """Return the last answer, or the status code of a failed call."""
+        endpoint = self._endpoint(token)
+        with endpoint.blocking_channel(BULK_OPTIONS) as channel:
+            call = channel.stream_stream(f"/atoll.{method}")
+            try:
+                return list(call(iter(messages), metadata=endpoint.metadata, timeout=10))[-1]
+            except grpc.RpcError as error:
+                return error.code()
+
+    def stop(self) -> None:
+        """End all threads. Raises AssertionError if the syncer gave one of them a wrong answer."""
+        self._over.set()
+        self._pool.shutdown()
+        for attacker in self._attackers:
+            attacker.result()
+
+
+def figures(run: Path, syncer: psutil.Process) -> dict[str, Any]:
+    """Of the newest slots."""
+    recent = window(fold_run(run), SLOTS)
+    return {
+        "participation": round(recent.participation or 0, 3),
+        "merged": round(recent.kept or 0, 3),
+        "slot_ms": round((recent.slot_ns or 0) / 1e6, 1),
+        "syncer_rss_mib": syncer.memory_info().rss // 2**20,
+        "syncer_descriptors": syncer.num_fds(),
+    }
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--minutes", type=float, default=5.0)
+    minutes = parser.parse_args().minutes
+    port = free_port_pair()
+    where = ("--listen", f"127.0.0.1:{port}", "--address", f"http://127.0.0.1:{websocket_port(port)}")
+    with running_job("--learners", 2, *where) as (run, process):
+        wait_for(lambda: len(merges(run)) > SLOTS, "the first merges")
+        syncer = psutil.Process(pid_of(run, "syncer"))
+        before, attack = figures(run, syncer), Attack(run)
+        rss_mib = []
+        for _ in range(10):
+            time.sleep(6 * minutes)
+            rss_mib.append(syncer.memory_info().rss // 2**20)
+        during = figures(run, syncer)
+        attack.stop()
+        ask_to_stop(run)
+        assert process.wait(120) == 0
+        sessions = fold_run(run).sessions
+        gaps = [session.end.gap_ns_max / 1e9 for session in sessions.values() if session.end is not None]
+        write(
+            "hostile",
+            circumstances()
+            | {"minutes": minutes, "attacks": dict(attack.count), "before": before, "during": during}
+            | {"syncer_rss_mib": rss_mib, "slowest_revocation_s": round(max(attack.revocations_s), 2)}
+            | {"sessions": len(sessions), "longest_gap_s": round(max(gaps), 2)},
+        )
+
+
+if __name__ == "__main__":
+    main()

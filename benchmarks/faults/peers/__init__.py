@@ -1,0 +1,1 @@
+"""Comparison with torchft and DistributedDataParallel."""

@@ -1,0 +1,1 @@
+"""Simulations that reproduce the results of the DiLoCo papers."""

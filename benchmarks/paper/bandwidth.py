@@ -1,0 +1,151 @@
+"""`bandwidth`: which link rate each method needs."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from math import isinf
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from atoll.cli.tables import as_json, table
+from atoll.common.units import format_quantity, quantity
+from atoll.errors import ConfigError
+from atoll.plan import bandwidth as sim
+from atoll.protocol.config import STEPS_MAX, between
+from benchmarks import picture
+from benchmarks.cli import run_module
+from benchmarks.paper import bandwidth_table
+
+SHARES = (0.5, 0.8, 0.9, 0.95, 0.99)
+ALMOST = 1
+"""Steps of the grid that a figure may be off."""
+GBIT = 1e9 / 8
+
+
+@dataclass(frozen=True, kw_only=True)
+class Bandwidth:
+    """Simulate compute and transfers layer by layer, and say from which rate on a job computes 50 to 99% of its time.
+
+    What was assumed, and how it compares with the published figures: docs/internals/paper.md.
+    """
+
+    parameters: str = "10B"
+    """Size of the model."""
+    layers: int = 48
+    step: str = "0.8 s"
+    """Length of a training step at a site, without any exchange."""
+    interval: int = 24
+    """H of decoupled: steps in which the whole model is sent once."""
+    bits: float = 16
+    """Of a value on the wire, for decoupled."""
+    link: str = ""
+    """A rate: say what each method makes of it."""
+    table: bool = False
+    """The published table beside ours."""
+    picture: Path | None = None
+    """With --table: share of the time that computes over the link's rate, for 10B parameters, as an SVG file."""
+    json: bool = False
+    """One JSON object."""
+
+
+def bandwidth(options: Bandwidth) -> int:
+    """0 when all is printed."""
+    if options.table:
+        cells = bandwidth_table.cells()
+        print(as_json({"cells": cells}) if options.json else "\n".join(_published(cells)))
+        if options.picture is not None:
+            picture.write(options.picture, _picture(cells))
+        return 0
+    if options.picture is not None:
+        raise ConfigError("picture needs --table: it shows the published points")
+    between("interval", options.interval, 1, STEPS_MAX)
+    if not 0 < options.bits <= 64:
+        raise ConfigError(f"bits={options.bits:g} must be above 0 and at most 64")
+    network = sim.Network(
+        parameters=quantity(options.parameters, "count", "parameters"),
+        layers=options.layers,
+        step_s=quantity(options.step, "time", "step"),
+    )
+    found = _answers(options, network)
+    print(as_json(found) if options.json else _text(options, network, found))
+    return 0
+
+
+def _answers(options: Bandwidth, network: sim.Network) -> dict[str, Any]:
+    link = quantity(options.link, "rate", "link") / GBIT if options.link else None
+    steady = sim.steady_gbit_per_s(network, options.interval, options.bits)
+    found: dict[str, Any] = {"shares": SHARES, "gbit_per_s": {}, "decoupled_gbit_per_s": steady, "at_link": {}}
+    for name, method in sim.methods(network.layers).items():
+        found["gbit_per_s"][name] = sim.needed(network, method, SHARES)
+        if link is not None:
+            found["at_link"][name] = float(sim.utilisation(network, method, np.array([link]))[0])
+    if link is not None:
+        found["decoupled_arrives"] = min(1.0, link / steady)
+    return found
+
+
+def _text(options: Bandwidth, network: sim.Network, found: dict[str, Any]) -> str:
+    at = [f"at {options.link}"] if options.link else []
+    rows = [["Gbit/s for a share of the time that computes", *(f"{share:.0%}" for share in SHARES), *at]]
+    for name, rates in found["gbit_per_s"].items():
+        here = [f"{found['at_link'][name]:.1%}"] if at else []
+        rows.append([name, *("more than 1000" if isinf(rate) else f"{rate:.1f}" for rate in rates), *here])
+    steady = found["decoupled_gbit_per_s"]
+    lines = [
+        table(rows),
+        f"decoupled computes all the time, whatever the link carries. With H={options.interval} it sends "
+        f"{steady:.3g} Gbit/s each way, evenly.",
+        "Of a thinner link at most that share of the work arrives in time; the rest comes later.",
+    ]
+    if at:
+        lines.append(f"At {options.link}: at most {found['decoupled_arrives']:.0%}.")
+    size = format_quantity(network.parameters, "count")
+    return "\n".join([f"{size} parameters, {network.layers} layers, steps of {options.step}", *lines])
+
+
+def _published(cells: list[bandwidth_table.Cell]) -> Iterator[str]:
+    yield table(_rows(cells))
+    near = sum(abs(cell.steps) <= ALMOST for cell in cells)
+    equal = sum(cell.steps == 0 for cell in cells)
+    above = sum(cell.steps == 1 for cell in cells)
+    yield (
+        f"{near} of {len(cells)} cells are within one step of the published grid (a factor of 1.21): {equal} equal, "
+        f"{above} one step above."
+    )
+    for cell in cells:
+        if abs(cell.steps) > ALMOST:
+            yield (
+                f"not: {cell.model} {cell.method} at {cell.share:.0%}: ours {cell.ours:.1f}, published "
+                f"{cell.published:g} Gbit/s, {cell.steps:+d} steps"
+            )
+
+
+def _picture(cells: list[bandwidth_table.Cell]) -> str:
+    curves, network = [], sim.Network(parameters=1e10, layers=48, step_s=0.8)
+    for name, method in sim.methods(network.layers).items():
+        shares = 100 * sim.utilisation(network, method, sim.GRID)
+        points = [(cell.published, 100 * cell.share) for cell in cells if (cell.model, cell.method) == ("10B", name)]
+        curves.append(picture.Curve(name, list(sim.GRID), list(shares), points))
+    ticks = [(0.1, "0.1"), (1.0, "1"), (10.0, "10"), (100.0, "100"), (1000.0, "1000")]
+    title = "Share of the time that computes, 10B parameters; circles: published"
+    return picture.draw(title, curves, ticks, "Gbit/s between two sites")
+
+
+def _rows(cells: list[bandwidth_table.Cell]) -> Iterator[list[str]]:
+    yield ["Gbit/s: ours (published)", *(f"{share:.0%}" for share in SHARES)]
+    for start in range(0, len(cells), len(SHARES)):
+        row = cells[start : start + len(SHARES)]
+        yield [f"{row[0].model} {row[0].method}", *(f"{cell.ours:.1f} ({cell.published:g})" for cell in row)]
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run the command and return its exit status."""
+    return run_module("benchmarks.paper.bandwidth", Bandwidth, bandwidth, argv)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

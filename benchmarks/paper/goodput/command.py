@@ -1,0 +1,306 @@
+"""`goodput`: which share of the paid time trains."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from atoll.cli.tables import as_json, table, tracked
+from atoll.common.units import format_quantity, quantity
+from atoll.errors import ConfigError
+from atoll.protocol.config import LEARNERS_MAX, between, choice
+from benchmarks import picture
+from benchmarks.cli import run_module
+from benchmarks.paper import published
+from benchmarks.paper.goodput import compare, scavenging
+from benchmarks.paper.goodput.crowd import Crowd, locked_goodput, run, with_quorum
+from benchmarks.paper.goodput.failures import LAWS, Failures
+from benchmarks.paper.goodput.interval import Mean, sampled
+
+DAYS_MAX = 100_000
+SWEEPS = ("quorum", "learners", "chips")
+SWEEP_STEPS = 300
+SWEEP_SEEDS = 4
+LOCKED_SLOTS = 500
+
+
+@dataclass(frozen=True, kw_only=True)
+class Goodput:
+    """Simulate failures, and say which share of the paid chip time trains.
+
+    The rules of slots are the core's own. Every figure stands with its 95% interval. How it works, what was assumed and
+    how it compares with the published figures: docs/internals/paper.md.
+    """
+
+    chips: str = "1.2M"
+    """Chips of all learners together."""
+    learners: int = 8
+    """M: they share the chips evenly."""
+    quorum: int = 0
+    """K: learners that a merge needs; 0: half of those that are ready."""
+    slow: int = 0
+    """So many of the learners are slower, by --slow-by."""
+    slow_by: float = 0.18
+    """How much longer a step of theirs takes, as a share."""
+    variance: float = 0.1
+    """Standard deviation of a step's time, as a share of it. It counts in --sweep quorum, which goes slot by slot."""
+    step: str = "1 s"
+    """Length of a training step."""
+    mtbi: str = "1 year"
+    """Mean time between two interruptions of one chip."""
+    law: str = "poisson"
+    """How failures follow each other: poisson, clustered or regular."""
+    down: str = "18 s"
+    """An elastic learner stands still so long to go on without a slice that failed."""
+    up: str = "13 s"
+    """And so long to take repaired slices back."""
+    repair: str = "2 min"
+    """So often repaired slices come back, all together."""
+    slice: int = 64
+    """Chips that leave and come back together."""
+    restart: str = "78 s"
+    """A job that is not elastic: until it has caught up with where it was."""
+    days: int = 8
+    """Days to simulate at least; more follow until goodput is known to 0.3 points."""
+    seed: int = 0
+    table: bool = False
+    """The published tables beside ours. It needs nothing of the above but failures and their cost."""
+    sweep: str = ""
+    """One run for each of several values: quorum (K = 1 to M), learners or chips."""
+    picture: Path | None = None
+    """With --table: goodput over chips, with the published points, as an SVG file."""
+    json: bool = False
+    """One JSON object."""
+
+
+def goodput(options: Goodput) -> int:
+    """0 when all is printed."""
+    job = job_of(options)
+    if options.table:
+        found = published_tables(options, job.failures)
+        print(as_json(found) if options.json else "\n\n".join(_tables(found)))
+        if options.picture is not None:
+            picture.write(options.picture, _picture(found["cells"]))
+        return 0
+    jobs = list(_jobs(options, job))
+    rows = [_figures(options, name, one) for name, one in tracked(jobs, len(jobs), "runs", quiet=options.json)]
+    if options.sweep == "quorum":
+        _take_part(options, job, rows)
+    print(as_json({"job": asdict(job), "runs": rows}) if options.json else _text(options, job, rows))
+    return 0
+
+
+def job_of(options: Goodput) -> compare.Job:
+    """What the options describe; ConfigError where they cannot be."""
+    between("learners", options.learners, 1, LEARNERS_MAX)
+    between("days", options.days, 2, DAYS_MAX)
+    between("slow", options.slow, 0, options.learners)
+    between("seed", options.seed, 0, 2**63 - 1)
+    if not 0 <= options.quorum <= options.learners:
+        raise ConfigError(f"quorum={options.quorum} must be between 1 and learners={options.learners}")
+    if not 0 <= options.slow_by < 100:
+        raise ConfigError(f"slow_by={options.slow_by:g} must be a share, 0 or more; 0.18 is 18%")
+    if not 0 <= options.variance < 1:
+        raise ConfigError(f"variance={options.variance:g} must be at least 0 and below 1")
+    if options.sweep:
+        choice("sweep", options.sweep, SWEEPS)
+    if options.picture is not None and not options.table:
+        raise ConfigError("picture needs --table: it shows the published points")
+    choice("law", options.law, tuple(LAWS))
+    chips = quantity(options.chips, "count", "chips")
+    failures = Failures(
+        mtbi_s=quantity(options.mtbi, "time", "mtbi"),
+        law=options.law,
+        slice_chips=options.slice,
+        down_s=quantity(options.down, "time", "down", zero=True),
+        up_s=quantity(options.up, "time", "up", zero=True),
+        repair_s=quantity(options.repair, "time", "repair", zero=True),
+        restart_s=quantity(options.restart, "time", "restart", zero=True),
+    )
+    if chips < options.learners:
+        raise ConfigError(f"chips={options.chips} must be at least learners={options.learners}")
+    speeds = (1.0,) * (options.learners - options.slow) + (1 / (1 + options.slow_by),) * options.slow
+    return compare.Job(
+        chips=chips,
+        learners=options.learners,
+        quorum=options.quorum,
+        failures=failures,
+        speeds=speeds,
+        step_s=quantity(options.step, "time", "step"),
+    )
+
+
+def _jobs(options: Goodput, job: compare.Job) -> Iterator[tuple[str, compare.Job]]:
+    if options.sweep == "quorum":
+        yield from ((f"K={k}", replace(job, quorum=k)) for k in range(1, job.learners + 1))
+    elif options.sweep == "learners":
+        counts = [2**i for i in range(9) if 2**i <= job.chips]
+        yield from ((f"M={m}", replace(job, learners=m, quorum=min(job.quorum, m), speeds=())) for m in counts)
+    elif options.sweep == "chips":
+        sizes = [job.chips * 2.0**i for i in range(-3, 2) if job.chips * 2.0**i >= job.learners]
+        yield from ((format_quantity(size, "count"), replace(job, chips=size)) for size in sizes)
+    else:
+        alone = replace(job, learners=1, quorum=0, speeds=())
+        yield f"decoupled, M={job.learners}", job
+        yield "waiting for all at every slot", replace(job, quorum=0, mode="streaming")
+        yield "data-parallel, elastic", alone
+        yield "data-parallel, restarted", replace(alone, failures=replace(job.failures, elastic=False))
+
+
+def _figures(options: Goodput, name: str, job: compare.Job) -> dict[str, Any]:
+    found = compare.simulate(job, seed=options.seed, days=options.days)
+    return {"name": name} | dict(zip(("goodput", "uptime", "pace"), found, strict=True))
+
+
+def _take_part(options: Goodput, job: compare.Job, rows: list[dict[str, Any]]) -> None:
+    """Slot by slot: which share of the ready learners is in a slot, with grace and without."""
+    crowd = Crowd(
+        speeds=job.speeds, variance=options.variance, step_s=job.step_s, failures=job.failures, chips=job.chips
+    )
+    base = replace(job.config(), steps=SWEEP_STEPS)
+    quorums = range(1, job.learners + 1)
+    configs = [with_quorum(base, k, grace=grace) for grace in (True, False) for k in quorums]
+    seeds = range(options.seed, options.seed + SWEEP_SEEDS)
+    shares = [100 * run(crowd, configs, seed=s).participation for s in tracked(seeds, SWEEP_SEEDS, "slot by slot")]
+    means = np.mean(shares, axis=0)
+    for k, row in enumerate(rows):
+        row["participation"], row["participation_without_grace"] = float(means[k]), float(means[k + job.learners])
+
+
+def _text(options: Goodput, job: compare.Job, rows: list[dict[str, Any]]) -> str:
+    head = ["", "goodput %", "time in which slots go on %", "pace of slots %"]
+    slot_by_slot = "participation" in rows[0]
+    lines = [head + (["taking part %", "without grace %"] if slot_by_slot else [])]
+    for row in rows:
+        shown = [row["name"], *(shown_mean(row[key]) for key in ("goodput", "uptime", "pace"))]
+        if slot_by_slot:
+            shown += [f"{row[key]:.1f}" for key in ("participation", "participation_without_grace")]
+        lines.append(shown)
+    every = format_quantity(job.failures.mtbi_s / job.chips, "time")
+    about = (
+        f"{format_quantity(job.chips, 'count')} chips, one fails every {every}; "
+        f"at least {options.days} days each, plus or minus: 95% interval"
+    )
+    return f"{about}\n{table(lines)}\npace: 100 is a slot for each of its turns in the steps of the fastest learner"
+
+
+def shown_mean(mean: Mean) -> str:
+    """With its interval."""
+    return f"{mean.value:.1f} ±{mean.within:.1f}"
+
+
+# ---------------------------------------------------------------- the published tables
+
+
+def published_tables(options: Goodput, failures: Failures) -> dict[str, Any]:
+    """All of them, as plain values."""
+    count = sum(len(row) for row in published.table("goodput")["rows"].values())
+    cells = list(tracked(compare.cells(options.seed, failures), count, "cells", quiet=options.json))
+    predicted = [cell for cell in cells if cell.predicted]
+    return {
+        "cells": cells,
+        "within_tolerance": {
+            "cells": len(predicted),
+            "simulated": sum(cell.near(cell.ours.value) for cell in predicted),
+            "formula": sum(cell.near(cell.formula) for cell in predicted),
+            "interpolated": sum(cell.near(cell.interpolated) for cell in predicted),
+        },
+        "unequal": _unequal(options.seed),
+        "scavenging": _scavenging(options.seed),
+    }
+
+
+def _picture(cells: Sequence[compare.Cell]) -> str:
+    curves = []
+    for row in dict.fromkeys(cell.row for cell in cells):
+        mine = [cell for cell in cells if cell.row == row]
+        points = [(cell.chips, cell.published) for cell in mine]
+        name = row.replace("decoupled-", "decoupled, M=").replace("-elastic", ", elastic")
+        curves.append(picture.Curve(name, [c.chips for c in mine], [c.ours.value for c in mine], points))
+    ticks = [(chips, format_quantity(chips, "count")) for chips in dict.fromkeys(cell.chips for cell in cells)]
+    title = "Goodput when a chip fails once a year; circles: published"
+    return picture.draw(title, curves[::-1], ticks, "chips")
+
+
+def _unequal(seed: int) -> list[dict[str, Any]]:
+    """4 of 8 learners slower by 18%, 10% variance, no failures."""
+    told = published.table("goodput")["heterogeneous"]
+    slow = told["slow"]
+    speeds = (1.0,) * (told["learners"] - slow) + (1 / (1 + told["slow_by"]),) * slow
+    crowd = Crowd(speeds=speeds, variance=told["step_variance"])
+
+    def locked(number: int) -> np.ndarray[Any, Any]:
+        return 100 * np.array(locked_goodput(np.random.default_rng((seed, number)), crowd, LOCKED_SLOTS, 1))
+
+    goodput, pace = sampled(locked, compare.WITHIN)
+    rows = [{"name": "streaming, waits at every slot", "published": told["goodput"]["K=8"], "goodput": goodput,
+             "pace": pace, "participation": Mean(100.0, 0.0)}]  # fmt: skip
+    base = replace(compare.Job(chips=8, learners=8).config(), steps=SWEEP_STEPS)
+    configs = [with_quorum(base, 8, grace=True), with_quorum(base, 1, grace=False), with_quorum(base, 1, grace=True)]
+
+    def decoupled(number: int) -> np.ndarray[Any, Any]:
+        found = run(crowd, configs, seed=seed + number)
+        return 100 * np.concatenate([found.pace, found.participation])
+
+    figures = sampled(decoupled, 1.0, least=4)
+    for i, (name, value) in enumerate((("K=8", None), ("K=1", 100), ("K=1 with grace", 100))):
+        rows.append({"name": f"decoupled, {name}", "published": value, "goodput": Mean(100.0, 0.0),
+                     "pace": figures[i], "participation": figures[i + 3]})  # fmt: skip
+    return rows
+
+
+def _scavenging(seed: int) -> list[dict[str, float]]:
+    told = published.table("goodput")["scavenging_relative_time"]
+    rows = []
+    for i, extra in enumerate(told["extra"]):
+        together, apart = scavenging.relative_time(np.random.default_rng(seed), extra)
+        rows.append({"extra": extra, "data-parallel": together, "data-parallel published": told["data-parallel"][i],
+                     "decoupled": apart, "decoupled published": told["decoupled"][i]})  # fmt: skip
+    return rows
+
+
+def _tables(found: dict[str, Any]) -> Iterator[str]:
+    cells: list[compare.Cell] = found["cells"]
+    right = found["within_tolerance"]
+    rows = [
+        [
+            "goodput %: ours (published)",
+            *(format_quantity(size, "count") for size in dict.fromkeys(c.chips for c in cells)),
+        ]
+    ]
+    for name in dict.fromkeys(cell.row for cell in cells):
+        fitted = "  fitted" if name in compare.FITTED else ""
+        mine = [cell for cell in cells if cell.row == name]
+        rows.append([name + fitted, *(f"{cell.ours.value:.1f} ({cell.published:g})" for cell in mine)])
+    yield table(rows)
+    yield (
+        f"95% intervals: at most ±{max(cell.ours.within for cell in cells):.1f}. Within tolerance of the "
+        f"{right['cells']} cells that were not fitted:\n{right['simulated']} simulated, {right['formula']} by the "
+        f"formula 1 / (1 + 24 s x chips per learner / MTBI),\n{right['interpolated']} by interpolation between the "
+        "fitted rows. So this table proves little; docs/internals/paper.md says what does."
+    )
+    yield table(_unequal_rows(found["unequal"]))
+    yield table(_scavenging_rows(found["scavenging"]))
+
+
+def _unequal_rows(rows: Sequence[dict[str, Any]]) -> Iterator[list[str]]:
+    yield ["4 of 8 learners slower by 18%", "goodput %", "published", "pace of slots %", "taking part %"]
+    for row in rows:
+        value = "" if row["published"] is None else f"{row['published']:g}"
+        shown = [shown_mean(row[key]) for key in ("goodput", "pace", "participation")]
+        yield [row["name"], shown[0], value, *shown[1:]]
+
+
+def _scavenging_rows(rows: Sequence[dict[str, float]]) -> Iterator[list[str]]:
+    yield ["time to finish with extra chips", *(f"+{row['extra']:.0%}" for row in rows)]
+    for name in ("data-parallel", "decoupled"):
+        yield [f"{name}: ours (published)", *(f"{row[name]:.2f} ({row[f'{name} published']:.2f})" for row in rows)]
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run the command and return its exit status."""
+    return run_module("benchmarks.paper.goodput", Goodput, goodput, argv)

@@ -1,0 +1,211 @@
+"""The syncer's slot rules for many runs at once.
+
+The rules are the core's own: `syncer.machine.slot_rules` and `RunConfig.quorum_of`.
+`tests/benchmarks/test_goodput_slots.py` hands the events of random virtual worlds to both and compares every slot.
+
+Shapes: R runs, M learners (a session of a learner has a column of its own), P fragments, N slots. `runs` is always an
+array of different row numbers, and what is passed beside it has one value for each of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from atoll.common.state_machine import STEADY_FACTOR, YOUNG
+from atoll.protocol.config import RunConfig
+from atoll.syncer.machine import slot_rules
+
+Array = np.ndarray[Any, Any]
+NEVER = -1
+
+
+class Averages:
+    """`common.state_machine.Average`, one for each element of `shape`."""
+
+    def __init__(self, shape: tuple[int, ...], rate: Array) -> None:
+        """rate: [R], the share that a new value has."""
+        self._rate = rate
+        self.value = np.zeros(shape)
+        self.count = np.zeros(shape, np.int64)
+
+    def add_steady(self, at: tuple[Array, ...], value: Array, least: Array | float = 0.0) -> None:
+        """Weigh `value` in at the places `at`; once they are not young, it counts at most 4 averages, or `least`."""
+        old, count = self.value[at], self.count[at]
+        limited = np.minimum(value, np.maximum(STEADY_FACTOR * old, least))
+        value = np.where(count < YOUNG, value, limited)
+        self.value[at] = np.where(count == 0, value, old + self._rate[at[0]] * (value - old))
+        self.count[at] = count + 1
+
+
+class Slots:
+    """Quorum, grace, closing and participants of every slot.
+
+    Who drives it tells what happened (`joins`, `returns`, `report`, `committed`), sets what is so now (`ready`,
+    `named`, `busy`, `last`), and then calls `decide`.
+    """
+
+    def __init__(self, configs: Sequence[RunConfig], learners: int) -> None:
+        runs, fragments = len(configs), max(c.fragments for c in configs)
+        slots = max(c.slots for c in configs) + 1
+        self._steps = np.array([c.slot_steps for c in configs])
+        self._fragments = np.array([c.fragments for c in configs])
+        self._locked = np.array([c.locked for c in configs])
+        self._overlap = np.array([c.overlap for c in configs])
+        self._factor = np.array([c.grace_factor for c in configs])
+        self._lease_ns = np.array([c.lease_interval_ns for c in configs])
+        self._heartbeat_ns = np.array([c.heartbeat_interval_ns for c in configs])
+        self._quorum = np.array([[c.quorum_of(ready) for ready in range(learners + 1)] for c in configs])
+        rate = np.array([c.average_rate for c in configs])
+
+        self.ready = np.zeros((runs, learners), bool)
+        """[R, M] who counts now (R10)."""
+        self.named = np.zeros((runs, learners, fragments), np.int64)
+        """[R, M, P] the slot that a learner's contribution names; 0: it has none on its way."""
+        self.busy = np.zeros((runs, fragments), bool)
+        """[R, P] the syncer is still merging or writing this fragment."""
+        self.last = np.array([c.slots for c in configs])
+        """[R] no slot after it opens; 0 while the run has not begun."""
+
+        self._clock = np.zeros((runs, learners), np.int64)
+        self._restarts = np.zeros((runs, learners), bool)
+        self._returned_ns = np.zeros((runs, learners), np.int64)
+        self._reported_ns = np.full((runs, learners), NEVER)
+        self._first_ns = np.full(runs, NEVER)
+        self._step_ns = Averages((runs, learners), rate)
+        self._quorum_wait = Averages((runs,), rate)
+        self._sync = Averages((runs,), rate)
+
+        self.reached = np.zeros(runs, np.int64)
+        """[R] newest slot with a quorum, T."""
+        self.closed = np.zeros(runs, np.int64)
+        self.needed = np.zeros((runs, slots), np.int64)
+        """[R, N] K_eff of each slot. This and what follows is the outcome; column 0 is not used."""
+        self.quorum_ns = np.full((runs, slots), NEVER)
+        self.grace_ns = np.zeros((runs, slots), np.int64)
+        self.closed_ns = np.full((runs, slots), NEVER)
+        self.ready_then = np.zeros((runs, slots), np.int64)
+        """[R, N] how many were ready at closing."""
+        self.participants = np.zeros((runs, slots, learners), bool)
+
+    # ------------------------------------------------------------ what happened
+
+    def joins(self, runs: Array, who: Array) -> None:
+        """A new session: its clock begins at T*s."""
+        self._clock[runs, who] = self.reached[runs] * self._steps[runs]
+
+    def returns(self, runs: Array, who: Array, now_ns: Array) -> None:
+        """It was away: what it reports at once is surplus."""
+        self._restarts[runs, who] = True
+        self._returned_ns[runs, who] = now_ns
+
+    def report(self, runs: Array, who: Array, now_ns: Array, new_steps: Array) -> None:
+        """`new_steps` more since its last report (R2)."""
+        at, restarts = (runs, who), self._restarts[runs, who]
+        timed = (new_steps > 0) & (self._reported_ns[at] != NEVER) & ~restarts
+        taken_ns = (now_ns - self._reported_ns[at])[timed] / new_steps[timed]
+        self._step_ns.add_steady((runs[timed], who[timed]), taken_ns)
+        self._reported_ns[at] = now_ns
+
+        reached, steps = self.reached[runs], self._steps[runs]
+        clock = slot_rules.clock_after(
+            self._clock[at], new_steps, reached=reached, slot_steps=steps, least=np.minimum, most=np.maximum
+        )
+        self._clock[at] = np.where(restarts, reached * steps, clock)
+        self._restarts[at] = restarts & (now_ns < self._returned_ns[at] + self._heartbeat_ns[runs])
+        first = ~restarts & slot_rules.votes_for(clock, reached + 1, steps) & (self._first_ns[runs] == NEVER)
+        self._first_ns[runs[first]] = now_ns[first]
+
+    def committed(self, runs: Array, slot: Array, now_ns: Array) -> None:
+        """What `slot` merged is published."""
+        self._sync.add_steady((runs,), now_ns - self.closed_ns[runs, slot], self._known(runs, self._kth_step_ns(runs)))
+
+    # ------------------------------------------------------------ what is decided
+
+    def decide(self, runs: Array, now_ns: Array) -> None:
+        """Close and open slots until nothing changes, as the syncer does after each event."""
+        while runs.size:
+            changed = self._close_due(runs, now_ns) | self._open_due(runs, now_ns)
+            runs, now_ns = runs[changed], now_ns[changed]
+
+    def due_ns(self, runs: Array) -> Array:
+        """When the grace of the newest slot ends; NEVER where none is in grace."""
+        newest = self.reached[runs]
+        return np.where(self._in_grace(runs), self.quorum_ns[runs, newest] + self.grace_ns[runs, newest], NEVER)
+
+    def _in_grace(self, runs: Array) -> Array:
+        return self.reached[runs] > self.closed[runs]
+
+    def _naming(self, runs: Array, slot: Array) -> Array:
+        """[runs, M] whose contribution names `slot`."""
+        named = self.named[runs, :, slot % self._fragments[runs]]
+        answer: Array = slot_rules.takes_part(named, slot[:, None])
+        return answer
+
+    def _close_due(self, runs: Array, now_ns: Array) -> Array:
+        slot, ready = self.reached[runs], self.ready[runs]
+        everyone = ready.any(axis=1) & (self._naming(runs, slot) | ~ready).all(axis=1)
+        due = self._in_grace(runs) & (self.last[runs] > 0) & (everyone | (now_ns >= self.due_ns(runs)))
+        if not due.any():
+            return due
+        self._close(runs[due], now_ns[due])
+        return due
+
+    def _close(self, runs: Array, now_ns: Array) -> None:
+        slot = self.reached[runs]
+        self.participants[runs, slot] = self._naming(runs, slot)
+        self.closed_ns[runs, slot] = now_ns
+        self.ready_then[runs, slot] = self.ready[runs].sum(axis=1)
+        self.closed[runs] = slot
+
+    def _votes(self, runs: Array, slot: Array) -> Array:
+        clocks = slot_rules.votes_for(self._clock[runs], slot[:, None], self._steps[runs, None])
+        locked = (self.named[runs] >= slot[:, None, None]).any(axis=2)
+        votes: Array = (self.ready[runs] & np.where(self._locked[runs, None], locked, clocks)).sum(axis=1)
+        return votes
+
+    def _open_due(self, runs: Array, now_ns: Array) -> Array:
+        slot, ready = self.reached[runs] + 1, self.ready[runs].sum(axis=1)
+        needed = self._quorum[runs, ready]
+        busy = self.busy[runs, slot % self._fragments[runs]]
+        due: Array = (slot <= self.last[runs]) & (ready > 0) & ~busy & (self._votes(runs, slot) >= needed)
+        if not due.any():
+            return due
+        runs, slot, now_ns = runs[due], slot[due], now_ns[due]
+        late = self._in_grace(runs)
+        self._close(runs[late], now_ns[late])
+        self._open(runs, slot, now_ns, needed[due])
+        return due
+
+    def _open(self, runs: Array, slot: Array, now_ns: Array, needed: Array) -> None:
+        first_ns = np.where(self._first_ns[runs] == NEVER, now_ns, self._first_ns[runs])
+        kth_ns = self._kth_step_ns(runs)
+        self._quorum_wait.add_steady((runs,), now_ns - first_ns, self._known(runs, kth_ns))
+        self.needed[runs, slot] = needed
+        self.quorum_ns[runs, slot] = now_ns
+        self.grace_ns[runs, slot] = self._grace_ns(runs, kth_ns)
+        self.reached[runs] = slot
+        self._first_ns[runs] = NEVER
+
+    def _kth_step_ns(self, runs: Array) -> Array:
+        """Of the K-th fastest ready learner whose step is known; infinite where none is."""
+        known = self.ready[runs] & (self._step_ns.count[runs] > 0)
+        steps_ns = np.sort(np.where(known, self._step_ns.value[runs], np.inf), axis=1)
+        place = np.minimum(self._quorum[runs, self.ready[runs].sum(axis=1)], known.sum(axis=1))
+        kth: Array = steps_ns[np.arange(len(runs)), np.maximum(place, 1) - 1]
+        return kth
+
+    def _known(self, runs: Array, kth: Array) -> Array:
+        """That step in whole ns; a lease where nobody's is known."""
+        return np.where(np.isinf(kth), self._lease_ns[runs], np.floor(np.where(np.isinf(kth), 0, kth)))
+
+    def _grace_ns(self, runs: Array, kth: Array) -> Array:
+        none = self._locked[runs] | np.isinf(kth)
+        waits_ns = self._quorum_wait.value[runs] + self._sync.value[runs]
+        factor, overlap = self._factor[runs], self._overlap[runs]
+        window_ns = slot_rules.grace_ns(
+            np.where(none, 0, kth), waits_ns, factor=factor, overlap=overlap, least=np.minimum, most=np.maximum
+        )
+        return np.where(none, 0, window_ns).astype(np.int64)

@@ -1,0 +1,1 @@
+"""Time, memory and bandwidth that Atoll costs."""

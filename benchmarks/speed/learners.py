@@ -1,0 +1,82 @@
+"""What a syncer takes with more and more learners: CPU, memory, and bytes of tape per slot.
+
+    python -m benchmarks.speed.learners
+    python -m benchmarks.speed.learners --learners 16 64 256 --slots 60
+
+The learners are stand-ins in at most 4 processes; all must have announced before a slot closes.
+"""
+
+from __future__ import annotations
+
+import argparse
+import multiprocessing as mp
+import tempfile
+from pathlib import Path
+from typing import Any
+
+from atoll.tensors.layout import TensorSpec, make_layout
+from benchmarks.common import circumstances, write
+from benchmarks.speed.players import Watched, play
+
+PROCESSES_MAX = 4
+FRAGMENTS = 8
+VALUES = 50_000
+"""Per fragment."""
+GOAL = 1.3
+"""CPU of 256 learners over 16 times that of 16."""
+
+
+def players_process(address: str, names: list[str], slots: int) -> None:
+    play(address, names, layout_of(), slots)
+
+
+def layout_of() -> Any:
+    """Of a small model: what is measured is the number of learners."""
+    return make_layout([TensorSpec(f"t{i}", (VALUES,), "float32") for i in range(FRAGMENTS)], FRAGMENTS)
+
+
+def measure(learners: int, slots: int) -> dict[str, float]:
+    """One run."""
+    words = ["--min-ready", str(learners), "--quorum", str(learners), "--steps", str(10**6)]
+    words += ["--fragments", str(FRAGMENTS), "--interval", str(FRAGMENTS)]
+    with tempfile.TemporaryDirectory() as folder:
+        syncer = Watched(Path(folder) / "run", words)
+        before_s = syncer.cpu_s
+        context = mp.get_context("spawn")
+        count = min(PROCESSES_MAX, learners)
+        names = [f"p{i:03}" for i in range(learners)]
+        processes = [
+            context.Process(target=players_process, args=(syncer.address, names[i::count], slots)) for i in range(count)
+        ]
+        for process in processes:
+            process.start()
+        for process in processes:
+            process.join()
+        cpu_s = syncer.cpu_s - before_s
+        syncer.end()
+        tape = sum(path.stat().st_size for path in (Path(folder) / "run" / "tape").iterdir())
+    return {
+        "syncer_cpu_ms_per_slot": round(1e3 * cpu_s / slots, 1),
+        "syncer_memory_mib": round(syncer.anonymous_bytes / 2**20),
+        "tape_bytes_per_slot": round(tape / slots),
+    }
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--learners", type=int, nargs="+", default=[16, 64, 256])
+    parser.add_argument("--slots", type=int, default=60)
+    args = parser.parse_args()
+    found = {}
+    for learners in args.learners:
+        found[learners] = measure(learners, args.slots)
+        print(learners, found[learners], flush=True)
+    goals = {}
+    if {16, 256} <= found.keys():
+        growth = found[256]["syncer_cpu_ms_per_slot"] / (16 * found[16]["syncer_cpu_ms_per_slot"])
+        goals = {f"cpu(256) / (16 * cpu(16)) = {growth:.2f} <= {GOAL}": growth <= GOAL}
+    write("learners", {**circumstances(), "slots": args.slots, "learners": found, "goals": goals})
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,117 @@
+"""What merging costs the syncer, per value of a fragment: bytes checked, merged, outer step, update, digests.
+
+    python -m benchmarks.speed.merge
+    python -m benchmarks.speed.merge --values 16000000 --repeat 5
+
+RDA, bf16, figures for people included, contributions that are in no cache. Writing is not part of it: the files lie in
+memory. Beside it, in the same run: what copying as many fp32 values takes.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import statistics
+import tempfile
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from atoll.common.thread_pool import ThreadPool
+from atoll.protocol.config import RunConfig
+from atoll.protocol.messages import ContributionId, SessionId, Version
+from atoll.syncer.machine.events import Input, Merge, OuterRates
+from atoll.syncer.shard.arrivals import inspect_range, tensor_norms
+from atoll.syncer.shard.merger import Merger, Sent
+from atoll.tensors import kernels, kernels_numpy
+from atoll.tensors.layout import TensorSpec, make_layout
+from benchmarks.common import circumstances, write
+
+GOAL_WALL_NS, GOAL_CPU_NS = 7.0, 12.0
+"""Per value, with 4 contributions, on two cores."""
+MEMORY = Path("/dev/shm")
+
+
+def timed(work: Callable[[], Any], values: int, repeat: int) -> dict[str, float]:
+    """Medians of wall and CPU nanoseconds per value."""
+    rows = []
+    for _ in range(repeat):
+        cpu, wall = time.process_time_ns(), time.perf_counter_ns()
+        work()
+        rows.append(((time.perf_counter_ns() - wall) / values, (time.process_time_ns() - cpu) / values))
+    walls, cpus = zip(*rows, strict=True)
+    return {"wall_ns": round(statistics.median(walls), 2), "cpu_ns": round(statistics.median(cpus), 2)}
+
+
+class Bench:
+    """One fragment of `values` parameters, in matrices of 4M values and one embedding."""
+
+    def __init__(self, values: int, threads: int, folder: Path) -> None:
+        sizes = [min(4_194_304, values - start) for start in range(0, values, 4_194_304)]
+        specs = [TensorSpec(f"t{i:03}", (size,), "float32", averaged=i == 0) for i, size in enumerate(sizes)]
+        settings = {"run_id": "bench", "steps": 1, "fragments": 1, "interval": 1}
+        self.pool, self.values = ThreadPool(threads), values
+        self.merger = Merger(RunConfig.from_dict(settings), make_layout(specs, 1), folder, self.pool)
+        self.grid = self.merger.grids[0]
+        self.merger.seed(0, Version(1, 0), "a", np.zeros(values, np.float32).view(np.uint8), "fp32")
+        self.merger.seed_staged()
+        self.merger.adopt(0)
+
+    def payload(self, seed: int) -> np.ndarray:
+        """A contribution."""
+        chance = np.random.default_rng(seed)
+        return kernels_numpy.narrowed(
+            chance.standard_normal(self.values, dtype=np.float32) * 1e-3, np.dtype(np.uint16)
+        ).view(np.uint8)
+
+    def check(self, payloads: list[np.ndarray]) -> list[Sent]:
+        """As contributions are looked at when they arrive."""
+        places = [(payload, index) for payload in payloads for index in range(len(self.grid))]
+        looked = self.pool.map(lambda place: inspect_range(place[0], self.grid, place[1], "bf16"), places)
+        rows = [looked[start : start + len(self.grid)] for start in range(0, len(looked), len(self.grid))]
+        return [
+            Sent(payload, tensor_norms(self.grid.ranges, row), 1.0) for payload, row in zip(payloads, rows, strict=True)
+        ]
+
+    def merge(self, sent: list[Sent]) -> None:
+        """To the bytes of a new version, which is then forgotten."""
+        inputs = tuple(Input(ContributionId(SessionId(f"l{i}", 1), 0, 1), each.weight) for i, each in enumerate(sent))
+        done = self.merger.merge(Merge(1, 0, Version(1, 0), Version(1, 1), inputs, "b", OuterRates(0.7, 0.5)), sent)
+        assert done.finite
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--values", type=int, default=16_000_000)
+    parser.add_argument("--threads", type=int, default=os.cpu_count() or 1)
+    parser.add_argument("--repeat", type=int, default=5)
+    args = parser.parse_args()
+    assert not kernels.missing(), kernels.missing()
+    results: dict[str, Any] = {}
+    source = np.ones(args.values, np.float32)
+    target = np.empty_like(source)
+    results["copy_fp32"] = timed(lambda: np.copyto(target, source), args.values, args.repeat)
+    with tempfile.TemporaryDirectory(dir=MEMORY if MEMORY.exists() else None) as folder:
+        bench = Bench(args.values, args.threads, Path(folder))
+        for learners in (2, 4, 8):
+            payloads = [bench.payload(seed) for seed in range(learners)]
+            sent = bench.check(payloads)
+            check = timed(partial(bench.check, payloads), args.values, args.repeat)
+            merge = timed(partial(bench.merge, sent), args.values, args.repeat)
+            both = {name: round(check[name] + merge[name], 2) for name in check}
+            results[f"M={learners}"] = {"check": check, "merge": merge, "both": both}
+            print(f"M={learners}: check {check}, merge {merge}, both {both}", flush=True)
+    both = results["M=4"]["both"]
+    goals = {
+        f"M=4 wall <= {GOAL_WALL_NS} ns": both["wall_ns"] <= GOAL_WALL_NS,
+        f"M=4 cpu <= {GOAL_CPU_NS} ns": both["cpu_ns"] <= GOAL_CPU_NS,
+    }
+    write("merge", {**circumstances(), "values": args.values, "threads": args.threads, **results, "goals": goals})
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,110 @@
+"""What joining costs a learner of two ranks under FSDP2: joined against bare steps in alternating windows of one run.
+
+    python -m benchmarks.speed.ranks
+    python -m benchmarks.speed.ranks --model small --pairs 12 --steps 20
+
+Both ranks train on one core each, over gloo. Ratio of a pair: bare time over joined time of as many steps.
+"""
+
+from __future__ import annotations
+
+import argparse
+import multiprocessing as mp
+import os
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed.fsdp import fully_shard
+
+import atoll
+from benchmarks.common import circumstances, median_interval, write
+from benchmarks.recipe.data import batches, load_corpus
+from benchmarks.recipe.model import build_model
+from benchmarks.recipe.training import PRESETS, train_step
+from benchmarks.speed.overhead import start_syncer
+
+RANKS = 2
+
+
+class Loop:
+    """One rank's loop over a sharded model. address None: bare."""
+
+    def __init__(self, model: str, rank: int, address: str | None) -> None:
+        preset = PRESETS[model]
+        self.tokens = preset.batch * preset.length
+        self.model = build_model(model, 0)
+        for block in self.model.blocks:
+            fully_shard(block)
+        fully_shard(self.model)
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=preset.lr)
+        sizes: dict[str, Any] = {"batch": preset.batch, "length": preset.length}
+        who: dict[str, Any] = {"learner_index": rank, "learners": RANKS, "seed": 0, "name": "l", "generation": 1}
+        self.data = batches(load_corpus("stdlib"), **who, **sizes)
+        self.learner = None if address is None else atoll.join(self.model, self.optimizer, address=address, name="l")
+
+    def window(self, steps: int) -> float:
+        """Seconds that so many steps take."""
+        started = time.perf_counter()
+        for _ in range(steps):
+            loss = train_step(self.model, self.optimizer, *next(self.data), clip=1.0, who="benchmark")
+            if self.learner is not None and not self.learner.step(tokens=self.tokens, loss=loss):
+                raise SystemExit("the run ended before the benchmark did")
+        return time.perf_counter() - started
+
+
+def worker(model: str, rank: int, meet: str, address: str, pairs: int, steps: int, pipe: Any) -> None:
+    """One rank: all windows, then what it found."""
+    os.sched_setaffinity(0, {rank % (os.cpu_count() or 1)})
+    torch.set_num_threads(1)
+    dist.init_process_group("gloo", store=dist.FileStore(meet, RANKS), rank=rank, world_size=RANKS)
+    joined, bare = Loop(model, rank, address), Loop(model, rank, None)
+    assert joined.learner is not None
+    for loop in (joined, bare):
+        loop.window(5)
+    before, rows = joined.learner.timings, []
+    for pair in range(pairs):
+        order = (bare, joined) if pair % 2 else (joined, bare)
+        spent = {loop is joined: loop.window(steps) for loop in order}
+        rows.append((spent[False], spent[True]))
+    after = joined.learner.timings
+    causes = {cause: (after[cause] - before.get(cause, 0)) / pairs / steps / 1e6 for cause in after}
+    joined.learner.close()
+    pipe.send((rows, causes))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--model", default="small", choices=sorted(PRESETS))
+    parser.add_argument("--pairs", type=int, default=12)
+    parser.add_argument("--steps", type=int, default=20)
+    args = parser.parse_args()
+    context = mp.get_context("spawn")
+    with tempfile.TemporaryDirectory() as folder:
+        syncer, address = start_syncer(Path(folder) / "run", steps=10**7, learners=1)
+        ours, theirs = context.Pipe()
+        given = (args.model, f"{folder}/meet", address, args.pairs, args.steps)
+        ranks = [context.Process(target=worker, args=(given[0], n, *given[1:], theirs)) for n in range(RANKS)]
+        for process in ranks:
+            process.start()
+        found = [ours.recv() for _ in ranks]
+        for process in ranks:
+            process.join()
+        syncer.terminate()
+        syncer.wait()
+    ratios = [bare / joined for bare, joined in found[0][0]]
+    median, low, high = median_interval(ratios)
+    figures = {"model": args.model, "ranks": RANKS, "pairs": args.pairs, "steps": args.steps}
+    figures |= {"ratio": round(median, 4), "interval": [round(low, 4), round(high, 4)]}
+    figures["bare_ms"] = round(1e3 * sum(bare for bare, _ in found[0][0]) / args.pairs / args.steps, 1)
+    for name, causes in zip(("leader", "other"), sorted((f[1] for f in found), key=len, reverse=True), strict=True):
+        skip = ("step_max", "gap_max")
+        figures[f"{name}_ms_per_step"] = {cause: round(ms, 3) for cause, ms in causes.items() if cause not in skip}
+    write("ranks", circumstances() | figures)
+
+
+if __name__ == "__main__":
+    main()

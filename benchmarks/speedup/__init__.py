@@ -1,0 +1,1 @@
+"""Speedup from extra machines at equal held-out loss."""

@@ -1,0 +1,197 @@
+"""Trains one model on a fleet of machines, in virtual time.
+
+`decoupled` runs the real state machines with real tensors (plan.simulator.world), and costs little more than its
+steps. `data_parallel` is the baseline without Atoll; with one machine, it is that machine by itself.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from statistics import fmean
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from atoll.learner.pytorch.names import specs_of
+from atoll.plan.simulator.specs import MS, LearnerSpec, S
+from atoll.plan.simulator.world import World
+from atoll.protocol.config import INTERVAL, STRETCH_MAX
+from atoll.protocol.messages import SessionId
+from atoll.storage.records import SessionEndLine, SlotLine
+from atoll.tensors.layout import Layout, fragments_of, make_layout
+from benchmarks.recipe.schedule import rate_factor
+from benchmarks.recipe.training import WARMUP, set_rate, train_step
+from benchmarks.speedup.tasks import Batch, Task
+from tests.reference.tensor_models import ModelBody, TensorMerger
+
+STEP_NS = 100 * MS
+"""Step time of a machine of speed 1."""
+THIN_UP, THIN_DOWN, THIN_LATENCY_NS = 0.25, 1.25, 20 * MS
+"""A home line: its rates as shares of the default traffic, and its one-way latency."""
+CURVE_POINTS = 16
+
+
+@dataclass(frozen=True, kw_only=True)
+class Machine:
+    """A machine, relative to the strongest one."""
+
+    speed: float = 1.0
+    """Steps per unit of time."""
+    batch: float = 1.0
+    thin: bool = False
+    """Whether it is behind a thin link."""
+    site: int | None = None
+    """The site, 0 or 1, whose private data it has; None: all data is shared."""
+    every_row: int = 1
+    """It has only every n-th row of its data."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Trial:
+    """A fleet that trains for as long as a machine of speed 1 needs for `steps`."""
+
+    machines: tuple[Machine, ...]
+    steps: int
+    seed: int = 0
+    lr: float = 1e-3
+    """Peak rate of the inner optimizer."""
+    settings: dict[str, Any] = field(default_factory=dict)
+    """Fields of RunConfig that differ from the defaults."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Outcome:
+    """The result of a trial."""
+
+    loss: float
+    """Held-out loss of the final model, in nats."""
+    accuracies: list[float]
+    """Held-out accuracy on each site's classes, for private data."""
+    tokens: int
+    """Tokens that all machines computed."""
+    time: float
+    """Time until the last merge, in steps of a machine of speed 1."""
+    curve: list[float]
+    """Training loss of the first machine, averaged over equal parts of its steps."""
+    bits: list[float] = field(default_factory=list)
+    """Coded bits per parameter: of the last machine's uploads, and of quantized updates (0: there were none)."""
+
+
+class Trainee:
+    """A model with its optimizer."""
+
+    def __init__(self, trial: Trial, task: Task) -> None:
+        self.model = task.build(trial.seed)
+        self._optimizer = task.optimizer(self.model, trial.lr)
+        self._lr, self._clip = trial.lr, task.clip
+        self.losses: list[float] = []
+
+    def train(self, progress: float, batch: Batch) -> None:
+        """Train one step at `progress` of the schedule. Raises DivergedError if the loss is not finite."""
+        set_rate(self._optimizer, self._lr * rate_factor(progress, warmup=WARMUP))
+        self.losses.append(train_step(self.model, self._optimizer, *batch, clip=self._clip, who="a trial"))
+
+
+class Reader:
+    """Draws random rows for one session of a machine. The order is the same in all fleets, so that seeds are paired."""
+
+    def __init__(self, trial: Trial, task: Task, index: int, restarts: int = 0) -> None:
+        machine = trial.machines[index]
+        self._task = task
+        self._row_ids = task.row_ids(machine.site)[:: machine.every_row]
+        self._random = np.random.default_rng([trial.seed, index, restarts])
+
+    def draw(self, rows: int) -> Batch:
+        """Return the next rows."""
+        return self._task.batch(
+            np.array([self._row_ids[i] for i in self._random.integers(0, len(self._row_ids), rows)])
+        )
+
+
+class TraineeBody(ModelBody):
+    """A simulated learner that trains a real model. After a restart, its optimizer is new."""
+
+    def __init__(self, trial: Trial, task: Task, world: World, session: SessionId) -> None:
+        self.trainee = Trainee(trial, task)
+        super().__init__(self.trainee.model, world.layout, world.config.payload)
+        restarts = sum(earlier.session.name == session.name for earlier in world.sessions)
+        self._reader = Reader(trial, task, int(session.name[1:]), restarts)
+        self._world, self._session, self._row_tokens = world, session, task.row_tokens
+
+    def step(self, tokens: int) -> None:
+        core = next(learner.machine for learner in self._world.sessions if learner.session == self._session)
+        self.trainee.train(core.progress, self._reader.draw(tokens // self._row_tokens))
+
+
+def decoupled(trial: Trial, task: Task, disturb: Callable[[World], None] = lambda world: None) -> Outcome:
+    """Train with Atoll. disturb: schedules faults in the world before it runs."""
+    tensors = specs_of(task.build(trial.seed))
+    settings = {"fragments": fragments_of(tensors, trial.settings.get("interval", INTERVAL)), **trial.settings}
+    if "interval" not in settings and "mode" not in settings:
+        settings["stretch_max"] = STRETCH_MAX
+    layout = make_layout(tensors, settings["fragments"])
+    merger = functools.cache(lambda world: TensorMerger(world.config, layout))
+    bodies: dict[SessionId, TraineeBody] = {}
+    world = World(
+        seed=trial.seed,
+        learners=[_spec(index, machine, task, layout) for index, machine in enumerate(trial.machines)],
+        steps=trial.steps,
+        layout=layout,
+        make_body=lambda world, session: bodies.setdefault(session, TraineeBody(trial, task, world, session)),
+        make_merger=merger,
+        **settings,
+    )
+    disturb(world)
+    world.run()
+    finished = next(
+        x.session for x in world.sessions if x.machine.ended is not None and x.machine.ended.kind == "finished"
+    )
+    tokens = sum(line.tokens for line in world.records(SessionEndLine))
+    time = world.records(SlotLine)[-1].now_ns / STEP_NS
+    outcome = _outcome(trial, task, bodies[finished].model, bodies[min(bodies)].trainee.losses, tokens, time)
+    return replace(outcome, bits=[bodies[max(bodies)].wire.bits, merger(world).wire.bits])
+
+
+def _spec(index: int, machine: Machine, task: Task, layout: Layout) -> LearnerSpec:
+    default_bytes_per_s = sum(layout.payload_sizes("bf16")) / (INTERVAL * STEP_NS / S)
+    return LearnerSpec(
+        name=f"l{index}",
+        step_ns=round(STEP_NS / machine.speed),
+        tokens=round(task.rows * machine.batch) * task.row_tokens,
+        holds_version_0=True,
+        private=machine.site is not None,
+        latency_ns=THIN_LATENCY_NS if machine.thin else MS,
+        up_bytes_per_s=THIN_UP * default_bytes_per_s if machine.thin else 0.0,
+        down_bytes_per_s=THIN_DOWN * default_bytes_per_s if machine.thin else 0.0,
+    )
+
+
+def data_parallel(trial: Trial, task: Task, present: Sequence[Sequence[int]] | None = None) -> Outcome:
+    """Train one model on the same tokens with a perfect network: each machine adds the rows that it has time for.
+
+    present: the machines that take part in each step. Default: all of them, for `trial.steps` steps.
+    """
+    everyone = range(len(trial.machines))
+    present = [everyone] * trial.steps if present is None else present
+    trainee, readers = Trainee(trial, task), [Reader(trial, task, index) for index in everyone]
+    rows = [round(task.rows * machine.batch * machine.speed) for machine in trial.machines]
+    for step, machines in enumerate(present):
+        inputs, targets = zip(*(readers[index].draw(rows[index]) for index in machines), strict=True)
+        trainee.train(step / len(present), (torch.cat(inputs), torch.cat(targets)))
+    tokens = task.row_tokens * sum(rows[index] for machines in present for index in machines)
+    return _outcome(trial, task, trainee.model, trainee.losses, tokens, len(present))
+
+
+def _outcome(trial: Trial, task: Task, model: nn.Module, losses: list[float], tokens: int, time: float) -> Outcome:
+    private = trial.machines[0].site is not None
+    return Outcome(
+        loss=round(task.loss(model), 5),
+        accuracies=[round(value, 4) for value in task.accuracies(model)] if private else [],
+        tokens=tokens,
+        time=round(time, 1),
+        curve=[round(fmean(part), 3) for part in np.array_split(losses, CURVE_POINTS) if len(part)],
+    )

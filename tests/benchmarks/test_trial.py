@@ -1,0 +1,73 @@
+"""A trial is the whole method in one process: real state machines, real tensors, virtual time."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+import pytest
+import torch
+from torch import nn
+
+from benchmarks.recipe.data import Corpus
+from benchmarks.speedup.tasks import Batch, Classification, Example, Text
+from benchmarks.speedup.trial import Machine, Trial, data_parallel, decoupled
+
+ONE = Machine()
+
+
+class Points(Classification):
+    """Eight classes that overlap a little."""
+
+    rows = 64
+
+    def __init__(self, *, batch_norm: bool = False) -> None:
+        generator = torch.Generator().manual_seed(99)
+        centers, self._batch_norm = torch.randn(8, 16, generator=generator), batch_norm
+
+        def points(count: int) -> Batch:
+            labels = torch.randint(8, (count,), generator=generator)
+            return centers[labels] + torch.randn(count, 16, generator=generator), labels
+
+        super().__init__(points(8000), points(2000))
+
+    def build(self, seed: int) -> nn.Module:
+        torch.manual_seed(seed)
+        norm = nn.BatchNorm1d(64) if self._batch_norm else nn.Identity()
+        return nn.Sequential(nn.Linear(16, 64), norm, nn.ReLU(), nn.Linear(64, 8))
+
+
+@pytest.mark.parametrize("muon", [False, True])
+def test_both_methods_learn__from_about_the_same_tokens(muon: bool, corpus: Corpus) -> None:
+    task = Example(corpus) if muon else Text("micro", corpus)
+    trial = Trial(machines=(ONE, Machine(speed=0.5)), steps=12, lr=0.01, settings={"fragments": 2, "interval": 4})
+    ours, parallel = decoupled(trial, task), data_parallel(trial, task)
+    assert max(ours.loss, parallel.loss) < 0.9 * math.log(256), "an untrained model guesses among 256 bytes"
+    assert parallel.tokens == 18 * 256 <= ours.tokens <= 20 * 256
+
+
+def test_one_learner_with_a_plain_outer_step__is_that_machine_alone() -> None:
+    """Hazard 1, including BatchNorm's statistics."""
+    plain = {"outer_lr": 1.0, "outer_momentum": 0.0, "payload": "fp32"}
+    trial, task = Trial(machines=(ONE,), steps=96, settings=plain), Points(batch_norm=True)
+    assert decoupled(trial, task).loss == pytest.approx(data_parallel(trial, task).loss, rel=0.01)
+
+
+def test_trials_repeat_exactly__and_four_bits_change_little() -> None:
+    trial = Trial(machines=(ONE, ONE), steps=48)
+    first, packed = decoupled(trial, Points()), decoupled(replace(trial, settings={"bits": 4}), Points())
+    assert first == decoupled(trial, Points())
+    assert 0 < abs(packed.loss / first.loss - 1) < 0.01
+
+
+def test_slow_machines__do_no_harm__as_they_do_with_the_papers_weights() -> None:
+    trial = Trial(machines=(ONE, *[Machine(speed=0.25)] * 3), steps=288)
+    paper = decoupled(replace(trial, settings={"weighting": "paper"}), Points())
+    assert decoupled(trial, Points()).loss < data_parallel(replace(trial, machines=(ONE,)), Points()).loss < paper.loss
+
+
+@pytest.mark.parametrize("weak", [Machine(site=1, batch=0.25), Machine(site=1, speed=0.25)])
+def test_private_data__of_a_weak_site_is_learned(weak: Machine) -> None:
+    trial = Trial(machines=(Machine(site=0), weak), steps=480, lr=4e-3)
+    assert min(decoupled(trial, Points()).accuracies) > 0.93
+    assert decoupled(replace(trial, settings={"weighting": "paper"}), Points()).accuracies[1] < 0.8

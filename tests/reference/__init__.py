@@ -1,0 +1,1 @@
+"""Independent PyTorch implementations of Atoll's arithmetic, for tests and simulated training."""

@@ -1,0 +1,155 @@
+"""Real tensors for the simulator."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+
+import torch
+from torch import Tensor, nn
+
+from atoll.learner.model_fragments import LocalBuffers, ModelFragments
+from atoll.learner.pytorch.backend import TorchBackend
+from atoll.protocol.config import RunConfig
+from atoll.protocol.messages import Announce
+from atoll.protocol.quantized import encode_range
+from atoll.syncer.machine.events import OuterRates
+from atoll.tensors.bits import PLAIN
+from atoll.tensors.layout import Layout
+from atoll.tensors.merge_weights import normalised
+from atoll.tensors.ranges import Grid
+from tests.reference.codec import decode, encode
+from tests.reference.merge import average, merge_fragment
+from tests.reference.outer import nesterov
+
+
+class Wire:
+    """Quantizes payloads with the real codec, and counts their bytes."""
+
+    def __init__(self, layout: Layout) -> None:
+        self._layout = layout
+        self.sent_bytes = self.sent_values = 0
+
+    def send(self, fragment: int, payload: memoryview, base: memoryview | None, bits: int) -> None:
+        """Replace `payload` with what its receiver gets."""
+        grid = Grid(self._layout.fragments[fragment], "bf16")
+        self.sent_values += self._layout.fragment_sizes[fragment]
+        if bits == PLAIN:
+            self.sent_bytes += len(payload)
+            return
+        for index, found in enumerate(grid.ranges):
+            at = grid.bytes_of(index)
+            coded = encode_range(payload[at], None if base is None else base[at], found, bits)
+            assert coded is not None, "the training diverged"
+            code, payload[at] = coded
+            self.sent_bytes += len(code)
+
+    @property
+    def bits(self) -> float:
+        """Mean bits per parameter so far."""
+        return round(8 * self.sent_bytes / max(1, self.sent_values), 2)
+
+
+class ModelBody(ABC):
+    """One learner's model (plan.simulator.fake_models.SimulatedModel), with a real learner's fragments. What a step
+    does is the subclass's."""
+
+    def __init__(self, model: nn.Module, layout: Layout, payload: str) -> None:
+        self.model = model
+        self._layout = layout
+        self.wire = Wire(layout)
+        self._heap = LocalBuffers(layout, payload)
+        self._fragments = ModelFragments(TorchBackend(model), layout, payload, self._heap)
+
+    @abstractmethod
+    def step(self, tokens: int) -> None:
+        """One inner step."""
+
+    def flat(self, fragment: int) -> Tensor:
+        """Theta of a fragment, fp32 [P]."""
+        return torch.from_numpy(self._fragments.theta(fragment))
+
+    def anchor(self, fragment: int) -> Tensor:
+        """The version that it follows, fp32 [P]."""
+        return torch.from_numpy(self._fragments.anchor(fragment))
+
+    def _uploaded(self, fragment: int) -> Tensor:
+        return torch.frombuffer(self._heap.upload(fragment), dtype=torch.uint8).clone()
+
+    def capture(self, announce: Announce) -> Tensor:
+        """theta - A of a fragment, encoded."""
+        self._fragments.capture(announce.fragment)
+        self.wire.send(announce.fragment, self._heap.upload(announce.fragment), None, announce.bits)
+        return self._uploaded(announce.fragment)
+
+    def capture_seed(self, *, anchors: bool) -> list[Tensor]:
+        """Version 0 of every fragment, encoded."""
+        self._fragments.capture_seed(anchors=anchors)
+        return [self._uploaded(fragment.index) for fragment in self._layout.fragments]
+
+    def apply(self, fragment: int, payload: Tensor, how: str, *, subtract_sent: bool) -> None:
+        """Take an update: adopt | overwrite | rebase | damped."""
+        torch.frombuffer(self._heap.staging(0, len(payload)), dtype=torch.uint8).copy_(payload)
+        self._fragments.apply(fragment, 0, how, subtract_sent=subtract_sent)
+
+    def revert(self, fragment: int) -> None:
+        """Back to the anchor."""
+        self._fragments.revert(fragment)
+
+    def check(self, fragment: int, tokens: int, *, over: bool) -> None:
+        """The books are checked with stand-ins; a tensor does not tell its tokens."""
+        assert fragment in self._fragments.anchored or not tokens, (
+            f"fragment {fragment} was trained without first parameters"
+        )
+
+    def check_end(self) -> None:
+        """AssertionError where theta is not exactly the final version."""
+        for fragment in self._fragments.anchored:
+            assert torch.equal(self.flat(fragment), self.anchor(fragment)), (
+                f"fragment {fragment} is not the final version"
+            )
+
+
+class TensorMerger:
+    """The syncer's tensors (plan.simulator.fake_models.Merger), with the functions that the real syncer uses."""
+
+    def __init__(self, config: RunConfig, layout: Layout) -> None:
+        self._config = config
+        self._layout = layout
+        self.theta: dict[int, Tensor] = {}
+        self._momentum: dict[int, Tensor] = {}
+        self._shadows: dict[int, Tensor] = {}
+        self.wire = Wire(layout)
+        """Counts the quantized updates."""
+
+    def seed(self, fragment: int, payload: Tensor) -> None:
+        """Version 0 of a fragment."""
+        self.theta[fragment], self._shadows[fragment] = self._decode(payload, fragment), payload
+        self._momentum[fragment] = torch.zeros_like(self.theta[fragment])
+
+    def _decode(self, data: Tensor, fragment: int) -> Tensor:
+        """Return parameters and buffers as fp32 [P]. Buffers travel in fp32 (R29)."""
+        whole = self._layout.fragments[fragment]
+        cut = whole.parameters.payload_bytes(self._config.payload)
+        parameters = decode(data[:cut], self._config.payload, whole.parameters.size)
+        return torch.cat([parameters, data[cut:].clone().view(torch.float32)])
+
+    def merge(self, fragment: int, payloads: list[Tensor], weights: list[float], rates: OuterRates, bits: int) -> None:
+        """Merge the parameters and take the outer step; average the buffers."""
+        parameters = self._layout.fragments[fragment].parameters
+        size, sent = parameters.size, [self._decode(payload, fragment) for payload in payloads]
+        deltas, rule = [-each[:size] for each in sent], self._config.merge
+        delta = merge_fragment(
+            deltas, weights, parameters, rule, scale=rates.scale, embedding_gain=rates.embedding_gain
+        )
+        theta, self._momentum[fragment] = nesterov(
+            self.theta[fragment][:size], self._momentum[fragment][:size], delta, lr=rates.lr, mu=rates.momentum
+        )
+        self.theta[fragment] = torch.cat([theta, average([each[size:] for each in sent], normalised(weights))])
+        update = torch.cat([encode(theta, self._config.payload), self.theta[fragment][size:].view(torch.uint8)])
+        if bits != PLAIN:
+            self.wire.send(fragment, update.numpy().data, self._shadows[fragment].numpy().data, bits)
+        self._shadows[fragment] = update
+
+    def published(self, fragment: int) -> Tensor:
+        """Return the payload of the newest version."""
+        return self._shadows[fragment]
