@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from math import isinf
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -16,9 +16,12 @@ from atoll.common.units import format_quantity, quantity
 from atoll.errors import ConfigError
 from atoll.plan import bandwidth as sim
 from atoll.protocol.config import STEPS_MAX, between
-from benchmarks import picture
+from benchmarks import charts
 from benchmarks.cli import run_module
 from benchmarks.paper import bandwidth_table
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
 
 SHARES = (0.5, 0.8, 0.9, 0.95, 0.99)
 ALMOST = 1
@@ -47,7 +50,7 @@ class Bandwidth:
     table: bool = False
     """The published table beside ours."""
     picture: Path | None = None
-    """With --table: share of the time that computes over the link's rate, for 10B parameters, as an SVG file."""
+    """With --table: share of the time that computes over the link's rate, for 10B parameters, as .svg or .png."""
     json: bool = False
     """One JSON object."""
 
@@ -58,7 +61,7 @@ def bandwidth(options: Bandwidth) -> int:
         cells = bandwidth_table.cells()
         print(as_json({"cells": cells}) if options.json else "\n".join(_published(cells)))
         if options.picture is not None:
-            picture.write(options.picture, _picture(cells))
+            charts.save(_picture(cells), options.picture)
         return 0
     if options.picture is not None:
         raise ConfigError("picture needs --table: it shows the published points")
@@ -124,15 +127,15 @@ def _published(cells: list[bandwidth_table.Cell]) -> Iterator[str]:
             )
 
 
-def _picture(cells: list[bandwidth_table.Cell]) -> str:
+def _picture(cells: list[bandwidth_table.Cell]) -> Figure:
     curves, network = [], sim.Network(parameters=1e10, layers=48, step_s=0.8)
     for name, method in sim.methods(network.layers).items():
         shares = 100 * sim.utilisation(network, method, sim.GRID)
         points = [(cell.published, 100 * cell.share) for cell in cells if (cell.model, cell.method) == ("10B", name)]
-        curves.append(picture.Curve(name, list(sim.GRID), list(shares), points))
+        curves.append(charts.Curve(name, list(sim.GRID), list(shares), points))
     ticks = [(0.1, "0.1"), (1.0, "1"), (10.0, "10"), (100.0, "100"), (1000.0, "1000")]
     title = "Share of the time that computes, 10B parameters; circles: published"
-    return picture.draw(title, curves, ticks, "Gbit/s between two sites")
+    return charts.percentages(title, curves, ticks, "Gbit/s between two sites")
 
 
 def _rows(cells: list[bandwidth_table.Cell]) -> Iterator[list[str]]:

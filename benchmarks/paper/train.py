@@ -12,7 +12,7 @@ from typing import Any
 from atoll.cli.tables import as_json, table, tracked
 from atoll.errors import ConfigError
 from atoll.protocol.config import SEED_MAX, STEPS_MAX, between
-from benchmarks import picture
+from benchmarks import charts
 from benchmarks.cli import run_module
 
 SEEDS_MAX = 100
@@ -49,7 +49,7 @@ class Train:
     json: bool = False
     """One JSON object."""
     picture: Path | None = None
-    """Write a picture (.svg) of the losses."""
+    """Write a chart of the losses, as .svg or .png."""
 
 
 def train(options: Train) -> int:
@@ -65,8 +65,8 @@ def train(options: Train) -> int:
     rows = _rows(options)
     print(as_json({"rows": rows}) if options.json else _told(options, rows))
     if options.picture is not None:
-        dots = [picture.Dot(row["name"], row["loss"], row["deviation"]) for row in rows]
-        picture.write(options.picture, picture.dots("Held-out loss while learners fail", dots))
+        dots = [charts.Dot(row["name"], row["loss"], row["deviation"]) for row in rows]
+        charts.save(charts.dots("Held-out loss while learners fail", dots), options.picture)
     return 0
 
 

@@ -31,7 +31,7 @@ from typing import TYPE_CHECKING, Any
 from atoll.cli.tables import table
 from atoll.errors import ConfigError
 from atoll.protocol.config import choice
-from benchmarks import loss_chart, picture
+from benchmarks import charts
 from benchmarks.cli import run_module
 from benchmarks.recipe.model import ByteModel, ModelConfig
 
@@ -294,14 +294,14 @@ def draw(state: State) -> list[Path]:
             for size in sorted({row["step_tokens"] for row in rows})
         }
         files.append(state.folder / f"loss-{model}.svg")
-        picture.write(files[-1], loss_chart.draw(f"{model}: held-out loss, nats per byte", panels))
+        charts.save(charts.losses(f"{model}: held-out loss, nats per byte", panels), files[-1])
     return files
 
 
-def _curve(row: dict[str, Any]) -> picture.Curve:
+def _curve(row: dict[str, Any]) -> charts.Curve:
     known = [(number, loss) for number, loss in enumerate(row["losses"], 1) if loss is not None]
     xs = [row["tokens"] * number / len(row["losses"]) for number, _ in known]
-    return picture.Curve(row["method"], xs, [loss for _, loss in known])
+    return charts.Curve(row["method"], xs, [loss for _, loss in known])
 
 
 def summary(study: Study, state: State, minutes: float) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -90,19 +89,21 @@ def test_command__bad_input_is_one_line(words: list[str], message: str, capsys: 
         "bandwidth",
         pytest.param(
             "goodput",
-            marks=pytest.mark.slow("tests/benchmarks/test_bandwidth.py::test_pictures_are_whole_and_follow_the_page"),
+            marks=pytest.mark.slow(
+                "tests/benchmarks/test_bandwidth.py::test_charts__have_the_labels_of_those_in_the_docs"
+            ),
         ),
     ],
 )
-def test_pictures_are_whole_and_follow_the_page(name: str, tmp_path: Path) -> None:
+def test_charts__have_the_labels_of_those_in_the_docs(name: str, tmp_path: Path) -> None:
     file = tmp_path / f"{name}.svg"
     assert (goodput_main if name == "goodput" else main)(["--table", "--picture", str(file)]) == 0
-    text, kept = file.read_text(), (DOCS / f"{name}.svg").read_text()
-    ElementTree.fromstring(text)
-    assert "prefers-color-scheme:dark" in text
-    if name == "goodput":  # the same seed may draw other numbers with another numpy
-        text, kept = (re.sub(r"[0-9.]+", "", one) for one in (text, kept))
-    assert text == kept, f"run python -m benchmarks.paper.{name} --table --picture docs/{name}.svg"
+    drawn, kept = (
+        [element.text for element in ElementTree.parse(path).iter("{http://www.w3.org/2000/svg}text")]
+        for path in (file, DOCS / file.name)
+    )
+    assert drawn
+    assert drawn == kept, f"run python -m benchmarks.paper.{name} --table --picture docs/images/{name}.svg"
 
 
 def test_a_picture_needs_the_table_and_a_place(tmp_path: Path, capsys: Said) -> None:

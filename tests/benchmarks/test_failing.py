@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from xml.etree import ElementTree
-
 import numpy as np
 import pytest
 import torch
 from torch import Tensor, nn
 
 from atoll.errors import ConfigError
+from benchmarks.charts import Dot, dots
 from benchmarks.paper import train
 from benchmarks.paper.absences import CHANGE_STEPS, RESTART_STEPS, Law, elastic, failures, synchronous
 from benchmarks.paper.failing import compare, quorums
 from benchmarks.paper.train import main
-from benchmarks.picture import Dot, dots
 from benchmarks.speedup.tasks import Task
 from benchmarks.speedup.trial import Machine, Trial
 
@@ -86,9 +84,8 @@ def test_every_quorum_is_tried__with_and_without_grace__under_the_same_failures(
     rows = list(quorums(trial, Law(every=20, away=4), Halves()))
     assert [row.name for row in rows] == ["K=1", "K=1 without grace", "K=2", "K=2 without grace"]
     assert all(0.8 < row.tokens <= 1 for row in rows)
-    picture = dots("Loss", [Dot(row.name, row.loss, 0.01) for row in rows])
-    ElementTree.fromstring(picture)
-    assert all(row.name in picture for row in rows)
+    [axes] = dots("Loss", [Dot(row.name, row.loss, 0.01) for row in rows]).axes
+    assert [label.get_text() for label in axes.get_yticklabels()] == [row.name for row in rows]
 
 
 @pytest.mark.parametrize(

@@ -64,7 +64,6 @@ def test_second_call__trains_only_what_is_left__on_equal_tokens(
     (file,) = draw(second)
     chart = ElementTree.parse(file).getroot()
     labels = [element.text or "" for element in chart.iter("{http://www.w3.org/2000/svg}text")]
-    assert len(list(chart.iter("{http://www.w3.org/2000/svg}path"))) == 6
     assert all(sum(label.endswith(method) for label in labels) == 2 for method in METHODS)
 
 

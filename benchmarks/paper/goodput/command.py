@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -13,13 +13,16 @@ from atoll.cli.tables import as_json, table, tracked
 from atoll.common.units import format_quantity, quantity
 from atoll.errors import ConfigError
 from atoll.protocol.config import LEARNERS_MAX, between, choice
-from benchmarks import picture
+from benchmarks import charts
 from benchmarks.cli import run_module
 from benchmarks.paper import published
 from benchmarks.paper.goodput import compare, scavenging
 from benchmarks.paper.goodput.crowd import Crowd, locked_goodput, run, with_quorum
 from benchmarks.paper.goodput.failures import LAWS, Failures
 from benchmarks.paper.goodput.interval import Mean, sampled
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
 
 DAYS_MAX = 100_000
 SWEEPS = ("quorum", "learners", "chips")
@@ -72,7 +75,7 @@ class Goodput:
     sweep: str = ""
     """One run for each of several values: quorum (K = 1 to M), learners or chips."""
     picture: Path | None = None
-    """With --table: goodput over chips, with the published points, as an SVG file."""
+    """With --table: goodput over chips, with the published points, as .svg or .png."""
     json: bool = False
     """One JSON object."""
 
@@ -84,7 +87,7 @@ def goodput(options: Goodput) -> int:
         found = published_tables(options, job.failures)
         print(as_json(found) if options.json else "\n\n".join(_tables(found)))
         if options.picture is not None:
-            picture.write(options.picture, _picture(found["cells"]))
+            charts.save(_picture(found["cells"]), options.picture)
         return 0
     jobs = list(_jobs(options, job))
     rows = [_figures(options, name, one) for name, one in tracked(jobs, len(jobs), "runs", quiet=options.json)]
@@ -214,16 +217,16 @@ def published_tables(options: Goodput, failures: Failures) -> dict[str, Any]:
     }
 
 
-def _picture(cells: Sequence[compare.Cell]) -> str:
+def _picture(cells: Sequence[compare.Cell]) -> Figure:
     curves = []
     for row in dict.fromkeys(cell.row for cell in cells):
         mine = [cell for cell in cells if cell.row == row]
         points = [(cell.chips, cell.published) for cell in mine]
         name = row.replace("decoupled-", "decoupled, M=").replace("-elastic", ", elastic")
-        curves.append(picture.Curve(name, [c.chips for c in mine], [c.ours.value for c in mine], points))
+        curves.append(charts.Curve(name, [c.chips for c in mine], [c.ours.value for c in mine], points))
     ticks = [(chips, format_quantity(chips, "count")) for chips in dict.fromkeys(cell.chips for cell in cells)]
     title = "Goodput when a chip fails once a year; circles: published"
-    return picture.draw(title, curves[::-1], ticks, "chips")
+    return charts.percentages(title, curves[::-1], ticks, "chips")
 
 
 def _unequal(seed: int) -> list[dict[str, Any]]:

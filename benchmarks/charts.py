@@ -1,0 +1,104 @@
+"""Charts for the docs, drawn with matplotlib. It is imported on first use, so printing a table does not need it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from atoll.errors import ConfigError
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+WIDTH_INCHES = 8.0
+HIDDEN_SHARE = 0.25
+"""Share of the tokens left out of a loss chart. The steep start would flatten the differences that follow."""
+
+
+@dataclass(frozen=True, slots=True)
+class Curve:
+    """A line, and the published points to compare it with."""
+
+    name: str
+    xs: Sequence[float]
+    ys: Sequence[float]
+    points: Sequence[tuple[float, float]] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Dot:
+    """A mean and its standard deviation."""
+
+    name: str
+    value: float
+    deviation: float = 0.0
+
+
+def percentages(title: str, curves: Sequence[Curve], ticks: Sequence[tuple[float, str]], xlabel: str) -> Figure:
+    """Plot percentages over a logarithmic axis, whose ticks are given as (value, label)."""
+    figure = _figure(title, 4.2)
+    axes = figure.subplots()
+    for curve in curves:
+        [line] = axes.plot(curve.xs, curve.ys, label=curve.name)
+        xs, ys = [x for x, _ in curve.points], [y for _, y in curve.points]
+        axes.plot(xs, ys, "o", color=line.get_color(), markerfacecolor="white", markersize=5, clip_on=False)
+    axes.set(xscale="log", xlabel=xlabel, ylim=(0, 102))
+    axes.set_xticks([value for value, _ in ticks], [label for _, label in ticks])
+    axes.minorticks_off()
+    axes.yaxis.set_major_formatter("{x:.0f}%")
+    axes.grid(alpha=0.3)
+    figure.legend(loc="outside right center", frameon=False)
+    return figure
+
+
+def dots(title: str, rows: Sequence[Dot]) -> Figure:
+    """Plot one mean per row, with its standard deviation as an error bar."""
+    figure = _figure(title, 1 + 0.3 * len(rows))
+    axes = figure.subplots()
+    values, deviations = [row.value for row in rows], [row.deviation for row in rows]
+    axes.errorbar(values, [row.name for row in rows], xerr=deviations, fmt="o", markersize=4, capsize=3)
+    axes.invert_yaxis()
+    axes.grid(alpha=0.3)
+    return figure
+
+
+def losses(title: str, panels: Mapping[str, Sequence[Curve]]) -> Figure:
+    """Plot loss over tokens, one panel below the other. A curve has the same color in every panel."""
+    names = sorted({curve.name for curves in panels.values() for curve in curves})
+    figure = _figure(title, 0.8 + 2.4 * len(panels))
+    column = figure.subplots(len(panels), sharex=True, squeeze=False)[:, 0]
+    for axes, (name, curves) in zip(column, panels.items(), strict=True):
+        for curve in curves:
+            shown = [(x, y) for x, y in zip(curve.xs, curve.ys, strict=True) if x >= HIDDEN_SHARE * curve.xs[-1]]
+            label = f"{curve.ys[-1]:.3f} {curve.name}" if shown else f"diverged: {curve.name}"
+            axes.plot([x for x, _ in shown], [y for _, y in shown], f"C{names.index(curve.name)}", label=label)
+        axes.set_title(name, fontsize="medium")
+        axes.grid(alpha=0.3)
+        axes.legend(loc="center left", bbox_to_anchor=(1, 0.5), frameon=False)
+    column[-1].set_xlabel("tokens")
+    return figure
+
+
+def save(figure: Figure, path: Path) -> None:
+    """Write a chart in the format of the file's suffix. The same chart always gives the same SVG file.
+
+    Raises:
+        ConfigError: The file cannot be written. Print the results first, so that they are not lost.
+    """
+    import matplotlib
+
+    try:
+        with matplotlib.rc_context({"svg.fonttype": "none", "svg.hashsalt": "atoll"}):
+            figure.savefig(path, metadata={"Date": None} if path.suffix == ".svg" else None)
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"picture={str(path)!r} cannot be written: {error}") from None
+
+
+def _figure(title: str, height_inches: float) -> Figure:
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(WIDTH_INCHES, height_inches), layout="constrained")
+    figure.suptitle(title)
+    return figure
