@@ -25,6 +25,7 @@ nav:
       - Model quality: reference/quality.md
       - Performance: reference/performance.md
       - Beside other systems: benchmarks/faults/peers/README.md
+      - Benchmarks: benchmarks/README.md
   - How it works: guide/how-it-works.md
   - Internals:
       - Architecture: internals/architecture.md

@@ -133,6 +133,17 @@ def test_page__names_only_folders_and_files_that_exist(page: Path) -> None:
     assert {path for path in paths if not (ROOT / path).exists() and "/out/" not in path} == set()
 
 
+def test_benchmarks__the_index_lists_every_command__and_pages_show_no_others() -> None:
+    commands = {
+        ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__main__")
+        for path in (ROOT / "benchmarks").rglob("*.py")
+        if "out" not in path.relative_to(ROOT).parts
+        and (path.stem == "__main__" or '__name__ == "__main__"' in path.read_text())
+    } - {"benchmarks.faults.peers.train"}  # started by the comparison
+    assert set(re.findall(r"\| `(benchmarks[\w.]+)`", (ROOT / "benchmarks/README.md").read_text())) == commands
+    assert {name for page in PAGES for name in re.findall(r"-m (benchmarks[\w.]+)", page.read_text())} <= commands
+
+
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_sentences_that_nobody_understood_do_not_come_back(page: Path) -> None:
     text = " ".join(page.read_text().split())

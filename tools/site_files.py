@@ -13,15 +13,15 @@ LINK = re.compile(r"\]\((?:\.\./)*((?:benchmarks|examples|src|tests)/[^)]+)\)")
 
 
 def on_files(files: Files, config: Any) -> None:
-    """Add the README and each linked file. MkDocs reports links to files that do not exist."""
+    """Add the README, the benchmark index and each linked file. MkDocs reports links to files that do not exist."""
     files.append(File.generated(config, "README.md", abs_src_path=str(ROOT / "README.md")))
     linked = {path for page in files.documentation_pages() for path in LINK.findall(page.content_string)}
-    for path in sorted(linked):
+    for path in sorted(linked | {"benchmarks/README.md"}):
         if (ROOT / path).is_file():
             files.append(File.generated(config, path, abs_src_path=str(ROOT / path)))
 
 
 def on_page_markdown(markdown: str, **_: Any) -> str:
     """Correct links: in the site, all pages and files are below one folder."""
-    markdown = re.sub(r"\]\(\.\./\.\./(?!docs/)", "](../", markdown)
+    markdown = re.sub(r"\]\(\.\./\.\./(?!(?:\.\./)*docs/)", "](../", markdown)
     return re.sub(r"(\]\((?:\.\./)*)docs/", r"\1", markdown)

@@ -8,6 +8,7 @@ and how long the sampler takes for a batch.
 
 from __future__ import annotations
 
+import argparse
 import time
 from collections import Counter
 from collections.abc import Sequence
@@ -123,5 +124,6 @@ def sampler() -> None:
 
 
 if __name__ == "__main__":
+    argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
     epoch()
     sampler()

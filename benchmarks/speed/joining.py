@@ -9,6 +9,7 @@ back in to the next merge of its work. Needs root.
 
 from __future__ import annotations
 
+import argparse
 import os
 import subprocess
 import sys
@@ -74,6 +75,7 @@ def measure(run: Path, hub: Machine, site: Machine) -> dict[str, float]:
 
 
 def main() -> None:
+    argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
     with tempfile.TemporaryDirectory() as folder, network([LINKS["lan"]]) as (hub, [site]):
         figures = measure(Path(folder) / "run", hub, site)
     write("joining", {**{name: round(value, 1) for name, value in figures.items()}, "circumstances": circumstances()})

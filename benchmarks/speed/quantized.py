@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import timeit
 
 import numpy as np
@@ -32,6 +33,7 @@ def measure(data: memoryview, base: memoryview, bits: int) -> dict[str, float]:
 
 
 def main() -> None:
+    argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
     tune_allocator()
     weights, change = np.random.default_rng(0).standard_normal((2, VALUES), dtype=np.float32)
     data, base = (narrowed(each, np.dtype(np.uint16)).data.cast("B") for each in (weights + change / 10, weights))

@@ -8,7 +8,7 @@ best batch and rates. The slope of the loss: Chinchilla's law (arXiv 2203.15556)
 
 from __future__ import annotations
 
-import sys
+import argparse
 from collections.abc import Iterator
 
 LEARNERS = (2, 4, 8)
@@ -50,5 +50,5 @@ def table() -> Iterator[str]:
 
 
 if __name__ == "__main__":
+    argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
     print("\n".join(table()))
-    sys.exit(0)

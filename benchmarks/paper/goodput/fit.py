@@ -9,6 +9,7 @@ c = (1 - exp(-r*repair)) / repair. `benchmarks.paper.goodput.failures.Failures` 
 
 from __future__ import annotations
 
+import argparse
 from itertools import product
 
 import numpy as np
@@ -21,6 +22,7 @@ ELASTIC = ("data-parallel-elastic", "decoupled-2")
 
 
 def main() -> None:
+    argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
     published = table("goodput")
     chips = np.array(published["chips"], float)
     rates = np.concatenate([chips / learners_of(row) for row in ELASTIC]) / YEAR_S
