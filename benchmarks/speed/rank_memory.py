@@ -74,7 +74,7 @@ def count(name: str, moved: dict[str, int]) -> None:
     work = getattr(Blocks, name)
 
     def counted(self: Blocks, *given: Any) -> None:
-        moved[name] += given[-1].numel()
+        moved[name] += given[-1].nbytes
         work(self, *given)
 
     setattr(Blocks, name, counted)
