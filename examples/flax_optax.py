@@ -1,6 +1,6 @@
 """A Flax model trained with Optax, on a toy regression task. Needs `pip install ".[jax]" flax optax`.
 
-atoll run --learners 2 --steps 3000 examples/flax_optax.py
+atoll run --learners 2 examples/flax_optax.py
 """
 
 from functools import partial
@@ -33,7 +33,7 @@ def train_step(params, state, learning_rate, inputs, targets):
 
 
 held_out = make_batch(np.random.default_rng(0))
-learner, params = atoll.jax.join(model.init(jax.random.key(0), held_out[0]))
+learner, params = atoll.jax.join(model.init(jax.random.key(0), held_out[0]), steps=3000)
 state, random = optimizer.init(params), np.random.default_rng(learner.data_seed)
 while learner.running:
     inputs, targets = make_batch(random)

@@ -29,7 +29,7 @@ for layer in (model[2], model[4], model):
     fully_shard(layer)
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 
-learner = atoll.join(model, optimizer)  # 2: on every rank; together they are one learner
+learner = atoll.join(model, optimizer, steps=2000)  # 2: on every rank; together they are one learner
 
 going_on = True
 while going_on:

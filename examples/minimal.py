@@ -1,6 +1,6 @@
 """The smallest script that joins a run. Its four lines for Atoll are marked; without them it is plain PyTorch.
 
-atoll run --learners 2 --steps 2000 examples/minimal.py
+atoll run --learners 2 examples/minimal.py
 """
 
 import pydoc_data.topics
@@ -16,7 +16,7 @@ model = nn.Sequential(nn.Embedding(256, 32), nn.Flatten(), nn.Linear(32 * 16, 25
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 torch.set_num_threads(1)
 
-learner = atoll.join(model, optimizer)  # 2: from here on the model holds the run's parameters
+learner = atoll.join(model, optimizer, steps=2000)  # 2: the model now holds the run's parameters
 
 while True:
     starts = torch.randint(len(text) - 17, (256,)).tolist()

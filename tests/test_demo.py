@@ -50,9 +50,8 @@ SAID = re.compile(r"\b(one|two|three|four|five|six|\d+) lines (?:in your loop|fo
 
 def test_adopting__takes_as_many_lines_as_is_said() -> None:
     """Each of them is numbered, in the README and in the example."""
-    for page in (ROOT / "README.md", ROOT / "examples" / "minimal.py"):
-        text = page.read_text()
-        numbers = [int(found) for found in re.findall(r"  # (\d)\b", text)]
-        assert numbers == [1, 2, 3, 4], page
+    for page, count in ((ROOT / "README.md", 5), (ROOT / "examples" / "minimal.py", 4)):
+        numbers = [int(found) for found in re.findall(r"  # (\d)\b", page.read_text())]
+        assert numbers == list(range(1, count + 1)), page
     for page in [ROOT / "README.md", ROOT / "examples" / "minimal.py", *(ROOT / "docs").glob("*/*.md")]:
         assert {found.lower() for found in SAID.findall(page.read_text())} <= {"four"}, page

@@ -436,6 +436,8 @@ def check_pace(run):
             pauses = quorum.get(x["slot"], {"needed": 1})["needed"] == 0
             must(pauses == (x["reason"][0] == "pausing"), f"slot {x['slot']} closed for a pause")
             must(set(ready) <= who if x["reason"][0] == "all_announced" else waited, f"slot {x['slot']} closed early")
+    passes = sum({tuple(x["session"]): x["passes"] for x in run.kind("reportline")}.values())
+    must(progress * conf["epochs"] <= passes + 1e-6, f"the progress of {progress} needs more than {passes} passes")
     computed = sum(end["tokens"] for end in run.ends.values())
     must(progress * conf["tokens"] <= computed + 0.5, f"the progress of {progress} needs more than {computed} tokens")
     return reached

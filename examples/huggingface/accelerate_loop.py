@@ -19,7 +19,7 @@ model, optimizer, loader = accelerator.prepare(
     torch.utils.data.DataLoader(data, batch_size=32, shuffle=True),
 )
 
-learner = atoll.join(model, optimizer)
+learner = atoll.join(model, optimizer, steps=300)
 for inputs, targets in learner.batches(loader):
     with accelerator.accumulate(model):
         loss = nn.functional.cross_entropy(model(inputs), targets)

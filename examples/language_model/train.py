@@ -26,7 +26,7 @@ parser.add_argument("--data", type=existing_file, nargs="+", default=[], help="t
 parser.add_argument("--batch", type=int, default=8, help="windows per step and process")
 parser.add_argument("--length", type=int, default=LENGTH, help="bytes per window")
 parser.add_argument("--lr", type=float, default=0.02, help="peak learning rate")
-parser.add_argument("--steps", type=int, default=1000, help="length of the run; with Atoll, the syncer sets it")
+parser.add_argument("--steps", type=int, default=1000, help="length of the run; that of `atoll run` wins")
 parser.add_argument("--seed", type=int, default=0)
 parser.add_argument("--log-every", type=int, default=50, metavar="STEPS")
 args = parser.parse_args()
@@ -48,7 +48,7 @@ if ranks > 1:
 
 learner, name = None, "alone"
 if "ATOLL_JOIN" in os.environ or "ATOLL_ADDRESS" in os.environ:
-    learner = atoll.join(model, optimizer)  # the model now holds the parameters of the run
+    learner = atoll.join(model, optimizer, steps=args.steps)  # the model now holds the parameters of the run
     name = f"{learner.name} {learner.generation}"
 
 # Every process draws its own random windows of the whole text, so learners can come and go without dividing it anew.

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import os
+import sys
 from pathlib import Path
 
 import msgspec
@@ -37,6 +39,61 @@ def test_stop__paused_continued_and_ended_from_another_terminal(start_atoll, tmp
     nothing_is_undone(run)
     assert len(tape_lines(run, "stopline")) == 1
     assert "is over; its model is in" in refusal(run, capsys)
+
+
+WORKERS = """
+import pathlib, sys, time, torch, atoll
+model = torch.nn.Linear(4, 4)
+learner = atoll.join(model, torch.optim.SGD(model.parameters()), steps=10**6)
+for batch in learner.batches(torch.utils.data.DataLoader(range(999), num_workers=1)):
+    if learner.steps == 20:
+        pathlib.Path("long step").touch()
+        time.sleep(5)  # longer than the keeper waits for leftovers
+    model.bias.data += 0.01
+    time.sleep(0.05)
+    learner.step(1)
+"""
+WRAPPERS = {
+    "shell": ("bash", "-c", "{python} script.py; echo done"),
+    "shell with a trap": ("bash", "-c", "trap 'echo bye' TERM; {python} script.py"),
+    "python": ("{python}", "-c", "import subprocess; subprocess.run(['{python}', 'script.py'])"),
+}
+
+
+def wrapped(kind: str, script: str, folder: Path) -> list[str]:
+    (folder / "script.py").write_text(script)
+    return [word.format(python=sys.executable) for word in WRAPPERS[kind]]
+
+
+@pytest.mark.parametrize("kind", WRAPPERS)
+def test_keeper__gives_the_script_behind_a_wrapper_its_time(start_python, tmp_path: Path, kind: str) -> None:
+    script = """
+import pathlib, signal, subprocess, time
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+unblock = lambda: signal.pthread_sigmask(signal.SIG_SETMASK, [])
+worker = subprocess.Popen(["sleep", "99"], preexec_fn=unblock)
+pathlib.Path("ready").touch()
+signal.sigwait([signal.SIGTERM])
+time.sleep(0.3)
+print("worker:", worker.poll())
+worker.kill()
+"""
+    code = "import os, sys, atoll.launcher.keeper as k; k.REST_S = 0; k.main(os.pipe()[0], 60, sys.argv[1:])"
+    keeper = start_python("-c", code, *wrapped(kind, script, tmp_path))
+    wait_for((tmp_path / "ready").exists, "the script", of=keeper)
+    keeper.terminate()
+    assert "worker: None" in keeper.communicate()[0]
+
+
+@pytest.mark.slow("tests/launcher/test_stop.py::test_keeper__gives_the_script_behind_a_wrapper_its_time")
+@pytest.mark.parametrize("kind", WRAPPERS)
+def test_pause__in_a_long_step_behind_a_wrapper__merges_every_step(start_atoll, tmp_path: Path, kind: str) -> None:
+    command = wrapped(kind, WORKERS, tmp_path)
+    launcher = start_atoll("run", "--run", "run", "--shutdown-timeout", "30", *FAST, "--", *command)
+    wait_for((tmp_path / "long step").exists, "the long step", of=launcher)
+    launcher.terminate()
+    launcher.communicate()
+    assert json.loads((tmp_path / "run/summary.json").read_text())["tokens"]["merged"] == 21
 
 
 def refusal(run: Path, capsys: pytest.CaptureFixture[str], *options: str) -> str:

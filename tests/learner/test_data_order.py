@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
+from typing import Any
 
 import pytest
 import torch
@@ -11,6 +12,7 @@ from torch.utils.data import (
     BatchSampler,
     DataLoader,
     DistributedSampler,
+    IterableDataset,
     RandomSampler,
     Sampler,
     SequentialSampler,
@@ -23,6 +25,7 @@ from atoll.learner.data import sampler as sampler_module
 from atoll.learner.data.leases import Leases, data_choice_of
 from atoll.learner.data.permutation import rows_at
 from atoll.learner.pytorch.data_order import DataOrder, reorder, share
+from atoll.protocol.messages import RowRange, RowsGranted
 from tests.learner.test_shared_rows import Reader
 
 ROWS = torch.arange(32)
@@ -45,8 +48,8 @@ class Session(DataOrder):
     data_seed = BaseLearner.data_seed
 
     def __init__(self, name: str, generation: int = 1) -> None:
-        self.name, self.generation, self.running = name, generation, True
-        super().__init__(Leases(), seed=lambda: self.data_seed, running=lambda: self.running)
+        self.name, self.generation = name, generation
+        super().__init__(Leases(), seed=lambda: self.data_seed)
 
 
 def loaders() -> dict[str, DataLoader]:
@@ -62,6 +65,8 @@ def loaders() -> dict[str, DataLoader]:
             ROWS, batch_size=None, sampler=BatchSampler(RandomSampler(ROWS), 4, drop_last=False)
         ),
         "own batch sampler": DataLoader(ROWS, batch_sampler=Buckets()),
+        "fixed order": DataLoader(ROWS, batch_size=4, sampler=[*range(31, -1, -1)]),
+        "fixed batches": DataLoader(ROWS, batch_sampler=ROWS.view(-1, 4).tolist()),
         "weighted": DataLoader(ROWS, batch_size=4, sampler=WeightedRandomSampler(torch.ones(32), 32)),
     }
 
@@ -91,11 +96,69 @@ def test_each_epoch_has_another_order(kind: str) -> None:
     assert rows[:8] != rows[8:]
 
 
-def test_data_without_shuffling__stays_as_it_is() -> None:
-    loader = DataLoader(ROWS, batch_size=4, sampler=SequentialSampler(ROWS))
-    assert not reorder(loader, 5)
-    assert next(Session("a").batches(loader, shared=False)).tolist() == [0, 1, 2, 3]
-    assert next(Session("a").batches([1, 2])) == 1
+@pytest.mark.parametrize("workers", [0, 1])
+def test_data_without_shuffling__begins_anywhere__and_other_loops_keep_its_order(workers: int) -> None:
+    loader = DataLoader(ROWS, 4, sampler=SequentialSampler(ROWS), num_workers=workers, persistent_workers=bool(workers))
+    rows = torch.cat(list(islice(Session("a").batches(loader, shared=False), 8)))
+    assert rows[0] > 0
+    assert torch.equal(rows, ROWS.roll(-int(rows[0])))
+    assert torch.equal(torch.cat(list(loader)), ROWS)
+    assert len({next(Session(name).batches(list(range(1000)))) for name in "abc"}) == 3
+
+
+def test_custom_batches__stay_whole() -> None:
+    assert sorted(first_rows("fixed batches", Session("a"), 8)) == ROWS.view(-1, 4).tolist()
+
+
+class Numbers(IterableDataset):
+    def __iter__(self) -> Iterator[int]:
+        return iter(range(100))
+
+
+class Seeded(Numbers):
+    def set_epoch(self, epoch: int) -> None:
+        self.epoch = epoch
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(torch.randperm(100, generator=torch.Generator().manual_seed(7 + self.epoch)).tolist())
+
+
+def test_stream_with_a_seed__differs_between_learners_and_sessions() -> None:
+    sessions = (Session("a"), Session("b"), Session("a", 2))
+    assert len({tuple(next(each.batches(DataLoader(Seeded(), 8))).tolist()) for each in sessions}) == 3
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_stream_without_a_seed__is_divided_by_leases__and_read_on_without_one(ranks: int) -> None:
+    session = Session("a")
+    session._reader = reader = Reader(ranks=ranks)
+    leases = (RowRange(3, 5), RowRange(20, 21), RowRange(10**9 + 7, 10**9 + 9), RowRange(1, 2))
+    reader.wait_for_rows = lambda: reader.rows.granted(RowsGranted(1, leases))
+    found = [int(batch) for batch in islice(session.batches(DataLoader(Numbers())), 8)]
+    assert found == [3, 4, 20, 7, 8, 9, 10, 11]
+
+
+@pytest.mark.parametrize("make", [lambda: DataLoader(Seeded(), 10), lambda: iter(range(10))])
+def test_stream__counts_as_a_pass_at_its_last_batch__and_by_the_batch_from_then_on(make: Callable[[], Any]) -> None:
+    session, loader = Session("a"), make()
+    passes = [session._reader.take_passes() for _ in islice(session.batches(loader, by_epoch=True), 10)]
+    assert passes == [0] * 9 + [1]
+    next(session.batches(loader if isinstance(loader, DataLoader) else make(), by_epoch=True))
+    assert session._reader.take_passes() == 0.1
+
+
+def test_stream__keeps_its_place_between_epochs() -> None:
+    session, dataset = Session("a"), Numbers()
+    firsts = [int(next(session.batches(DataLoader(dataset), shared=False, by_epoch=True))) for _ in range(3)]
+    assert firsts == [0, 1, 2]
+
+
+@pytest.mark.parametrize(("kind", "passes"), [("shuffle", 2 / 8), ("distributed", 1 / 4), ("fixed order", 1 / 8)])
+def test_batch__counts_for_all_ranks__and_a_second_loader_does_not_count(kind: str, passes: float) -> None:
+    session = Session("a")
+    session._reader = Reader(leased=32, ranks=2)
+    next(zip(session.batches(loaders()[kind]), session.batches([1, 2]), strict=True))
+    assert session._reader.take_passes() == passes
 
 
 def test_an_empty_loader__is_an_error() -> None:
@@ -116,7 +179,7 @@ def test_batches__share_the_rows_of_a_loader__unless_it_has_an_order_of_its_own(
         session = Session("a")
         session._reader = reader
         found = torch.cat(list(islice(session.batches(loader), 4))).tolist()
-        shared = kind not in ("own batch sampler", "weighted")
+        shared = kind not in ("own batch sampler", "weighted", "fixed order", "fixed batches")
         assert (found == rows_at(0, 16, 32, "r").tolist()) == shared, kind
         assert reader.drawn == 16 * shared
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import os
 import re
 from pathlib import Path
@@ -79,17 +78,15 @@ def test_scaler__a_step_that_it_skipped_is_reported(before: float, after: float,
     assert told[0]["tokens"] == 8
 
 
-def test_schedule__follows_the_run() -> None:
-    space = names()
-    space["learner"] = SimpleNamespace(progress=0.0)
-    exec(snippet("import math"), space)
-    rates = []
-    for progress in (0.0, 0.5, 1.0):
-        space["learner"].progress = progress
-        space["optimizer"].step()
-        space["schedule"].step()
-        rates.append(space["optimizer"].param_groups[0]["lr"])
-    assert rates == pytest.approx([0.1, 0.05, 0.0])
+def test_scheduler__follows_the_run(start: Start) -> None:  # noqa: F811
+    served = start("syncer", settings={"interval": 4, "fragments": 2})
+    space = names() | {"address": f"127.0.0.1:{served.expect('listening')['port']}", "atoll": atoll}
+    exec(snippet("OneCycleLR"), space)
+    for _ in space["learner"].epochs():
+        for _ in space["learner"].batches(space["loader"]):
+            space["scheduler"].step()
+            space["learner"].step(1)
+    assert space["scheduler"].last_epoch == 17
 
 
 def test_step_log_dir__holds_a_line_for_each_step(start: Start, tmp_path: Path, monkeypatch) -> None:  # noqa: F811
@@ -113,21 +110,12 @@ def test_accumulation__counts_all_its_batches_over_the_end_of_epochs(accumulate:
     space["loader"] = [(inputs + index, targets) for index in range(10)]
     count, loss_of = 5, space["loss_of"]
     space["loss_of"] = lambda out, targets: read.append(out) or loss_of(out, targets)
-    order = DataOrder(Reader(), seed=lambda: 1, running=lambda: True)
+    order = DataOrder(Reader(), seed=lambda: 1)
     step = lambda **given: told.append(given["tokens"]) or len(told) < count  # noqa: E731
     space["learner"] = SimpleNamespace(step=step, batches=order.batches)
     exec(snippet("islice"), space)
     assert told == [8 * accumulate] * count
     assert len(read) == accumulate * count
-
-
-def test_warm_up__rises_then_falls() -> None:
-    space: dict[str, Any] = {}
-    space["math"] = math
-    exec(snippet("def factor"), space)
-    factor = space["factor"]
-    assert [factor(0.0), factor(0.025), factor(0.05), factor(1.0)] == pytest.approx([0.1, 0.5, 1.0, 0.0])
-    assert factor(0.2) > factor(0.6) > factor(0.9)
 
 
 def test_saved_state__goes_on_after_another_join(start: Start, tmp_path: Path, monkeypatch) -> None:  # noqa: F811
@@ -137,15 +125,13 @@ def test_saved_state__goes_on_after_another_join(start: Start, tmp_path: Path, m
     space["optimizer"] = torch.optim.Adam(space["model"].parameters(), lr=0.1)
     with atoll.join(space["model"], space["optimizer"], address=space["address"], name="berlin") as learner:
         space["learner"] = learner
-        exec(snippet("import math"), space)
         space["model"](space["inputs"]).sum().backward()
         space["optimizer"].step()
         learner.step(tokens=8)
         exec(snippet("learner.state_dict"), space)
-    again = names() | {"address": space["address"], "atoll": atoll, "math": math, "os": os}
+    again = names() | {"address": space["address"], "atoll": atoll, "os": os}
     again["optimizer"] = torch.optim.Adam(again["model"].parameters(), lr=0.1)
     exec(snippet("torch.load"), again)
-    assert again["schedule"].base_lrs == [0.1]
     again["learner"].close()
     moments = [optimizer.state_dict()["state"][0]["exp_avg"] for optimizer in (space["optimizer"], again["optimizer"])]
     assert moments[0].abs().sum() > 0

@@ -40,6 +40,33 @@ def test_unfrozen_and_frozen_later__is_said_once(caplog: pytest.LogCaptureFixtur
     assert "'1.bias' was frozen after atoll.join" in frozen
 
 
+def test_discriminator_that_is_frozen_for_the_generators_turn__is_no_news(caplog: pytest.LogCaptureFixture) -> None:
+    watch = attached(model := nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2)))
+    optimizer = torch.optim.SGD(model[1].parameters())
+    for step in range(3 * CHECK_EVERY_STEPS):
+        model[1].requires_grad_(True)
+        optimizer.step()
+        model[1].requires_grad_(False)
+        watch.stepped(step)
+    assert not said(caplog)
+
+
+def test_cast_to_bf16_after_join__is_said_once(caplog: pytest.LogCaptureFixture) -> None:
+    watch = attached(model := nn.Linear(2, 2))
+    model.to(torch.bfloat16)
+    for step in range(3 * CHECK_EVERY_STEPS):
+        watch.stepped(step)
+    [warning] = said(caplog)
+    assert "parameters are in bfloat16" in warning
+
+
+def test_queue__stays_local__and_buffers_can_be_chosen_by_name() -> None:
+    model = nn.Sequential(nn.BatchNorm1d(2, affine=False))
+    model.register_buffer("queue", torch.ones(4, 2))
+    assert [spec.name for spec in specs_of(model)] == ["0.num_batches_tracked", "0.running_mean", "0.running_var"]
+    assert [spec.name for spec in specs_of(model, ("queue", "*_var"))] == ["0.running_var", "queue"]
+
+
 def test_tied_parameters__are_no_news(caplog: pytest.LogCaptureFixture) -> None:
     model = nn.Sequential(nn.Linear(2, 2, bias=False), nn.Linear(2, 2, bias=False))
     model[1].weight = model[0].weight

@@ -11,6 +11,7 @@ from typing import Any, get_args
 
 from atoll.protocol import bulk_messages, codec
 from atoll.protocol import messages as core
+from atoll.protocol.config import Length
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.tensors.layout import TensorSpec
 
@@ -40,7 +41,7 @@ TENSORS = (
 CHUNK = bulk_messages.Chunk(memoryview(b"\x00\x01\x02\xff"))
 
 EXAMPLES: tuple[Any, ...] = (
-    core.Hello(8, "run-1", "berlin-1", 0, HASH, TENSORS, "relu", 1, (core.Anchor(V1, HASH),) * 2, 0, 1),
+    core.Hello(9, "run-1", "berlin-1", 0, HASH, TENSORS, "relu", 1, (core.Anchor(V1, HASH),) * 2, 0, 1),
     core.Report(COUNTERS, TIMINGS, 123_456_789, (1, 2**32 - 1), (0.5, -1.25), (("train/grad_norm", 1.5),), 1.25),
     core.Heartbeat(41, True, 10**9),
     core.Announce(7, 1, 12, V1, 40, 4, 8192, COUNTERS, 128, True, (core.AppliedVersion(38, 0, V2),)),
@@ -56,7 +57,7 @@ EXAMPLES: tuple[Any, ...] = (
     core.Refuse("name", "the name 'berlin-1' is in use"),
     core.SeedRequest(),
     core.SeedProgress("berlin-1", 1),
-    core.Pace(12, 10**8, 10**6, 123_456_789, 2000, core.Progress(0.48, 0.04, 0.01)),
+    core.Pace(12, 10**8, 10**6, 123_456_789, 2000, core.Progress(0.48, 0.04, 0.01, Length(600), 2.5, 1.25, True)),
     core.Outcome(1, 7, 12, "missed", Reason(ReasonCode.BYTES_LATE)),
     core.Admitted(1, 7),
     core.UpdateReady(1, V2, 12, 128, HASH, MERGED, 40),

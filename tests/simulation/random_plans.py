@@ -120,6 +120,9 @@ def _unequal(
         tokens = sum(spec.tokens * expected_ns // spec.step_ns for spec in learners)
         most = 2 * settings["steps"] * min(spec.tokens for spec in learners)  # any one of them may have to finish it
         settings |= {"steps": 0, "tokens": min(tokens, most)}
+    elif random.Random(f"epochs/{expected_ns}").random() < BUDGET:
+        learners = tuple(replace(spec, batches=max(1, expected_ns // spec.step_ns // 3)) for spec in learners)
+        settings |= {"steps": 0, "epochs": 4.5}
     if chance.random() < 0.1:
         settings["batch_tokens"] = 2 * batch
         learners = (*learners[:-1], replace(learners[-1], tokens=500 * batch))

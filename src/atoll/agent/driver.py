@@ -319,6 +319,7 @@ class AgentDriver:
             holder=action.holder,
             site=setup.site,
             bytes_s=setup.bytes_s,
+            length=setup.length,
         )
 
     def _welcomed(self, welcome: Welcome) -> None:

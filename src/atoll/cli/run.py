@@ -6,7 +6,6 @@ import os
 import re
 import shlex
 import shutil
-import socket
 import sys
 import time
 from collections.abc import Sequence
@@ -22,9 +21,10 @@ from atoll.errors import ConfigError, is_installed
 from atoll.integrations.trackers import check_tracker
 from atoll.launcher.environment import sharing_notice
 from atoll.launcher.local_run import EXIT_OVER, LocalRun
-from atoll.launcher.options import RunOptions, length_text
+from atoll.launcher.options import RunOptions
 from atoll.launcher.preflight import check_run_dir, claim_run, is_over, wait_for_last_syncer, where_to_listen
 from atoll.launcher.processes import Processes, forwarded
+from atoll.learner.process.default_name import hold_default_name
 from atoll.monitor.console_lines import count
 from atoll.protocol.channel import format_address, is_url, parse_address
 from atoll.protocol.config import LEARNERS_MAX, SHARDS_MAX, between, settings_of
@@ -135,8 +135,8 @@ def join_run(options: Run, run_dir: Path, command: Sequence[str]) -> int:
         )
     if owner_of(run_dir) is not None:
         raise ConfigError(f"run={str(run_dir)!r} is the directory of a run, and this one needs its own; omit --run")
-    name = os.environ.get("ATOLL_NAME") or NOT_IN_A_NAME.sub("-", socket.gethostname())[:40]
-    names = [name] if options.learners == 1 else [f"{name}-{i + 1}" for i in range(options.learners)]
+    name = os.environ.get("ATOLL_NAME") or hold_default_name()
+    names = [name] if options.learners == 1 else [f"{name}.{i + 1}" for i in range(options.learners)]
     (run_dir / "logs").mkdir(parents=True, exist_ok=True)
     console = Console(quiet=options.quiet)
     run = LocalRun(
@@ -181,8 +181,8 @@ def start_run(options: Run, run_dir: Path, command: Sequence[str]) -> int:
         # Learners start together with the syncer, which takes a few seconds. So the ticket must be there before.
         credentials, address = access_of(options, run_dir, host, port)
         ticket = write_ticket(run_dir, str(owner_of(run_dir)), address, credentials)
-        length = length_text(options.length())
-        began = f"continues at slot {console.view.slots_closed}" if known else f"starts, {length}"
+        length = f", {options.length()}" if any(options.length()) else ""
+        began = f"continues at slot {console.view.slots_closed}" if known else f"starts{length}"
         where = ticket.address + (f" (port {port} here)" if options.address and not is_url(address) else "")
         console.show(f"run {run_dir} {began}: syncer at {where}, {count(options.learners, 'learner')}")
         words = ["python" if word == sys.executable else word for word in command]

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import math
+import shlex
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
-from typing import Any
 
 from atoll.cli.arguments import parse
 from atoll.cli.console import Console, Shown, allow_data_loss, console_for, remember, warn
@@ -16,7 +15,7 @@ from atoll.common.atomic_files import write_atomic
 from atoll.common.priority import yield_to_training
 from atoll.common.units import quantity
 from atoll.errors import ConfigError
-from atoll.launcher.options import RunOptions, length_text
+from atoll.launcher.options import RunOptions
 from atoll.launcher.preflight import check_port, check_run_dir, is_over, wait_for_last_syncer, where_to_listen
 from atoll.launcher.process_registry import read_listening, register_syncer, report_listening
 from atoll.protocol.channel import format_address, is_loopback, is_url, parse_address, websocket_port
@@ -26,6 +25,7 @@ from atoll.protocol.ticket import OVER as TICKET_OVER
 from atoll.protocol.tls import CERT, KEY
 from atoll.storage.records import NoticeLine, Record
 from atoll.storage.run_directory import keeps_contributions, owner_of, read_settings
+from atoll.syncer.bootstrap import resumed_run
 from atoll.syncer.credentials import Credentials, credentials_of, local_host, reachable_address, write_ticket
 from atoll.syncer.memory_budget import parse_size
 from atoll.syncer.options import Listening, SyncerOptions
@@ -94,24 +94,15 @@ def check_settings(options: SyncerCommand) -> None:
 
 
 def check_length(options: RunOptions, run: Path) -> None:
-    """Raise ConfigError if --steps or --tokens contradicts the length with which the run began."""
-    began, given = read_settings(run), options.length()
-    steps = began.get("steps")
-    if (options.steps is None and options.tokens is None) or not isinstance(steps, int):
-        return
-    if given["tokens"] != began.get("tokens", 0) or slots_of(given["steps"], began) != slots_of(steps, began):
-        option = f"tokens={options.tokens}" if given["tokens"] else f"steps={options.steps}"
-        raise ConfigError(f"{option} differs from {length_text(began)} in {run}/run.toml; omit it")
-
-
-def slots_of(steps: int, settings: Mapping[str, Any]) -> int:
-    """Return the number of slots of a run with this length."""
-    return math.ceil(steps * int(settings.get("fragments", 1)) / int(settings.get("interval", 1)))
+    """Raise ConfigError if the length on the command line contradicts the one with which the run began."""
+    opened, given = resumed_run(run), options.length()
+    if opened is not None and any(given) and opened.config.with_length(given) != opened.config:
+        raise ConfigError(f"a length of {given} differs from {opened.config.length} in {run}/run.toml; omit it")
 
 
 def syncer_options_of(options: SyncerCommand, console: Console, *, resume: bool) -> SyncerOptions:
     """Convert the command line to options of the syncer. Raises ConfigError if no model could work with them."""
-    settings = settings_of(options, learners=options.min_ready, counted_as="min_ready") | options.length()
+    settings = settings_of(options, learners=options.min_ready, counted_as="min_ready") | options.length()._asdict()
     host, port = where_to_listen(options.run, options.listen)
     credentials, address = access_of(options, options.run, host, port)
 
@@ -206,12 +197,16 @@ def access_of(options: RunOptions, run: Path, host: str, port: int) -> tuple[Cre
 
 def how_to_join(run: Path, ticket: Ticket, script: str, host: str, port: int) -> list[str]:
     """Return lines that say how other machines join. The ticket is a secret, so only a terminal shows it."""
+    run = run.absolute()
     if not ticket.token:
-        return [f"join from this machine:  {JOIN}={run} {script}"]
+        return [f"join from this machine:  {JOIN}={shlex.quote(str(run))} {script}"]
     gateway = format_address(local_host(host), websocket_port(port))
     lines = [f"let your tunnel or web server forward {ticket.address} to http://{gateway}"] * is_url(ticket.address)
     if not sys.stdout.isatty():
-        return [*lines, f"to join from another machine, set {JOIN} to the ticket in {run / TICKET_FILE}"]
+        return [
+            *lines,
+            f"to join from another machine, set {JOIN} to the ticket in {run / TICKET_FILE}",
+        ]
     return [*lines, f"join from any machine that reaches {ticket.address}:", f"{JOIN}={ticket} {script}"]
 
 

@@ -21,6 +21,7 @@ PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
 REST_S = 3.0
 """Seconds that processes have to end by themselves after the command has."""
 POLL_S = 0.05
+SHELLS = ("sh", "bash", "dash", "zsh", "ksh", "fish", "busybox")
 
 
 def become_subreaper() -> None:
@@ -97,6 +98,43 @@ def start(command: list[str]) -> int:
         os._exit(127)
 
 
+class Stop:
+    """Gives the script its full time to shut down, also if a wrapper stands between it and the keeper.
+
+    Its own children get no signal before that, because a data loader's workers would die in the middle of its step.
+    """
+
+    def __init__(self, grace_s: float) -> None:
+        self._grace_s = grace_s
+        self._until_s = 0.0
+        self._signaled: set[int] = set()
+
+    def send(self, pid: int, number: int) -> None:
+        """Signal a process. A shell does not pass signals on, so its children get them too."""
+        self._until_s = self._until_s or time.monotonic() + self._grace_s
+        below = all_children().get(pid, []) if is_shell(pid) else []
+        self._signaled.add(pid)
+        forward(pid, number)
+        for child in below:
+            self.send(child, number)
+
+    def wait_for_orphans(self) -> None:
+        """After a signal has ended the command, let the processes that it left behind shut down."""
+        while time.monotonic() < self._until_s and (orphans := all_children().get(os.getpid())):
+            for pid in set(orphans) - self._signaled:
+                self.send(pid, signal.SIGTERM)
+            reap()
+            time.sleep(POLL_S)
+
+
+def is_shell(pid: int) -> bool:
+    """Return whether a process is a shell. Its name would be that of its script, so this looks at its program."""
+    try:
+        return os.path.basename(os.readlink(f"/proc/{pid}/exe")) in SHELLS
+    except OSError:
+        return False
+
+
 def main(pipe: int, grace_s: float, command: list[str]) -> int:
     """Return the exit status of the command, or 128 plus the number of the signal that ended it."""
     become_subreaper()
@@ -104,8 +142,9 @@ def main(pipe: int, grace_s: float, command: list[str]) -> int:
     wake, woken = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     signal.set_wakeup_fd(woken)
     signal.signal(signal.SIGCHLD, lambda number, frame: None)
+    stop = Stop(grace_s)
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        signal.signal(number, lambda number, frame: forward(child, number))
+        signal.signal(number, lambda number, frame: stop.send(child, number))
     kill_at_s = None
     while True:
         ended = reap()
@@ -119,7 +158,8 @@ def main(pipe: int, grace_s: float, command: list[str]) -> int:
             os.read(wake, 4096)
         if pipe in ready:  # the launcher is gone
             kill_at_s = time.monotonic() + grace_s
-            forward(child, signal.SIGTERM)
+            stop.send(child, signal.SIGTERM)
+    stop.wait_for_orphans()
     end_descendants(REST_S)
     code = ended[child]
     return code if code >= 0 else 128 - code

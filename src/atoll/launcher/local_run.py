@@ -37,7 +37,7 @@ JOIN_SLOW_S = 600.0
 WAITING_S = 90.0
 """A run whose learners have all left has ended by then."""
 EXIT_OVER, EXIT_FAILED, EXIT_WRONG, EXIT_SIGNAL = 0, 1, 2, 128
-ADD_JOIN = "learner = atoll.join(model, optimizer)"
+ADD_JOIN = "learner = atoll.join(model, optimizer, epochs=N)"
 
 
 class Signals:

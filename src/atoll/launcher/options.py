@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import MISSING, dataclass, fields
 from pathlib import Path
 
-from atoll.common.limits import COUNT_MAX
 from atoll.common.units import quantity
-from atoll.errors import ConfigError
-from atoll.protocol.config import AUTO_RATE, STEPS_MAX, Method, RunConfig, between
+from atoll.protocol.config import AUTO_RATE, Length, Method, RunConfig, length_of
 
-STEPS = 300
 USUAL = {field.name: field.default for field in fields(RunConfig) if field.default not in (MISSING, 0, AUTO_RATE)}
-USUAL |= {"steps": STEPS}
 """Effective defaults of options whose value is None, for the help. Other help texts name their default."""
 
 
@@ -33,12 +28,14 @@ class RunOptions(Method):
     `atoll run` starts them itself; otherwise start each with `atoll shard`."""
     shard_threads: int | None = None
     """Threads in the syncer for checking and merging. Default: one per core."""
+    epochs: float | None = None
+    """Length of the run in passes of all learners together over the data. More learners finish sooner. Default: the
+    length that the script passes to atoll.join, or that of its Trainer."""
     steps: int | None = None
     """Length of the run in steps. The fastest learner sets the pace, so more learners train a better model in the same
     time."""
     tokens: str | None = None
-    """Length of the run in tokens of all learners together, such as 2B, instead of --steps. More learners finish
-    sooner."""
+    """Length of the run in tokens of all learners together, such as 2B. More learners finish sooner."""
     listen: str | None = None
     """HOST:PORT at which the syncer listens. Default: port 7700 on all interfaces, or any free port if that is in use.
     Connections are encrypted and need the join ticket, unless HOST is 127.0.0.1 and there is no --address."""
@@ -49,20 +46,7 @@ class RunOptions(Method):
     """HOST:PORT at which the syncer serves /metrics for Prometheus, /healthz and /readyz. Anyone who can reach it
     can read the figures, but not change anything."""
 
-    def length(self) -> dict[str, int]:
-        """Return the settings `steps` and `tokens`, one of which is 0. Raises ConfigError."""
-        if self.tokens is None:
-            steps = STEPS if self.steps is None else self.steps
-            between("steps", steps, 1, STEPS_MAX)
-            return {"steps": steps, "tokens": 0}
-        if self.steps is not None:
-            raise ConfigError(f"steps={self.steps} and tokens={self.tokens} both set the run's length; give only one")
-        tokens = quantity(self.tokens, "count", "tokens")
-        if not 1 <= tokens <= COUNT_MAX:
-            raise ConfigError(f"tokens={self.tokens} must be between 1 and {COUNT_MAX}")
-        return {"steps": 0, "tokens": round(tokens)}
-
-
-def length_text(settings: Mapping[str, object]) -> str:
-    """Return `600 steps` or `2,000,000 tokens`."""
-    return f"{settings['tokens']:,} tokens" if settings.get("tokens") else f"{settings['steps']} steps"
+    def length(self) -> Length:
+        """Return the length on the command line; NO_LENGTH leaves it to the script. Raises ConfigError."""
+        tokens = None if self.tokens is None else round(quantity(self.tokens, "count", "tokens"))
+        return length_of(self.steps, tokens, self.epochs)

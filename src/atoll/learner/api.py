@@ -13,13 +13,14 @@ from types import TracebackType
 from typing import Any, Self
 
 from atoll.common.script_state import TRAINED, report_state
-from atoll.errors import END_ERRORS, DivergedError, FinishedError, RunError
+from atoll.errors import END_ERRORS, ConfigError, DivergedError, FinishedError, RunError
 from atoll.learner.backend import ModelBackend
 from atoll.learner.driver import Rank
 from atoll.learner.machine.events import End
 from atoll.learner.process.signals import EXIT_TERMINATED
 from atoll.learner.step_values import StepValues
 from atoll.protocol.agent_pipe import AgentCost
+from atoll.protocol.config import Length
 
 SEED_MAX = 2**31
 _learners: weakref.WeakSet[BaseLearner] = weakref.WeakSet()
@@ -55,6 +56,7 @@ class BaseLearner:
         self._values = StepValues(backend.scalar)
         self._pid = os.getpid()
         self._end_reason = self._failure = ""
+        self._finished = False
         rank.report_hooks.append(self._values.add_to)
         _learners.add(self)
         _close_all_at_exit()
@@ -68,6 +70,16 @@ class BaseLearner:
     def progress(self) -> float:
         """Progress of the run, from 0 to 1, for learning rate schedules."""
         return self._rank.status.progress
+
+    @property
+    def epoch(self) -> int:
+        """The run's current epoch, from 0: the number of passes that all learners together have made over the data."""
+        return int(self._rank.status.epochs)
+
+    @property
+    def length(self) -> Length:
+        """Length of the run: one of its `steps`, `tokens` and `epochs` is above 0."""
+        return self._rank.status.length
 
     @property
     def steps(self) -> int:
@@ -95,6 +107,7 @@ class BaseLearner:
         first = not self.steps
         self._values.add_batch(tokens, loss, metrics, first=first)
         if first:
+            self._check_epochs()
             report_state(TRAINED)
             self._rank.data.declare()
 
@@ -131,6 +144,13 @@ class BaseLearner:
     ) -> None:
         self.close(error)
 
+    def _check_epochs(self) -> None:
+        if self.length.epochs and not self._rank.data.counts_passes:
+            raise ConfigError(
+                f"this run lasts {self.length}, but Atoll cannot count them in this script; loop over "
+                "learner.batches(loader), or give the run a length in steps or tokens"
+            )
+
     def _check_running(self) -> None:
         if self._failure:
             raise RunError(f"this learner broke in an earlier step ({self._failure}); join again to continue")
@@ -156,6 +176,7 @@ class BaseLearner:
             raise SystemExit(EXIT_TERMINATED)
         if not end.ok:
             raise END_ERRORS[end.kind](end.reason)
+        self._finished = True
         return False
 
 

@@ -102,7 +102,7 @@ class LearnerCore:
 
     def step(self, tokens: int, loss: float) -> None:
         """Handle a step boundary."""
-        self.handle(Stepped(tokens, loss))
+        self.handle(Stepped(tokens, loss, self._data.take_passes(), self._data.private))
         self.end_copies(self.executor.ready)
 
     def end_copies(self, count: int) -> None:

@@ -23,7 +23,7 @@ from atoll.learner.process.signals import DeferredInterrupt, Termination
 from atoll.learner.step_timers import Timers
 from atoll.protocol.agent_messages import MessageReceived, StagingFreed
 from atoll.protocol.agent_pipe import AgentCost
-from atoll.protocol.config import RunConfig
+from atoll.protocol.config import NO_LENGTH, Length, RunConfig
 from atoll.protocol.messages import Report, SeedProgress, SessionId, Timings
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.validation import one_line
@@ -42,7 +42,9 @@ class Status(NamedTuple):
 
     session: SessionId
     steps: int
-    progress: float
+    progress: float = 0.0
+    epochs: float = 0.0
+    length: Length = NO_LENGTH
 
 
 class Rank(Protocol):
@@ -60,7 +62,7 @@ class Rank(Protocol):
 
     @property
     def status(self) -> Status:
-        """Session, steps and progress."""
+        """Session, steps, and how far the run is."""
 
     def step(self, tokens: int, loss: float | None, skipped: bool) -> End | None:
         """Handle an optimizer step. Returns why the learner has ended, if it has."""
@@ -99,7 +101,8 @@ class Driver:
 
     @property
     def status(self) -> Status:
-        return Status(self._core.session, self._core.steps, self._machine.progress)
+        machine = self._machine
+        return Status(self._core.session, self._core.steps, machine.progress, machine.epochs, machine.length)
 
     def start(self, timeout_s: float) -> None:
         """Wait until the model holds the run's parameters. Raises JoinError after `timeout_s` without a transfer."""

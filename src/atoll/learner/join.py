@@ -28,6 +28,7 @@ from atoll.learner.process.default_name import NAME_LENGTH_MAX, hold_default_nam
 from atoll.learner.process.signals import load_shutdown_timeout_s
 from atoll.learner.step_timers import Timers
 from atoll.protocol.agent_pipe import Setup
+from atoll.protocol.config import NO_LENGTH, Length
 from atoll.protocol.shared_memory import plan_of
 from atoll.protocol.sites import name_at
 from atoll.protocol.ticket import OVER, Access, access_to, is_over, is_path, is_ticket, site_of, source_of
@@ -55,6 +56,7 @@ class JoinArguments:
     data_weight: float | None = None
     timeout_s: float = 60.0
     options: JoinOptions = DEFAULTS
+    length: Length = NO_LENGTH
 
     def __post_init__(self) -> None:
         if not isinstance(self.options, JoinOptions):
@@ -122,6 +124,7 @@ def prepare(tensors: tuple[TensorSpec, ...], arguments: JoinArguments, *, leads:
         name_wait_ns=int(name_wait_s * 1e9),
         site=options.site,
         bytes_s=options.bytes_s,
+        length=arguments.length,
         source=source if is_ticket(source) else "",
     )
     return Prepared(setup, arguments.timeout_s + name_wait_s, SessionLogs(folder, setup.name), options, data_choice)
@@ -143,6 +146,9 @@ def start_driver(
         prepared.logs.close(wait_s=0.0)
         raise
     _log_joined(connection, backend, driver.status.progress)
+    asked, length = prepared.setup.length, driver.status.length
+    if any(asked) and connection.settings.with_length(asked).length != length:
+        _log.warning("this run lasts %s, not the %s that the script asks for", length, asked)
     return driver
 
 
@@ -157,7 +163,7 @@ def _access(source: str) -> Access:
         raise run_over("", "the run is over")
     if is_path(source) and is_over(source):
         raise run_over(source, "the run is over")
-    return Access(source) if is_path(source) else access_to(source)
+    return Access(os.path.abspath(source)) if is_path(source) else access_to(source)
 
 
 def _name(given: str | None, source: str, *, leads: bool) -> str:
@@ -175,8 +181,12 @@ def _name(given: str | None, source: str, *, leads: bool) -> str:
 def _warn(tensors: tuple[TensorSpec, ...]) -> None:
     if kernels.missing():
         _log.warning("exchanging fragments is many times slower than necessary: %s", kernels.missing())
-    coarse = sorted({spec.dtype for spec in tensors if spec.kind == PARAMETER and spec.dtype in RESOLUTION})
-    if coarse:
+    warn_of_coarse_dtypes({spec.dtype for spec in tensors if spec.kind == PARAMETER})
+
+
+def warn_of_coarse_dtypes(dtypes: set[str]) -> None:
+    """Warn if parameters of these dtypes lose small changes."""
+    if coarse := sorted(dtypes & RESOLUTION.keys()):
         _log.warning(
             "parameters are in %s, where a value changes by at least 1/%d of itself or not at all: small steps, and "
             "small changes that come from other learners, are lost; keep parameters in float32 and compute in bfloat16 "

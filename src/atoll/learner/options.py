@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import re
 from dataclasses import dataclass, fields
+from fnmatch import fnmatchcase
 
 from atoll.common.units import quantity
 from atoll.errors import ConfigError
@@ -13,6 +15,8 @@ from atoll.tensors.layout import EXTRA_LENGTH_MAX
 
 BUFFERS = ("average", "local")
 """Ways to handle buffers (R29)."""
+SAMPLES = re.compile(r"(^|_)(queue|bank|memory)(_|$)")
+"""Names of buffers that store samples, as in MoCo. The average of two learners' samples is not a sample."""
 SITE_LENGTH_MAX = 32
 GPU_BUFFER_MIN_BYTES = 2**16
 WAIT_MAX_S = 31 * 86_400.0
@@ -32,8 +36,9 @@ class JoinOptions:
     """Seconds to wait for a name that is still in use. Default: 60 if torchrun has restarted the process, else 0."""
     offline_timeout_s: float = SYNCER_WAIT_NS / 1e9
     """Seconds that `step` trains on without a syncer before it raises SyncerLostError. Default: one day."""
-    buffers: str = "average"
-    """"average" merges floating-point buffers, such as BatchNorm's statistics; "local" keeps them with the learner."""
+    buffers: str | tuple[str, ...] = "average"
+    """Buffers that the run averages; all others stay with the learner. "average": all except queues and memory banks.
+    "local": none. Or patterns of their names, such as `("*.running_*", "codebook")`."""
     compatibility_tag: str = ""
     """Text that must be equal for all learners, for what shapes do not show, such as "relu, dropout 0.1"."""
     step_log_dir: str | os.PathLike[str] | None = None
@@ -47,7 +52,7 @@ class JoinOptions:
         """Raise ConfigError for the first value that cannot work."""
         for field in fields(self):
             value, kind = getattr(self, field.name), type(field.default)
-            if kind in (str, bool) and not isinstance(value, kind):
+            if kind in (str, bool) and field.name != "buffers" and not isinstance(value, kind):
                 raise ConfigError(f"{field.name}={value!r:.60} must be {'text' if kind is str else 'True or False'}")
         if self.rate_limit:
             quantity(self.rate_limit, "rate", "rate_limit")
@@ -55,7 +60,8 @@ class JoinOptions:
         check_waits(
             offline_timeout_s=self.offline_timeout_s, name_wait_s=0.0 if self.name_wait_s is None else self.name_wait_s
         )
-        choice("buffers", self.buffers, BUFFERS)
+        if not isinstance(self.buffers, tuple | list) or not all(isinstance(each, str) for each in self.buffers):
+            choice("buffers", self.buffers, BUFFERS)  # type: ignore[arg-type]
         if self.gpu_buffer_bytes is not None and self.gpu_buffer_bytes < GPU_BUFFER_MIN_BYTES:
             raise ConfigError(f"gpu_buffer_limit={self.gpu_buffer_limit!r} must be 'auto', or '64 KiB' or more")
         tag = self.compatibility_tag
@@ -77,6 +83,13 @@ class JoinOptions:
 
 
 DEFAULTS = JoinOptions()
+
+
+def shares_buffer(buffers: str | tuple[str, ...], name: str) -> bool:
+    """Return whether the buffer of this name belongs to the run, given `JoinOptions.buffers`."""
+    if isinstance(buffers, str):
+        return buffers == "average" and not SAMPLES.search(name.rpartition(".")[2])
+    return any(fnmatchcase(name, pattern) for pattern in buffers)
 
 
 def check_site(site: str) -> str:

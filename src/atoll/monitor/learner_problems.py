@@ -60,7 +60,7 @@ def off_pace(view: RunView) -> Iterator[str]:
     """Report if the run's batch makes the strongest learner train far more or far fewer steps than `--steps`."""
     batch, config = view.batch_tokens, view.config
     timed = {name: s for (name, _), s in view.sessions.items() if s.state == "ready" and s.steps and s.step_ns}
-    if not timed or config is None or config.tokens or config.quorum or config.locked:
+    if not timed or config is None or not config.steps or config.quorum or config.locked:
         return
     name, strongest = max(timed.items(), key=lambda pair: pair[1].tokens_per_s)
     own = strongest.tokens / strongest.steps

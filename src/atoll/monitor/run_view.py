@@ -209,7 +209,7 @@ class RunView:
 
     @property
     def slots(self) -> int | None:
-        """Number of slots of the whole run at the current interval; None if a token budget sets its length."""
+        """Number of slots of the whole run at the current interval; None unless steps set its length."""
         if self.config is None or not self.config.steps:
             return None
         return self.reached - (self.reached + self.extra_slots - self.config.slots) // self.stretch
@@ -226,7 +226,9 @@ class RunView:
 
     @property
     def position(self) -> str:
-        """The progress as `slot 12 of 100` or `34% of 2B tokens`."""
+        """The progress as `slot 12 of 100`, `34% of 2B tokens` or `34% of 6 epochs`."""
+        if self.config is not None and self.config.epochs:
+            return f"{int(100 * self.progress)}% of {self.config.length}"
         if self.config is not None and self.config.tokens:
             return f"{int(100 * self.progress)}% of {format_quantity(self.config.tokens, 'count')} tokens"
         return f"slot {self.slots_closed} of {self.slots or 0}"

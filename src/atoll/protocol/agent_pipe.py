@@ -27,6 +27,7 @@ from atoll.protocol.agent_messages import (
     UploadDone,
 )
 from atoll.protocol.codec import Kinds, Shape, encode
+from atoll.protocol.config import NO_LENGTH, Length
 from atoll.protocol.messages import LearnerMessage, SyncerMessage
 from atoll.protocol.validation import WireError
 from atoll.tensors.layout import TensorSpec
@@ -58,6 +59,7 @@ class Setup:
     """State of the session, if this agent replaces another one."""
     site: str = ""
     bytes_s: float = 0.0
+    length: Length = NO_LENGTH
     """See Hello."""
     source: str = field(default="", repr=False)
     """The join ticket, if the learner has one (protocol.ticket). A secret."""

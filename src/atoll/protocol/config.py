@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import asdict, dataclass, field, fields, replace
 from math import ceil
-from typing import Any
+from numbers import Real
+from typing import Any, NamedTuple
 
 from atoll.common.limits import COUNT_MAX
 from atoll.errors import ConfigError
@@ -29,6 +30,9 @@ STRETCH_MAX = 16
 LEARNERS_MAX = 4096
 SHARDS_MAX = 1024
 STEPS_MAX = 10**12
+EPOCHS_MAX = 10**9
+EPOCH_DECIMALS = 9
+"""Epochs are sums of fractions. Rounded to this many decimals, the last batch of one reaches a whole number."""
 SEED_MAX = 2**63 - 1
 FRAGMENTS_MAX = 2**20
 SECOND_NS = 1_000_000_000
@@ -66,6 +70,39 @@ def between(name: str, value: int, least: int, most: int) -> None:
 def explicit_fields(options: Any, kind: type) -> dict[str, Any]:
     """Return the fields of dataclass `kind` that `options` sets, which are those that are not None."""
     return {field.name: value for field in fields(kind) if (value := getattr(options, field.name)) is not None}
+
+
+class Length(NamedTuple):
+    """[steps, tokens, epochs]: the length of a run (R33). At most one is above 0."""
+
+    steps: int = 0
+    tokens: int = 0
+    epochs: float = 0.0
+
+    def __str__(self) -> str:
+        return " and ".join(f"{value:,.13g} {unit}" for unit, value in self._asdict().items() if value)
+
+
+NO_LENGTH = Length()
+
+
+def length_of(steps: Any = None, tokens: Any = None, epochs: Any = None) -> Length:
+    """Return the length that a user gave; NO_LENGTH if all are None. Raises ConfigError."""
+    given = {
+        unit: value for unit, value in zip(Length._fields, (steps, tokens, epochs), strict=True) if value is not None
+    }
+    if len(given) > 1:
+        both = " and ".join(f"{unit}={value}" for unit, value in given.items())
+        raise ConfigError(f"{both} both set the run's length; give only one")
+    for unit, value in given.items():
+        most = Length(STEPS_MAX, COUNT_MAX, EPOCHS_MAX)._asdict()[unit]
+        if isinstance(value, bool) or not isinstance(value, Real):
+            raise ConfigError(f"{unit}={value!r:.60} must be a number")
+        if unit == "epochs" and not 0 < float(value) <= most:
+            raise ConfigError(f"epochs={value} must be above 0 and at most {most}")
+        if unit != "epochs":
+            between(unit, given[unit], 1, most)
+    return Length(round(steps or 0), round(tokens or 0), float(epochs or 0))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -139,9 +176,11 @@ class RunConfig(Method):
     run_id: str
     """Random name of the run. Learners of other runs are refused."""
     steps: int
-    """Length of the run in steps, rounded up to whole slots when constructed; 0 if `tokens` sets the length."""
+    """Length of the run in steps, rounded up to whole slots when constructed."""
     tokens: int = 0
-    """Length of the run in tokens of all learners together; 0 if `steps` sets the length."""
+    """Length of the run in tokens of all learners together."""
+    epochs: float = 0.0
+    """Length of the run in passes of the whole fleet over the data. Two of the three lengths are 0."""
     learners: int = 1
     """M: slots begin when this many are ready, or `start_wait_ns` after the first one."""
     seed: int = 0
@@ -200,10 +239,8 @@ class RunConfig(Method):
             )
 
     def _check_counts(self) -> None:
-        if self.steps and self.tokens:
-            raise ConfigError(f"steps={self.steps} and tokens={self.tokens} both set the run's length; give only one")
-        between("steps", self.steps, 0 if self.tokens else 1, STEPS_MAX)
-        between("tokens", self.tokens, 0, COUNT_MAX)
+        if not any(length_of(*(value or None for value in self.length))):
+            between("steps", self.steps, 1, STEPS_MAX)
         between("batch_tokens", self.batch_tokens, 0, COUNT_MAX)
         between("seed", self.seed, -SEED_MAX, SEED_MAX)
         between("fragments", self.fragments, 1, FRAGMENTS_MAX)
@@ -245,6 +282,15 @@ class RunConfig(Method):
             raise ConfigError(f"grace_factor={self.grace_factor} must be at least 0 and below 1")
         if not 0 < self.average_rate <= 1:
             raise ConfigError(f"average_rate={self.average_rate} must be above 0 and at most 1")
+
+    @property
+    def length(self) -> Length:
+        """The length with which the run began."""
+        return Length(self.steps, self.tokens, self.epochs)
+
+    def with_length(self, length: Length) -> RunConfig:
+        """Return these settings with another length, rounded up to whole slots."""
+        return replace(self, **length._asdict())
 
     @property
     def locked(self) -> bool:
@@ -291,7 +337,7 @@ class RunConfig(Method):
 
     @property
     def slots(self) -> int:
-        """Upper limit of the regular slots. A token budget, a stop or a longer interval ends the run sooner (R33)."""
+        """Upper limit of the regular slots. The run ends sooner unless it has a length in steps of the usual pace."""
         return (self.steps or STEPS_MAX) // self.slot_steps
 
     def fragment_of(self, slot: int) -> int:

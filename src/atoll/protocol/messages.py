@@ -28,12 +28,12 @@ from atoll.common.limits import (
     UpTo,
     Word,
 )
-from atoll.protocol.config import SHARDS_MAX, STRETCH_MAX
+from atoll.protocol.config import NO_LENGTH, SHARDS_MAX, STRETCH_MAX, Length
 from atoll.protocol.reasons import Reason
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import CONSTANTS_BYTES_MAX, EXTRA_LENGTH_MAX, TENSORS_MAX, TensorName, TensorSpec
 
-PROTOCOL_VERSION = 8
+PROTOCOL_VERSION = 9
 ADDRESS_LENGTH_MAX = 300
 APPLIED_MAX = 100_000
 ROWS_MAX = 2**40
@@ -118,12 +118,19 @@ NO_ROWS = RowsRead()
 
 
 class Progress(NamedTuple):
-    """[done, per_slot, per_step]: the run's progress from 0 to 1, and its growth per slot and per step of the receiver
-    (R33)."""
+    """[done, per_slot, per_step, length, epochs, passes, slowest]: how far the run is.
+
+    done: from 0 to 1, with its growth per slot and per step of the receiver (R33). epochs: the fleet's passes over the
+    data, which include these `passes` of the receiver; slowest: private epochs wait for the receiver (R37).
+    """
 
     done: float = 0.0
     per_slot: float = 0.0
     per_step: float = 0.0
+    length: Length = NO_LENGTH
+    epochs: float = 0.0
+    passes: float = 0.0
+    slowest: bool = False
 
 
 NO_PROGRESS = Progress()
@@ -211,6 +218,8 @@ class Hello:
     """Learners with the same site share a bandwidth limit."""
     bytes_s: float = 0.0
     """Bandwidth limit of this learner or its site in bytes per second, both directions together; 0: none."""
+    length: Length = NO_LENGTH
+    """The script's length. It becomes that of a new run without one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,6 +239,8 @@ class Report:
     loss_jump: float = 0.0
     """Factor by which recent updates raised the learner's loss; 0 if they did not."""
     link: LinkSpeed = NO_LINK
+    passes: float = 0.0
+    """Batches that this session has read, in passes over the data (R37)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -78,6 +78,8 @@ class KnownSession:
     """Merged tokens per fragment."""
     outcomes: tuple[OutcomeLine, ...]
     """Newest contribution that was not merged, for each fragment that has one."""
+    passes: float = 0.0
+    """Its passes over the data, from the newest report (R37)."""
 
 
 def step_norm(norm: float, steps: int, steps_max: int) -> float:
@@ -159,6 +161,8 @@ class RunState:
     ended_tokens: float = 0.0
     """Sum of `budget_tokens` over all ended sessions."""
     traffic: TrafficLine | None = None
+    epochs: float = 0.0
+    """Passes of the whole fleet over the data, at the newest report (R37)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -288,6 +292,9 @@ class ReportLine:
     clock: int
     stride: int = 1
     """Steps of this learner that advance its clock by one (R32)."""
+    passes: float = 0.0
+    epochs: float = 0.0
+    """This session's passes over the data, and the run's epochs with them (R37)."""
 
 
 @dataclass(frozen=True, slots=True)

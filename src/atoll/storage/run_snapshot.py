@@ -51,6 +51,7 @@ class _Session:
     reason: Reason = NO_REASON
     adopted: bool = False
     reported_steps: int = 0
+    passes: float = 0.0
     computed: Computed = NOTHING
     merged: dict[int, int] = field(default_factory=dict)
     """Merged tokens by fragment."""
@@ -76,6 +77,7 @@ class RunSnapshot:
         self._data = DataLedger()
         self._traffic = INITIAL.traffic
         self._fleet, self._progress, self._ended_tokens = INITIAL.fleet, 0.0, 0.0
+        self._epochs = 0.0
 
     def feed(self, record: Record) -> None:
         """Process one record; most kinds change little."""
@@ -93,6 +95,7 @@ class RunSnapshot:
             case ReportLine():
                 session = self._session(record.session)
                 session.reported_steps, session.adopted = record.steps, True
+                session.passes, self._epochs = record.passes, record.epochs
                 session.computed = max(session.computed, Computed(record.steps, record.tokens, record.loss_sum))
             case QuorumLine() | ClosedLine():
                 self._reached = max(self._reached, record.slot)
@@ -151,12 +154,14 @@ class RunSnapshot:
         self._changes = dict(found.changes)
         self._data, self._traffic = DataLedger(found.data), found.traffic
         self._fleet, self._progress, self._ended_tokens = found.fleet, found.progress, found.ended_tokens
+        self._epochs = found.epochs
         self._sessions = {
             row.session: _Session(
                 row.state,
                 row.reason,
                 row.adopted,
                 row.reported_steps,
+                row.passes,
                 row.computed,
                 dict(enumerate(row.merged)),
                 {line.id.fragment: line for line in row.outcomes},
@@ -177,6 +182,7 @@ class RunSnapshot:
                 found.computed,
                 tuple(found.merged.get(fragment, 0) for fragment in fragments),
                 tuple(line for _, line in sorted(found.outcomes.items())),
+                found.passes,
             )
             for session, found in sorted(self._sessions.items())
         )
@@ -194,4 +200,5 @@ class RunSnapshot:
             self._progress,
             self._ended_tokens,
             self._traffic,
+            self._epochs,
         )

@@ -14,7 +14,7 @@ from pathlib import Path
 from atoll.common.atomic_files import is_claimed
 from atoll.common.version import __version__
 from atoll.errors import AtollError, ConfigError, RunError
-from atoll.protocol.config import RunConfig, downloads_max_of
+from atoll.protocol.config import Length, RunConfig, downloads_max_of
 from atoll.protocol.messages import Hello, Refuse, protocol_fault
 from atoll.protocol.validation import WireError, check_name
 from atoll.storage.filesystem_check import look_at
@@ -34,6 +34,10 @@ from atoll.storage.tape import Past, check_schema, newest_file, outage_ns, past_
 from atoll.syncer.options import SyncerOptions
 from atoll.tensors.layout import Layout, balance_warning, check_tensors, fragments_of, make_layout
 from atoll.tensors.shard_parts import parts_of, shares_of
+
+NO_LENGTH_GIVEN = (
+    "the run has no length; pass epochs=, steps= or tokens= to atoll.join, or start the run with --steps or --tokens"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,12 +140,15 @@ class Bootstrap:
         refusal = self._refusal(hello)
         if refusal is not None:
             return refusal
+        length = self._options.length if any(self._options.length) else hello.length
+        if not any(length):
+            return Refuse("settings", NO_LENGTH_GIVEN)
         try:
             check_tensors(hello.tensors)
             config = self._options.config
             if "fragments" not in self._options.settings:
-                fragments = fragments_of(hello.tensors, config.interval)
-                config = replace(config, fragments=fragments, steps=self._asked_steps)
+                config = replace(config, fragments=fragments_of(hello.tensors, config.interval))
+            config = config.with_length(length)
             layout = make_layout(hello.tensors, config.fragments, hello.extra)
             if "downloads_max" not in self._options.settings:
                 config = replace(config, downloads_max=downloads_max_of(layout))
@@ -152,12 +159,7 @@ class Bootstrap:
             self.rundir.write_layout(layout)
         except (AtollError, OSError) as error:
             return Refuse("layout", str(error))
-        return Opened(config, layout, self._warnings(config, layout))
-
-    @property
-    def _asked_steps(self) -> int:
-        """The length that the user asked for, which is not rounded to whole slots."""
-        return int(self._options.settings["steps"])
+        return Opened(config, layout, self._warnings(config, layout, length))
 
     def _refusal(self, hello: Hello) -> Refuse | None:
         fault = protocol_fault(hello.protocol)
@@ -167,14 +169,14 @@ class Bootstrap:
             return Refuse("run", f"the learner asks for run {hello.run_id!r}, the syncer serves {self.run_id!r}")
         return None
 
-    def _warnings(self, config: RunConfig, layout: Layout) -> tuple[str, ...]:
+    def _warnings(self, config: RunConfig, layout: Layout, asked: Length) -> tuple[str, ...]:
         lines = [balance_warning(layout)]
         unused = unused_names(self._options.init, layout) if self._options.init is not None else []
         if unused:
             names = ", ".join(unused[:3]) + (", ..." if len(unused) > 3 else "")
             lines.append(f"init file {self._options.init} has {len(unused)} tensors that the run does not use: {names}")
-        if config.steps != self._asked_steps:
-            lines.append(f"steps={self._asked_steps} is rounded up to {config.steps}, a whole number of slots")
+        if config.steps != asked.steps:
+            lines.append(f"steps={asked.steps} is rounded up to {config.steps}, a whole number of slots")
         return tuple(line for line in lines if line is not None)
 
     def first_line(self, opened: Opened, now_ns: int) -> RunLine:

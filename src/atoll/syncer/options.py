@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from atoll.common.thread_pool import THREADS_MAX
-from atoll.protocol.config import LEARNERS_MAX, RunConfig, between
+from atoll.protocol.config import LEARNERS_MAX, Length, RunConfig, between
 from atoll.storage.records import Record
 from atoll.syncer.credentials import Credentials
 
@@ -51,7 +51,7 @@ class SyncerOptions:
     Without `run_id` it is random; without `fragments` it depends on the first learner's model.
     """
     config: RunConfig = field(init=False)
-    """The checked `settings`, with one fragment if their number is not given."""
+    """The checked `settings`, with one fragment and one step if the first learner is to decide these."""
     from_learners: bool = False
     """With `resume`: the model's files are lost, and a learner uploads the values that it holds (R12)."""
     host: str = "127.0.0.1"
@@ -85,8 +85,14 @@ class SyncerOptions:
     versions: Mapping[str, str] = field(default_factory=dict)
     """Further versions for the first tape line, besides those of Atoll, Python and numpy."""
 
+    @property
+    def length(self) -> Length:
+        """The length in `settings`, not rounded to whole slots. NO_LENGTH leaves it to the first learner."""
+        return Length(*(self.settings.get(unit, 0) for unit in Length._fields))  # type: ignore[arg-type]
+
     def __post_init__(self) -> None:
         settings = {"run_id": new_run_id(), "fragments": 1, **self.settings}
+        settings |= (self.length if any(self.length) else Length(steps=1))._asdict()
         object.__setattr__(self, "config", RunConfig.from_dict(settings))
         if self.shard_threads is not None:
             between("shard_threads", self.shard_threads, 1, THREADS_MAX)

@@ -46,6 +46,9 @@ def data_choice_of(shared: object, weight: object) -> DataChoice:
 class Leases:
     """The rows that a learner may read, and the kind of data that it reports to the syncer."""
 
+    ranks = 1
+    """Number of ranks that read different batches."""
+
     def __init__(self) -> None:
         self.rows = SharedRows()
         self.drawn = 0
@@ -53,6 +56,22 @@ class Leases:
         self.has_private_loader = False
         """Whether `batches` was called with shared=False."""
         self.private, self.weight = False, 0.0
+        self.loader_passes: float | None = None
+        """Batches from `batches` since the last step, in passes over the loader; None without a loader."""
+        self._taken_rows = 0
+
+    @property
+    def counts_passes(self) -> bool:
+        """Whether Atoll sees the data that the script reads."""
+        return self.loader_passes is not None or bool(self.rows.dataset_rows)
+
+    def take_passes(self) -> float:
+        """Return the data that was read since the last call, in passes (R37)."""
+        rows, self._taken_rows = self.rows.received - self._taken_rows, self.rows.received
+        if not self.loader_passes:  # the script may use the sampler directly
+            return rows / self.rows.dataset_rows if rows else 0.0
+        passes, self.loader_passes = self.loader_passes, 0.0
+        return passes
 
     def declare(self) -> None:
         """Set the kind of data, at the first step. A private loader beside a shared one does not count."""
@@ -97,7 +116,7 @@ class LeasedData(Leases):
 
     def __init__(self, run_id: str, client: AgentClient) -> None:
         super().__init__()
-        self.run_id, self.ranks = run_id, 1
+        self.run_id = run_id
         self.send_first: Callable[[tuple[RowsGranted, ...]], None] | None = None
         """Sends the first leases to the other ranks; None without other ranks."""
         self._answers: list[RowsGranted] = []

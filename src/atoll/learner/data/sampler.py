@@ -73,10 +73,11 @@ class Sampler:
         shuffled: list[int] = rows_at(start, stop, self._rows, run_id).tolist()
         return shuffled
 
-    def draw(self, first_rows: int, ahead: int | None = None) -> Iterator[int]:
+    def draw(self, first_rows: int, ahead: int | None = None, *, among_ranks: bool = True) -> Iterator[int]:
         """Yield rows without end.
 
         first_rows: how many to lease while the learner's speed is unknown. ahead: see SharedRows.begin_pass.
+        among_ranks: False gives every rank all of the learner's rows.
         """
         reader = self.reader or newest_reader()
         rows = reader.rows
@@ -90,14 +91,14 @@ class Sampler:
             reader.wait_for_rows()
         if rows.fault:
             raise ConfigError(rows.fault)
-        processes = _accelerated_processes()
+        processes = _accelerated_processes() if among_ranks else 0
         split_again = processes > 0 if self.split_again is None else self.split_again
         if split_again and reader.has_one_process and processes > 1:
             raise ConfigError(
                 f"Accelerate divides the batches of this loader among {processes} processes, but each of them is a "
                 "learner of its own, so most rows would never be read; do not give the loader to accelerator.prepare"
             )
-        rank, ranks = (0, 1) if split_again else (reader.rank, reader.ranks)
+        rank, ranks = (0, 1) if split_again or not among_ranks else (reader.rank, reader.ranks)
         if not ranks:
             raise ConfigError(
                 "data cannot be shared by a learner that combines tensor parallelism with another kind; loop over "

@@ -16,6 +16,7 @@ from atoll.learner.driver import Rank
 from atoll.learner.jax.backend import JaxBackend
 from atoll.learner.join import JoinArguments, join_run
 from atoll.learner.options import DEFAULTS, JoinOptions
+from atoll.protocol.config import length_of
 from atoll.storage.weight_files import open_weights
 from atoll.tensors.layout import Fragment
 
@@ -68,6 +69,8 @@ def join(
     params: Params,
     address: str | None = None,
     *,
+    steps: int | None = None,
+    tokens: int | None = None,
     name: str | None = None,
     shared: bool = True,
     data_weight: float | None = None,
@@ -87,7 +90,7 @@ def join(
         JoinError: The run cannot be joined.
         RunOverError: The run has ended. Uncaught, this ends the script with status 0.
     """
-    arguments = JoinArguments(address, name, shared, data_weight, timeout_s, options)
+    arguments = JoinArguments(address, name, shared, data_weight, timeout_s, options, length_of(steps, tokens))
     if jax.process_count() > 1:
         raise ConfigError(
             f"JAX runs in {jax.process_count()} processes, but a JAX learner must be one; start one learner per host, "

@@ -15,6 +15,7 @@ import numpy as np
 
 from atoll.errors import ConfigError, LayoutError
 from atoll.learner.backend import DeviceScalar, ModelBackend
+from atoll.learner.options import shares_buffer
 from atoll.tensors.layout import BUFFER, PARAMETER, Fragment, RowSlice, TensorSpec, is_embedding_like
 
 STATISTICS = "batch_stats"
@@ -24,7 +25,7 @@ STATISTICS = "batch_stats"
 class JaxBackend(ModelBackend):
     """Holds the pytree `params` during `join` and `step`. Never changes or donates the script's arrays."""
 
-    def __init__(self, params: Any, buffers: str = "average") -> None:
+    def __init__(self, params: Any, buffers: str | tuple[str, ...] = "average") -> None:
         paths, self._structure = jax.tree_util.tree_flatten_with_path(params)
         self._positions: dict[str, int] = {}
         self._specs: list[TensorSpec] = []
@@ -33,7 +34,7 @@ class JaxBackend(ModelBackend):
         for position, (path, leaf) in enumerate(paths):
             name = jax.tree_util.keystr(path, simple=True, separator=".") or "params"
             kind = BUFFER if STATISTICS in name.split(".") else PARAMETER
-            if _is_trainable(leaf) and (kind == PARAMETER or buffers == "average"):
+            if _is_trainable(leaf) and (kind == PARAMETER or shares_buffer(buffers, name)):
                 array = leaves[position] = _concrete(name, leaf)
                 averaged = kind == PARAMETER and is_embedding_like(name)
                 self._specs.append(

@@ -37,6 +37,9 @@ class Stepped:
 
     tokens: int
     loss: float
+    passes: float = 0.0
+    """Its batches, in passes over the data (R37)."""
+    private: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,7 +45,7 @@ from atoll.protocol.agent_messages import (
     UploadConfirmed,
     UploadDone,
 )
-from atoll.protocol.config import SYNCER_WAIT_NS, RunConfig
+from atoll.protocol.config import SYNCER_WAIT_NS, Length, RunConfig
 from atoll.protocol.link_fit import LinkFit
 from atoll.protocol.messages import (
     Admitted,
@@ -187,6 +187,16 @@ class LearnerMachine:
     def progress(self) -> float:
         """Progress of the run, 0 to 1, for schedules (R22). Never decreases."""
         return self._offline.progress
+
+    @property
+    def epochs(self) -> float:
+        """Passes of the whole fleet over the data (R37)."""
+        return self._offline.epochs
+
+    @property
+    def length(self) -> Length:
+        """The length of the run."""
+        return self._offline.length
 
     def past(self) -> AgentHistory:
         """Return the state that a new agent of this session needs (R28). `AgentRestarted` sends it the rest."""
@@ -351,6 +361,8 @@ class LearnerMachine:
             return
         assert self.state == "training", "step() comes after the first parameters and before the end"
         self.ledger.step(event.tokens, event.loss)
+        self._offline.passes += event.passes
+        self._offline.private = event.private
         if self._boundary_ns is not None:
             self._step_ns.add(self._now_ns - self._boundary_ns)
         self._boundary_ns = self._now_ns
@@ -375,7 +387,7 @@ class LearnerMachine:
     def _report(self) -> None:
         self._reported_steps = self.ledger.steps
         link = self._link.speed(self._forecast.round_trip_ns)
-        self._actions.append(SendMessage(Report(self.ledger.counters(), link=link)))
+        self._actions.append(SendMessage(Report(self.ledger.counters(), link=link, passes=self._offline.passes)))
 
     def _check_offline(self) -> None:
         """Give up when the syncer has been away too long (R28)."""

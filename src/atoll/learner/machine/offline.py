@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from atoll.protocol.config import SYNCER_WAIT_NS, RunConfig
+from math import nextafter
+
+from atoll.protocol.config import EPOCH_DECIMALS, SYNCER_WAIT_NS, Length, RunConfig
 from atoll.protocol.messages import NO_PROGRESS, Progress
 
 DECIMALS = 14
@@ -20,11 +22,20 @@ class OfflineProgress:
         self._received, self._received_at_step = NO_PROGRESS, 0
         self.progress = progress
         """Progress of the run, 0 to 1. Never decreases."""
+        self.epochs = 0.0
+        """Passes of the fleet over the data (R37). Stays below the length, so the last epoch ends with the run."""
+        self.passes, self.private = 0.0, False
+        """This session's own passes, and whether they are over private data."""
 
     @property
     def connected(self) -> bool:
         """Whether the agent has a connection."""
         return self._lost_at_ns is None
+
+    @property
+    def length(self) -> Length:
+        """The length of the run."""
+        return self._received.length if any(self._received.length) else self._config.length
 
     def receive(self, progress: Progress, steps: int) -> None:
         """Record the syncer's progress. steps: own steps so far."""
@@ -47,13 +58,22 @@ class OfflineProgress:
         With a syncer, own steps count up to the length of one slot, so that schedules wait for the slots. After a lease
         without a syncer they all count, and when it returns, progress stands still until the slots have caught up.
         """
-        done, per_slot, per_step = self._received
+        done, per_slot, per_step, *_ = self._received
+        epochs, total = self._estimate_epochs(), self.length.epochs
+        self.epochs = max(self.epochs, min(epochs, nextafter(total, 0)) if total else epochs)
+        done = epochs / total if total else done
         own = (steps - self._received_at_step) * per_step
         counted = own if self._lost_for(now_ns, self._config.lease_interval_ns) else min(own, per_slot)
         self.progress = min(1.0, max(self.progress, round(done + counted, DECIMALS)))
         at_end = not self.connected and round(done + own, DECIMALS) >= 1
         if at_end and self._at_end_since_ns is None:
             self._at_end_since_ns = now_ns
+
+    def _estimate_epochs(self) -> float:
+        """Return the syncer's count, plus the own passes that it will add to it."""
+        received = self._received
+        own = max(0.0, self.passes - received.passes) if received.slowest or not self.private else 0.0
+        return round(received.epochs + own, EPOCH_DECIMALS)
 
     def _lost_for(self, now_ns: int, span_ns: int) -> bool:
         return self._lost_at_ns is not None and now_ns >= self._lost_at_ns + span_ns

@@ -14,6 +14,8 @@ from contextlib import suppress
 from hashlib import blake2b
 
 NAME_LENGTH_MAX = 64
+HOST_LENGTH_MAX = 24
+"""Leaves room for a number and a site."""
 TRIES = 1000
 _held: dict[str, socket.socket] = {}
 
@@ -26,7 +28,7 @@ def hold_default_name() -> str:
     with suppress(OSError):  # no descriptors, which the agent's start reports, or a sandbox without such sockets
         for number in range(1, TRIES):
             tail = f"-{machine}" + (f"-{number}" if number > 1 else "")
-            name = host[: NAME_LENGTH_MAX - len(tail)] + tail
+            name = host[:HOST_LENGTH_MAX] + tail
             holder = socket.socket(socket.AF_UNIX)
             try:
                 holder.bind(f"\0atoll-{name}")
@@ -35,7 +37,7 @@ def hold_default_name() -> str:
             else:
                 _held[name] = holder
                 return name
-    return host[:50] + f"-{os.getpid()}"
+    return host[:HOST_LENGTH_MAX] + f"-{os.getpid()}"
 
 
 def release_name(name: str) -> None:

@@ -2,27 +2,39 @@
 
 from __future__ import annotations
 
+import contextlib
+import itertools
+import logging
 from collections.abc import Iterable, Iterator
 from typing import Any
 
 from torch import Tensor, nn
 
+from atoll.errors import ConfigError
 from atoll.learner.api import BaseLearner
 from atoll.learner.driver import Rank
+from atoll.learner.machine.events import Revert
 from atoll.learner.pytorch.data_order import Batch, DataOrder
 from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.pytorch.optimizers import OptimizerState, OptimizerSteps
+from atoll.learner.pytorch.schedules import Schedules
+from atoll.protocol.config import NO_LENGTH, Length
+
+_log = logging.getLogger("atoll")
 
 
 class Learner(BaseLearner):
     """A PyTorch learner, on any of its ranks. As a context manager, it leaves the run at the end of the block."""
 
-    def __init__(self, local: LocalModel, rank: Rank) -> None:
+    def __init__(self, local: LocalModel, rank: Rank, script_length: Length = NO_LENGTH) -> None:
         super().__init__(local.backend, rank)
         self._local = local
         self._optimizer_steps = OptimizerSteps(local.optimizers)
         self._state = OptimizerState(local.backend.model, self._optimizer_steps, self.name, self.settings.run_id)
-        self._data_order = DataOrder(rank.data, seed=lambda: self.data_seed, running=lambda: self.running)
+        self._data_order = DataOrder(rank.data, seed=lambda: self.data_seed)
+        self._by_epoch = bool(script_length.epochs)
+        self._surplus = self._warned_of_epochs = False
+        self._schedules = Schedules(local.optimizers, script_length, self._data_order, lambda: rank.status)
         rank.report_hooks.append(local.diagnostics.add_to)
 
     def step(
@@ -51,26 +63,88 @@ class Learner(BaseLearner):
             DivergedError: The loss is not finite.
             SystemExit: With status 143 after SIGTERM, once the remaining work is uploaded.
         """
+        if self._surplus:
+            return self._undo_step()
         self._local.diagnostics.after_batch()
         if not self._optimizer_steps.ends_step(skipped=skipped):
             self.accumulate(tokens, loss, metrics)
             return True
         self._local.diagnostics.after_optimizer_step(self.steps)
-        return self.exchange(tokens, loss, skipped, metrics)
+        running = self.exchange(tokens, loss, skipped, metrics)
+        self._schedules.stepped()
+        return running
+
+    def _undo_step(self) -> bool:
+        """Restore the run's final parameters after a step on a surplus batch."""
+        for fragment in self._local.fragments.anchored:
+            self._local.begin(Revert(fragment)).finish()
+        return False
+
+    def epochs(self) -> Iterator[int]:
+        """Yield the run's current epoch, from 0, until the run is over. Loop over `batches` in each.
+
+        A learner that joins late starts in the current epoch, and a very slow one may skip some.
+
+        Raises:
+            ConfigError: An epoch ended without a call of `step`.
+        """
+        self._by_epoch = True
+        while self.running:
+            epoch, steps = self.epoch, self._optimizer_steps.batches
+            yield epoch
+            if self.running and steps == self._optimizer_steps.batches:
+                raise ConfigError(f"epoch {epoch} ended without a step; call learner.step(...) after each batch")
+
+    def follow(self, scheduler: Any, total: int | None = None) -> None:
+        """Make a learning rate scheduler follow the run's progress instead of this learner's steps.
+
+        Keep your calls of `scheduler.step()`. They no longer move the scheduler, but they show whether it counts steps
+        or epochs. The schedule is stretched over the whole run, and never moves past its end.
+
+        Args:
+            scheduler: Any scheduler of `torch.optim.lr_scheduler`. `ReduceLROnPlateau` is left as it is.
+            total: Number of scheduler steps in the whole schedule. Default: inferred from the scheduler and the length
+                that was passed to `join`.
+
+        Raises:
+            ConfigError: An argument is invalid.
+        """
+        self._schedules.follow(scheduler, total)
 
     def batches(self, loader: Iterable[Batch], *, shared: bool = True) -> Iterator[Batch]:
-        """Yield batches of the loader until the run is over.
+        """Yield batches of the loader until the run's epoch ends or, in a script without epochs, until the run is over.
+
+        A script has epochs if it passes `epochs=` to `join` or calls `learner.epochs()`. After the end of the run, each
+        further loop gets one batch, so that averages over an epoch exist, and `step` undoes its update.
 
         The learners of a run share the rows of a `DataLoader`: each row is read once per epoch, by one of them. All
-        must have the same data set. Streams, loaders with a custom sampler, and a second loader at the same time are
-        not shared: each learner reads all of their data, in its own order if they shuffle.
+        must have the same data set. Each learner reads streams and loaders with a custom sampler in its own order.
 
         Args:
             loader: A `DataLoader`, or anything else that yields batches.
             shared: Set this to False if each learner has its own data. Before the first step, this has the same
                 effect as `shared=False` in `atoll.join`.
         """
-        return self._data_order.batches(loader, shared=shared)
+        if not self.running:
+            yield from self._after_the_run(loader)
+            return
+        epoch = self.epoch
+        with contextlib.closing(self._data_order.batches(loader, shared=shared, by_epoch=self._by_epoch)) as batches:
+            for batch in batches:
+                yield batch
+                if not self.running or (self._by_epoch and self.epoch != epoch):
+                    return
+
+    def _after_the_run(self, loader: Iterable[Batch]) -> Iterator[Batch]:
+        if self._finished and self._by_epoch:
+            self._surplus = True
+            yield from itertools.islice(loader, 1)
+        elif self._finished and not self._warned_of_epochs:
+            self._warned_of_epochs = True
+            _log.warning(
+                "the first loop over learner.batches(...) lasted the whole run, so validations and schedules after "
+                "each epoch never ran during training; pass epochs=N to atoll.join"
+            )
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the optimizers given to `atoll.join`. Call on all ranks."""

@@ -39,7 +39,7 @@ class _LateScalar:
 class TorchBackend(ModelBackend):
     """The values of `model` that this rank holds. buffers: see `JoinOptions.buffers`."""
 
-    def __init__(self, model: nn.Module, buffers: str = "average") -> None:
+    def __init__(self, model: nn.Module, buffers: str | tuple[str, ...] = "average") -> None:
         self.model = model
         self.tensors = LocalTensors(model)
         self.devices = {local_of(parameter).device for parameter in model.parameters() if parameter.requires_grad}

@@ -2,41 +2,99 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
-from collections.abc import Callable, Generator, Iterable, Iterator
+import random
+import zlib
+from collections import deque
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import Any, TypeVar
 
 import torch
-from torch.utils.data import BatchSampler, RandomSampler, SequentialSampler
+from torch.utils.data import BatchSampler, IterableDataset, RandomSampler, SequentialSampler
 from torch.utils.data.distributed import DistributedSampler
 
-from atoll.errors import ConfigError
 from atoll.learner.api import SEED_MAX
 from atoll.learner.data.sampler import DataReader, Sampler
+from atoll.learner.data.streams import Stream, batch_count, no_batches
 
 Batch = TypeVar("Batch")
 ORDERS = (RandomSampler, SequentialSampler, DistributedSampler)
 """Samplers that draw each row once."""
+STREAMS_MAX = 4
+"""Streams that keep their place between epochs. A script may create a new one for each."""
+WINDOW_BATCHES = 2**14
+"""Batches that are shuffled together if a sampler has no length."""
 
 
 class DataOrder:
-    """Implements `Learner.batches`. reader: the learner's `Leases`, which are also a `DataReader`."""
+    """Draws the batches of `Learner.batches`, and counts them in passes over the data (R37).
 
-    def __init__(self, reader: Any, *, seed: Callable[[], int], running: Callable[[], bool]) -> None:
-        self._reader, self._seed, self._running = reader, seed, running
-        self._sharing = False
-        """Whether a loop over shared data is in progress."""
+    Args:
+        reader: The learner's `Leases`, which are also a `DataReader`.
+        seed: Returns the learner's seed.
+    """
 
-    def batches(self, loader: Iterable[Batch], *, shared: bool = True) -> Iterator[Batch]:
-        if not self._running():  # a loop over epochs goes around this one
-            return
+    def __init__(self, reader: Any, *, seed: Callable[[], int]) -> None:
+        self._reader, self._seed = reader, seed
+        self._open_loops = self._turns = 0
+        self._sharing = self._by_epoch = False
+        self._streams: deque[Stream] = deque(maxlen=STREAMS_MAX)
+        self._uncounted = 0
+        """Batches of a stream whose length is not known yet."""
+        self.batch_count = self.batches_per_pass = 0
+        """Batches drawn from the training loader, and its length; 0 while that is unknown."""
+
+    @property
+    def between_epochs(self) -> bool:
+        """Whether the script has epochs, and is outside its loop over batches."""
+        return self._by_epoch and not self._open_loops
+
+    def batches(self, loader: Any, *, shared: bool = True, by_epoch: bool = False) -> Generator[Any, None, None]:
+        """Yield batches without end. Of several loaders at the same time, only the first is shared and counted."""
         self._reader.has_private_loader |= not shared
-        restore = share(loader, self._reader) if shared and self._reader.choice.shared and not self._sharing else None
-        endless = self._in_own_order(loader) if restore is None else self._shared(loader, restore)
-        with contextlib.closing(endless):
-            while self._running():
-                yield next(endless)
+        self._by_epoch, counts = by_epoch, not self._open_loops
+        may_share = shared and self._reader.choice.shared and not self._sharing
+        length, ranks = batch_count(loader), 1 if _has_own_shard(loader) else self._reader.ranks
+        stream, restore = None, None
+        if _is_stream(loader):
+            stream = self._stream(loader, may_share=may_share)
+        elif may_share:
+            restore = share(loader, self._reader)
+        source = self._shared(loader, restore) if restore else self._in_own_order(loader)
+        self._open_loops += 1
+        try:
+            for batch in source if stream is None else stream.batches:
+                if counts:
+                    self._count(length if stream is None else stream.length, ranks if restore else 1)
+                yield batch
+        finally:
+            self._open_loops -= 1
+            source.close()
+
+    def _count(self, length: int, ranks: int) -> None:
+        """Count a batch. ranks: among how many this loader is divided."""
+        self.batch_count += 1
+        self.batches_per_pass, self._uncounted = length, self._uncounted + ranks
+        passes = self._reader.loader_passes or 0.0
+        if length:
+            passes, self._uncounted = passes + self._uncounted / length, 0
+        self._reader.loader_passes = passes
+
+    def _stream(self, loader: Any, *, may_share: bool) -> Stream:
+        """Return the stream of an earlier epoch, or begin one."""
+        source = getattr(loader, "dataset", loader)
+        for stream in self._streams:
+            if getattr(stream.loader, "dataset", stream.loader) is source:
+                return stream
+        reader = self._reader if may_share and not self._open_loops else None
+        self._streams.append(stream := Stream(loader, self._next_seed(), reader, by_epoch=self._by_epoch))
+        if isinstance(loader, Iterator) and not self._open_loops:  # the script creates one for each epoch
+            stream.length = stream.length or self.batches_per_pass
+        return stream
+
+    def _next_seed(self) -> int:
+        self._turns += 1
+        return zlib.crc32(f"{self._seed()} {self._turns}".encode()) % SEED_MAX
 
     def _shared(self, loader: Iterable[Batch], restore: Callable[[], None]) -> Generator[Batch, None, None]:
         self._sharing = True
@@ -50,28 +108,73 @@ class DataOrder:
             restore()
             self._sharing = False
 
-    def _in_own_order(self, loader: Iterable[Batch]) -> Generator[Batch, None, None]:
-        reorder(loader, self._seed())
-        parts = (loader, getattr(loader, "dataset", None), *_samplers(loader))
-        for epoch in itertools.count():
-            for part in parts:
+    def _in_own_order(self, loader: Any) -> Generator[Any, None, None]:
+        while True:
+            for part in (loader, getattr(loader, "dataset", None), *_samplers(loader)):
                 if hasattr(part, "set_epoch"):
-                    part.set_epoch(epoch)
-            count = 0
-            for batch in loader:
+                    part.set_epoch(self._turns)
+            seed, count = self._next_seed(), 0
+            for batch in loader if reorder(loader, seed) else _rearranged(loader, seed):
                 count += 1
                 yield batch
             if not count:
-                raise _no_batches(loader)
+                raise no_batches(loader)
 
 
-def _no_batches(loader: Any) -> ConfigError:
-    if iter(loader) is loader:
-        return ConfigError(
-            f"the loader is a {type(loader).__name__}, which can be read only once, and it has ended; pass a "
-            "DataLoader or a list, or a generator that never ends"
-        )
-    return ConfigError("the loader has no batches; check its dataset, batch_size and drop_last")
+def _is_stream(loader: Any) -> bool:
+    if isinstance(loader, Sequence):
+        return False
+    return not _samplers(loader) or isinstance(getattr(loader, "dataset", None), IterableDataset)
+
+
+def _has_own_shard(loader: Any) -> bool:
+    """Return whether a loader's length counts only this rank's batches."""
+    distributed = any(isinstance(sampler, DistributedSampler) for sampler in _samplers(loader))
+    return distributed or type(loader).__module__.startswith("accelerate.")
+
+
+class Rearranged:
+    """Wraps a sampler without a seed. While `order_seed` is set, new passes yield its batches in another order."""
+
+    def __init__(self, inner: Any) -> None:
+        self.inner = inner
+        self.order_seed: int | None = None
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "inner"), name)
+
+    def __len__(self) -> int:
+        return len(self.inner)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.inner) if self.order_seed is None else self._draw(random.Random(self.order_seed))
+
+    def _draw(self, chance: random.Random) -> Iterator[Any]:
+        """Begin anywhere in a sequential order, and shuffle any other."""
+        sequential = isinstance(getattr(self.inner, "sampler", self.inner), SequentialSampler | DistributedSampler)
+        batches, size = iter(self.inner), batch_count(self.inner) or WINDOW_BATCHES
+        while window := list(itertools.islice(batches, size)):
+            yield from _rotated(window, chance) if sequential else chance.sample(window, len(window))
+
+
+def _rotated(items: Sequence[Batch], chance: random.Random) -> Iterator[Batch]:
+    first = chance.randrange(len(items) or 1)
+    return (items[(first + index) % len(items)] for index in range(len(items)))
+
+
+def _rearranged(loader: Any, seed: int) -> Iterator[Any]:
+    """Yield one pass over a loader that cannot be reseeded, in an order of this seed."""
+    if isinstance(loader, Sequence):
+        yield from _rotated(loader, random.Random(seed))
+        return
+    fields = vars(getattr(loader, "base_dataloader", loader))  # DataLoader forbids assignments; Accelerate wraps it
+    name = "sampler" if fields.get("batch_sampler") is None else "batch_sampler"
+    if not isinstance(wrapper := fields.get(name), Rearranged):  # it stays, because persistent workers keep it
+        wrapper = fields[name] = Rearranged(wrapper)
+    wrapper.order_seed = seed
+    for batch in loader:
+        wrapper.order_seed = None
+        yield batch
 
 
 def share(loader: Any, reader: DataReader) -> Callable[[], None] | None:

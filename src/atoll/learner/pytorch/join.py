@@ -16,6 +16,7 @@ from torch import nn
 from atoll.errors import ConfigError
 from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.api import running_learners
+from atoll.learner.driver import Rank
 from atoll.learner.join import JoinArguments, Prepared, prepare, prepare_process, start_driver
 from atoll.learner.options import DEFAULTS, JoinOptions
 from atoll.learner.process.connection import Connection
@@ -38,7 +39,9 @@ from atoll.learner.pytorch.ranks.blocks import Share
 from atoll.learner.pytorch.ranks.follower import Follower
 from atoll.learner.pytorch.ranks.leader import Leader
 from atoll.learner.pytorch.ranks.rendezvous import RankInfo, check_parallel, group_of, rendezvous
+from atoll.learner.pytorch.schedules import torch_scheduler
 from atoll.learner.step_timers import Timers
+from atoll.protocol.config import length_of
 
 Optimizers: TypeAlias = torch.optim.Optimizer | Sequence[torch.optim.Optimizer]
 
@@ -60,6 +63,10 @@ def join(
     optimizer: Optimizers,
     address: str | None = None,
     *,
+    epochs: float | None = None,
+    steps: int | None = None,
+    tokens: int | None = None,
+    scheduler: Any = None,
     name: str | None = None,
     shared: bool = True,
     data_weight: float | None = None,
@@ -76,6 +83,11 @@ def join(
             which `atoll run` sets and prints; then `ATOLL_ADDRESS`. A ticket contains the token and the syncer's
             certificate. For HOST:PORT they come from `ATOLL_TOKEN` or `ATOLL_TOKEN_FILE`, and
             `ATOLL_TLS_CERT`.
+        epochs: Length of the run in passes of all learners together over the data. Each loop over `learner.batches`
+            then ends with the run's epoch. A length on the command line wins, and then that of the first learner.
+        steps: Length of the run in optimizer steps of the fastest learner, instead of `epochs`.
+        tokens: Length of the run in tokens of all learners together, instead of `epochs`.
+        scheduler: A learning rate scheduler that should follow the run. See `Learner.follow`.
         name: Name of this learner in the run. Default: `ATOLL_NAME`, or one made of the host's name.
         shared: Set this to False on all learners if each has its own data. They then have equal weights in the merges,
             however fast they are.
@@ -96,19 +108,28 @@ def join(
     """
     prepare_process()
     limit_threads()
-    arguments = JoinArguments(address, name, shared, data_weight, timeout_s, options)
+    arguments = JoinArguments(address, name, shared, data_weight, timeout_s, options, length_of(steps, tokens, epochs))
     if options.one_learner_per_rank and process_group is not None:
         raise ConfigError("process_group= and one_learner_per_rank=True contradict each other; give one of them")
     arguments = replace(arguments, name=name or name_of_rank(one_learner_per_rank=options.one_learner_per_rank))
-    group = None if options.one_learner_per_rank else group_of(process_group, model)
+    if scheduler is not None:
+        torch_scheduler(scheduler)
+    learner = Learner(*_start(model, optimizer, arguments, process_group), arguments.length)
+    if scheduler is not None:
+        learner.follow(scheduler)
+    return learner
+
+
+def _start(model: nn.Module, optimizer: Any, arguments: JoinArguments, process_group: Any) -> tuple[LocalModel, Rank]:
+    group = None if arguments.options.one_learner_per_rank else group_of(process_group, model)
     if group is None:
         local, prepared = _prepare(model, optimizer, arguments, leads=True)
-        return Learner(local, start_driver(local.backend, prepared, partial(_attach, local)))
+        return local, start_driver(local.backend, prepared, partial(_attach, local))
     prepare_rank = partial(_prepare, model, optimizer, arguments, leads=group.rank == 0)
     (local, prepared), connections = rendezvous(group, prepare_rank, lambda found: _rank_info(*found, arguments.name))
     if group.rank == 0:
-        return Learner(local, Leader(local, prepared, connections))
-    return Learner(local, Follower(local, prepared, connections, group))
+        return local, Leader(local, prepared, connections)
+    return local, Follower(local, prepared, connections, group)
 
 
 @_without_garbage_collection()

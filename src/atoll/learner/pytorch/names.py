@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from atoll.errors import LayoutError
+from atoll.learner.options import shares_buffer
 from atoll.tensors.layout import (
     BUFFER,
     CONSTANT,
@@ -151,12 +152,12 @@ def _embedding_weights(model: nn.Module) -> set[Hashable]:
     return {identity_of(module.weight) for module in modules}
 
 
-def specs_of(model: nn.Module, buffers: str = "average") -> tuple[TensorSpec, ...]:
+def specs_of(model: nn.Module, buffers: str | tuple[str, ...] = "average") -> tuple[TensorSpec, ...]:
     """Return the tensors of `model` that take part in a run, sorted by name.
 
     Tied tensors appear once, under a name that transformers 4 finds, or else the one that sorts first.
     `averaged` marks the weights of nn.Embedding and nn.EmbeddingBag, everything tied to them, and tensors whose name
-    suggests an embedding or head. buffers: `average`, or `local` to leave them out.
+    suggests an embedding or head. buffers: see `JoinOptions.buffers`.
     """
     groups, embeddings = _groups(model), _embedding_weights(model)
     specs = [
@@ -169,9 +170,8 @@ def specs_of(model: nn.Module, buffers: str = "average") -> tuple[TensorSpec, ..
         )
         for group in groups[PARAMETER]
     ]
-    if buffers == "average":
-        specs += [_buffer_spec(group) for group in groups[BUFFER]]
-        specs += _constants(groups[CONSTANT])
+    specs += [_buffer_spec(group) for group in groups[BUFFER] if shares_buffer(buffers, group.names[0])]
+    specs += _constants([group for group in groups[CONSTANT] if shares_buffer(buffers, group.names[0])])
     return tuple(sorted(specs, key=lambda spec: spec.name))
 
 

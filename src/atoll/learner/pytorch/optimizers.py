@@ -25,10 +25,12 @@ class OptimizerSteps:
     """
 
     def __init__(self, optimizers: Sequence[Any] = ()) -> None:
+        self.batches = 0
+        """Number of calls of `ends_step`."""
         self._steps = self._seen = 0
         self._calls = 0
         self._gradient_versions: list[tuple[int, int]] = []
-        self._optimizers = [_unwrapped(optimizer) for optimizer in optimizers]
+        self._optimizers = [unwrapped(optimizer) for optimizer in optimizers]
         self._watched = [each for each in self._optimizers if hasattr(each, "register_step_post_hook")]
         for optimizer in self._watched:
             optimizer.register_step_post_hook(self._stepped)
@@ -62,6 +64,7 @@ class OptimizerSteps:
         is_step = skipped or stepped or not self._watched
         self._seen = self._steps
         self._calls += 1
+        self.batches += 1
         if not is_step and self._calls < ACCUMULATION_MAX:
             return False
         if not is_step:
@@ -80,7 +83,7 @@ def _is_capturing() -> bool:
     return bool(torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing())
 
 
-def _unwrapped(optimizer: Any) -> Any:
+def unwrapped(optimizer: Any) -> Any:
     """Return the optimizer inside the wrappers of Accelerate and Lightning."""
     while hasattr(optimizer, "optimizer"):
         optimizer = optimizer.optimizer

@@ -339,6 +339,7 @@ class SimLearner:
         if self.machine.counts:
             self._world.checkers.steps(self)
             self.body.step(tokens)
+            self.reader.loader_passes = 1 / self.agent.spec.batches if self.agent.spec.batches else None
             self._read_batch()
         self._call_core(self._core.step, tokens, 1.0)
         self._world.after_learner(self)

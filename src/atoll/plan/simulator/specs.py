@@ -28,6 +28,8 @@ class LearnerSpec:
     """Weight of its private data; 0: not given."""
     rows: int = 4
     """Rows per step, if the run shares its data."""
+    batches: int = 0
+    """Length of its data loader, in batches; 0: it counts passes by its rows."""
     batches_ahead: int = 0
     """Batches that its data loader holds ready."""
     latency_ns: int = 1 * MS

@@ -86,6 +86,10 @@ class Member:
     """Number of its steps that make one step of the run (R32)."""
     mean_step_ns: Average = field(default_factory=lambda: Average(1.0))
     """Long-term step time, which jitter hardly changes."""
+    passes: float = 0.0
+    """Its passes over the data that the run has counted (R37)."""
+    epochs: float = 0.0
+    """With private data: the run's epochs when it joined or returned, plus its passes since then."""
     steps_seen: int = 0
     reported_steps: int = 0
     reported_at_ns: int | None = None
@@ -141,6 +145,11 @@ class Member:
         """Mean tokens per step; 0 before the first step."""
         received = self.account.received
         return received.tokens / received.steps if received.steps else 0.0
+
+    @property
+    def passes_per_ns(self) -> float:
+        """Long-term speed in passes over the data; 0 while it is unknown."""
+        return self.passes / max(1.0, self.reported_steps * self.mean_step_ns.get()) if self.mean_step_ns.count else 0.0
 
     @property
     def tokens_per_ns(self) -> float:
@@ -330,6 +339,7 @@ class Roster:
             adopted=previous.adopted,
             steps_seen=previous.reported_steps,
             reported_steps=previous.reported_steps,
+            passes=previous.passes,
             clock=clock,
             first_slot=clock // self._config.slot_steps,
             newest_seq=dict(merged) | newest,

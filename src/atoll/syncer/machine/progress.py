@@ -1,10 +1,11 @@
-"""Measures the progress of a run against its length in steps or tokens (R33).
+"""Measures the progress of a run against its length in steps, tokens or epochs (R33, R37).
 
 Learners and monitors receive progress as a number from 0 to 1, and never derive it from slot numbers.
 """
 
 from __future__ import annotations
 
+from atoll.protocol.config import EPOCH_DECIMALS, EPOCHS_MAX
 from atoll.protocol.messages import Progress
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.members import Member, Roster
@@ -24,6 +25,8 @@ class RunProgress:
         self._roster = roster
         self.done = 0.0
         """From 0 to 1. Never decreases."""
+        self.epochs = 0.0
+        """Passes of the whole fleet over the data. Counted in every run, because scripts may loop over epochs."""
         self._first_slot_ns = 0
         self._electing = False
 
@@ -35,14 +38,31 @@ class RunProgress:
     @property
     def stretch(self) -> int:
         """Factor by which the open slot is longer than usual (R36). The last slot ends with the run's steps."""
-        left = 0 if self._config.tokens else self._config.slots - self._covered
+        left = self._config.slots - self._covered if self._config.steps else 0
         return min(self._ctx.traffic.stretch, left) if left else self._ctx.traffic.stretch
+
+    @property
+    def all_epochs_read(self) -> bool:
+        """Whether the run's length is in epochs, and the learners have read that many."""
+        return 0 < self._config.epochs <= round(self.epochs, EPOCH_DECIMALS)
+
+    def count_passes(self, member: Member, passes: float) -> None:
+        """Count a learner's passes over the data. Those over shared data add up; private data needs every site's."""
+        new, member.passes = max(0.0, passes - member.passes), max(passes, member.passes)
+        epochs = self.epochs + new
+        if self._ctx.fleet.private:
+            member.epochs = max(member.epochs, self.epochs) + new
+            epochs = min((m.epochs for m in self._roster.ready()), default=0.0)
+        self.epochs = max(self.epochs, min(epochs, EPOCHS_MAX))
 
     def reach(self, slot: int, stretch: int, step_ns: int) -> None:
         """Measure the progress at a slot's quorum. step_ns: duration of one step of the run, times the stretch."""
         config, roster = self._config, self._roster
-        if not config.tokens:
+        if config.steps:
             self.done = (self._covered + stretch) / config.slots
+            return
+        if config.epochs:
+            self.done = 1.0 if self.all_epochs_read else self.epochs / config.epochs
             return
         self._first_slot_ns = self._first_slot_ns or self._ctx.now_ns
         missing = any(m.founder and not m.reported_steps for m in roster.present())
@@ -65,9 +85,15 @@ class RunProgress:
 
         It extrapolates a budget by its own tokens alone, because it cannot see whether the others still train.
         """
+        slowest = member.passes > 0 and member.epochs <= self.epochs
+        return Progress(done, *self._rates(member), self._config.length, self.epochs, member.passes, slowest)
+
+    def _rates(self, member: Member) -> tuple[float, float]:
         config = self._config
-        if not config.tokens:
-            return Progress(done, self.stretch / config.slots, 1 / (config.steps * member.stride))
+        if config.steps:
+            return self.stretch / config.slots, 1 / (config.steps * member.stride)
+        if config.epochs:
+            return 0.0, 0.0  # the learner adds its own passes
         per_step = self._roster.token_worth(member) * member.batch_tokens / config.tokens
         per_step = min(per_step, UNELECTED_PER_STEP) if self._electing else per_step
-        return Progress(done, per_step * config.slot_steps * member.stride * self.stretch, per_step)
+        return per_step * config.slot_steps * member.stride * self.stretch, per_step

@@ -81,6 +81,7 @@ class SlotEngine:
         self._ctx.tuned = tuned(self._config, dict(standing.changes)) if standing.changes else self._config
         self.reached = self.closed = min(standing.reached, self.last)
         self.progress.done = self._closed_progress = standing.progress
+        self.progress.epochs = standing.epochs
         self._review_after = self.reached + YOUNG  # reports that were queued distort the first step times
         for number in standing.unsettled:
             if number <= self.last:

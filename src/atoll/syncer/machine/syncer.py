@@ -428,6 +428,7 @@ class Syncer:
         self.roster.advance(member, message.counters.steps, waiting=False)
         new_steps = self.roster.reported(member, message.counters.steps)
         self._fleet.reported(member, new_steps)
+        self.slots.progress.count_passes(member, message.passes)
         self.slots.tick(member, new_steps)
         self._write_report(member)
         self._ctx.write_rows(member.session, message.counters.rows)
@@ -449,6 +450,8 @@ class Syncer:
                 received.loss_sum,
                 member.clock,
                 member.stride,
+                member.passes,
+                self.slots.progress.epochs,
             )
         )
 

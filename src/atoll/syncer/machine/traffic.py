@@ -8,7 +8,7 @@ increase is soon reverted.
 from __future__ import annotations
 
 from collections.abc import Callable
-from math import ceil
+from math import ceil, inf
 
 from atoll.protocol.link_fit import LinkFit, decisive, describe
 from atoll.protocol.messages import LinkSpeed
@@ -83,6 +83,10 @@ class TrafficControl:
     def _run_rounds(self, ready: list[Member], round_ns: float) -> float:
         """Return the length of the run in rounds of the usual interval."""
         config, round_tokens = self._config, round_ns * sum(map(self._roster.throughput, ready))
+        if config.epochs:
+            speeds = [m.passes_per_ns for m in ready]
+            round_epochs = round_ns * (min(speeds) if self._ctx.fleet.private else sum(speeds))
+            return config.epochs / round_epochs if round_epochs else inf
         return config.tokens / max(1.0, round_tokens) if config.tokens else config.steps / config.interval
 
     def _next_bits(self, ready: list[Member], round_ns: float) -> tuple[int, str]:

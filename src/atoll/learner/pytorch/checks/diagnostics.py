@@ -88,5 +88,6 @@ class Diagnostics:
 
     def close(self) -> None:
         """Remove all hooks from the model."""
+        self._monitor.close()
         self._batches.close()
         self._frozen.close()

@@ -8,8 +8,10 @@ from collections.abc import Hashable
 
 import torch
 from torch import Tensor, nn
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from atoll.errors import ConfigError
+from atoll.learner.join import warn_of_coarse_dtypes
 from atoll.learner.pytorch.flat import sample
 from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
 from atoll.learner.pytorch.local_tensors import local_of
@@ -60,6 +62,10 @@ class ModelMonitor:
         self._tied = {alias: spec.name for spec in specs for alias in spec.aliases}
         self._samples = FragmentSamples(model, layout)
         self._whole = {name for name in self._trained if not hasattr(self._tensors.get(name), "placements")}
+        self._dtypes = {spec.dtype for spec in specs if spec.kind == PARAMETER}
+        self._frozen: dict[str, Tensor] = {}
+        """Parameters that were frozen at the last check, and that no optimizer has trained since."""
+        self._hook = register_optimizer_step_pre_hook(self._before_optimizer_step)
         self._warned: set[str] = set()
         self._before: AsyncHostCopy | None = None
         self._updated: tuple[int, AsyncHostCopy, AsyncHostCopy] | None = None
@@ -72,6 +78,10 @@ class ModelMonitor:
         if step % self._check_every_steps == 0:
             self._check_model()
 
+    def close(self) -> None:
+        """Stop watching the optimizers."""
+        self._hook.remove()
+
     # ------------------------------------------------------------ trained, frozen, tied or untied since
 
     def _check_model(self) -> None:
@@ -80,6 +90,9 @@ class ModelMonitor:
         self._check_mode()
         self._check_placements(now)
         self._check_trained(set(now))
+        dtypes = {str(tensor.dtype).removeprefix("torch.") for tensor in now.values()}
+        warn_of_coarse_dtypes(dtypes - self._dtypes)
+        self._dtypes |= dtypes
         self._check_ties({name: identity_of(tensor) for name, tensor in now.items()})
 
     def _check_mode(self) -> None:
@@ -104,7 +117,8 @@ class ModelMonitor:
 
     def _check_trained(self, now: set[str]) -> None:
         new = sorted(now - self._trained - self._tied.keys())
-        frozen = sorted(self._trained - now)
+        frozen = sorted(self._frozen.keys() - now)
+        self._frozen = {name: self._tensors[name] for name in self._trained - now if name in self._tensors}
         if new:
             self._warn_once(
                 "new",
@@ -116,6 +130,11 @@ class ModelMonitor:
                 "frozen",
                 f"{_names(frozen)} was frozen after atoll.join: it is still exchanged, and changes with every update",
             )
+
+    def _before_optimizer_step(self, *_: object) -> None:
+        """Forget parameters that were frozen only for a part of the step, as a GAN's discriminator is."""
+        if self._frozen:
+            self._frozen = {name: tensor for name, tensor in self._frozen.items() if not tensor.requires_grad}
 
     def _check_ties(self, now: dict[str, Hashable]) -> None:
         """Warn about parameters that were tied or untied after joining."""

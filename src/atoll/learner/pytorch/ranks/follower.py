@@ -62,7 +62,7 @@ class Follower:
         if isinstance(begin, Failed):
             raise begin.error("rank 0")
         assert isinstance(begin, Begin)
-        self.status = Status(SessionId(begin.name, begin.generation), 0, 0.0)
+        self.status = Status(SessionId(begin.name, begin.generation), 0)
         self.settings = RunConfig.from_dict(begin.settings)
         self.data.run_id = self.settings.run_id
         layout = make_layout(prepared.setup.tensors, self.settings.fragments)
@@ -102,11 +102,10 @@ class Follower:
                     self.data.granted(answer)
             match order:
                 case NextStep():
-                    session = SessionId(self.status.session.name, order.generation)
-                    self.status = Status(session, order.steps, order.progress)
+                    self.status = order.status
                     return None
                 case Over():
-                    self.status = Status(self.status.session, order.steps, order.progress)
+                    self.status = order.status
                     return End(order.ok, order.reason, order.kind)
                 case Failed():
                     raise order.error("rank 0")

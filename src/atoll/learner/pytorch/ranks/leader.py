@@ -188,11 +188,10 @@ class Leader:
 
     def _release(self, end: End | None) -> None:
         """Let the other ranks train their next step, or end."""
-        session, steps, progress = self.status
         if end is None:
-            self._group.send(NextStep(progress, steps, session.generation, self.data.take_answers()))
+            self._group.send(NextStep(self.status, self.data.take_answers()))
         else:
-            self._group.send(Over(end.ok, end.kind, end.reason, progress, steps))
+            self._group.send(Over(end.ok, end.kind, end.reason, self.status))
 
     @contextlib.contextmanager
     def _sharing_errors(self) -> Iterator[None]:

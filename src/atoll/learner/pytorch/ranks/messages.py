@@ -18,6 +18,7 @@ import msgspec
 
 from atoll import errors
 from atoll.errors import AtollError, RunError
+from atoll.learner.driver import Status
 from atoll.learner.machine.events import ApplyUpdate, Capture, CaptureSeed, Revert
 from atoll.learner.pytorch.local_tensors import Region
 from atoll.protocol.codec import Kinds, Shape, encode
@@ -54,9 +55,7 @@ class EndCopies(RankMessage, frozen=True):
 class NextStep(RankMessage, frozen=True):
     """The boundary is over: train the next step."""
 
-    progress: float
-    steps: int
-    generation: int
+    status: Status
     rows: tuple[RowsGranted, ...] = ()
     """New leases of the learner."""
 
@@ -74,8 +73,7 @@ class Over(RankMessage, frozen=True):
     ok: bool
     kind: str
     reason: str
-    progress: float
-    steps: int
+    status: Status
 
 
 class Failed(RankMessage, frozen=True):

@@ -1,0 +1,125 @@
+"""Reads a stream so that no two learners, and no two sessions, see the same sequence of batches.
+
+A stream with a `set_epoch` method gets a seed of this learner's own. Any other is *divided*: its batches are numbered,
+the syncer leases ranges of these numbers like rows (R16), and the learner skips the rest.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import time
+from collections.abc import Generator, Iterable, Iterator
+from typing import Any
+
+from atoll.errors import ConfigError
+from atoll.learner.data.sampler import Sampler
+from atoll.protocol.messages import ROWS_MAX
+
+_log = logging.getLogger("atoll")
+FIRST_BATCHES = 16
+SHARDS_ENOUGH = 64
+"""With this many shards in a random order, two learners seldom read the same one."""
+SKIP_SLOW_S = 30.0
+SEEDS = 2**24
+"""Leaves room for the stream's own seed, to which `set_epoch` usually adds."""
+END = object()
+
+
+def no_batches(loader: Any) -> ConfigError:
+    """Return the error for a loader that yields nothing."""
+    if isinstance(loader, Iterator):
+        return ConfigError(
+            f"the loader is a {type(loader).__name__}, which can be read only once, and it has ended; pass a "
+            "DataLoader or a list, or a generator that never ends"
+        )
+    return ConfigError("the loader has no batches; check its dataset, batch_size and drop_last")
+
+
+def batch_count(loader: Any) -> int:
+    """Return the number of batches of a loader, or 0 if it is unknown."""
+    try:
+        return len(loader)
+    except TypeError:
+        return 0
+
+
+def can_reseed(dataset: Any) -> bool:
+    """Return whether `set_epoch` changes the order of a stream."""
+    while hasattr(dataset, "dataset") and type(dataset).__module__.startswith("accelerate."):
+        dataset = dataset.dataset
+    if not hasattr(dataset, "_ex_iterable"):
+        return hasattr(dataset, "set_epoch")
+    # All streams of Hugging Face have the method, but without `shuffle` it only changes the order of their shards.
+    stage = dataset._ex_iterable
+    while stage is not None and "Shuffled" not in type(stage).__name__:
+        stage = getattr(stage, "ex_iterable", None)
+    return stage is not None or dataset.num_shards >= SHARDS_ENOUGH
+
+
+class Stream:
+    """An endless iterator over a loader without random access. It keeps its place from one epoch to the next.
+
+    Args:
+        loader: The stream. One that can be read only once ends this iterator, if `by_epoch` is set.
+        seed: This learner's seed.
+        reader: The learner's `Leases` if the stream may be divided, else None.
+        by_epoch: Read one batch ahead while the length is unknown, so that the first epoch ends on time.
+    """
+
+    def __init__(self, loader: Iterable[Any], seed: int, reader: Any, *, by_epoch: bool) -> None:
+        self.loader, self.length = loader, batch_count(loader)
+        self._by_epoch, self._warned = by_epoch, False
+        dataset = getattr(loader, "dataset", loader)
+        divides = reader is not None and not isinstance(loader, Iterator) and not can_reseed(dataset)
+        self.batches = self._divided(self._repeated(0), reader) if divides else self._repeated(seed % SEEDS)
+
+    def _repeated(self, seed: int) -> Generator[Any, None, None]:
+        for turn in itertools.count():
+            for part in (getattr(self.loader, "dataset", ()), self.loader):
+                if hasattr(part, "set_epoch"):
+                    part.set_epoch(turn + seed)
+            count, batches = 0, iter(self.loader)
+            batch = next(batches, END)
+            while batch is not END:
+                count += 1
+                if self._by_epoch and not self.length:
+                    following = next(batches, END)
+                    self.length = count if following is END else 0
+                    yield batch
+                    batch = following
+                else:
+                    yield batch
+                    batch = next(batches, END)
+            if not count:
+                raise no_batches(self.loader)
+            self.length = count
+            if self._by_epoch and isinstance(self.loader, Iterator):
+                return
+
+    def _divided(self, batches: Iterator[Any], reader: Any) -> Generator[Any, None, None]:
+        batches = itertools.chain([next(batches)], batches)
+        if reader.rows.dataset_rows not in (0, ROWS_MAX):  # the stream itself draws from `atoll.shards`
+            yield from batches
+        numbers = Sampler(range(ROWS_MAX), shuffle=False)
+        numbers.reader, here = reader, 0
+        for number in numbers.draw(FIRST_BATCHES, ahead=0, among_ranks=False):
+            # Returned leases lie behind, and the numbers of an offline learner far ahead. Both just read on.
+            if here < number < ROWS_MAX // 2:
+                self._skip(batches, number - here)
+                here = number
+            here += 1
+            yield next(batches)
+
+    def _skip(self, batches: Iterator[Any], count: int) -> None:
+        slow_s = time.monotonic() + SKIP_SLOW_S
+        while count := count % self.length if self.length else count:
+            next(batches)
+            count -= 1
+            if not self._warned and time.monotonic() > slow_s:
+                self._warned = True
+                _log.warning(
+                    "skipping the batches of other learners in this stream takes long (%d to go); shuffle it with a "
+                    "seed that its set_epoch(seed) method sets, or divide its files with atoll.shards",
+                    count,
+                )

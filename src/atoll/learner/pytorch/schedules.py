@@ -1,0 +1,188 @@
+"""Moves the script's learning rate schedulers with the progress of the run.
+
+A scheduler keeps its own arithmetic. Its *position* is the number of times that it has really stepped, and equals the
+position that the script would have reached by itself at this share of its length.
+"""
+
+from __future__ import annotations
+
+import copy
+import logging
+import math
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from torch import Tensor
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from atoll.errors import ConfigError
+from atoll.learner.driver import Status
+from atoll.learner.pytorch.data_order import DataOrder
+from atoll.learner.pytorch.optimizers import unwrapped
+from atoll.protocol.config import STEPS_MAX, Length
+
+_log = logging.getLogger("atoll")
+OBSERVED_STEPS = 2
+"""Steps after which the script's calls show what a scheduler counts. It may call before or after `learner.step`."""
+ROUNDING = 1e-6
+
+
+def torch_scheduler(scheduler: Any) -> Any:
+    """Return the scheduler inside Accelerate's wrapper. Raises ConfigError for anything that is not a scheduler."""
+    inner = getattr(scheduler, "scheduler", scheduler)
+    if not isinstance(inner, LRScheduler | ReduceLROnPlateau):
+        raise ConfigError(
+            f"scheduler={type(scheduler).__name__} is not from torch.optim.lr_scheduler; pass one that is, or compute "
+            "the learning rate from learner.progress"
+        )
+    return inner
+
+
+class Schedule:
+    """A scheduler that only `seek` moves. The script's calls of its `step` go to `on_call`."""
+
+    def __init__(self, scheduler: Any, on_call: Callable[..., None]) -> None:
+        self.scheduler, self._kind = scheduler, type(scheduler)
+        self.total: float | None = None
+        """Number of positions in the whole run; None while it is unknown, or if the scheduler counts epochs."""
+        self.calls = 0
+        self.fractional = False
+        """Whether the script passes fractions of epochs to `step`, as is usual for warm restarts."""
+        self._optimizer = unwrapped(scheduler.optimizer)
+        self._optimizer._opt_called = True  # or torch warns that the scheduler steps before the optimizer
+        self._first = getattr(scheduler, "last_epoch", 0)
+        self._initial = copy.deepcopy((scheduler.state_dict(), [_settings(g) for g in self._optimizer.param_groups]))
+        self._position: int | None = self._first
+        self._optimizer.register_load_state_dict_post_hook(lambda _: self._reload())
+        # A subclass, because the scheduler's `state_dict` would include attributes of the instance.
+        methods = {
+            "step": lambda _, *args, **kwargs: on_call(self, *args, **kwargs),
+            "load_state_dict": lambda *_: None,
+            "_atoll_kind": self._kind,
+        }
+        scheduler.__class__ = type(self._kind.__name__, (self._kind,), methods)
+
+    def seek(self, position: int) -> None:
+        """Move to a position. Going back, as after a rollback, replays the schedule from its start."""
+        position = max(position, self._first)
+        if self._position is None or position < self._position:
+            state, groups = copy.deepcopy(self._initial)
+            self._kind.load_state_dict(self.scheduler, state)
+            for group, settings in zip(self._optimizer.param_groups, groups, strict=False):
+                for name, value in settings.items():
+                    _assign(group, name, value)
+            self._position = self._first
+        for _ in range(position - self._position):
+            self._kind.step(self.scheduler)
+        self._position = position
+
+    def seek_epoch(self, epoch: float) -> None:
+        """Move a scheduler that takes fractions of epochs."""
+        self.seek(0)
+        self._kind.step(self.scheduler, epoch)
+
+    def hold(self) -> None:
+        """Set the learning rate to 0 until the next `seek`."""
+        self._position = None
+        for group in self._optimizer.param_groups:
+            _assign(group, "lr", 0.0)
+
+    def _reload(self) -> None:
+        """Replace the learning rates of a checkpoint. Many schedulers compute each rate from the previous one."""
+        position, self._position = self._position, None
+        if position is None:
+            self.hold()
+        else:
+            self.seek(position)
+
+
+def _settings(group: dict[str, Any]) -> dict[str, Any]:
+    return {name: group[name] for name in ("lr", "momentum", "betas") if name in group}
+
+
+def _assign(group: dict[str, Any], name: str, value: Any) -> None:
+    if isinstance(group[name], Tensor):  # a compiled or captured optimizer holds on to this tensor
+        group[name].fill_(value)
+    else:
+        group[name] = value
+
+
+class Schedules:
+    """The schedulers of one learner. script: the length that was passed to `join`."""
+
+    def __init__(
+        self, optimizers: Sequence[Any], script: Length, data: DataOrder, status: Callable[[], Status]
+    ) -> None:
+        self._script, self._data, self._status = script, data, status
+        self._schedules: list[Schedule] = []
+        self._steps = self._first_batches = 0
+        # Schedules that read `learner.progress` are created after `join`, so they do not count here.
+        self._unfollowed = any("initial_lr" in group for each in optimizers for group in each.param_groups)
+
+    def follow(self, scheduler: Any, total: int | None) -> None:
+        """Implement `Learner.follow`."""
+        scheduler, self._unfollowed = torch_scheduler(scheduler), False
+        if total is not None and not (isinstance(total, int) and 1 <= total <= STEPS_MAX):
+            raise ConfigError(f"total={total!r:.60} must be the number of scheduler steps in the whole schedule")
+        if isinstance(scheduler, ReduceLROnPlateau):
+            return
+        self._schedules = [each for each in self._schedules if each.scheduler is not scheduler]
+        scheduler.__class__ = getattr(scheduler, "_atoll_kind", type(scheduler))  # it may have followed another learner
+        self._schedules.append(schedule := Schedule(scheduler, self._called))
+        horizon = None if any(self._script) else getattr(scheduler, "T_max", None)
+        schedule.total = total or getattr(scheduler, "total_steps", horizon)
+        if schedule.total is not None or self._steps >= OBSERVED_STEPS:
+            self._move(schedule)
+        elif self._status().progress:  # its first rate would be far too high for the model of a late learner
+            schedule.hold()
+
+    def stepped(self) -> None:
+        """Move all schedulers after an optimizer step."""
+        self._steps += 1
+        if self._steps == 1:
+            self._first_batches = self._data.batch_count
+            self._warn_if_unfollowed()
+        for schedule in self._schedules:
+            if self._steps == 1:
+                schedule.calls = 0
+            if self._steps == OBSERVED_STEPS and schedule.calls:
+                self._count_steps(schedule, schedule.calls)
+            if schedule.total is not None or self._steps >= OBSERVED_STEPS:
+                self._move(schedule)
+
+    def _called(self, schedule: Schedule, epoch: float | None = None) -> None:
+        """Count a call by the script. Calls between two epochs count epochs, and all others count steps."""
+        schedule.fractional |= isinstance(epoch, float)
+        if self._data.between_epochs or schedule.fractional:
+            return
+        schedule.calls += 1
+        if self._steps >= OBSERVED_STEPS:  # the script calls it only every few steps
+            self._count_steps(schedule, 1 / self._steps)
+
+    def _count_steps(self, schedule: Schedule, calls_per_step: float) -> None:
+        if schedule.total is not None:
+            return
+        length = self._script if any(self._script) else self._status().length
+        steps = length.steps or length.epochs * math.ceil(self._data.batches_per_pass / max(1, self._first_batches))
+        schedule.total = calls_per_step * steps or getattr(schedule.scheduler, "T_max", None)
+        if schedule.total is None:
+            raise ConfigError(
+                f"Atoll cannot tell how many steps of {type(schedule.scheduler).__name__} make {length}; call "
+                "learner.follow(scheduler, total=N) with the length of the schedule instead"
+            )
+
+    def _move(self, schedule: Schedule) -> None:
+        status = self._status()
+        total = schedule.total or self._script.epochs or status.length.epochs
+        position = min(status.progress * total + ROUNDING, total - ROUNDING) if total else status.epochs
+        if schedule.fractional:
+            schedule.seek_epoch(position)
+        else:
+            schedule.seek(int(position))
+
+    def _warn_if_unfollowed(self) -> None:
+        if self._unfollowed:
+            _log.warning(
+                "the learning rate scheduler counts only this learner's steps, so it will not end with the run; pass "
+                "scheduler=... to atoll.join, or compute the learning rate from learner.progress"
+            )

@@ -1,0 +1,143 @@
+"""A followed scheduler has the rates of the unchanged script at the same share of its length."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+from torch.optim import lr_scheduler as lr
+
+from atoll.errors import ConfigError
+from atoll.learner.driver import Status
+from atoll.learner.pytorch.schedules import Schedules
+from atoll.protocol.config import Length
+from atoll.protocol.messages import SessionId
+
+EPOCHS, BATCHES = 6, 20
+STEPS = EPOCHS * BATCHES
+BY_STEP: dict[str, Callable[[Any], Any]] = {
+    "one cycle": lambda o: lr.OneCycleLR(o, 1.0, total_steps=STEPS),
+    "cosine": lambda o: lr.CosineAnnealingLR(o, STEPS),
+    "short cosine": lambda o: lr.CosineAnnealingLR(o, BATCHES),
+    "lambda": lambda o: lr.LambdaLR(o, lambda step: 1 - step / STEPS),
+    "cyclic": lambda o: lr.CyclicLR(o, 0.1, 1.0, 25),
+    "warm-up": lambda o: lr.SequentialLR(o, [lr.LinearLR(o, 0.1, 1, 10), lr.CosineAnnealingLR(o, STEPS - 10)], [10]),
+}
+BY_EPOCH: dict[str, Callable[[Any], Any]] = {
+    "step": lambda o: lr.StepLR(o, 2, 0.1),
+    "milestones": lambda o: lr.MultiStepLR(o, [1, 4]),
+    "cosine by epoch": lambda o: lr.CosineAnnealingLR(o, EPOCHS),
+    "chained": lambda o: lr.ChainedScheduler([lr.ConstantLR(o, 0.5, 2), lr.ExponentialLR(o, 0.9)]),
+}
+FRACTIONAL = {"restarts": lambda o: lr.CosineAnnealingWarmRestarts(o, 2)}
+SCHEDULERS = BY_STEP | BY_EPOCH | FRACTIONAL
+
+
+class Script:
+    """The textbook loop. With `follow`, the run decides which steps it makes."""
+
+    def __init__(self, kind: str, length: Length | None = None, run: Length | None = None, at: int = 0) -> None:
+        self.kind, self.at = kind, at
+        self.optimizer = torch.optim.Adam([torch.zeros(1)], lr=1.0)
+        self.scheduler = SCHEDULERS[kind](self.optimizer)
+        self.data = SimpleNamespace(between_epochs=False, batch_count=1, batches_per_pass=BATCHES)
+        self.schedules = None
+        if length is not None:
+            self.schedules = Schedules([self.optimizer], length, self.data, lambda: self.status(run or length))
+            self.schedules.follow(self.scheduler, None)
+
+    def status(self, length: Length) -> Status:
+        return Status(SessionId("a", 1), 0, min(1, self.at / STEPS), self.at / BATCHES, length)
+
+    def rate(self) -> tuple[float, float]:
+        return float(self.optimizer.param_groups[0]["lr"]), self.optimizer.param_groups[0]["betas"][0]
+
+    def step(self, stride: int = 1) -> tuple[float, float]:
+        rate, epoch = self.rate(), self.at // BATCHES
+        self.optimizer.step()
+        self.at += stride
+        if self.kind not in BY_EPOCH:
+            self.scheduler.step(*[self.at / BATCHES] * (self.kind in FRACTIONAL))
+        if self.schedules is not None:
+            self.schedules.stepped()
+        if self.kind in BY_EPOCH and self.at // BATCHES != epoch:
+            self.data.between_epochs = True
+            self.scheduler.step()
+            self.data.between_epochs = False
+        return rate
+
+
+def alone(kind: str) -> list[Any]:
+    script = Script(kind)
+    return [pytest.approx(script.step(), abs=1e-5) for _ in range(STEPS)]
+
+
+@pytest.mark.parametrize("run", [None, Length(tokens=10**6)])
+@pytest.mark.parametrize(("at", "stride"), [(0, 1), (0, 3), (70, 2)])
+@pytest.mark.parametrize("kind", SCHEDULERS)
+def test_scheduler__follows_the_run(kind: str, at: int, stride: int, run: Length | None) -> None:
+    script, expected = Script(kind, Length(epochs=EPOCHS), run, at), alone(kind)[at::stride]
+    rates = [script.step(stride) for _ in expected]
+    assert rates[2:] == expected[2:]
+    assert not at or all(rate[0] == 0 or rate == right for rate, right in zip(rates[:2], expected, strict=False))
+
+
+@pytest.mark.parametrize("length", [Length(), Length(steps=STEPS)])
+@pytest.mark.parametrize("kind", ["one cycle", "cosine"])
+def test_scheduler__spans_a_longer_run__and_never_passes_its_end(kind: str, length: Length) -> None:
+    script = Script(kind, length, Length(steps=10 * STEPS))
+    rates = [script.step() for _ in range(2 * STEPS)]
+    assert rates[2:STEPS] == alone(kind)[2:]
+    assert len(set(rates[STEPS - 1 :])) == 1
+
+
+@pytest.mark.parametrize("kind", SCHEDULERS)
+def test_scheduler__goes_back_with_the_run__and_ignores_old_checkpoints(kind: str) -> None:
+    script, file = Script(kind, Length(epochs=EPOCHS)), io.BytesIO()
+    for _ in range(10):
+        script.step(10)
+    torch.save([script.optimizer.state_dict(), script.scheduler.state_dict()], file)
+    script.step(-70)
+    assert script.rate() == alone(kind)[30]
+    for part, state in zip((script.optimizer, script.scheduler), torch.load(io.BytesIO(file.getvalue())), strict=True):
+        part.load_state_dict(state)
+    script.step(15)
+    assert script.rate() == alone(kind)[45]
+
+
+def test_scheduler__that_steps_every_ten_steps() -> None:
+    script = Script("step", Length(steps=STEPS))
+    for step in range(1, 13):
+        script.at += 5
+        script.schedules.stepped()
+        if step % 10 == 0:
+            script.scheduler.step()
+    assert script.scheduler.last_epoch == 6
+
+
+def test_scheduler__of_unknown_length__asks_for_it() -> None:
+    script = Script("lambda", Length(tokens=1000))
+    script.step()
+    with pytest.raises(ConfigError, match=r"make 1,000 tokens; call learner\.follow\(scheduler, total=N\)"):
+        script.step()
+    script.schedules.follow(script.scheduler, STEPS)
+    assert script.rate() == alone("lambda")[2]
+
+
+def test_what_cannot_follow(caplog: pytest.LogCaptureFixture) -> None:
+    script = Script("step")
+    schedules = Schedules([script.optimizer], Length(), script.data, lambda: script.status(Length(steps=9)))
+    schedules.stepped()
+    assert "pass scheduler=... to atoll.join" in caplog.text
+    with pytest.raises(ConfigError, match=r"scheduler=Adam is not from torch\.optim\.lr_scheduler"):
+        schedules.follow(script.optimizer, None)
+    with pytest.raises(ConfigError, match="total=0 must be"):
+        schedules.follow(script.scheduler, 0)
+    schedules.follow(plateau := lr.ReduceLROnPlateau(script.optimizer, patience=0), None)
+    for loss in (1, 2):
+        plateau.step(loss)
+    assert script.rate()[0] == 0.1

@@ -1,0 +1,59 @@
+"""An epoch is one pass of the whole fleet over the data (R37)."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from atoll.plan.simulator.specs import MS, LearnerSpec, S
+from atoll.storage.records import ReportLine
+from tests.simulation.test_unequal_fleets import training_s
+from tests.simulation.world import World
+
+A = LearnerSpec(name="a", batches=200)
+"""Needs 20 s per pass."""
+
+
+def world_of(*learners: LearnerSpec, **settings: Any) -> World:
+    return World(seed=1, learners=learners, **{"expected": 1, "fragments": 4, "steps": 0, "epochs": 3.0, **settings})
+
+
+def passes(world: World, name: str) -> float:
+    return sum({line.session: line.passes for line in world.records(ReportLine) if line.session.name == name}.values())
+
+
+@pytest.mark.parametrize(
+    ("others", "seconds"),
+    [([], 60), ([{}], 30), ([{"step_ns": 200 * MS}], 40), ([{"batches": 100}], 20), ([{"joins_at_ns": 40 * S}], 50)],
+)
+def test_shared_data__more_machines_finish_sooner(others: list[dict[str, Any]], seconds: int) -> None:
+    world = world_of(A, *(replace(A, name="b", **each) for each in others))
+    assert training_s(world) == pytest.approx(seconds, abs=1.5)
+    assert passes(world, "a") + passes(world, "b") == pytest.approx(3, abs=0.15)
+
+
+@pytest.mark.parametrize("other", [{"batches": 2}, {"step_ns": 50 * MS}, {"joins_at_ns": 40 * S}])
+def test_private_data__an_epoch_waits_for_every_site_that_is_online(other: dict[str, Any]) -> None:
+    site = replace(A, private=True)
+    assert training_s(world_of(site, replace(site, name="b", **other))) == pytest.approx(60, abs=2.5)
+
+
+def test_private_data__a_site_that_is_offline_holds_nobody_back() -> None:
+    site = replace(A, private=True)
+    world = world_of(site, replace(site, name="b"))
+    world.at(10 * S, lambda: world.crash("b", back_after_ns=30 * S))
+    assert training_s(world) == pytest.approx(60, abs=3)
+
+
+def test_passes__count_once__across_restarts_of_learner_and_syncer() -> None:
+    world = world_of(A, replace(A, name="b"))
+    world.at(5 * S, lambda: world.syncer.die(8 * S))
+    world.at(20 * S, lambda: world.crash("b", back_after_ns=2 * S))
+    assert training_s(world) == pytest.approx(31, abs=1.5)
+    assert passes(world, "a") + passes(world, "b") == pytest.approx(3, abs=0.15)
+
+
+def test_run__does_not_wait_for_a_missing_learner_once_all_epochs_are_read() -> None:
+    assert training_s(world_of(A, replace(A, name="b", joins_at_ns=100 * S), expected=2)) < 62
