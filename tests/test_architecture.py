@@ -117,7 +117,7 @@ def test_no_torch_on_this_path(module: str) -> None:
 @pytest.mark.parametrize(("package", "folder"), [("torch", "pytorch"), ("jax", "jax")])
 def test_a_framework_stays_in_its_folder(package: str, folder: str) -> None:
     gates = {"__init__.py", "jax.py", "cli/export.py", "cli/plan.py"}  # these check that it is installed
-    gates |= {"integrations/transformers.py", "integrations/batch_counter.py"}
+    gates |= {f"integrations/{name}.py" for name in ("transformers", "lightning", "trainers", "reference_model")}
     for path in modules():
         file = path.relative_to(SOURCE).as_posix()
         uses = [name for name in imports(path) if package in name.split(".") or f"learner.{folder}" in name]

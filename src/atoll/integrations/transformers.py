@@ -2,121 +2,175 @@
 
 from __future__ import annotations
 
-import functools
-import itertools
+import inspect
+import json
 import logging
 import math
-import os
-from collections.abc import Callable, Iterator
+import shutil
+import zipfile
+from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Any
 
 import torch
-from torch.optim.lr_scheduler import LambdaLR
-from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments, get_scheduler
+from safetensors import SafetensorError, safe_open
+from torch import Tensor
+from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+from transformers.trainer_utils import get_last_checkpoint
 
 import atoll
 from atoll.errors import ConfigError
-from atoll.integrations.batch_counter import BatchCounter
-from atoll.learner.pytorch.data_order import reorder
+from atoll.integrations.reference_model import ReferenceModel
+from atoll.integrations.trainers import (
+    ENDLESS,
+    RunBatches,
+    batch_size,
+    has_schedule,
+    join_arguments,
+    learner_name,
+    own_folder,
+    wrap,
+)
+from atoll.learner.data.streams import batch_count
 
 _log = logging.getLogger("atoll")
-ENDLESS_STEPS = 10**9
-"""Given to the Trainer as its length, because the run decides when training ends."""
 LOGGED = ("grad_norm", "learning_rate")
-"""Figures of the Trainer that trackers get too."""
-WARMUP_STEPS = 20
-"""Steps in which a learner that joins late raises its learning rate: its optimizer has no averages yet."""
+"""Metrics of the Trainer that trackers receive too."""
+IGNORED_LABEL = -100
+"""Label of tokens that are not targets."""
 
 
 class AtollCallback(TrainerCallback):  # type: ignore[misc]
-    """Makes a Trainer a learner: joins a run when training begins, and ends training when the run is over.
+    """Makes a Trainer, or any subclass of it, a learner of a run.
 
-    Takes the arguments of `atoll.join`, except model and optimizer. The Trainer's own `max_steps` and
-    `num_train_epochs` have no effect. Its schedule keeps its shape and follows the progress of the run.
+    The run lasts for the Trainer's `num_train_epochs` or `max_steps`, unless the command line sets a length. The
+    learners share the training data, epochs and the learning rate follow the run, and each learner saves to its own
+    folder in `output_dir`.
+
+    Args:
+        address: The run to join. Default: the one that `atoll run` or `ATOLL_JOIN` names.
+        **join_arguments: Other arguments of `atoll.join`, such as `shared=False`.
     """
 
     def __init__(self, address: str | None = None, **join_arguments: Any) -> None:
-        self._join_arguments = {"address": address, **join_arguments}
-        self._initialized = self._schedule_is_ours = self._over = False
-        self._asked_steps = 0
-        self._steps = ENDLESS_STEPS
-        """Length of the run. For a token budget, the steps that this learner would need alone, once it has made one."""
         self.learner: Any = None
         """The learner that `atoll.join` returned; None before training."""
+        self._arguments = {"address": address, **join_arguments}
+        self._trainer: Any = None
+        self._over = self._scheduler_given = False
+        self._steps = self._epoch = 0
+        """Steps that one learner would need for the whole run, and the epoch that the Trainer is in."""
+        self._unreported: list[tuple[int | Tensor, Tensor]] = []
+        """Size and loss of each batch since the last step."""
         self._metrics: dict[str, Any] = {}
-        """What the Trainer has logged since the last step."""
 
-    def on_init_end(
-        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any
-    ) -> None:
-        """Check the arguments, remove the Trainer's own limit, and give each learner its own folder of checkpoints."""
-        check_arguments(args)
-        self._initialized = True
-        self._asked_steps, args.max_steps = args.max_steps, ENDLESS_STEPS
-        if name := os.environ.get("ATOLL_NAME"):
-            args.output_dir = os.path.join(args.output_dir or "", name)
-        self._schedule_is_ours = objects.get("lr_scheduler") is None
+    def on_init_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        """Give the learner its own folder, and attach to the parts of the Trainer that have no callback event."""
+        _check_arguments(args)
+        self._trainer = trainer = _calling_trainer()
+        self._name = learner_name(self._arguments.get("name"))
+        args.output_dir = own_folder(args.output_dir, self._name)
+        args.ignore_data_skip = True  # the run stores the position in the data
+        if args.should_save:
+            _prepare_folder(Path(args.output_dir))
+        trainer.accelerator.wait_for_everyone()
+        wrap(trainer, "train", self._train)
+        wrap(trainer, "set_initial_training_values", self._remove_limits)
+        wrap(trainer, "get_batch_samples", self._get_batch_samples)
+        wrap(trainer, "training_step", self._training_step)
+
+    def _train(self, train: Callable[..., Any], resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
+        """Let `resume_from_checkpoint=True` work without a checkpoint, because a new learner has none."""
+        if resume_from_checkpoint is True:
+            folder = self._trainer.args.output_dir
+            resume_from_checkpoint = get_last_checkpoint(folder) if Path(folder).is_dir() else None
+        return train(resume_from_checkpoint, *args, **kwargs)
+
+    def _remove_limits(self, compute: Callable[..., Any], *args: Any, **kwargs: Any) -> tuple[Any, ...]:
+        """Make the Trainer's loops over epochs and batches endless. `max_steps` remains the script's length."""
+        trainer = self._trainer
+        self._scheduler_given = trainer.lr_scheduler is not None and not trainer._created_lr_scheduler
+        _, _, *sizes, epoch_batches, max_steps = compute(*args, **kwargs)
+        return ENDLESS, ENDLESS, *sizes, epoch_batches and ENDLESS, max_steps
+
+    def _get_batch_samples(self, get: Callable[..., Any], _: Any, *args: Any, **kwargs: Any) -> Any:
+        return get(self._batches, *args, **kwargs)
+
+    def _training_step(self, step: Callable[..., Any], model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+        """Record a batch. The Trainer scales its losses, so that those of one step add up to their mean."""
+        size = batch_size(inputs)  # a subclass may remove items from the batch
+        labels = inputs.get("labels") if isinstance(inputs, Mapping) else None
+        loss = step(model, inputs, *args, **kwargs)
+        self._unreported.append((size, _zero_without_targets(loss.detach(), labels)))
+        return loss
 
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any
     ) -> None:
         """Join the run. The model then holds the run's parameters."""
-        model, optimizer = objects["model"], objects["optimizer"]
-        if not self._initialized:
+        if self._trainer is None:
             raise ConfigError("AtollCallback was added too late; pass it as Trainer(..., callbacks=[AtollCallback()])")
         if self._over:
-            end_after_one_step(optimizer)
+            _log.warning("the run is over, so this second call of train() trains nothing; start a new run to train on")
+            control.should_training_stop = True
             return
+        learner, loader = self._join(args, objects["model"], objects["optimizer"]), objects["train_dataloader"]
+        self._batches, self._unreported = RunBatches(learner, loader), []
+        epoch_steps = math.ceil(batch_count(loader) / args.gradient_accumulation_steps)
+        self._steps = learner.length.steps or math.ceil(learner.length.epochs * epoch_steps) or state.max_steps
+        self._follow_schedule(script_steps=state.max_steps)
+        state.num_train_epochs = math.ceil(self._steps / (epoch_steps or self._steps))
+        state.compute_steps(args, self._steps)
+        self._show_progress(state)
+
+    def _join(self, args: TrainingArguments, model: Any, optimizer: Any) -> Any:
         if self.learner is not None:  # the Trainer starts again, for example with a smaller batch
             self.learner.close()
-        self.learner = learner = atoll.join(model, optimizer, **self._join_arguments)
-        self._counter = BatchCounter(model)
-        steps, tokens = learner.settings.steps, learner.settings.tokens
-        if 0 < self._asked_steps < ENDLESS_STEPS and self._asked_steps != steps:
-            length = f"{tokens:,} tokens (--tokens)" if tokens else f"{steps} steps (--steps)"
-            _log.warning("the run decides its length: %s, not max_steps=%s", length, self._asked_steps)
-        self._steps = steps or ENDLESS_STEPS
-        state.compute_steps(args, self._steps)
-        self._move_end(state)
-        if self._schedule_is_ours:
-            warmup_steps = WARMUP_STEPS if learner.progress > 0 and not state.global_step else 0
-            follow_run(objects["lr_scheduler"], args, learner, warmup_steps, lambda: self._steps)
-        loader = objects["train_dataloader"]
-        if not has_length(loader):
-            repeat(loader)
-        if not reorder(loader, learner.data_seed) and learner.data_choice.shared:
-            _log.warning(
-                "Atoll cannot shuffle this training data, so learners may read the same rows at the same time; give "
-                "each learner its own part or its own seed (the environment variable ATOLL_NAME holds its name)"
-            )
+        length = {"steps": args.max_steps} if args.max_steps > 0 else {"epochs": args.num_train_epochs}
+        reference = ReferenceModel(self._trainer)
+        self.learner = atoll.join(model, optimizer, **join_arguments(self._arguments, self._name, length))
+        reference.update(self.learner)
+        return self.learner
+
+    def _follow_schedule(self, script_steps: int) -> None:
+        """Stretch a scheduler from `optimizers=` over the run. Create any other again, for the run's length."""
+        trainer = self._trainer
+        if not has_schedule(trainer.lr_scheduler):
+            return
+        if not self._scheduler_given:
+            for group in trainer.optimizer.param_groups:
+                group["lr"] = group.get("initial_lr", group["lr"])
+            trainer.lr_scheduler = None
+            trainer.create_scheduler(num_training_steps=self._steps)
+            trainer.callback_handler.lr_scheduler = trainer.lr_scheduler
+        total = script_steps if self._scheduler_given else self._steps
+        self.learner.follow(trainer.lr_scheduler, getattr(trainer.lr_scheduler, "total_steps", total))
+
+    def on_epoch_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        """Enter the run's current epoch."""
+        self._epoch = self.learner.epoch
 
     def on_step_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any
     ) -> None:
-        """Report the step."""
-        args.load_best_model_at_end = False
+        """Report the step, and end the epoch and the training with those of the run."""
+        sizes, losses = zip(*self._unreported, strict=True)
+        loss = self._trainer.accelerator.reduce(sum(losses), "mean")
+        skipped = getattr(objects["optimizer"], "step_was_skipped", False)
+        self._over = not self.learner.step(sum(sizes), loss, skipped, metrics=self._metrics)
+        self._unreported, self._metrics = [], {}
+        self._show_progress(state)
+        control.should_epoch_stop |= self.learner.epoch != self._epoch
         if self._over:
             control.should_training_stop = True
-            return
-        tokens, loss = self._counter.take()
-        tokens = tokens or args.train_batch_size * args.gradient_accumulation_steps  # the loss calls parts of the model
-        skipped = getattr(objects["optimizer"], "step_was_skipped", False)
-        running = self.learner.step(tokens, loss, skipped, metrics=self._metrics)
-        self._metrics = {}
-        if self.learner.settings.tokens and self._steps == ENDLESS_STEPS:
-            self._steps = math.ceil(self.learner.settings.tokens / sum_over_ranks(tokens, args))
-            state.compute_steps(args, self._steps)
-        self._move_end(state)
-        if not running:
-            self._over = True
-            control.should_training_stop = True
-            control.should_evaluate |= args.eval_strategy != "no"
-            control.should_save |= args.save_strategy != "no"
+            control.should_evaluate |= args.eval_strategy == "steps"
+            control.should_save |= args.save_strategy == "steps"
 
-    def _move_end(self, state: TrainerState) -> None:
-        """Show the Trainer where the run will end. It must not get there by itself."""
-        remaining = math.ceil(self._steps * (1 - self.learner.progress))
-        state.max_steps = state.global_step + max(2, remaining)
+    def _show_progress(self, state: TrainerState) -> None:
+        """Show the Trainer the run's epoch and end. It must not reach `max_steps` by itself."""
+        remaining = max(2, math.ceil(self._steps * (1 - self.learner.progress)))
+        state.max_steps = state.global_step + (0 if self._over else remaining)
+        state.epoch = round(self.learner.passes, 6)
 
     def on_log(
         self,
@@ -124,115 +178,63 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         state: TrainerState,
         control: TrainerControl,
         logs: dict[str, float] | None = None,
-        **objects: Any,
+        **_: Any,
     ) -> None:
-        """Keep figures for the next step, and correct one that the Trainer computes from its own length."""
+        """Keep metrics for the next step, and correct one that the Trainer computes from the script's length."""
         self._metrics |= {name: value for name, value in (logs or {}).items() if name in LOGGED}
         if logs and "train_samples_per_second" in logs:
-            logs["train_samples_per_second"] *= state.global_step / ENDLESS_STEPS
+            step_rows = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
+            logs["train_samples_per_second"] = logs["train_steps_per_second"] * step_rows
 
-    def on_train_end(
-        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any
-    ) -> None:
+    def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Leave the run, if another callback ended training early."""
-        self._counter.remove()
+        self._batches.end_pass()
         self.learner.close()
 
 
-def sum_over_ranks(tokens: int, args: TrainingArguments) -> int:
-    """Return the tokens of all ranks. Padding makes them differ, but all ranks need the same schedule."""
-    total = torch.tensor(tokens, device=args.device)
-    if args.world_size > 1:
-        torch.distributed.all_reduce(total)
-    return int(total)
+def _calling_trainer() -> Any:
+    """Return the Trainer that is being created. It does not pass itself to its callbacks."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        if isinstance(trainer := frame.f_locals.get("self"), Trainer):
+            return trainer
+        frame = frame.f_back
+    raise ConfigError(
+        "AtollCallback was called without a Trainer; pass it as Trainer(..., callbacks=[AtollCallback()])"
+    )
 
 
-def check_arguments(args: TrainingArguments) -> None:
-    """Raise ConfigError for DeepSpeed. Warn about settings that contradict a merged model."""
+def _check_arguments(args: TrainingArguments) -> None:
     if args.deepspeed or "DEEPSPEED" in str(args.distributed_state.distributed_type):
         raise ConfigError(
             "DeepSpeed keeps the parameters to itself, so Atoll cannot merge them; remove `deepspeed`, and use "
             "FSDP2 for a model that does not fit on one GPU: fsdp=True, fsdp_config={'version': 2}"
         )
-    if args.load_best_model_at_end:
-        _log.warning(
-            "load_best_model_at_end=True has no effect: it would replace the merged model by an older one of this "
-            "learner"
-        )
 
 
-def end_after_one_step(optimizer: Any) -> None:
-    """Prepare a second `train()` after the end of the run. The Trainer insists on a step, which changes nothing."""
-    _log.warning("the run is over, so this second call of train() trains nothing; start a new run to train on")
-    for group in optimizer.param_groups:
-        group["lr"] = 0.0
+def _zero_without_targets(loss: Tensor, labels: Any) -> Tensor:
+    """Return 0 for a batch whose labels are all ignored. Its mean is NaN, but the model has not diverged."""
+    if not isinstance(labels, Tensor) or labels.dtype != torch.int64:
+        return loss
+    return torch.where(loss.isnan() & (labels == IGNORED_LABEL).all().to(loss.device, non_blocking=True), 0.0, loss)
 
 
-def has_length(loader: Any) -> bool:
-    """Whether the number of batches is known."""
+def _prepare_folder(folder: Path) -> None:
+    """Create the learner's folder, and move half-written checkpoints aside, so that it resumes from a whole one."""
+    folder.mkdir(parents=True, exist_ok=True)
+    while (newest := get_last_checkpoint(folder)) and not _is_whole(Path(newest)):
+        shutil.rmtree(aside := folder / "incomplete", ignore_errors=True)
+        Path(newest).rename(aside)
+        _log.warning("%s was not written completely, so it was moved to %s", newest, aside)
+
+
+def _is_whole(checkpoint: Path) -> bool:
+    """The Trainer writes its state last. Other files may be cut off too, by a power failure or when overwritten."""
     try:
-        return len(loader) >= 0
-    except TypeError:
+        json.loads((checkpoint / "trainer_state.json").read_bytes())
+        for file in checkpoint.glob("*.safetensors"):
+            safe_open(file, framework="pt")
+    except (FileNotFoundError, ValueError, SafetensorError):
         return False
-
-
-def repeat(loader: Any) -> None:
-    """Let a stream begin again when it ends. The Trainer would wait for ENDLESS_STEPS batches in each epoch."""
-    loader = getattr(loader, "base_dataloader", loader)  # Accelerate has wrapped it
-    kind = type(loader)
-
-    def batches(self: Any) -> Iterator[Any]:
-        for count in itertools.count():
-            if count and hasattr(self, "set_epoch"):
-                self.set_epoch(count)
-            empty = True
-            for batch in kind.__iter__(self):
-                empty = False
-                yield batch
-            if empty:
-                raise ConfigError("the training data has no batches; check the dataset and the batch size")
-
-    loader.__class__ = type(kind.__name__, (kind,), {"__iter__": batches})
-
-
-def follow_run(
-    schedule: Any, args: TrainingArguments, learner: Any, warmup_steps: int, steps: Callable[[], int]
-) -> None:
-    """Let the Trainer's schedule follow the progress of the run. steps: returns the length of the run."""
-    if ENDLESS_STEPS in vars(schedule).values():
-        _log.warning(
-            "the schedule of your create_scheduler takes the run for %d steps long, so the learning rate hardly "
-            "changes; let it follow `progress` of AtollCallback's `learner` instead",
-            ENDLESS_STEPS,
-        )
-    if not isinstance(schedule, LambdaLR):
-        return  # it reacts to the loss, not to steps
-    shape = functools.cache(functools.partial(factor_of, args))
-    if kind_of(schedule.lr_lambdas[0]) != kind_of(shape(steps())):
-        return  # the user's own, from an overridden `create_scheduler`
-
-    def factor(own_step: int) -> float:
-        return shape(steps())(learner.progress * steps()) * min(1.0, (own_step + 1) / (warmup_steps or 1))
-
-    schedule.lr_lambdas = [factor] * len(schedule.lr_lambdas)
-    for group, base_lr in zip(schedule.optimizer.param_groups, schedule.base_lrs, strict=True):
-        group["lr"] = base_lr * factor(schedule.last_epoch)
-
-
-def kind_of(factor: Any) -> Any:
-    """Return the function inside a schedule of transformers, without its settings."""
-    return getattr(getattr(factor, "func", factor), "__qualname__", factor)
-
-
-def factor_of(args: TrainingArguments, steps: int) -> Callable[[float], float]:
-    """Return the schedule that the arguments describe, for a run of this length: step -> share of the peak rate."""
-    unused = torch.optim.SGD([torch.zeros(1)], lr=args.learning_rate or 1.0)  # some compare it with a smallest rate
-    schedule = get_scheduler(
-        args.lr_scheduler_type,
-        unused,
-        num_warmup_steps=args.get_warmup_steps(steps),
-        num_training_steps=steps,
-        scheduler_specific_kwargs=dict(args.lr_scheduler_kwargs or {}),
-    )
-    factor: Callable[[float], float] = schedule.lr_lambdas[0]
-    return factor
+    patterns = ("optimizer.pt", "scheduler.pt", "scaler.pt", "rng_state*.pth")
+    return all(zipfile.is_zipfile(file) for pattern in patterns for file in checkpoint.glob(pattern))

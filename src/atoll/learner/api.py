@@ -77,6 +77,11 @@ class BaseLearner:
         return int(self._rank.status.epochs)
 
     @property
+    def passes(self) -> float:
+        """The run's epoch with its fraction, such as 1.5 in the middle of the second one."""
+        return self._rank.status.epochs
+
+    @property
     def length(self) -> Length:
         """Length of the run: one of its `steps`, `tokens` and `epochs` is above 0."""
         return self._rank.status.length

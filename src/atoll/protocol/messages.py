@@ -36,6 +36,7 @@ from atoll.tensors.layout import CONSTANTS_BYTES_MAX, EXTRA_LENGTH_MAX, TENSORS_
 PROTOCOL_VERSION = 9
 ADDRESS_LENGTH_MAX = 300
 APPLIED_MAX = 100_000
+FINGERPRINT_ROWS = 32
 ROWS_MAX = 2**40
 RANGES_MAX = 16
 MILLION = 1_000_000
@@ -303,6 +304,8 @@ class RowsRequest:
     """Length of the data set, which must be equal for all learners."""
     wanted: Count
     least: Count
+    fingerprint: Annotated[tuple[Count, ...], Longest(FINGERPRINT_ROWS)] = ()
+    """Checksums of a few rows; empty if the learner's data is not compared."""
 
 
 LearnerMessage = Hello | Report | Heartbeat | Announce | Declare | Leave | RowsRequest

@@ -29,6 +29,8 @@ class SharedRows:
     def __init__(self) -> None:
         self.dataset_rows = 0
         """Length of the data set; 0: this learner does not share data."""
+        self.fingerprint: tuple[int, ...] | None = None
+        """Checksums of a few rows, which the syncer compares with those of other learners; None: not computed."""
         self.first_rows = 1
         """Size of the first request, before the learner's speed is known."""
         self.received = 0
@@ -140,7 +142,8 @@ class SharedRows:
             left = sum(each.stop - each.start for each, again in self._ranges if not again)
             if left - (self._drawn - self.received) >= max(self._granted_rows // 2, least) and self._newest.stop:
                 return None
-            self._asked = RowsRequest(self._number + 1, self.dataset_rows, wanted, least), now_ns
+            request = RowsRequest(self._number + 1, self.dataset_rows, wanted, least, self.fingerprint or ())
+            self._asked = request, now_ns
         elif now_ns < self._asked[1] + REPEAT_NS:
             return None
         self._asked = self._asked[0], now_ns

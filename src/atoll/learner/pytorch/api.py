@@ -111,7 +111,7 @@ class Learner(BaseLearner):
         """
         self._schedules.follow(scheduler, total)
 
-    def batches(self, loader: Iterable[Batch], *, shared: bool = True) -> Iterator[Batch]:
+    def batches(self, loader: Iterable[Batch], *, shared: bool = True, verify: bool = False) -> Iterator[Batch]:
         """Yield batches of the loader until the run's epoch ends or, in a script without epochs, until the run is over.
 
         A script has epochs if it passes `epochs=` to `join` or calls `learner.epochs()`. After the end of the run, each
@@ -124,12 +124,17 @@ class Learner(BaseLearner):
             loader: A `DataLoader`, or anything else that yields batches.
             shared: Set this to False if each learner has its own data. Before the first step, this has the same
                 effect as `shared=False` in `atoll.join`.
+            verify: Compare a few rows with those of the other learners, not only the number of rows.
+
+        Raises:
+            ConfigError: The other learners share a different data set.
         """
         if not self.running:
             yield from self._after_the_run(loader)
             return
         epoch = self.epoch
-        with contextlib.closing(self._data_order.batches(loader, shared=shared, by_epoch=self._by_epoch)) as batches:
+        batches = self._data_order.batches(loader, shared=shared, by_epoch=self._by_epoch, verify=verify)
+        with contextlib.closing(batches):
             for batch in batches:
                 yield batch
                 if not self.running or (self._by_epoch and self.epoch != epoch):

@@ -16,6 +16,7 @@ from torch.utils.data.distributed import DistributedSampler
 from atoll.learner.api import SEED_MAX
 from atoll.learner.data.sampler import DataReader, Sampler
 from atoll.learner.data.streams import Stream, batch_count, no_batches
+from atoll.learner.pytorch.data_fingerprint import data_fingerprint
 
 Batch = TypeVar("Batch")
 ORDERS = (RandomSampler, SequentialSampler, DistributedSampler)
@@ -49,7 +50,9 @@ class DataOrder:
         """Whether the script has epochs, and is outside its loop over batches."""
         return self._by_epoch and not self._open_loops
 
-    def batches(self, loader: Any, *, shared: bool = True, by_epoch: bool = False) -> Generator[Any, None, None]:
+    def batches(
+        self, loader: Any, *, shared: bool = True, by_epoch: bool = False, verify: bool = False
+    ) -> Generator[Any, None, None]:
         """Yield batches without end. Of several loaders at the same time, only the first is shared and counted."""
         self._reader.has_private_loader |= not shared
         self._by_epoch, counts = by_epoch, not self._open_loops
@@ -60,6 +63,8 @@ class DataOrder:
             stream = self._stream(loader, may_share=may_share)
         elif may_share:
             restore = share(loader, self._reader)
+        if restore and verify and self._reader.rows.fingerprint is None:
+            self._reader.rows.fingerprint = data_fingerprint(loader)
         source = self._shared(loader, restore) if restore else self._in_own_order(loader)
         self._open_loops += 1
         try:
@@ -185,7 +190,8 @@ def share(loader: Any, reader: DataReader) -> Callable[[], None] | None:
     """
     for outer in _samplers(loader):
         own = inner = getattr(outer, "sampler", None)
-        if type(outer) is BatchSampler and isinstance(own, ORDERS) and not getattr(own, "replacement", False):
+        plain = getattr(type(outer), "__iter__", None) is BatchSampler.__iter__
+        if plain and isinstance(own, ORDERS) and not getattr(own, "replacement", False):
             inner = outer.sampler = Sampler(
                 loader.dataset, shuffle=getattr(own, "shuffle", type(own) is not SequentialSampler)
             )

@@ -13,6 +13,8 @@ RETURN_NS = 60_000_000_000
 """Time from the end of an epoch until unread rows of offline learners go to others."""
 LEAST_MAX = 2**22
 """Rows that a learner gets at most when less is left of the epoch. Keeps positions within 64 bits."""
+DIFFERENT_MAX = 0.25
+"""Share of a fingerprint's rows that may differ, because a learner can overlook a rare random augmentation."""
 UNREAD_MAX = 2**14
 """Ranges that a learner may hold without having reported that it read them."""
 
@@ -49,22 +51,34 @@ class SharedData:
             return f"it asked for rows with number {message.number} after {number}, of {message.dataset_rows} rows"
         if share is not None and len(share.unread) > UNREAD_MAX:
             return f"it asked for rows again and again without reading them ({len(share.unread)} ranges)"
-        other = self._reader()
-        if other is not None and self.ledger.rows != message.dataset_rows:
+        if difference := self._difference(member, message):
             fault = (
-                f"learner {member.session.name} has {message.dataset_rows:,} rows of data, but learner "
-                f"{other.session.name} has {self.ledger.rows:,}; give all learners the same data set, or start a "
-                "new run with shared=False on all of them"
+                f"{difference}; give all learners the same data set, with a fixed seed for any random split, or start "
+                "a new run with shared=False on all of them"
             )
             self._ctx.notice(fault)
             self._ctx.send(member.stream, RowsGranted(message.number, fault=fault))
             return ""
+        member.data_fingerprint = message.fingerprint
         self.ledger.use(message.dataset_rows, member.session.name)
         ranges = self.ledger.offer(message.wanted, min(message.least, LEAST_MAX), len(self._roster.ready()))
         now_ns = self._ctx.now_ns
         self._ctx.write(DataLine(now_ns, member.session, message.number, message.dataset_rows, ranges), sync=True)
         self._ctx.send(member.stream, RowsGranted(message.number, ranges))
         self._note_end()
+        return ""
+
+    def _difference(self, member: Member, message: RowsRequest) -> str:
+        """Describe how a learner's data set differs from the run's; empty if it does not."""
+        if (other := self._reader()) is None:
+            return ""
+        name, other_name = member.session.name, other.session.name
+        if self.ledger.rows != message.dataset_rows:
+            rows = f"{message.dataset_rows:,} rows of data"
+            return f"learner {name} has {rows}, but learner {other_name} has {self.ledger.rows:,}"
+        same = [ours == theirs for ours, theirs in zip(message.fingerprint, other.data_fingerprint, strict=False)]
+        if message.number == 1 and same.count(False) > DIFFERENT_MAX * len(same):
+            return f"learner {name} has other data than learner {other_name} in {same.count(False)} of {len(same)} rows"
         return ""
 
     def _reader(self) -> Member | None:

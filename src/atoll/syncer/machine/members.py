@@ -86,6 +86,8 @@ class Member:
     """Number of its steps that make one step of the run (R32)."""
     mean_step_ns: Average = field(default_factory=lambda: Average(1.0))
     """Long-term step time, which jitter hardly changes."""
+    data_fingerprint: tuple[int, ...] = ()
+    """Checksums of a few rows of its shared data set (R16)."""
     passes: float = 0.0
     """Its passes over the data that the run has counted (R37)."""
     epochs: float = 0.0

@@ -1,0 +1,77 @@
+"""Keeps the reference model of a TRL trainer, such as DPO's, equal to the run's starting model."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors.torch import load_file, save_file
+from torch import Tensor
+
+_log = logging.getLogger("atoll")
+SAMPLES = 256
+"""Values per tensor that are compared."""
+REMEDY = "load the starting model in the script, before it creates the trainer"
+
+
+class ReferenceModel:
+    """The copy that a trainer made of its model. Create this before `atoll.join`, and call `update` after it."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._args = trainer.args
+        self._precomputed = getattr(trainer.args, "precompute_ref_log_probs", False)
+        self._trained = {name: each for name, each in _parameters(trainer.model).items() if each.requires_grad}
+        self._copies = _copies(trainer, self._trained)
+        self._before = _sample(self._trained.values()) if self._copies or self._precomputed else []
+        # A reference that the script chose to be another model stays as it is.
+        self._is_copy = not self._copies or _sample(self._copies.values()) == self._before
+
+    def update(self, learner: Any) -> None:
+        """Give the reference the run's starting weights. The model of a learner that joins late never replaces it."""
+        file = Path(self._args.output_dir, f"reference-{learner.settings.run_id}.safetensors")
+        if self._copies and file.exists():
+            self._load(load_file(file))
+        elif self._before and self._is_copy and not learner.progress:
+            if _sample(self._trained.values()) != self._before:
+                self._replace(file)
+
+    def _replace(self, file: Path) -> None:
+        if self._precomputed or any(hasattr(each, "to_local") for each in self._trained.values()):
+            _log.warning("the run starts from other weights than the script, so the reference is stale; %s", REMEDY)
+            return
+        self._load(self._trained)
+        if self._args.should_save:  # for restarts, when the run no longer has these weights
+            partial = file.with_suffix(".partial")
+            save_file({name: each.detach().contiguous() for name, each in self._copies.items()}, partial)
+            partial.replace(file)
+        _log.warning(
+            "the run starts from other weights than the script, so they replaced the reference model, but learners "
+            "that join later cannot get them; before you add any, %s",
+            REMEDY,
+        )
+
+    def _load(self, weights: dict[str, Tensor]) -> None:
+        for name, copy in self._copies.items():
+            copy.detach().copy_(weights[name])
+
+
+def _parameters(model: Any) -> dict[str, Tensor]:
+    return dict(getattr(model, "_orig_mod", model).named_parameters())
+
+
+def _copies(trainer: Any, trained: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Return the reference's counterpart of each trained parameter: in `ref_model`, or in PEFT's adapter "ref"."""
+    if (reference := getattr(trainer, "ref_model", None)) is not None:
+        found = _parameters(reference)
+    else:
+        found = {n.replace(".ref.", ".default."): p for n, p in _parameters(trainer.model).items() if ".ref." in n}
+    return {name: found[name] for name in trained} if trained.keys() <= found.keys() else {}
+
+
+def _sample(tensors: Iterable[Any]) -> list[list[float]]:
+    """Return a few values of each tensor, in the precision in which the run sends them."""
+    flat = [(each.to_local() if hasattr(each, "to_local") else each).detach().flatten() for each in tensors]
+    return [each[:: len(each) // SAMPLES + 1].to(torch.bfloat16).tolist() for each in flat]

@@ -1,0 +1,113 @@
+"""Parts that the callbacks for Hugging Face's and Lightning's trainers share."""
+
+from __future__ import annotations
+
+import functools
+import os
+from collections.abc import Callable, Generator, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from atoll.learner.process.default_name import hold_default_name
+
+ENDLESS = 10**12
+"""Given to a trainer as the length of an epoch, because the run decides when it ends."""
+_default_name = functools.cache(hold_default_name)
+
+
+def learner_name(given: str | None) -> str:
+    """Return the name that this learner will join with. Call on all ranks."""
+    if name := given or os.environ.get("ATOLL_NAME"):
+        return name
+    if not torch.distributed.is_initialized():
+        return _default_name()
+    names = [_default_name() if torch.distributed.get_rank() == 0 else ""]
+    torch.distributed.broadcast_object_list(names)
+    return names[0]
+
+
+def own_folder(folder: str | os.PathLike[str], name: str) -> str:
+    """Return the learner's folder inside `folder`, which may be that one already."""
+    return os.fspath(folder) if os.path.basename(folder) == name else os.path.join(folder, name)
+
+
+def join_arguments(given: dict[str, Any], name: str, length: dict[str, float]) -> dict[str, Any]:
+    """Return the arguments of `atoll.join`. A length that was given to the callback replaces the trainer's."""
+    has_length = any(given.get(unit) for unit in ("epochs", "steps", "tokens"))
+    return given | {"name": name} | ({} if has_length else length)
+
+
+def has_schedule(scheduler: Any) -> bool:
+    """Return whether a scheduler counts steps or epochs. Others react to a metric, and stay local."""
+    return isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau)
+
+
+def wrap(owner: Any, method: str, wrapper: Callable[..., Any]) -> None:
+    """Route calls of one object's method to `wrapper`, which receives the method as its first argument."""
+    inner = getattr(owner, method)
+    setattr(owner, method, functools.update_wrapper(functools.partial(wrapper, inner), inner))
+
+
+class RunBatches:
+    """Iterates over `learner.batches(loader)`, epoch after epoch, until the run is over."""
+
+    def __init__(self, learner: Any, loader: Any) -> None:
+        self._learner, self.loader = learner, loader
+        self._batches = self._draw()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "loader"), name)
+
+    def __len__(self) -> int:
+        return ENDLESS
+
+    def __iter__(self) -> RunBatches:
+        return self
+
+    def __next__(self) -> Any:
+        return next(self._batches)
+
+    def end_pass(self) -> None:
+        """End the loop over the loader. The next batch begins a new one."""
+        self._batches.close()
+        self._batches = self._draw()
+
+    def _draw(self) -> Generator[Any, None, None]:
+        while self._learner.running:
+            yield from self._learner.batches(self.loader, verify=True)
+
+
+def batch_size(batch: Any) -> int | Tensor:
+    """Return the tokens of a batch of text without padding, or the examples of any other. Never waits for the GPU."""
+    if hasattr(batch, "num_graphs"):  # PyTorch Geometric
+        return int(batch.num_graphs)
+    if isinstance(batch, Mapping):
+        if texts := [key for key, ids in batch.items() if str(key).endswith("input_ids") and isinstance(ids, Tensor)]:
+            return sum(_tokens(batch[key], batch.get(key.replace("input_ids", "attention_mask"))) for key in texts)
+        return _size_of_fields([batch[key] for key in sorted(batch, key=lambda key: "label" in str(key))])
+    if not isinstance(batch, list | tuple):
+        return _size_of_fields([batch, *getattr(batch, "__dict__", {}).values()])
+    if all(isinstance(row, str | Mapping) and not _has_arrays(row) for row in batch):  # rows that are not collated
+        return len(batch)
+    return _size_of_fields(list(batch))
+
+
+def _tokens(ids: Tensor, mask: Any) -> int | Tensor:
+    return mask.count_nonzero() if isinstance(mask, Tensor) and mask.shape == ids.shape else ids.numel()
+
+
+def _has_arrays(row: Any) -> bool:
+    return isinstance(row, Mapping) and any(getattr(value, "ndim", 0) for value in row.values())
+
+
+def _size_of_fields(fields: list[Any]) -> int | Tensor:
+    """Measure the first field that can be measured. A matrix of integers holds tokens."""
+    for field in fields:
+        if isinstance(field, Mapping):
+            return batch_size(field)
+        if getattr(field, "ndim", 0):
+            return field.numel() if field.ndim == 2 and field.dtype in (torch.int32, torch.int64) else len(field)
+    return next((len(field) for field in fields if isinstance(field, list | tuple)), 1)

@@ -1,0 +1,67 @@
+"""Fingerprints a data set, so that the syncer can refuse a learner whose rows differ (R16).
+
+Only integers and text count, because floats depend on the machine. Fields that differ between two reads of a row are
+augmented at random, and do not count either.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import random
+import zlib
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader
+
+from atoll.protocol.messages import FINGERPRINT_ROWS
+
+
+def data_fingerprint(loader: Any) -> tuple[int, ...]:
+    """Return checksums of a few rows of the loader's data set, or none if no field is stable."""
+    count = min(FINGERPRINT_ROWS, rows := len(loader.dataset))
+    indices = [index * rows // count for index in range(count)]
+    # A data set that opens files on first use must not be read in this process if the script leaves that to workers.
+    workers = (
+        {"num_workers": 1, "multiprocessing_context": loader.multiprocessing_context} if loader.num_workers else {}
+    )
+    reader = DataLoader(
+        loader.dataset, None, sampler=2 * indices, collate_fn=_fields, worker_init_fn=loader.worker_init_fn, **workers
+    )
+    with _random_state_kept():
+        reads = list(reader)
+    first, second = reads[:count], reads[count:]
+    pairs = list(zip(first, second, strict=True))
+    stable = sorted(name for name in first[0] if all(one.get(name) == other.get(name) for one, other in pairs))
+    return tuple(zlib.crc32(repr([row.get(name) for name in stable]).encode()) for row in first) if stable else ()
+
+
+@contextlib.contextmanager
+def _random_state_kept() -> Iterator[None]:
+    python_state, numpy_state = random.getstate(), np.random.get_state()  # noqa: NPY002
+    with torch.random.fork_rng(devices=[]):
+        yield
+    random.setstate(python_state)
+    np.random.set_state(numpy_state)  # noqa: NPY002
+
+
+def _fields(row: Any) -> dict[str, int]:
+    """Return a checksum of each field that has integers or text."""
+    items = row.items() if isinstance(row, Mapping) else enumerate(row if isinstance(row, list | tuple) else [row])
+    found = {str(name): list(_exact_values(value)) for name, value in items}
+    return {name: zlib.crc32(ascii(values).encode()) for name, values in found.items() if values}
+
+
+def _exact_values(value: Any) -> Iterator[Any]:
+    if isinstance(value, str):
+        yield os.path.basename(value) if os.path.isabs(value) else value  # machines keep files in different places
+    elif isinstance(value, int):
+        yield value
+    elif isinstance(value, Mapping | list | tuple):
+        for each in [value[key] for key in sorted(value, key=str)] if isinstance(value, Mapping) else value:
+            yield from _exact_values(each)
+    elif str(getattr(value, "dtype", "")).endswith(("int32", "int64")):  # narrower ones are decoded images or sound
+        yield from value.reshape(-1).tolist()
