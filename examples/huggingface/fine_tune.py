@@ -18,6 +18,7 @@ parser.add_argument("--model", default="distilbert/distilgpt2", help="name on th
 parser.add_argument("--data", type=Path, nargs="+", default=[], help="text files; default: Python's help")
 parser.add_argument("--lora", type=int, default=0, metavar="RANK", help="train adapters of this rank")
 parser.add_argument("--length", type=int, default=128, help="tokens per row")
+parser.add_argument("--epochs", type=float, default=3)
 parser.add_argument("--batch", type=int, default=4)
 parser.add_argument("--lr", type=float, default=None, help="default: 5e-5, and 1e-3 with --lora")
 args = parser.parse_args()
@@ -37,6 +38,7 @@ trainer = Trainer(
     model=model,
     args=TrainingArguments(
         output_dir="checkpoints",
+        num_train_epochs=args.epochs,
         learning_rate=args.lr or (1e-3 if args.lora else 5e-5),
         lr_scheduler_type="cosine",
         per_device_train_batch_size=args.batch,
@@ -46,4 +48,4 @@ trainer = Trainer(
     train_dataset=[{"input_ids": row, "labels": row} for row in rows],
     callbacks=[AtollCallback()],
 )
-trainer.train()  # until the run is over; docs/guide/hugging-face.md says how to use the model, or the adapters
+trainer.train()  # docs/guide/hugging-face.md says how to use the model, or the adapters

@@ -1,4 +1,4 @@
-"""A LightningModule as a learner, with a callback of ten lines.
+"""A LightningModule as a learner. Only the import and the callback differ from a script for one machine.
 
 atoll run --learners 2 lightning_module.py
 """
@@ -6,12 +6,13 @@ atoll run --learners 2 lightning_module.py
 import lightning
 import torch
 from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
 
-import atoll
+from atoll.integrations.lightning import AtollCallback
 
 
 class Classifier(lightning.LightningModule):
-    """Tells whether a point lies in a circle."""
+    """Predicts whether a point lies in a circle."""
 
     def __init__(self):
         super().__init__()
@@ -21,29 +22,20 @@ class Classifier(lightning.LightningModule):
         inputs, targets = batch
         return nn.functional.cross_entropy(self.net(inputs), targets)
 
+    def validation_step(self, batch, index):
+        self.log("val_loss", self.training_step(batch, index))
+
     def configure_optimizers(self):
-        return torch.optim.AdamW(self.parameters(), lr=1e-2)
+        optimizer = torch.optim.AdamW(self.parameters(), lr=1e-2)
+        return [optimizer], [torch.optim.lr_scheduler.StepLR(optimizer, step_size=2, gamma=0.3)]
 
 
-class Atoll(lightning.Callback):
-    """Trains until the run is over."""
+torch.manual_seed(0)
+points = torch.rand(17_000, 2) * 2 - 1
+labels = (points.norm(dim=1) < 0.7).long()
+train = DataLoader(TensorDataset(points[:16_000], labels[:16_000]), batch_size=32, shuffle=True)
+validation = DataLoader(TensorDataset(points[16_000:], labels[16_000:]), batch_size=500)
 
-    def on_train_start(self, trainer, module):
-        self.learner = atoll.join(module, trainer.optimizers)
-
-    def on_train_batch_end(self, trainer, module, outputs, batch, index):
-        trainer.should_stop |= not self.learner.step(tokens=len(batch[0]), loss=outputs["loss"] if outputs else None)
-
-
-points = torch.rand(4096, 2, generator=torch.Generator().manual_seed(0)) * 2 - 1
-data = torch.utils.data.TensorDataset(points, (points.norm(dim=1) < 0.7).long())
-loader = torch.utils.data.DataLoader(data, batch_size=32, shuffle=True)
-trainer = lightning.Trainer(
-    max_steps=-1,
-    max_epochs=-1,
-    logger=False,
-    enable_checkpointing=False,
-    enable_progress_bar=False,
-    callbacks=[Atoll()],
-)
-trainer.fit(Classifier(), loader)
+trainer = lightning.Trainer(max_epochs=6, enable_progress_bar=False, callbacks=[AtollCallback()])
+trainer.fit(Classifier(), train, validation)
+print(f"{trainer.current_epoch} epochs, validation loss {trainer.callback_metrics['val_loss']:.4f}")

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import nn
 
 from atoll.errors import ConfigError
-from atoll.integrations.batch_counter import BatchCounter
+from atoll.integrations.trainers import batch_size
 from atoll.learner.model_fragments import LocalBuffers, ModelFragments
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.copy_path import choose_copies, self_check
@@ -113,15 +113,9 @@ def default_process_group() -> None:
     assert collective_device(dist.new_group(backend="gloo"), linear()) == torch.device("cpu")
 
 
-def trainer_sees_two_gpus() -> None:
-    class Model(nn.Module):
-        def forward(self, input_ids: torch.Tensor) -> dict[str, torch.Tensor]:
-            return {"loss": input_ids.mean()}
-
-    counter = BatchCounter(model := Model())
-    for index in range(2):  # as nn.DataParallel does
-        model._replicate_for_data_parallel()(input_ids=torch.full((2,), float(index)).to(f"cuda:{index}"))
-    assert counter.take() == (4, 0.5)
+def trainer_counts_tokens() -> None:
+    ids = torch.ones(2, 3, dtype=torch.int64).to("cuda:1")
+    assert batch_size({"input_ids": ids, "attention_mask": ids}).device == ids.device, "it stays on the GPU"
 
 
 def cuda_graphs() -> None:
@@ -152,7 +146,7 @@ WARNINGS = {
     streams_are_missing: "using plain copies",
     user_chooses_plain_copies: "",
     default_process_group: "",
-    trainer_sees_two_gpus: "",
+    trainer_counts_tokens: "",
     cuda_graphs: "",
 }
 

@@ -6,44 +6,22 @@ from pathlib import Path
 
 import pytest
 import torch
-from tokenizers import Tokenizer, models, pre_tokenizers
-from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedTokenizerFast
+from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from atoll.cli.main import main
 from atoll.storage.initial_model import check_model_file
-from tests.scripts.tiny_gpt2 import VOCABULARY, tiny_gpt2
 
 EXAMPLES = Path(__file__).parent.parent.parent / "examples" / "huggingface"
 RUN = ("run", "--run", "run", "--interval", "8", "--listen", "127.0.0.1:0")
 
 
-@pytest.fixture
-def base(tmp_path: Path) -> Path:
-    """A pretrained model with a tokenizer of single characters."""
-    characters = {chr(32 + number): number for number in range(VOCABULARY)}
-    tokenizer = Tokenizer(models.WordLevel(characters, unk_token=" "))
-    tokenizer.pre_tokenizer = pre_tokenizers.Split("", "isolated")
-    PreTrainedTokenizerFast(tokenizer_object=tokenizer, unk_token=" ").save_pretrained(tmp_path / "base")
-    tiny_gpt2().save_pretrained(tmp_path / "base")
-    (tmp_path / "text.txt").write_text("THE FERRYMAN SAYS THAT THE LAGOON IS CALM. " * 50)
-    return tmp_path / "base"
-
-
-@pytest.mark.parametrize(
-    "script",
-    [
-        "accelerate_loop.py",
-        pytest.param(
-            "lightning_module.py",
-            marks=pytest.mark.slow("tests/integrations/test_examples.py::test_loops_of_other_libraries"),
-        ),
-    ],
-)
-def test_loops_of_other_libraries(start_atoll, script: str) -> None:
-    process = start_atoll(*RUN, "--steps", "80", str(EXAMPLES / script))
+@pytest.mark.slow("tests/integrations/test_transformers.py::test_epochs__end_with_those_of_the_run")
+def test_accelerate(start_atoll) -> None:
+    process = start_atoll(*RUN, "--steps", "80", str(EXAMPLES / "accelerate_loop.py"))
     assert process.wait(120) == 0, process.stdout.read()
 
 
+@pytest.mark.slow("tests/integrations/test_transformers.py::test_epochs__end_with_those_of_the_run")
 def test_fine_tuned__exported__and_continued(start_atoll, base: Path, tmp_path: Path, capsys) -> None:
     script = (str(EXAMPLES / "fine_tune.py"), "--model", "base", "--data", "text.txt", "--length", "16", "--lr", "1e-2")
     process = start_atoll(*RUN, "--steps", "80", *script)
@@ -62,7 +40,7 @@ def test_fine_tuned__exported__and_continued(start_atoll, base: Path, tmp_path: 
     assert "exists; give a new folder" in capsys.readouterr().err
 
 
-@pytest.mark.slow("tests/integrations/test_examples.py::test_fine_tuned__exported__and_continued")
+@pytest.mark.slow("tests/integrations/test_transformers.py::test_epochs__end_with_those_of_the_run")
 def test_adapters(start_atoll, base: Path, tmp_path: Path, capsys) -> None:
     script = (str(EXAMPLES / "fine_tune.py"), "--model", "base", "--data", "text.txt", "--length", "16", "--lora", "4")
     process = start_atoll(*RUN, "--steps", "80", *script)

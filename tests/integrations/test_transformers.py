@@ -1,313 +1,222 @@
-"""AtollCallback in a real Trainer. The run is a stand-in, except in the last test."""
+"""AtollCallback in a real Trainer, with a real syncer."""
 
 from __future__ import annotations
 
+import json
 import sys
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 import torch
-import transformers
+from torch.optim import lr_scheduler
+from transformers import Trainer, TrainerCallback
+from transformers.trainer_utils import get_last_checkpoint
 
 import atoll
 from atoll.errors import ConfigError
 from atoll.integrations.transformers import AtollCallback
-from atoll.learner.data.leases import DataChoice
 from tests.scripts.tiny_gpt2 import LENGTH, loss_of, rows, tiny_gpt2, trainer_of
 
-WARMUP = "warmup_ratio" if transformers.__version__.startswith("4.") else "warmup_steps"
+EPOCH_STEPS = 16
+SCRIPT = Path(__file__).parent.parent / "scripts" / "trainer.py"
+RUN = ("run", "--run", "run", "--interval", "8", "--fragments", "2", "--listen", "127.0.0.1:0")
+TORCHRUN = ("--", sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
+SLOW = pytest.mark.slow("tests/integrations/test_transformers.py::test_epochs__end_with_those_of_the_run")
 
 
-class FakeRun:
-    """A learner of a run that is over after some steps."""
+class StopAt(TrainerCallback):
+    def __init__(self, step: int) -> None:
+        self.step = step
 
-    name, generation, data_seed = "a", 1, 12345
-
-    def __init__(self, steps: int, progress: float = 0.0, tokens: int = 0) -> None:
-        self.settings = SimpleNamespace(steps=0 if tokens else steps, tokens=tokens)
-        self.length, self.data_choice = steps, DataChoice()
-        self.first, self.progress = progress, progress
-        self.calls: list[tuple[int, float | None, bool]] = []
-        self.metrics: list[dict[str, float]] = []
-        self.closed = False
-        self.rates: list[float] = []
-
-    def step(self, tokens: int, loss: torch.Tensor | None, skipped: bool, metrics: dict[str, float]) -> bool:
-        self.metrics.append(metrics)
-        self.calls.append((tokens, None if loss is None else float(loss), skipped))
-        self.rates.append(self.optimizer.param_groups[0]["lr"])
-        self.progress = min(1.0, self.first + len(self.calls) / self.length)
-        return self.progress < 1
-
-    def close(self) -> None:
-        self.closed = True
+    def on_step_end(self, args, state, control, **_):
+        control.should_training_stop |= state.global_step == self.step
 
 
-@pytest.fixture
-def join(monkeypatch: pytest.MonkeyPatch):
-    """join(run): let `atoll.join` return this stand-in."""
-
-    def use(run: FakeRun) -> FakeRun:
-        def joined(model, optimizer, **arguments):
-            run.optimizer, run.arguments = optimizer, arguments
-            return run
-
-        monkeypatch.setattr(atoll, "join", joined)
-        return run
-
-    return use
+def logged(trainer: Trainer, name: str, field: str = "") -> list[float]:
+    return [entry[field or name] for entry in trainer.state.log_history if name in entry]
 
 
-@pytest.mark.parametrize("own", [{"max_steps": 3}, {"max_steps": -1, "num_train_epochs": 1}, {"max_steps": 500}])
-def test_the_trainer_ends_with_the_run__not_at_its_own_length(join, tmp_path: Path, own: dict) -> None:
-    run = join(FakeRun(steps=40))
-    result = trainer_of(tmp_path, AtollCallback(name="berlin"), **own).train()
-    assert (result.global_step, len(run.calls), run.closed) == (40, 40, True)
-    assert run.arguments["name"] == "berlin"
+def test_epochs__end_with_those_of_the_run(run, steps, tmp_path: Path, caplog) -> None:
+    run()
+    each_epoch = {"eval_strategy": "epoch", "save_strategy": "epoch", "logging_steps": 1}
+    arguments = {"num_train_epochs": 3, "warmup_steps": 0.25, "lr_scheduler_type": "cosine", **each_epoch}
+    (trainer := trainer_of(tmp_path, AtollCallback(), **arguments)).train()
+    assert logged(trainer, "eval_loss", "epoch") == [1, 2, 3]
+    assert logged(trainer, "eval_loss", "step")[:2] == [EPOCH_STEPS, 2 * EPOCH_STEPS]
+    assert len(list(tmp_path.glob("a/checkpoint-*"))) == 3
+    assert [record.message for record in caplog.records if record.name == "atoll"] == []
+    (unchanged := trainer_of(tmp_path, **arguments)).train()
+    assert [step.rate for step in steps[: 3 * EPOCH_STEPS]] == pytest.approx(logged(unchanged, "learning_rate"))
 
-
-def test_a_length_that_is_not_that_of_the_run__is_told(join, tmp_path: Path, caplog) -> None:
-    join(FakeRun(steps=6))
-    trainer_of(tmp_path, AtollCallback(), max_steps=300).train()
-    assert "the run decides its length: 6 steps (--steps), not max_steps=300" in caplog.text
-
-
-def test_tokens_and_loss__of_accumulated_batches__without_evaluations(join, tmp_path: Path) -> None:
-    run = join(FakeRun(steps=6))
-    trainer = trainer_of(
-        tmp_path, AtollCallback(), gradient_accumulation_steps=4, eval_strategy="steps", eval_steps=2, logging_steps=1
-    )
+    count, before = len(steps), [parameter.clone() for parameter in trainer.model.parameters()]
     trainer.train()
-    assert [tokens for tokens, _, _ in run.calls] == [4 * 4 * LENGTH] * 6
-    logged = [entry["loss"] for entry in trainer.state.log_history if "loss" in entry]
-    assert [loss for _, loss, _ in run.calls] == pytest.approx(logged, rel=1e-3)
-    norms = [entry["grad_norm"] for entry in trainer.state.log_history if "grad_norm" in entry]
-    assert [metrics.get("grad_norm") for metrics in run.metrics] == [None, *norms[:-1]]
-
-
-@pytest.mark.parametrize("kind", ["linear", "cosine", "constant_with_warmup"])
-def test_the_learning_rate_follows_the_run(join, tmp_path: Path, kind: str) -> None:
-    run = join(FakeRun(steps=40))
-    trainer_of(tmp_path, AtollCallback(), lr_scheduler_type=kind, **{WARMUP: 0.25}, max_steps=3).train()
-    peak = run.rates.index(max(run.rates))
-    assert peak in (10, 11)
-    assert run.rates[1] < 0.2 * run.rates[peak]
-    assert run.rates[-1] == run.rates[peak] if kind == "constant_with_warmup" else run.rates[-1] < 0.1 * 0.01
-
-
-def test_with_a_token_budget__the_warmup_covers_as_many_tokens_as_alone(join, tmp_path: Path) -> None:
-    """Alone, it would need 80 steps. With a second learner, it makes 40."""
-    run = join(FakeRun(steps=40, tokens=80 * 4 * LENGTH))
-    trainer_of(tmp_path, AtollCallback(shared=False), lr_scheduler_type="linear", warmup_steps=20).train()
-    assert run.rates.index(max(run.rates)) in (10, 11)
-    assert run.rates[-1] < 0.1 * max(run.rates)
-    assert (len(run.calls), run.arguments["shared"]) == (40, False)
-
-
-def test_a_learner_that_joins_late__warms_up(join, tmp_path: Path) -> None:
-    run = join(FakeRun(steps=100, progress=0.5))
-    trainer_of(tmp_path, AtollCallback()).train()
-    assert run.rates[0] < 0.25 * run.rates[25]
-    assert run.rates[25] == pytest.approx(0.01 * 0.25, rel=0.1)
-
-
-def test_a_schedule_of_the_user__stays(join, tmp_path: Path) -> None:
-    run = join(FakeRun(steps=10))
-    model = tiny_gpt2()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
-    schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 / (1 + step))
-    trainer_of(tmp_path, AtollCallback(), model=model, optimizers=(optimizer, schedule)).train()
-    assert run.rates[:3] == pytest.approx([0.25, 0.5 / 3, 0.125])
-
-
-def test_an_overridden_schedule__stays(join, tmp_path: Path) -> None:
-    run = join(FakeRun(steps=10))
-    trainer = trainer_of(tmp_path, AtollCallback())
-
-    def create_scheduler(num_training_steps: int, optimizer: torch.optim.Optimizer | None = None) -> None:
-        schedule = torch.optim.lr_scheduler.LambdaLR(optimizer or trainer.optimizer, lambda step: 1 / (1 + step))
-        trainer.lr_scheduler = schedule
-
-    trainer.create_scheduler = create_scheduler
-    trainer.train()
-    assert run.rates[:3] == pytest.approx([0.005, 0.01 / 3, 0.0025])
-
-
-def test_a_smallest_learning_rate__is_that_of_the_arguments(join, tmp_path: Path) -> None:
-    run = join(FakeRun(steps=20))
-    smallest = {"lr_scheduler_type": "cosine_with_min_lr", "lr_scheduler_kwargs": {"min_lr": 0.004}}
-    trainer_of(tmp_path, AtollCallback(), **smallest).train()
-    assert run.rates[-1] == pytest.approx(0.004, rel=0.05)
-
-
-def test_an_overridden_schedule_of_transformers__stays(join, tmp_path: Path) -> None:
-    run = join(FakeRun(steps=10))
-    trainer = trainer_of(tmp_path, AtollCallback())
-
-    def create_scheduler(num_training_steps: int, optimizer: torch.optim.Optimizer | None = None) -> None:
-        trainer.lr_scheduler = transformers.get_constant_schedule(optimizer or trainer.optimizer)
-
-    trainer.create_scheduler = create_scheduler
-    trainer.train()
-    assert set(run.rates) == {0.01}
-
-
-def test_a_schedule_for_an_endless_run__is_reported(join, tmp_path: Path, caplog) -> None:
-    join(FakeRun(steps=3))
-    trainer = trainer_of(tmp_path, AtollCallback())
-
-    def create_scheduler(num_training_steps: int, optimizer: torch.optim.Optimizer | None = None) -> None:
-        trainer.lr_scheduler = torch.optim.lr_scheduler.OneCycleLR(
-            optimizer or trainer.optimizer, max_lr=0.1, total_steps=num_training_steps
-        )
-
-    trainer.create_scheduler = create_scheduler
-    trainer.train()
-    assert "the learning rate hardly changes" in caplog.text
-
-
-# ---------------------------------------------------------------- data and losses of other kinds
-
-
-def test_a_stream__begins_again(join, tmp_path: Path) -> None:
-    class Stream(torch.utils.data.IterableDataset):
-        def __iter__(self):
-            return iter([{"input_ids": row, "labels": row} for row in rows(12)])
-
-    run = join(FakeRun(steps=20))
-    trainer = trainer_of(tmp_path, AtollCallback(), max_steps=5)
-    trainer.train_dataset = Stream()
-    assert trainer.train().global_step == len(run.calls) == 20
-
-
-def test_a_batch_without_targets__has_no_loss(join, tmp_path: Path) -> None:
-    run = join(FakeRun(steps=20))
-    trainer = trainer_of(tmp_path, AtollCallback())
-    for row in trainer.train_dataset[:40]:
-        row["labels"] = torch.full_like(row["labels"], -100)
-    trainer.train()
-    losses = [loss for _, loss, _ in run.calls]
-    assert 0.0 in losses
-    assert all(0 <= loss < 10 for loss in losses)
-    assert all(parameter.isfinite().all() for parameter in trainer.model.parameters())
-
-
-def test_a_loss_of_its_own__counts_rows(join, tmp_path: Path) -> None:
-    run = join(FakeRun(steps=5))
-    trainer = trainer_of(tmp_path, AtollCallback(), gradient_accumulation_steps=2)
-    trainer.compute_loss = lambda model, inputs, **_: model.transformer(inputs["input_ids"])[0].square().mean()
-    trainer.train()
-    assert run.calls == [(8, None, False)] * 5
-
-
-# ---------------------------------------------------------------- train() more than once, and too late
-
-
-def test_after_the_run__train_changes_nothing(join, tmp_path: Path, caplog) -> None:
-    run = join(FakeRun(steps=5))
-    trainer = trainer_of(tmp_path, AtollCallback())
-    trainer.train()
-    before = [parameter.clone() for parameter in trainer.model.parameters()]
-    trainer.train()
-    assert len(run.calls) == 5
+    assert len(steps) == count
     assert all(map(torch.equal, before, trainer.model.parameters()))
     assert "this second call of train() trains nothing" in caplog.text
 
 
-def test_training_that_begins_again__joins_again(join, tmp_path: Path) -> None:
-    class OutOfMemory(AtollCallback.__mro__[1]):
+def test_subclass__reports_its_own_loss(run, steps, tmp_path: Path, caplog) -> None:
+    """The command line sets the length here, and the schedule of the subclass follows it."""
+
+    class Custom(Trainer):
+        def compute_loss(self, model, inputs, return_outputs=False, **_):
+            loss = model.transformer(inputs.pop("input_ids"))[0].square().mean()
+            return (loss, {}) if return_outputs else loss
+
+        def create_scheduler(self, num_training_steps, optimizer=None):
+            self.lr_scheduler = lr_scheduler.OneCycleLR(self.optimizer, 0.1, total_steps=num_training_steps)
+
+    run(steps=24)
+    arguments = {"gradient_accumulation_steps": 3, "eval_strategy": "steps", "eval_steps": 5, "logging_steps": 1}
+    (trainer := trainer_of(tmp_path, AtollCallback(), kind=Custom, max_steps=3, **arguments)).train()
+    assert "this run lasts 24 steps, not the 3 steps" in caplog.text
+    assert len(steps) >= 24
+    assert {step.tokens for step in steps} == {3 * 4 * LENGTH}
+    assert [step.loss for step in steps] == pytest.approx(logged(trainer, "loss"), rel=1e-3)
+    assert [step.metrics.get("grad_norm") for step in steps] == [None, *logged(trainer, "grad_norm")[:-1]]
+    assert max(step.rate for step in steps) > 0.09
+    assert steps[-1].rate < 0.005
+
+
+def test_learner_that_returns__skips_a_broken_checkpoint__and_joins_the_current_epoch(run, steps, tmp_path: Path):
+    run()
+    arguments = {"num_train_epochs": 4, "save_strategy": "steps", "save_steps": 12, "eval_strategy": "epoch"}
+    trainer_of(tmp_path, callback := AtollCallback(), StopAt(36), **arguments).train(resume_from_checkpoint=True)
+    assert not callback.learner.running
+    (tmp_path / "a/checkpoint-36/trainer_state.json").unlink()
+    (tmp_path / "a/checkpoint-24/optimizer.pt").write_bytes(b"PK")
+    trainer = trainer_of(tmp_path, AtollCallback(), **arguments)
+    assert get_last_checkpoint(trainer.args.output_dir) == str(tmp_path / "a/checkpoint-12")
+    trainer.train(resume_from_checkpoint=True)
+    assert logged(trainer, "eval_loss", "epoch") == [3, 4]
+    assert steps[36].rate == pytest.approx(steps[35].rate, abs=0.001)
+
+
+def test_learner_with_other_data__is_refused(run, tmp_path: Path) -> None:
+    class Intruder(TrainerCallback):
         def on_step_end(self, args, state, control, **_):
-            if len(runs) == 1:
-                runs.append(join(FakeRun(steps=5)))
+            other = trainer_of(tmp_path, AtollCallback(name="b"))
+            other.train_dataset.reverse()
+            with pytest.raises(ConfigError, match=r"b has other data than learner a .* fixed seed .* shared=False"):
+                other.train()
+            control.should_training_stop = True
+
+    run()
+    trainer_of(tmp_path, AtollCallback(), Intruder()).train()
+
+
+def test_stream__with_a_given_scheduler__and_batches_without_targets(run, steps, tmp_path: Path) -> None:
+    class Stream(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            return ({"input_ids": row, "labels": row if n >= 4 else row * 0 - 100} for n, row in enumerate(rows(12)))
+
+    run(steps=20)
+    optimizer = torch.optim.SGD((model := tiny_gpt2()).parameters(), lr=0.5)
+    optimizers = optimizer, lr_scheduler.StepLR(optimizer, 100, 0.1)
+    trainer = trainer_of(tmp_path, AtollCallback(), model=model, optimizers=optimizers, max_steps=200)
+    trainer.train_dataset = Stream()
+    assert trainer.train().global_step == len(steps) >= 20
+    assert [steps[0].rate, steps[-1].rate] == pytest.approx([0.5, 0.05])
+    assert [step.loss == 0 for step in steps[:4]] == [True, False, False, True]
+
+
+def test_best_model__is_loaded_at_the_end(run, tmp_path: Path) -> None:
+    run()
+    best = {"save_strategy": "epoch", "eval_strategy": "epoch", "load_best_model_at_end": True}
+    (trainer := trainer_of(tmp_path, AtollCallback(), greater_is_better=True, **best)).train()
+    first, _, last = logged(trainer, "eval_loss")
+    assert trainer.evaluate()["eval_loss"] == pytest.approx(first) != last
+
+
+@SLOW
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        {"train_sampling_strategy": "group_by_length"},
+        {"dataloader_num_workers": 1, "dataloader_persistent_workers": True},
+        {"lr_scheduler_type": "reduce_lr_on_plateau", "metric_for_best_model": "loss"},
+        {"gradient_accumulation_steps": 3},
+    ],
+    ids=lambda arguments: next(iter(arguments)),
+)
+@pytest.mark.parametrize("shared", [True, False])
+def test_other_arguments__keep_the_epochs(run, tmp_path: Path, arguments: dict, shared: bool) -> None:
+    run()
+    (trainer := trainer_of(tmp_path, AtollCallback(shared=shared), eval_strategy="epoch", **arguments)).train()
+    assert logged(trainer, "eval_loss", "epoch") == pytest.approx([1, 2, 3], abs=0.2)
+
+
+@SLOW
+def test_data_parallel__reports_the_whole_batch_and_the_mean_loss(run, steps, tmp_path: Path) -> None:
+    class TwoReplicas(Trainer):
+        def compute_loss(self, model, inputs, **_):
+            return torch.stack([loss_of(model, half) for half in inputs["input_ids"].chunk(2)])
+
+    run()
+    trainer = trainer_of(tmp_path, AtollCallback(), kind=TwoReplicas, max_steps=8, logging_steps=1)
+    trainer.args._n_gpu, trainer._wrap_model = 2, lambda model, **_: model
+    trainer.train()
+    assert {step.tokens for step in steps} == {4 * LENGTH}
+    assert [step.loss for step in steps] == pytest.approx(logged(trainer, "loss"), rel=1e-3)
+
+
+@SLOW
+def test_training_that_begins_again__joins_again(run, steps, tmp_path: Path) -> None:
+    class OutOfMemory(TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            if len(steps) == 1:
                 raise RuntimeError("CUDA out of memory.")
 
-    runs = [join(FakeRun(steps=5))]
-    trainer = trainer_of(tmp_path, AtollCallback(), OutOfMemory(), auto_find_batch_size=True)
-    trainer.train()
-    assert runs[0].closed
-    assert len(runs[1].calls) == 5
+    run()
+    trainer_of(tmp_path, callback := AtollCallback(), OutOfMemory(), auto_find_batch_size=True).train()
+    assert (callback.learner.steps, callback.learner.progress) == (len(steps) - 1, 1)
+    assert steps[1].tokens < steps[0].tokens
 
 
-def test_a_callback_that_is_added_late__is_refused(join, tmp_path: Path) -> None:
+def test_a_callback_that_is_added_late__is_refused(tmp_path: Path) -> None:
     trainer = trainer_of(tmp_path)
     trainer.add_callback(AtollCallback())
     with pytest.raises(ConfigError, match="callbacks="):
         trainer.train()
 
 
-def test_learners_read_in_different_orders__and_one_learner_always_in_the_same(join, tmp_path: Path) -> None:
-    def order(seed: int) -> list[int]:
-        run = join(FakeRun(steps=8))
-        run.data_seed = seed
-        model, seen = tiny_gpt2(), []
-        model.register_forward_pre_hook(
-            lambda m, a, kwargs: seen.append(kwargs["input_ids"][0, 0].item()), with_kwargs=True
-        )
-        trainer_of(tmp_path, AtollCallback(), model=model).train()
-        return seen
-
-    assert order(1) == order(1) != order(2)
-
-
-def test_saved__and_resumed(join, tmp_path: Path) -> None:
-    join(FakeRun(steps=20))
-    trainer_of(tmp_path, AtollCallback(), save_strategy="steps", save_steps=10).train()
-    assert {path.name for path in tmp_path.glob("checkpoint-*")} == {"checkpoint-10", "checkpoint-20"}
-    run = join(FakeRun(steps=20, progress=0.5))
-    result = trainer_of(tmp_path, AtollCallback()).train(resume_from_checkpoint=str(tmp_path / "checkpoint-10"))
-    assert (len(run.calls), result.global_step) == (10, 20)
-    run = join(FakeRun(steps=20))  # a new run, from the end of the last one
-    result = trainer_of(tmp_path, AtollCallback()).train(resume_from_checkpoint=str(tmp_path / "checkpoint-20"))
-    assert (len(run.calls), result.global_step) == (20, 40)
-
-
-def test_learners_on_one_machine__save_in_their_own_folders(join, tmp_path: Path, monkeypatch) -> None:
-    join(FakeRun(steps=4))
-    monkeypatch.setenv("ATOLL_NAME", "l2")
-    trainer_of(tmp_path, AtollCallback(), save_strategy="steps", save_steps=4).train()
-    assert (tmp_path / "l2" / "checkpoint-4").is_dir()
-    assert [path.name for path in tmp_path.iterdir()] == ["l2"]
-
-
-def test_the_merged_model_is_not_replaced_by_the_best_one(join, tmp_path: Path, caplog) -> None:
-    join(FakeRun(steps=12))
-    best = {"save_strategy": "steps", "save_steps": 4, "eval_strategy": "steps", "eval_steps": 4}
-    trainer = trainer_of(tmp_path, AtollCallback(), load_best_model_at_end=True, learning_rate=1.0, **best)
-    assert "load_best_model_at_end=True has no effect" in caplog.text
-    trainer.train()
-    newest = trainer.state.log_history[-2]["eval_loss"]
-    assert trainer.evaluate()["eval_loss"] == pytest.approx(newest)
-
-
-def test_deepspeed__is_refused(tmp_path: Path) -> None:
+def test_deepspeed__is_refused() -> None:
     args = SimpleNamespace(deepspeed="zero3.json", distributed_state=None)
     with pytest.raises(ConfigError, match=r"DeepSpeed.*fsdp"):
         AtollCallback().on_init_end(args, None, None)
 
 
-def test_early_stopping__leaves_the_run(join, tmp_path: Path) -> None:
-    class Stop(AtollCallback.__mro__[1]):
-        def on_step_end(self, args, state, control, **_):
-            control.should_training_stop |= state.global_step == 5
-
-    run = join(FakeRun(steps=20))
-    assert trainer_of(tmp_path, AtollCallback(), Stop()).train().global_step == 5
-    assert run.closed
-
-
-TORCHRUN = ("--", sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
-
-
-@pytest.mark.slow("tests/integrations/test_examples.py::test_fine_tuned__exported__and_continued")
-@pytest.mark.parametrize("launcher", [(), TORCHRUN], ids=["alone", "ddp"])
-def test_two_trainers_train_one_model(start_atoll, tmp_path: Path, launcher: tuple[str, ...]) -> None:
-    script = Path(__file__).parent.parent / "scripts" / "trainer.py"
-    words = ("run", "--learners", "2", "--run", "run", "--steps", "120", "--interval", "8", "--fragments", "2")
-    process = start_atoll(*words, "--listen", "127.0.0.1:0", *launcher, str(script))
+@SLOW
+@pytest.mark.parametrize(("launcher", "ranks"), [((), 1), (TORCHRUN, 2)], ids=["alone", "ddp"])
+def test_two_trainers_train_one_model(start_atoll, tmp_path: Path, launcher: tuple[str, ...], ranks: int) -> None:
+    process = start_atoll(*RUN, "--learners", "2", *launcher, str(SCRIPT))
     out = process.communicate(timeout=240)[0]
     assert process.returncode == 0, out
+    summary = json.loads((tmp_path / "run/summary.json").read_text())
+    assert summary["tokens"]["computed"] == summary["learner_steps"] * ranks * 4 * LENGTH
+    assert summary["learner_steps"] * ranks / EPOCH_STEPS == pytest.approx(24, rel=0.15)
     merged = tiny_gpt2(seed=1)
     before = loss_of(merged, rows()).item()
     atoll.load(merged, tmp_path / "run" / "model" / "model.safetensors")
     assert loss_of(merged, rows()).item() < 0.3 * before
+
+
+@SLOW
+def test_learners_of_the_pasted_line__have_their_own_folders(start_atoll, start_python, tmp_path: Path) -> None:
+    syncer = start_atoll("syncer", *RUN[1:], "--min-ready", "2")
+    assert any("ATOLL_JOIN=" in line for line in syncer.stdout)
+    learners = [start_python(str(SCRIPT), ATOLL_JOIN=str(tmp_path / "run")) for _ in range(2)]
+    outputs = [learner.communicate(timeout=240)[0] for learner in learners]
+    assert [learner.returncode for learner in learners] == [0, 0], outputs
+    names = [checkpoint.parent.name for checkpoint in tmp_path.glob("out/*/checkpoint-*")]
+    assert len(names) == len(set(names)) == 2
+    assert all(f"as {name!r}" in "".join(outputs) for name in names)
+
+
+@SLOW
+def test_learner_that_is_killed_while_it_saves__returns(start_atoll, tmp_path: Path) -> None:
+    process = start_atoll(*RUN, str(SCRIPT), "--die")
+    out = process.communicate(timeout=240)[0]
+    assert (process.returncode, out.count("restarting it")) == (0, 1), out
+    assert len(list(tmp_path.glob("out/*/incomplete/model.safetensors"))) == 1

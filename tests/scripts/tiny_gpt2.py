@@ -35,14 +35,19 @@ def loss_of(model: PreTrainedModel, batch: torch.Tensor) -> torch.Tensor:
 
 
 def trainer_of(
-    folder: Path, *callbacks: TrainerCallback, model: Any = None, optimizers: Any = (None, None), **arguments: Any
+    folder: Path,
+    *callbacks: TrainerCallback,
+    model: Any = None,
+    optimizers: Any = (None, None),
+    kind: type[Trainer] = Trainer,
+    **arguments: Any,
 ) -> Trainer:
     """Return a Trainer with batches of 4 rows."""
     data = [{"input_ids": row, "labels": row} for row in rows()]
     defaults = {"per_device_train_batch_size": 4, "learning_rate": 0.01, "save_strategy": "no"}
     quiet = {"report_to": [], "use_cpu": True, "disable_tqdm": True}
     args = TrainingArguments(output_dir=str(folder), **quiet | defaults | arguments)
-    return Trainer(
+    return kind(
         model=model or tiny_gpt2(),
         args=args,
         train_dataset=data,

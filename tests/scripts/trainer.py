@@ -1,8 +1,23 @@
-"""A user's script with a Trainer."""
+"""A user's script with a Trainer. With --die, it is killed once in the middle of a checkpoint."""
 
+import os
+import signal
+import sys
 from pathlib import Path
+
+from transformers import Trainer
 
 from atoll.integrations.transformers import AtollCallback
 from tests.scripts.tiny_gpt2 import trainer_of
 
-trainer_of(Path("out"), AtollCallback()).train()
+
+class Mortal(Trainer):
+    def save_model(self, *args, **kwargs):
+        super().save_model(*args, **kwargs)
+        if "--die" in sys.argv and self.state.global_step == 80 and not Path("died").exists():
+            Path("died").touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+
+
+saving = {"save_strategy": "steps", "save_steps": 40, "save_total_limit": 1}
+trainer_of(Path("out"), AtollCallback(), kind=Mortal, num_train_epochs=24, **saving).train(resume_from_checkpoint=True)

@@ -134,6 +134,17 @@ def test_data_sets_of_different_length__are_refused__and_both_learners_named() -
     assert [line.text for line in bench.written(NoticeLine)] == [refused.fault]
 
 
+def test_data_set__with_other_rows__is_refused__unless_only_a_few_differ() -> None:
+    bench = Bench(learners=4)
+    fingerprints = {"a": (1, 2, 3, 4), "b": (1, 2, 0, 0), "c": (1, 2, 3, 0), "d": ()}
+    for name, fingerprint in fingerprints.items():
+        bench.join(name)
+        bench.say(name, RowsRequest(1, ROWS, 5, 1, fingerprint))
+    faults = {name: bench.told(name, RowsGranted)[-1].fault for name in fingerprints}
+    assert faults.pop("b").startswith("learner b has other data than learner a in 2 of 4 rows; give all learners")
+    assert set(faults.values()) == {""}
+
+
 def test_data_set__with_fewer_rows_than_learners__goes_round() -> None:
     bench = Bench(learners=4)
     for name in "abcd":

@@ -27,16 +27,15 @@ class ReferenceModel:
         self._copies = _copies(trainer, self._trained)
         self._before = _sample(self._trained.values()) if self._copies or self._precomputed else []
         # A reference that the script chose to be another model stays as it is.
-        self._is_copy = not self._copies or _sample(self._copies.values()) == self._before
+        self._is_copy = _sample(self._copies.values()) == self._before if self._copies else self._precomputed
 
     def update(self, learner: Any) -> None:
         """Give the reference the run's starting weights. The model of a learner that joins late never replaces it."""
         file = Path(self._args.output_dir, f"reference-{learner.settings.run_id}.safetensors")
         if self._copies and file.exists():
             self._load(load_file(file))
-        elif self._before and self._is_copy and not learner.progress:
-            if _sample(self._trained.values()) != self._before:
-                self._replace(file)
+        elif self._is_copy and not learner.progress and _sample(self._trained.values()) != self._before:
+            self._replace(file)
 
     def _replace(self, file: Path) -> None:
         if self._precomputed or any(hasattr(each, "to_local") for each in self._trained.values()):

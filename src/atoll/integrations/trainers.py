@@ -11,11 +11,10 @@ import torch
 from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
-from atoll.learner.process.default_name import hold_default_name
+from atoll.learner.process.default_name import process_name
 
 ENDLESS = 10**12
 """Given to a trainer as the length of an epoch, because the run decides when it ends."""
-_default_name = functools.cache(hold_default_name)
 
 
 def learner_name(given: str | None) -> str:
@@ -23,8 +22,8 @@ def learner_name(given: str | None) -> str:
     if name := given or os.environ.get("ATOLL_NAME"):
         return name
     if not torch.distributed.is_initialized():
-        return _default_name()
-    names = [_default_name() if torch.distributed.get_rank() == 0 else ""]
+        return process_name()
+    names = [process_name() if torch.distributed.get_rank() == 0 else ""]
     torch.distributed.broadcast_object_list(names)
     return names[0]
 

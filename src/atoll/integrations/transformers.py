@@ -71,20 +71,27 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         self._name = learner_name(self._arguments.get("name"))
         args.output_dir = own_folder(args.output_dir, self._name)
         args.ignore_data_skip = True  # the run stores the position in the data
+        Path(args.output_dir).mkdir(parents=True, exist_ok=True)
         if args.should_save:
-            _prepare_folder(Path(args.output_dir))
+            _set_aside_broken_checkpoints(Path(args.output_dir))
         trainer.accelerator.wait_for_everyone()
         wrap(trainer, "train", self._train)
         wrap(trainer, "set_initial_training_values", self._remove_limits)
         wrap(trainer, "get_batch_samples", self._get_batch_samples)
         wrap(trainer, "training_step", self._training_step)
 
-    def _train(self, train: Callable[..., Any], resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
-        """Let `resume_from_checkpoint=True` work without a checkpoint, because a new learner has none."""
-        if resume_from_checkpoint is True:
-            folder = self._trainer.args.output_dir
-            resume_from_checkpoint = get_last_checkpoint(folder) if Path(folder).is_dir() else None
-        return train(resume_from_checkpoint, *args, **kwargs)
+    def _train(self, train: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Let `resume_from_checkpoint=True` work for a new learner, which has none. Leave the run after an error."""
+        if args and args[0] is True:
+            args = (get_last_checkpoint(self._trainer.args.output_dir), *args[1:])
+        elif kwargs.get("resume_from_checkpoint") is True:
+            kwargs["resume_from_checkpoint"] = get_last_checkpoint(self._trainer.args.output_dir)
+        try:
+            return train(*args, **kwargs)
+        except BaseException as error:
+            if self.learner is not None:
+                self.learner.close(error)
+            raise
 
     def _remove_limits(self, compute: Callable[..., Any], *args: Any, **kwargs: Any) -> tuple[Any, ...]:
         """Make the Trainer's loops over epochs and batches endless. `max_steps` remains the script's length."""
@@ -219,9 +226,8 @@ def _zero_without_targets(loss: Tensor, labels: Any) -> Tensor:
     return torch.where(loss.isnan() & (labels == IGNORED_LABEL).all().to(loss.device, non_blocking=True), 0.0, loss)
 
 
-def _prepare_folder(folder: Path) -> None:
-    """Create the learner's folder, and move half-written checkpoints aside, so that it resumes from a whole one."""
-    folder.mkdir(parents=True, exist_ok=True)
+def _set_aside_broken_checkpoints(folder: Path) -> None:
+    """Move half-written checkpoints aside, so that the learner resumes from a whole one."""
     while (newest := get_last_checkpoint(folder)) and not _is_whole(Path(newest)):
         shutil.rmtree(aside := folder / "incomplete", ignore_errors=True)
         Path(newest).rename(aside)

@@ -40,6 +40,11 @@ def hold_default_name() -> str:
     return host[:HOST_LENGTH_MAX] + f"-{os.getpid()}"
 
 
+def process_name() -> str:
+    """Return the name that this process holds already, or else hold one."""
+    return next(iter(_held), None) or hold_default_name()
+
+
 def release_name(name: str) -> None:
     """Let another learner have this name, at any site. Does nothing if it was given by the user."""
     if (holder := _held.pop(name.partition("@")[0], None)) is not None:

@@ -41,11 +41,11 @@ def data_fingerprint(loader: Any) -> tuple[int, ...]:
 
 @contextlib.contextmanager
 def _random_state_kept() -> Iterator[None]:
-    python_state, numpy_state = random.getstate(), np.random.get_state()  # noqa: NPY002
+    python_state, numpy_state = random.getstate(), np.random.get_state()
     with torch.random.fork_rng(devices=[]):
         yield
     random.setstate(python_state)
-    np.random.set_state(numpy_state)  # noqa: NPY002
+    np.random.set_state(numpy_state)
 
 
 def _fields(row: Any) -> dict[str, int]:

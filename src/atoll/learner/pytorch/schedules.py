@@ -49,7 +49,7 @@ class Schedule:
         self.fractional = False
         """Whether the script passes fractions of epochs to `step`, as is usual for warm restarts."""
         self._optimizer = unwrapped(scheduler.optimizer)
-        self._optimizer._opt_called = True  # or torch warns that the scheduler steps before the optimizer
+        scheduler.optimizer._opt_called = True  # or torch warns that the scheduler steps before the optimizer
         self._first = getattr(scheduler, "last_epoch", 0)
         self._initial = copy.deepcopy((scheduler.state_dict(), [_settings(g) for g in self._optimizer.param_groups]))
         self._position: int | None = self._first

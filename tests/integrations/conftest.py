@@ -1,0 +1,64 @@
+"""A real syncer for trainers in this process, and a pretrained model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+from tokenizers import Tokenizer, models, pre_tokenizers
+from transformers import PreTrainedTokenizerFast
+
+from atoll.learner.pytorch.api import Learner
+from tests.end_to_end.conftest import Start, start  # noqa: F401  (a fixture)
+from tests.end_to_end.test_real_run import address_of
+from tests.scripts.tiny_gpt2 import VOCABULARY, tiny_gpt2
+
+
+class Step(NamedTuple):
+    """A call of `Learner.step`, and the learning rate of its batch."""
+
+    tokens: int
+    loss: float
+    rate: float
+    metrics: dict[str, float] | None
+
+
+@pytest.fixture
+def run(start: Start, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:  # noqa: F811
+    """run(SETTING=...): start the syncer that learners in this process join, under the name "a"."""
+
+    def begin(**settings: Any) -> None:
+        syncer = start("syncer", settings={"interval": 4, "fragments": 2} | settings)
+        monkeypatch.setenv("ATOLL_ADDRESS", address_of(syncer))
+        monkeypatch.setenv("ATOLL_NAME", "a")
+
+    return begin
+
+
+@pytest.fixture
+def steps(monkeypatch: pytest.MonkeyPatch) -> list[Step]:
+    """All calls of `Learner.step`."""
+    calls, step = [], Learner.step
+
+    def record(self: Learner, tokens: Any, loss: Any, skipped: bool = False, metrics: Any = None) -> bool:
+        calls.append(Step(int(tokens), float(loss), self._local.optimizers[0].param_groups[0]["lr"], metrics))
+        return step(self, tokens, loss, skipped, metrics)
+
+    monkeypatch.setattr(Learner, "step", record)
+    return calls
+
+
+@pytest.fixture
+def base(tmp_path: Path) -> Path:
+    """A pretrained model with a tokenizer of single characters."""
+    characters = {chr(32 + number): number for number in range(VOCABULARY)}
+    tokenizer = Tokenizer(models.WordLevel(characters, unk_token=" "))
+    tokenizer.pre_tokenizer = pre_tokenizers.Split("", "isolated")
+    PreTrainedTokenizerFast(tokenizer_object=tokenizer, unk_token=" ", pad_token="!", eos_token="#").save_pretrained(
+        tmp_path / "base"
+    )
+    tiny_gpt2().save_pretrained(tmp_path / "base")
+    (tmp_path / "text.txt").write_text("THE FERRYMAN SAYS THAT THE LAGOON IS CALM. " * 50)
+    return tmp_path / "base"

@@ -1,0 +1,85 @@
+"""Trainers of other libraries on two learners, through to a model that their own loader reads."""
+
+from __future__ import annotations
+
+import json
+import math
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import save_model
+from transformers import AutoModelForCausalLM
+
+import atoll
+from tests.scripts.tiny_gpt2 import tiny_gpt2
+
+pytestmark = [
+    pytest.mark.slow("tests/integrations/test_transformers.py::test_subclass__reports_its_own_loss"),
+    pytest.mark.skipif(
+        not all(map(find_spec, ("trl", "datasets", "sentence_transformers"))),
+        reason="needs trl, datasets and sentence-transformers",
+    ),
+]
+SCRIPT = Path(__file__).parent.parent / "scripts" / "library_trainer.py"
+EPOCH_STEPS = 32
+
+
+@pytest.fixture
+def train(start_atoll, base: Path, tmp_path: Path):
+    """train(KIND, OPTIONS): run the script. Returns a learner's folder, its losses, and the tokens per step."""
+
+    def run(kind: str, *options: str) -> tuple[Path, list[float], float]:
+        words = ("run", "--run", "run", "--listen", "127.0.0.1:0", "--interval", "8", "--learners", "2", *options)
+        process = start_atoll(*words, str(SCRIPT), kind)
+        out = process.communicate(timeout=240)[0]
+        assert process.returncode == 0, out
+        summary = json.loads((tmp_path / "run/summary.json").read_text())
+        assert 2 <= summary["learner_steps"] / EPOCH_STEPS < 2.5
+        folder, _ = (tmp_path / "out").iterdir()
+        state = json.loads((folder / "trainer_state.json").read_text())
+        losses = [entry["loss"] for entry in state["log_history"] if "loss" in entry]
+        assert state["epoch"] == 2
+        assert summary["train_loss"] == pytest.approx(sum(losses[-8:]) / 8, rel=0.4, abs=0.05)
+        assert sum(losses[-4:]) < sum(losses[:4])
+        return folder, losses, summary["tokens"]["computed"] / summary["learner_steps"]
+
+    return run
+
+
+def assert_is_merged(model: Any, folder: Path) -> None:
+    saved = [parameter.clone() for parameter in model.parameters()]
+    atoll.load(model, folder / "run/model/model.safetensors")
+    torch.testing.assert_close(saved, list(model.parameters()), rtol=0.01, atol=1e-3)
+
+
+def test_sft__for_two_epochs(train, tmp_path: Path) -> None:
+    folder, _, tokens = train("sft")
+    assert tokens == 8 * 9
+    assert_is_merged(AutoModelForCausalLM.from_pretrained(folder), tmp_path)
+
+
+def test_dpo__has_the_model_of_init_as_its_reference(train, tmp_path: Path) -> None:
+    save_model(tiny_gpt2(seed=1), str(tmp_path / "sft.safetensors"))
+    folder, losses, _ = train("dpo", "--init", "sft.safetensors")
+    assert losses[0] == pytest.approx(math.log(2), abs=1e-3)
+    assert_is_merged(AutoModelForCausalLM.from_pretrained(folder), tmp_path)
+
+
+def test_dpo__with_adapters(train) -> None:
+    from peft import PeftModel
+
+    folder, losses, _ = train("dpo-lora")
+    assert losses[0] == pytest.approx(math.log(2), abs=1e-3)
+    model = PeftModel.from_pretrained(tiny_gpt2(), folder)
+    assert all(parameter.any() for name, parameter in model.named_parameters() if "lora_B" in name)
+
+
+def test_sentence_transformers(train, tmp_path: Path) -> None:
+    from sentence_transformers import SentenceTransformer
+
+    folder, _, tokens = train("embeddings")
+    assert tokens == 8 * 8
+    assert_is_merged(SentenceTransformer(str(folder)), tmp_path)

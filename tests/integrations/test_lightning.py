@@ -1,0 +1,125 @@
+"""AtollCallback in Lightning's Trainer, with a real syncer."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+import lightning
+import pytest
+import torch
+from torch import nn
+from torch.optim import lr_scheduler
+from torch.utils.data import DataLoader, IterableDataset, TensorDataset
+
+from atoll.integrations.lightning import AtollCallback
+
+pytestmark = pytest.mark.filterwarnings("ignore:::lightning")
+EXAMPLE = Path(__file__).parent.parent.parent / "examples" / "huggingface" / "lightning_module.py"
+SLOW = pytest.mark.slow("tests/integrations/test_lightning.py::test_epochs__end_with_those_of_the_run")
+BATCH, BATCHES = 4, 12
+DATA = TensorDataset(torch.rand(BATCH * BATCHES, 4), torch.arange(BATCH * BATCHES))
+QUIET = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False, "num_sanity_val_steps": 0}
+
+
+class Module(lightning.LightningModule):
+    def __init__(self, interval: str = "epoch", stop_at: int = -1) -> None:
+        super().__init__()
+        self.net, self.interval, self.stop_at = nn.Linear(4, 4), interval, stop_at
+        self.losses: list[float] = []
+        self.validations: list[tuple[int, int]] = []
+
+    def training_step(self, batch, index):
+        inputs, _ = batch["long"] if isinstance(batch, dict) else batch
+        loss = (self.net(inputs) - 1).square().mean()
+        self.losses.append(loss.item())
+        self.trainer.should_stop |= self.global_step == self.stop_at
+        return loss
+
+    def validation_step(self, batch, index):
+        self.validations.append((self.current_epoch, self.global_step))
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.SGD(self.parameters(), lr=0.1)
+        if self.interval == "epoch":
+            return [optimizer], [lr_scheduler.StepLR(optimizer, 1, 0.5)]
+        cycle = lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=self.trainer.estimated_stepping_batches)
+        return [optimizer], [{"scheduler": cycle, "interval": "step"}]
+
+
+def fit(module: Module, folder: Path, data: Any = None, checkpoint: Path | None = None, **arguments: Any) -> Module:
+    trainer = lightning.Trainer(default_root_dir=folder, callbacks=[AtollCallback()], **QUIET | arguments)
+    data = DataLoader(DATA, BATCH, shuffle=True) if data is None else data
+    trainer.fit(module, data, DataLoader(DATA, 100), ckpt_path=checkpoint)
+    return module
+
+
+def test_epochs__end_with_those_of_the_run(run, steps, tmp_path: Path, caplog) -> None:
+    run()
+    module = fit(Module(), tmp_path, max_epochs=3, accumulate_grad_batches=2)
+    assert module.validations[:2] == [(0, BATCHES // 2), (1, BATCHES)]
+    assert [epoch for epoch, _ in module.validations] == [0, 1, 2]
+    assert module.trainer.callbacks[0].learner._rank.data.rows.dataset_rows == len(DATA), "the data is shared"
+    assert [step.rate for step in steps[: 3 * BATCHES]] == [0.1] * BATCHES + [0.05] * BATCHES + [0.025] * BATCHES
+    assert [step.loss for step in steps] == pytest.approx(module.losses)
+    assert {step.tokens for step in steps} == {BATCH}
+    assert len(list(tmp_path.glob("checkpoints/a/epoch=2-*.ckpt"))) == 1
+    assert [record.message for record in caplog.records if record.name == "atoll"] == []
+
+
+def test_command_line_sets_the_length__and_a_late_learner_joins_the_current_epoch(run, steps, tmp_path: Path) -> None:
+    run(epochs=4.0)
+    fit(Module("step", stop_at=28), tmp_path, max_steps=30)
+    late = fit(Module("step"), tmp_path, max_steps=30)
+    assert [epoch for epoch, _ in late.validations] == [2, 3]
+    assert late.validations[0][1] < BATCHES
+    assert max(step.rate for step in steps) == pytest.approx(0.1)
+    assert steps[-1].rate < 0.001
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(DATA)
+
+
+@SLOW
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        {"limit_train_batches": 5},
+        {"reload_dataloaders_every_n_epochs": 1},
+        {"min_epochs": 3, "max_steps": 1000, "enable_progress_bar": True, "logger": True},
+        {"data": DataLoader(Stream(), BATCH)},
+        {"data": {"short": DataLoader(range(8), BATCH), "long": DataLoader(DATA, BATCH)}},
+    ],
+    ids=["limit", "reload", "defaults", "stream", "two loaders"],
+)
+def test_other_arguments__keep_the_epochs(run, tmp_path: Path, arguments: dict) -> None:
+    run()
+    module, batches = fit(Module(), tmp_path, max_epochs=3, **arguments), arguments.get("limit_train_batches", BATCHES)
+    assert module.validations[:2] == [(0, batches), (1, 2 * batches)]
+    assert len(module.validations) == 3
+
+
+@SLOW
+def test_resumed_from_a_checkpoint(run, steps, tmp_path: Path) -> None:
+    run()
+    fit(Module(stop_at=2 * BATCHES + 5), tmp_path, max_epochs=5)
+    module = fit(Module(), tmp_path, checkpoint=next(tmp_path.glob("checkpoints/a/*.ckpt")), max_epochs=5)
+    assert [epoch for epoch, _ in module.validations] == [2, 3, 4]
+    assert steps[-1].rate == 0.1 * 0.5**4
+
+
+@SLOW
+def test_example__on_two_learners(start_atoll, tmp_path: Path) -> None:
+    process = start_atoll("run", "--run", "run", "--listen", "127.0.0.1:0", "--learners", "2", str(EXAMPLE))
+    out = process.communicate(timeout=240)[0]
+    assert process.returncode == 0, out
+    assert json.loads((tmp_path / "run/summary.json").read_text())["learner_steps"] == pytest.approx(3000, rel=0.1)
+    logs = "".join(file.read_text() for file in tmp_path.glob("run/logs/*.log"))
+    first, second = map(float, re.findall(r"6 epochs, validation loss (\S+)", logs))
+    assert first == pytest.approx(second, abs=1e-3)
+    assert first < 0.1
+    assert len(list(tmp_path.glob("checkpoints/*/*.ckpt"))) == 2

@@ -1,0 +1,68 @@
+"""What the callbacks share, and the reference model of TRL's trainers."""
+
+from __future__ import annotations
+
+import copy
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+from atoll.integrations.reference_model import ReferenceModel
+from atoll.integrations.trainers import batch_size, learner_name, own_folder
+from atoll.learner.process.default_name import hold_default_name, release_name
+
+IDS, IMAGES, LABELS = torch.ones(3, 5, dtype=torch.int64), torch.rand(3, 2, 4, 4), torch.arange(3)
+
+
+@pytest.mark.parametrize(
+    ("batch", "size"),
+    [
+        ({"input_ids": IDS, "labels": IDS}, 15),
+        ({"input_ids": IDS, "attention_mask": IDS.tril()}, 6),
+        ({"anchor_input_ids": IDS, "positive_input_ids": IDS[:, :2], "label": LABELS}, 21),
+        ({"labels": IDS, "input_features": IMAGES}, 3),
+        ([IMAGES.byte(), LABELS], 3),
+        ((IDS, IDS), 15),
+        ([{"input_ids": IDS}, LABELS], 15),
+        ([[IMAGES, IMAGES], LABELS], 3),
+        ((list(IMAGES), [{"boxes": IDS}] * 3), 3),
+        ([{"prompt": "a"}, {"prompt": "b"}], 2),
+        (SimpleNamespace(images=IMAGES), 3),
+        (IMAGES.numpy(), 3),
+    ],
+)
+def test_batch_size(batch: Any, size: int) -> None:
+    assert batch_size(batch) == size
+
+
+def test_learner_without_a_name__holds_one_for_its_folder(monkeypatch) -> None:
+    monkeypatch.delenv("ATOLL_NAME", raising=False)
+    name = learner_name(None)
+    release_name(other := hold_default_name())
+    assert learner_name(None) == name != other
+    release_name(name)
+    assert own_folder(own_folder("out", name), name) == f"out/{name}"
+
+
+def join(folder: Path, progress: float, value: float, *, same: bool = True, **arguments: Any) -> float:
+    """Join a run whose weight is `value` with a model whose weight is 0. Returns the reference's weight."""
+    nn.init.zeros_((model := nn.Linear(1, 1)).weight)
+    nn.init.constant_((reference := copy.deepcopy(model)).weight, 0 if same else 9)
+    args = SimpleNamespace(output_dir=folder, should_save=True, **arguments)
+    watched = ReferenceModel(SimpleNamespace(model=model, ref_model=reference, args=args))
+    nn.init.constant_(model.weight, value)
+    watched.update(SimpleNamespace(progress=progress, settings=SimpleNamespace(run_id="r")))
+    return reference.weight.item()
+
+
+def test_reference__is_the_starting_model__also_after_a_restart(tmp_path: Path, caplog) -> None:
+    assert [join(tmp_path, 0, 0), join(tmp_path, 0.5, 2), join(tmp_path, 0, 1, same=False)] == [0, 0, 9]
+    assert not caplog.text
+    assert join(tmp_path, 0, 1, precompute_ref_log_probs=True) == 0
+    assert "the reference is stale; load the starting model in the script" in caplog.text
+    assert [join(tmp_path, 0, 1), join(tmp_path, 0.5, 2)] == [1, 1]
+    assert "learners that join later cannot get them" in caplog.text
