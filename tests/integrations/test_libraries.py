@@ -32,7 +32,20 @@ def train(start_atoll, base: Path, tmp_path: Path):
     """train(KIND, OPTIONS): run the script. Returns a learner's folder, its losses, and the tokens per step."""
 
     def run(kind: str, *options: str) -> tuple[Path, list[float], float]:
-        words = ("run", "--run", "run", "--listen", "127.0.0.1:0", "--interval", "8", "--learners", "2", *options)
+        words = (
+            "run",
+            "--run",
+            "run",
+            "--listen",
+            "127.0.0.1:0",
+            "--interval",
+            "8",
+            "--learners",
+            "2",
+            "--min-ready",
+            "2",
+            *options,
+        )
         process = start_atoll(*words, str(SCRIPT), kind)
         out = process.communicate(timeout=240)[0]
         assert process.returncode == 0, out

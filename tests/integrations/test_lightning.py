@@ -69,6 +69,7 @@ def test_epochs__end_with_those_of_the_run(run, steps, tmp_path: Path, caplog) -
     assert [record.message for record in caplog.records if record.name == "atoll"] == []
 
 
+@SLOW
 def test_command_line_sets_the_length__and_a_late_learner_joins_the_current_epoch(run, steps, tmp_path: Path) -> None:
     run(epochs=4.0)
     fit(Module("step", stop_at=28), tmp_path, max_steps=30)
@@ -114,7 +115,9 @@ def test_resumed_from_a_checkpoint(run, steps, tmp_path: Path) -> None:
 
 @SLOW
 def test_example__on_two_learners(start_atoll, tmp_path: Path) -> None:
-    process = start_atoll("run", "--run", "run", "--listen", "127.0.0.1:0", "--learners", "2", str(EXAMPLE))
+    process = start_atoll(
+        "run", "--run", "run", "--listen", "127.0.0.1:0", "--learners", "2", "--min-ready", "2", str(EXAMPLE)
+    )
     out = process.communicate(timeout=240)[0]
     assert process.returncode == 0, out
     assert json.loads((tmp_path / "run/summary.json").read_text())["learner_steps"] == pytest.approx(3000, rel=0.1)

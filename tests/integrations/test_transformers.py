@@ -106,6 +106,7 @@ def test_learner_with_other_data__is_refused(run, tmp_path: Path) -> None:
     trainer_of(tmp_path, AtollCallback(), Intruder()).train()
 
 
+@SLOW
 def test_stream__with_a_given_scheduler__and_batches_without_targets(run, steps, tmp_path: Path) -> None:
     class Stream(torch.utils.data.IterableDataset):
         def __iter__(self):
@@ -190,7 +191,7 @@ def test_deepspeed__is_refused() -> None:
 @SLOW
 @pytest.mark.parametrize(("launcher", "ranks"), [((), 1), (TORCHRUN, 2)], ids=["alone", "ddp"])
 def test_two_trainers_train_one_model(start_atoll, tmp_path: Path, launcher: tuple[str, ...], ranks: int) -> None:
-    process = start_atoll(*RUN, "--learners", "2", *launcher, str(SCRIPT))
+    process = start_atoll(*RUN, "--learners", "2", "--min-ready", "2", *launcher, str(SCRIPT))
     out = process.communicate(timeout=240)[0]
     assert process.returncode == 0, out
     summary = json.loads((tmp_path / "run/summary.json").read_text())
