@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -62,3 +63,20 @@ def base(tmp_path: Path) -> Path:
     tiny_gpt2().save_pretrained(tmp_path / "base")
     (tmp_path / "text.txt").write_text("THE FERRYMAN SAYS THAT THE LAGOON IS CALM. " * 50)
     return tmp_path / "base"
+
+
+@pytest.fixture
+def two_learners(start_atoll, start_python, tmp_path: Path) -> Callable[..., str]:
+    """two_learners(WORDS, options=...): run a script twice with the pasted line. Returns the output of both."""
+
+    def train(*words: str, options: tuple[str, ...] = ()) -> str:
+        settings = ("--run", "run", "--listen", "127.0.0.1:0", "--interval", "8", "--min-ready", "2")
+        syncer = start_atoll("syncer", *settings, *options)
+        assert any("ATOLL_JOIN=" in line for line in syncer.stdout)
+        processes = [syncer, *(start_python(*words, ATOLL_JOIN=str(tmp_path / "run")) for _ in range(2))]
+        with ThreadPoolExecutor() as pool:  # a full pipe would block its process
+            outputs = list(pool.map(lambda process: process.communicate(timeout=240)[0], processes))
+        assert [process.returncode for process in processes] == [0, 0, 0], outputs
+        return "".join(outputs[1:])
+
+    return train

@@ -28,30 +28,14 @@ EPOCH_STEPS = 32
 
 
 @pytest.fixture
-def train(start_atoll, base: Path, tmp_path: Path):
+def train(two_learners, base: Path, tmp_path: Path):
     """train(KIND, OPTIONS): run the script. Returns a learner's folder, its losses, and the tokens per step."""
 
     def run(kind: str, *options: str) -> tuple[Path, list[float], float]:
-        words = (
-            "run",
-            "--run",
-            "run",
-            "--listen",
-            "127.0.0.1:0",
-            "--interval",
-            "8",
-            "--learners",
-            "2",
-            "--min-ready",
-            "2",
-            *options,
-        )
-        process = start_atoll(*words, str(SCRIPT), kind)
-        out = process.communicate(timeout=240)[0]
-        assert process.returncode == 0, out
+        two_learners(str(SCRIPT), kind, options=options)
         summary = json.loads((tmp_path / "run/summary.json").read_text())
         assert 2 <= summary["learner_steps"] / EPOCH_STEPS < 2.5
-        folder, _ = (tmp_path / "out").iterdir()
+        folder, _ = tmp_path.glob("out/*/")
         state = json.loads((folder / "trainer_state.json").read_text())
         losses = [entry["loss"] for entry in state["log_history"] if "loss" in entry]
         assert state["epoch"] == 2

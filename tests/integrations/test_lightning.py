@@ -114,14 +114,9 @@ def test_resumed_from_a_checkpoint(run, steps, tmp_path: Path) -> None:
 
 
 @SLOW
-def test_example__on_two_learners(start_atoll, tmp_path: Path) -> None:
-    process = start_atoll(
-        "run", "--run", "run", "--listen", "127.0.0.1:0", "--learners", "2", "--min-ready", "2", str(EXAMPLE)
-    )
-    out = process.communicate(timeout=240)[0]
-    assert process.returncode == 0, out
+def test_example__on_two_learners(two_learners, tmp_path: Path) -> None:
+    logs = two_learners(str(EXAMPLE))
     assert json.loads((tmp_path / "run/summary.json").read_text())["learner_steps"] == pytest.approx(3000, rel=0.1)
-    logs = "".join(file.read_text() for file in tmp_path.glob("run/logs/*.log"))
     first, second = map(float, re.findall(r"6 epochs, validation loss (\S+)", logs))
     assert first == pytest.approx(second, abs=1e-3)
     assert first < 0.1

@@ -52,17 +52,18 @@ def join(folder: Path, progress: float, value: float, *, same: bool = True, **ar
     """Join a run whose weight is `value` with a model whose weight is 0. Returns the reference's weight."""
     nn.init.zeros_((model := nn.Linear(1, 1)).weight)
     nn.init.constant_((reference := copy.deepcopy(model)).weight, 0 if same else 9)
-    args = SimpleNamespace(output_dir=folder, should_save=True, **arguments)
+    args = SimpleNamespace(output_dir=folder / f"learner-{value}", should_save=True, **arguments)
+    args.output_dir.mkdir(exist_ok=True)
     watched = ReferenceModel(SimpleNamespace(model=model, ref_model=reference, args=args))
     nn.init.constant_(model.weight, value)
     watched.update(SimpleNamespace(progress=progress, settings=SimpleNamespace(run_id="r")))
     return reference.weight.item()
 
 
-def test_reference__is_the_starting_model__also_after_a_restart(tmp_path: Path, caplog) -> None:
+def test_reference__is_the_starting_model__also_for_a_late_learner(tmp_path: Path, caplog) -> None:
     assert [join(tmp_path, 0, 0), join(tmp_path, 0.5, 2), join(tmp_path, 0, 1, same=False)] == [0, 0, 9]
     assert not caplog.text
     assert join(tmp_path, 0, 1, precompute_ref_log_probs=True) == 0
     assert "the reference is stale; load the starting model in the script" in caplog.text
     assert [join(tmp_path, 0, 1), join(tmp_path, 0.5, 2)] == [1, 1]
-    assert "learners that join later cannot get them" in caplog.text
+    assert "learners that join later need a copy of" in caplog.text

@@ -191,7 +191,7 @@ def test_deepspeed__is_refused() -> None:
 @SLOW
 @pytest.mark.parametrize(("launcher", "ranks"), [((), 1), (TORCHRUN, 2)], ids=["alone", "ddp"])
 def test_two_trainers_train_one_model(start_atoll, tmp_path: Path, launcher: tuple[str, ...], ranks: int) -> None:
-    process = start_atoll(*RUN, "--learners", "2", "--min-ready", "2", *launcher, str(SCRIPT))
+    process = start_atoll(*RUN, "--learners", "2", *launcher, str(SCRIPT))
     out = process.communicate(timeout=240)[0]
     assert process.returncode == 0, out
     summary = json.loads((tmp_path / "run/summary.json").read_text())
@@ -204,15 +204,11 @@ def test_two_trainers_train_one_model(start_atoll, tmp_path: Path, launcher: tup
 
 
 @SLOW
-def test_learners_of_the_pasted_line__have_their_own_folders(start_atoll, start_python, tmp_path: Path) -> None:
-    syncer = start_atoll("syncer", *RUN[1:], "--min-ready", "2")
-    assert any("ATOLL_JOIN=" in line for line in syncer.stdout)
-    learners = [start_python(str(SCRIPT), ATOLL_JOIN=str(tmp_path / "run")) for _ in range(2)]
-    outputs = [learner.communicate(timeout=240)[0] for learner in learners]
-    assert [learner.returncode for learner in learners] == [0, 0], outputs
+def test_learners_of_the_pasted_line__have_their_own_folders(two_learners, tmp_path: Path) -> None:
+    output = two_learners(str(SCRIPT))
     names = [checkpoint.parent.name for checkpoint in tmp_path.glob("out/*/checkpoint-*")]
     assert len(names) == len(set(names)) == 2
-    assert all(f"as {name!r}" in "".join(outputs) for name in names)
+    assert all(f"as {name!r}" in output for name in names)
 
 
 @SLOW

@@ -31,7 +31,7 @@ class ReferenceModel:
 
     def update(self, learner: Any) -> None:
         """Give the reference the run's starting weights. The model of a learner that joins late never replaces it."""
-        file = Path(self._args.output_dir, f"reference-{learner.settings.run_id}.safetensors")
+        file = Path(self._args.output_dir).parent / f"reference-{learner.settings.run_id}.safetensors"
         if self._copies and file.exists():
             self._load(load_file(file))
         elif self._is_copy and not learner.progress and _sample(self._trained.values()) != self._before:
@@ -42,13 +42,14 @@ class ReferenceModel:
             _log.warning("the run starts from other weights than the script, so the reference is stale; %s", REMEDY)
             return
         self._load(self._trained)
-        if self._args.should_save:  # for restarts, when the run no longer has these weights
-            partial = file.with_suffix(".partial")
+        if self._args.should_save:  # for learners that restart or join late, when the run has newer weights
+            partial = Path(self._args.output_dir, "reference.partial")
             save_file({name: each.detach().contiguous() for name, each in self._copies.items()}, partial)
             partial.replace(file)
         _log.warning(
-            "the run starts from other weights than the script, so they replaced the reference model, but learners "
-            "that join later cannot get them; before you add any, %s",
+            "the run starts from other weights than the script, so they replaced the reference model; learners that "
+            "join later need a copy of %s, or else %s",
+            file,
             REMEDY,
         )
 
