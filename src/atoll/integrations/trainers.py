@@ -11,7 +11,8 @@ import torch
 from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
-from atoll.learner.process.default_name import process_name
+from atoll.learner.process.default_name import NAME_LENGTH_MAX, process_name
+from atoll.learner.pytorch.ranks.rendezvous import collective_device
 
 ENDLESS = 10**12
 """Given to a trainer as the length of an epoch, because the run decides when it ends."""
@@ -23,9 +24,10 @@ def learner_name(given: str | None) -> str:
         return name
     if not torch.distributed.is_initialized():
         return process_name()
-    names = [process_name() if torch.distributed.get_rank() == 0 else ""]
-    torch.distributed.broadcast_object_list(names)
-    return names[0]
+    name = process_name() if torch.distributed.get_rank() == 0 else ""
+    padded = torch.tensor(list(name.ljust(NAME_LENGTH_MAX).encode()), device=collective_device(None, None))
+    torch.distributed.broadcast(padded, 0)
+    return bytes(padded.tolist()).decode().strip()
 
 
 def own_folder(folder: str | os.PathLike[str], name: str) -> str:
