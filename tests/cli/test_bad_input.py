@@ -62,10 +62,10 @@ SYNCER = [
     (["--outer-lr", "nan"], "outer_lr=nan must be above 0 and at most 100"),
     (["--outer-momentum", "1"], "outer_momentum=1.0 must be at least 0 and below 1"),
     (["--steps", "0"], "steps=0 must be between 1 and"),
-    (["--steps", "9", "--tokens", "2B"], "steps=9 and tokens=2B both set the run's length; give only one"),
+    (["--steps", "9", "--tokens", "2B"], "steps and tokens both set the run's length; give only one"),
     (["--tokens", "0"], "must be above 0"),
     (["--tokens", "0.2"], "tokens=0.2 must be between 1 and"),
-    (["--tokens", "1e30"], "tokens=1e30 must be between 1 and"),
+    (["--tokens", "1e30"], "tokens=1e+30 must be between 1 and"),
     (["--tokens", "2GB"], "unit 'GB' is not a count unit"),
     (["--batch-tokens", "-1"], "batch_tokens=-1 must be between 0 and"),
     (["--outer-lr", "-1"], "outer_lr=-1.0 must be above 0"),
@@ -164,7 +164,15 @@ def test_values_of_several_lines__are_told_in_one(here, capsys, argv) -> None:
     refused(capsys, *argv)
 
 
-@pytest.mark.parametrize(("flags", "optimize"), [(["-O"], ""), ([], "2")])
+@pytest.mark.parametrize(
+    ("flags", "optimize"),
+    [
+        (["-O"], ""),
+        pytest.param(
+            [], "2", marks=pytest.mark.slow("tests/cli/test_bad_input.py::test_without_assertions__nothing_runs")
+        ),
+    ],
+)
 def test_without_assertions__nothing_runs(flags, optimize) -> None:
     joins = (
         "import atoll, atoll.errors\ntry: atoll.join(None, None)\nexcept atoll.errors.ConfigError as error: exit(error)"

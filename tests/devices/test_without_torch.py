@@ -95,6 +95,9 @@ def test_syncer__starts_from_a_file__is_repaired__resumes__and_is_pulled(install
     assert (load_file(next(tmp_path.glob("pulled/*.safetensors")))["weight"] - initial.weight).mean() > 0.01
 
 
+@pytest.mark.slow(
+    "tests/devices/test_without_torch.py::test_jax__with_donated_sharded_and_stacked_arrays__never_recompiles"
+)
 def test_two_jax_learners__one_is_killed__and_pytorch_is_refused(install, tmp_path: Path) -> None:
     python, run = install("jax", "flax", "optax"), tmp_path / "run"
     words = ("--run", "run", "--learners", "2", "--steps", "1000000", str(ROOT / "examples/flax_optax.py"))

@@ -7,6 +7,8 @@ import signal
 from collections import Counter
 from pathlib import Path
 
+import pytest
+
 from atoll.cli.main import main
 from atoll.storage.data_ledger import DataLedger
 from atoll.storage.tape import read_tape
@@ -29,6 +31,7 @@ def received(folder: Path) -> Counter[int]:
     return Counter(int(row) for file in folder.iterdir() for row in file.read_text().split())
 
 
+@pytest.mark.slow("tests/syncer/test_data.py::test_session_that_ends__leaves_its_unread_rows_to_others")
 def test_no_row_is_lost__and_few_come_twice(start_atoll, tmp_path: Path) -> None:
     run, rows = tmp_path / "run", tmp_path / "rows"
     rows.mkdir()

@@ -12,7 +12,7 @@ def test_default_names__differ_while_they_are_held__and_come_back(monkeypatch) -
     first, second = hold_default_name(), hold_default_name()
     assert first.startswith("a-hostx")
     assert second[-2:] == "-2"
-    assert max(map(len, (first, second))) == 64
+    assert len(second) <= 32, "room for a site"
     release_name(f"{first}@berlin")
     with socket.socket(socket.AF_UNIX) as elsewhere:
         elsewhere.bind(f"\0atoll-{first}")  # another process has it now

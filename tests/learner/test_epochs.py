@@ -13,7 +13,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import atoll
-from atoll.errors import ConfigError, JoinError
+from atoll.errors import ConfigError
 from tests.end_to_end.conftest import start  # noqa: F401  (a fixture)
 from tests.end_to_end.test_real_run import address_of
 from tests.tapes import audit
@@ -52,7 +52,7 @@ class Script:
 
 def test_one_learner__makes_the_steps_of_the_unchanged_script(start, tmp_path: Path, caplog) -> None:  # noqa: F811
     syncer = start("syncer", settings=SETTINGS)
-    with pytest.raises(JoinError, match="the run has no length; pass epochs=, steps= or tokens="):
+    with pytest.raises(ConfigError, match="the run has no length; pass epochs=, steps= or tokens="):
         Script(address := address_of(syncer))
     script = Script(address, epochs=EPOCHS, options=atoll.JoinOptions(step_log_dir=tmp_path / "run/steps"))
     *early, last = script.train(script.learner.epochs()).values()
@@ -103,7 +103,7 @@ def test_scripts_that_contradict_the_length(start, caplog) -> None:  # noqa: F81
         ({"epochs": float("nan")}, "epochs=nan must be above 0"),
         ({"steps": "9"}, "steps='9' must be a number"),
         ({"tokens": float("inf")}, "tokens=inf must be between"),
-        ({"steps": 5, "epochs": 2}, "steps=5 and epochs=2 both set the run's length"),
+        ({"steps": 5, "epochs": 2}, "steps and epochs both set the run's length"),
     ],
 )
 def test_length_that_cannot_be(length: dict[str, Any], error: str) -> None:

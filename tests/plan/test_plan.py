@@ -101,7 +101,7 @@ def test_the_command_for_the_syncer__is_one(change: str) -> None:
         (chosen.interval, chosen.fragments) if "speed" in change else (None, None)
     )
     assert told.bits is None
-    assert told.length() == {"steps": 0, "tokens": described.model.tokens}
+    assert told.length() == (0, described.model.tokens, 0)
 
 
 def test_learners_are_divided_where_failures_cost_much() -> None:

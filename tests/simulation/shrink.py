@@ -159,7 +159,7 @@ class _Shrinker:
 
     def _shorter(self) -> Iterator[Plan]:
         config = config_of(self.plan)
-        slots = config.tokens or config.slots
+        slots = config.tokens or config.steps // config.slot_steps
         for fewer in dict.fromkeys((slots // 4, slots // 2, slots * 3 // 4, slots * 7 // 8, slots - 1)):
             if 0 < fewer < slots:
                 length = {"tokens": fewer} if config.tokens else {"steps": fewer * config.slot_steps}

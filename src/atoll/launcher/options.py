@@ -48,5 +48,5 @@ class RunOptions(Method):
 
     def length(self) -> Length:
         """Return the length on the command line; NO_LENGTH leaves it to the script. Raises ConfigError."""
-        tokens = None if self.tokens is None else round(quantity(self.tokens, "count", "tokens"))
+        tokens = None if self.tokens is None else quantity(self.tokens, "count", "tokens")
         return length_of(self.steps, tokens, self.epochs)

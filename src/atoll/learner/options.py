@@ -60,7 +60,7 @@ class JoinOptions:
         check_waits(
             offline_timeout_s=self.offline_timeout_s, name_wait_s=0.0 if self.name_wait_s is None else self.name_wait_s
         )
-        if not isinstance(self.buffers, tuple | list) or not all(isinstance(each, str) for each in self.buffers):
+        if not isinstance(self.buffers, tuple) or not all(isinstance(each, str) for each in self.buffers):
             choice("buffers", self.buffers, BUFFERS)  # type: ignore[arg-type]
         if self.gpu_buffer_bytes is not None and self.gpu_buffer_bytes < GPU_BUFFER_MIN_BYTES:
             raise ConfigError(f"gpu_buffer_limit={self.gpu_buffer_limit!r} must be 'auto', or '64 KiB' or more")

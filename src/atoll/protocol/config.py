@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields, replace
 from math import ceil
-from numbers import Real
 from typing import Any, NamedTuple
 
 from atoll.common.limits import COUNT_MAX
@@ -92,17 +91,16 @@ def length_of(steps: Any = None, tokens: Any = None, epochs: Any = None) -> Leng
         unit: value for unit, value in zip(Length._fields, (steps, tokens, epochs), strict=True) if value is not None
     }
     if len(given) > 1:
-        both = " and ".join(f"{unit}={value}" for unit, value in given.items())
+        both = " and ".join(given)
         raise ConfigError(f"{both} both set the run's length; give only one")
     for unit, value in given.items():
         most = Length(STEPS_MAX, COUNT_MAX, EPOCHS_MAX)._asdict()[unit]
-        if isinstance(value, bool) or not isinstance(value, Real):
+        if isinstance(value, bool) or not hasattr(value, "__float__"):
             raise ConfigError(f"{unit}={value!r:.60} must be a number")
-        if unit == "epochs" and not 0 < float(value) <= most:
-            raise ConfigError(f"epochs={value} must be above 0 and at most {most}")
-        if unit != "epochs":
-            between(unit, given[unit], 1, most)
-    return Length(round(steps or 0), round(tokens or 0), float(epochs or 0))
+        if not (0 < value <= most if unit == "epochs" else 1 <= value <= most):
+            rule = f"above 0 and at most {most}" if unit == "epochs" else f"between 1 and {most}"
+            raise ConfigError(f"{unit}={value} must be {rule}")
+    return Length(int(steps or 0), round(float(tokens or 0)), float(epochs or 0))
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -360,6 +360,7 @@ class Refuse:
     """The learner may not join, or not stay. The stream ends.
 
     kind: run | protocol | layout | name | token | settings | finished | replaced (a newer session has its name) |
+    length (neither the run nor the script has one) |
     evicted (this session was ended; a new one may be requested) | data (its kind of data is not the run's, R34) |
     ticket (its site is locked out, or its name belongs to another site, R35).
     """

@@ -142,7 +142,7 @@ class Bootstrap:
             return refusal
         length = self._options.length if any(self._options.length) else hello.length
         if not any(length):
-            return Refuse("settings", NO_LENGTH_GIVEN)
+            return Refuse("length", NO_LENGTH_GIVEN)
         try:
             check_tensors(hello.tensors)
             config = self._options.config

@@ -50,7 +50,15 @@ class Budget:
                 assert self._progress <= record.progress <= 1, f"progress {record.progress} after {self._progress}"
                 if self._world.config.tokens:
                     self._check_spent(record)
+                if self._world.config.epochs:
+                    assert record.progress * self._world.config.epochs <= self.passes() + 1e-6, (
+                        "passes count twice (R37)"
+                    )
                 self._progress = record.progress
+
+    def passes(self) -> float:
+        """Return how often all learners together have really read their loaders."""
+        return sum(each.machine.ledger.steps / (each.agent.spec.batches or 1) for each in self._world.sessions)
 
     def _worth(self, own_batch: float) -> float:
         batch = self._world.checkers.shadow.batch_tokens

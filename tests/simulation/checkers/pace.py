@@ -303,6 +303,7 @@ class Pace:
         if phase == "running":
             self._note_first_ready()
             waited = self._first_ready_ns is not None and (record.now_ns >= self._first_ready_ns + config.start_wait_ns)
+            waited |= 0 < config.epochs <= self._world.checkers.budget.passes() + 1e-6
             assert len(self._shadow.ready()) >= config.learners or waited, "slots began too early (R22)"
         if phase == "draining":
             assert self._last == self._world.syncer.core.slots.last, "the run ends with another slot than it should"

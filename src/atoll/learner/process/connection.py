@@ -7,7 +7,7 @@ import time
 from typing import Any, NamedTuple
 
 from atoll.common.script_state import OVER, report_state
-from atoll.errors import JoinError, RunOverError
+from atoll.errors import ConfigError, JoinError, RunOverError
 from atoll.learner.process.agent_client import AgentClient
 from atoll.learner.step_timers import Timers
 from atoll.protocol.agent_messages import MessageReceived, StreamLost
@@ -73,6 +73,8 @@ def _welcomed(client: AgentClient, setup: Setup, deadline_s: float) -> list[Any]
             elif isinstance(item, MessageReceived) and isinstance(item.message, Refuse):
                 if item.message.kind == "finished":
                     raise run_over(setup.address, item.message.message)
+                if item.message.kind == "length":
+                    raise ConfigError(item.message.message)
                 if item.message.kind in ("token", "ticket"):
                     raise JoinError(f"cannot join the run at {setup.address}. {item.message.message}")
                 raise JoinError(f"the syncer at {setup.address} refused: {item.message.message}")
