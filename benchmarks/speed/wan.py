@@ -17,7 +17,9 @@ from typing import Any
 
 import psutil
 
+from atoll.storage.run_directory import read_settings
 from benchmarks.common import circumstances, write
+from tests.tapes import tape_lines
 from tests.wan.links import HUB, LINKS, Link, network
 from tests.wan.runs import STAND_IN, WanRun
 from tests.wan.servers import nginx, wait_for_port
@@ -47,6 +49,8 @@ def participation(links: list[str], values: float, step_s: float, options: list[
         shares = summary["participation"]["learners"]
         return {
             **{name: {"participation": shares[name]} | json.loads(run.log(name).splitlines()[-1]) for name in names},
+            "longest_interval": read_settings(run.path)["interval"]
+            * max(line["stretch"] for line in tape_lines(run.path, "quorumline")),
             "work_merged": summary["yield"],
             "contributions": summary["contributions"],
             "cpu_percent": psutil.cpu_percent(),

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
+import sys
 from collections import Counter
 from pathlib import Path
 
@@ -56,3 +58,20 @@ def test_no_row_is_lost__and_few_come_twice(start_atoll, tmp_path: Path) -> None
     assert min(times[row] for row in range(ROWS)) >= epochs
     unreported = 3 * 8 * 8
     assert times.total() <= ledger.next + ledger.repeated + unreported
+
+
+@pytest.mark.slow("tests/learner/test_epochs.py::test_one_learner__makes_the_steps_of_the_unchanged_script")
+@pytest.mark.parametrize(("learners", "ranks"), [(3, 1), (2, 2)])
+def test_textbook_loop__reads_its_epochs_once__and_ends_its_schedule(start_atoll, tmp_path, learners, ranks) -> None:
+    torchrun = (sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}")
+    command = (*torchrun * (ranks > 1), str(SCRIPT.with_name("epochs.py")))
+    launcher = start_atoll("run", "--run", "run", f"--learners={learners}", *FAST, "--", *command)
+    output = launcher.communicate()[0]
+    assert launcher.returncode == 0, output
+    logs = [file.read_text().splitlines() for file in sorted(tmp_path.glob("run/logs/l?.log"))]
+    results = [[json.loads(line) for line in lines if line.startswith("[{")] for lines in logs]
+    assert [len(each) for each in results] == [ranks] * learners
+    for first, *others in results:
+        assert all([epoch["steps"] for epoch in other] == [epoch["steps"] for epoch in first] for other in others)
+        assert first[-1]["rate"] < 1e-5 < first[0]["rate"]
+    assert sum(ranks * epoch["steps"] for first, *_ in results for epoch in first) == pytest.approx(800, rel=0.1)

@@ -24,6 +24,7 @@ from atoll.learner.api import BaseLearner
 from atoll.learner.data import sampler as sampler_module
 from atoll.learner.data.leases import Leases, data_choice_of
 from atoll.learner.data.permutation import rows_at
+from atoll.learner.data.streams import can_reseed
 from atoll.learner.pytorch.data_order import DataOrder, reorder, share
 from atoll.protocol.messages import RowRange, RowsGranted
 from tests.learner.test_shared_rows import Reader
@@ -258,3 +259,14 @@ def test_data_weight__needs_private_data() -> None:
     assert data_choice_of(False, 5000) == (False, 5000.0)
     with pytest.raises(ConfigError, match="also pass shared=False"):
         data_choice_of(True, 5000)
+
+
+@pytest.mark.slow("tests/learner/test_data_order.py::test_stream_with_a_seed__differs_between_learners_and_sessions")
+@pytest.mark.parametrize(("shards", "shuffles", "reseeds"), [(1, False, False), (1, True, True), (64, False, True)])
+def test_stream_of_datasets__is_reseeded_only_if_that_changes_it(shards: int, shuffles: bool, reseeds: bool) -> None:
+    stream = pytest.importorskip("datasets").Dataset.from_dict({"row": range(640)}).to_iterable_dataset(shards)
+    stream = (stream.shuffle(seed=7, buffer_size=64) if shuffles else stream).map(dict).with_format("torch")
+    assert can_reseed(stream) == reseeds
+    loader = DataLoader(stream, 8)
+    firsts = {tuple(next(Session("a", n).batches(loader, shared=False))["row"].tolist()) for n in range(4)}
+    assert (len(firsts) > 1) == reseeds

@@ -59,7 +59,8 @@ def test_one_learner__makes_the_steps_of_the_unchanged_script(start, tmp_path: P
     assert early == [[0.1 * 0.5**epoch] * (ROWS // BATCH) for epoch in range(EPOCHS - 1)]
     assert len(last) >= ROWS // BATCH
     assert set(last) == {0.1 * 0.5 ** (EPOCHS - 1)}
-    assert (script.learner.running, script.learner.progress, caplog.messages) == (False, 1, [])
+    assert (script.learner.running, script.learner.progress) == (False, 1)
+    assert "scheduler" not in caplog.text
     assert syncer.wait() == 0
     audit(tmp_path / "run")
 

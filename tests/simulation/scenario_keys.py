@@ -123,7 +123,7 @@ LEARNER = (
     Key("tail", "tail", "number", "share of steps that take 8 times as long", high=1),
     Key("tokens", "tokens", "whole", "tokens per step", low=1),
     Key("private", "private", "flag", "whether it declares private data"),
-    Key("batches", "batches", "count", "length of its loader, for epochs"),
+    Key("batches", "batches", "whole", "length of its loader, for epochs"),
     Key("data_weight", "data_weight", "number", "weight of its private data; 0: not given"),
     Key("latency_ms", "latency_ns", "ms", "latency of its link, one way"),
     Key("copy_ms", "copy_ns", "ms", "duration of a copy between its model and its buffers"),
