@@ -46,11 +46,11 @@ def participation(links: list[str], values: float, step_s: float, options: list[
             run.start(site, name, STAND_IN, values, step_s)
         psutil.cpu_percent()
         summary = run.summary()
+        stretch = max(line["stretch"] for line in tape_lines(run.path, "quorumline"))
         shares = summary["participation"]["learners"]
         return {
             **{name: {"participation": shares[name]} | json.loads(run.log(name).splitlines()[-1]) for name in names},
-            "longest_interval": read_settings(run.path)["interval"]
-            * max(line["stretch"] for line in tape_lines(run.path, "quorumline")),
+            "longest_interval": read_settings(run.path)["interval"] * stretch,
             "work_merged": summary["yield"],
             "contributions": summary["contributions"],
             "cpu_percent": psutil.cpu_percent(),

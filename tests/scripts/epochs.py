@@ -4,7 +4,6 @@ import json
 import os
 import time
 
-import no_compiler  # noqa: F401
 import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
