@@ -1,9 +1,4 @@
-"""Measure the overhead of joining a JAX loop: a Flax transformer of 0.9M parameters with stacked layers.
-
-    python -m benchmarks.speed.jax_loop
-
-This is short for `python -m benchmarks.speed.overhead --model jax`, and takes the same options.
-"""
+"""The training step of `overhead --model jax`: a Flax transformer of 0.9M parameters with stacked layers."""
 
 from __future__ import annotations
 
@@ -45,9 +40,3 @@ def train_step(params: Any, state: Any, inputs: Any, targets: Any) -> tuple[Any,
     loss, gradients = jax.value_and_grad(loss_of)(params)
     updates, state = OPTIMIZER.update(gradients, state, params)
     return optax.apply_updates(params, updates), state, loss
-
-
-if __name__ == "__main__":
-    from benchmarks.speed.overhead import main
-
-    main(default_model="jax")

@@ -227,9 +227,9 @@ def undisturbed(model: str, steps: int) -> dict[str, Any]:
     return {name: summary[name] for name in names}
 
 
-def main(default_model: str = "tiny") -> None:
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--model", choices=GOALS, default=default_model)
+    parser.add_argument("--model", choices=GOALS, default="tiny")
     parser.add_argument("--pairs", type=int, default=20)
     parser.add_argument("--window-s", type=float, default=12.0)
     parser.add_argument("--steps", type=int, default=600, help="of the undisturbed PyTorch run; 0 skips it")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import pickle
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
@@ -107,6 +108,11 @@ def test_scheduler__goes_back_with_the_run__and_ignores_old_checkpoints(kind: st
         part.load_state_dict(state)
     script.step(15)
     assert script.rate() == alone(kind)[45]
+
+
+def test_scheduler__can_still_be_pickled() -> None:
+    copy = pickle.loads(pickle.dumps(Script("step", Length(epochs=EPOCHS)).scheduler))
+    assert (type(copy), copy.step_size) == (lr.StepLR, 2)
 
 
 def test_scheduler__that_steps_every_ten_steps() -> None:

@@ -186,6 +186,8 @@ def start_run(options: Run, run_dir: Path, command: Sequence[str]) -> int:
         where = ticket.address + (f" (port {port} here)" if options.address and not is_url(address) else "")
         console.show(f"run {run_dir} {began}: syncer at {where}, {count(options.learners, 'learner')}")
         words = ["python" if word == sys.executable else word for word in command]
+        if not ticket.token:  # only this machine can join, perhaps from another directory
+            words = [os.path.abspath(word) if os.path.isfile(word) else word for word in words]
         for line in how_to_join(run_dir, ticket, shlex.join(words), host, port):
             console.announce(line)
         # The address for others may not be reachable from the inside.

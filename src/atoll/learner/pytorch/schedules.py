@@ -58,6 +58,7 @@ class Schedule:
         methods = {
             "step": lambda _, *args, **kwargs: on_call(self, *args, **kwargs),
             "load_state_dict": lambda *_: None,
+            "__reduce__": lambda _: (object.__new__, (self._kind,), vars(scheduler)),
             "_atoll_kind": self._kind,
         }
         scheduler.__class__ = type(self._kind.__name__, (self._kind,), methods)
