@@ -14,9 +14,7 @@ SETTINGS = {"steps": 100_000, "learners": 2, "interval": 24, "fragments": 4, "he
 
 
 def test_sigterm__the_last_work_is_merged__and_the_exit_status_is_143(start: Start, tmp_path: Path) -> None:
-    # With short rounds, a busy machine can have every fragment in flight, and the last step then goes into none.
-    settings = SETTINGS | {"interval": 240}
-    address = f"127.0.0.1:{start('syncer', settings=settings).expect('listening')['port']}"
+    address = f"127.0.0.1:{start('syncer', settings=SETTINGS).expect('listening')['port']}"
     learner, other = (start("learner", address=address, name=name) for name in ("a", "b"))
     other.expect("step", lambda line: line["n"] >= 30)
     learner.expect("step", lambda line: line["n"] >= 30)

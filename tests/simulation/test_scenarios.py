@@ -23,6 +23,7 @@ from atoll.storage.records import (
     SessionEndLine,
     SlotLine,
 )
+from atoll.syncer.machine.events import PauseRequested
 from tests.simulation.world import World
 
 SLOT_NS = 300 * MS
@@ -404,7 +405,18 @@ def test_sigterm__the_last_work_of_the_learner_is_merged_after_it_has_left(mode:
     world.run()
     [end] = [end for end in ends(world) if end.session.name == "l1"]
     assert end.reason.code == ReasonCode.INTERRUPTED
-    assert sum(end.lost) <= 0.1 * end.tokens, "only what it trained on top of contributions that were on their way"
+    assert sum(end.lost) <= 0.1 * end.tokens * (mode != "decoupled"), "lock modes lose what follows their last upload"
+
+
+@pytest.mark.parametrize("learners", [1, 3])
+@pytest.mark.parametrize("at_ms", range(9000, 9400, 100))
+def test_sigterm__to_all_learners__loses_no_step(learners: int, at_ms: int) -> None:
+    world = World(seed=26, learners=equal(learners, latency_ns=120 * MS))
+    for name in world.agents:
+        world.at(at_ms * MS, lambda name=name: world.agents[name].learner.terminate())
+    world.at(13 * S, lambda: world.syncer.feed(PauseRequested()))
+    world.run_until(lambda: len(ends(world)) == learners, limit_s=20)
+    assert [sum(end.lost) for end in ends(world)] == [0] * learners
 
 
 # ---------------------------------------------------------------- the whole

@@ -126,7 +126,8 @@ class Pace:
         assert number == shadow.reached + 1, "quorums come in slot order, one at a time"
         assert number <= self._last, "no regular slot after the last"
         assert record.ready == len(shadow.ready()), f"{record.ready} ready, in truth {len(shadow.ready())}"
-        assert record.needed == shadow.needed(), f"K_eff {record.needed}, by R3 {shadow.needed()}"
+        leaving = not record.needed and self._nobody_trains()
+        assert leaving or record.needed == shadow.needed(), f"K_eff {record.needed}, by R3 {shadow.needed()}"
         assert self._votes(number) >= record.needed, f"slot {number}: {self._votes(number)} of {record.needed} clocks"
         first_ns = shadow.first_ns if shadow.first_ns is not None else record.now_ns
         assert record.first_ns == first_ns, f"slot {number}: the first clock came at {first_ns}"
@@ -138,6 +139,11 @@ class Pace:
         shadow.reached, shadow.first_ns = number, None
         if record.progress >= 1:
             self._last = number
+
+    def _nobody_trains(self) -> bool:
+        """R31: slots need no quorum while every ready learner is shutting down, as far as the syncer can tell."""
+        ready = {member.session for member in self._shadow.ready()}
+        return all(each.terminated for each in self._world.sessions if each.session in ready)
 
     def _grace(self, record: QuorumLine) -> None:
         """Eq. 3, strictly below one step."""
@@ -189,7 +195,9 @@ class Pace:
         if reason == ReasonCode.ALL_ANNOUNCED:
             assert self._all_ready_announced(slot.number), f"slot {slot.number}: not all ready learners announced"
         elif reason == ReasonCode.NEXT_QUORUM:
-            assert self._votes(slot.number + 1) >= self._shadow.needed()
+            assert self._votes(slot.number + 1) >= self._shadow.needed() or self._nobody_trains()
+        elif reason == ReasonCode.PAUSING:
+            assert self._nobody_trains(), f"slot {slot.number} closed without a quorum"
         else:
             assert now_ns >= slot.quorum_ns + slot.grace_ns, f"slot {slot.number} closed in its grace: {reason}"
         self._watch_alone(record)

@@ -29,7 +29,8 @@ class Traffic:
             case TrafficLine():
                 self._changed(record)
             case QuorumLine():
-                assert record.stretch == self.open_stretch, f"slot {record.slot} is {record.stretch} times as long"
+                stretch = self.open_stretch if record.needed else 1
+                assert record.stretch == stretch, f"slot {record.slot} is {record.stretch} times as long"
                 self.of_slot[record.slot] = record.stretch, self._bits
                 self._covered += record.stretch
                 assert not self._config.steps or record.progress == self._covered / self._config.slots

@@ -6,7 +6,7 @@ syncer.machine.merging takes over once the bytes have arrived.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from atoll.common.state_machine import YOUNG, Average
 from atoll.protocol.messages import Finishing, Pace, Progress, SessionId
@@ -172,9 +172,23 @@ class SlotEngine:
 
         For the syncer that pauses: nobody else would merge that work. Returns whether it did.
         """
-        number, previous = self.reached + 1, self.live.get(self.reached)
         left = [member for member in self._roster.with_open() if member.state == "ended"]
-        newest = max((c.announce.slot for member in left for c in member.open.values() if c.complete), default=0)
+        return self._close_next_for(c for member in left for c in member.open.values())
+
+    def merge_blocking(self) -> bool:
+        """Open and close the next slot if all ready learners are shutting down, and one waits for that merge (R31).
+
+        It can upload its last steps only after the outcome of its previous contribution. Returns whether it did.
+        """
+        ready = self._roster.ready()
+        if self._config.locked or not all(member.waiting for member in ready) or self._roster.expects_returns():
+            return False
+        return self._close_next_for(c for m in ready for c in m.open.values() if c.announce.own_step < m.steps_seen)
+
+    def _close_next_for(self, contributions: Iterable[Contribution]) -> bool:
+        """Close the next slot without a quorum if one of these is complete, and names it or a later one."""
+        number, previous = self.reached + 1, self.live.get(self.reached)
+        newest = max((c.announce.slot for c in contributions if c.complete), default=0)
         if number > min(newest, self.last) or self._shards.away or self._backed_up(self._config.fragment_of(number)):
             return False
         if previous is not None and previous.state == "grace":

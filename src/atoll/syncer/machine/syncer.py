@@ -191,7 +191,7 @@ class Syncer:
         changed = self.finish.try_start()
         if self.finish.phase == "running":
             changed |= self.slots.try_close()
-            changed |= self.slots.try_quorum()
+            changed |= self.slots.try_quorum() or self.slots.merge_blocking()
         for slot in sorted(self.slots.live.values(), key=lambda s: s.number):
             changed |= self.slots.try_collect(slot)
             changed |= self.slots.merging.try_merge(slot)
