@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from atoll.integrations.lightning import AtollCallback
 
-pytestmark = pytest.mark.filterwarnings("ignore:::lightning")
+IGNORE_TIPS = pytest.mark.filterwarnings("ignore:::lightning")
 EXAMPLE = Path(__file__).parent.parent.parent / "examples" / "huggingface" / "lightning_module.py"
 SLOW = pytest.mark.slow("tests/integrations/test_lightning.py::test_epochs__end_with_those_of_the_run")
 BATCH, BATCHES = 4, 12
@@ -56,6 +56,7 @@ def fit(module: Module, folder: Path, data: Any = None, checkpoint: Path | None 
     return module
 
 
+@IGNORE_TIPS
 def test_epochs__end_with_those_of_the_run(run, steps, tmp_path: Path, caplog) -> None:
     run()
     module = fit(Module(), tmp_path, max_epochs=3, accumulate_grad_batches=2)
@@ -70,6 +71,7 @@ def test_epochs__end_with_those_of_the_run(run, steps, tmp_path: Path, caplog) -
 
 
 @SLOW
+@IGNORE_TIPS
 def test_command_line_sets_the_length__and_a_late_learner_joins_the_current_epoch(run, steps, tmp_path: Path) -> None:
     run(epochs=4.0)
     fit(Module("step", stop_at=28), tmp_path, max_steps=30)
@@ -97,6 +99,7 @@ class Stream(IterableDataset):
     ],
     ids=["limit", "reload", "defaults", "stream", "two loaders"],
 )
+@IGNORE_TIPS
 def test_other_arguments__keep_the_epochs(run, tmp_path: Path, arguments: dict) -> None:
     run()
     module, batches = fit(Module(), tmp_path, max_epochs=3, **arguments), arguments.get("limit_train_batches", BATCHES)
@@ -105,6 +108,7 @@ def test_other_arguments__keep_the_epochs(run, tmp_path: Path, arguments: dict) 
 
 
 @SLOW
+@IGNORE_TIPS
 def test_resumed_from_a_checkpoint(run, steps, tmp_path: Path) -> None:
     run()
     fit(Module(stop_at=2 * BATCHES + 5), tmp_path, max_epochs=5)
