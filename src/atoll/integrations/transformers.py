@@ -16,6 +16,7 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+from transformers import __version__ as transformers_version
 from transformers.trainer_utils import get_last_checkpoint
 
 import atoll
@@ -212,6 +213,10 @@ def _calling_trainer() -> Any:
 
 
 def _check_arguments(args: TrainingArguments) -> None:
+    if int(transformers_version.split(".")[0]) < 5:
+        raise ConfigError(
+            f"AtollCallback needs transformers 5, not {transformers_version}: pip install -U transformers"
+        )
     if args.deepspeed or "DEEPSPEED" in str(args.distributed_state.distributed_type):
         raise ConfigError(
             "DeepSpeed keeps the parameters to itself, so Atoll cannot merge them; remove `deepspeed`, and use "
