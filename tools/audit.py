@@ -181,19 +181,33 @@ class Run:
         self.P, self.s = self.set["fragments"], self.set["interval"] // self.set["fragments"]
         self.trained = self.run["fragment_sizes"]
         self.cuts = [cuts([n for _, n, _ in rows], t) for rows, t in zip(self.run["layout"], self.trained)]
-        self.last = next((x["slot"] for x in self.kind("phaseline") if x["phase"] == "draining"), None)
+        self.last = next((x["slot"] for x in self.since_reopened() if x.get("phase") == "draining"), None)
+        self.regular = {x["slot"] for x in self.kind("quorumline")}  # the slots of a final round have no quorum
         if not self.kind("startline") and any(x["phase"] == "over" for x in self.kind("phaseline")):
             raise OSError("it was stopped before its first slot, and nothing was merged")
-        if self.last is None and not (self.dir / "summary.json").exists():
+        if self.last is None and (self.kind("reopenedline") or not (self.dir / "summary.json").exists()):
             raise OSError("the run broke off, or goes on: only one that came to its finish can be audited")
         must(self.last is not None, "the run did not come to its finish")
         self.tuned = [x for x in self.kind("settingsline") if not x["refused"]]
         self.ends = {tuple(x["session"]): x for x in self.kind("sessionendline")}
 
+    def since_reopened(self):
+        """Lines since the run was last rolled back, or extended after its end."""
+        return self.lines[max((x["i"] for x in self.kind("reopenedline")), default=0) :]
+
+    def commits(self):
+        """Lines that make versions, with one for each fragment of a reopenedline."""
+        for x in self.lines:
+            if x["kind"] == "reopenedline":
+                must([f["fragment"] for f in x["fragments"]] == list(range(self.P)), "a rollback lacks fragments")
+                yield from (f | {"kind": "restoredline", "reopened": True} for f in x["fragments"])
+            elif x["kind"] in ("seedline", "slotline", "restoredline"):
+                yield x
+
     def spans(self):
         """Which values of each fragment the files of each shard have."""
         newest = {}
-        for x in (x for x in self.lines if x.get("staged")):  # the line of a merge, or of all fragments at once
+        for x in (x for x in self.commits() if x.get("staged")):  # the line of a merge, or of all fragments at once
             newest |= [(x["fragment"], x["staged"])] if "fragment" in x else enumerate(x["staged"])
         heads = [[read_tensors(self.dir / "staged" / name)[1]["staged"] for name, _ in newest[p]] for p in newest]
         return [[json.loads(h)["values"] or [(0, cuts[-1])] for h in row] for row, cuts in zip(heads, self.cuts)]
@@ -232,7 +246,7 @@ def redo_weights(run):
     for x in run.lines:
         if x["kind"] == "memberline":
             state[tuple(x["session"])] = x["state"]
-        elif x["kind"] == "quorumline":
+        elif x["kind"] in ("quorumline", "reopenedline"):
             reached = x["slot"]
         elif x["kind"] == "grantline":
             first[tuple(x["session"])] = reached
@@ -284,8 +298,12 @@ def redo_merges(run):
     """Every merge from version 0; returns each fragment's final theta, and merged tokens per session and fragment."""
     kept, payload = run.dir / "contributions", {"bf16": torch.bfloat16, "fp32": torch.float32}[run.set["payload"]]
     slot_of, seen, made, merged, spans, version = [0] * run.P, set(), 0, defaultdict(int), run.spans(), [(0, -1)]
-    gains = redo_weights(run)
-    for line in [x for x in run.lines if x["kind"] in ("seedline", "slotline", "restoredline")]:
+    gains, theta, momentum, shadow = redo_weights(run), [], [], []
+    sources, saved = {(x["fragment"], *x["source"]) for x in run.commits() if "reopened" in x}, {}
+    for line in run.commits():
+        for p in range(run.P) if version[0][0] else ():  # keep what a later rollback returns to
+            if (p, *version[p]) in sources:
+                saved[p, version[p]] = theta[p], momentum[p], shadow[p]
         if line["kind"] == "seedline":  # the first, or all values anew from a learner, after their files were lost
             must(tuple(line["version"]) > max(version), "values that a learner uploaded are an older version")
             version, newest = [tuple(line["version"])] * run.P, [*line["staged"]]
@@ -296,6 +314,11 @@ def redo_merges(run):
         p = line["fragment"]
         if line["kind"] == "restoredline":
             must(tuple(line["version"]) > version[p], f"fragment {p} is restored to an older version")
+            if "reopened" in line:
+                source = tuple(line["source"])
+                must((p, source) in saved, f"fragment {p} is rolled back to version {source}, which it never had")
+                states[p] = {source: saved[p, source]}
+                check_restored(run, line, saved[p, source], spans[p], payload)
             if tuple(line["source"]) not in states[p]:
                 raise OSError(f"fragment {p} was restored from version {line['source']}, whose line is lost")
             theta[p], momentum[p], shadow[p] = states[p][tuple(line["source"])]
@@ -340,6 +363,15 @@ def redo_merges(run):
     return merged, made
 
 
+def check_restored(run, line, state, spans, payload):
+    """The files and the update of a rollback hold the parameters, momentum and published values of its source."""
+    p, (theta, momentum, shadow) = line["fragment"], state
+    for own, (name, hashes) in zip(spans, line["staged"]):
+        redone = [share_digest(each, own, run.cuts[p]) for each in (theta, momentum)]
+        must(redone == [hashes["theta"], hashes["momentum"]], f"{name} does not hold version {line['source']}")
+    must(payload_digest(shadow, run.trained[p], payload, run.cuts[p]) == line["update_hash"], f"rollback of {p}")
+
+
 def check_input(run, kept, slot, p, m, base_n, payload, seen):
     path = kept / f"slot-{slot:08d}" / "{}-{}-{}.*".format(*m["id"][0], m["id"][2])
     tensors, head = whole(sorted(path.parent.glob(path.name)), "contribution", run.trained[p], run.cuts[p][-1])
@@ -379,16 +411,22 @@ def check_model(run, theta, version, newest, spans):
             must(found.items() <= hashes.items() and digest([held["theta"]], ends) == told, f"{name} is outdated")
 
 
+def length(run, settings):
+    """The run's length in its own unit. Steps are rounded up to whole slots."""
+    return -(-settings["steps"] // run.s) * run.s or settings["tokens"] or settings["epochs"]
+
+
 def check_pace(run):
     """Clocks from reports, quorums from clocks, waits from the tape (R2, R3, R5)."""
     conf, locked = run.set, run.set["mode"] != "decoupled"
     clock, steps, state, back, reached, quorum = {}, {}, {}, {}, 0, {}
     lead_batch, tuned, progress, factor, covered = 0.0, dict(conf), 0.0, 1, 0
+    passed = {0: 0.0}  # how far the run was at each quorum, in its own unit
     for x in run.lines:
         session, ready = tuple(x.get("session", ())), [k for k, v in state.items() if v == "ready"]
         received = [session] if x.get("before") == "away" else list(clock) if x["kind"] == "clockjumpline" else []
         back |= dict.fromkeys(received, x.get("now_ns", 0) + conf["heartbeat_interval_ns"])
-        stretch = min(factor, conf["steps"] // run.s - covered) if conf["steps"] and progress < 1 else factor
+        stretch = min(factor, length(run, tuned) // run.s - covered) if conf["steps"] and progress < 1 else factor
         if x["kind"] == "trafficline":
             factor = x["stretch"]
         elif x["kind"] == "resumedline":
@@ -401,7 +439,16 @@ def check_pace(run):
         elif x["kind"] == "fleetline":
             lead_batch = x["batch_tokens"]
         elif x["kind"] == "settingsline" and not x["refused"]:
-            tuned |= x["changes"]
+            old, tuned = length(run, tuned), tuned | dict(x["changes"])
+            must(length(run, tuned) >= old, f"line {x['i']}: the run became shorter")
+            if length(run, tuned) > old:
+                close(progress * old / length(run, tuned), x["progress"], f"line {x['i']}: progress")
+                progress = x["progress"]
+        elif x["kind"] == "reopenedline":
+            must(set(state.values()) <= {"ended"}, f"line {x['i']}: a session outlives the rollback")
+            reached, progress, done = x["slot"], x["progress"], x["progress"] * length(run, tuned)
+            must(any(math.isclose(done, each) for each in passed.values()), f"the run never had progress {progress}")
+            covered = round(done / run.s)
         elif x["kind"] == "reportline":
             own, batch = x["steps"] and x["tokens"] / x["steps"], tuned["batch_tokens"] or lead_batch
             stride = min(1000, math.ceil(batch / own)) if own and batch >= 1.5 * own and not tuned["quorum"] else 1
@@ -417,9 +464,9 @@ def check_pace(run):
                 needed = min(needed, x["needed"])
             must(x["stretch"] == (stretch if x["needed"] else 1) <= conf["stretch_max"], f"length of slot {x['slot']}")
             covered += x["stretch"]
-            by_steps = covered * run.s / conf["steps"] if conf["steps"] else x["progress"]
-            must(progress < 1 and progress <= x["progress"] == by_steps, f"progress of slot {x['slot']}")
-            progress = x["progress"]
+            by_steps = covered * run.s / length(run, tuned) if conf["steps"] else x["progress"]
+            must(progress < 1 and progress - 1e-9 <= x["progress"] == by_steps, f"progress of slot {x['slot']}")
+            progress, passed[x["slot"]] = x["progress"], x["progress"] * length(run, tuned)
             needed *= x["needed"] > 0  # 0: the run pauses
             must((x["slot"], x["needed"], x["ready"]) == (reached + 1, needed, len(ready)), f"quorum of {x['slot']}")
             votes = sum(clock[k] >= x["slot"] * run.s for k in ready)
@@ -437,9 +484,9 @@ def check_pace(run):
             must(pauses == (x["reason"][0] == "pausing"), f"slot {x['slot']} closed for a pause")
             must(set(ready) <= who if x["reason"][0] == "all_announced" else waited, f"slot {x['slot']} closed early")
     passes = sum({tuple(x["session"]): x["passes"] for x in run.kind("reportline")}.values())
-    must(progress * conf["epochs"] <= passes + 1e-6, f"the progress of {progress} needs more than {passes} passes")
+    must(progress * tuned["epochs"] <= passes + 1e-6, f"the progress of {progress} needs more than {passes} passes")
     computed = sum(end["tokens"] for end in run.ends.values())
-    must(progress * conf["tokens"] <= computed + 0.5, f"the progress of {progress} needs more than {computed} tokens")
+    must(progress * tuned["tokens"] <= computed + 0.5, f"the progress of {progress} needs more than {computed} tokens")
     return reached
 
 
@@ -504,7 +551,7 @@ def participation(run):
             state[tuple(x["session"])] = x["state"]
         elif x["kind"] == "closedline":
             closed[x["slot"]] = (x["ready"], {n for (n, _), v in state.items() if v == "ready"})
-        elif x["kind"] == "slotline" and x["slot"] <= run.last:
+        elif x["kind"] == "slotline" and x["slot"] in run.regular:
             (ready, names), who = closed.get(x["slot"], (0, set())), {m["id"][0][0] for m in x["merged"]}
             if ready:
                 shares.append(min(1.0, len(who) / ready))
@@ -544,10 +591,10 @@ def train_loss_and_uptime(run, span_s):
 
 def merge_uptime(run):
     start = run.kind("startline")[0]["now_ns"]
-    marks = [x["now_ns"] for x in run.kind("slotline") if x["merged"] and x["slot"] <= run.last]
+    marks = [x["now_ns"] for x in run.kind("slotline") if x["merged"] and x["slot"] in run.regular]
     if not marks:
         return 0.0
-    stop = max(next(x["now_ns"] for x in run.kind("phaseline") if x["phase"] == "draining"), marks[-1])
+    stop = max(next(x["now_ns"] for x in run.since_reopened() if x.get("phase") == "draining"), marks[-1])
     limit, points = 10 * (marks[-1] - start) / len(marks), [start, *marks, stop]
     return 1 - sum(b - a for a, b in zip(points, points[1:]) if b - a > limit) / (stop - start)
 

@@ -21,6 +21,7 @@ from atoll.monitor import run_view
 from atoll.monitor.metrics import MetricsPages, RunCollector
 from atoll.monitor.run_view import RunView
 from atoll.plan.simulator.specs import S
+from atoll.storage.evaluations import EvalLine
 from atoll.storage.records import Record
 from tests.launcher.looking import FAST, SCRIPT
 from tests.monitor.test_page import crashed
@@ -92,7 +93,7 @@ def test_a_learner_that_is_gone__takes_no_part() -> None:
 
 def test_examples__name_only_metrics_that_exist() -> None:
     view = RunView()
-    view.evaluated = 2.0
+    view.evals = [EvalLine(slot=1, loss=2.0, cpu_s=0.0)]
     for line in tape_of(world(equal(2), steps=48)):
         view.feed(line)
     known = {name for name, _ in samples_of(generate_latest(RunCollector(view)))} | OF_PROMETHEUS

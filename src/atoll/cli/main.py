@@ -20,7 +20,7 @@ COMMANDS = {
     "shard": ("atoll.cli.shard", "store and merge a part of a large model for a syncer"),
     "ticket": ("atoll.cli.ticket", "add, list or revoke the join tickets of other sites"),
     "stop": ("atoll.cli.stop", "end or pause a run from another terminal"),
-    "set": ("atoll.cli.set", "change settings of a run in progress: outer rates, quorum, grace"),
+    "set": ("atoll.cli.set", "change settings of a run in progress: length, outer rates, quorum, grace"),
     "status": ("atoll.cli.status", "show learners, the current slot and warnings"),
     "dashboard": ("atoll.cli.dashboard", "show runs in a browser, live or afterwards, or save the page as a file"),
     "track": ("atoll.cli.track", "log the metrics of a run to Weights & Biases or TensorBoard"),
@@ -29,6 +29,7 @@ COMMANDS = {
     "doctor": ("atoll.cli.doctor", "check whether this machine and its network are ready for a run"),
     "chaos": ("atoll.cli.chaos", "kill and disconnect parts of your own run, and show what that costs"),
     "backup": ("atoll.cli.backup", "copy a run in progress, so that it can be resumed from the copy"),
+    "rollback": ("atoll.cli.rollback", "list the checkpoints of a run, or return a paused run to one"),
     "plan": ("atoll.cli.plan", "predict speed, time and cost for your sites, and recommend settings"),
 }
 LASTING = frozenset({"run", "syncer", "shard", "pull", "track"})

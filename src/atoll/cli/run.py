@@ -16,7 +16,7 @@ from typing import get_type_hints
 
 from atoll.cli.arguments import parse
 from atoll.cli.console import Console, Shown, console_for, remember, warn
-from atoll.cli.syncer import access_of, check_length, how_to_join
+from atoll.cli.syncer import access_of, extend_run, greater_length, how_to_join, over_text
 from atoll.errors import ConfigError, is_installed
 from atoll.integrations.trackers import check_tracker
 from atoll.launcher.environment import sharing_notice
@@ -26,10 +26,11 @@ from atoll.launcher.preflight import check_run_dir, claim_run, is_over, wait_for
 from atoll.launcher.processes import Processes, forwarded
 from atoll.learner.process.default_name import hold_default_name
 from atoll.monitor.console_lines import count
+from atoll.monitor.diagnostics import evaluation_rise
 from atoll.protocol.channel import format_address, is_url, parse_address
 from atoll.protocol.config import LEARNERS_MAX, SHARDS_MAX, between, settings_of
 from atoll.protocol.ticket import JOIN, Ticket
-from atoll.storage.evaluations import read_evals
+from atoll.storage.evaluations import EvalLine, read_evals
 from atoll.storage.run_directory import TAPE_FOLDER, open_rundir, owner_of, read_settings, remove_run
 from atoll.storage.tape import TapeReader
 from atoll.syncer.credentials import local_host, write_ticket
@@ -58,7 +59,8 @@ class Run(Shown, RunOptions):
     """Directory of the run: new or empty, or with a run to continue. Default: runs/<time>-<script>."""
     eval: str | None = None
     """Command that evaluates the merged model during the run, such as "python evaluate.py". It receives the path of a
-    model file as its last argument, and must end its output with a number."""
+    model file as its last argument, and must end its output with a number. The model with the lowest number is kept as
+    model/best.safetensors."""
     track: str | None = None
     """Log the metrics of the run to wandb or tensorboard, as `atoll track` does."""
     shutdown_timeout: float = SHUTDOWN_TIMEOUT_S
@@ -156,13 +158,12 @@ def start_run(options: Run, run_dir: Path, command: Sequence[str]) -> int:
     if options.track:
         check_tracker("track", options.track)
     existed, run_id, tape = run_dir.exists(), owner_of(run_dir), run_dir / TAPE_FOLDER
+    longer = None if run_id is None else greater_length(options, run_dir)
     if run_id is None:
         check_run_dir(run_dir)
-    elif is_over(run_dir):
-        print(f"the run in {run_dir} is over; its model is in {run_dir / 'model'}")
+    elif is_over(run_dir) and longer is None:
+        print(over_text(run_dir))
         return 0
-    else:
-        check_length(options, run_dir)
     if options.track and not is_installed(options.track):
         warn(
             f"{options.track} is not installed, so the run goes on without it; to send all figures later: "
@@ -175,7 +176,11 @@ def start_run(options: Run, run_dir: Path, command: Sequence[str]) -> int:
         if run_id is not None:
             wait_for_last_syncer(run_dir, warn)
         host, port = where_to_listen(run_dir, options.listen, warn)
+        if longer is not None:
+            extend_run(run_dir, longer, console)
         known = remember(run_dir, console, options.init) if tape.exists() else 0
+        if known:  # `atoll set` may extend the run again before its syncer restarts
+            options = replace(options, steps=None, tokens=None, epochs=None)
         open_rundir(run_dir, run_id or new_run_id())
         created = run_id is None
         # Learners start together with the syncer, which takes a few seconds. So the ticket must be there before.
@@ -233,17 +238,14 @@ def local_run(
     names = [f"l{number + 1}" for number in range(options.learners)]
     joined = {JOIN: str(ticket), "ATOLL_STEP_LOGS": os.path.abspath(run_dir / "steps")}
 
-    shown = [len(read_evals(run_dir))]
+    console.view.evals = read_evals(run_dir)
 
     def follow() -> None:
         for entry in tape.entries():
             if entry.record is not None:
                 console.record(entry.record)
-        for line in read_evals(run_dir)[shown[0] :] if evaluation else ():
-            shown[0] += 1
-            console.view.evaluated = line.loss
-            slots = console.view.slots_last or line.slot  # the finish has slots of its own
-            console.show(f"evaluation at slot {min(line.slot, slots)}: {line.loss:g}")
+        for line in read_evals(run_dir)[len(console.view.evals) :] if evaluation else ():
+            show_evaluation(run_dir, console, line)
 
     return LocalRun(
         run_dir=run_dir,
@@ -255,6 +257,16 @@ def local_run(
         show=console.show,
         follow=follow,
     )
+
+
+def show_evaluation(run_dir: Path, console: Console, line: EvalLine) -> None:
+    """Print a result of `--eval`, and warn if it is the first that has clearly risen."""
+    view, warned = console.view, evaluation_rise(console.view)
+    view.evals.append(line)
+    slots = view.slots_last or line.slot  # the finish has slots of its own
+    console.show(f"evaluation at slot {min(line.slot, slots)}: {line.loss:g}")
+    for text in () if warned else evaluation_rise(view, str(run_dir)):
+        console.warn(text)
 
 
 def report(run_dir: Path, console: Console, code: int, ended: set[str]) -> int:

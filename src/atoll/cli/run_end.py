@@ -9,12 +9,15 @@ from typing import Any
 from atoll.cli.console import warn
 from atoll.monitor.bottlenecks import bottlenecks
 from atoll.monitor.console_lines import count
+from atoll.monitor.diagnostics import evaluation_rise
 from atoll.monitor.learner_problems import first_ones, other_data
 from atoll.monitor.reader import Follower
 from atoll.monitor.run_view import RunView
 from atoll.monitor.summary import fold, summarise
 from atoll.monitor.summary_file import write_summary
 from atoll.storage.evaluations import read_evals
+from atoll.storage.run_directory import TAPE_FOLDER
+from atoll.storage.tape import read_past
 
 UNMERGED = "not merged"
 """Of learners that have left, this is lost. Others still hand it in."""
@@ -23,10 +26,17 @@ UNMERGED = "not merged"
 def close_run(run_dir: Path, view: RunView, *, end: str) -> dict[str, Any]:
     """Write summary.json and return it. view: may have dropped old slots. end: finished | paused."""
     whole = view if view.run is None else fold(Follower(run_dir).records())
-    evals = read_evals(run_dir)
-    summary = summarise(whole, eval_loss=evals[-1].loss if evals else None, extra={"exit": end})
+    view.evals = read_evals(run_dir)
+    summary = summarise(whole, eval_loss=view.evaluated, extra={"exit": end})
     write_summary(run_dir, summary, warn)
     return summary
+
+
+def mark_paused(run_dir: Path) -> None:
+    """Write summary.json after a change to a run without a syncer. Without it, the run counts as interrupted."""
+    whole = fold(read.record for read in read_past(run_dir / TAPE_FOLDER, warn) if read.record is not None)
+    whole.evals = read_evals(run_dir)
+    write_summary(run_dir, summarise(whole, eval_loss=whole.evaluated, extra={"exit": "paused"}), warn)
 
 
 def closing_lines(run_dir: Path, summary: Mapping[str, Any], view: RunView) -> list[str]:
@@ -37,7 +47,7 @@ def closing_lines(run_dir: Path, summary: Mapping[str, Any], view: RunView) -> l
     again = f", which came back {count(returns, 'time')}" if returns else ""
     rate = summary["tokens_per_s"] if summary["training_uptime"] else None  # none before the first round of reports
     loss = summary["train_loss"]
-    problems = [*other_data(view), *(each.text for each in bottlenecks(view))]
+    problems = [*evaluation_rise(view, str(run_dir)), *other_data(view), *(each.text for each in bottlenecks(view))]
     model = run_dir / "model" / "model.safetensors"
     return [
         "",

@@ -11,19 +11,20 @@ from typing import Annotated
 import tyro
 
 from atoll.cli.arguments import parse
+from atoll.common.units import quantity
 from atoll.errors import ConfigError, RunError
 from atoll.storage.operator_requests import answered, ask
 from atoll.storage.records import SettingsLine
 from atoll.storage.run_directory import TAPE_FOLDER
 from atoll.storage.tape import TapeReader, is_written, past_of
 from atoll.syncer.bootstrap import resumed_run
-from atoll.syncer.machine.tuning import TUNABLE, tuned
+from atoll.syncer.machine.tuning import RESCALED, TUNABLE, in_force, length_in, tuned
 
 POLL_S = 0.1
 ANSWER_S = 30.0
 NAMES = {"grace": "grace_factor"}
 """Names on the command line that differ from those of the settings."""
-WHOLE = ("quorum", "batch_tokens")
+WHOLE = ("quorum", "batch_tokens", "steps", "tokens")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,8 +33,8 @@ class Set:
 
     outer-lr and outer-momentum: the outer Nesterov step. quorum: learners needed for a merge; 0: the default.
     grace: share of the spare time for which a slot waits for slower learners; 0: none. batch-tokens: tokens in one
-    step of the run. The change is recorded on the tape and survives a restart of the syncer; run.toml keeps the
-    initial settings.
+    step of the run. steps, tokens or epochs: a greater length, in the run's unit. The change is recorded on the tape
+    and survives a restart of the syncer; run.toml keeps the initial settings.
     """
 
     run: tyro.conf.Positional[Path]
@@ -53,9 +54,11 @@ def main(argv: Sequence[str]) -> int:
         )
     standing = past_of(tape, opened.config.norm_steps_max).standing.record()
     if standing.phase == "over" or not is_written(tape):
-        raise RunError(f"the run in {run} has no running syncer; settings can only change while it is running")
-    earlier = dict(standing.changes)
-    tuned(tuned(opened.config, earlier) if earlier else opened.config, changes)
+        remedy = "settings can only change while it is running"
+        if any(length := length_in(changes)):
+            remedy = f"to continue it for {length} in total, give that length to `atoll run --run {run}`"
+        raise RunError(f"the run in {run} has no running syncer; {remedy}")
+    tuned(in_force(opened.config, standing.changes), changes)
     reader = TapeReader(tape, whole=False)
     request = ask(run, changes)
     deadline = time.monotonic() + ANSWER_S
@@ -74,6 +77,8 @@ def changes_of(words: Sequence[str]) -> dict[str, int | float]:
     for word in words:
         given, _, text = word.partition("=")
         name = NAMES.get(given, given.replace("-", "_"))
+        if name == "tokens":
+            text = str(round(quantity(text, "count", name)))
         try:
             changes[name] = int(text) if name in WHOLE else float(text)
         except ValueError:
@@ -91,4 +96,6 @@ def report(line: SettingsLine) -> int:
         raise ConfigError(line.refused)
     changes = ", ".join(f"{name}={value}" for name, value in line.changes)
     print(f"from slot {line.slot} on: {changes}")
+    if line.progress is not None:
+        print(RESCALED.format(line.progress))
     return 0

@@ -12,6 +12,7 @@ from atoll.cli.arguments import parse
 from atoll.cli.console import Console, Shown, allow_data_loss, console_for, remember, warn
 from atoll.common.allocator import tune_allocator
 from atoll.common.atomic_files import write_atomic
+from atoll.common.limits import COUNT_MAX
 from atoll.common.priority import yield_to_training
 from atoll.common.units import quantity
 from atoll.errors import ConfigError
@@ -19,14 +20,16 @@ from atoll.launcher.options import RunOptions
 from atoll.launcher.preflight import check_port, check_run_dir, is_over, wait_for_last_syncer, where_to_listen
 from atoll.launcher.process_registry import read_listening, register_syncer, report_listening
 from atoll.protocol.channel import format_address, is_loopback, is_url, parse_address, websocket_port
-from atoll.protocol.config import Method, settings_of
+from atoll.protocol.config import Length, Method, settings_of
 from atoll.protocol.ticket import JOIN, TICKET_FILE, Ticket
 from atoll.protocol.ticket import OVER as TICKET_OVER
 from atoll.protocol.tls import CERT, KEY
 from atoll.storage.records import NoticeLine, Record
-from atoll.storage.run_directory import keeps_contributions, owner_of, read_settings
+from atoll.storage.run_directory import TAPE_FOLDER, keeps_contributions, owner_of, read_settings
+from atoll.storage.tape import past_of
 from atoll.syncer.bootstrap import resumed_run
 from atoll.syncer.credentials import Credentials, credentials_of, local_host, reachable_address, write_ticket
+from atoll.syncer.machine.tuning import RESCALED, in_force, tuned
 from atoll.syncer.memory_budget import parse_size
 from atoll.syncer.options import Listening, SyncerOptions
 
@@ -63,20 +66,23 @@ def main(argv: Sequence[str]) -> int:
             raise ConfigError(f"{name} needs a run to continue, but {options.run} has none; omit it")
     if options.from_learners and options.allow_data_loss:
         raise ConfigError("from_learners and allow_data_loss exclude each other; give one of them")
+    longer = greater_length(options, options.run) if begun else None
     if begun:
         check_settings(options)
-        if is_over(options.run):
-            print(f"the run in {options.run} is over; its model is in {options.run / 'model'}")
+        if is_over(options.run) and longer is None:
+            print(over_text(options.run))
             return 0
         wait_for_last_syncer(options.run, warn)
     else:
         check_run_dir(options.run)
     console = console_for(options)
+    if options.allow_data_loss:
+        allow_data_loss(options.run)
+    if longer is not None:
+        extend_run(options.run, longer, console)
     syncer_options = syncer_options_of(options, console, resume=begun)
     if options.metrics is not None:
         syncer_options = with_metrics(syncer_options, options.metrics, console)
-    if options.allow_data_loss:
-        allow_data_loss(options.run)
     if begun:
         remember(options.run, console, options.init)
     return serve_run(syncer_options, console)
@@ -90,14 +96,41 @@ def check_settings(options: SyncerCommand) -> None:
         value = getattr(options, option)
         if name in began and value not in (getattr(SyncerCommand, option), began[name]):
             raise ConfigError(f"{option}={value} differs from {began[name]} in {options.run}/run.toml; omit it")
-    check_length(options, options.run)
 
 
-def check_length(options: RunOptions, run: Path) -> None:
-    """Raise ConfigError if the length on the command line contradicts the one with which the run began."""
+def over_text(run: Path) -> str:
+    """Return the answer to a command that would continue a finished run."""
+    return f"the run in {run} is over; its model is in {run / 'model'}; to train on, give it a greater length"
+
+
+def greater_length(options: RunOptions, run: Path) -> Length | None:
+    """Return the length on the command line if it extends the run. Raises ConfigError if it contradicts the run's.
+
+    The initial length changes nothing, so that the command that started a run always continues it.
+    """
     opened, given = resumed_run(run), options.length()
-    if opened is not None and any(given) and opened.config.with_length(given) != opened.config:
-        raise ConfigError(f"a length of {given} differs from {opened.config.length} in {run}/run.toml; omit it")
+    if opened is None or not any(given):
+        return None
+    length = opened.config.with_length(given).length
+    if length == opened.config.length:
+        return None
+    past = past_of(run / TAPE_FOLDER, COUNT_MAX, allow_data_loss=True)
+    config = in_force(opened.config, past.standing.record().changes)
+    if length == config.length or not past.lines:
+        return None
+    return tuned(config, {unit: value for unit, value in given._asdict().items() if value}).length
+
+
+def extend_run(run: Path, length: Length, console: Console) -> None:
+    """Extend a run that has no syncer, and print what that does to its schedules."""
+    from atoll.cli.run_end import mark_paused
+    from atoll.storage.rollback import IdleRun
+
+    opened = resumed_run(run)
+    assert opened is not None
+    progress = IdleRun(run, opened.config, opened.layout).extend(length)
+    mark_paused(run)
+    console.announce(f"the run now lasts {length}; {RESCALED.format(progress)}")
 
 
 def syncer_options_of(options: SyncerCommand, console: Console, *, resume: bool) -> SyncerOptions:

@@ -8,6 +8,7 @@ import fcntl
 import os
 import re
 import secrets
+import shutil
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -128,6 +129,19 @@ def write_first(path: Path, data: Data) -> bool:
                 return False
     sync_directory(path.parent)
     return True
+
+
+def link_or_copy(source: Path, to: Path) -> None:
+    """Create `to` as a hard link to `source`, or as a synced copy where that is impossible."""
+    to.parent.mkdir(parents=True, exist_ok=True)
+    to.unlink(missing_ok=True)
+    try:
+        os.link(source, to)
+    except OSError as error:
+        if error.errno not in {*NO_LINKS, errno.EXDEV}:
+            raise
+        with shutil.copyfile(source, to).open("rb") as file:
+            os.fsync(file.fileno())
 
 
 def _write_new(path: Path, data: Data) -> bool:

@@ -1,7 +1,8 @@
 """`atoll run --eval COMMAND`: evaluates the merged model beside the run with a command of the user's.
 
 The command gets the path of a model file as its last argument and prints a number as its last word. Nothing in the run
-waits for it. Started as `python -m atoll.launcher.evaluation RUN COMMAND...`.
+waits for it. The model with the lowest number is kept as model/best.safetensors, and as a checkpoint (R39).
+Started as `python -m atoll.launcher.evaluation RUN COMMAND...`.
 """
 
 from __future__ import annotations
@@ -15,12 +16,17 @@ import sys
 import time
 from pathlib import Path
 
+import msgspec
+
+from atoll.common.atomic_files import link_or_copy, replacing
 from atoll.common.stdio import settle
 from atoll.errors import AtollError, ConfigError, NothingMergedError, OvertakenError
+from atoll.protocol.config import RunConfig
+from atoll.storage.checkpoints import BEST, Saved, draft, keep, read_checkpoints
 from atoll.storage.evaluations import EvalLine, append_eval
-from atoll.storage.final_model import FILE
+from atoll.storage.final_model import BEST_FILE, FILE
 from atoll.storage.merged_model import MergedReader, write_merged
-from atoll.storage.run_directory import EVALUATED_FOLDER
+from atoll.storage.run_directory import EVALUATED_FOLDER, read_settings
 
 NICE = 10
 POLL_S = 1.0
@@ -76,13 +82,24 @@ def _evaluate_slot(run_dir: Path, reader: MergedReader, command: list[str], *, f
     shutil.rmtree(folder, ignore_errors=True)  # of an evaluation that was killed
     folder.mkdir()
     try:
-        model = reader.read()
-        path = final_model if final and final_model.exists() else write_merged(folder, model)
-        loss, cpu_s = evaluate(command, path)
+        with draft(run_dir, BEST, RunConfig.from_dict(read_settings(run_dir)), reader.state) as saved:
+            model = reader.read_checkpoint(saved)
+            path = final_model if final and final_model.exists() else write_merged(folder, model)
+            loss, cpu_s = evaluate(command, path)
+            _keep_if_best(run_dir, saved, path, loss)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
     append_eval(run_dir, EvalLine(slot=model.slot, loss=loss, cpu_s=cpu_s, hash=model.hash))
     print(f"slot {model.slot}: {loss:g}", flush=True)
+
+
+def _keep_if_best(run_dir: Path, saved: Saved, model: Path, loss: float) -> None:
+    """Keep a model and its checkpoint unless an earlier one has a lower number."""
+    earlier = [each.checkpoint.loss for each in read_checkpoints(run_dir, BEST)]
+    if all(other is None or loss <= other for other in earlier):
+        with replacing(run_dir / "model" / BEST_FILE) as aside:
+            link_or_copy(model, aside)
+        keep(saved._replace(checkpoint=msgspec.structs.replace(saved.checkpoint, loss=loss)))
 
 
 def main(argv: list[str]) -> int:

@@ -68,7 +68,7 @@ class BaseLearner:
 
     @property
     def progress(self) -> float:
-        """Progress of the run, from 0 to 1, for learning rate schedules."""
+        """Progress of the run, from 0 to 1, for learning rate schedules. Falls after an extension or a rollback."""
         return self._rank.status.progress
 
     @property

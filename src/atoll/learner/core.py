@@ -117,7 +117,6 @@ class LearnerCore:
             *self.session,
             offline_timeout_ns=self._offline_timeout_ns,
             in_place=old is not None,
-            progress=0.0 if old is None else old.progress,
             async_copies=self.executor.async_copies,
         )
 

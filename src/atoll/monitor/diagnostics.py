@@ -27,6 +27,8 @@ SLOTS_LEAST = 8
 SILENT_S = 10.0
 SILENT_REPORTS = 4
 """Number of missing reports of the slowest learner that count as silence."""
+RISE_OF_BEST, RISE_OF_FIRST = 0.2, 0.05
+"""A clear rise of the evaluation exceeds these shares of its lowest number and of its first one."""
 PAST = "left"
 """Kind of findings that no setting could have prevented."""
 
@@ -44,6 +46,25 @@ def findings(view: RunView) -> list[Finding]:
     """Return the current findings, most severe first."""
     if view.config is None:
         return []
+    return [*(Finding("evaluation", text) for text in evaluation_rise(view)), *_fleet_findings(view)]
+
+
+def evaluation_rise(view: RunView, run: str = "RUN") -> list[str]:
+    """Return a warning if the newest evaluation is clearly above the lowest since the last rollback."""
+    evals = [line for line in view.evals if line.slot > view.rolled_back_at]
+    best = min(reversed(evals), key=lambda line: line.loss, default=None)
+    if best is None:
+        return []
+    if evals[-1].loss - best.loss <= max(RISE_OF_BEST * abs(best.loss), RISE_OF_FIRST * abs(view.evals[0].loss)):
+        return []
+    pause = "" if view.phase in ENDED else "pause the run and "
+    return [
+        f"the evaluation rose from {best.loss:g} at slot {best.slot} to {evals[-1].loss:g}; to return to the best "
+        f"model, {pause}use `atoll rollback {run} --to best`"
+    ]
+
+
+def _fleet_findings(view: RunView) -> list[Finding]:
     if view.settled_slots < SLOTS_LEAST:
         return [*_silent(view), *_learner_problems(view)]
     limited = bottlenecks(view)

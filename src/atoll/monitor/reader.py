@@ -59,8 +59,7 @@ class Follower:
             if count % CHECKED_EVERY == 0 and time.monotonic() > stop_s:
                 self._unread = unread
                 return False
-        evals = read_evals(self._path.parent)
-        view.evaluated = evals[-1].loss if evals else None
+        view.evals = read_evals(self._path.parent)
         if not written:
             view.break_off(paused=is_closed(self._path))
         with contextlib.suppress(OSError):

@@ -15,6 +15,7 @@ from atoll.monitor.history import History
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import SessionId, Version
 from atoll.protocol.reasons import ReasonCode
+from atoll.storage.evaluations import EvalLine
 from atoll.storage.records import (
     NO_FLEET,
     SEEDING,
@@ -29,6 +30,7 @@ from atoll.storage.records import (
     PhaseLine,
     QuorumLine,
     Record,
+    ReopenedLine,
     ReportLine,
     RunLine,
     SeedLine,
@@ -69,8 +71,10 @@ class RunView:
         self.run: RunLine | None = None
         self.config: RunConfig | None = None
         self.run_id = ""
-        self.evaluated: float | None = None
-        """Newest number of `--eval`. It is not on the tape, so whoever reads the run's directory sets it."""
+        self.evals: list[EvalLine] = []
+        """Results of `--eval`. They are not on the tape, so whoever reads the run's directory sets them."""
+        self.rolled_back_at = 0
+        """Newest slot before the last rollback."""
         self.mode = ""
         self.phase = "waiting"
         self.end_reason = ""
@@ -94,6 +98,8 @@ class RunView:
         self.traffic: TrafficLine | None = None
         self.extra_slots = 0
         """Number of usual slots that longer ones have replaced so far (R36)."""
+        self._undone_slots = 0
+        """Number of usual slots that rollbacks have undone (R40)."""
         self.weights: defaultdict[str, float] = defaultdict(float)
         """Each learner's share of the weight, summed over all merges."""
         self.sessions: dict[SessionId, SessionView] = {}
@@ -173,6 +179,8 @@ class RunView:
                 self.traffic = record
             case StartLine():
                 self._on_start(record)
+            case ReopenedLine():
+                self._on_reopened(record)
 
     def break_off(self, *, paused: bool = False) -> None:
         """Mark the run as paused or interrupted, unless it is over: no process writes its tape anymore."""
@@ -186,6 +194,11 @@ class RunView:
             )
 
     # ------------------------------------------------------------ sums
+
+    @property
+    def evaluated(self) -> float | None:
+        """Newest number of `--eval`."""
+        return self.evals[-1].loss if self.evals else None
 
     @property
     def fragments(self) -> int:
@@ -212,7 +225,8 @@ class RunView:
         """Number of slots of the whole run at the current interval; None unless steps set its length."""
         if self.config is None or not self.config.steps:
             return None
-        return self.reached - (self.reached + self.extra_slots - self.config.slots) // self.stretch
+        covered = self.reached + self.extra_slots - self._undone_slots
+        return self.reached - (covered - self.config.slots) // self.stretch
 
     @property
     def exchange(self) -> str:
@@ -243,8 +257,7 @@ class RunView:
 
     def regular(self, slot: int) -> bool:
         """Whether a slot is regular; False for the final merges after the last slot."""
-        last = self.slots_last if self.slots_last is not None else self.config.slots if self.config else 0
-        return 1 <= slot <= last
+        return self.config is not None and slot >= 1 and (self.slots_last is None or slot <= self.slots_last)
 
     def _session(self, key: SessionId) -> SessionView:
         session = self.sessions.get(key)
@@ -279,6 +292,17 @@ class RunView:
     def _on_settings(self, line: SettingsLine) -> None:
         if self.config is not None and not line.refused:
             self.config = RunConfig.from_dict({**self.config.to_dict(), **dict(line.changes)})
+        self.progress = self.progress if line.progress is None else line.progress
+
+    def _on_reopened(self, line: ReopenedLine) -> None:
+        self.extra_slots -= line.slot - self.reached  # the slots of a final round have no steps
+        self.reached = self.slots_closed = line.slot
+        self.phase, self.end_reason, self.stopped, self.progress = line.phase, "", False, line.progress
+        self.drain_ns = self.slots_last = None
+        self.versions |= {each.fragment: each.version for each in line.fragments}
+        if line.checkpoint is not None and self.config is not None:
+            self.rolled_back_at = line.slot
+            self._undone_slots = line.slot + self.extra_slots - round(line.progress * self.config.slots)
 
     def _on_member(self, line: MemberLine) -> None:
         session = self._session(line.session)

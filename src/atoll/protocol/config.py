@@ -82,6 +82,10 @@ class Length(NamedTuple):
     def __str__(self) -> str:
         return " and ".join(f"{value:,.13g} {unit}" for unit, value in self._asdict().items() if value)
 
+    def rescaled(self, progress: float, length: Length) -> float:
+        """Convert progress toward this length to progress toward another one of the same unit (R38)."""
+        return progress if length == self else progress * sum(self) / sum(length)
+
 
 NO_LENGTH = Length()
 
@@ -339,6 +343,10 @@ class RunConfig(Method):
     def slots(self) -> int:
         """Upper limit of the regular slots. The run ends sooner unless it has a length in steps of the usual pace."""
         return (self.steps or STEPS_MAX) // self.slot_steps
+
+    def slot_limit(self, slot: int, progress: float, length: Length) -> int:
+        """Return `slots` for a run that has this progress at `slot`, and may be extended or rolled back (R38, R40)."""
+        return max(self.slots, slot + round((1 - progress) * length.steps / self.slot_steps))
 
     def fragment_of(self, slot: int) -> int:
         """Return the fragment that a slot serves: t mod P."""

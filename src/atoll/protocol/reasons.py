@@ -91,6 +91,7 @@ class ReasonCode(StrEnum):
     FAILED = "failed", "its script failed"
     DIVERGED = "diverged", "diverged", "look at its data, lower its learning rate, clip gradients"
     REPLACED = "replaced", "replaced by a newer session"
+    ROLLED_BACK = "rolled_back", "the run was rolled back"
     EVICTED = "evicted", "evicted"
     OTHER_DATA = (
         "other_data",

@@ -9,7 +9,16 @@ from __future__ import annotations
 from dataclasses import replace
 
 from atoll.protocol.messages import SessionId
-from atoll.storage.records import CommittedFragment, HeadLine, Record, RestoredLine, SeedLine, SessionEndLine, SlotLine
+from atoll.storage.records import (
+    CommittedFragment,
+    HeadLine,
+    Record,
+    ReopenedLine,
+    RestoredLine,
+    SeedLine,
+    SessionEndLine,
+    SlotLine,
+)
 
 
 class Committed:
@@ -43,6 +52,10 @@ class Committed:
             row = self._rows[record.fragment]
             new = replace(row, version=record.version, staged=record.staged, update_hash=record.update_hash)
             self._rows[record.fragment] = new
+        elif isinstance(record, ReopenedLine):
+            for restored in record.fragments:
+                self.feed(restored)
+            self._rows = {fragment: replace(row, exact=False) for fragment, row in self._rows.items()}
         elif isinstance(record, SessionEndLine):
             for merged in self._merged.values():
                 merged.pop(record.session, None)

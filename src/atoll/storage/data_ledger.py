@@ -57,6 +57,13 @@ class DataLedger:
         )
         return DataState(self.rows, self.named_by, self.next, tuple(self.free), held, self.read_once, self.repeated)
 
+    def release(self) -> DataState:
+        """Free the unread rows of all sessions, and return the state without them."""
+        for session in self.shares:
+            self._return(session)
+        self.shares.clear()
+        return self.state()
+
     def use(self, rows: int, name: str) -> None:
         """Share a data set of this length. If it is another one, a new epoch begins."""
         if rows != self.rows:

@@ -16,6 +16,8 @@ from atoll.tensors.hashing import file_digest
 from atoll.tensors.layout import Layout, TensorSpec
 
 FILE = "model.safetensors"
+BEST_FILE = "best.safetensors"
+"""The model with the lowest number of `--eval`."""
 
 
 class FinalFragment(NamedTuple):

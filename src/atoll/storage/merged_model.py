@@ -23,9 +23,10 @@ from atoll.common.atomic_files import write_atomic
 from atoll.common.limits import COUNT_MAX
 from atoll.errors import NothingMergedError, OvertakenError, RunError
 from atoll.protocol.messages import Version
-from atoll.storage.committed import Committed
+from atoll.storage.checkpoints import Saved, State, published_values
 from atoll.storage.records import CommittedFragment
 from atoll.storage.run_directory import STAGED_FOLDER, TAPE_FOLDER, read_layout, read_settings
+from atoll.storage.run_snapshot import RunSnapshot
 from atoll.storage.staged_fragments import StagedFragments
 from atoll.storage.tape import TapeReader, check_schema, is_written, past_of
 from atoll.tensors.codec import decode_fragment, encode_fragment
@@ -116,9 +117,10 @@ class MergedReader:
         self._layout: Layout | None = None
         self._files: StagedFragments | None = None
         self._payload = ""
+        self._shards = 1
         self._damage: dict[int, str] = {}
         self._tape = TapeReader(run_dir / TAPE_FOLDER, whole=False)
-        self._committed = Committed()
+        self._snapshot = RunSnapshot()
         check_schema(run_dir)
         read_settings(run_dir)
 
@@ -157,6 +159,19 @@ class MergedReader:
             "try again from a faster disk, or pull over the network"
         )
 
+    def state(self) -> State:
+        """Return the newest commits, and the state of the run at the same line of the tape."""
+        return self._rows(), self._snapshot.record()
+
+    def read_checkpoint(self, saved: Saved) -> MergedModel:
+        """Return the model of a checkpoint. Raises RunError if it is damaged."""
+        layout, fragments = self._load_layout(), []
+        files = StagedFragments(saved.folder, layout, self._shards)
+        for row, fragment in zip(saved.checkpoint.fragments, layout.fragments, strict=True):
+            data = encode_fragment(published_values(files, row), fragment, "fp32" if row.exact else self._payload).data
+            fragments.append(MergedFragment(row.version, row.slot, data))
+        return assemble(self.run_id, layout, self._payload, fragments)
+
     def _load_layout(self) -> Layout:
         if self._layout is None:
             layout = read_layout(self._path)
@@ -178,7 +193,8 @@ class MergedReader:
                 )
             self._layout = layout
             shards = settings.get("shards", 1)
-            self._files = StagedFragments(self._folder, layout, shards if isinstance(shards, int) else 1)
+            self._shards = shards if isinstance(shards, int) else 1
+            self._files = StagedFragments(self._folder, layout, self._shards)
         return self._layout
 
     def _rows(self) -> tuple[CommittedFragment, ...]:
@@ -186,8 +202,8 @@ class MergedReader:
         layout = self._load_layout()
         for entry in self._tape.entries():
             if entry.record is not None:
-                self._committed.feed(entry.record)
-        rows = self._committed.rows()
+                self._snapshot.feed(entry.record)
+        rows = self._snapshot.committed.rows()
         if not rows:
             raise NothingMergedError(f"nothing is merged yet in {self._path}: it has no version 0; try again later")
         if len(rows) != len(layout.fragments):

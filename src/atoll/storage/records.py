@@ -272,6 +272,31 @@ class RestoredLine:
 
 
 @dataclass(frozen=True, slots=True)
+class ReopenedLine:
+    """The run was rolled back (R40), or continues after its end (R38). This line commits all of it at once.
+
+    No session is open. Slot numbers and token counts do not go back.
+    """
+
+    now_ns: int
+    slot: int
+    """The newest slot that any earlier line names."""
+    checkpoint: int | None
+    """Slot of the checkpoint; None if the model stays as it is."""
+    fragments: tuple[RestoredLine, ...]
+    progress: float
+    epochs: float
+    ended_tokens: float
+    data: DataState
+    """These four replace the fields of RunState."""
+
+    @property
+    def phase(self) -> str:
+        """The phase in which the run continues."""
+        return "running" if self.slot else "waiting"
+
+
+@dataclass(frozen=True, slots=True)
 class StartLine:
     """Slots begin (R22). ready: the learners that are ready."""
 
@@ -458,6 +483,8 @@ class SettingsLine:
     """Random name of the request."""
     refused: str = ""
     """Reason for the refusal; empty: accepted."""
+    progress: float | None = None
+    """Progress toward the new length, if the run was extended (R38)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -539,6 +566,7 @@ Record = (
     | MemberLine
     | SeedLine
     | RestoredLine
+    | ReopenedLine
     | StartLine
     | FleetLine
     | TrafficLine

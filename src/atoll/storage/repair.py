@@ -12,6 +12,8 @@ from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
+import numpy as np
+
 from atoll.errors import FROM_LEARNERS, RunError
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Version
@@ -21,7 +23,7 @@ from atoll.storage.staged_fragments import Candidate, StagedFragments
 from atoll.storage.tape import Tape, past_of
 from atoll.tensors.codec import encode_fragment
 from atoll.tensors.hashing import payload_identity
-from atoll.tensors.layout import Layout
+from atoll.tensors.layout import Fragment, Layout
 from atoll.tensors.ranges import Grid
 
 
@@ -72,18 +74,21 @@ class _LostCommit(NamedTuple):
 
     def line(self, now_ns: int, epoch: int, files: StagedFragments, layout: Layout, payload: str) -> RestoredLine:
         """Return the line that commits the replacement, under a version above all earlier ones."""
-        fragment = layout.fragments[self.row.fragment]
         kind = "fp32" if self.row.exact else payload
-        where = fragment.index, self.replacement.staged
+        where = self.row.fragment, self.replacement.staged
         theta = files.read(*where, "theta") if self.row.exact else files.published(*where)
         if isinstance(theta, str):
             raise RunError(f"{theta}: it was intact when last read; the disk loses data: copy the run to another")
-        update = encode_fragment(theta, fragment, kind).data
         version = Version(epoch, max(self.row.version.n, self.replacement.version.n) + 1)
-        update_hash = payload_identity(update, Grid(fragment, kind).cuts)
+        update_hash = update_hash_of(theta, layout.fragments[self.row.fragment], kind)
         return RestoredLine(
-            now_ns, fragment.index, version, self.replacement.version, self.replacement.staged, update_hash
+            now_ns, self.row.fragment, version, self.replacement.version, self.replacement.staged, update_hash
         )
+
+
+def update_hash_of(values: np.ndarray, fragment: Fragment, payload: str) -> str:
+    """Return the hash of the update that publishes these values."""
+    return payload_identity(encode_fragment(values, fragment, payload).data, Grid(fragment, payload).cuts)
 
 
 def _replacement_of(files: StagedFragments, row: CommittedFragment, *, cut: bool) -> Candidate | None:

@@ -5,6 +5,7 @@ layout.json          the tensors of the model: names, shapes, dtypes (the split 
 tape/                every decision (storage/tape.py)
 epochs/0000000001    one per session of the syncer, created exclusively, holding a random name (R13)
 staged/              Theta and momentum (storage/staged_files.py)
+checkpoints/         earlier states, for `atoll rollback` (storage/checkpoints.py)
 contributions/       merged contributions, if they are kept (storage/kept_contributions.py)
 model/               the final model (storage/final_model.py)
 """
@@ -43,6 +44,7 @@ SUMMARY_FILE = "summary.json"
 CONTRIBUTIONS_FOLDER = "contributions"
 EVALUATED_FOLDER = "evaluated"
 """A copy of the model while `--eval` runs."""
+CHECKPOINTS_FOLDER = "checkpoints"
 STAGED_FOLDER = "staged"
 EPOCHS_FOLDER = "epochs"
 EPOCH_DIGITS = 10
@@ -184,7 +186,7 @@ def _claim(path: Path, settings: Mapping[str, Value]) -> None:
 RUN_FILES = (
     "run.toml", "layout.json", TAPE_FOLDER, "listening.json", "processes.json", TICKET_FILE, KEY_FILE,
     "request.json", "evals.jsonl", STAGED_FOLDER, CONTRIBUTIONS_FOLDER, EPOCHS_FOLDER, "steps", "logs",
-    "model", SUMMARY_FILE, EVALUATED_FOLDER, SITES_FOLDER,
+    "model", SUMMARY_FILE, EVALUATED_FOLDER, SITES_FOLDER, CHECKPOINTS_FOLDER,
 )  # fmt: skip
 """Everything that a run creates in its directory."""
 

@@ -28,6 +28,7 @@ from atoll.storage.records import (
     PhaseLine,
     QuorumLine,
     Record,
+    ReopenedLine,
     ReportLine,
     RunState,
     SeenNorms,
@@ -118,9 +119,18 @@ class RunSnapshot:
                 self._last = record.slot
             case SettingsLine():
                 self._changes |= {} if record.refused else dict(record.changes)
+                if record.progress is not None:
+                    self._progress, self._last = record.progress, -1
+            case ReopenedLine():
+                self._reopen(record)
             case SessionEndLine():
                 self._sessions.pop(record.session, None)
                 self._ended_tokens += record.budget_tokens
+
+    def _reopen(self, record: ReopenedLine) -> None:
+        self._phase, self._last = record.phase, record.slot if record.progress >= 1 else -1
+        self._progress, self._epochs, self._ended_tokens = record.progress, record.epochs, record.ended_tokens
+        self._data = DataLedger(record.data)
 
     def _session(self, session: SessionId) -> _Session:
         return self._sessions.setdefault(session, _Session())

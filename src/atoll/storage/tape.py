@@ -24,7 +24,7 @@ import msgspec
 
 from atoll.common.atomic_files import QUIET_S, claim, is_claimed, sync_directory, write_all
 from atoll.errors import DamagedError, RunError
-from atoll.storage.records import TAPE_SCHEMA, HeadLine, Record, RunState, TapeFile
+from atoll.storage.records import TAPE_SCHEMA, CommittedFragment, HeadLine, Record, RunState, TapeFile
 from atoll.storage.run_directory import SUMMARY_FILE
 from atoll.storage.run_snapshot import RunSnapshot
 
@@ -372,6 +372,11 @@ class Tape:
     def lines(self) -> int:
         """Number of lines written so far, without heads."""
         return self._next
+
+    def synced_state(self) -> tuple[tuple[CommittedFragment, ...], RunState]:
+        """Return the committed fragments and the state of the run, up to the last synced line. Thread-safe."""
+        with self._lock:
+            return self._standing.committed.rows(), self._standing.record()
 
     def _begin_file(self) -> None:
         """Continue in a new, synced file that repeats all unsynced lines. On OSError the file does not exist."""

@@ -35,6 +35,7 @@ from atoll.storage.run_directory import gone_text, is_gone
 from atoll.storage.site_tickets import SiteTicket
 from atoll.syncer.access import AccessControl
 from atoll.syncer.bootstrap import Bootstrap, Opened
+from atoll.syncer.checkpointer import Checkpointer
 from atoll.syncer.committer import Committer
 from atoll.syncer.control_service import ControlService, Stream
 from atoll.syncer.credentials import environment_credentials
@@ -466,6 +467,9 @@ class SyncerServer:
             self._bootstrap.rundir,
             init=self._options.init,
             keep=self._options.keep_contributions,
+        )
+        self._spawn(
+            Checkpointer(self._options.run_dir, config, self._tape_writer.tape.synced_state).follow(self._notice)
         )
 
     def _on_close(self, number: int) -> None:

@@ -1,12 +1,15 @@
-"""Progress never falls, a budget is spent neither early nor late, and a run has one kind of data (R33, R34)."""
+"""Progress falls only by R38, a budget is spent neither early nor late, and a run has one kind of data (R33, R34)."""
 
 from __future__ import annotations
 
 from collections import Counter
+from math import isclose
 from typing import TYPE_CHECKING
 
+from atoll.protocol.config import Length
 from atoll.protocol.messages import SessionId
-from atoll.storage.records import FleetLine, QuorumLine, Record, SessionEndLine, SlotLine
+from atoll.storage.records import FleetLine, QuorumLine, Record, SessionEndLine, SettingsLine, SlotLine
+from atoll.syncer.machine.tuning import in_force
 
 if TYPE_CHECKING:
     from atoll.plan.simulator.learner import SimLearner
@@ -18,6 +21,7 @@ class Budget:
 
     def __init__(self, world: World) -> None:
         self._world = world
+        self._config = world.config
         self._data = ""
         self._progress = 0.0
         self._merged: Counter[SessionId] = Counter()
@@ -26,7 +30,7 @@ class Budget:
         self._first_slot_ns = 0
         self._floors = [0.0]
         """Merged share of the budget at each quorum."""
-        self._seen: dict[SessionId, float] = {}
+        self._seen: dict[tuple[SessionId, Length], float] = {}
 
     @property
     def private(self) -> bool:
@@ -46,6 +50,10 @@ class Budget:
                 worth = self._worth(record.tokens / max(1, record.steps))
                 trained = self._merged.pop(record.session, 0) + sum(record.overwritten)
                 self._ended += worth * trained / self._world.config.fragments
+            case SettingsLine() if record.progress is not None:
+                old, self._config = self._config, in_force(self._config, record.changes)
+                assert isclose(record.progress * sum(self._config.length), self._progress * sum(old.length))
+                self._progress, self._floors = record.progress, [0.0] * len(self._floors)
             case QuorumLine():
                 assert self._progress <= record.progress <= 1, f"progress {record.progress} after {self._progress}"
                 if self._world.config.tokens:
@@ -57,7 +65,7 @@ class Budget:
         return batch / own_batch if own_batch > 100 * batch > 0 else 1.0
 
     def _check_spent(self, line: QuorumLine) -> None:
-        config, ready = self._world.config, {member.session for member in self._world.checkers.shadow.ready()}
+        config, ready = self._config, {member.session for member in self._world.checkers.shadow.ready()}
         least = most = self._ended
         for learner in self._world.sessions:
             worth, merged = self._worth(learner.agent.spec.tokens), self._merged[learner.session] / config.fragments
@@ -78,5 +86,6 @@ class Budget:
 
     def passed(self, learner: SimLearner) -> None:
         """Check a learner's progress after a step."""
-        before, self._seen[learner.session] = self._seen.get(learner.session, 0.0), learner.machine.progress
+        key = learner.session, learner.machine.length
+        before, self._seen[key] = self._seen.get(key, 0.0), learner.machine.progress
         assert before <= learner.machine.progress <= 1, f"{learner.session}: progress fell from {before}"

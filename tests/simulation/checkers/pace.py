@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 
 from atoll.protocol.messages import SessionId
 from atoll.protocol.reasons import ReasonCode
-from atoll.storage.records import ClosedLine, OutcomeLine, PhaseLine, QuorumLine, Record, SlotLine
+from atoll.storage.records import ClosedLine, OutcomeLine, PhaseLine, QuorumLine, Record, SettingsLine, SlotLine
+from atoll.syncer.machine.tuning import in_force
 from tests.simulation.checkers.shadow import AVERAGE_YOUNG, Shadow, ShadowContribution, ShadowMember
 
 if TYPE_CHECKING:
@@ -96,6 +97,8 @@ class Pace:
                 self._settled(record)
             case PhaseLine():
                 self._moved(record)
+            case SettingsLine() if record.progress is not None:
+                self._last = in_force(self._config, record.changes).slots
 
     def published(self, slot: int) -> None:
         """xi_sync ends here (R5). Slot 0: version 0."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from atoll.storage.records import QuorumLine, Record, SlotLine, TrafficLine
+from atoll.storage.records import QuorumLine, Record, SettingsLine, SlotLine, TrafficLine
+from atoll.syncer.machine.tuning import in_force
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -28,6 +29,8 @@ class Traffic:
         match record:
             case TrafficLine():
                 self._changed(record)
+            case SettingsLine() if not record.refused:
+                self._config = in_force(self._config, record.changes)
             case QuorumLine():
                 assert record.stretch == self.open_stretch, f"slot {record.slot} is {record.stretch} times as long"
                 self.of_slot[record.slot] = record.stretch, self._bits

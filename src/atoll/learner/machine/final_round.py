@@ -40,11 +40,6 @@ class FinalRoundState:
         self.declared = False
         """It has declared that no more work will come."""
 
-    @property
-    def last_regular_slot(self) -> int:
-        """Highest slot that may be named before the final round."""
-        return self._config.slots if self.last_slot is None else self.last_slot
-
     def receive(self, message: Finishing | FinalRound | Finished) -> None:
         """Handle the syncer's progress through the end of the run."""
         if isinstance(message, Finishing):

@@ -96,7 +96,6 @@ class LearnerMachine:
     offline_timeout_ns: how long it trains without a syncer (R28).
     in_place: the syncer lost the session before this one. Training goes on, and its steps do not count until the first
         parameters have arrived.
-    progress: progress of the session before, 0 to 1.
     async_copies: captures and updates end with an event of their own, later than the action.
     """
 
@@ -109,7 +108,6 @@ class LearnerMachine:
         *,
         offline_timeout_ns: int = SYNCER_WAIT_NS,
         in_place: bool = False,
-        progress: float = 0.0,
         async_copies: bool = False,
     ) -> None:
         self._config = config
@@ -130,7 +128,7 @@ class LearnerMachine:
             config, self.fragments, self.ledger, self._link, self._actions.append, async_copies=async_copies
         )
         self._in_place = in_place
-        self._offline = OfflineProgress(config, wait_ns=offline_timeout_ns, progress=progress)
+        self._offline = OfflineProgress(config, wait_ns=offline_timeout_ns)
         self._received_at_ns = 0
         self._step_ns = Average(config.average_rate)
         self._forecast = Forecast(config, self.ledger, self._step_ns)
@@ -169,7 +167,7 @@ class LearnerMachine:
     @property
     def loaded(self) -> int:
         """Number of fragments that have their first parameters or, in the finish, their final ones."""
-        last = self._last.last_regular_slot if self.state == "finishing" else -1
+        last = self._last_regular_slot if self.state == "finishing" else -1
         return sum(own.anchor is not None and own.passed > last for own in self.fragments)
 
     @property
@@ -185,7 +183,7 @@ class LearnerMachine:
 
     @property
     def progress(self) -> float:
-        """Progress of the run, 0 to 1, for schedules (R22). Never decreases."""
+        """Progress of the run, 0 to 1, for schedules (R22)."""
         return self._offline.progress
 
     @property
@@ -214,6 +212,11 @@ class LearnerMachine:
     def anchors(self) -> list[Version | None]:
         """Version of every fragment's anchor."""
         return [own.anchor for own in self.fragments]
+
+    @property
+    def _last_regular_slot(self) -> int:
+        """Highest slot that may be named before the final round."""
+        return self._offline.slot_limit if self._last.last_slot is None else self._last.last_slot
 
     @property
     def _own_steps(self) -> int:
@@ -296,14 +299,14 @@ class LearnerMachine:
         assert message.generation == self._generation
         self._epoch, self._holder, self._merged = message.epoch, message.holder, message.merged
         self._offline.back()
-        self._offline.receive(message.progress, self.ledger.steps)
+        self._offline.receive(message.progress, message.slot, self.ledger.steps)
         if self.state == "joining":
             self._joined_at = message.slot
         self._forecast.receive_slot(message.slot, message.slot_interval_ns, self._received_at_ns)
 
     def _on_pace(self, message: Pace) -> None:
         self._forecast.receive_slot(message.slot, message.slot_interval_ns, self._received_at_ns)
-        self._offline.receive(message.progress, self.ledger.steps)
+        self._offline.receive(message.progress, message.slot, self.ledger.steps)
         self._forecast.receive_pace(message, self._received_at_ns)
 
     def _on_update_ready(self, message: UpdateReady) -> None:
@@ -374,7 +377,7 @@ class LearnerMachine:
         if self._anchor_upload:
             self._upload_anchors()
         elif self._config.locked:
-            self._out.capture_in_turn(self._forecast.closed, self._last.last_regular_slot, self._now_ns)
+            self._out.capture_in_turn(self._forecast.closed, self._last_regular_slot, self._now_ns)
         elif self._offline.connected:
             self._out.capture_planned(self._planner(), self._now_ns)
         self._report_if_due()
@@ -434,6 +437,7 @@ class LearnerMachine:
     def _planner(self) -> CapturePlanner:
         horizon = self._forecast.horizon(
             now_ns=self._now_ns,
+            last=self._offline.slot_limit,
             joined_at=self._joined_at,
             copy_ns=self._out.copy_ns.get(),
             probe=not self._out.unsettled
@@ -477,7 +481,7 @@ class LearnerMachine:
             return True
         if self._anchor_upload or self.state == "finishing" or self._may_finish():
             return False
-        return self._shutdown.advance(self._forecast.closed, self._last.last_regular_slot, self._now_ns)
+        return self._shutdown.advance(self._forecast.closed, self._last_regular_slot, self._now_ns)
 
     def _may_finish(self) -> bool:
         """Whether the last slot has closed and, in the lock modes, every capture is `overlap` steps old."""

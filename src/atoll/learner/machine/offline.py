@@ -14,14 +14,16 @@ DECIMALS = 14
 class OfflineProgress:
     """Tracks whether the syncer is reachable and how far the run is. Steps are learner steps."""
 
-    def __init__(self, config: RunConfig, *, wait_ns: int = SYNCER_WAIT_NS, progress: float = 0.0) -> None:
+    def __init__(self, config: RunConfig, *, wait_ns: int = SYNCER_WAIT_NS) -> None:
         self._config = config
         self._wait_ns = wait_ns
         self._lost_at_ns: int | None = None
         self._at_end_since_ns: int | None = None
         self._received, self._received_at_step = NO_PROGRESS, 0
-        self.progress = progress
-        """Progress of the run, 0 to 1. Never decreases."""
+        self.progress = 0.0
+        """Progress of the run, 0 to 1. Decreases only when the run is extended (R38)."""
+        self.slot_limit = config.slots
+        """Upper limit of the regular slots."""
         self.epochs = 0.0
         """Passes of the fleet over the data (R37). Stays below the length, so the last epoch ends with the run."""
         self.passes, self.private = 0.0, False
@@ -37,11 +39,15 @@ class OfflineProgress:
         """The length of the run."""
         return self._received.length if any(self._received.length) else self._config.length
 
-    def receive(self, progress: Progress, steps: int) -> None:
-        """Record the syncer's progress. steps: own steps so far."""
-        if progress.done > self._received.done:
+    def receive(self, progress: Progress, slot: int, steps: int) -> None:
+        """Record the syncer's progress at a slot. steps: own steps so far."""
+        extended = progress.length > self.length
+        if extended:
+            self.progress = progress.done
+        if extended or progress.done > self._received.done:
             self._received_at_step = steps
         self._received = progress
+        self.slot_limit = self._config.slot_limit(slot, progress.done, progress.length)
 
     def lost(self, now_ns: int) -> None:
         """Record a lost connection. Later failed attempts change nothing."""

@@ -127,7 +127,7 @@ class Forecast:
         for what in self._late_ns:
             self._late_ns[what] *= LATE_LESS[what]
 
-    def horizon(self, *, now_ns: int, joined_at: int, copy_ns: float, probe: bool) -> Horizon:
+    def horizon(self, *, now_ns: int, last: int, joined_at: int, copy_ns: float, probe: bool) -> Horizon:
         """Return the horizon at `now_ns`. copy_ns: delay between a capture and its announcement."""
         return Horizon(
             now_ns,
@@ -139,7 +139,7 @@ class Forecast:
             self.round_trip_ns,
             int(self._miss_ns.get()),
             (self._ledger.steps - self.own_steps_at_closed) // self._stretch,
-            self._config.slots,
+            last,
             joined_at,
             self._late_ns[ReasonCode.SLOT_CLOSED] + copy_ns,
             self._late_ns[ReasonCode.BYTES_LATE] + copy_ns,

@@ -21,7 +21,7 @@ from atoll.syncer.machine.members import Member, Roster
 from atoll.syncer.machine.outcomes import Outcomes
 from atoll.syncer.machine.shards import Shards
 from atoll.syncer.machine.slots import SlotEngine
-from atoll.syncer.machine.tuning import ENDED
+from atoll.syncer.machine.tuning import ENDED, ENDING, length_in
 from atoll.syncer.machine.weighting import FRESH_ROUNDS
 
 FINISH_TRANSFERS = 4
@@ -146,16 +146,22 @@ class Finish:
 
     def change(self, event: SettingsRequested) -> None:
         """Apply other settings from the next slot on. Slots that have their quorum keep the old ones."""
-        slot, refused = self._slots.reached + 1, ""
+        slot, refused, length = self._slots.reached + 1, "", self._ctx.tuned.length
         changes = ", ".join(f"{name}={value}" for name, value in event.changes)
         try:
+            if any(length_in(dict(event.changes))) and (self.stopping or self._slots.progress.done >= 1):
+                raise ConfigError(ENDING)
             if self.phase not in ("waiting", "running", "draining"):
                 raise ConfigError(ENDED)
             self._slots.tune(dict(event.changes))
         except ConfigError as error:
             refused = str(error)
-        line = SettingsLine(self._ctx.now_ns, slot, event.changes, event.request, refused)
+        progress = None if self._ctx.tuned.length == length else self._slots.progress.done
+        line = SettingsLine(self._ctx.now_ns, slot, event.changes, event.request, refused, progress)
         self._ctx.write(line, sync=True)
+        if progress is not None:
+            for member in self._roster.present():
+                self._slots.send_pace(member)
         self._ctx.notice(f"{changes} refused: {refused}" if refused else f"from slot {slot} on: {changes}")
 
     def advance(self) -> bool:

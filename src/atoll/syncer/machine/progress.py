@@ -5,7 +5,7 @@ Learners and monitors receive progress as a number from 0 to 1, and never derive
 
 from __future__ import annotations
 
-from atoll.protocol.config import EPOCH_DECIMALS, EPOCHS_MAX
+from atoll.protocol.config import EPOCH_DECIMALS, EPOCHS_MAX, RunConfig
 from atoll.protocol.messages import Progress
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.members import Member, Roster
@@ -21,14 +21,17 @@ class RunProgress:
 
     def __init__(self, ctx: Context, roster: Roster) -> None:
         self._ctx = ctx
-        self._config = ctx.config
         self._roster = roster
         self.done = 0.0
-        """From 0 to 1. Never decreases."""
+        """From 0 to 1. Decreases only when the run is extended (R38)."""
         self.epochs = 0.0
         """Passes of the whole fleet over the data. Counted in every run, because scripts may loop over epochs."""
         self._first_slot_ns = 0
         self._electing = False
+
+    @property
+    def _config(self) -> RunConfig:
+        return self._ctx.tuned
 
     @property
     def _covered(self) -> int:

@@ -26,7 +26,7 @@ from atoll.syncer.machine.progress import RunProgress
 from atoll.syncer.machine.shards import Shards
 from atoll.syncer.machine.slot import Slot, closed_line, slot_line
 from atoll.syncer.machine.traffic import TrafficControl
-from atoll.syncer.machine.tuning import tuned
+from atoll.syncer.machine.tuning import in_force, tuned
 
 SAME_LEARNER_ROUNDS = 2
 
@@ -77,8 +77,9 @@ class SlotEngine:
 
         Slots that had begun are recorded as empty, and no slot number is used twice (R11).
         """
-        self.last = self.last if standing.last < 0 else standing.last
-        self._ctx.tuned = tuned(self._config, dict(standing.changes)) if standing.changes else self._config
+        self._ctx.tuned = in_force(self._config, standing.changes)
+        limit = self._config.slot_limit(standing.reached, standing.progress, self._ctx.tuned.length)
+        self.last = limit if standing.last < 0 else standing.last
         self.reached = self.closed = min(standing.reached, self.last)
         self.progress.done = self._closed_progress = standing.progress
         self.progress.epochs = standing.epochs
@@ -91,7 +92,12 @@ class SlotEngine:
 
     def tune(self, changes: Mapping[str, int | float]) -> None:
         """Change the settings of slots without a quorum so far. Raises ConfigError if they contradict each other."""
+        old = self._ctx.tuned.length
         self._ctx.tuned, self._without_quorum = tuned(self._ctx.tuned, changes), None
+        if (length := self._ctx.tuned.length) != old:
+            self.progress.done = old.rescaled(self.progress.done, length)
+            self._closed_progress = old.rescaled(self._closed_progress, length)
+            self.last = self._config.slot_limit(self.reached, self.progress.done, length)
 
     # ------------------------------------------------------------ figures
 

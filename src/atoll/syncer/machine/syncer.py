@@ -241,8 +241,7 @@ class Syncer:
         self.data.restore(standing.data)
         self._ctx.fleet, self.roster.ended_tokens = standing.fleet, standing.ended_tokens
         self._ctx.traffic = standing.traffic or self._ctx.traffic
-        last = self._config.slots if standing.last < 0 else standing.last
-        reached = min(standing.reached, last)
+        reached = standing.reached if standing.last < 0 else min(standing.reached, standing.last)
         self._ctx.write(ResumedLine(self._ctx.now_ns, self.roster.epoch, reached))
         if committed:
             self.fragments.restore(committed, standing, reached)

@@ -82,7 +82,7 @@ class TrafficControl:
 
     def _run_rounds(self, ready: list[Member], round_ns: float) -> float:
         """Return the length of the run in rounds of the usual interval."""
-        config, round_tokens = self._config, round_ns * sum(map(self._roster.throughput, ready))
+        config, round_tokens = self._ctx.tuned, round_ns * sum(map(self._roster.throughput, ready))
         if config.epochs:
             speeds = [m.passes_per_ns for m in ready]
             round_epochs = round_ns * (min(speeds) if self._ctx.fleet.private else sum(speeds))

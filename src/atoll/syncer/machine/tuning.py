@@ -1,21 +1,23 @@
 """Settings that an operator may change during a run.
 
 A change applies from the next slot without a quorum on, whose number is recorded on the tape. Learners never use these
-settings; they follow the pace that the syncer sends.
+settings; they follow the pace and the length that the syncer sends.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from atoll.errors import ConfigError
-from atoll.protocol.config import RunConfig, check_given_rates
+from atoll.protocol.config import Length, RunConfig, check_given_rates, length_of
 
 RATES = ("outer_lr", "outer_momentum")
 PACE = ("quorum", "grace_factor")
 """Settings without a meaning in the modes that wait for all learners."""
-TUNABLE = (*RATES, *PACE, "batch_tokens")
+TUNABLE = (*RATES, *PACE, "batch_tokens", *Length._fields)
 ENDED = "the run is ending and its last merges have begun, so settings can no longer change"
+ENDING = "the run has reached its last slot; when it is over, continue it with `atoll run --run RUN` and the new length"
+RESCALED = "progress is now {:.0%}, so learning rate schedules that follow the run move back to that point"
 
 
 def tuned(config: RunConfig, changes: Mapping[str, int | float]) -> RunConfig:
@@ -26,6 +28,8 @@ def tuned(config: RunConfig, changes: Mapping[str, int | float]) -> RunConfig:
         if name in PACE and config.locked:
             raise ConfigError(f"{name}={value} does nothing in mode={config.mode}, which waits for all; omit it")
     check_given_rates(changes)
+    if any(length := length_in(changes)):
+        _check_longer(config, length)
     changed = RunConfig.from_dict({**config.to_dict(), **changes})
     if changed == config:
         if not changes:
@@ -33,3 +37,24 @@ def tuned(config: RunConfig, changes: Mapping[str, int | float]) -> RunConfig:
         given = ", ".join(f"{name}={value}" for name, value in changes.items())
         raise ConfigError(f"{given} is already in effect; give another value")
     return changed
+
+
+def in_force(config: RunConfig, changes: Iterable[tuple[str, int | float]]) -> RunConfig:
+    """Return the settings with the changes that the tape has accepted."""
+    return RunConfig.from_dict(config.to_dict() | dict(changes))
+
+
+def length_in(changes: Mapping[str, int | float]) -> Length:
+    """Return the length among these changes, or NO_LENGTH. Raises ConfigError if it is invalid."""
+    return length_of(*map(changes.get, Length._fields))
+
+
+def _check_longer(config: RunConfig, length: Length) -> None:
+    unit = next(unit for unit, value in config.length._asdict().items() if value)
+    if not getattr(length, unit):
+        raise ConfigError(f"the run lasts {config.length}, so it cannot last {length}; give its length in {unit}")
+    if config.with_length(length).length < config.length:
+        raise ConfigError(
+            f"{length} is shorter than the run's {config.length}; give a larger number or none, or end the run early "
+            "with `atoll stop`"
+        )
