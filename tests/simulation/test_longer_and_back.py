@@ -99,5 +99,5 @@ def test_checkpoints__are_recent_and_old__in_a_run_of_any_length(run_s: int) -> 
             del kept[least_useful(kept)]
         if now_s > 20:
             assert len(kept) == KEPT
-            assert 0.05 < kept[0] / kept[-1] < 0.8, "one is old, and has learned something"
+            assert 0.05 < kept[0] / kept[-1] < 0.55, "one is old, and has learned something"
             assert kept[-2] > 0.6 * kept[-1], "two are recent"

@@ -167,7 +167,7 @@ def test_checkpoints__stay_within_their_budget__and_make_way_on_a_full_disk(tmp_
     for first in range(1, 22, 3):
         run.train(first, first + 2)
         run.checkpointer.save()
-    assert len(list((run.path / "checkpoints").iterdir())) == 4
+    assert len(list((run.path / "checkpoints").iterdir())) == 5
     run.train(22, 24)
     usage = shutil.disk_usage(tmp_path)._replace(free=0)
     monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-KEPT = 4
+KEPT = 5
 """Number of timed checkpoints."""
 WAIT_MIN_S, WAIT_MAX_S = 2.0, 600.0
 WAIT_SHARE = 0.1
@@ -18,13 +18,13 @@ def wait_s(uptime_s: float) -> float:
 
 
 def least_useful(slots: Sequence[int]) -> int:
-    """Return the index of the checkpoint whose removal leaves the smallest gap relative to its age.
+    """Return the index of the checkpoint to remove. slots: in ascending order.
 
-    So gaps grow with age, and there are always recent and old checkpoints. slots: in ascending order.
+    One from the first half of the run always stays, and so does its successor, which is at least twice as far into the
+    run. Of the others, the one goes whose neighbors have the most similar ages, so that gaps grow with age.
     """
-    before = [0, *slots]
-
-    def gap(index: int) -> float:
-        return (slots[index + 1] - before[index]) / max(1, slots[-1] - slots[index])
-
-    return min(range(len(slots) - 1), key=gap, default=0)
+    if len(slots) < 4 or 2 * slots[1] <= slots[-1]:
+        return 0
+    ages = [slots[-1] - slot + max(1, slots[-1] - slots[-2]) for slot in slots]
+    first = 2 if slots[1] >= 2 * slots[0] else 1
+    return min(range(first, len(slots) - 1), key=lambda index: ages[index - 1] / ages[index + 1])
