@@ -122,7 +122,7 @@ def test_run__that_joins_another__needs_a_directory_of_its_own(here, capsys, mon
 def test_syncer__a_continued_run_keeps_its_settings(here, capsys):
     (here / "run").mkdir()
     (here / "run" / "run.toml").write_text('run_id = "r"\nsteps = 600\ninterval = 24\nfragments = 8\nquorum = 2\n')
-    for option, value in (("--steps", "700"), ("--interval", "48"), ("--quorum", "1")):
+    for option, value in (("--interval", "48"), ("--quorum", "1")):
         told = refused(capsys, "syncer", "--run", "run", option, value)
         assert f"{option[2:]}={value} differs from" in told
     assert "outer_lr=nan" in refused(capsys, "syncer", "--run", "run", "--outer-lr", "nan")

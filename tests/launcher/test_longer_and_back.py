@@ -20,7 +20,6 @@ from tests.waiting import wait_for
 
 RUN = ("--run", "run", "--keep-contributions", "--plain", *FAST)
 LISTEN = ("--listen", "127.0.0.1:0")
-SIMULATED = "tests/simulation/test_longer_and_back.py"
 SPOILED = """
 import os, time, torch, atoll
 torch.set_num_threads(1)
@@ -47,7 +46,7 @@ def atoll(start_atoll):
 
     def run(*words: str, code: int = 0) -> str:
         process = start_atoll(*words)
-        out = process.communicate(timeout=240)[0]
+        out = process.communicate(timeout=150)[0]
         assert process.returncode == code, out
         return out
 
@@ -59,7 +58,9 @@ def pause(process) -> str:
     return process.communicate(timeout=60)[0]
 
 
-@pytest.mark.slow(f"{SIMULATED}::test_extended_run__trains_on__also_after_a_restart_of_the_syncer")
+@pytest.mark.slow(
+    "tests/simulation/test_longer_and_back.py::test_extended_run__trains_on__also_after_a_restart_of_the_syncer"
+)
 def test_run__is_extended__while_running_paused_and_finished(start_atoll, atoll, tmp_path: Path) -> None:
     run, words = tmp_path / "run", ("run", *RUN, "--listen", "0.0.0.0:0", "--bits", "4")
     first = start_atoll(*words, "--steps", "400", str(SCRIPT), "--step-s", "0.05")
@@ -104,10 +105,12 @@ def test_spike__is_reported__and_the_run_continues_from_the_best_model(start_ato
     audit(run)
 
 
-@pytest.mark.slow(f"{SIMULATED}::test_rollback__learners_that_kept_training_drop_their_work__and_go_back_too")
+@pytest.mark.slow(
+    "tests/simulation/test_longer_and_back.py::test_rollback__learners_that_kept_training_drop_their_work__and_go_back_too"
+)
 @pytest.mark.parametrize("shards", [1, 2])
 def test_rollback__while_a_learner_trains_on__and_after_the_end(start_atoll, atoll, tmp_path: Path, shards) -> None:
-    run, words = tmp_path / "run", ("syncer", *RUN, "--shards", str(shards), "--bits", "4", "--steps", "1000")
+    run, words = tmp_path / "run", ("syncer", *RUN, "--shards", str(shards), "--bits", "4", "--steps", "600")
     address = f"127.0.0.1:{free_port()}"
     syncer = start_atoll(*words, "--listen", address)
     wait_for((run / "ticket").exists, "the syncer listens", of=syncer)

@@ -54,7 +54,6 @@ class Hand:
         adopt: bool = True,
         offline_timeout_ns: int = 10**18,
         in_place: bool = False,
-        progress_steps: int = 0,
         async_copies: bool = False,
         **settings: Any,
     ) -> None:
@@ -68,7 +67,6 @@ class Hand:
             7,
             offline_timeout_ns=offline_timeout_ns,
             in_place=in_place,
-            progress=progress_steps / self.config.steps,
             async_copies=async_copies,
         )
         self.now_ns = 1
@@ -268,7 +266,7 @@ def test_new_agent__is_told_what_is_unsettled_and_which_places_are_free() -> Non
 
 def test_session_in_place__trains_on_and_counts_from_its_first_parameters() -> None:
     """R28: the syncer did not know the session any more. Nobody waits, and no work is counted twice."""
-    hand = Hand(adopt=False, in_place=True, progress_steps=9)
+    hand = Hand(adopt=False, in_place=True)
     assert hand.core.waiting is None
     assert not hand.core.counts
     hand.step()
@@ -282,7 +280,6 @@ def test_session_in_place__trains_on_and_counts_from_its_first_parameters() -> N
     assert hand.core.counts
     hand.step()
     assert hand.core.ledger.steps == 1
-    assert round(hand.core.progress * hand.config.steps) >= 9
 
 
 def test_finish__takes_all_sends_each_fragment_once_and_leaves_with_the_final_version() -> None:

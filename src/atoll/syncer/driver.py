@@ -446,10 +446,11 @@ class SyncerServer:
         self._start(Started(self._epoch.number, has_init, standing, committed, lost))
 
     def _start(self, started: Started) -> None:
-        """Dispatch the first event, and report the shards that are not connected yet."""
-        self.dispatch(started)
-        for shard in self._shards.missing:
-            self.dispatch(ShardLost(shard))
+        """Dispatch the start, and report the shards that are not connected yet."""
+        missing = [ShardLost(shard) for shard in self._shards.missing]
+        # A run at its last slot would end at once, before its shards have connected.
+        for event in (*missing, started) if started.committed else (started, *missing):
+            self.dispatch(event)
 
     def _begin(self, opened: Opened, memory_bytes: int) -> None:
         """Start the state machine and the shards once the run has a model."""
