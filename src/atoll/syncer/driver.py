@@ -447,7 +447,7 @@ class SyncerServer:
 
     def _start(self, started: Started) -> None:
         """Dispatch the start, and report the shards that are not connected yet."""
-        missing = [ShardLost(shard) for shard in self._shards.missing]
+        missing: list[SyncerEvent] = [ShardLost(shard) for shard in self._shards.missing]
         # A run at its last slot would end at once, before its shards have connected.
         for event in (*missing, started) if started.committed else (started, *missing):
             self.dispatch(event)
