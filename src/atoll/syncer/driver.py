@@ -35,6 +35,7 @@ from atoll.storage.run_directory import gone_text, is_gone
 from atoll.storage.site_tickets import SiteTicket
 from atoll.syncer.access import AccessControl
 from atoll.syncer.bootstrap import Bootstrap, Opened
+from atoll.syncer.checkpointer import Checkpointer
 from atoll.syncer.committer import Committer
 from atoll.syncer.control_service import ControlService, Stream
 from atoll.syncer.credentials import environment_credentials
@@ -445,10 +446,11 @@ class SyncerServer:
         self._start(Started(self._epoch.number, has_init, standing, committed, lost))
 
     def _start(self, started: Started) -> None:
-        """Dispatch the first event, and report the shards that are not connected yet."""
-        self.dispatch(started)
-        for shard in self._shards.missing:
-            self.dispatch(ShardLost(shard))
+        """Dispatch the start, and report the shards that are not connected yet."""
+        missing: list[SyncerEvent] = [ShardLost(shard) for shard in self._shards.missing]
+        # A run at its last slot would end at once, before its shards have connected.
+        for event in (*missing, started) if started.committed else (started, *missing):
+            self.dispatch(event)
 
     def _begin(self, opened: Opened, memory_bytes: int) -> None:
         """Start the state machine and the shards once the run has a model."""
@@ -466,6 +468,9 @@ class SyncerServer:
             self._bootstrap.rundir,
             init=self._options.init,
             keep=self._options.keep_contributions,
+        )
+        self._spawn(
+            Checkpointer(self._options.run_dir, config, self._tape_writer.tape.synced_state).follow(self._notice)
         )
 
     def _on_close(self, number: int) -> None:
