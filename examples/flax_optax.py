@@ -33,7 +33,7 @@ def train_step(params, state, learning_rate, inputs, targets):
 
 
 held_out = make_batch(np.random.default_rng(0))
-learner, params = atoll.jax.join(model.init(jax.random.key(0), held_out[0]), steps=3000)
+learner, params = atoll.jax.join(model.init(jax.random.key(0), held_out[0]), steps=1000)
 state, random = optimizer.init(params), np.random.default_rng(learner.data_seed)
 while learner.running:
     inputs, targets = make_batch(random)

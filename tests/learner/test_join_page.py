@@ -16,7 +16,6 @@ from torch.utils.data import DataLoader
 import atoll
 from atoll.errors import SyncerLostError
 from atoll.learner.data.permutation import rows_at
-from atoll.learner.pytorch.data_order import DataOrder
 from atoll.learner.step_values import StepMetrics
 from tests.end_to_end.conftest import ROOT, Start, start  # noqa: F401  (a fixture)
 from tests.learner.test_shared_rows import Reader
@@ -101,21 +100,16 @@ def test_step_log_dir__holds_a_line_for_each_step(start: Start, tmp_path: Path, 
     assert len(log.read_text().splitlines()) == 3
 
 
-@pytest.mark.parametrize("accumulate", [1, 2, 4])
-def test_accumulation__counts_all_its_batches_over_the_end_of_epochs(accumulate: int) -> None:
-    """10 batches, 4 of them in a step: the rest of an epoch goes into the next step."""
-    told, read = [], []
-    space = names() | {"accumulate": accumulate}
-    inputs, targets = torch.randn(8, 4), torch.randint(2, (8,))
-    space["loader"] = [(inputs + index, targets) for index in range(10)]
-    count, loss_of = 5, space["loss_of"]
-    space["loss_of"] = lambda out, targets: read.append(out) or loss_of(out, targets)
-    order = DataOrder(Reader(), seed=lambda: 1)
-    step = lambda **given: told.append(given["tokens"]) or len(told) < count  # noqa: E731
-    space["learner"] = SimpleNamespace(step=step, batches=order.batches)
-    exec(snippet("islice"), space)
-    assert told == [8 * accumulate] * count
-    assert len(read) == accumulate * count
+def test_accumulation__drops_no_batch_at_the_end_of_an_epoch(start: Start) -> None:  # noqa: F811
+    """3 batches per epoch, and 2 in a step."""
+    served = start("syncer", settings={"interval": 4, "fragments": 2})
+    space, counts = names() | {"accumulate": 2}, []
+    address = f"127.0.0.1:{served.expect('listening')['port']}"
+    with atoll.join(space["model"], space["optimizer"], address, epochs=100) as space["learner"]:
+        for _ in range(4):
+            exec(snippet("accumulate"), space)
+            counts.append(space["count"])
+        assert (counts, space["learner"].steps) == ([4, 2, 4, 2], 6)
 
 
 def test_saved_state__goes_on_after_another_join(start: Start, tmp_path: Path, monkeypatch) -> None:  # noqa: F811

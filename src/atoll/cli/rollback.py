@@ -32,7 +32,7 @@ class Rollback:
     run: tyro.conf.Positional[Path]
     """Directory of the run, on this machine or a shared disk."""
     to: str | None = None
-    """A slot from the list, "best" for the lowest number of --eval, or "undo" for the state before the last rollback.
+    """A slot from the list, "best" for the lowest --eval result, or "undo" for the state before the last rollback.
     Default: only list the checkpoints."""
 
 

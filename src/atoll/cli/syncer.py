@@ -100,7 +100,7 @@ def check_settings(options: SyncerCommand) -> None:
 
 def over_text(run: Path) -> str:
     """Return the answer to a command that would continue a finished run."""
-    return f"the run in {run} is over; its model is in {run / 'model'}; to train on, give it a greater length"
+    return f"the run in {run} is over; its model is in {run / 'model'}; to keep training, increase its length"
 
 
 def greater_length(options: RunOptions, run: Path) -> Length | None:

@@ -79,7 +79,7 @@ class Length(NamedTuple):
     epochs: float = 0.0
 
     def __str__(self) -> str:
-        return " and ".join(f"{value:,.13g} {unit}" for unit, value in self._asdict().items() if value)
+        return " and ".join(f"{round(value, 3):,.16g} {unit}" for unit, value in self._asdict().items() if value)
 
     def rescaled(self, progress: float, length: Length) -> float:
         """Convert progress toward this length to progress toward another one of the same unit (R38)."""

@@ -119,7 +119,7 @@ class Stream:
             if not self._warned and time.monotonic() > slow_s:
                 self._warned = True
                 _log.warning(
-                    "skipping the batches of other learners in this stream takes long (%d to go); shuffle it with a "
+                    "skipping the batches of other learners in this stream is slow (%d to go); shuffle it with a "
                     "seed that its set_epoch(seed) method sets, or divide its files with atoll.shards",
                     count,
                 )

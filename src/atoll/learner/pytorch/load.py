@@ -10,7 +10,7 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import nn
 
-from atoll.errors import LayoutError, RunError
+from atoll.errors import ConfigError, LayoutError, RunError
 from atoll.learner.pytorch.names import ModelTensors
 
 _log = logging.getLogger("atoll")
@@ -29,6 +29,8 @@ def load(model: nn.Module, file: str | os.PathLike[str]) -> None:
         RunError: The file cannot be read.
         LayoutError: A tensor of the file is not in the model or has another shape. The model is unchanged then.
     """
+    if not isinstance(model, nn.Module):
+        raise ConfigError(f"model={type(model).__name__} must be a torch.nn.Module; for a pytree, use atoll.jax.load")
     path, ours = Path(file), ModelTensors(model)
     try:
         with safe_open(os.fspath(path), framework="pt") as source:
