@@ -470,7 +470,10 @@ def check_pace(run):
             needed *= x["needed"] > 0  # 0: the run pauses
             must((x["slot"], x["needed"], x["ready"]) == (reached + 1, needed, len(ready)), f"quorum of {x['slot']}")
             votes = sum(clock[k] >= x["slot"] * run.s for k in ready)
-            must(locked or votes >= needed, f"slot {x['slot']} had {votes} of {needed} clocks")
+            must(
+                locked or votes >= needed or (conf["epochs"] and progress == 1),
+                f"slot {x['slot']} had {votes} of {needed} clocks",
+            )
             window = conf["overlap"] * x["step_ns"] - x["quorum_wait_ns"] - x["sync_ns"]
             grace = max(0, min(conf["grace_factor"] * window, x["step_ns"] - 1))
             must(x["grace_ns"] == 0 or abs(grace - x["grace_ns"]) <= 4, f"grace of slot {x['slot']}: {x} {grace}")

@@ -152,6 +152,13 @@ def test_stream__keeps_its_place_between_epochs() -> None:
     session, dataset = Session("a"), Numbers()
     firsts = [int(next(session.batches(DataLoader(dataset), shared=False, by_epoch=True))) for _ in range(3)]
     assert firsts == [0, 1, 2]
+    assert len(next(session.batches(DataLoader(dataset, 7), shared=False, by_epoch=True))) == 7
+
+
+def test_two_loops_over_one_loader__both_continue__and_count_once() -> None:
+    session, loader = Session("a"), loaders()["weighted"]
+    assert len(list(islice(zip(session.batches(loader), session.batches(loader), strict=True), 20))) == 20
+    assert session._reader.take_passes() == 21 / 8
 
 
 @pytest.mark.parametrize(("kind", "passes"), [("shuffle", 2 / 8), ("distributed", 1 / 4), ("fixed order", 1 / 8)])

@@ -78,11 +78,22 @@ def test_late_learner__starts_in_the_current_epoch__and_its_surplus_passes_chang
     late = Script(address, name="late", epochs=EPOCHS)
     assert late.learner.epoch == 2
     rates = late.train(range(EPOCHS))
-    assert rates[0][:3] == [0, 0, 0.025]
+    assert rates[0][2] == 0.025
     assert [len(rates[2]), len(rates[3])] == [1, 1]
     assert syncer.wait() == 0
     atoll.load(final := nn.Linear(4, 4), tmp_path / "run/model/model.safetensors")
     assert torch.equal(late.model.weight, final.weight)
+
+
+def test_peeks_and_validations__keep_the_epochs(start) -> None:  # noqa: F811
+    script = Script(address_of(start("syncer", settings={"interval": 240, "fragments": 1})), epochs=3)
+    learner, batches = script.learner, ROWS // BATCH
+    next(peek := learner.batches(script.loader))
+    assert len(script.epoch()) == batches - 1
+    assert len(list(learner.batches(DataLoader(range(9), 2), shared=False))) == 5
+    assert len(script.epoch()) == batches
+    assert len(script.epoch()) < 200, "the run does not wait for its next slot"
+    assert next(peek, None) is None
 
 
 def test_scripts_that_contradict_the_length(start, caplog) -> None:  # noqa: F811

@@ -58,8 +58,9 @@ class Script:
         return float(self.optimizer.param_groups[0]["lr"]), self.optimizer.param_groups[0]["betas"][0]
 
     def step(self, stride: int = 1) -> tuple[float, float]:
-        rate, epoch = self.rate(), self.at // BATCHES
-        self.optimizer.step()
+        used, epoch = [], self.at // BATCHES
+        with self.optimizer.register_step_pre_hook(lambda *_: used.append(self.rate())):
+            self.optimizer.step()
         self.at += stride
         if self.kind not in BY_EPOCH:
             self.scheduler.step(*[self.at / BATCHES] * (self.kind in FRACTIONAL))
@@ -69,7 +70,7 @@ class Script:
             self.data.between_epochs = True
             self.scheduler.step()
             self.data.between_epochs = False
-        return rate
+        return used[0]
 
 
 def alone(kind: str) -> list[Any]:
@@ -117,12 +118,41 @@ def test_scheduler__can_still_be_pickled() -> None:
 
 def test_scheduler__that_steps_every_ten_steps() -> None:
     script = Script("step", Length(steps=STEPS))
-    for step in range(1, 13):
-        script.at += 5
+    for step in range(1, 25):
+        script.at += 2.5
         script.schedules.stepped()
         if step % 10 == 0:
             script.scheduler.step()
     assert script.scheduler.last_epoch == 6
+
+
+def test_scheduler__that_starts_after_a_manual_warm_up(caplog: pytest.LogCaptureFixture) -> None:
+    script = Script("cosine", Length(steps=STEPS + 10))
+    for step in range(STEPS):
+        script.optimizer.param_groups[0]["lr"] *= 1 + (step < 10) / 100
+        if step >= 10:
+            script.scheduler.step()
+        script.at += 1
+        script.schedules.stepped()
+    assert script.scheduler.last_epoch == STEPS - 1
+    assert caplog.text.count("something besides the followed scheduler changes the learning rate") == 1
+
+
+@pytest.mark.parametrize("with_scheduler", [False, True])
+@pytest.mark.parametrize("kind", SCHEDULERS)
+def test_scheduler__restored_before_join__still_follows_the_run(kind: str, with_scheduler: bool, caplog) -> None:
+    earlier, script = Script(kind), Script(kind, at=30)
+    earlier.optimizer.param_groups[0]["params"][0].grad = torch.ones(1)
+    for _ in range(100):
+        earlier.step()
+    script.optimizer.load_state_dict(earlier.optimizer.state_dict())
+    if with_scheduler:
+        script.scheduler.load_state_dict(earlier.scheduler.state_dict())
+    length = Length(epochs=EPOCHS)
+    script.schedules = Schedules([script.optimizer], length, script.data, lambda: script.status(length))
+    script.schedules.follow(script.scheduler, None)
+    assert [script.step() for _ in range(40)][2:] == alone(kind)[32:70]
+    assert not caplog.messages
 
 
 def test_scheduler__of_unknown_length__asks_for_it() -> None:

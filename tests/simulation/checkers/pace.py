@@ -131,7 +131,8 @@ class Pace:
         assert record.ready == len(shadow.ready()), f"{record.ready} ready, in truth {len(shadow.ready())}"
         leaving = not record.needed and self._nobody_trains()
         assert leaving or record.needed == shadow.needed(), f"K_eff {record.needed}, by R3 {shadow.needed()}"
-        assert self._votes(number) >= record.needed, f"slot {number}: {self._votes(number)} of {record.needed} clocks"
+        votes, last_epoch = self._votes(number), self._config.epochs and record.progress == 1
+        assert last_epoch or votes >= record.needed, f"slot {number}: {votes} of {record.needed} clocks"
         first_ns = shadow.first_ns if shadow.first_ns is not None else record.now_ns
         assert record.first_ns == first_ns, f"slot {number}: the first clock came at {first_ns}"
         self._quorum_wait.add(record.now_ns - first_ns, self._step_ns())
@@ -198,7 +199,8 @@ class Pace:
         if reason == ReasonCode.ALL_ANNOUNCED:
             assert self._all_ready_announced(slot.number), f"slot {slot.number}: not all ready learners announced"
         elif reason == ReasonCode.NEXT_QUORUM:
-            assert self._votes(slot.number + 1) >= self._shadow.needed() or self._nobody_trains()
+            early = self._nobody_trains() or 0 < self._config.epochs <= self._world.checkers.budget.passes() + 1e-6
+            assert early or self._votes(slot.number + 1) >= self._shadow.needed()
         elif reason == ReasonCode.PAUSING:
             assert self._nobody_trains(), f"slot {slot.number} closed without a quorum"
         else:

@@ -84,7 +84,7 @@ class Sampler:
         if rows.dataset_rows not in (0, self._rows):
             raise ConfigError(
                 f"this learner already shares a data set of {rows.dataset_rows:,} rows, and this one has "
-                f"{self._rows:,}; a run shares one data set, so use learner.batches(loader, shared=False) for the other"
+                f"{self._rows:,}; a run shares one data set, so loop over the other loader directly"
             )
         rows.dataset_rows, rows.first_rows = self._rows, first_rows
         if rows.waiting:

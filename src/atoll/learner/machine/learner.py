@@ -384,7 +384,9 @@ class LearnerMachine:
         self._check_offline()
 
     def _report_if_due(self) -> None:
-        if self.ledger.steps - self._reported_steps >= self._config.slot_steps:
+        self._offline.look(self.ledger.steps, self._now_ns)
+        all_epochs_read = self.length.epochs and self.progress >= 1 and self._offline.connected
+        if all_epochs_read or self.ledger.steps - self._reported_steps >= self._config.slot_steps:
             self._report()
 
     def _report(self) -> None:

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from atoll.errors import ConfigError
 from atoll.learner.api import BaseLearner
+from atoll.learner.data.streams import batch_count
 from atoll.learner.driver import Rank
 from atoll.learner.machine.events import Revert
 from atoll.learner.pytorch.data_order import Batch, DataOrder
@@ -132,12 +133,18 @@ class Learner(BaseLearner):
         if not self.running:
             yield from self._after_the_run(loader)
             return
-        epoch = self.epoch
+        data, epoch = self._rank.data, self.epoch
+        calls, passes, length = self._optimizer_steps.batches, data.loader_passes, batch_count(loader)
         batches = self._data_order.batches(loader, shared=shared, by_epoch=self._by_epoch, verify=verify)
         with contextlib.closing(batches):
-            for batch in batches:
+            for count, batch in enumerate(batches, 1):
                 yield batch
-                if not self.running or (self._by_epoch and self.epoch != epoch):
+                if self._by_epoch and count == length and calls == self._optimizer_steps.batches:
+                    data.loader_passes = passes  # a pass without a step is a validation
+                    return
+                # The next epoch's generator would start over, so the end of this one would never be read.
+                one_shot = isinstance(loader, Iterator) and not data.rows.dataset_rows
+                if not self.running or (self._by_epoch and self.epoch != epoch and not one_shot):
                     return
 
     def _after_the_run(self, loader: Iterable[Batch]) -> Iterator[Batch]:

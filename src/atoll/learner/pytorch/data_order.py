@@ -8,6 +8,7 @@ import zlib
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import Any, TypeVar
+from weakref import WeakValueDictionary
 
 import torch
 from torch.utils.data import BatchSampler, IterableDataset, RandomSampler, SequentialSampler
@@ -39,6 +40,8 @@ class DataOrder:
         self._reader, self._seed = reader, seed
         self._open_loops = self._turns = 0
         self._sharing = self._by_epoch = False
+        self._loops: WeakValueDictionary[int, Generator[Any, None, None]] = WeakValueDictionary()
+        """The newest loop over each loader, by the loader's id."""
         self._streams: deque[Stream] = deque(maxlen=STREAMS_MAX)
         self._uncounted = 0
         """Batches of a stream whose length is not known yet."""
@@ -53,7 +56,18 @@ class DataOrder:
     def batches(
         self, loader: Any, *, shared: bool = True, by_epoch: bool = False, verify: bool = False
     ) -> Generator[Any, None, None]:
-        """Yield batches without end. Of several loaders at the same time, only the first is shared and counted."""
+        """Yield batches without end. Of several loaders at the same time, only the first is shared and counted.
+
+        A new loop over the same loader takes the place of the first, which may be a forgotten peek at one batch.
+        """
+        if (older := self._loops.pop(id(loader), None)) is not None:
+            older.close()
+        self._loops[id(loader)] = loop = self._loop(loader, shared, by_epoch, verify)
+        yield from loop
+        if self._loops.get(id(loader)) is not loop:
+            yield from self._loop(loader, shared, by_epoch, verify)
+
+    def _loop(self, loader: Any, shared: bool, by_epoch: bool, verify: bool) -> Generator[Any, None, None]:
         self._reader.has_private_loader |= not shared
         self._by_epoch, counts = by_epoch, not self._open_loops
         may_share = shared and self._reader.choice.shared and not self._sharing
@@ -87,9 +101,8 @@ class DataOrder:
 
     def _stream(self, loader: Any, *, may_share: bool) -> Stream:
         """Return the stream of an earlier epoch, or begin one."""
-        source = getattr(loader, "dataset", loader)
         for stream in self._streams:
-            if getattr(stream.loader, "dataset", stream.loader) is source:
+            if _identity(stream.loader) == _identity(loader):
                 return stream
         reader = self._reader if may_share and not self._open_loops else None
         self._streams.append(stream := Stream(loader, self._next_seed(), reader, by_epoch=self._by_epoch))
@@ -124,6 +137,11 @@ class DataOrder:
                 yield batch
             if not count:
                 raise no_batches(loader)
+
+
+def _identity(loader: Any) -> tuple[int, int | None]:
+    """Return what is equal for loaders that a script creates again for each epoch."""
+    return id(getattr(loader, "dataset", loader)), getattr(loader, "batch_size", None)
 
 
 def _is_stream(loader: Any) -> bool:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from torch import Tensor
-from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau, SequentialLR
 
 from atoll.errors import ConfigError
 from atoll.learner.driver import Status
@@ -45,14 +45,18 @@ class Schedule:
         self.scheduler, self._kind = scheduler, type(scheduler)
         self.total: float | None = None
         """Number of positions in the whole run; None while it is unknown, or if the scheduler counts epochs."""
-        self.calls = 0
+        self.calls = self.called_at_step = 0
         self.fractional = False
         """Whether the script passes fractions of epochs to `step`, as is usual for warm restarts."""
         self._optimizer = unwrapped(scheduler.optimizer)
         scheduler.optimizer._opt_called = True  # or torch warns that the scheduler steps before the optimizer
-        self._first = getattr(scheduler, "last_epoch", 0)
+        if self._optimizer.state or getattr(scheduler, "last_epoch", 0):  # the script has loaded a checkpoint
+            for group in self._optimizer.param_groups:
+                _assign(group, "lr", group["initial_lr"])
+            _restart(scheduler)
+        self._holding: list[Any] = []
         self._initial = copy.deepcopy((scheduler.state_dict(), [_settings(g) for g in self._optimizer.param_groups]))
-        self._position: int | None = self._first
+        self._position = 0
         self._optimizer.register_load_state_dict_post_hook(lambda _: self._reload())
         # A subclass, because the scheduler's `state_dict` would include attributes of the instance.
         methods = {
@@ -65,14 +69,10 @@ class Schedule:
 
     def seek(self, position: int) -> None:
         """Move to a position. Going back, as after a rollback, replays the schedule from its start."""
-        position = max(position, self._first)
-        if self._position is None or position < self._position:
-            state, groups = copy.deepcopy(self._initial)
-            self._kind.load_state_dict(self.scheduler, state)
-            for group, settings in zip(self._optimizer.param_groups, groups, strict=False):
-                for name, value in settings.items():
-                    _assign(group, name, value)
-            self._position = self._first
+        while self._holding:
+            self._holding.pop().remove()
+        if position < self._position:
+            self._rewind()
         for _ in range(position - self._position):
             self._kind.step(self.scheduler)
         self._position = position
@@ -83,18 +83,49 @@ class Schedule:
         self._kind.step(self.scheduler, epoch)
 
     def hold(self) -> None:
-        """Set the learning rate to 0 until the next `seek`."""
-        self._position = None
-        for group in self._optimizer.param_groups:
-            _assign(group, "lr", 0.0)
+        """Let the optimizer step at a learning rate of 0 until the next `seek`."""
+        rates = list[Any]()
+
+        def before(optimizer: Any, *_: object) -> None:
+            rates[:] = [group["lr"] for group in optimizer.param_groups]
+            for group in optimizer.param_groups:
+                group["lr"] = 0 * group["lr"]
+
+        def after(optimizer: Any, *_: object) -> None:
+            for group, rate in zip(optimizer.param_groups, rates, strict=True):
+                group["lr"] = rate
+
+        self._holding = [self._optimizer.register_step_pre_hook(before), self._optimizer.register_step_post_hook(after)]
+
+    def _rewind(self) -> None:
+        state, groups = copy.deepcopy(self._initial)
+        self._kind.load_state_dict(self.scheduler, state)
+        for group, settings in zip(self._optimizer.param_groups, groups, strict=False):
+            for name, value in settings.items():
+                _assign(group, name, value)
+        self._position = 0
 
     def _reload(self) -> None:
         """Replace the learning rates of a checkpoint. Many schedulers compute each rate from the previous one."""
-        position, self._position = self._position, None
-        if position is None:
-            self.hold()
-        else:
+        position = self._position
+        self._rewind()
+        if position:
             self.seek(position)
+
+
+def _restart(scheduler: Any, *, first: bool = True) -> None:
+    """Return a scheduler to position 0, as its constructor does. first: False for the later parts of a sequence."""
+    if parts := getattr(scheduler, "_schedulers", None):
+        sequential = isinstance(scheduler, SequentialLR)
+        for index, part in enumerate(parts):
+            _restart(part, first=first and not (sequential and index))
+        scheduler.last_epoch = 0
+        return
+    scheduler.last_epoch = -1
+    if hasattr(scheduler, "T_cur"):
+        scheduler.T_cur, scheduler.T_i = -1, scheduler.T_0
+    if first:
+        scheduler._initial_step()
 
 
 def _settings(group: dict[str, Any]) -> dict[str, Any]:
@@ -117,6 +148,9 @@ class Schedules:
         self._script, self._data, self._status = script, data, status
         self._schedules: list[Schedule] = []
         self._steps = self._first_batches = 0
+        self._rates: list[float] = []
+        """Learning rates as the followed schedulers left them."""
+        self._warned = False
         # Schedules that read `learner.progress` are created after `join`, so they do not count here.
         self._unfollowed = any("initial_lr" in group for each in optimizers for group in each.param_groups)
 
@@ -127,6 +161,7 @@ class Schedules:
             raise ConfigError(f"total={total!r:.60} must be the number of scheduler steps in the whole schedule")
         if isinstance(scheduler, ReduceLROnPlateau):
             return
+        self._rates = []
         self._schedules = [each for each in self._schedules if each.scheduler is not scheduler]
         scheduler.__class__ = getattr(scheduler, "_atoll_kind", type(scheduler))  # it may have followed another learner
         self._schedules.append(schedule := Schedule(scheduler, self._called))
@@ -140,6 +175,8 @@ class Schedules:
     def stepped(self) -> None:
         """Move all schedulers after an optimizer step."""
         self._steps += 1
+        if self._rates and self._rates != self._current_rates():
+            self._warn_of_other_changes()
         if self._steps == 1:
             self._first_batches = self._data.batch_count
             self._warn_if_unfollowed()
@@ -150,6 +187,11 @@ class Schedules:
                 self._count_steps(schedule, schedule.calls)
             if schedule.total is not None or self._steps >= OBSERVED_STEPS:
                 self._move(schedule)
+        self._rates = self._current_rates()
+
+    def _current_rates(self) -> list[float]:
+        groups = (group for each in self._schedules for group in each.scheduler.optimizer.param_groups)
+        return [group["lr"] for group in groups if not isinstance(group["lr"], Tensor)]  # reading a tensor would wait
 
     def _called(self, schedule: Schedule, epoch: float | None = None) -> None:
         """Count a call by the script. Calls between two epochs count epochs, and all others count steps."""
@@ -157,15 +199,17 @@ class Schedules:
         if self._data.between_epochs or schedule.fractional:
             return
         schedule.calls += 1
-        if self._steps >= OBSERVED_STEPS:  # the script calls it only every few steps
-            self._count_steps(schedule, 1 / self._steps)
+        earlier, schedule.called_at_step = schedule.called_at_step, self._steps
+        if OBSERVED_STEPS <= earlier < self._steps:  # only every few steps, or only after a warm-up of its own
+            period = self._steps - earlier
+            self._count_steps(schedule, 1 / period, idle_steps=earlier if period == 1 else 0)
 
-    def _count_steps(self, schedule: Schedule, calls_per_step: float) -> None:
+    def _count_steps(self, schedule: Schedule, calls_per_step: float, idle_steps: int = 0) -> None:
         if schedule.total is not None:
             return
         length = self._script if any(self._script) else self._status().length
         steps = length.steps or length.epochs * math.ceil(self._data.batches_per_pass / max(1, self._first_batches))
-        schedule.total = calls_per_step * steps or getattr(schedule.scheduler, "T_max", None)
+        schedule.total = calls_per_step * max(0, steps - idle_steps) or getattr(schedule.scheduler, "T_max", None)
         if schedule.total is None:
             raise ConfigError(
                 f"Atoll cannot tell how many steps of {type(schedule.scheduler).__name__} make {length}; call "
@@ -180,6 +224,14 @@ class Schedules:
             schedule.seek_epoch(position)
         else:
             schedule.seek(int(position))
+
+    def _warn_of_other_changes(self) -> None:
+        if not self._warned:
+            self._warned = True
+            _log.warning(
+                "something besides the followed scheduler changes the learning rate. If it counts steps, as a warm-up "
+                "does, it may be cut short; combine both in a SequentialLR, and pass that to atoll.join"
+            )
 
     def _warn_if_unfollowed(self) -> None:
         if self._unfollowed:

@@ -164,7 +164,7 @@ class SlotEngine:
         if self._backed_up(self._config.fragment_of(number)) or self._roster.expects_returns():
             return False
         needed = self.quorum_size()
-        if self._votes(number) < needed:
+        if self._votes(number) < needed and (self._config.locked or not self.progress.all_epochs_read):
             self._without_quorum = None if self._config.locked else ready
             return False
         previous = self.live.get(self.reached)
