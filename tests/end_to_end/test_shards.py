@@ -40,7 +40,7 @@ def test_two_shards__have_a_part_of_every_fragment__and_the_syncer_has_none(star
     counts_add_up(run)
     found = load_file(run / "model" / "model.safetensors")
     merged = MergedReader(run).read()
-    assert all(np.array_equal(found[name], tensor.numpy()) for name, tensor in merged.tensors.items())
+    assert all(np.array_equal(found[name], tensor) for name, tensor in merged.tensors.items())
     sizes = [sum(path.stat().st_size for path in (run / "staged" / name).iterdir()) for name in "01"]
     assert 0.8 < sizes[0] / sizes[1] < 1.25
     assert not list(Path(run, "staged").glob("*.safetensors"))
