@@ -37,6 +37,7 @@ class Points(Classification):
         return nn.Sequential(nn.Linear(16, 64), norm, nn.ReLU(), nn.Linear(64, 8))
 
 
+@pytest.mark.slow("tests/benchmarks/test_gpu.py::test_lockstep__has_the_loss_of_the_real_state_machines")
 @pytest.mark.parametrize("muon", [False, True])
 def test_both_methods_learn__from_about_the_same_tokens(muon: bool, corpus: Corpus) -> None:
     task = Example(corpus) if muon else Text("micro", corpus)

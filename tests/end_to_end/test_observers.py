@@ -61,6 +61,7 @@ def metadata_of(path: Path) -> dict[str, str]:
         return file.metadata()
 
 
+@pytest.mark.slow("tests/cli/test_pull.py::test_pull__once__writes_the_model_and_then_nothing_new")
 def test_pull__over_the_network__gives_what_the_directory_gives(
     start, start_atoll, tmp_path, capsys, monkeypatch
 ) -> None:

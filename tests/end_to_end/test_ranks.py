@@ -150,7 +150,7 @@ def test_learners_of_one_two_and_four_ranks__train_one_run_that_the_audit_finds_
     assert "all equal" in found.stdout
 
 
-@pytest.mark.slow("tests/learner/test_join_page.py::test_accumulation__counts_all_its_batches_over_the_end_of_epochs")
+@pytest.mark.slow("tests/learner/test_join_page.py::test_accumulation__drops_no_batch_at_the_end_of_an_epoch")
 @pytest.mark.parametrize(
     "how",
     ["wrapped later", "sharded later", "compiled", "mixed precision", "bf16", "accumulated", "scaled", "restored"],

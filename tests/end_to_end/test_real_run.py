@@ -57,6 +57,7 @@ def tape_of(tmp_path: Path, kind: type) -> list[Any]:
         ),
     ],
 )
+@pytest.mark.slow("tests/audit/test_audit.py::test_it_passes_on_the_run_itself")
 def test_two_learners__to_the_finish__end_with_the_same_model(start, tmp_path, bits: int) -> None:
     syncer = start("syncer", settings={**FAST, "steps": 24, "learners": 2, "bits": bits})
     address = address_of(syncer)

@@ -59,6 +59,7 @@ def test_run__with_tls__is_encrypted_everywhere(start, tmp_path, monkeypatch, sh
     counts_add_up(run)
 
 
+@pytest.mark.slow("tests/protocol/test_tls.py::test_tls__that_cannot_work__is_one_line")
 def test_sides_that_differ__say_so(start, tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Where it is sure, at once, as with a wrong token; a port that hangs up may be that of a syncer that starts."""
     secret = start("syncer", paths_of("run"), settings=SETTINGS).expect("listening")["port"]

@@ -92,6 +92,7 @@ def test_a_run_survives_its_learner_and_its_syncer__pauses__and_ends(start_atoll
     assert (over.returncode, "is over" in out) == (0, True), out
 
 
+@pytest.mark.slow("tests/launcher/test_run.py::test_a_script_that_ends_without_joining__leaves_the_others_alone")
 def test_a_script_that_never_joins__is_told_which_line_to_add(start_atoll, tmp_path: Path) -> None:
     (tmp_path / "plain.py").write_text("trained = True\n")
     process = start_atoll("run", "--run", "run", "plain.py")

@@ -449,6 +449,7 @@ def test_quorum_counts_ready__participation_is_reported_apart() -> None:
     assert all((c.ready, c.live, len(c.participants)) == (3, 4, 3) for c in late)
 
 
+@pytest.mark.slow("tests/simulation/test_fuzz.py::test_short_search")
 @pytest.mark.parametrize("mode", ["diloco", "streaming"])
 def test_lock_mode__a_stream_that_comes_back_in_mid_step_does_not_begin_a_wait(mode: str) -> None:
     """The work of a contribution is unsettled when the stream is cut; Welcome comes while a step is being trained."""
