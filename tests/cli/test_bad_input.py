@@ -62,7 +62,7 @@ SYNCER = [
     (["--outer-lr", "nan"], "outer_lr=nan must be above 0 and at most 100"),
     (["--outer-momentum", "1"], "outer_momentum=1.0 must be at least 0 and below 1"),
     (["--steps", "0"], "steps=0 must be between 1 and"),
-    (["--steps", "9", "--tokens", "2B"], "steps and tokens both set the run's length; give only one"),
+    (["--steps", "9", "--tokens", "2B"], "steps=9 and tokens=2000000000 both set the run's length; give only one"),
     (["--tokens", "0"], "must be above 0"),
     (["--tokens", "0.2"], "tokens=0.2 must be between 1 and"),
     (["--tokens", "1e30"], "tokens=1e+30 must be between 1 and"),

@@ -115,7 +115,7 @@ def test_scripts_that_contradict_the_length(start, caplog) -> None:  # noqa: F81
         ({"epochs": float("nan")}, "epochs=nan must be above 0"),
         ({"steps": "9"}, "steps='9' must be a number"),
         ({"tokens": float("inf")}, "tokens=inf must be between"),
-        ({"steps": 5, "epochs": 2}, "steps and epochs both set the run's length"),
+        ({"steps": 5, "epochs": 2}, "steps=5 and epochs=2 both set the run's length"),
     ],
 )
 def test_length_that_cannot_be(length: dict[str, Any], error: str) -> None:

@@ -95,7 +95,7 @@ def length_of(steps: Any = None, tokens: Any = None, epochs: Any = None) -> Leng
         unit: value for unit, value in zip(Length._fields, (steps, tokens, epochs), strict=True) if value is not None
     }
     if len(given) > 1:
-        both = " and ".join(given)
+        both = " and ".join(f"{unit}={value}".removesuffix(".0") for unit, value in given.items())
         raise ConfigError(f"{both} both set the run's length; give only one")
     for unit, value in given.items():
         most = Length(STEPS_MAX, COUNT_MAX, EPOCHS_MAX)._asdict()[unit]
