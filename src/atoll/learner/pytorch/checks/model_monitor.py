@@ -65,6 +65,8 @@ class ModelMonitor:
         self._dtypes = {spec.dtype for spec in specs if spec.kind == PARAMETER}
         self._frozen: dict[str, Tensor] = {}
         """Parameters that were frozen at the last check, and that no optimizer has trained since."""
+        self._is_plain: dict[int, bool] = {}
+        """Whether each optimizer that has stepped is known to keep no weights of its own."""
         self._hook = register_optimizer_step_pre_hook(self._before_optimizer_step)
         self._warned: set[str] = set()
         self._before: AsyncHostCopy | None = None
@@ -131,9 +133,10 @@ class ModelMonitor:
                 f"{_names(frozen)} was frozen after atoll.join: it is still exchanged, and changes with every update",
             )
 
-    def _before_optimizer_step(self, *_: object) -> None:
-        """Forget parameters that were frozen only for a part of the step, as a GAN's discriminator is."""
-        if self._frozen:
+    def _before_optimizer_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        if id(optimizer) not in self._is_plain and self._updates < UPDATES_WATCHED:
+            self._is_plain[id(optimizer)] = self._has_no_weights(optimizer)
+        if self._frozen:  # forget those that were frozen only for a part of the step, as a GAN's discriminator is
             self._frozen = {name: tensor for name, tensor in self._frozen.items() if not tensor.requires_grad}
 
     def _check_ties(self, now: dict[str, Hashable]) -> None:
@@ -161,6 +164,12 @@ class ModelMonitor:
 
     # ------------------------------------------------------------ an optimizer with weights of its own
 
+    def _has_no_weights(self, optimizer: torch.optim.Optimizer) -> bool:
+        """Return whether it is one of PyTorch's own, and steps the model's own parameters."""
+        ours = {id(parameter) for parameter in self._model.parameters()}
+        stepped = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+        return type(optimizer).__module__.startswith("torch.optim.") and stepped <= ours
+
     def before_update(self, fragment: int) -> None:
         """Remember a sample of the fragment before an update is written into the model."""
         self._before = None
@@ -182,7 +191,8 @@ class ModelMonitor:
             self._compare(*(copy.get() for copy in self._stepped_on.popleft()))
 
     def _compare(self, before: Tensor, after: Tensor, now: Tensor) -> None:
-        if now.shape != after.shape:
+        # An honest step can undo an update too, if the outer step has overshot a narrow valley.
+        if now.shape != after.shape or (self._is_plain and all(self._is_plain.values())):
             return
         change = float((after - before).norm())
         undone = float((now - before).norm()) < NEAR * change < float((now - after).norm())
