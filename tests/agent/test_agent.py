@@ -36,7 +36,6 @@ from atoll.protocol.agent_messages import (
     StagingFreed,
     StreamLost,
     UpdateArrived,
-    UploadConfirmed,
     UploadDone,
 )
 from atoll.protocol.messages import (
@@ -89,7 +88,6 @@ def test_uploads_go_one_at_a_time_in_order_of_capture() -> None:
     done = agent.handle(UploadEnded(0, 1, "ok", 10, 5), now_ns=4)
     assert done == [
         ToLearner(UploadDone(0, 1, 10, 5, True)),
-        ToLearner(UploadConfirmed(0, 1)),
         StartUpload(1, 2, 10),
     ]
 
@@ -100,15 +98,14 @@ def test_an_upload_is_confirmed_once_every_shard_has_its_bytes() -> None:
     uploads.spread(2)
     uploads.add(0, 1, 1000)
     list(uploads.pump(0))
-    confirmed = ToLearner(UploadConfirmed(0, 1))
     for shard in (0, 1):
         uploads.sent(UploadSent(0, 1, 500, 10, shard), 10)
     uploads.ended(UploadEnded(0, 1, "ok", 500, 10, 0), 20)
     uploads.ended(UploadEnded(0, 1, "broken", 500, 10, 1), 20)
-    assert confirmed not in acts
+    assert not uploads.is_confirmed(0, 1)
     list(uploads.pump(S))
     uploads.ended(UploadEnded(0, 1, "ok", 500, 10, 1), S)
-    assert acts[-1] == confirmed
+    assert uploads.is_confirmed(0, 1)
 
 
 def test_updates_coalesce_and_keep_their_place_in_the_queue() -> None:

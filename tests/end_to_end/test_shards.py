@@ -16,6 +16,7 @@ from atoll.storage.merged_model import MergedReader
 from tests.end_to_end.test_access import join_error
 from tests.end_to_end.test_reconnect import FAST, counts_add_up
 from tests.end_to_end.test_restart import merged_slots, nothing_is_undone
+from tests.launcher.looking import pulled
 from tests.ports import free_port
 from tests.relay import Relay
 from tests.waiting import wait_for
@@ -94,9 +95,9 @@ def test_observers__get_the_model_of_one_instant_from_all_shards__past_the_synce
         start("shard", syncer=address, run_dir=str(run), number=number)
     start("learner", address=address, name="a", width=WIDE).expect("step", lambda line: line["n"] > 8)
     reader = NetworkReader(address)
-    model, over = reader.read()
+    model, over = pulled(reader)
     assert not over
-    again, _ = reader.read(0.5)
+    again, _ = pulled(reader, 0.5)
     assert 0 < relay.moved_bytes < WIDE * WIDE, "a fragment has four times as many bytes"
     relay.close()
     assert again.slot >= model.slot

@@ -23,7 +23,7 @@ from atoll.storage.backup import backup_run
 from atoll.storage.run_directory import open_rundir
 from atoll.storage.tape import is_written
 from atoll.syncer.credentials import Credentials, write_ticket
-from tests.launcher.looking import FAST, SCRIPT, merges, sessions
+from tests.launcher.looking import FAST, SCRIPT, merges, pulled, sessions
 from tests.ports import free_port_pair
 from tests.waiting import wait_for
 
@@ -76,7 +76,7 @@ def test_sites__during_a_run(start, start_atoll, ticket, tmp_path: Path, shards:
     own, run_id = SessionId("a@evil", goes.expect("joined")["generation"]), access_to(good).run_id
     wait_for(lambda: any(len(line.merged) == 2 for line in merges(run)), "a merge of both sites")
 
-    assert NetworkReader(guest).read()[0].tensors
+    assert pulled(NetworkReader(guest))[0].tensors
     assert first_answer(Endpoint(access_to(guest)), "Control/Session", b"") is DENIED
     assert first_answer(Endpoint(access_to(evil)), "Control/Shard", b"") in (DENIED, grpc.StatusCode.UNIMPLEMENTED)
     for name in ("a@good", "a"):

@@ -13,6 +13,7 @@ from atoll.protocol.tls import CERT
 from atoll.storage.operator_requests import ask_to_stop
 from tests.end_to_end.test_access import join_error
 from tests.end_to_end.test_reconnect import FAST, counts_add_up
+from tests.launcher.looking import pulled
 from tests.tls import paths_of
 
 SETTINGS = {**FAST, "steps": 40, "learners": 2, "fragments": 4}
@@ -52,7 +53,7 @@ def test_run__with_tls__is_encrypted_everywhere(start, tmp_path, monkeypatch, sh
     monkeypatch.setenv(CERT, environ[CERT])
     a.expect("step", lambda line: line["n"] > 8)
     b.expect("step", lambda line: line["n"] > 8)
-    assert NetworkReader(address).read()[0].tensors
+    assert pulled(NetworkReader(address))[0].tensors
     ask_to_stop(run)  # a run of a fixed length could end during the read
     assert a.expect("done")["hash"] == b.expect("done")["hash"]
     assert [each.wait() for each in (a, b, syncer, *far)] == [0] * (3 + len(far))

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from pathlib import Path
+from typing import Any
 
+from atoll.errors import OvertakenError
+from atoll.monitor.remote_model import NetworkReader
 from atoll.storage.records import GrantLine, SlotLine
 from atoll.storage.tape import read_tape
 from tests.waiting import wait_for
@@ -28,3 +32,16 @@ def sessions(run: Path, name: str) -> int:
 def pid_of(run: Path, name: str) -> int:
     wait_for(lambda: name in json.loads((run / "processes.json").read_text()), f"{name} is in processes.json")
     return int(json.loads((run / "processes.json").read_text())[name]["pid"])
+
+
+def pulled(reader: NetworkReader, wait_s: float = 0.0) -> tuple[Any, bool]:
+    """Read the model, and try again if merges overtake the reader, as `atoll pull --every` does."""
+    found = []
+
+    def read() -> bool:
+        with contextlib.suppress(OvertakenError):
+            found.append(reader.read(wait_s))
+        return bool(found)
+
+    wait_for(read, "equal versions on all shards")
+    return found[0]

@@ -12,48 +12,54 @@ from typing import Any
 import pytest
 
 from atoll.errors import ConfigError
-from atoll.learner.machine.events import Captured, End, ShutdownRequested, UpdateApplied
+from atoll.learner.machine.events import Capture, Captured, Divert, End, ShutdownRequested, UpdateApplied
 from atoll.learner.process.signals import SHUTDOWN_TIMEOUT, Termination
-from atoll.protocol.agent_messages import StreamLost, UploadConfirmed
-from atoll.protocol.messages import Finishing, Leave, Outcome
+from atoll.protocol.agent_messages import Handover, StreamLost
+from atoll.protocol.messages import Finishing, Leave
 from atoll.protocol.reasons import Reason, ReasonCode
 from tests.learner.test_learner import Hand, S, captures, only
 
 
-def terminated(**settings: Any) -> tuple[Hand, list[Any]]:
+def terminated(*, yielding: bool = False, **settings: Any) -> tuple[Hand, list[Any]]:
     """A learner that received SIGTERM in its first step, and what it does at the end of that step."""
     hand = Hand(**settings)
-    assert hand.feed(ShutdownRequested(hand.now_ns + 8 * S)) == [], "nothing happens in the middle of a step"
+    assert hand.feed(ShutdownRequested(hand.now_ns + 8 * S, yielding)) == [], "nothing happens in the middle of a step"
     return hand, hand.step()
 
 
-def test_sigterm__everything_is_captured_for_its_next_slot__and_it_leaves_once_the_bytes_are_confirmed() -> None:
-    hand, actions = terminated()
-    assert captures(actions) == [(1, 1), (0, 2)]
-    assert hand.core.waiting == "shutdown"
-    assert hand.feed(UploadConfirmed(1, 1)) == []
-    leave, end = hand.feed(UploadConfirmed(0, 2))
-    assert leave.message.reason == Reason(ReasonCode.INTERRUPTED)
+@pytest.mark.parametrize(("yielding", "code"), [(False, ReasonCode.INTERRUPTED), (True, ReasonCode.YIELDED)])
+def test_sigterm__all_work_is_handed_over_at_the_next_boundary(yielding: bool, code: ReasonCode) -> None:
+    hand, actions = terminated(yielding=yielding)
+    *_, handover, end = actions
+    assert [(each.fragment, each.c_tokens) for each in handover.captures] == [(0, 100), (1, 100)]
+    assert [each.announce for each in only(actions, Capture)] == list(handover.captures)
+    assert (handover.leave.reason, handover.leave.uploading) == (Reason(code), True)
+    assert (handover.deadline_ns > hand.now_ns + 8 * S) == yielding, "only a borrowed machine's agent lives on"
     assert end == End(True, "terminated by SIGTERM", "terminated")
 
 
-def test_sigterm__a_contribution_that_missed_its_slot_is_captured_again() -> None:
-    hand, _ = terminated()
-    actions = hand.receive(Outcome(1, 1, 1, "missed", Reason(ReasonCode.SLOT_CLOSED)))
-    assert captures(actions) == [(1, 3)]
+@pytest.mark.parametrize("apply", ["rebase", "overwrite"])
+def test_sigterm__steps_after_an_unsettled_contribution_go_to_the_spare_buffer(apply: str) -> None:
+    hand = Hand(apply=apply)
+    while not (sent := only(hand.step(), Capture)):
+        pass
+    hand.feed(ShutdownRequested(hand.now_ns + 8 * S))
+    actions = hand.step()
+    [handover], first = only(actions, Handover), sent[0].announce
+    assert first in handover.unsettled
+    spare = [each.c_steps for each in handover.captures if each.fragment == first.fragment]
+    assert spare == ([first.c_steps + 1] if apply == "rebase" else []), "an overwrite would drop these steps"
+    assert (Divert(first.fragment) in actions) == bool(spare)
 
 
-def test_sigterm__it_leaves_at_the_deadline__and_at_once_without_a_syncer() -> None:
-    hand, _ = terminated()
-    hand.now_ns += 8 * S
-    assert only(hand.feed(UploadConfirmed(1, 1)), End)
-    hand, _ = terminated()
-    assert only(hand.feed(StreamLost("gone")), End)
-
-
-def test_sigterm__no_slot_beyond_the_last_one_is_named() -> None:
-    _, actions = terminated(steps=2)
-    assert captures(actions) == [(1, 1)]
+@pytest.mark.parametrize("yielding", [False, True])
+def test_sigterm__without_a_syncer__only_an_agent_that_lives_on_gets_the_work(yielding: bool) -> None:
+    hand = Hand()
+    hand.feed(StreamLost("gone"))
+    hand.feed(ShutdownRequested(hand.now_ns + 8 * S, yielding))
+    actions = hand.step()
+    assert only(actions, End)
+    assert bool(only(actions, Handover)) == yielding
 
 
 def test_sigterm__at_the_end_of_the_run_it_takes_part_in_the_final_round() -> None:
@@ -66,7 +72,17 @@ def test_sigterm__at_the_end_of_the_run_it_takes_part_in_the_final_round() -> No
     assert [type(a.message) for a in hand.feed(StreamLost("gone"))[:1]] == [Leave]
 
 
-def test_sigterm__background_copies_are_announced_first() -> None:
+@pytest.mark.parametrize("adopt", [False, True], ids=["joining", "finishing"])
+def test_yield__does_not_wait_for_the_first_or_last_parameters(adopt: bool) -> None:
+    hand = Hand(adopt=adopt)
+    if adopt:
+        hand.receive(Finishing(1))
+        hand.step()
+    leave, end = hand.feed(ShutdownRequested(hand.now_ns + 8 * S, yielding=True))
+    assert (leave.message.reason.code, end.kind) == (ReasonCode.YIELDED, "terminated")
+
+
+def test_sigterm__background_copies_end_first__and_no_update_is_applied_meanwhile() -> None:
     hand = Hand(async_copies=True, adopt=False)
     for fragment in range(2):
         hand.update(fragment, 0)
@@ -74,10 +90,10 @@ def test_sigterm__background_copies_are_announced_first() -> None:
         hand.feed(UpdateApplied(fragment))
     hand.feed(ShutdownRequested(hand.now_ns + 8 * S))
     assert len(captures(hand.step())) == 2
-    hand.feed(Captured(0))
-    hand.feed(Captured(1))
-    hand.feed(UploadConfirmed(0, 1))
+    assert hand.feed(Captured(0)) == []
+    assert hand.update(0, 1, slot=2) == []
     assert hand.core.waiting == "shutdown"
+    assert only(hand.feed(Captured(1)), Handover)
 
 
 # ---------------------------------------------------------------- the signal

@@ -79,6 +79,8 @@ EXAMPLES: tuple[Any, ...] = (
     ),
     bulk_messages.ObserveQuery(4),
     bulk_messages.Observed("run-1", "bf16", 2, HASH, TENSORS, "relu", (), (("interval", 30),), 10**9),
+    bulk_messages.WatchQuery(9, "run-1"),
+    bulk_messages.Watched(over=True),
     bulk_messages.FetchQuery("run-1", (HASH, ""), 10**9),
     bulk_messages.FetchPart(
         bulk_messages.FetchHeader((bulk_messages.PublishedFragment(V2, 12, 128, HASH),) * 2, True), CHUNK

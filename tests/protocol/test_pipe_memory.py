@@ -12,12 +12,12 @@ from hypothesis import strategies as st
 from atoll.protocol import agent_pipe
 from atoll.protocol.agent_messages import (
     FromLearner,
+    Handover,
     MessageReceived,
     SeedOffered,
     StagingFreed,
     StreamLost,
     UpdateArrived,
-    UploadConfirmed,
     UploadDone,
 )
 from atoll.protocol.agent_pipe import AgentCost, Frames, Pipe, PipeError, Setup, decode_frame, encode_frame
@@ -36,7 +36,7 @@ ITEMS = [
     StreamLost("gone"),
     UpdateArrived(1, Version(2, 3), 4, 5, Merged(6, 7)),
     UploadDone(1, 2, 3, 4, True),
-    UploadConfirmed(1, 2),
+    Handover(Leave(Reason(ReasonCode.YIELDED), Counters(), Timings(), uploading=True), (), (), 1, 2),
     SeedOffered((1, 2)),
     StagingFreed(3),
     AgentCost(1, 2, 3),

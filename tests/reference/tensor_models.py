@@ -14,6 +14,7 @@ from atoll.protocol.messages import Announce
 from atoll.protocol.quantized import encode_range
 from atoll.syncer.machine.events import OuterRates
 from atoll.tensors.bits import PLAIN
+from atoll.tensors.codec import refill
 from atoll.tensors.layout import Layout
 from atoll.tensors.merge_weights import normalised
 from atoll.tensors.ranges import Grid
@@ -55,7 +56,7 @@ class ModelBody(ABC):
 
     def __init__(self, model: nn.Module, layout: Layout, payload: str) -> None:
         self.model = model
-        self._layout = layout
+        self._layout, self._payload = layout, payload
         self.wire = Wire(layout)
         self._heap = LocalBuffers(layout, payload)
         self._fragments = ModelFragments(TorchBackend(model), layout, payload, self._heap)
@@ -80,6 +81,12 @@ class ModelBody(ABC):
         self._fragments.capture(announce.fragment)
         self.wire.send(announce.fragment, self._heap.upload(announce.fragment), None, announce.bits)
         return self._uploaded(announce.fragment)
+
+    def subtract(self, fragment: int, whole: Tensor, sent: Tensor) -> Tensor:
+        """What a later capture adds to an earlier one, encoded."""
+        rest = sent.clone()
+        refill(rest.numpy(), whole.numpy(), self._layout.fragments[fragment], self._payload, subtract=True)
+        return rest
 
     def capture_seed(self, *, anchors: bool) -> list[Tensor]:
         """Version 0 of every fragment, encoded."""

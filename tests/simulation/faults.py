@@ -9,7 +9,7 @@ from math import sqrt
 
 from atoll.plan.simulator.agent import SimAgent
 from atoll.plan.simulator.links import Bulk, Line, Rate
-from atoll.plan.simulator.specs import S
+from atoll.plan.simulator.specs import MS, S
 from atoll.protocol.messages import Announce
 from atoll.syncer.machine.events import SettingsRequested, StopRequested, SyncerEvent
 from tests.simulation.coverage import Coverage
@@ -264,7 +264,7 @@ class FaultWorld(World):
         if agent.learner is None:
             agent.die()
         else:
-            agent.learner.terminate()
+            agent.learner.terminate(yielding=back_after_ns // MS % 2 == 1)
         if back_after_ns:
             self.clock.call_after(back_after_ns, lambda: self.join(agent.spec))
 

@@ -17,8 +17,8 @@ from itertools import islice
 from math import isfinite
 from pathlib import Path
 
+from atoll.common.units import count
 from atoll.errors import ConfigError, RunError
-from atoll.monitor.console_lines import count
 from tests.simulation.coverage import gaps, report
 from tests.simulation.plan import Plan
 from tests.simulation.random_plans import draw

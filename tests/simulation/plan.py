@@ -15,7 +15,7 @@ from atoll.plan.simulator.specs import MS, LearnerSpec, S, Site
 FAULTS = {
     "crash": "kill -9 of a learner and its agent; after for_ms a new session under its name, 0: never",
     "agent dies": "kill -9 of the agent alone: its learner starts another",
-    "terminate": "SIGTERM: the learner uploads its work and leaves; after for_ms a new session, 0: never",
+    "terminate": "SIGTERM: the learner leaves, or yields if for_ms is odd; after for_ms a new session, 0: never",
     "cut control": "the control connection breaks and cannot be opened for for_ms",
     "cut bulk": "bulk transfers break and cannot begin for for_ms",
     "stall bulk": "bulk transfers make no progress for for_ms; no connection breaks",

@@ -40,7 +40,7 @@ class Buffers:
 
     def upload(self, fragment: int) -> Writable:
         """Return the bytes that go to the shard."""
-        return self._memory.upload(fragment)
+        return self._memory.outgoing(fragment)
 
     def staging(self, staging: int, fragment: int, size_bytes: int, *, exact: bool) -> Writable:
         """Return the buffer for an update. exact: an update in fp32."""
@@ -62,7 +62,7 @@ class PartBuffers(Buffers):
         self._spans = [[_spans(part, grid) for part, grid in zip(parts, grids, strict=True)] for grids in self._grids]
 
     def upload(self, fragment: int) -> Writable:
-        return Scattered(self._memory.upload(fragment), self._spans[0][fragment])
+        return Scattered(self._memory.outgoing(fragment), self._spans[0][fragment])
 
     def staging(self, staging: int, fragment: int, size_bytes: int, *, exact: bool) -> Writable:
         """size_bytes: size of the part. The size alone does not identify the format: buffers have the same length in

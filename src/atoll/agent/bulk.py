@@ -7,11 +7,15 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
-from atoll.agent.buffers import Buffers, PartBuffers
+import numpy as np
+
+from atoll.agent.buffers import Buffers, PartBuffers, off_loop
 from atoll.agent.downloads import Downloads
 from atoll.agent.machine.events import (
     DownloadEnded,
     DownloadRequested,
+    Refill,
+    Refilled,
     StartDownload,
     StartUpload,
     StopUpload,
@@ -26,6 +30,7 @@ from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Merged
 from atoll.protocol.shared_memory import SharedMemory
 from atoll.protocol.validation import WireError
+from atoll.tensors.codec import refill
 from atoll.tensors.layout import Layout
 from atoll.tensors.ranges import grids
 from atoll.tensors.shard_parts import holders_of, parts_of
@@ -43,6 +48,7 @@ class Bulk:
     ) -> None:
         usual, exact = (grids(layout.fragments, payload) for payload in (config.payload, "fp32"))
         parts, most = parts_of(layout, config.shards), max(1, CONNECTIONS_MAX // config.shards)
+        self._memory, self._layout, self._payload = memory, layout, config.payload
         self._send = send
         self._holders = [holders_of(parts, fragment) for fragment in range(len(layout.fragments))]
         self._addresses = [""] * config.shards
@@ -85,6 +91,16 @@ class Bulk:
         if action.shard not in self._holders[action.fragment]:
             return UploadEnded(action.fragment, action.seq, "ok", 0, 1, action.shard)
         return await self._uploads[action.shard].upload(action)
+
+    async def refill(self, action: Refill) -> Refilled:
+        """Move a fragment's last capture into its upload buffer."""
+        buffers = (self._memory.outgoing(action.fragment, spare=spare) for spare in (False, True))
+        upload, spare = (np.frombuffer(buffer, dtype=np.uint8) for buffer in buffers)
+        fragment = self._layout.fragments[action.fragment]
+        await off_loop(
+            lambda: refill(upload, spare, fragment, self._payload, subtract=action.subtract_sent), len(spare)
+        )
+        return Refilled(action.fragment)
 
     def begin_session(self) -> None:
         for shard in self._uploads:

@@ -30,18 +30,21 @@ from atoll.agent.machine.events import (
     ConnectionLost,
     FromSyncer,
     HeartbeatDue,
+    Refill,
     StartDownload,
     StartUpload,
     StopUpload,
     ToLearner,
     ToSyncer,
 )
+from atoll.common.python_process import mark_as_uploader
 from atoll.common.state_machine import SetTimer, Wake
 from atoll.errors import AtollError
 from atoll.network.endpoint import Endpoint
 from atoll.network.route import HopError
 from atoll.protocol import channel as wire_channel
 from atoll.protocol import codec
+from atoll.protocol.agent_messages import Handover
 from atoll.protocol.agent_pipe import AgentCost, BulkTrouble, Pipe, PipeError, Setup
 from atoll.protocol.bulk_messages import OpenTransfer
 from atoll.protocol.config import RunConfig
@@ -94,6 +97,7 @@ class AgentDriver:
         self._pipe = Pipe(sock)
         self._memory = SharedMemory(memory_fd)
         self._parent_pid = parent_pid
+        self._pidfd = -1
         self._syncer = Endpoint(Access(""))
         self._setup: Setup | None = None
         self._machine: Agent | None = None
@@ -106,7 +110,7 @@ class AgentDriver:
         self._run_id = ""
         self._start_cpu_ns = 0
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._leaving = False
+        self._leaving = self._detached = False
         self._unreachable_s: float | None = None
 
     async def run(self) -> int:
@@ -114,22 +118,28 @@ class AgentDriver:
         self._loop = asyncio.get_running_loop()
         self._result: asyncio.Future[int] = self._loop.create_future()
         self._loop.add_reader(self._pipe.sock, self._on_frames)
-        self._watch_parent()
+        self._end_with(self._parent_pid)
         return await self._result
 
-    def _watch_parent(self) -> None:
+    def _end_with(self, pid: int) -> None:
+        """Exit when this process does, and no longer with the one before."""
         # Data loader workers of a killed training process may keep its end of the socket open for seconds.
+        if self._pidfd >= 0:
+            self._loop.remove_reader(self._pidfd)
         try:
-            self._loop.add_reader(os.pidfd_open(self._parent_pid), os._exit, 0)
+            self._pidfd = os.pidfd_open(pid)
+            self._loop.add_reader(self._pidfd, os._exit, 0)
         except ProcessLookupError:
             os._exit(0)
         except (AttributeError, OSError):  # not everywhere, and not in every container
-            self._look_for_parent()
+            self._look_for_parent(pid)
 
-    def _look_for_parent(self) -> None:
-        if os.getppid() != self._parent_pid:
+    def _look_for_parent(self, pid: int) -> None:
+        if pid == self._parent_pid and self._detached:
+            return
+        if not (os.getppid() == pid if pid == self._parent_pid else os.path.exists(f"/proc/{pid}")):
             os._exit(0)
-        self._loop.call_later(PARENT_POLL_S, self._look_for_parent)
+        self._loop.call_later(PARENT_POLL_S, self._look_for_parent, pid)
 
     def _spawn(self, work: Any) -> asyncio.Task[Any]:
         task = self._loop.create_task(work)
@@ -160,6 +170,8 @@ class AgentDriver:
                     self._start_upload(action)
                 case StopUpload():
                     self._stop_upload(action)
+                case Refill():
+                    self._refill(action)
                 case StartDownload():
                     self._start_download(action)
                 case SetTimer():
@@ -186,7 +198,12 @@ class AgentDriver:
                 self._on_frame(item)
             self._pipe.flush()
         except PipeError:
+            self._learner_gone()
+
+    def _learner_gone(self) -> None:
+        if not self._detached:
             os._exit(0)
+        self._loop.remove_writer(self._pipe.sock)
 
     def _on_frame(self, item: Any) -> None:
         if isinstance(item, Setup):
@@ -197,8 +214,20 @@ class AgentDriver:
             self._perform(self._machine.start(now_ns=time.monotonic_ns()))
         else:
             self.dispatch(item)
+            if isinstance(item, Handover) and self._setup is not None and self._setup.lender_pid:
+                self._detach(self._setup.lender_pid)
+
+    def _detach(self, lender_pid: int) -> None:
+        """Let the learner exit. From now on this process ends with the launcher instead (R30)."""
+        mark_as_uploader()
+        self._end_with(lender_pid)
+        self._loop.remove_reader(self._pipe.sock)
+        self._send_learner(AgentCost(cpu_ns(), self._start_cpu_ns, self._memory.progress_bytes, stays=True))
+        self._detached = True
 
     def _send_learner(self, event: Any) -> None:
+        if self._detached:
+            return
         try:
             self._pipe.send(event)
         except PipeError:
@@ -210,7 +239,7 @@ class AgentDriver:
         try:
             self._pipe.flush()
         except PipeError:
-            os._exit(0)
+            self._learner_gone()
         if not self._pipe.sending:
             self._loop.remove_writer(self._pipe.sock)
 
@@ -320,6 +349,7 @@ class AgentDriver:
             site=setup.site,
             bytes_s=setup.bytes_s,
             length=setup.length,
+            resume_only=self._machine is not None and self._machine.leaving,
         )
 
     def _welcomed(self, welcome: Welcome) -> None:
@@ -409,6 +439,10 @@ class AgentDriver:
     def _stop_upload(self, action: StopUpload) -> None:
         assert self._bulk is not None
         self._bulk.stop_upload(action)
+
+    def _refill(self, action: Refill) -> None:
+        assert self._bulk is not None
+        self._spawn(self._run_transfer(self._bulk.refill(action)))
 
     def _start_download(self, action: StartDownload) -> None:
         assert self._bulk is not None

@@ -67,3 +67,10 @@ def ignore_signals() -> None:
         with contextlib.suppress(OSError, ValueError):
             signal.signal(number, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, others_signals())
+
+
+def mark_as_uploader() -> None:
+    """Keep this process alive when its learner's are ended. launcher/keeper.py recognizes it by its name (R41)."""
+    with contextlib.suppress(OSError):
+        Path("/proc/self/comm").write_text("atoll-upload")
+        os.setsid()  # torchrun kills a worker's whole process group

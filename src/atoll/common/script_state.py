@@ -1,4 +1,4 @@
-"""How far a script has come, which it writes to a file for `atoll run`."""
+"""What a script and `atoll run` share: how far the script has come, and whether its machine is borrowed."""
 
 from __future__ import annotations
 
@@ -10,6 +10,14 @@ STATE_FILE = "ATOLL_STATE_FILE"
 """Environment variable with the path of the file."""
 JOINED, TRAINED, OVER = "joined", "trained", "over"
 """It has called `atoll.join`; it has made a step; its run is over."""
+LENDER = "ATOLL_LENDER"
+"""Environment variable with the PID of `atoll run --when-idle`."""
+
+
+def lender_pid() -> int:
+    """Return the PID of the `atoll run --when-idle` that started this script; 0 if none did."""
+    text = os.environ.get(LENDER, "")
+    return int(text) if text.isdecimal() else 0
 
 
 def report_state(state: str) -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Protocol, assert_never
+from typing import Protocol, assert_never, cast
 
 from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.data.leases import Leases
@@ -15,6 +15,7 @@ from atoll.learner.machine.events import (
     ApplyUpdate,
     Capture,
     CaptureSeed,
+    Divert,
     End,
     Free,
     LearnerEvent,
@@ -23,12 +24,19 @@ from atoll.learner.machine.events import (
     Stepped,
 )
 from atoll.learner.machine.learner import LearnerMachine
-from atoll.protocol.agent_messages import FromLearner, MessageReceived, SeedOffered, SessionBegun, StagingFreed
+from atoll.protocol.agent_messages import (
+    FromLearner,
+    Handover,
+    MessageReceived,
+    SeedOffered,
+    SessionBegun,
+    StagingFreed,
+)
 from atoll.protocol.config import SYNCER_WAIT_NS, RunConfig
 from atoll.protocol.messages import Announce, LearnerMessage, Leave, Report, RowsGranted, SessionId, Timings, Welcome
 from atoll.tensors.layout import Layout
 
-ToAgent = FromLearner | SeedOffered | SessionBegun | StagingFreed
+ToAgent = FromLearner | Handover | SeedOffered | SessionBegun | StagingFreed
 
 
 class Host(Protocol):
@@ -39,6 +47,9 @@ class Host(Protocol):
 
     def send(self, item: ToAgent) -> None:
         """Send an item to the agent."""
+
+    def divert(self, fragment: int) -> None:
+        """Let the next capture of a fragment go to its spare buffer."""
 
     def timings(self) -> Timings:
         """Return how long this session has waited and copied."""
@@ -90,6 +101,10 @@ class LearnerCore:
                     self.executor.do(action)
                 case SendMessage():
                     self.host.send(FromLearner(self._completed(action.message)))
+                case Divert():
+                    self.host.divert(action.fragment)
+                case Handover():
+                    self.host.send(replace(action, leave=cast(Leave, self._completed(action.leave))))
                 case Free():
                     self.host.send(StagingFreed(action.staging))
                 case CaptureSeed():

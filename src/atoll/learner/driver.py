@@ -19,7 +19,7 @@ from atoll.learner.machine.events import CaptureSeed, End, Interrupted, Shutdown
 from atoll.learner.machine.learner import LearnerMachine
 from atoll.learner.process.connection import Connection, run_over
 from atoll.learner.process.log_lines import ConnectionLog, TransferLog, pending_tokens, warn_at_the_end, warn_of_leaving
-from atoll.learner.process.signals import DeferredInterrupt, Termination
+from atoll.learner.process.signals import EXIT_TERMINATED, DeferredInterrupt, Termination
 from atoll.learner.step_timers import Timers
 from atoll.protocol.agent_messages import MessageReceived, StagingFreed
 from atoll.protocol.agent_pipe import AgentCost
@@ -88,6 +88,7 @@ class Driver:
         self.data = LeasedData(self.settings.run_id, self.client)
         self._connection, self._logs = connection, logs
         self._name, self._address = connection.setup.name, connection.setup.address
+        self._is_borrowed = bool(connection.setup.lender_pid)
         self._sizes = connection.layout.fragment_sizes
         self._connection_log = ConnectionLog(self._address)
         self._empty_steps = 0
@@ -114,13 +115,19 @@ class Driver:
         for staging in range(self.settings.staging_buffers):
             self.send(StagingFreed(staging))
         self._feed(self._connection.events)
-        self._wait(time.monotonic() + timeout_s)
+        self.termination.watch()
+        try:
+            self._wait(time.monotonic() + timeout_s)
+        finally:
+            if self._machine.state in ("joining", "over"):
+                self.termination.close()
         self.client.flush()  # the report that makes it ready must not wait for the first step
         if (end := self._machine.ended) is not None:
             self.client.finish()
+            if end.kind == "terminated":
+                raise SystemExit(EXIT_TERMINATED)
             raise run_over(self._address, end.reason) if end.ok else JoinError(end.reason)
         self._connection_log.joined = True
-        self.termination.watch()
 
     def step(self, tokens: int, loss: float | None, skipped: bool) -> End | None:
         self._feed(self.client.poll())
@@ -132,7 +139,11 @@ class Driver:
             self._count_step(tokens, loss or 0.0)
             self._wait(math.inf)
             self.client.flush()
-        return self._machine.ended
+        end = self._machine.ended
+        if end is not None and end.kind == "terminated":
+            # Here, because the job may be killed as soon as another rank exits.
+            self.client.wait_for_end(self.termination.left_s or 0.0)
+        return end
 
     def close(self, error: BaseException | None) -> AgentCost | None:
         if (end := self._machine.ended) is None:
@@ -151,7 +162,8 @@ class Driver:
 
     def _leave(self, error: BaseException | None) -> None:
         terminated = self.termination.deadline_ns is not None
-        reason = Reason(ReasonCode.INTERRUPTED) if terminated else _leave_reason(error)
+        code = ReasonCode.YIELDED if self._is_borrowed else ReasonCode.INTERRUPTED
+        reason = Reason(code) if terminated else _leave_reason(error)
         warn_of_leaving(self._name, self._sizes, self._machine.ledger, self._machine.progress, reason.code)
         with contextlib.suppress(RunError):
             self._core.handle(Interrupted(reason))
@@ -163,6 +175,9 @@ class Driver:
 
     def send(self, item: ToAgent) -> None:
         self.client.send(item)
+
+    def divert(self, fragment: int) -> None:
+        self.client.memory.divert(fragment)
 
     def timings(self) -> Timings:
         return self.timers.timings()
@@ -238,7 +253,7 @@ class Driver:
     def _check_termination(self) -> None:
         """Pass SIGTERM on to the machine."""
         if self.termination.deadline_ns is not None:
-            self._core.handle(ShutdownRequested(self.termination.deadline_ns))
+            self._core.handle(ShutdownRequested(self.termination.deadline_ns, yielding=self._is_borrowed))
 
     def _check_joining(self, *, timed_out: bool) -> None:
         """Raise JoinError if the first parameters cannot arrive."""

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from atoll.common.script_state import JOINED, report_state
+from atoll.common.script_state import JOINED, lender_pid, report_state
 from atoll.common.stdio import open_missing
 from atoll.common.units import format_quantity
 from atoll.errors import ConfigError, JoinError, check_assertions
@@ -126,6 +126,7 @@ def prepare(tensors: tuple[TensorSpec, ...], arguments: JoinArguments, *, leads:
         bytes_s=options.bytes_s,
         length=arguments.length,
         source=source if is_ticket(source) else "",
+        lender_pid=lender_pid(),
     )
     return Prepared(setup, arguments.timeout_s + name_wait_s, SessionLogs(folder, setup.name), options, data_choice)
 

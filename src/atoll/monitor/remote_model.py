@@ -151,7 +151,7 @@ class NetworkReader:
                 versions = [row.version for row in heads[0].fragments]
                 if is_current is not None and is_current(self.run_id, versions):
                     return None, ended
-                if self._is_of_one_instant(heads):
+                if all([row.version for row in head.fragments] == versions for head in heads):
                     rows = [head.fragments for head in heads]
                     found = [shard.read(call, row) for shard, call, row in zip(self._shards, calls, rows, strict=True)]
                     return assemble(self.run_id, self._layout, self._payload, self._joined(rows[0], found)), ended
@@ -165,15 +165,6 @@ class NetworkReader:
         if ended:
             raise JoinError(f"the run at {self._address} ended before anything was merged")
         raise NothingMergedError(f"nothing is merged yet at {self._address}: it has no version 0; try again later")
-
-    def _is_of_one_instant(self, heads: Sequence[FetchHeader]) -> bool:
-        """Whether all shards still publish what they did: they were queried one after another."""
-        if len(heads) == 1:
-            return True
-        versions = [[row.version for row in head.fragments] for head in heads]
-        if any(row != versions[0] for row in versions):
-            return False
-        return all(shard.look(self.run_id) == head.fragments for shard, head in zip(self._shards, heads, strict=True))
 
     def _joined(self, published: Sequence[PublishedFragment], found: Sequence[Any]) -> list[MergedFragment]:
         """Combine the parts of all shards to whole fragments."""
@@ -202,9 +193,9 @@ class _Source:
         self._sizes = [(part.payload_bytes(payload), part.payload_bytes("fp32")) for part in parts]
 
     @contextlib.contextmanager
-    def call(self, run_id: str, wait_s: float = 0.0, *, look: bool = False) -> Iterator[Iterator[bytes]]:
+    def call(self, run_id: str, wait_s: float = 0.0) -> Iterator[Iterator[bytes]]:
         """Start a download of the model published in `wait_s` seconds, or at the end of the run."""
-        query = FetchQuery(run_id, tuple(self._hashes), int(wait_s * 1e9), look)
+        query = FetchQuery(run_id, tuple(self._hashes), int(wait_s * 1e9))
         with self._endpoint.blocking_channel(wire_channel.BULK_OPTIONS) as channel:
             call = channel.unary_stream(f"/{wire_channel.BULK}/Fetch")(encode(query), metadata=self._endpoint.metadata)
             try:
@@ -217,11 +208,6 @@ class _Source:
         header = FETCH_PART.read(next(call, NOTHING), len(self._sizes)).header or FetchHeader()
         check_sizes(header, self._sizes)
         return header
-
-    def look(self, run_id: str) -> tuple[PublishedFragment, ...]:
-        """Return the currently published fragments."""
-        with self.call(run_id, look=True) as call:
-            return self.head(call).fragments
 
     def read(self, call: Iterator[bytes], published: Sequence[PublishedFragment]) -> list[memoryview]:
         """Return the bytes of all fragments; unchanged ones are not downloaded again."""

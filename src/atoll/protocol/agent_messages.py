@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from atoll.protocol.messages import LearnerMessage, Merged, SyncerMessage, Version
+from atoll.protocol.messages import Announce, LearnerMessage, Leave, Merged, SyncerMessage, Version
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,15 +57,7 @@ class UploadDone:
     left: bool
 
 
-@dataclass(frozen=True, slots=True)
-class UploadConfirmed:
-    """Every shard has confirmed all bytes of a contribution."""
-
-    fragment: int
-    seq: int
-
-
-AgentMessage = MessageReceived | StreamLost | UpdateArrived | UploadDone | UploadConfirmed
+AgentMessage = MessageReceived | StreamLost | UpdateArrived | UploadDone
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +65,21 @@ class FromLearner:
     """A message of the training thread for the syncer (Report, Announce, Declare, Leave)."""
 
     message: LearnerMessage
+
+
+@dataclass(frozen=True, slots=True)
+class Handover:
+    """The learner exits, and its agent uploads the unmerged work (R41)."""
+
+    leave: Leave
+    unsettled: tuple[Announce, ...]
+    """Contributions that are on their way."""
+    captures: tuple[Announce, ...]
+    """All unmerged work by fragment, without seq and slot. In the spare buffer if the fragment is in `unsettled`."""
+    seq: int
+    """Newest seq of the session."""
+    deadline_ns: int
+    """Time at which the agent gives up."""
 
 
 @dataclass(frozen=True, slots=True)

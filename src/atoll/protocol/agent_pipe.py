@@ -17,13 +17,13 @@ from atoll.errors import AtollError
 from atoll.protocol.agent_messages import (
     AgentHistory,
     FromLearner,
+    Handover,
     MessageReceived,
     SeedOffered,
     SessionBegun,
     StagingFreed,
     StreamLost,
     UpdateArrived,
-    UploadConfirmed,
     UploadDone,
 )
 from atoll.protocol.codec import Kinds, Shape, encode
@@ -63,6 +63,8 @@ class Setup:
     """See Hello."""
     source: str = field(default="", repr=False)
     """The join ticket, if the learner has one (protocol.ticket). A secret."""
+    lender_pid: int = 0
+    """PID of `atoll run --when-idle`. After a yield the agent outlives its learner, but not that process (R30)."""
     protocol: int = 0
     """For tests: use another protocol version."""
 
@@ -76,6 +78,8 @@ class AgentCost:
     start_cpu_ns: int
     """Part of it before the first Welcome: interpreter, imports, connecting. Independent of the run's length."""
     bulk_bytes: int
+    stays: bool = False
+    """The agent goes on without its learner, to upload the last work (R41)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +94,7 @@ class BulkTrouble:
 _HEARD, _FROM_LEARNER = "<", ">"
 _FRAME = Shape(tuple[str, msgspec.Raw, int])
 _BODIES = Kinds(
-    *(StreamLost, UpdateArrived, UploadDone, UploadConfirmed, SeedOffered, StagingFreed, SessionBegun),
+    *(StreamLost, UpdateArrived, UploadDone, Handover, SeedOffered, StagingFreed, SessionBegun),
     *(Setup, AgentCost, BulkTrouble),
     *get_args(SyncerMessage),
     *get_args(LearnerMessage),

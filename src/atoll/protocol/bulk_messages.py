@@ -170,6 +170,22 @@ class Observed:
 
 
 @dataclass(frozen=True, slots=True)
+class WatchQuery:
+    """Watch: is the run over? For a machine that waits to join."""
+
+    protocol: int
+    run_id: Annotated[str, Longest(128)] = ""
+    """Empty: any run."""
+
+
+@dataclass(frozen=True, slots=True)
+class Watched:
+    """Answers of Watch: one at once, then one every 30 s, and a last one when the syncer exits."""
+
+    over: bool
+
+
+@dataclass(frozen=True, slots=True)
 class FetchQuery:
     """Fetch: request all fragments as they are published at one instant, `wait_ns` from now or when the run is over."""
 
@@ -177,8 +193,6 @@ class FetchQuery:
     have: PerFragment[Hash] = ()
     """Hashes of the payloads that the observer holds."""
     wait_ns: Annotated[int, UpTo(WAIT_NS_MAX)] = 0
-    look: bool = False
-    """Request only the header."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,4 +223,5 @@ class FetchPart:
 
 OPEN_TRANSFER, REQUEST, ANSWER = Shape(OpenTransfer), Shape(Request), Shape(Answer)
 OBSERVE_QUERY, OBSERVED = Shape(ObserveQuery), Shape(Observed)
+WATCH_QUERY, WATCHED = Shape(WatchQuery), Shape(Watched)
 FETCH_QUERY, FETCH_PART = Shape(FetchQuery), Shape(FetchPart)

@@ -221,6 +221,8 @@ class Hello:
     """Bandwidth limit of this learner or its site in bytes per second, both directions together; 0: none."""
     length: Length = NO_LENGTH
     """The script's length. It becomes that of a new run without one."""
+    resume_only: bool = False
+    """The learner has exited, so a new session would be of no use (R41)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -286,12 +288,14 @@ class Declare:
 
 @dataclass(frozen=True, slots=True)
 class Leave:
-    """Last message of a session."""
+    """Ends a session, and frees its name."""
 
     reason: Reason
     """`["finished"]` at the end of the run."""
     counters: Counters
     timings: Timings
+    uploading: bool = False
+    """The agent still announces and uploads the learner's last work, until it sends another Leave (R41)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -88,6 +88,7 @@ class ReasonCode(StrEnum):
     RUN_OVER = "run_over", "the run is over"
     LEFT = "left", "its script ended before the run"
     INTERRUPTED = "interrupted", "interrupted"
+    YIELDED = "yielded", "its owner has the machine"
     FAILED = "failed", "its script failed"
     DIVERGED = "diverged", "diverged", "look at its data, lower its learning rate, clip gradients"
     REPLACED = "replaced", "replaced by a newer session"
@@ -135,6 +136,8 @@ REFUSALS = frozenset(
 """The contribution itself is at fault. All others could not be merged in time: they are missed."""
 GOOD_ENDS = frozenset({ReasonCode.FINISHED, ReasonCode.RUN_OVER})
 """Ends of a session that stayed to the end of the run."""
+HANDOVERS = frozenset({ReasonCode.INTERRUPTED, ReasonCode.YIELDED})
+"""Ends of a session after which its agent may still upload (R41)."""
 
 
 class Reason(NamedTuple):

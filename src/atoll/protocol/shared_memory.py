@@ -4,6 +4,8 @@
                       bulk bytes moved (agent), heartbeats (agent)
     upload buffers    one per fragment: the contribution that is unsettled, or the fragment of version 0
     staging buffers   each as large as the largest fragment: updates that arrived and wait for a step boundary
+    spare buffers     one per fragment, after one flag per fragment: the last capture of a learner that exits, if the
+                      upload buffer is in use (R41). They take no memory until then.
 
 Without torch: both sides see flat memoryviews. An anonymous file (memfd, else an unlinked temporary one) is inherited
 by its descriptor, so that nothing has a name that outlives a crash.
@@ -39,6 +41,12 @@ class MemoryLayout:
     staging_bytes: int
     staging_offsets: tuple[int, ...]
     total_bytes: int
+    """Size without the spare buffers."""
+
+    @property
+    def spare_shift_bytes(self) -> int:
+        """Distance from an upload buffer to its spare buffer."""
+        return self.total_bytes + _aligned(len(self.upload_bytes))
 
 
 def make_plan(upload_bytes: Sequence[int], update_bytes: Sequence[int], staging_buffers: int) -> MemoryLayout:
@@ -97,9 +105,10 @@ class SharedMemory:
         if self.plan == plan:
             return
         assert self.plan is None, "the layout of a session never changes"
-        if os.fstat(self.fd).st_size < plan.total_bytes:
-            os.ftruncate(self.fd, plan.total_bytes)
-        self._data = memoryview(mmap.mmap(self.fd, plan.total_bytes))
+        size_bytes = plan.spare_shift_bytes + plan.upload_offsets[-1] + plan.upload_bytes[-1]
+        if os.fstat(self.fd).st_size < size_bytes:
+            os.ftruncate(self.fd, size_bytes)
+        self._data = memoryview(mmap.mmap(self.fd, size_bytes))
         self.plan = plan
 
     def reserve(self, plan: MemoryLayout) -> None:
@@ -127,15 +136,28 @@ class SharedMemory:
 
     @property
     def everything(self) -> memoryview:
-        """The whole memory."""
-        assert self._data is not None
-        return self._data
-
-    def upload(self, fragment: int) -> memoryview:
-        """Return the upload buffer of a fragment."""
+        """The whole memory, without the spare buffers."""
         assert self._data is not None
         assert self.plan is not None
-        start = self.plan.upload_offsets[fragment]
+        return self._data[: self.plan.total_bytes]
+
+    def upload(self, fragment: int) -> memoryview:
+        """Return the buffer into which a fragment is captured."""
+        assert self._data is not None
+        assert self.plan is not None
+        return self.outgoing(fragment, spare=bool(self._data[self.plan.total_bytes + fragment]))
+
+    def divert(self, fragment: int) -> None:
+        """Make all ranks capture this fragment into its spare buffer from now on."""
+        assert self._data is not None
+        assert self.plan is not None
+        self._data[self.plan.total_bytes + fragment] = 1
+
+    def outgoing(self, fragment: int, *, spare: bool = False) -> memoryview:
+        """Return the upload buffer of a fragment, or its spare buffer."""
+        assert self._data is not None
+        assert self.plan is not None
+        start = self.plan.upload_offsets[fragment] + spare * self.plan.spare_shift_bytes
         return self._data[start : start + self.plan.upload_bytes[fragment]]
 
     def staging(self, staging: int, size_bytes: int) -> memoryview:

@@ -21,11 +21,12 @@ from atoll.protocol.validation import WireError
 from atoll.storage.site_tickets import EXPIRED, REVOKED, VALID, SiteTicket, digest_of
 
 OBSERVERS_CALLS = ("Observe", "Fetch", "Measure")
+LIMITED_CALLS = (*OBSERVERS_CALLS, "Watch")
 LINGER_S = 60.0
 """Seconds for which a learner may transfer bytes after its control stream ended: it may notice that late."""
 LINGERING_MAX = 8192
 OBSERVER_CALLS_MAX = 256
-"""Number of calls of one such method that a site may have open."""
+"""Number of calls of each of the LIMITED_CALLS that a site may have open."""
 _caller_site: ContextVar[str] = ContextVar("caller_site", default=OWNER)
 
 
@@ -119,7 +120,7 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         async def serve(requests: Any, context: Any) -> None:
             if fault := self._fault(token, method):  # revoked since the call arrived
                 await context.abort(grpc.StatusCode.PERMISSION_DENIED, fault)
-            if method in OBSERVERS_CALLS and countOf(self._calls.values(), (token, method)) >= OBSERVER_CALLS_MAX:
+            if method in LIMITED_CALLS and countOf(self._calls.values(), (token, method)) >= OBSERVER_CALLS_MAX:
                 await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "this site has too many calls open")
             _caller_site.set(site_of_token(token))
             async with open_call(context) as call:

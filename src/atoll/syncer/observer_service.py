@@ -1,9 +1,10 @@
 """Serves the merged model to observers such as `atoll pull`.
 
 An observer has a ticket but no name, no session and no part in any slot; the state machine is not involved. It
-requests the model's layout (Observe) and downloads all fragments as published at one instant (Fetch).
+requests the model's layout (Observe) and downloads all fragments as published at one instant (Fetch). A
+machine that waits to join only follows whether the run is over (Watch).
 
-Both calls are limited in number, and learners have priority: a fetch gets at most a tenth of its link while they
+All calls are limited in number, and learners have priority: a fetch gets at most a tenth of its link while they
 transfer bytes, and all fetches together get BYTES_PER_S. The versions that were published when a fetch began stay in
 memory until it ends.
 """
@@ -21,11 +22,13 @@ import grpc
 from atoll.protocol.bulk_messages import (
     FETCH_QUERY,
     OBSERVE_QUERY,
+    WATCH_QUERY,
     Chunk,
     FetchHeader,
     FetchPart,
     Observed,
     PublishedFragment,
+    Watched,
 )
 from atoll.protocol.channel import BULK, CONTROL, MIB
 from atoll.protocol.codec import encode
@@ -36,6 +39,9 @@ from atoll.syncer.link_meter import LinkMeter
 from atoll.syncer.shard.bulk_service import Published
 
 OBSERVERS_MAX = 8
+WATCHERS_MAX = 1024
+WATCH_EVERY_S = 30.0
+"""Seconds between two answers of Watch, so that proxies keep the connection open."""
 FETCHES_MAX = 2
 """Number of fetches that transfer bytes at the same time; the others wait."""
 BYTES_PER_S = 64 * MIB
@@ -56,7 +62,7 @@ YIELD_TIMES = 9
 
 
 class Observers:
-    """Handles Observe and Fetch.
+    """Handles Observe, Fetch and Watch.
 
     `opened()`, `published()` and `learners_ns()`, the time at which learners last moved bytes, are called in the event
     loop.
@@ -74,7 +80,7 @@ class Observers:
         self._opened = opened
         self._published = published
         self._learners_ns = learners_ns
-        self._count = 0
+        self._count = self._watchers = 0
         self._empty = asyncio.Event()
         self._empty.set()
         self._returning: list[asyncio.TimerHandle] = []
@@ -89,9 +95,10 @@ class Observers:
         """Returns the addresses of several shards (protocol.messages.ShardsAt), which then serve Fetch themselves."""
 
     def control_handlers(self) -> grpc.GenericRpcHandler:
-        """Return the handler of Observe."""
+        """Return the handlers of Observe and Watch."""
         observe = grpc.unary_unary_rpc_method_handler(self.observe)
-        return grpc.method_handlers_generic_handler(CONTROL, {"Observe": observe})
+        watch = grpc.unary_stream_rpc_method_handler(self.watch)
+        return grpc.method_handlers_generic_handler(CONTROL, {"Observe": observe, "Watch": watch})
 
     def bulk_handlers(self) -> grpc.GenericRpcHandler:
         """Return the handlers of Fetch and Measure."""
@@ -178,6 +185,26 @@ class Observers:
             self.slot_interval_ns(),
         )
 
+    async def watch(self, data: bytes, context: Any) -> None:
+        """Send whether the run is over, until this syncer exits."""
+        async with reporting_faults(context):
+            query = WATCH_QUERY.read(data)
+        if fault := protocol_fault(query.protocol):
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, fault)
+        if query.run_id not in ("", self._run_id):
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "it serves another run; ask for that run's ticket")
+        if self._watchers >= WATCHERS_MAX:
+            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, f"{WATCHERS_MAX} machines are waiting, its limit")
+        self._watchers += 1
+        try:
+            while not self._ended.is_set():
+                await context.write(encode(Watched(over=False)))
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self._ended.wait(), WATCH_EVERY_S)
+            await context.write(encode(Watched(self._over)))
+        finally:
+            self._watchers -= 1
+
     async def fetch(self, data: bytes, context: Any) -> None:
         """Wait as requested, then send all fragments of one instant that the observer does not have."""
         async with self._admitted(context):
@@ -188,9 +215,6 @@ class Observers:
                 self._returning.pop().cancel()
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._ended.wait(), query.wait_ns / 1e9)
-            if query.look:
-                await self._head(context)
-                return
             async with self._turn:
                 over = self._over
                 try:

@@ -33,3 +33,17 @@ def encode_fragment(values: np.ndarray, fragment: Fragment, payload: str, out: n
 def decode_fragment(data: np.ndarray | bytes | memoryview, fragment: Fragment, payload: str) -> np.ndarray:
     """Decode a payload to a new array, fp32 [fragment.size]."""
     return np.concatenate(split_payload(np.frombuffer(data, dtype=np.uint8), fragment, payload), dtype=np.float32)
+
+
+def refill(upload: np.ndarray, spare: np.ndarray, fragment: Fragment, payload: str, *, subtract: bool) -> None:
+    """Replace the contribution `upload` with the later capture `spare`, or with what `spare` adds to it (R41).
+
+    Both are uint8 [fragment.payload_bytes(payload)]. Buffers travel as values, so they are never subtracted (R29).
+    """
+    if not subtract:
+        upload[:] = spare
+        return
+    (sent, sent_buffers), (whole, buffers) = (split_payload(raw, fragment, payload) for raw in (upload, spare))
+    with np.errstate(all="ignore"):
+        np.subtract(whole, sent, out=sent)
+    sent_buffers[:] = buffers

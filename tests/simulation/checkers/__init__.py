@@ -172,6 +172,9 @@ class Checkers:
         self.ledgers.touch(learner)
 
     def captured(self, learner: SimLearner, announce: Announce) -> None:
+        if not announce.seq:
+            assert learner.terminated, f"{learner.session} hands over its work, and nobody asked it to (R41)"
+            return
         self.waits.captured(learner, announce)
         self.transfers.captured(cast("SimAgent", learner.agent), announce)
 

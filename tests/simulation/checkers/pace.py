@@ -129,7 +129,7 @@ class Pace:
         assert number == shadow.reached + 1, "quorums come in slot order, one at a time"
         assert number <= self._last, "no regular slot after the last"
         assert record.ready == len(shadow.ready()), f"{record.ready} ready, in truth {len(shadow.ready())}"
-        leaving = not record.needed and self._nobody_trains()
+        leaving = not record.needed and not shadow.ready()  # R31
         assert leaving or record.needed == shadow.needed(), f"K_eff {record.needed}, by R3 {shadow.needed()}"
         votes, last_epoch = self._votes(number), self._config.epochs and record.progress == 1
         assert last_epoch or votes >= record.needed, f"slot {number}: {votes} of {record.needed} clocks"
@@ -143,11 +143,6 @@ class Pace:
         shadow.reached, shadow.first_ns = number, None
         if record.progress >= 1:
             self._last = number
-
-    def _nobody_trains(self) -> bool:
-        """R31: slots need no quorum while every ready learner is shutting down, as far as the syncer can tell."""
-        ready = {member.session for member in self._shadow.ready()}
-        return all(each.terminated for each in self._world.sessions if each.session in ready)
 
     def _grace(self, record: QuorumLine) -> None:
         """Eq. 3, strictly below one step."""
@@ -199,10 +194,10 @@ class Pace:
         if reason == ReasonCode.ALL_ANNOUNCED:
             assert self._all_ready_announced(slot.number), f"slot {slot.number}: not all ready learners announced"
         elif reason == ReasonCode.NEXT_QUORUM:
-            early = self._nobody_trains() or 0 < self._config.epochs <= self._world.checkers.budget.passes() + 1e-6
+            early = not self._shadow.ready() or 0 < self._config.epochs <= self._world.checkers.budget.passes() + 1e-6
             assert early or self._votes(slot.number + 1) >= self._shadow.needed()
         elif reason == ReasonCode.PAUSING:
-            assert self._nobody_trains(), f"slot {slot.number} closed without a quorum"
+            assert not self._shadow.ready(), f"slot {slot.number} closed without a quorum"
         else:
             assert now_ns >= slot.quorum_ns + slot.grace_ns, f"slot {slot.number} closed in its grace: {reason}"
         self._watch_alone(record)
@@ -243,7 +238,7 @@ class Pace:
         config = self._config
         lease_ns = config.lease_interval_ns
         missing = [c for c in slot.participants if not c.complete and not c.settled]
-        if not any(self._owner(c).present and (c.held or now_ns < c.progress_at_ns + lease_ns) for c in missing):
+        if not any(self._owner(c).reachable and (c.held or now_ns < c.progress_at_ns + lease_ns) for c in missing):
             return True
         if any(c.held for c in missing):
             return False

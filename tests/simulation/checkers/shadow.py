@@ -16,6 +16,7 @@ from atoll.protocol.messages import (
     Declare,
     Finishing,
     Heartbeat,
+    Leave,
     Outcome,
     Refuse,
     Report,
@@ -95,6 +96,9 @@ class ShadowMember:
     reported_steps: int = 0
     waiting: bool = False
     declared: bool = False
+    uploading: bool = False
+    """It has ended, and its agent said that it uploads on (R41)."""
+    connected: bool = True
     moved_ns: int = 0
     """When bulk bytes of it last moved."""
     adopted: bool = False
@@ -109,6 +113,10 @@ class ShadowMember:
     heard_seq: dict[int, int] = field(default_factory=dict)
     told: dict[int, int] = field(default_factory=dict)
     """Per fragment, the newest version that it was told of."""
+
+    @property
+    def reachable(self) -> bool:
+        return self.present or (self.uploading and self.connected)
 
     @property
     def present(self) -> bool:
@@ -151,7 +159,7 @@ class Shadow:
         for member in self.members.values():
             for each in (member.open, member.heard_seq, member.told):
                 each.clear()
-            member.stream = -1
+            member.stream, member.connected = -1, False
             member.reported_at_ns = member.step_ns = None
             member.samples, member.steps_seen = 0, member.reported_steps
             member.waiting = member.declared = member.surplus = False
@@ -197,7 +205,7 @@ class Shadow:
         match event:
             case Received(stream, message):
                 member = self._by_stream.get(stream)
-                if member is not None and member.state != "ended":
+                if member is not None and (member.state != "ended" or member.uploading):
                     self._received(member, message, now_ns)
             case BulkProgress(session):
                 found = self.members.get(session)
@@ -214,6 +222,8 @@ class Shadow:
                 self._asking = hello.generation
             case StreamClosed(stream):
                 self._closing = stream
+                if stream in self._by_stream:
+                    self._by_stream[stream].connected = False
 
     def _arrived(self, event: ContributionArrived, shard: int) -> None:
         member = self.members.get(event.id.session)
@@ -239,6 +249,8 @@ class Shadow:
                 self._advance(member, counters.steps, False, now_ns)
             case Heartbeat(steps, waiting):
                 self._advance(member, steps, waiting, now_ns)
+            case Leave():
+                member.uploading = message.uploading
             case Declare():
                 member.declared = True
             case Announce(seq, fragment) if seq > member.heard_seq.get(fragment, 0):
@@ -266,7 +278,8 @@ class Shadow:
         if isinstance(message, Welcome):
             member = self.members[SessionId(name, message.generation)]
             self._by_stream.pop(member.stream, None)
-            member.stream = stream
+            member.stream, member.connected = stream, True
+            member.uploading = member.state == "ended"
             self._by_stream[stream] = member
             member.last_sign_ns = self._world.clock.now_ns
         elif isinstance(message, Finishing):
@@ -331,7 +344,7 @@ class Shadow:
             return
         last = announce.slot > self._world.syncer.core.slots.last
         assert announce.final or not last, f"{session} named slot {announce.slot} as a regular one (R22)"
-        assert last or member.state == "ready", f"{session} takes part and is {member.state} (R3)"
+        assert last or member.state == "ready" or member.uploading, f"{session} takes part and is {member.state} (R3)"
         published = self._world.syncer.published[announce.fragment].version
         newest = self._world.syncer.core.fragments[announce.fragment].version
         assert announce.anchor <= max(published, newest), f"{session} is ahead of what exists"

@@ -27,17 +27,20 @@ from atoll.agent.machine.events import (
     DownloadRequested,
     FromSyncer,
     HeartbeatDue,
+    Refilled,
     StartDownload,
     ToLearner,
     ToSyncer,
     UploadEnded,
     UploadSent,
 )
+from atoll.agent.machine.last_upload import LastUpload
 from atoll.agent.machine.upload_queues import UploadQueues
 from atoll.common.state_machine import SetTimer, Wake
 from atoll.protocol.agent_messages import (
     AgentHistory,
     FromLearner,
+    Handover,
     MessageReceived,
     SeedOffered,
     SessionBegun,
@@ -134,6 +137,7 @@ class Agent:
         self._leave: Leave | None = None
         self._leave_by_ns = 0
         self.uploads = UploadQueues(self._actions.append)
+        self._last_upload = LastUpload(self.uploads, self._actions.append)
         self._seed_offered = False
         self._seed_turn = 0
         self._downloads: dict[int, UpdateReady] = {}
@@ -148,6 +152,11 @@ class Agent:
             self._staging_buffers = list(past.staging_buffers)
         self._spoken = False
         self._done = False
+
+    @property
+    def leaving(self) -> bool:
+        """Whether the learner has ended its session."""
+        return self._leave is not None
 
     def start(self, *, now_ns: int) -> list[AgentAction]:
         """Return the first actions: connect."""
@@ -192,6 +201,10 @@ class Agent:
                 self._on_connection_lost(event)
             case SessionBegun():
                 self._on_session_begun(event)
+            case Handover():
+                self._on_handover(event)
+            case Refilled():
+                self._last_upload.refilled(event.fragment)
             case SeedOffered():
                 self._on_seed_offered(event)
             case _:
@@ -237,6 +250,9 @@ class Agent:
         self._refusal = None
         self._backoff_ns = BACKOFF_FIRST_NS
         self._actions.append(ToLearner(MessageReceived(event.welcome, self._now_ns)))
+        self._last_upload.receive(event.welcome)
+        if self._leave is not None and self._leave.uploading:
+            self._actions.append(ToSyncer(self._leave))  # first, because a learner that returns is not ready (R10)
         report, newest = self._report, self._newest
         for announce in sorted(self._announced.values(), key=lambda a: a.seq):
             assert newest is not None
@@ -245,11 +261,9 @@ class Agent:
                 self.uploads.renew(announce)
         if report is not None and newest is not None:
             report = replace(report, counters=newest, sent_ns=self._now_ns)
-        for message in (report, self._declare, self._leave):
+        for message in (report, self._declare):
             if message is not None:
                 self._actions.append(ToSyncer(message))
-        if self._leave is not None:
-            self._finish()
 
     def _forget_session(self) -> None:
         """Drop everything of a session that the syncer no longer has."""
@@ -307,13 +321,23 @@ class Agent:
         elif isinstance(message, Leave):
             self._leave = message
             self._leave_by_ns = self._now_ns + FAREWELL_NS
+            return
         if self._connected:
             self._spoken = True
             if isinstance(message, Report):
                 message = replace(message, sent_ns=self._now_ns)
             self._actions.append(ToSyncer(message))
-            if self._leave is not None:
-                self._finish()
+
+    def _on_handover(self, handover: Handover) -> None:
+        """End the session for the syncer, and go on to upload its work (R41)."""
+        if self._between_sessions:
+            self._finish()
+            return
+        self._leave, self._leave_by_ns = handover.leave, handover.deadline_ns
+        self._newest, self._report = handover.leave.counters, None
+        self._last_upload.begin(handover)
+        if self._connected:
+            self._actions.append(ToSyncer(handover.leave))
 
     def _finish(self) -> None:
         self._actions.append(AgentDone())
@@ -332,6 +356,7 @@ class Agent:
         if isinstance(message, Refuse):
             self._refused(message)
             return
+        self._last_upload.receive(message)
         if isinstance(message, UpdateReady):
             self._update_ready(message)
         elif isinstance(message, Outcome):
@@ -407,15 +432,22 @@ class Agent:
     # ------------------------------------------------------------ the two queues
 
     def _pump(self) -> None:
-        if self._leave is not None and not self._done and self._now_ns >= self._leave_by_ns:
-            self._finish()
-        if self._done or not self._connected:
-            if self._leave is not None and not self._done:
-                self._actions.append(SetTimer(self._leave_by_ns))
-            return
-        times = [*self.uploads.pump(self._now_ns), *self._pump_download()]
+        times = [] if self._leave is None or self._done else self._pump_leave(self._leave)
+        if self._connected and not self._done:
+            times += [*self.uploads.pump(self._now_ns), *(() if self.leaving else self._pump_download())]
         if times:
             self._actions.append(SetTimer(min(times)))
+
+    def _pump_leave(self, leave: Leave) -> list[int]:
+        """Offer the last work, and end when nothing is left or time is up. Returns when to check again."""
+        if self._connected and (announce := self._last_upload.advance()):
+            self._on_from_learner(FromLearner(replace(announce, counters=leave.counters)))
+        if self._now_ns < self._leave_by_ns and not (self._connected and self._last_upload.done):
+            return [self._leave_by_ns]
+        if self._connected:
+            self._actions.append(ToSyncer(replace(leave, uploading=False)))
+        self._finish()
+        return []
 
     def _pump_download(self) -> Iterator[int]:
         """Start the downloads that can start. Yields times at which to check again."""

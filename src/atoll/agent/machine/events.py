@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from atoll.common.state_machine import SetTimer, Wake
-from atoll.protocol.agent_messages import AgentMessage, FromLearner, SeedOffered, SessionBegun, StagingFreed
+from atoll.protocol.agent_messages import AgentMessage, FromLearner, Handover, SeedOffered, SessionBegun, StagingFreed
 from atoll.protocol.messages import LearnerMessage, Merged, SyncerMessage, Version
 from atoll.tensors.bits import PLAIN
 
@@ -87,6 +87,13 @@ class DownloadEnded:
 
 
 @dataclass(frozen=True, slots=True)
+class Refilled:
+    """The upload buffer holds what Refill asked for."""
+
+    fragment: int
+
+
+@dataclass(frozen=True, slots=True)
 class HeartbeatDue:
     """Time for a heartbeat, with the values from shared memory."""
 
@@ -97,6 +104,8 @@ class HeartbeatDue:
 
 AgentEvent = (
     FromLearner
+    | Handover
+    | Refilled
     | SessionBegun
     | SeedOffered
     | StagingFreed
@@ -176,6 +185,15 @@ class StopUpload:
 
 
 @dataclass(frozen=True, slots=True)
+class Refill:
+    """Copy a fragment's spare buffer to its upload buffer (R41). Answered by Refilled."""
+
+    fragment: int
+    subtract_sent: bool
+    """Subtract what the upload buffer holds, because that was merged."""
+
+
+@dataclass(frozen=True, slots=True)
 class StartDownload:
     """Fetch the newest version of `fragment`, at least `version`, into `staging`. Answered by DownloadEnded.
 
@@ -198,4 +216,4 @@ class AgentDone:
     """The last message was delivered, or cannot be: end the process."""
 
 
-AgentAction = ToSyncer | ToLearner | Connect | StartUpload | StopUpload | StartDownload | SetTimer | AgentDone
+AgentAction = ToSyncer | ToLearner | Connect | StartUpload | StopUpload | Refill | StartDownload | SetTimer | AgentDone

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 
 from atoll.agent.machine.events import AgentAction, StartUpload, StopUpload, ToLearner, UploadEnded, UploadSent
-from atoll.protocol.agent_messages import UploadConfirmed, UploadDone
+from atoll.protocol.agent_messages import UploadDone
 from atoll.protocol.messages import Admitted, Announce
 from atoll.tensors.bits import PLAIN
 
@@ -167,6 +167,10 @@ class UploadQueues:
         self._act = act
         self._queues = [_Queue(0, act)]
         self._leaving: dict[Key, _Leaving] = {}
+        self._confirmed: dict[int, int] = {}
+        """Newest seq of each fragment that a shard has confirmed."""
+        self.upload_ns = 0
+        """Duration of the newest upload."""
 
     def spread(self, shards: int) -> None:
         """Set the number of shards, before the first upload begins."""
@@ -184,6 +188,10 @@ class UploadQueues:
         """Number of uploads that have not left, in the longest queue."""
         return max(len(queue.waiting) + (queue.sending is not None) for queue in self._queues)
 
+    def is_confirmed(self, fragment: int, seq: int) -> bool:
+        """Return whether the shards have all bytes of a contribution."""
+        return self._confirmed.get(fragment) == seq and not any(queue.has((fragment, seq)) for queue in self._queues)
+
     def add(
         self, fragment: int, seq: int, size_bytes: int, bits: int = PLAIN, *, again: bool = False, admission: int = 0
     ) -> None:
@@ -196,6 +204,7 @@ class UploadQueues:
     def forget(self) -> None:
         """Drop everything of this session."""
         self._leaving.clear()
+        self._confirmed.clear()
         for queue in self._queues:
             queue.forget()
 
@@ -241,9 +250,10 @@ class UploadQueues:
         dropped = leaving is not None and leaving.dropped
         if unsaid and (event.moved_bytes or dropped or event.result in ("ok", "held")):
             self._send_learner(event, now_ns, left=dropped or event.result != "broken")
-        key = event.fragment, event.seq
-        if event.seq and event.result == "ok" and not any(queue.has(key) for queue in self._queues):
-            self._act(ToLearner(UploadConfirmed(*key)))
+        if event.result == "ok":
+            self._confirmed[event.fragment] = event.seq
+        elif self._confirmed.get(event.fragment) == event.seq:
+            del self._confirmed[event.fragment]
 
     def _send_learner(self, event: UploadSent | UploadEnded, now_ns: int, *, left: bool) -> None:
         """Report a contribution once it has left for all shards. They share one link, so its rate is that of all parts
@@ -258,6 +268,7 @@ class UploadQueues:
             if leaving.here:
                 return
             del self._leaving[key]
+            self.upload_ns = now_ns - leaving.begun_ns if leaving.moved_bytes else self.upload_ns
         self._act(ToLearner(UploadDone(*key, leaving.moved_bytes, now_ns - leaving.begun_ns, left)))
         leaving.moved_bytes, leaving.begun_ns = 0, None
 

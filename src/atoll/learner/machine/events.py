@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from atoll.common.state_machine import Wake
-from atoll.protocol.agent_messages import MessageReceived, StreamLost, UpdateArrived, UploadConfirmed, UploadDone
+from atoll.protocol.agent_messages import Handover, MessageReceived, StreamLost, UpdateArrived, UploadDone
 from atoll.protocol.messages import Announce, LearnerMessage, Version
 from atoll.protocol.reasons import Reason
 
@@ -51,9 +51,12 @@ class Interrupted:
 
 @dataclass(frozen=True, slots=True)
 class ShutdownRequested:
-    """SIGTERM: the process will be killed. Upload the remaining work at the next boundary, and leave by this time."""
+    """SIGTERM: the process will be killed. Hand the remaining work over to the agent at the next boundary."""
 
     deadline_ns: int
+    """Time at which it is killed."""
+    yielding: bool = False
+    """The owner needs this borrowed machine, so the process exits without waiting for the upload."""
 
 
 LearnerEvent = (
@@ -62,7 +65,6 @@ LearnerEvent = (
     | AgentRestarted
     | UpdateArrived
     | UploadDone
-    | UploadConfirmed
     | Captured
     | UpdateApplied
     | Stepped
@@ -83,6 +85,13 @@ class Capture:
     """Encode theta - anchor of `fragment`, as it is at this boundary, into its upload buffer. Answered by Captured."""
 
     announce: Announce
+
+
+@dataclass(frozen=True, slots=True)
+class Divert:
+    """Let the next capture of `fragment` go to its spare buffer (R41)."""
+
+    fragment: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,4 +161,4 @@ class End:
 
 ModelAction = Capture | CaptureSeed | ApplyUpdate | Revert
 """Carried out on the model, by all ranks at once if a learner has several."""
-LearnerAction = ModelAction | Free | SendMessage | End
+LearnerAction = ModelAction | Divert | Free | SendMessage | Handover | End

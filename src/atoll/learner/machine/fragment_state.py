@@ -19,8 +19,6 @@ class Unsettled:
     """It was not expected in time, so a miss says nothing about the margins."""
     uploaded: bool = False
     """The uplink has finished with it."""
-    confirmed: bool = False
-    """The shards have all its bytes."""
     passed: bool = False
     """An update of its slot or a later one was applied that does not contain it. The lock modes stop waiting for it."""
 

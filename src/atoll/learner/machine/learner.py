@@ -39,13 +39,13 @@ from atoll.learner.machine.shutdown import Shutdown
 from atoll.learner.machine.slot_forecast import Forecast
 from atoll.protocol.agent_messages import (
     AgentHistory,
+    Handover,
     MessageReceived,
     StreamLost,
     UpdateArrived,
-    UploadConfirmed,
     UploadDone,
 )
-from atoll.protocol.config import SYNCER_WAIT_NS, Length, RunConfig
+from atoll.protocol.config import SECOND_NS, SYNCER_WAIT_NS, Length, RunConfig
 from atoll.protocol.link_fit import LinkFit
 from atoll.protocol.messages import (
     Admitted,
@@ -74,6 +74,11 @@ from atoll.protocol.messages import (
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.tensors.bits import BITS, PLAIN, wire_bytes
 from atoll.tensors.layout import Layout
+
+YIELD_UPLOAD_NS = 15 * 60 * SECOND_NS
+"""Longest time for which the agent uploads after a yield."""
+FAREWELL_NS = SECOND_NS // 2
+"""Time that the agent keeps for its last message, before it is killed with its learner."""
 
 LEARNER = Table(
     name="learner",
@@ -146,7 +151,9 @@ class LearnerMachine:
         self._at_boundary = True
         """Whether the training thread is at a boundary, rather than in the middle of a step."""
         self._last = FinalRoundState(config, self.fragments, self._out, self._actions.append)
-        self._shutdown = Shutdown(config, self.fragments, self._out)
+        self._shutdown = Shutdown(
+            config, self.fragments, self.ledger, self._link, self._actions.append, async_copies=async_copies
+        )
         self.ended: End | None = None
 
     # ------------------------------------------------------------ what the driver may ask
@@ -154,7 +161,7 @@ class LearnerMachine:
     @property
     def waiting(self) -> str | None:
         """Why the training thread must wait now (R9): parameters | lock | finish | shutdown. None: it may train."""
-        if self._shutdown.deadline_ns is not None and self.state in ("joining", "training"):
+        if self._shutdown.request is not None and self.state in ("joining", "training"):
             return "shutdown"
         if self.state == "joining":
             return None if self._in_place else "parameters"
@@ -250,8 +257,6 @@ class LearnerMachine:
                 pass
             case UploadDone():
                 self._out.uploaded(event)
-            case UploadConfirmed():
-                self._out.confirmed(event)
             case UpdateArrived():
                 self._link.down.add(event.fragment, event.bytes_per_s)
                 self._incoming.receive(event)
@@ -266,7 +271,7 @@ class LearnerMachine:
             case Interrupted():
                 self._on_interrupted(event)
             case ShutdownRequested():
-                self._shutdown.deadline_ns = event.deadline_ns
+                self._shutdown.request = event
             case _:
                 assert_never(event)
 
@@ -426,7 +431,10 @@ class LearnerMachine:
     # ------------------------------------------------------------ taking updates (R7)
 
     def _on_captured(self, event: Captured) -> None:
-        self._out.captured(event.fragment, self._now_ns)
+        if event.fragment in self._shutdown.captures:
+            self._shutdown.captured(event.fragment)
+        else:
+            self._out.captured(event.fragment, self._now_ns)
         self._apply_arrived()  # what waited for the copy belongs to the same boundary
 
     def _on_update_applied(self, event: UpdateApplied) -> None:
@@ -434,7 +442,8 @@ class LearnerMachine:
         self._apply_arrived()  # what waited for the copy belongs to the same boundary
 
     def _apply_arrived(self) -> None:
-        self._incoming.apply(self.state, self._now_ns)
+        if not self._shutdown.begun:
+            self._incoming.apply(self.state, self._now_ns)
 
     def _planner(self) -> CapturePlanner:
         horizon = self._forecast.horizon(
@@ -459,9 +468,9 @@ class LearnerMachine:
     def _while_waiting(self) -> None:
         """Apply what has arrived, and check whether the wait is over."""
         self._apply_arrived()
-        if self._may_shut_down():
-            self._leave(Reason(ReasonCode.INTERRUPTED))
-            self._end(True, "terminated by SIGTERM", "terminated")
+        request = self._shutdown.request
+        if request is not None and not self._stays_for_the_run(request):
+            self._shut_down(request)
         elif self._anchor_upload:
             self._upload_anchors()
         elif self.state == "joining":
@@ -474,16 +483,29 @@ class LearnerMachine:
         if self.state != "over":
             self._boundary_ns = self._now_ns
 
-    def _may_shut_down(self) -> bool:
-        """Whether SIGTERM was received, and nothing more can be uploaded or time is over."""
-        deadline_ns = self._shutdown.deadline_ns
-        if deadline_ns is None:
-            return False
-        if self.state == "joining" or not self._offline.connected or self._now_ns >= deadline_ns:
-            return True
-        if self._anchor_upload or self.state == "finishing" or self._may_finish():
-            return False
-        return self._shutdown.advance(self._forecast.closed, self._last_regular_slot, self._now_ns)
+    def _stays_for_the_run(self, request: ShutdownRequested) -> bool:
+        """Whether it uses its remaining time for the final round, or to upload its anchors (R12)."""
+        has_time = not request.yielding and self._offline.connected and self._now_ns < request.deadline_ns
+        return has_time and self.state != "joining" and self._is_needed() and not self._shutdown.begun
+
+    def _is_needed(self) -> bool:
+        return bool(self._anchor_upload) or self.state == "finishing" or self._may_finish()
+
+    def _shut_down(self, request: ShutdownRequested) -> None:
+        """Hand the unmerged work over to the agent, unless it cannot be merged anymore, and end (R41)."""
+        reason = Reason(ReasonCode.YIELDED if request.yielding else ReasonCode.INTERRUPTED)
+        can_upload = request.yielding or (self._offline.connected and self._now_ns < request.deadline_ns)
+        if self.state != "training" or not can_upload or (self._is_needed() and not self._shutdown.begun):
+            self._leave(reason)
+        elif self._shutdown.advance(self._now_ns):
+            leave = Leave(reason, self.ledger.counters(), Timings(), uploading=True)
+            unsettled = tuple(each.announce for each in self._out.unsettled)
+            deadline_ns = self._now_ns + YIELD_UPLOAD_NS if request.yielding else request.deadline_ns - FAREWELL_NS
+            captures = tuple(self._shutdown.captures.values())
+            self._actions.append(Handover(leave, unsettled, captures, self._out.seq, deadline_ns))
+        else:
+            return
+        self._end(True, "terminated by SIGTERM", "terminated")
 
     def _may_finish(self) -> bool:
         """Whether the last slot has closed and, in the lock modes, every capture is `overlap` steps old."""

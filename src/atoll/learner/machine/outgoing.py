@@ -15,7 +15,7 @@ from atoll.learner.machine.events import Capture, LearnerAction, SendMessage
 from atoll.learner.machine.fragment_state import LearnerFragment, Unsettled
 from atoll.learner.machine.ledger import LearnerLedger
 from atoll.learner.machine.link import Link
-from atoll.protocol.agent_messages import UploadConfirmed, UploadDone
+from atoll.protocol.agent_messages import UploadDone
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Announce
 from atoll.tensors.bits import PLAIN
@@ -41,7 +41,8 @@ class OutgoingContributions:
         self._link = link
         self._act = act
         self._async_copies = async_copies
-        self._seq = 0
+        self.seq = 0
+        """Number of the newest contribution."""
         self._last_in_turn = 0
         """Step of the newest capture in turn."""
         self.copy_ns = Average(config.average_rate)
@@ -62,7 +63,6 @@ class OutgoingContributions:
         unsettled = own.unsettled
         if unsettled is not None and unsettled.seq == event.seq:
             unsettled.uploaded = event.left
-            unsettled.confirmed &= event.left
             if event.left and event.moved_bytes and unsettled.announce.bits != PLAIN:
                 self._link.up.coded(event.fragment, event.moved_bytes / own.wire_bytes[unsettled.announce.bits])
         self._link.up.add(event.fragment, event.moved_bytes / max(event.duration_ns, 1) * 1e9)
@@ -71,20 +71,14 @@ class OutgoingContributions:
         """Return the size that a contribution will probably have on the wire."""
         return int(self._fragments[fragment].wire_bytes[bits] * (1 if bits == PLAIN else self._link.up.share(fragment)))
 
-    def confirmed(self, event: UploadConfirmed) -> None:
-        """Record that the shards have all bytes of a contribution."""
-        unsettled = self._fragments[event.fragment].unsettled
-        if unsettled is not None and unsettled.seq == event.seq:
-            unsettled.confirmed = True
-
     def capture(self, fragment: int, slot: int, now_ns: int, *, probe: bool = False, final: bool = False) -> None:
         """Capture all local work of the fragment for this slot."""
         own = self._fragments[fragment]
         assert own.anchor is not None
-        self._seq += 1
+        self.seq += 1
         c_steps, c_tokens = own.ledger.capture()
         announce = Announce(
-            self._seq,
+            self.seq,
             fragment,
             slot,
             own.anchor,

@@ -58,7 +58,7 @@ class AgentClient:
         self._pid = os.getpid()
         self._get_state: Callable[[], AgentHistory] | None = None
         self._waiting_items: list[Any] = []
-        self._closing = False
+        self._closing = self._closed = False
         self._hung = HangDetector(hung_s)
         self._restart_at_s = 0.0
         self._restart_wait_s = 0.0
@@ -219,16 +219,19 @@ class AgentClient:
 
     # ------------------------------------------------------------ the end
 
-    def finish(self) -> None:
-        """Let the agent deliver the last message and end, then clean up. May be called repeatedly."""
-        if os.getpid() != self._pid or self._closing:
-            return
+    def wait_for_end(self, timeout_s: float) -> None:
+        """Wait until the agent has sent its last message or, after a yield, needs this process no longer (R41)."""
         self._closing = True
-        deadline = time.monotonic() + EXIT_WAIT_S
+        deadline = time.monotonic() + timeout_s
         with contextlib.suppress(ValueError, OSError):
             while self.pipe is not None and self.cost is None and time.monotonic() < deadline:
                 self.wait(deadline - time.monotonic())
-        self._close(EXIT_WAIT_S)
+
+    def finish(self) -> None:
+        """Let the agent deliver the last message and end, then clean up. May be called repeatedly."""
+        if os.getpid() == self._pid and not self._closed:
+            self.wait_for_end(EXIT_WAIT_S)
+            self._close(EXIT_WAIT_S)
 
     def abandon(self) -> None:
         """End the agent at once, because joining failed."""
@@ -237,10 +240,12 @@ class AgentClient:
         self._close(EXIT_WAIT_S)
 
     def _close(self, wait_s: float) -> None:
+        self._closed = True
         if self.pipe is not None:
             self.pipe.close()
         try:
-            self.process.wait(wait_s)
+            if self.cost is None or not self.cost.stays:
+                self.process.wait(wait_s)
         except subprocess.TimeoutExpired:
             self.process.kill()
             self.process.wait()

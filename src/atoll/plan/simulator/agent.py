@@ -20,6 +20,8 @@ from atoll.agent.machine.events import (
     DownloadRequested,
     FromSyncer,
     HeartbeatDue,
+    Refill,
+    Refilled,
     StartDownload,
     StartUpload,
     StopUpload,
@@ -76,6 +78,7 @@ class SimAgent:
         self.up_rate, self.down_rate = Rate(spec.up_bytes_per_s), Rate(spec.down_bytes_per_s)
         self.uploads: dict[int, Any] = {}
         """Upload buffers: the captured contribution of each fragment."""
+        self.spares: dict[int, Any] = {}
         self.staging_buffers: dict[int, Any] = {}
         """Staging buffers with downloaded payloads."""
         self.refusals: list[str] = []
@@ -133,6 +136,8 @@ class SimAgent:
                 self._start_upload(action)
             case StopUpload():
                 self._stop_upload(action)
+            case Refill():
+                self._refill(action)
             case StartDownload():
                 self._start_download(action)
             case SetTimer():
@@ -180,7 +185,7 @@ class SimAgent:
         """Start the next agent of the same session, with the shared memory that this one left."""
         agent = SimAgent(self._world, self._syncer, self.spec, past)
         agent.session, agent.learner = self.session, self.learner
-        agent.uploads, agent.staging_buffers = self.uploads, self.staging_buffers
+        agent.uploads, agent.spares, agent.staging_buffers = self.uploads, self.spares, self.staging_buffers
         agent.up_rate, agent.down_rate = self.up_rate, self.down_rate
         self._world.replace_agent(self, agent, past)
         agent.start()
@@ -270,7 +275,8 @@ class SimAgent:
 
     def _hello(self, generation: int) -> Hello:
         layout = self._world.layout
-        return Hello(PROTOCOL_VERSION, "", self.spec.name, generation, layout.fingerprint, layout.tensors())
+        name, leaving = self.spec.name, self.core.leaving
+        return Hello(PROTOCOL_VERSION, "", name, generation, layout.fingerprint, layout.tensors(), resume_only=leaving)
 
     def receive(self, stream: int, message: SyncerMessage) -> None:
         """Receive a message from the syncer."""
@@ -370,6 +376,13 @@ class SimAgent:
             self.bulk.start(transfer)
         else:
             self._break(transfer)
+
+    def _refill(self, action: Refill) -> None:
+        assert self.learner is not None
+        fragment, spare = action.fragment, self.spares.pop(action.fragment)
+        subtract = self.learner.body.subtract
+        self.uploads[fragment] = subtract(fragment, spare, self.uploads[fragment]) if action.subtract_sent else spare
+        self._world.clock.call_after(MS, lambda: self.feed(Refilled(fragment)))
 
     def _break(self, transfer: Transfer) -> None:
         """Fail a transfer because the shard is not running."""

@@ -26,6 +26,9 @@ class SimulatedModel(Protocol):
     def capture(self, announce: Announce) -> Any:
         """Return a fragment's contribution."""
 
+    def subtract(self, fragment: int, whole: Any, sent: Any) -> Any:
+        """Return the contribution that a later capture adds to an earlier one."""
+
     def capture_seed(self, *, anchors: bool) -> list[Any]:
         """Return version 0 of every fragment; with `anchors` the anchors instead, for a run that lost its files."""
 
@@ -76,6 +79,9 @@ class FakeModel:
         self._sent[announce.fragment] = announce.c_tokens
         self.rounding[announce.fragment] = True
         return announce.c_tokens
+
+    def subtract(self, fragment: int, whole: Any, sent: Any) -> Any:
+        return whole - sent
 
     def capture_seed(self, *, anchors: bool) -> list[Any]:
         if anchors:

@@ -47,6 +47,7 @@ class Agent(Protocol):
     spec: LearnerSpec
     learner: SimLearner | None
     uploads: dict[int, Any]
+    spares: dict[int, Any]
     staging_buffers: dict[int, Any]
 
     def feed(self, event: ToAgent, /) -> None: ...
@@ -103,6 +104,8 @@ class SimLearner:
         self._cause = "parameters"
         self._terminated_ns: int | None = None
         """Time at which the process is killed, after SIGTERM."""
+        self._yielding = False
+        self._diverted: set[int] = set()
         self._busy = False
         self._agent_died = False
 
@@ -148,17 +151,16 @@ class SimLearner:
     def die(self) -> None:
         self.alive = False
 
-    def terminate(self) -> None:
-        """Simulate SIGTERM: the learner uploads its work from its next step boundary on, or from now on if it is
-        waiting.
-        """
+    def terminate(self, *, yielding: bool = False) -> None:
+        """Simulate SIGTERM: the learner hands over its work at its next step boundary, or now if it is waiting."""
+        self._yielding = yielding
         self._terminated_ns = self._world.clock.now_ns + SHUTDOWN_TIMEOUT_NS
         if self.blocked:
             self.agent.awake(self._shut_down)
 
     def _shut_down(self) -> None:
         if self._terminated_ns is not None and self.alive and not self.machine.over:
-            self._handle(ShutdownRequested(self._terminated_ns))
+            self._handle(ShutdownRequested(self._terminated_ns, self._yielding))
 
     def _handle(self, event: LearnerEvent) -> None:
         self._world.checkers.sessions.receives(self, event)
@@ -197,6 +199,9 @@ class SimLearner:
     def send(self, item: ToAgent) -> None:
         self.agent.feed(item)
 
+    def divert(self, fragment: int) -> None:
+        self._diverted.add(fragment)
+
     def timings(self) -> Timings:
         return Timings(tuple(sorted(self.blocked_ns.items())))
 
@@ -206,7 +211,7 @@ class SimLearner:
         heir = self._heir = self.agent.learner = SimLearner(self._world, self.agent, self._core.session, self)
         self._world.sessions.append(heir)
         heir.hung_until_ns, heir.slow, heir._terminated_ns = self.hung_until_ns, self.slow, self._terminated_ns
-        heir._queue, heir._busy = self._queue, True
+        heir._queue, heir._busy, heir._yielding = self._queue, True, self._yielding
 
     def _begin(self, action: ModelAction) -> PendingCopy:
         match action:
@@ -227,7 +232,8 @@ class SimLearner:
     def _capture(self, announce: Announce) -> PendingCopy:
         self._world.checkers.captured(self, announce)
         payload = self.body.capture(announce)
-        return self._copy(lambda: self.agent.uploads.update({announce.fragment: payload}))
+        buffers = self.agent.spares if announce.fragment in self._diverted else self.agent.uploads
+        return self._copy(lambda: buffers.update({announce.fragment: payload}))
 
     def _copy(self, end: Callable[[], None]) -> PendingCopy:
         """Simulate a copy, which takes time only with an accelerator."""

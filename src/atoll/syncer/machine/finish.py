@@ -89,6 +89,7 @@ class Finish:
         """Resume in the phase that the run had before the syncer's restart."""
         self.phase, self.stopping = standing.phase, standing.last >= 0 and standing.progress < 1
         if self.phase in ("final", "finished"):
+            self._dismiss_uploaders()
             self._set_deadline()
         if self.phase == "final":
             self._slots.final_deadline_ns = self._deadline_ns
@@ -133,6 +134,7 @@ class Finish:
         if self.phase == "waiting":
             self.move("stop", ReasonCode.STOPPED)
             self._settle_after(0)
+            self._dismiss_uploaders()
             for member in list(self._roster):
                 self._ctx.send(member.stream, Refuse("finished", "the run was stopped before its first slot"))
                 self._roster.end(member, Reason(ReasonCode.STOPPED))
@@ -187,6 +189,12 @@ class Finish:
             for contribution in list(member.open.values()):
                 if contribution.announce.slot > slot:
                     self._outcomes.settle(contribution, Reason(ReasonCode.RUN_ENDING))
+
+    def _dismiss_uploaders(self) -> None:
+        """Stop waiting for the agents of ended sessions, because no slot is left for their work (R41)."""
+        for member in self._roster.uploaders():
+            self._ctx.send(member.stream, Refuse("finished", "the run is over"))
+            self._roster.end(member, member.end_reason)
 
     def _bound_ns(self) -> int:
         """Return the time limit of a phase: a lease, 4 whole-model transfers and 2 steps, both of the slowest learner.
@@ -243,6 +251,7 @@ class Finish:
         return int(tokens / max(map(self._roster.throughput, self._strongest)))
 
     def _final(self) -> bool:
+        self._dismiss_uploaders()
         self.move("settled", ReasonCode.ALL_SLOTS_SETTLED)
         self._set_deadline()
         self._slots.final_deadline_ns = self._deadline_ns

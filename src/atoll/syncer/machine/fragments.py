@@ -129,5 +129,5 @@ class CommittedFragments:
 
     def send_everyone(self, index: int) -> None:
         """Send one fragment's version to all connected members."""
-        for member in self._roster.present():
+        for member in self._roster.reachable():
             self.send(member, index)

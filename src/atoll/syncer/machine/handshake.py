@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from atoll.protocol.config import RunConfig
-from atoll.protocol.messages import Hello, Refuse, protocol_fault
+from atoll.protocol.messages import Hello, Refuse, SessionId, protocol_fault
 from atoll.syncer.machine.finish import Finish
-from atoll.syncer.machine.members import Roster
+from atoll.syncer.machine.members import Member, Roster
 from atoll.tensors.layout import Layout, first_difference
 
 OTHER_NAME = "choose another name, or after a crash wait for this one with JoinOptions(name_wait_s=60)"
@@ -21,10 +21,10 @@ class Handshake:
         self._finish = finish
         self.learners_max = learners_max
 
-    def is_resuming(self, hello: Hello) -> bool:
-        """Return whether this Hello resumes an existing session. Any other Hello asks for a new one (R28)."""
-        member = self._roster.by_name(hello.name)
-        return member is not None and member.session.generation == hello.generation
+    def resumed(self, hello: Hello) -> Member | None:
+        """Return the session that this Hello resumes. Any other Hello asks for a new one (R28)."""
+        member = self._roster.by_session(SessionId(hello.name, hello.generation))
+        return member if member is not None and (member.state != "ended" or member.uploading) else None
 
     def refusal(self, hello: Hello) -> Refuse | None:
         """Return why this Hello is refused, or None if it is answered with Welcome."""
@@ -44,8 +44,10 @@ class Handshake:
                 return Refuse("layout", "the models' fingerprints differ; install the same version")
             return Refuse("layout", f"{difference}; join with the model of the run")
         member = self._roster.by_name(hello.name)
-        if self.is_resuming(hello):
+        if self.resumed(hello) is not None:
             return None
+        if hello.resume_only:
+            return Refuse("replaced", f"this session of learner {hello.name!r} has ended")
         if self._roster.newest_generation(hello.name) > hello.generation > 0:
             return Refuse("replaced", f"a newer session of learner {hello.name!r} replaced this one")
         if not self._finish.joinable:

@@ -109,7 +109,7 @@ class IncomingContributions:
             return Reason(ReasonCode.SLOT_CLOSED, f"slot {message.slot}")
         if self._finish.phase not in ("waiting", "running"):
             return Reason(ReasonCode.RUN_ENDING)
-        if not member.ready:
+        if not member.ready and not member.uploading:
             return Reason(ReasonCode.NOT_READY, member.state)
         return None
 
@@ -171,7 +171,7 @@ class IncomingContributions:
     def shard_lost(self, shard: int, kept: Container[ContributionId]) -> None:
         """Forget the bytes that a shard lost, except for staged ones.
 
-        An ended session cannot send them again, so its contributions are missed.
+        If its agent has left, a contribution cannot be sent again, so it is missed.
         """
         for member in self._roster.with_open():
             for contribution in list(member.open.values()):
@@ -181,7 +181,7 @@ class IncomingContributions:
                 if not contribution.complete:
                     continue
                 contribution.move("bytes lost")
-                if member.state == "ended":
+                if member.state == "ended" and not member.uploading:
                     self._outcomes.settle(contribution, Reason(ReasonCode.BYTES_LOST))
 
     def request_again(self) -> None:

@@ -16,10 +16,10 @@ from dataclasses import dataclass, field
 from statistics import fmean
 
 from atoll.common.state_machine import Average, Table
-from atoll.protocol.config import LEARNERS_MAX, RunConfig
+from atoll.protocol.config import LEARNERS_MAX, SECOND_NS, RunConfig
 from atoll.protocol.messages import NO_LINK, Counters, LinkSpeed, Outcome, SessionId, Timings
 from atoll.protocol.notice_rules import LOST_SHARE_MIN
-from atoll.protocol.reasons import NO_REASON, Reason, ReasonCode
+from atoll.protocol.reasons import HANDOVERS, NO_REASON, Reason, ReasonCode
 from atoll.protocol.token_units import token_worth
 from atoll.storage.records import KnownSession, MemberLine, SessionEndLine
 from atoll.syncer.machine.context import Context
@@ -36,6 +36,8 @@ KEEPING_UP = 1.04
 """Largest ratio of a learner's step time to the fastest one's at which slots wait for it by default (R3)."""
 MEAN_REPORTS = 100
 """Number of reports over which step times are averaged to compare learners."""
+UPLOADER_WAIT_NS = 60 * SECOND_NS
+"""Time for which a silent agent of an ended session may return to upload its last work (R41)."""
 
 MEMBER = Table(
     name="member",
@@ -125,6 +127,8 @@ class Member:
     """Number of merged contributions whose norms were far above the usual."""
     missed_fragments: set[int] = field(default_factory=set)
     """Fragments of which a contribution was missed since the last merge."""
+    uploading: bool = False
+    """Whether the session has ended, but its agent may still announce and upload its last work (R41)."""
     ledger_closed: bool = False
     end_reason: Reason = NO_REASON
 
@@ -132,6 +136,11 @@ class Member:
     def present(self) -> bool:
         """Whether it is connected and within its lease."""
         return self.state in ("joining", "ready", "idle")
+
+    @property
+    def reachable(self) -> bool:
+        """Whether it receives the pace and the updates, and may be sending bytes."""
+        return self.present or (self.uploading and self.stream is not None)
 
     @property
     def ready(self) -> bool:
@@ -212,6 +221,18 @@ class Roster:
     def present(self) -> list[Member]:
         """Return connected members in id order."""
         return [m for m in self._ordered if m.present]
+
+    def reachable(self) -> list[Member]:
+        """Return connected members and connected uploaders, in id order."""
+        return [m for m in self.with_open() if m.reachable]
+
+    def uploaders(self) -> list[Member]:
+        """Return the ended sessions whose agents may still upload (R41)."""
+        return [m for m in self._settling.values() if m.uploading]
+
+    def silent_uploaders(self) -> list[Member]:
+        """Return the uploaders that are no longer expected."""
+        return [m for m in self.uploaders() if self._ctx.now_ns >= m.last_sign_ns + UPLOADER_WAIT_NS]
 
     def within_lease(self, member: Member) -> bool:
         """Return whether it is connected, or its stream closed and it may still return within its lease."""
@@ -352,6 +373,7 @@ class Roster:
         )
         if previous.state == "ended":
             self._settling[member.session], member.end_reason = member, previous.reason
+            member.uploading = previous.reason.code in HANDOVERS
             self.close_ledger(member)
             return
         self._current[previous.session.name] = member
@@ -380,22 +402,26 @@ class Roster:
             self.move(member, "closed", Reason(ReasonCode.DISCONNECTED))
         return member
 
-    def end(self, member: Member, reason: Reason) -> None:
-        """End a session. Its complete contributions stay, and its ledger closes when the last one has an outcome."""
-        self.move(member, "gone", reason)
-        del self._current[member.session.name]
-        self._ended[member.session.name] = reason.code
-        self._order()
-        if member.stream is not None:
+    def end(self, member: Member, reason: Reason, *, uploading: bool = False) -> None:
+        """End a session. Its complete contributions stay, and its ledger closes when the last one has an outcome.
+
+        uploading: its agent keeps its stream until this is called again (R41).
+        """
+        if member.state != "ended":
+            self.move(member, "gone", reason)
+            del self._current[member.session.name]
+            self._ended[member.session.name] = reason.code
+            self._order()
+            self._settling[member.session], member.end_reason = member, reason
+        member.uploading = uploading
+        if member.stream is not None and not uploading:
             self._by_stream.pop(member.stream, None)
             member.stream = None
-        self._settling[member.session] = member
-        member.end_reason = reason
         self.close_ledger(member)
 
     def close_ledger(self, member: Member) -> None:
         """Record the final token counts of an ended session once it has no open contributions (R14)."""
-        if member.open or member.state != "ended" or member.ledger_closed:
+        if member.open or member.uploading or member.state != "ended" or member.ledger_closed:
             return
         member.ledger_closed = True
         self._settling.pop(member.session, None)
@@ -485,6 +511,8 @@ class Roster:
             member.last_sign_ns += gap_ns
             member.last_advance_ns += gap_ns
             member.clock_restarts, member.returned_ns = True, self._ctx.now_ns
+        for member in self.uploaders():
+            member.last_sign_ns += gap_ns
         for member in self.with_open():
             for contribution in member.open.values():
                 contribution.progress_at_ns += gap_ns
@@ -520,8 +548,9 @@ class Roster:
         self._soonest_ns = min((each for each in deadlines if each > now_ns), default=None)
 
     def next_deadline_ns(self) -> int | None:
-        """Return the earliest time at which `expire` may have something to do."""
-        return self._soonest_ns
+        """Return the earliest time at which `expire` may have something to do, or an uploader falls silent."""
+        deadlines = [m.last_sign_ns + UPLOADER_WAIT_NS for m in self.uploaders()]
+        return min(deadlines + ([] if self._soonest_ns is None else [self._soonest_ns]), default=None)
 
 
 def _refused(count: int) -> str:

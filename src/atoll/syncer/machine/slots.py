@@ -182,14 +182,16 @@ class SlotEngine:
         return self._close_next_for(c for member in left for c in member.open.values())
 
     def merge_blocking(self) -> bool:
-        """Open and close the next slot if all ready learners are shutting down, and one waits for that merge (R31).
+        """Open and close the next slot if nobody trains, and an agent waits for that merge (R31).
 
         It can upload its last steps only after the outcome of its previous contribution. Returns whether it did.
         """
-        ready = self._roster.ready()
-        if self._config.locked or not all(member.waiting for member in ready) or self._roster.expects_returns():
+        if self._config.locked or self._roster.ready():
             return False
-        return self._close_next_for(c for m in ready for c in m.open.values() if c.announce.own_step < m.steps_seen)
+        uploaders = self._roster.uploaders()
+        return self._close_next_for(
+            c for m in uploaders for c in m.open.values() if c.announce.own_step < m.account.received.steps
+        )
 
     def _close_next_for(self, contributions: Iterable[Contribution]) -> bool:
         """Close the next slot without a quorum if one of these is complete, and names it or a later one."""
@@ -319,7 +321,7 @@ class SlotEngine:
             self._interval.add_steady((now_ns - self._closed_at_ns) / slot.stretch, self._step_ns() / slot.stretch)
         self._closed_at_ns, self._closed_progress = now_ns, self.progress.done
         slack_ns = max(0, slot.quorum_ns + slot.grace_ns - now_ns)
-        for member in self._roster.present():
+        for member in self._roster.reachable():
             self._send_pace(member, slot.number, slack_ns)
             if slot.number == self.last:
                 self._ctx.send(member.stream, Finishing(slot.number))
@@ -352,7 +354,7 @@ class SlotEngine:
             silent_ns = now_ns - contribution.progress_at_ns
             stuck = contribution.state == "announced" and silent_ns >= self._config.lease_interval_ns
             final = slot.number > self.last
-            reachable = member is not None and (self._roster.within_lease(member) if final else member.present)
+            reachable = member is not None and (self._roster.within_lease(member) if final else member.reachable)
             if reachable and not stuck:
                 return True
         return False

@@ -179,6 +179,8 @@ class Syncer:
 
     def _advance(self) -> None:
         self.roster.expire()
+        for member in self.roster.silent_uploaders():
+            self._end_session(member, member.end_reason)
         self.data.advance()
         self._seeding.advance()
         while self._advance_once() or self._early_end.advance():
@@ -270,8 +272,8 @@ class Syncer:
             self._ctx.send(event.stream, refusal)
             self._ctx.act(CloseStream(event.stream))
             return
-        if self._handshake.is_resuming(event.hello):
-            self._resume(event)
+        if (member := self._handshake.resumed(event.hello)) is not None:
+            self._resume(member, event)
         else:
             self._admit(event)
 
@@ -289,9 +291,7 @@ class Syncer:
         self._ctx.write(GrantLine(self._ctx.now_ns, member.session), sync=True)
         self._welcome(member, resumed=False)
 
-    def _resume(self, event: StreamOpened) -> None:
-        member = self.roster.by_name(event.hello.name)
-        assert member is not None
+    def _resume(self, member: Member, event: StreamOpened) -> None:
         if member.stream is not None:
             self._ctx.act(CloseStream(member.stream))
         self.roster.attach(member, event.stream)
@@ -336,7 +336,7 @@ class Syncer:
         for member in self.roster.with_open():
             if site_of_name(member.session.name) == event.site:
                 self._incoming.drop(member, reason)
-                if member.state != "ended":
+                if member.state != "ended" or member.uploading:
                     self._end_session(member, reason, Refuse("ticket", f"ticket: {event.message}"))
 
     def _expel(self, member: Member, reason: str) -> None:
@@ -357,6 +357,8 @@ class Syncer:
             self._expel(member, f"unexpected message {type(message).__name__}")
             return
         self._record_sign(member)
+        if member.uploading and not isinstance(message, Announce | Leave):
+            return
         match message:
             case Heartbeat():
                 self.roster.advance(member, message.steps, message.waiting)
@@ -458,11 +460,12 @@ class Syncer:
         if not self._receive(member, message.counters, leaving=True):
             return
         member.timings = message.timings
-        self._incoming.abandon(member, message.reason)
-        stream = member.stream
-        self.roster.end(member, message.reason)
-        if stream is not None:
-            self._ctx.act(CloseStream(stream))
+        if message.uploading and self.finish.phase in ("waiting", "running", "draining"):
+            self.roster.end(member, message.reason, uploading=True)
+        else:
+            self._end_session(
+                member, message.reason, Refuse("finished", "the run is over") if message.uploading else None
+            )
 
     def _on_announce(self, member: Member, message: Announce) -> None:
         is_new = message.seq > member.newest_seq.get(message.fragment, 0)
