@@ -95,5 +95,5 @@ def test_closing__has_what_people_want_to_see_first(lines) -> None:
 
 def test_closing__before_anything_was_merged__it_does_not_mention_it(lines) -> None:
     first = closing(lines[:12])
-    assert first["run"].startswith("run: paused at slot 0 of ")
+    assert first["run"].startswith("run: paused at 0% of ")
     assert "% merged" not in first["tokens"]

@@ -75,7 +75,7 @@ def test_run__is_extended__while_running_paused_and_finished(start_atoll, atoll,
     assert "progress is now 80%" in atoll(*words, "--steps", "600", str(SCRIPT), "--step-s", "0.02")
     assert len(merges(run)) > before + 20
     assert json.loads((run / "summary.json").read_text())["steps"] == 600
-    assert "slot 152 of 152" in atoll("status", "run")
+    assert "100% of 600 steps" in atoll("status", "run")
     audit(run)
 
 

@@ -82,7 +82,7 @@ def test_a_run_survives_its_learner_and_its_syncer__pauses__and_ends(start_atoll
     out = again.communicate(timeout=240)[0]
     assert again.returncode == 0, out
     assert "the run continues with its own model" in out
-    assert re.search(r"run continues at slot \d+", out)
+    assert re.search(r"run continues at \d+% of 400 steps", out)
     audit(run)
     *_, last, end = figures(run)
     assert (last["tokens"], end) == (fold_run(run).tokens, "finished")

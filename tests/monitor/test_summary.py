@@ -209,15 +209,15 @@ def test_union__equals_a_set_of_instants(spans):
 def test_console__one_line_per_interval_and_what_happens_to_members():
     console = ConsoleLines()
     said = [line for record in tape() for line in console.feed(record)]
-    intervals = [line for line in said if "slot" in line and "%" in line[:5]]
+    intervals = [line for line in said if "% done" in line]
     assert len(intervals) == 2
-    assert intervals[0].startswith(" 50%  slot 2/4  loss 3.333  150 tokens/s  ready 2 of 2  participation 75%  merged")
-    assert intervals[0].endswith("  merged 67%  grace 0 ms, merge 0 ms")
+    training = "2 of 2 learners training, in 75% of the merges"
+    assert intervals[0].startswith(f" 50% done | loss 3.333 | 150 tokens/s | {training}")
     assert "learner a is ready; waiting for 1 more learner" in said
     assert "learner b is ready" in said
-    assert "slots begin with 2 learners ready" in said
+    assert "merging begins with 2 learners" in said
     assert any("b is idle: no new step" in line for line in said)
-    assert any("last slot, 4, has closed" in line for line in said)
+    assert any("training is done" in line for line in said)
 
 
 def without_losses(records):
@@ -293,7 +293,5 @@ def test_console__learners_that_nobody_expected_count_and_an_empty_interval_has_
         SlotLine(2 * SECOND, 1, 0, (0, 0), (0, 0), (), "", "", "", 0.0, 0, 0),
     ]
     said = [line for record in lines for line in console.feed(record)]
-    assert "slots begin with 1 learner ready" in said
-    assert said[-1] == (
-        " 50%  slot 1/2  no new steps  ready 2 of 2  participation 0%  merged 0%  grace 0 ms, merge 0 ms"
-    )
+    assert "merging begins with 1 learner" in said
+    assert said[-1].startswith(" 50% done | 2 of 2 learners training, in 0% of the merges")

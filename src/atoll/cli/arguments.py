@@ -18,7 +18,7 @@ from typing import Annotated, Any, TypeVar, cast, get_args, get_origin, get_type
 import tyro
 
 from atoll.errors import ConfigError
-from atoll.launcher.options import USUAL
+from atoll.launcher.options import USUAL, RunOptions
 from atoll.protocol.config import CHOICES
 
 Options = TypeVar("Options")
@@ -33,12 +33,26 @@ UNKNOWN = re.compile(r"(Unrecognized options: .*?)[ -]* Perhaps you meant: (--\S
 LISTEN_ALIASES = re.compile(r"Unrecognized options: --(port|host|address)\b")
 """Options that users try with commands that have --listen."""
 POSITIONAL = {"PATH": "a path", "STR": "an argument"}
+FIRST = ("learners", "steps", "run", "eval", "when_idle")
+GROUPS = {
+    "length": "epochs tokens",
+    "lending": "idle_after idle_hours idle_test shutdown_timeout",
+    "network": "listen address bits rate_limit",
+    "output": "plain quiet json track metrics",
+    "merging": "mode quorum batch_tokens fragments interval overlap merge weighting apply outer_lr outer_momentum",
+    "syncer": "init memory shards shard_threads keep_contributions",
+    "recovery": "allow_data_loss from_learners",
+}
+"""Sections in the help of `atoll run` and `atoll syncer`."""
 CODES = re.compile(r"\x1b\[[0-9;]*m")
 
 
 def parse(kind: type[Options], command: str, argv: Sequence[str], program: str = "atoll") -> Options:
     """Parse the options of `atoll COMMAND`. Raises ConfigError with a single line for an invalid command line."""
     stderr, default = io.StringIO(), with_defaults(kind)
+    if issubclass(kind, RunOptions) and {"-h", "--help"} & set(argv):
+        config = (tyro.conf.OmitArgPrefixes, tyro.conf.FlagCreatePairsOff)
+        tyro.cli(in_groups(kind), prog=f"{program} {command}", args=["--help"], config=config)
     try:
         with contextlib.redirect_stderr(stderr):
             return cast(Options, tyro.cli(type(default), prog=f"{program} {command}", args=list(argv), default=default))
@@ -63,11 +77,27 @@ def with_help(kind: type) -> type:
             metavar = _metavar(field.name, hints[field.name])
             default = f"(default: {USUAL[field.name]})" if field.name in USUAL else ""
         about = tyro.conf.arg(help=texts.get(field.name), metavar=metavar, help_behavior_hint=default)
-        value = dataclasses.field(default=field.default, default_factory=field.default_factory)
-        added.append((field.name, Annotated[hints[field.name], about], value))
+        added.append((field.name, Annotated[hints[field.name], about], _like(field)))
     result = dataclasses.make_dataclass(kind.__name__, added, bases=(kind,), frozen=True, kw_only=True)
     result.__doc__ = kind.__doc__
     return result
+
+
+def in_groups(kind: type) -> type:
+    """Return a class with the options of `kind` for its help: first those that are in none of the GROUPS."""
+    hints = get_type_hints(with_help(kind), include_extras=True)
+    fields = {each.name: (each.name, hints[each.name], _like(each)) for each in dataclasses.fields(kind)}
+    groups = []
+    for title, names in GROUPS.items():
+        if own := [fields.pop(name) for name in names.split() if name in fields]:
+            group = dataclasses.make_dataclass(title, own, kw_only=True, namespace={"__doc__": " "})
+            groups.append((title, group, dataclasses.field(default_factory=group)))
+    first = sorted(fields.values(), key=lambda field: FIRST.index(field[0]) if field[0] in FIRST else len(FIRST))
+    return dataclasses.make_dataclass(kind.__name__, first + groups, kw_only=True, namespace={"__doc__": kind.__doc__})
+
+
+def _like(field: dataclasses.Field[Any]) -> Any:
+    return dataclasses.field(default=field.default, default_factory=field.default_factory)
 
 
 def help_texts(kind: type) -> dict[str, str]:

@@ -12,11 +12,11 @@ from typing import Any
 import tyro
 
 from atoll.cli.arguments import parse
+from atoll.common.units import count as counted
 from atoll.common.units import interval_s
 from atoll.errors import ConfigError, RunError
 from atoll.launcher.faults import Faults
 from atoll.launcher.process_registry import LAUNCHER, registered
-from atoll.monitor.console_lines import count as counted
 from atoll.monitor.reader import Follower
 from atoll.monitor.run_view import ENDED, RunView
 from atoll.monitor.summary import fold, summarise

@@ -20,6 +20,7 @@ COMMANDS = {
     "shard": ("atoll.cli.shard", "store and merge a part of a large model for a syncer"),
     "ticket": ("atoll.cli.ticket", "add, list or revoke the join tickets of other sites"),
     "stop": ("atoll.cli.stop", "end or pause a run from another terminal"),
+    "reclaim": ("atoll.cli.reclaim", "take this machine back from `atoll run --when-idle`, or lend it again"),
     "set": ("atoll.cli.set", "change settings of a run in progress: length, outer rates, quorum, grace"),
     "status": ("atoll.cli.status", "show learners, the current slot and warnings"),
     "dashboard": ("atoll.cli.dashboard", "show runs in a browser, live or afterwards, or save the page as a file"),

@@ -17,19 +17,21 @@ from typing import get_type_hints
 from atoll.cli.arguments import parse
 from atoll.cli.console import Console, Shown, console_for, remember, warn
 from atoll.cli.syncer import access_of, extend_run, greater_length, how_to_join, over_text
+from atoll.common.units import count
 from atoll.errors import ConfigError, is_installed
 from atoll.integrations.trackers import check_tracker
-from atoll.launcher.environment import sharing_notice
+from atoll.launcher.environment import gpus_of, sharing_notice
+from atoll.launcher.idle.lender import IdleOptions, Lender, borrowed_environment, check_idle_options, probe_for
 from atoll.launcher.local_run import EXIT_OVER, LocalRun
 from atoll.launcher.options import RunOptions
 from atoll.launcher.preflight import check_run_dir, claim_run, is_over, wait_for_last_syncer, where_to_listen
 from atoll.launcher.processes import Processes, forwarded
 from atoll.learner.process.default_name import hold_default_name
-from atoll.monitor.console_lines import count
 from atoll.monitor.diagnostics import evaluation_rise
+from atoll.monitor.run_watch import RunWatch
 from atoll.protocol.channel import format_address, is_url, parse_address
 from atoll.protocol.config import LEARNERS_MAX, SHARDS_MAX, between, settings_of
-from atoll.protocol.ticket import JOIN, Ticket
+from atoll.protocol.ticket import JOIN, Ticket, source_of
 from atoll.storage.evaluations import EvalLine, read_evals
 from atoll.storage.run_directory import TAPE_FOLDER, open_rundir, owner_of, read_settings, remove_run
 from atoll.storage.tape import TapeReader
@@ -41,7 +43,7 @@ NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9._-]+")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Run(Shown, RunOptions):
+class Run(Shown, IdleOptions, RunOptions):
     """Run a training script as one or more learners, and print how other machines can join.
 
     The script must call atoll.join (see the README). Give it last, with its own options:
@@ -53,8 +55,8 @@ class Run(Shown, RunOptions):
     the run is over. If ATOLL_JOIN is set, the learners join that run instead of starting a new one.
     """
 
-    learners: int = 1
-    """Number of learners on this machine. Each runs the whole command."""
+    learners: int | None = None
+    """Number of learners on this machine. Each runs the whole command. With --when-idle, the default is one per GPU."""
     run: Path | None = None
     """Directory of the run: new or empty, or with a run to continue. Default: runs/<time>-<script>."""
     eval: str | None = None
@@ -64,7 +66,7 @@ class Run(Shown, RunOptions):
     track: str | None = None
     """Log the metrics of the run to wandb or tensorboard, as `atoll track` does."""
     shutdown_timeout: float = SHUTDOWN_TIMEOUT_S
-    """Seconds that learners have to upload their work when the run is paused."""
+    """Seconds that learners have to exit when the run is paused or the owner needs the machine."""
 
 
 def main(argv: Sequence[str]) -> int:
@@ -73,18 +75,24 @@ def main(argv: Sequence[str]) -> int:
     options = parse(Run, "run", words)
     if not command:
         raise ConfigError("the script is missing; give it last, such as: atoll run --learners 2 train.py")
-    between("learners", options.learners, 1, LEARNERS_MAX)
+    check_idle_options(options)
+    if options.when_idle and not os.environ.get(JOIN):
+        raise ConfigError(f"--when-idle lends this machine to a run elsewhere; set {JOIN} to that run's ticket")
+    learners = options.learners
+    if learners is None:
+        learners = max(1, len(gpus_of(os.environ).names)) if options.when_idle else 1
+    between("learners", learners, 1, LEARNERS_MAX)
     between("shards", options.shards or 1, 1, SHARDS_MAX)
     options.length()
     if not 0 <= options.shutdown_timeout <= 3600:
         raise ConfigError(f"shutdown_timeout={options.shutdown_timeout} must be between 0 and 3600 seconds")
     command = runnable(command)
-    if note := sharing_notice(os.environ, options.learners):
+    if note := sharing_notice(os.environ, learners):
         warn(note)
     run_dir = options.run or default_run_dir(command)
     if os.environ.get(JOIN):
-        return join_run(options, run_dir, command)
-    return start_run(options, run_dir, command)
+        return join_run(options, learners, run_dir, command)
+    return start_run(options, learners, run_dir, command)
 
 
 # ------------------------------------------------------------ the command line
@@ -128,7 +136,7 @@ def default_run_dir(command: Sequence[str]) -> Path:
     return path
 
 
-def join_run(options: Run, run_dir: Path, command: Sequence[str]) -> int:
+def join_run(options: Run, learners: int, run_dir: Path, command: Sequence[str]) -> int:
     """Be the restart loop for learners of a run elsewhere."""
     elsewhere = [*forwarded(options), *(f"--{name}" for name in ("eval", "track") if getattr(options, name))]
     if elsewhere:
@@ -138,22 +146,25 @@ def join_run(options: Run, run_dir: Path, command: Sequence[str]) -> int:
     if owner_of(run_dir) is not None:
         raise ConfigError(f"run={str(run_dir)!r} is the directory of a run, and this one needs its own; omit --run")
     name = os.environ.get("ATOLL_NAME") or hold_default_name()
-    names = [name] if options.learners == 1 else [f"{name}.{i + 1}" for i in range(options.learners)]
+    names = [name] if learners == 1 else [f"{name}.{i + 1}" for i in range(learners)]
+    environ, console = dict(os.environ), Console(quiet=options.quiet)
+    borrowed = borrowed_environment(environ) if options.when_idle else {}
+    scripts = Processes(run_dir=run_dir, environ=environ).scripts(command, names, options.shutdown_timeout, borrowed)
+    run = LocalRun(run_dir=run_dir, scripts=scripts, shutdown_timeout_s=options.shutdown_timeout, show=console.show)
+    plan = "joining"
+    if options.when_idle:
+        os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+        probe, condition = probe_for(options, environ, learners)
+        run.lender = Lender(options, scripts, probe, RunWatch(source_of(None)), options.shutdown_timeout, console.show)
+        plan = f"will train whenever {condition} for {options.idle_after:g} s"
     (run_dir / "logs").mkdir(parents=True, exist_ok=True)
-    console = Console(quiet=options.quiet)
-    run = LocalRun(
-        run_dir=run_dir,
-        scripts=Processes(run_dir=run_dir, environ=os.environ).scripts(command, names, options.shutdown_timeout),
-        shutdown_timeout_s=options.shutdown_timeout,
-        show=console.show,
-    )
-    console.show(f"{', '.join(names)} joining; logs are in {run_dir / 'logs'}")
+    console.show(f"{', '.join(names)} {plan}; logs are in {run_dir / 'logs'}")
     return run.run()
 
 
-def start_run(options: Run, run_dir: Path, command: Sequence[str]) -> int:
+def start_run(options: Run, learners: int, run_dir: Path, command: Sequence[str]) -> int:
     """Start a run, or continue the one in `run_dir`, with a syncer and learners."""
-    settings_of(options, learners=options.learners)
+    settings_of(options, learners=learners)
     evaluation = evaluation_of(options.eval)
     if options.track:
         check_tracker("track", options.track)
@@ -187,9 +198,9 @@ def start_run(options: Run, run_dir: Path, command: Sequence[str]) -> int:
         credentials, address = access_of(options, run_dir, host, port)
         ticket = write_ticket(run_dir, str(owner_of(run_dir)), address, credentials)
         length = f", {options.length()}" if any(options.length()) else ""
-        began = f"continues at slot {console.view.slots_closed}" if known else f"starts{length}"
+        began = f"continues at {console.view.position}" if known else f"starts{length}"
         where = ticket.address + (f" (port {port} here)" if options.address and not is_url(address) else "")
-        console.show(f"run {run_dir} {began}: syncer at {where}, {count(options.learners, 'learner')}")
+        console.show(f"run {run_dir} {began}: syncer at {where}, {count(learners, 'learner')}")
         words = ["python" if word == sys.executable else word for word in command]
         if not ticket.token:  # only this machine can join, perhaps from another directory
             words = [os.path.abspath(word) if os.path.isfile(word) else word for word in words]
@@ -199,7 +210,7 @@ def start_run(options: Run, run_dir: Path, command: Sequence[str]) -> int:
         near = replace(ticket, address=format_address(local_host(host), port))
         console.show(f"output of the learners: {run_dir / 'logs'}")
         options = replace(options, listen=format_address(host, port))
-        run = local_run(options, run_dir, command, near, console, TapeReader(tape, skip=known), evaluation)
+        run = local_run(options, learners, run_dir, command, near, console, TapeReader(tape, skip=known), evaluation)
         with console.shown():
             code = run.run()
     except BaseException:
@@ -225,6 +236,7 @@ def evaluation_of(command: str | None) -> list[str]:
 
 def local_run(
     options: Run,
+    learners: int,
     run_dir: Path,
     command: Sequence[str],
     ticket: Ticket,
@@ -237,7 +249,7 @@ def local_run(
     began = read_settings(run_dir).get("shards")
     parts = options.shards or (began if isinstance(began, int) else 1)
     shards = processes.shards(parts, ticket.address, parse_address(str(options.listen), "listen")[0])
-    names = [f"l{number + 1}" for number in range(options.learners)]
+    names = [f"l{number + 1}" for number in range(learners)]
     joined = {JOIN: str(ticket), "ATOLL_STEP_LOGS": os.path.abspath(run_dir / "steps")}
 
     console.view.evals = read_evals(run_dir)
@@ -251,7 +263,7 @@ def local_run(
 
     return LocalRun(
         run_dir=run_dir,
-        syncer=processes.syncer(options, 0 if console.view.run else options.learners),
+        syncer=processes.syncer(options, 0 if console.view.run else learners),
         scripts=processes.scripts(command, names, options.shutdown_timeout, joined),
         others=shards + ([processes.evaluation(evaluation)] if evaluation else []),
         tracker=processes.tracker(options.track) if options.track else None,

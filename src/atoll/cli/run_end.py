@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from atoll.cli.console import warn
+from atoll.common.units import count
 from atoll.monitor.bottlenecks import bottlenecks
-from atoll.monitor.console_lines import count
 from atoll.monitor.diagnostics import evaluation_rise
 from atoll.monitor.learner_problems import first_ones, other_data
 from atoll.monitor.reader import Follower

@@ -98,3 +98,8 @@ def _time(value_s: float) -> str:
         if value_s >= above * UNITS["time"][unit]:
             return f"{value_s / UNITS['time'][unit]:.3g} {unit}"
     return f"{value_s * 1e3:.3g} ms"
+
+
+def count(number: int, noun: str) -> str:
+    """Return `1 learner`, `2 learners`."""
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO
 
+from atoll.common.script_state import read_state
 from atoll.launcher import keeper
 
 LOG_TAIL_BYTES = 16_384
@@ -172,6 +173,22 @@ class Child:
             return f"killed by {signal_name(code - 128)}"
         error = self.last_error()
         return f"exit status {code}: {error}" if error else f"exit status {code}"
+
+
+@dataclass(slots=True, kw_only=True)
+class Script:
+    """A learner's script."""
+
+    child: Child
+    state_file: Path
+    done: bool = False
+    warned: bool = False
+    trained: bool = False
+    """Whether it has made a step since the launcher started it."""
+
+    @property
+    def state(self) -> str:
+        return read_state(self.state_file)
 
 
 def signal_name(number: int) -> str:

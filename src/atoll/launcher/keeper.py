@@ -22,6 +22,8 @@ REST_S = 3.0
 """Seconds that processes have to end by themselves after the command has."""
 POLL_S = 0.05
 SHELLS = ("sh", "bash", "dash", "zsh", "ksh", "fish", "busybox")
+UPLOADER = b"atoll-upload\n"
+"""Process name of an agent that uploads after its learner has yielded. It ends with the launcher by itself (R41)."""
 
 
 def become_subreaper() -> None:
@@ -48,21 +50,28 @@ def all_children() -> dict[int, list[int]]:
     return children
 
 
-def descendants(ancestor: int) -> list[int]:
-    """Return the PIDs of all processes below `ancestor`."""
+def is_uploader(pid: int) -> bool:
+    """Return whether a process is an agent that outlives its learner."""
+    with contextlib.suppress(OSError), open(f"/proc/{pid}/comm", "rb") as file:
+        return file.read() == UPLOADER
+    return False
+
+
+def descendants(ancestor: int, *, uploaders: bool = False) -> list[int]:
+    """Return the PIDs of all processes below `ancestor`, by default without the agents that outlive their learners."""
     children, found, todo = all_children(), [], [ancestor]
     while todo:
         below = children.get(todo.pop(), [])
         found += below
         todo += below
-    return found
+    return found if uploaders else [pid for pid in found if not is_uploader(pid)]
 
 
-def end_descendants(wait_s: float, spared: frozenset[int] = frozenset()) -> None:
+def end_descendants(wait_s: float, spared: frozenset[int] = frozenset(), *, uploaders: bool = False) -> None:
     """End all processes below this one: with SIGTERM, and after `wait_s` seconds with SIGKILL."""
     number, kill_at_s = signal.SIGTERM, time.monotonic() + wait_s
     signaled: set[int] = set()
-    while remaining := [pid for pid in descendants(os.getpid()) if pid not in spared]:
+    while remaining := [pid for pid in descendants(os.getpid(), uploaders=uploaders) if pid not in spared]:
         if time.monotonic() >= kill_at_s and number != signal.SIGKILL:
             number, signaled = signal.SIGKILL, set()
         for pid in set(remaining) - signaled:
@@ -120,8 +129,8 @@ class Stop:
 
     def wait_for_orphans(self) -> None:
         """After a signal has ended the command, let the processes that it left behind shut down."""
-        while time.monotonic() < self._until_s and (orphans := all_children().get(os.getpid())):
-            for pid in set(orphans) - self._signaled:
+        while time.monotonic() < self._until_s and descendants(os.getpid()):
+            for pid in set(all_children().get(os.getpid(), [])) - self._signaled:
                 self.send(pid, signal.SIGTERM)
             reap()
             time.sleep(POLL_S)

@@ -18,11 +18,12 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from atoll.common.script_state import OVER, TRAINED, read_state
+from atoll.common.script_state import OVER, TRAINED
 from atoll.common.stdio import EndRequests, ending_signals
 from atoll.errors import RunError
 from atoll.launcher import keeper
-from atoll.launcher.child import Child
+from atoll.launcher.child import Child, Script
+from atoll.launcher.idle.lender import Lender
 from atoll.launcher.process_registry import LAUNCHER, LISTENING_FILE, register
 from atoll.storage.run_directory import TAPE_FOLDER, gone_text
 
@@ -67,29 +68,13 @@ class Signals:
         self._requests.receive(number)
 
 
-@dataclass(slots=True, kw_only=True)
-class Script:
-    """A learner's script."""
-
-    child: Child
-    state_file: Path
-    done: bool = False
-    warned: bool = False
-    trained: bool = False
-    """Whether it has made a step since the launcher started it."""
-
-    @property
-    def state(self) -> str:
-        return read_state(self.state_file)
-
-
 @dataclass(kw_only=True)
 class LocalRun:
     """The processes of one run on this machine.
 
     syncer: None if the learners join a run elsewhere. others: shards and the evaluation, which are restarted and never
     given up. tracker: `atoll track`, which starts once the syncer listens. show: prints a line. follow: reads what is
-    new on the tape, for the live view.
+    new on the tape, for the live view. lender: starts and stops the scripts, if the machine is only borrowed.
     """
 
     run_dir: Path
@@ -100,6 +85,7 @@ class LocalRun:
     others: list[Child] = field(default_factory=list)
     tracker: Child | None = None
     follow: Callable[[], object] = lambda: None
+    lender: Lender | None = None
     signals: Signals = field(default_factory=Signals)
     _strangers: frozenset[int] = field(default_factory=lambda: frozenset(keeper.descendants(os.getpid())))
     """Children that this process had before: a shell that started others may have become this process by `exec`."""
@@ -119,7 +105,7 @@ class LocalRun:
         with self.signals:
             try:
                 before_ns = self._listening_since_ns()
-                for child in self._children:
+                for child in self._children if self.lender is None else ():
                     if child is not self.tracker:
                         child.start()
                 if self.syncer is not None:
@@ -161,7 +147,7 @@ class LocalRun:
             self._restart(child, lasting=True)
         if self.tracker is not None and not self._restart(self.tracker, lasting=True):
             self.tracker = None
-        for script in self.scripts:
+        for script in self.scripts if self.lender is None else self.lender.look():
             self._look_after_script(script)
         return self._verdict()
 
@@ -170,6 +156,7 @@ class LocalRun:
         if time.monotonic() - self._registered_s < REGISTER_EVERY_S:
             return
         self._registered_s = time.monotonic()
+        self._reap_orphans()
         was_gone, self._gone = self._gone, not self.run_dir.exists()
         if not self._gone:
             register(self.run_dir, {LAUNCHER: os.getpid()} | {child.name: child.pid for child in self._children})
@@ -216,11 +203,22 @@ class LocalRun:
 
     def _end_orphans(self) -> None:
         """End what a keeper has left that was killed itself: its processes are children of this one now."""
-        keepers = {child.keeper_pid for child in self._children}
-        for orphan in set(keeper.all_children().get(os.getpid(), [])) - keepers - self._strangers:
-            for pid in (orphan, *keeper.descendants(orphan)):
+        for orphan in set(keeper.all_children().get(os.getpid(), [])) - self._started_pids - self._strangers:
+            for pid in () if keeper.is_uploader(orphan) else (orphan, *keeper.descendants(orphan)):
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
+
+    @property
+    def _started_pids(self) -> set[int]:
+        return {child.keeper_pid for child in self._children} | {self.lender.probe_pid if self.lender else 0}
+
+    def _reap_orphans(self) -> None:
+        """Collect the exit status of adopted processes, such as agents that outlived their learners."""
+        with contextlib.suppress(ChildProcessError):
+            while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+                if ended.si_pid in self._started_pids | self._strangers:
+                    break
+                os.waitpid(ended.si_pid, 0)
 
     def _look_after_script(self, script: Script) -> None:
         child = script.child
@@ -243,6 +241,9 @@ class LocalRun:
         """Return the exit status if no script is left."""
         if not all(script.done for script in self.scripts):
             return None
+        if self.lender is not None and self.lender.run_is_over:
+            self.show("the run is over")
+            return EXIT_OVER
         joined = [script for script in self.scripts if script.state]
         if self.scripts and not joined and self.scripts[0].child.code == EXIT_OVER:
             if (self.run_dir / TAPE_FOLDER).exists():  # learners elsewhere may have joined
@@ -280,15 +281,19 @@ class LocalRun:
             self.show("leaving: learners upload their work; press Ctrl-C again to skip this")
         for script in self.scripts:
             script.child.signal(signal.SIGTERM)
-        self._wait([script.child for script in self.scripts], time.monotonic() + self.shutdown_timeout_s)
+        until_s = time.monotonic() + self.shutdown_timeout_s
+        self._wait_while(lambda: any(script.child.running for script in self.scripts) or _has_uploaders(), until_s)
         if self.syncer is not None:
             self.syncer.signal(signal.SIGTERM)
             self._wait([self.syncer], math.inf)  # writing a large model takes a while
         return code
 
     def _wait(self, children: list[Child], until_s: float) -> None:
+        self._wait_while(lambda: any(child.running for child in children), until_s)
+
+    def _wait_while(self, condition: Callable[[], bool], until_s: float) -> None:
         asked = self.signals.count
-        while any(child.running for child in children) and time.monotonic() < until_s and self.signals.count <= asked:
+        while condition() and time.monotonic() < until_s and self.signals.count <= asked:
             self.follow()
             time.sleep(POLL_S)
 
@@ -308,4 +313,8 @@ class LocalRun:
             self._kill([self.tracker])
         with contextlib.suppress(OSError):
             register(self.run_dir, {})
-        keeper.end_descendants(0.0, spared=self._strangers)
+        keeper.end_descendants(0.0, spared=self._strangers, uploaders=True)
+
+
+def _has_uploaders() -> bool:
+    return any(map(keeper.is_uploader, keeper.descendants(os.getpid(), uploaders=True)))

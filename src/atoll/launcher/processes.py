@@ -9,9 +9,8 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 
 from atoll.common.script_state import STATE_FILE
-from atoll.launcher.child import Backoff, Child
+from atoll.launcher.child import Backoff, Child, Script
 from atoll.launcher.environment import learner_environment
-from atoll.launcher.local_run import Script
 from atoll.launcher.options import RunOptions
 from atoll.launcher.process_registry import SYNCER, TRACKER
 from atoll.protocol.channel import format_address

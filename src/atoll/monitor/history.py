@@ -25,6 +25,9 @@ from atoll.storage.records import (
 NOTICES_MAX = 1000
 LONG_RUN_NS = 600 * 10**9
 """Duration from which times are shown in minutes."""
+YIELDED = "yielded"
+"""State of a learner whose session has ended because the owner needs the machine."""
+GONE = ("ended", YIELDED)
 PRESENT = ("joining", "ready", "idle")
 
 
@@ -120,7 +123,7 @@ class History:
             del points[:-most]
         for spans in self.spans.values():
             del spans[:-most]
-        ended = sorted((spans[-1].start_ns, name) for name, spans in self.spans.items() if spans[-1].state == "ended")
+        ended = sorted((spans[-1].start_ns, name) for name, spans in self.spans.items() if spans[-1].state in GONE)
         for _, name in ended[:-most]:
             del self.spans[name]
             self.curves.pop(name, None)
@@ -156,7 +159,15 @@ class History:
         spans = self.spans.setdefault(line.session.name, [])
         if spans and not spans[-1].stop_ns:
             spans[-1].stop_ns = line.now_ns
-        spans.append(Span(line.state, line.now_ns, 0, line.session.generation, line.reason))
+        spans.append(
+            Span(
+                YIELDED if line.reason.code == ReasonCode.YIELDED else line.state,
+                line.now_ns,
+                0,
+                line.session.generation,
+                line.reason,
+            )
+        )
 
     def loss(self, now_ns: int, tokens: int, loss_sum: float) -> None:
         if self.loss_tokens and tokens <= self.loss_tokens[-1]:

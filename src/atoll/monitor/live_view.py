@@ -20,7 +20,7 @@ from atoll.storage.records import Record
 REDRAW_S = 0.25
 NARROW = 120
 """Width in columns below which the table has only its main columns."""
-COLOURS = {"ready": "green", "idle": "yellow", "joining": "cyan", "away": "red", "ended": "dim"}
+COLOURS = {"ready": "green", "idle": "yellow", "joining": "cyan", "away": "red", "ended": "dim", "yielded": "dim"}
 DASH = "-"
 
 

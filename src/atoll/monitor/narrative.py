@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from atoll.monitor.console_lines import count
-from atoll.monitor.history import LONG_RUN_NS, Absence
+from atoll.common.units import count
+from atoll.monitor.history import LONG_RUN_NS, YIELDED, Absence
 from atoll.monitor.run_view import ENDED, RunView
 from atoll.monitor.summary import fragment_ledgers, weighted, weighted_tokens
 from atoll.protocol.config import AUTO_RATE
@@ -101,6 +101,7 @@ def _faults(view: RunView, slow: Collection[str]) -> str:
             name for name, absences in absences_by_name.items() if absences[-1].back is not None
         ],
         "idle for a while": idle,
+        "gave way to the machine's owner": [name for name in view.history.spans if _yielded_ns(view, name)],
         "joined late": [name for name in view.history.spans if _late(view, name) is not None],
         "much slower than the fastest": list(slow),
     }
@@ -174,6 +175,10 @@ def _learner(view: RunView, name: str, slow: tuple[float, str] | None) -> str:
 def _joined(view: RunView, name: str) -> str:
     late_ns = _late(view, name)
     return f"Joined {_into(view, late_ns)}." if late_ns is not None else ""
+
+
+def _yielded_ns(view: RunView, name: str) -> int:
+    return view.history.spent_ns(name, YIELDED, view.last_ns or 0)
 
 
 def _idle(view: RunView, name: str) -> str:

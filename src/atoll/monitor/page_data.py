@@ -9,13 +9,13 @@ from typing import Any
 
 from atoll.monitor.bottlenecks import bottlenecks
 from atoll.monitor.diagnostics import UNMERGED_ROUNDS, advice
-from atoll.monitor.history import Span
+from atoll.monitor.history import YIELDED, Span
 from atoll.monitor.learner_problems import other_units
 from atoll.monitor.narrative import duration, setting, story
 from atoll.monitor.run_view import ENDED, RunView
 from atoll.monitor.status import LearnerStatus, Status, status
 from atoll.monitor.summary import fragment_ledgers, weighted_tokens
-from atoll.protocol.reasons import GOOD_ENDS
+from atoll.protocol.reasons import GOOD_ENDS, ReasonCode
 from atoll.storage.evaluations import EvalLine
 
 BINS_MAX = 160
@@ -23,9 +23,9 @@ BINS_MAX = 160
 POINTS_MAX = 600
 EVENTS_MAX = 300
 NAMED_MAX = 3
-ABSENT, OFFLINE, IDLE, JOINING, TRAINING = -1, -2, -3, -4, -5
+ABSENT, OFFLINE, IDLE, JOINING, TRAINING, OWNER = -1, -2, -3, -4, -5, -6
 """Cells of a learner's row that are no share of merges."""
-CELLS = {"away": OFFLINE, "idle": IDLE, "joining": JOINING, "ready": TRAINING}
+CELLS = {"away": OFFLINE, "idle": IDLE, "joining": JOINING, "ready": TRAINING, YIELDED: OWNER}
 
 
 def page_data(view: RunView, evals: Sequence[EvalLine] = ()) -> dict[str, Any]:
@@ -79,13 +79,19 @@ def verdict_of(view: RunView, now: Status) -> tuple[str, str]:
             return "busy", f"{how}. {_named(early)} left before its end."
         level = "good" if now.phase == "over" else "busy" if now.phase == "paused" else "bad"
         return _qualified(view, level, f"{how}. {_everyone(len(names))} took part")
-    out = [learner for learner in now.learners if not takes_part(view, learner)]
+    yielded = [learner.name for learner in now.learners if learner.state == YIELDED]
+    out = [learner for learner in now.learners if learner.state != YIELDED and not takes_part(view, learner)]
+    if not out and yielded:
+        owners = "owner has the machine" if len(yielded) == 1 else "owners have the machines"
+        others = len(names) - len(yielded)
+        rest = {0: "nobody trains", 1: "the other learner takes part"}.get(others, f"the other {others} take part")
+        return _qualified(view, "good" if others else "busy", f"The {owners} of {_named(yielded)}; {rest}")
     if not out:
         everyone = f"{_everyone(len(names))} {'takes' if len(names) == 1 else 'take'} part"
         return _qualified(view, "good", everyone)
     why = "; ".join(f"{learner.name} {_why(learner)}" for learner in out[:NAMED_MAX])
     more = f"; and {len(out) - NAMED_MAX} more" if len(out) > NAMED_MAX else ""
-    return "bad", f"{len(names) - len(out)} of {len(names)} learners take part: {why}{more}."
+    return "bad", f"{len(names) - len(out) - len(yielded)} of {len(names)} learners take part: {why}{more}."
 
 
 def _qualified(view: RunView, level: str, sentence: str) -> tuple[str, str]:
@@ -114,7 +120,7 @@ def left_early(view: RunView, name: str) -> bool:
     """Whether a learner ended, or went offline for good, before the run was over."""
     absences = view.history.absences(name, view.last_ns or 0)
     gone = bool(absences) and absences[-1].back is None
-    return gone or view.history.spans[name][-1].reason.code not in GOOD_ENDS
+    return gone or view.history.spans[name][-1].reason.code not in (*GOOD_ENDS, ReasonCode.YIELDED)
 
 
 def _remedies(view: RunView, now: Status) -> Iterator[str]:
@@ -243,7 +249,7 @@ def _learner(view: RunView, learner: LearnerStatus, bins: Bins) -> dict[str, Any
     return {
         "name": learner.name,
         "state": learner.state,
-        "in": view.phase in ENDED or takes_part(view, learner),
+        "in": view.phase in ENDED or learner.state == YIELDED or takes_part(view, learner),
         "merged": learner.merged,
         "token_share": learner.token_share,
         "weight_share": learner.weight_share,
@@ -283,6 +289,9 @@ def _events(view: RunView) -> list[tuple[float, str]]:
     for name, spans in view.history.spans.items():
         ready = [span.start_ns for span in spans if span.state == "ready"]
         found += [(ready[0], f"{name} joined")] if ready else []
+        for span in (span for span in spans if span.state == YIELDED):
+            found.append((span.start_ns, f"{name} gave way to the machine's owner"))
+            found += [(span.stop_ns, f"{name} came back")] if span.stop_ns else []
         for absence in view.history.absences(name, last_ns):
             found.append((absence.start_ns, f"{name} went offline ({absence.reason})"))
             if absence.back is not None:

@@ -240,12 +240,10 @@ class RunView:
 
     @property
     def position(self) -> str:
-        """The progress as `slot 12 of 100`, `34% of 2B tokens` or `34% of 6 epochs`."""
-        if self.config is not None and self.config.epochs:
-            return f"{int(100 * self.progress)}% of {self.config.length}"
+        """The progress as `34% of 600 steps`, `34% of 2B tokens` or `34% of 6 epochs`."""
         if self.config is not None and self.config.tokens:
             return f"{int(100 * self.progress)}% of {format_quantity(self.config.tokens, 'count')} tokens"
-        return f"slot {self.slots_closed} of {self.slots or 0}"
+        return f"{int(100 * self.progress)}% of {self.config.length if self.config else 'the run'}"
 
     def ready(self) -> list[str]:
         """Return the names of the ready learners."""

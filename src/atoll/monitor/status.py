@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from atoll.monitor.console_lines import count
+from atoll.common.units import count
 from atoll.monitor.counters import SessionView
 from atoll.monitor.diagnostics import findings, unmerged_slots
-from atoll.monitor.history import PRESENT, SlotRow
+from atoll.monitor.history import PRESENT, YIELDED, SlotRow
 from atoll.monitor.recent import mean, newest, window
 from atoll.monitor.run_view import BROKEN_OFF, ENDED, PAUSED, RunView
 from atoll.monitor.summary import ratio, report_span_s, seconds
@@ -111,7 +111,7 @@ def status(view: RunView) -> Status:
         view.progress,
         view.position,
         seconds(view.first_ns, view.last_ns),
-        _left_s(view),
+        left_s(view),
         view.tokens,
         _tokens_per_s(view, learners),
         view.recent.mean,
@@ -156,7 +156,7 @@ def _tokens_per_s(view: RunView, learners: list[LearnerStatus]) -> float | None:
     return sum(rates) if rates else None
 
 
-def _left_s(view: RunView) -> float | None:
+def left_s(view: RunView) -> float | None:
     """Estimate the remaining time from the pace of the newest slots."""
     rows = [row for row in window(view).rows if row.closed_ns]
     if view.phase != "running" or not rows or rows[-1].progress <= rows[0].progress:
@@ -173,6 +173,7 @@ def _learner(view: RunView, name: str, all_weight: float) -> LearnerStatus:
     stepping = session.state in PRESENT or view.phase in ENDED
     # Without a syncer, nobody monitors the learners.
     state = UNKNOWN if view.phase in (PAUSED, BROKEN_OFF) and session.state in PRESENT else session.state
+    state = YIELDED if state == "ended" and spans and spans[-1].state == YIELDED else state
     return LearnerStatus(
         name,
         state,

@@ -4,11 +4,11 @@
 const byId = (id) => document.getElementById(id);
 const colour = (name) => getComputedStyle(document.documentElement).getPropertyValue("--" + name).trim();
 const LINES = ["#1f7fd1", "#e07b1a", "#149a8c", "#a85fd0", "#d8434f", "#7f8b99", "#c9a227", "#3aa655"];
-const CELLS = { "-2": "offline", "-3": "idle", "-4": "joining", "-5": "training" };
+const CELLS = { "-2": "offline", "-3": "idle", "-4": "joining", "-5": "training", "-6": "owner" };
 const LEGEND = [["merged", "merged"], ["half", "partly merged"], ["few", "hardly merged"], ["training", "training"],
-  ["joining", "joining"], ["idle", "idle"], ["offline", "offline"]];
+  ["joining", "joining"], ["idle", "idle"], ["offline", "offline"], ["owner", "used by its owner"]];
 const OVER = { tokens: "by tokens", t: "by time" };
-const STATES = { ready: "training", away: "offline", ended: "ended" };
+const STATES = { ready: "training", away: "offline", ended: "ended", yielded: "used by its owner" };
 const REFRESH_MS = 2000;
 let newest = "", chosen = 0, over = "tokens", each = false;
 const charts = {};

@@ -1,0 +1,40 @@
+"""`atoll reclaim`."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from atoll.cli.arguments import parse
+from atoll.launcher.idle.reclaim import borrowing_processes, reclaim_file
+
+POLL_S = 0.1
+
+
+@dataclass(frozen=True, kw_only=True)
+class Reclaim:
+    """Take this machine back from your `atoll run --when-idle`, until you lend it again with --undo.
+
+    The command returns when the learners have exited, so this gives your job all the memory of the GPUs:
+
+        atoll reclaim && python my_job.py; atoll reclaim --undo
+    """
+
+    undo: bool = False
+    """Lend the machine again."""
+
+
+def main(argv: Sequence[str]) -> int:
+    """Return 0."""
+    file = reclaim_file()
+    if parse(Reclaim, "reclaim", argv).undo:
+        file.unlink(missing_ok=True)
+        print("`atoll run --when-idle` may use this machine again whenever it is idle")
+        return 0
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.touch()
+    while borrowing_processes():
+        time.sleep(POLL_S)
+    print("this machine is yours; `atoll reclaim --undo` lends it again")
+    return 0

@@ -1,0 +1,1 @@
+"""`atoll run --when-idle`: trains only while the owner does not need the machine."""

@@ -1,0 +1,159 @@
+"""Lends this machine to a run: feeds the probes' results to each learner's policy, and carries out its decisions."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+
+from atoll.common.script_state import LENDER, OVER, TRAINED
+from atoll.errors import ConfigError, SyncerGoneError
+from atoll.launcher.child import Script
+from atoll.launcher.environment import CUDA, gpus_of, share_of
+from atoll.launcher.idle.policy import IdlePolicy, Seen, hours_of
+from atoll.launcher.idle.probes import CommandProbe, GpuProbe, LoadProbe, Probe, ProbeError
+from atoll.launcher.idle.reclaim import RECLAIM_FILE, reclaim_file
+from atoll.monitor.run_watch import RunWatch
+from atoll.protocol.config import SECOND_NS, SYNCER_WAIT_NS
+
+IDLE_AFTER_S = 60.0
+PROBE_EVERY_S = 0.5
+GIVE_UP_S = SYNCER_WAIT_NS / SECOND_NS
+"""Seconds without a syncer after which a waiting machine gives up."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class IdleOptions:
+    """Options for lending a machine. The field docs are the help texts."""
+
+    when_idle: bool = False
+    """Train only while nobody else uses this machine, for the run in ATOLL_JOIN. `atoll reclaim` takes it back."""
+    idle_after: float = IDLE_AFTER_S
+    """Seconds for which the machine must be idle before training starts."""
+    idle_hours: str | None = None
+    """Train only within these hours of local time, such as 19:00-07:00."""
+    idle_test: str | None = None
+    """Shell command that replaces the check of GPUs or CPU load. Exit status 0 means idle, and 1 busy."""
+
+
+def check_idle_options(options: IdleOptions) -> None:
+    """Raise ConfigError for a value that cannot work, or an option that needs --when-idle."""
+    if not 0 <= options.idle_after <= GIVE_UP_S:
+        raise ConfigError(f"idle_after={options.idle_after} must be between 0 and {GIVE_UP_S:.0f} seconds")
+    if options.idle_hours is not None:
+        hours_of(options.idle_hours)
+    if options.idle_test is not None and not options.idle_test.strip():
+        raise ConfigError("idle_test is empty; give a shell command, or omit it")
+    for name in ("idle_after", "idle_hours", "idle_test"):
+        if not options.when_idle and getattr(options, name) != getattr(IdleOptions, name):
+            raise ConfigError(f"--{name.replace('_', '-')} does nothing without --when-idle; add that option")
+
+
+def borrowed_environment(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables for the scripts of a lent machine."""
+    order = environ.get("CUDA_DEVICE_ORDER", "PCI_BUS_ID")  # so that CUDA numbers the GPUs as the probe does
+    return {LENDER: str(os.getpid()), RECLAIM_FILE: str(reclaim_file()), "CUDA_DEVICE_ORDER": order}
+
+
+def probe_for(options: IdleOptions, environ: Mapping[str, str], learners: int) -> tuple[Probe, str]:
+    """Return the probe of this machine, and its condition in words. Raises ConfigError for GPUs that it cannot see."""
+    if options.idle_test is not None:
+        return CommandProbe(options.idle_test, learners), "--idle-test has succeeded"
+    gpus = gpus_of(environ)
+    if not gpus.names:
+        return LoadProbe(learners), "other programs have used less than half a core"
+    if gpus.variable != CUDA:
+        raise ConfigError("--when-idle can only watch NVIDIA GPUs; give --idle-test a command that checks yours")
+    shares = [share_of(gpus.names, learner, learners) for learner in range(learners)]
+    return GpuProbe(shares), "no other program has used a GPU"
+
+
+class Lender:
+    """Decides when the scripts of `atoll run --when-idle` run. show: prints a line."""
+
+    def __init__(
+        self,
+        options: IdleOptions,
+        scripts: Sequence[Script],
+        probe: Probe,
+        watch: RunWatch,
+        shutdown_timeout_s: float,
+        show: Callable[[str], None],
+    ) -> None:
+        self._hours = None if options.idle_hours is None else hours_of(options.idle_hours)
+        self._scripts, self._probe, self._watch, self._show = scripts, probe, watch, show
+        self._policies = [IdlePolicy(options.idle_after, shutdown_timeout_s) for _ in scripts]
+        self._reclaim_file = reclaim_file()
+        self._busy: Sequence[str] = []
+        self._probed_s = -PROBE_EVERY_S
+        self._fault = self._offline = ""
+
+    @property
+    def probe_pid(self) -> int:
+        """PID of the owner's test command; 0 if none runs."""
+        return self._probe.pid if isinstance(self._probe, CommandProbe) else 0
+
+    @property
+    def run_is_over(self) -> bool:
+        """Whether the syncer or a script has reported the end of the run."""
+        return self._watch.over or any(script.state == OVER for script in self._scripts if script.done)
+
+    def look(self) -> list[Script]:
+        """Start and stop scripts. Returns those to restart if they fail. Raises JoinError if waiting is pointless."""
+        now_s = time.monotonic()
+        if now_s >= self._probed_s + PROBE_EVERY_S:
+            self._probed_s, self._busy = now_s, self._ask()
+        self._check_syncer()
+        pairs = zip(self._scripts, self._policies, self._busy, strict=False)
+        return [script for script, policy, busy in pairs if not script.done and self._steer(script, policy, busy)]
+
+    def _steer(self, script: Script, policy: IdlePolicy, busy: str) -> bool:
+        """Carry out one decision. Returns whether the script is supervised as on any other machine."""
+        child = script.child
+        state = "" if policy.state == "waiting" else script.state
+        if not child.running and (state == OVER or self.run_is_over):
+            script.done = True
+            return False
+        trained, online = state == TRAINED, self._watch.online
+        seen = Seen(now_s=time.monotonic(), busy=busy, running=child.running, trained=trained, online=online)
+        action, text = policy.decide(seen)
+        if text:
+            self._show(f"{child.name} {text}")
+        if action == "start":
+            script.state_file.unlink(missing_ok=True)
+            child.start()
+        elif action == "stop":
+            child.signal(signal.SIGTERM)
+        elif action == "kill":
+            child.kill()
+        return action == "supervise"
+
+    def _ask(self) -> Sequence[str]:
+        """Return for each learner why it must not train; nothing while that is unknown."""
+        try:
+            busy, self._fault = self._probe.busy(), ""
+        except ProbeError as error:
+            if str(error) != self._fault:
+                self._show(f"warning: {error}")
+            self._fault, busy = str(error), ["the check for idle time fails"] * len(self._scripts)
+        now = time.localtime()
+        if os.path.lexists(self._reclaim_file):
+            return ["the owner has reclaimed the machine (`atoll reclaim --undo` lends it again)"] * len(self._scripts)
+        if self._hours is not None and not self._hours.contains(60 * now.tm_hour + now.tm_min):
+            return [f"the machine is lent only from {self._hours}"] * len(self._scripts)
+        return busy
+
+    def _check_syncer(self) -> None:
+        """Report a syncer that does not answer, and give up after a long time. Running scripts do that themselves."""
+        if any(script.child.running for script in self._scripts) or self.run_is_over:
+            return
+        offline, since_s = self._watch.problem()
+        if offline and time.monotonic() >= since_s + GIVE_UP_S:
+            raise SyncerGoneError(f"giving up after {GIVE_UP_S / 3600:.0f} hours: {offline}")
+        if offline and not self._offline:
+            self._show(f"waiting up to {GIVE_UP_S / 3600:.0f} hours for the run: {offline}")
+        elif self._offline and not offline:
+            self._show("the syncer answers again")
+        self._offline = offline

@@ -1,0 +1,150 @@
+"""Finds out whether the owner is using the machine: by its GPUs, by its CPU load, or by the owner's own command."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Sequence
+from typing import Any, Protocol
+
+import psutil
+
+from atoll.errors import AtollError
+from atoll.launcher.idle.policy import LoadJudge, Usage
+
+TEST_EVERY_S = 1.0
+TEST_TIMEOUT_S = 10.0
+EXIT_BUSY = 1
+
+
+class ProbeError(AtollError):
+    """A probe cannot tell whether the machine is idle, so it counts as busy."""
+
+
+class Probe(Protocol):
+    """One way to judge the machine."""
+
+    def busy(self) -> Sequence[str]:
+        """Return for each learner why its devices are busy ("" if they are idle), or nothing if that is not known yet.
+
+        Raises ProbeError.
+        """
+
+
+def own_processes() -> list[psutil.Process]:
+    """Return all processes below this one."""
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:  # saves reading all of /proc while nothing runs
+        return []
+    return list(psutil.Process().children(recursive=True))
+
+
+class LoadProbe:
+    """Samples the memory, and the cores that this process may use."""
+
+    def __init__(self, learners: int) -> None:
+        self._learners = learners
+        self._judge = LoadJudge()
+
+    def busy(self) -> Sequence[str]:
+        try:
+            return [self._judge.busy(_usage())] * self._learners
+        except (OSError, psutil.Error) as error:
+            raise ProbeError(f"the CPU load cannot be read ({error})") from error
+
+
+def _usage() -> Usage:
+    own_cpu_s, own_bytes = sum(os.times()[:4]), 0
+    for process in own_processes():
+        with contextlib.suppress(psutil.Error):
+            own_cpu_s += sum(process.cpu_times()[:4])  # with its children that have exited
+            own_bytes += process.memory_info().rss
+    usable, cores = os.sched_getaffinity(0), psutil.cpu_times(percpu=True)
+    cpu_s = sum(core.user + core.nice + core.system for number, core in enumerate(cores) if number in usable)
+    memory = psutil.virtual_memory()
+    return Usage(time.monotonic(), cpu_s, own_cpu_s, memory.total, memory.available, own_bytes)
+
+
+class GpuProbe:
+    """Asks NVIDIA's driver for compute processes. shares: each learner's GPUs, as `nvidia-smi -L` lists them."""
+
+    def __init__(self, shares: Sequence[Sequence[str]]) -> None:
+        import pynvml
+
+        self._nvml: Any = pynvml
+        self._shares = shares
+        self._initialized = False
+        self._own_pids: set[int] = set()
+
+    def busy(self) -> Sequence[str]:
+        try:
+            users = {gpu: self._users_of(gpu) for share in self._shares for gpu in share}
+        except self._nvml.NVMLError as error:
+            raise ProbeError(f"NVIDIA's driver does not list the GPUs' processes ({error}); check nvidia-smi") from None
+        # The driver may list a process for a moment after it has exited.
+        before, self._own_pids = self._own_pids, {process.pid for process in own_processes()}
+        self._own_pids |= before & set().union(*users.values())
+        foreign = {gpu: pids - self._own_pids for gpu, pids in users.items()}
+        return [
+            next((f"process {min(foreign[gpu])} uses GPU {gpu}" for gpu in share if foreign[gpu]), "")
+            for share in self._shares
+        ]
+
+    def _users_of(self, gpu: str) -> set[int]:
+        nvml = self._nvml
+        if not self._initialized:
+            nvml.nvmlInit()
+            self._initialized = True
+        handle = nvml.nvmlDeviceGetHandleByIndex(int(gpu)) if gpu.isdecimal() else nvml.nvmlDeviceGetHandleByUUID(gpu)
+        return {process.pid for process in nvml.nvmlDeviceGetComputeRunningProcesses(handle)}
+
+
+class CommandProbe:
+    """Runs the owner's shell command again and again, without waiting for it. Status 0 means idle, and 1 busy."""
+
+    def __init__(self, command: str, learners: int) -> None:
+        self._command = command
+        self._learners = learners
+        self._process: subprocess.Popen[bytes] | None = None
+        self._started_s = -math.inf
+        self._code: int | None = None
+        self._fault = ""
+
+    @property
+    def pid(self) -> int:
+        """PID of the running command; 0 if there is none."""
+        return 0 if self._process is None else self._process.pid
+
+    def busy(self) -> Sequence[str]:
+        if self._process is not None:
+            self._collect(self._process)
+        if self._process is None and time.monotonic() >= self._started_s + TEST_EVERY_S:
+            self._start()
+        if self._fault:
+            raise ProbeError(f"--idle-test {self._fault}; it must exit with 0 if the machine is idle, or else with 1")
+        if self._code is None:
+            return []
+        return ["--idle-test reports that the machine is busy" if self._code == EXIT_BUSY else ""] * self._learners
+
+    def _start(self) -> None:
+        self._started_s, nothing = time.monotonic(), subprocess.DEVNULL
+        try:
+            self._process = subprocess.Popen(
+                self._command, shell=True, stdin=nothing, stdout=nothing, stderr=nothing, start_new_session=True
+            )
+        except OSError as error:
+            self._fault = f"cannot be started ({error.strerror})"
+
+    def _collect(self, process: subprocess.Popen[bytes]) -> None:
+        if process.poll() is not None:
+            self._process, self._code = None, process.returncode
+            self._fault = "" if self._code in (0, EXIT_BUSY) else f"failed with status {self._code}"
+        elif time.monotonic() >= self._started_s + TEST_TIMEOUT_S:
+            os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+            self._process, self._fault = None, f"took longer than {TEST_TIMEOUT_S:.0f} s"

@@ -1,0 +1,30 @@
+"""The file with which an owner takes the machine back from all their `atoll run --when-idle`."""
+
+from __future__ import annotations
+
+import os
+import socket
+from pathlib import Path
+
+import psutil
+
+from atoll.launcher import keeper
+
+RECLAIM_FILE = "ATOLL_RECLAIM_FILE"
+"""Environment variable that marks the processes of a borrowed learner, with the file that stops them."""
+
+
+def reclaim_file() -> Path:
+    """Return the file that exists while the machine is reclaimed. It is named by host, because homes are shared."""
+    state = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state"
+    return Path(state) / "atoll" / f"reclaimed-{socket.gethostname()}"
+
+
+def borrowing_processes() -> list[psutil.Process]:
+    """Return the processes that `reclaim_file` stops. Uploading agents hold no device."""
+    return [
+        process
+        for process in psutil.process_iter(["environ"])
+        if (process.info["environ"] or {}).get(RECLAIM_FILE) == str(reclaim_file())
+        and not keeper.is_uploader(process.pid)
+    ]
