@@ -48,11 +48,18 @@ def test_chart__is_what_kubernetes_takes(tmp_path: Path) -> None:
     tool("helm", "lint", "--strict", str(CHART))
     rendered = tmp_path / "all.yaml"
     options = "syncerOptions={--merge,average},ingress.host=a.org,ingress.className=nginx,ingress.tlsSecret=web"
-    rendered.write_text(tool("helm", "template", "first", str(CHART), "--set", options))
+    rendered.write_text(tool("helm", "template", "first", str(CHART), "--set", f"{options},lowPriority=true"))
     tool("kubernetes-validate", "--strict", str(rendered))
     for words in ("--merge", "kind: Ingress", "--address=https://a.org/first", "path: /first"):
         assert words in rendered.read_text()
-    assert "Ingress" not in tool("helm", "template", "first", str(CHART))
+    objects = {each["kind"]: each for each in yaml.safe_load_all(rendered.read_text())}
+    assert (
+        objects["Job"]["spec"]["template"]["spec"]["priorityClassName"] == objects["PriorityClass"]["metadata"]["name"]
+    )
+    assert rendered.read_text().count("priorityClassName") == 1, "the syncer keeps its priority"
+    plain = tool("helm", "template", "first", str(CHART))
+    assert "Ingress" not in plain
+    assert "riority" not in plain
 
 
 def test_chart__another_image_makes_another_job() -> None:

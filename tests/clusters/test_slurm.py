@@ -19,6 +19,7 @@ import pytest
 
 from tests.launcher.looking import SCRIPT, merges, sessions
 from tests.ports import free_port
+from tests.tapes import tape_lines
 from tests.waiting import wait_for
 
 HERE = Path(__file__).parent
@@ -39,7 +40,7 @@ class Slurm:
         text = (HERE / "slurm.conf").read_text()
         for word, value in {**values, "FOLDER": folder}.items():
             text = text.replace(word, str(value))
-        (folder / "slurm.conf").write_text(text)
+        (folder / "slurm.conf").write_text(text + (JOBS / "partitions.conf").read_text())
         (folder / "gres.conf").write_text("Name=gpu File=/dev/tty[1-2]\n")
         (folder / "state").mkdir()
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
@@ -150,3 +151,24 @@ def test_lost_nodes_and_requeued_jobs__do_not_stop_the_run(slurm: Slurm) -> None
     slurm.unplug(before)
     wait_for(lambda: slurm.node_of(syncer) not in ("", before), "the syncer is on the other node")
     merged_again("l0")
+
+
+@pytest.mark.slow("tests/clusters/test_kubernetes.py::test_chart__is_what_kubernetes_takes")
+def test_job_with_priority__takes_the_node__and_the_learner_comes_back(slurm: Slurm) -> None:
+    run = slurm.folder / "run"
+    given = {"RUN": str(run), "STEPS": "1000000"}
+    slurm.call("sbatch", "--nodelist=n0", str(JOBS / "syncer.sbatch"), **given)
+    options = ("--partition=idle", "--nodelist=n1", "--array=0", "--gpus-per-node=1", str(JOBS / "learners.sbatch"))
+    slurm.call("sbatch", *options, str(SCRIPT), "--step-s", "0.05", **given)
+    wait_for(lambda: len(merges(run)) > 8, "the learner takes part")
+
+    wait = "until [ -e done ]; do sleep 0.1; done"
+    owner = slurm.call("sbatch", "--parsable", "--nodelist=n1", "--gpus-per-node=2", "--wrap", wait)
+    wait_for(lambda: slurm.node_of(owner) == "n1", "the job with priority runs")
+    assert slurm.call("squeue", "-h", "-n", "learner", "-o", "%T") == "PENDING"
+
+    (slurm.folder / "done").touch()
+    wait_for(lambda: tape_lines(run, "sessionendline"), "the learner is back, and its earlier work is merged")
+    [end] = tape_lines(run, "sessionendline")
+    assert (end["reason"][0], sum(end["lost"])) == ("interrupted", 0)
+    wait_for(lambda: any(c.id.session != tuple(end["session"]) for c in merges(run)[-1].merged), "its next merge")

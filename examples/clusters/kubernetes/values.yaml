@@ -11,6 +11,7 @@ learners: 4                  # change it with `helm upgrade` at any time
 command: [torchrun, --nproc-per-node=8, train.py]
 learnerResources:
   limits: {nvidia.com/gpu: 8}
+lowPriority: false           # true: learners use only spare capacity, and give way to any other pod
 
 ingress:                     # with a host, learners outside the cluster can join at https://HOST/RELEASE
   host: ""

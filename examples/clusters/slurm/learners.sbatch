@@ -9,8 +9,10 @@
 #SBATCH --output=%x-%a.log
 #SBATCH --signal=B:USR1@120
 
-# `atoll run` restarts a script that fails. Slurm starts the job again after a lost node or at its time limit.
+# `atoll run` restarts a script that fails. Slurm starts the job again after a lost node, after a preemption
+# (see partitions.conf), or at its time limit.
 trap 'scontrol requeue "$SLURM_JOB_ID"' USR1
+trap 'kill $!' TERM   # if this shell exited at once, Slurm would kill the learner before it has uploaded its work
 export ATOLL_JOIN=${RUN:?} ATOLL_NAME=l$SLURM_ARRAY_TASK_ID
 atoll run --run "$RUN-logs" -- torchrun --nproc-per-node "${SLURM_GPUS_ON_NODE:-1}" "$@" &
-wait $! || wait $!   # the signal ends the first one
+wait $! || wait $! || wait $!   # each signal ends one

@@ -1,5 +1,5 @@
 {{- $access := printf "%s-access" .Release.Name }}
-{{- $pods := list .Chart.Version .Values.image .Values.command .Values.learnerResources | toJson }}
+{{- $pods := list .Chart.Version .Values.image .Values.command .Values.learnerResources .Values.lowPriority | toJson }}
 # Each index is one learner. For learners of several pods use a JobSet: it restarts all pods of a learner together.
 apiVersion: batch/v1
 kind: Job
@@ -18,6 +18,9 @@ spec:
   template:
     spec:
       restartPolicy: Never
+      {{- if .Values.lowPriority }}
+      priorityClassName: {{ .Release.Namespace }}-{{ .Release.Name }}-idle
+      {{- end }}
       securityContext: {runAsNonRoot: true, runAsUser: 1000}
       containers:
         - name: learner
