@@ -3,6 +3,7 @@
     python -m benchmarks.speedup   # the tables, and docs/images/speedup.png
     python -m benchmarks.speedup --recipes gpt --fleets 16 --seeds 1
     python -m benchmarks.speedup --recipes gpt --fleets 4 --settings bits=1
+    python -m benchmarks.speedup --paper
 
 Speedup is how many times longer the strongest machine would have to train by itself, without Atoll, to reach the same
 held-out loss. Every solo length has its own complete schedule and its own tuned learning rate. All fleets use the best
@@ -11,78 +12,25 @@ rate of the shortest one. Trials are stored in benchmarks/speedup/results.jsonl:
 
 from __future__ import annotations
 
-import functools
-import json
 import math
 import multiprocessing
-import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import Executor, ProcessPoolExecutor, as_completed
-from dataclasses import asdict, dataclass, fields, replace
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
-from statistics import fmean, stdev
-from typing import Any, NamedTuple
+from statistics import fmean
 
-import torch
+from atoll.protocol.config import between, choice
+from benchmarks.common import OUT, ROOT
+from benchmarks.speedup import paper
+from benchmarks.speedup.results import FLEETS, PRIVATE, RECIPES, Job, Results, spread
+from benchmarks.speedup.trial import Machine, Outcome
 
-from atoll.protocol.config import Method, between, choice
-from benchmarks.common import OUT, ROOT, circumstances
-from benchmarks.recipe.data import load_corpus
-from benchmarks.speedup.tasks import Example, Images, Intents, Task, Text
-from benchmarks.speedup.trial import Machine, Outcome, Trial, data_parallel, decoupled
-
-ONE, SLOW, THIN = Machine(), Machine(speed=0.25), Machine(thin=True)
-SITE_A, SITE_B = Machine(site=0), Machine(site=1)
-FLEETS: dict[str, tuple[str, tuple[Machine, ...]]] = {
-    "1": ("1 machine", (ONE,)),
-    "2": ("2 equal", (ONE,) * 2),
-    "4": ("4 equal", (ONE,) * 4),
-    "half": ("1 + 1 at half the speed", (ONE, Machine(speed=0.5))),
-    "slow": ("1 + 3 at a quarter of the speed", (ONE, *[SLOW] * 3)),
-    "small": ("1 + 3 with a quarter of the batch", (ONE, *[Machine(batch=0.25)] * 3)),
-    "thin": ("1 + 3 on thin links", (ONE, *[THIN] * 3)),
-    "slow-thin": ("1 + 3 slow, on thin links", (ONE, *[replace(SLOW, thin=True)] * 3)),
-    "16": ("16 equal", (ONE,) * 16),
-    "all-thin": ("4 equal, all on thin links", (THIN,) * 4),
-    "strong-thin": ("1 on a thin link + 1 slow", (THIN, SLOW)),
-    "private": ("2 sites with private data", (SITE_A, SITE_B)),
-    "private-small": ("site B has a quarter of the batch", (SITE_A, replace(SITE_B, batch=0.25))),
-    "private-slow": ("site B has a quarter of the speed", (SITE_A, replace(SITE_B, speed=0.25))),
-    "private-few": ("site B has a tenth of the rows", (SITE_A, replace(SITE_B, every_row=10))),
-    "private-thin": ("site B is on a thin link", (SITE_A, replace(SITE_B, thin=True))),
-}
-"""Title and machines of each fleet. The first machine is the strongest."""
-FEW = ("1", "4", "slow-thin")
 TUNED_FLEET = "4"
 """Data-parallel is also reported at its own best rate for this fleet."""
 LENGTHS = (1, 2, 4)
 """Solo lengths, as multiples of the recipe's steps. Longer ones are trained only if a fleet needs them."""
-
-
-class Recipe(NamedTuple):
-    """A task with its length, the rate at which tuning starts, and its default fleets."""
-
-    title: str
-    task: Callable[[Path], Task]
-    steps: int
-    lr: float
-    fleets: tuple[str, ...] = FEW
-
-
-def _gpt(_: Path) -> Task:
-    return Text("micro", load_corpus("stdlib"))
-
-
-PRIVATE = tuple(name for name in FLEETS if name.startswith("private"))
-RECIPES = {
-    "gpt": Recipe("GPT, AdamW", _gpt, 768, 0.016, (*list(FLEETS)[:8], "private")),
-    "muon": Recipe("Example GPT, Muon", lambda _: Example(load_corpus("stdlib")), 768, 0.02),
-    "cnn": Recipe("CNN, SGD", lambda _: Images(), 768, 0.02, FEW + PRIVATE),
-    "gpt-long": Recipe("GPT, five times as long", _gpt, 3840, 0.008),
-    "fine-tune": Recipe("Full fine-tuning", functools.partial(Intents, lora=False), 288, 8e-4),
-    "lora": Recipe("LoRA", functools.partial(Intents, lora=True), 288, 0.008),
-}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -96,6 +44,8 @@ class Options:
     seeds: int = 3
     settings: tuple[str, ...] = ()
     """Settings of Atoll as NAME=VALUE, such as weighting=paper."""
+    paper: bool = False
+    """Run the paper's experiments on borrowed and on unequal machines instead."""
     again: bool = False
     """Repeat the trials of Atoll. Baselines are kept."""
     results: Path = ROOT / "benchmarks" / "speedup" / "results.jsonl"
@@ -103,81 +53,6 @@ class Options:
     """Folder with the Banking77 files for fine-tuning. They are downloaded if they are missing."""
     jobs: int = 2
     """Trials that run at the same time, on one core each."""
-
-
-class Job(NamedTuple):
-    """One trial, and its key in the results."""
-
-    recipe: str
-    steps: int
-    lr: float
-    seed: int = 0
-    fleet: str = "1"
-    atoll: bool = False
-    settings: str = ""
-
-
-# ---------------------------------------------------------------- trials
-
-
-@functools.cache
-def task_of(recipe: str, data: Path) -> Task:
-    """Load a task once per process."""
-    torch.set_num_threads(1)
-    torch.set_flush_denormal(True)  # moments of rare tokens decay into denormals, which are slow
-    return RECIPES[recipe].task(data)
-
-
-def train(job: Job, data: Path) -> Outcome:
-    """Run one trial."""
-    settings = dict(map(setting_of, job.settings.split()))
-    trial = Trial(machines=FLEETS[job.fleet][1], steps=job.steps, seed=job.seed, lr=job.lr, settings=settings)
-    task = task_of(job.recipe, data)
-    return decoupled(trial, task) if job.atoll else data_parallel(trial, task)
-
-
-def setting_of(word: str) -> tuple[str, Any]:
-    """Parse NAME=VALUE. Raises ConfigError."""
-    name, _, value = word.partition("=")
-    choice("setting", name, tuple(field.name for field in fields(Method)))
-    try:
-        return name, json.loads(value)
-    except ValueError:
-        return name, value
-
-
-class Results:
-    """Stored outcomes by job. The newest line of a job counts."""
-
-    def __init__(self, options: Options, pool: Executor) -> None:
-        self._options, self._pool = options, pool
-        self._circumstances = {key: value for key, value in circumstances().items() if key in ("commit", "processor")}
-        lines = map(json.loads, options.results.read_text().splitlines() if options.results.exists() else [])
-        stored = {Job(**line["job"]): Outcome(**line["outcome"]) for line in lines}
-        self._outcomes = {job: outcome for job, outcome in stored.items() if not (options.again and job.atoll)}
-
-    def of(self, jobs: Iterable[Job]) -> list[Outcome]:
-        """Return the outcomes of these jobs; run and store those that are missing."""
-        jobs = list(jobs)
-        missing = [job for job in dict.fromkeys(jobs) if job not in self._outcomes]
-        futures = {self._pool.submit(train, job, self._options.data): job for job in missing}
-        for future in as_completed(futures):
-            job = futures[future]
-            outcome = self._outcomes[job] = future.result()
-            with self._options.results.open("a") as file:
-                print(json.dumps({"job": job._asdict(), "outcome": asdict(outcome), **self._circumstances}), file=file)
-            print(f"{job}: loss {outcome.loss:.4f}", file=sys.stderr)
-        return [self._outcomes[job] for job in jobs]
-
-    def tuned(self, job: Job) -> Job:
-        """Return the job with a learning rate that beats half and twice that rate, on the job's seed."""
-        jobs = [job._replace(lr=job.lr * factor) for factor in (1, 0.5, 2)]
-        losses = [outcome.loss for outcome in self.of(jobs)]
-        best = jobs[losses.index(min(losses))]
-        return job if best == job else self.tuned(best)
-
-
-# ---------------------------------------------------------------- the table
 
 
 def speedup(loss: float, solo: Mapping[int, float]) -> float:
@@ -188,12 +63,6 @@ def speedup(loss: float, solo: Mapping[int, float]) -> float:
     segments = list(pairwise(sorted(solo.items())))
     (short, high), (long, low) = next((each for each in segments if loss >= each[1][1]), segments[-1])
     return float(short * (long / short) ** ((high - loss) / (high - low))) if high > low else math.nan
-
-
-def spread(values: Sequence[float], form: str = ".2f") -> str:
-    """Format the mean and the standard deviation over seeds."""
-    known = len(values) > 1 and all(map(math.isfinite, values))
-    return f"{fmean(values):{form}}" + (f" ± {stdev(values):{form.lstrip('+')}}" if known else "")
 
 
 class Study:
@@ -298,7 +167,10 @@ def main(options: Options) -> None:
             choice(kind, name, tuple(known))
     pool = ProcessPoolExecutor(options.jobs, multiprocessing.get_context("spawn"))
     try:
-        results, studies = Results(options, pool), []
+        results, studies = Results(options.results, options.data, pool, again=options.again), []
+        if options.paper:
+            print("\n".join([*paper.scavenging(results, options.seeds), *paper.unequal(results, options.seeds)]))
+            return
         for name in options.recipes:
             studies.append(Study(name, options, results))
             print("\n".join(studies[-1].table()), flush=True)

@@ -191,7 +191,6 @@ class Intents(Classification):
         super().__init__((ids[: len(train)], train_labels), (ids[len(train) :: 2], test_labels[::2]))
 
     def build(self, seed: int) -> nn.Module:
-        from peft import LoraConfig, inject_adapter_in_model
         from transformers import AutoModel
 
         torch.manual_seed(seed)
@@ -200,6 +199,8 @@ class Intents(Classification):
         words = encoder.get_input_embeddings().weight[self._words].detach()
         encoder.set_input_embeddings(nn.Embedding.from_pretrained(words, freeze=False))
         if self._lora:
+            from peft import LoraConfig, inject_adapter_in_model
+
             inject_adapter_in_model(LoraConfig(r=8, lora_alpha=16, target_modules=["query", "value"]), encoder)
         return _Pooled(encoder, self.classes).train()
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import accumulate
 from statistics import fmean
 from typing import Any
 
@@ -33,6 +34,8 @@ STEP_NS = 100 * MS
 THIN_UP, THIN_DOWN, THIN_LATENCY_NS = 0.25, 1.25, 20 * MS
 """A home line: its rates as shares of the default traffic, and its one-way latency."""
 CURVE_POINTS = 16
+DAYS = 2
+"""Number of day-night cycles in a run. Each day lasts for half of a cycle's tokens."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -44,6 +47,10 @@ class Machine:
     batch: float = 1.0
     thin: bool = False
     """Whether it is behind a thin link."""
+    jitter: float = 0.02
+    """Largest relative deviation of its step times."""
+    borrowed: bool = False
+    """Whether it takes part only by day. Needs a length in batches."""
     site: int | None = None
     """The site, 0 or 1, whose private data it has; None: all data is shared."""
     every_row: int = 1
@@ -56,6 +63,8 @@ class Trial:
 
     machines: tuple[Machine, ...]
     steps: int
+    batches: int = 0
+    """If above 0, the fleet trains on this many batches instead."""
     seed: int = 0
     lr: float = 1e-3
     """Peak rate of the inner optimizer."""
@@ -79,6 +88,8 @@ class Outcome:
     """Training loss of the first machine, averaged over equal parts of its steps."""
     bits: list[float] = field(default_factory=list)
     """Coded bits per parameter: of the last machine's uploads, and of quantized updates (0: there were none)."""
+    steps: int = 0
+    """Steps of all learners together."""
 
 
 class Trainee:
@@ -136,16 +147,20 @@ def decoupled(trial: Trial, task: Task, disturb: Callable[[World], None] = lambd
     layout = make_layout(tensors, settings["fragments"])
     merger = functools.cache(lambda world: TensorMerger(world.config, layout))
     bodies: dict[SessionId, TraineeBody] = {}
+    specs = {_spec(index, machine, task, layout): machine for index, machine in enumerate(trial.machines)}
     world = World(
         seed=trial.seed,
-        learners=[_spec(index, machine, task, layout) for index, machine in enumerate(trial.machines)],
-        steps=trial.steps,
+        learners=[spec for spec, machine in specs.items() if not machine.borrowed],
+        steps=0 if trial.batches else trial.steps,
+        tokens=trial.batches * task.rows * task.row_tokens,
         layout=layout,
         make_body=lambda world, session: bodies.setdefault(session, TraineeBody(trial, task, world, session)),
         make_merger=merger,
         **settings,
     )
     disturb(world)
+    if borrowed := [spec for spec, machine in specs.items() if machine.borrowed]:
+        _follow_days(world, borrowed, lent=False)
     world.run()
     finished = next(
         x.session for x in world.sessions if x.machine.ended is not None and x.machine.ended.kind == "finished"
@@ -153,7 +168,24 @@ def decoupled(trial: Trial, task: Task, disturb: Callable[[World], None] = lambd
     tokens = sum(line.tokens for line in world.records(SessionEndLine))
     time = world.records(SlotLine)[-1].now_ns / STEP_NS
     outcome = _outcome(trial, task, bodies[finished].model, bodies[min(bodies)].trainee.losses, tokens, time)
-    return replace(outcome, bits=[bodies[max(bodies)].wire.bits, merger(world).wire.bits])
+    steps = sum(line.steps for line in world.records(SessionEndLine))
+    return replace(outcome, bits=[bodies[max(bodies)].wire.bits, merger(world).wire.bits], steps=steps)
+
+
+def is_day(progress: float) -> bool:
+    """Return whether borrowed machines are free at this progress. A run begins and ends in the middle of a night."""
+    return 0.25 <= DAYS * progress % 1 < 0.75
+
+
+def _follow_days(world: World, borrowed: Sequence[LearnerSpec], *, lent: bool) -> None:
+    """Let the borrowed machines join in the morning and yield in the evening."""
+    by_day = is_day(world.syncer.core.slots.progress.done)
+    for spec in borrowed if by_day != lent else ():
+        if by_day:
+            world.join(spec)
+        elif learner := world.agents[spec.name].learner:
+            learner.terminate(yielding=True)
+    world.clock.call_after(STEP_NS, lambda: _follow_days(world, borrowed, lent=by_day))
 
 
 def _spec(index: int, machine: Machine, task: Task, layout: Layout) -> LearnerSpec:
@@ -162,6 +194,7 @@ def _spec(index: int, machine: Machine, task: Task, layout: Layout) -> LearnerSp
         name=f"l{index}",
         step_ns=round(STEP_NS / machine.speed),
         tokens=round(task.rows * machine.batch) * task.row_tokens,
+        jitter=machine.jitter,
         holds_version_0=True,
         private=machine.site is not None,
         latency_ns=THIN_LATENCY_NS if machine.thin else MS,
@@ -173,17 +206,31 @@ def _spec(index: int, machine: Machine, task: Task, layout: Layout) -> LearnerSp
 def data_parallel(trial: Trial, task: Task, present: Sequence[Sequence[int]] | None = None) -> Outcome:
     """Train one model on the same tokens with a perfect network: each machine adds the rows that it has time for.
 
-    present: the machines that take part in each step. Default: all of them, for `trial.steps` steps.
+    present: the machines that take part in each step. Default: as in the trial.
     """
     everyone = range(len(trial.machines))
-    present = [everyone] * trial.steps if present is None else present
+    present = _present(trial) if present is None else present
     trainee, readers = Trainee(trial, task), [Reader(trial, task, index) for index in everyone]
     rows = [round(task.rows * machine.batch * machine.speed) for machine in trial.machines]
+    rows_before = [0, *accumulate(sum(rows[index] for index in machines) for machines in present)]
     for step, machines in enumerate(present):
         inputs, targets = zip(*(readers[index].draw(rows[index]) for index in machines), strict=True)
-        trainee.train(step / len(present), (torch.cat(inputs), torch.cat(targets)))
-    tokens = task.row_tokens * sum(rows[index] for machines in present for index in machines)
-    return _outcome(trial, task, trainee.model, trainee.losses, tokens, len(present))
+        trainee.train(rows_before[step] / rows_before[-1], (torch.cat(inputs), torch.cat(targets)))
+    return _outcome(trial, task, trainee.model, trainee.losses, task.row_tokens * rows_before[-1], len(present))
+
+
+def _present(trial: Trial) -> list[Sequence[int]]:
+    """Return the machines that take part in each step of data-parallel training."""
+    everyone = range(len(trial.machines))
+    if not trial.batches:
+        return [everyone] * trial.steps
+    by_night = [index for index in everyone if not trial.machines[index].borrowed]
+    steps: list[Sequence[int]] = []
+    batches = 0
+    while batches < trial.batches:
+        steps.append(everyone if is_day(batches / trial.batches) else by_night)
+        batches += len(steps[-1])
+    return steps
 
 
 def _outcome(trial: Trial, task: Task, model: nn.Module, losses: list[float], tokens: int, time: float) -> Outcome:

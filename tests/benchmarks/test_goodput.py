@@ -11,7 +11,7 @@ import pytest
 
 from atoll.plan.simulator.specs import MS, LearnerSpec
 from atoll.storage.records import ClosedLine
-from benchmarks.paper.goodput import compare, failures, scavenging
+from benchmarks.paper.goodput import compare, failures
 from benchmarks.paper.goodput.command import main
 from benchmarks.paper.goodput.crowd import Crowd, locked_goodput, run, with_quorum
 from benchmarks.paper.goodput.failures import LAWS, YEAR_S, Failures, stalls
@@ -117,13 +117,6 @@ def test_published_goodput__what_was_not_fitted_is_predicted() -> None:
     assert sum(cell.near(cell.interpolated) for cell in cells) == 15
     by_chips = {chips: [cell.ours.value for cell in cells if cell.chips == chips] for chips in (150_000, 2_400_000)}
     assert all(values == sorted(values) for values in by_chips.values()), "more learners, more goodput"
-
-
-def test_scavenging_helps_a_decoupled_run_only() -> None:
-    rows = [scavenging.relative_time(np.random.default_rng(0), extra) for extra in (0, 0.25, 0.5, 1.0, 3.0)]
-    together, apart = zip(*rows, strict=True)
-    assert min(together[:4]) >= 1
-    assert list(apart) == sorted(apart, reverse=True)
 
 
 # ---------------------------------------------------------------- the command

@@ -35,7 +35,9 @@ def test_a_table__tunes_the_rate__and_continues_from_stored_trials(tmp_path: Pat
     for seeds in (1, 2):
         options = study.Options(fleets=("2",), seeds=seeds, results=tmp_path / "results.jsonl")
         with ThreadPoolExecutor(1) as pool:
-            table = "\n".join(study.Study("gpt", options, study.Results(options, pool)).table())
+            table = "\n".join(
+                study.Study("gpt", options, study.Results(options.results, options.data, pool, again=False)).table()
+            )
     assert "at rate 0.004" in table
     assert "| 2 equal | 1.50 ± 0.00 | 1.00 ± 0.00 |" in table
     assert len(jobs) == len(set(jobs))
@@ -43,7 +45,7 @@ def test_a_table__tunes_the_rate__and_continues_from_stored_trials(tmp_path: Pat
 
 def test_pages__show_the_stored_results() -> None:
     options = study.Options()
-    results = study.Results(options, pool=None)  # nothing may be left to train
+    results = study.Results(options.results, options.data, pool=None, again=False)  # nothing may be left to train
     tables = {name: list(study.Study(name, options, results).table()) for name in options.recipes}
     page, readme = (ROOT / "docs/reference/quality.md").read_text(), (ROOT / "README.md").read_text()
     assert [line for table in tables.values() for line in table if line not in page] == []

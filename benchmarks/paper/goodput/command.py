@@ -16,7 +16,7 @@ from atoll.protocol.config import LEARNERS_MAX, between, choice
 from benchmarks import charts
 from benchmarks.cli import run_module
 from benchmarks.paper import published
-from benchmarks.paper.goodput import compare, scavenging
+from benchmarks.paper.goodput import compare
 from benchmarks.paper.goodput.crowd import Crowd, locked_goodput, run, with_quorum
 from benchmarks.paper.goodput.failures import LAWS, Failures
 from benchmarks.paper.goodput.interval import Mean, sampled
@@ -213,7 +213,6 @@ def published_tables(options: Goodput, failures: Failures) -> dict[str, Any]:
             "interpolated": sum(cell.near(cell.interpolated) for cell in predicted),
         },
         "unequal": _unequal(options.seed),
-        "scavenging": _scavenging(options.seed),
     }
 
 
@@ -256,16 +255,6 @@ def _unequal(seed: int) -> list[dict[str, Any]]:
     return rows
 
 
-def _scavenging(seed: int) -> list[dict[str, float]]:
-    told = published.table("goodput")["scavenging_relative_time"]
-    rows = []
-    for i, extra in enumerate(told["extra"]):
-        together, apart = scavenging.relative_time(np.random.default_rng(seed), extra)
-        rows.append({"extra": extra, "data-parallel": together, "data-parallel published": told["data-parallel"][i],
-                     "decoupled": apart, "decoupled published": told["decoupled"][i]})  # fmt: skip
-    return rows
-
-
 def _tables(found: dict[str, Any]) -> Iterator[str]:
     cells: list[compare.Cell] = found["cells"]
     right = found["within_tolerance"]
@@ -287,7 +276,6 @@ def _tables(found: dict[str, Any]) -> Iterator[str]:
         "fitted rows. So this table proves little; docs/internals/paper.md says what does."
     )
     yield table(_unequal_rows(found["unequal"]))
-    yield table(_scavenging_rows(found["scavenging"]))
 
 
 def _unequal_rows(rows: Sequence[dict[str, Any]]) -> Iterator[list[str]]:
@@ -296,12 +284,6 @@ def _unequal_rows(rows: Sequence[dict[str, Any]]) -> Iterator[list[str]]:
         value = "" if row["published"] is None else f"{row['published']:g}"
         shown = [shown_mean(row[key]) for key in ("goodput", "pace", "participation")]
         yield [row["name"], shown[0], value, *shown[1:]]
-
-
-def _scavenging_rows(rows: Sequence[dict[str, float]]) -> Iterator[list[str]]:
-    yield ["time to finish with extra chips", *(f"+{row['extra']:.0%}" for row in rows)]
-    for name in ("data-parallel", "decoupled"):
-        yield [f"{name}: ours (published)", *(f"{row[name]:.2f} ({row[f'{name} published']:.2f})" for row in rows)]
 
 
 def main(argv: Sequence[str] | None = None) -> int:

@@ -1,0 +1,71 @@
+"""The paper's experiments on borrowed and on unequal machines (arXiv 2604.21428, Tables 4 and 5), as real training.
+
+All runs of a table train on the same number of tokens. Atoll uses the learning rate that is best for one machine, and
+data-parallel training the one that is best for four.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from statistics import fmean
+
+from benchmarks.paper.published import table
+from benchmarks.speedup.results import FLEETS, RECIPES, Job, Results, spread
+from benchmarks.speedup.trial import Outcome
+
+SCAVENGING = ("4", "4-5", "4-6", "4-8", "4-16")
+UNEQUAL = (
+    ("every learner waits for all (`mode=streaming`)", "mode=streaming", "K=8"),
+    ("quorum 8", "quorum=8", ""),
+    ("quorum 1, without grace", "grace_factor=0 quorum=1", "K=1"),
+    ("quorum 1, with grace", "quorum=1", "K=1+grace"),
+    ("defaults", "", ""),
+)
+"""Title, settings, and the paper's row. Its quorum of 8 makes learners wait, and Atoll's does not."""
+
+
+def _seeds(results: Results, jobs: Sequence[Job], seeds: int) -> list[list[Outcome]]:
+    results.of(job._replace(seed=seed) for job in jobs for seed in range(seeds))  # keeps all cores busy
+    return [results.of(job._replace(seed=seed) for seed in range(seeds)) for job in jobs]
+
+
+def _solo(results: Results, recipe: str) -> Job:
+    return results.tuned(Job(recipe, RECIPES[recipe].steps, RECIPES[recipe].lr))
+
+
+def _change(runs: Sequence[Outcome], base: Sequence[Outcome]) -> str:
+    return spread([one.loss / other.loss - 1 for one, other in zip(runs, base, strict=True)], "+.2%")
+
+
+def scavenging(results: Results, seeds: int) -> Iterator[str]:
+    """Yield a table for four learners that are joined by borrowed ones for half of the tokens."""
+    solo, paper = _solo(results, "gpt-long"), table("goodput")["scavenging"]
+    four = results.tuned(solo._replace(fleet="4"))
+    batches = 4 * solo.steps
+    ours = _seeds(results, [solo._replace(fleet=each, atoll=True, batches=batches) for each in SCAVENGING], seeds)
+    parallel = _seeds(results, [four, *(four._replace(fleet=each, batches=batches) for each in SCAVENGING[1:])], seeds)
+    losses = (spread([one.loss for one in runs[0]], ".3f") for runs in (ours, parallel))
+    yield "Scavenging. With four learners, the loss is {} with Atoll and {} data-parallel.\n".format(*losses)
+    yield "| Learners | Time | Paper | Loss vs. four | Paper | Data-parallel, loss vs. four |\n" + "|---" * 6 + "|"
+    for index, fleet in list(enumerate(SCAVENGING))[1:]:
+        time = spread([one.time / base.time for one, base in zip(ours[index], ours[0], strict=True)], ".3f")
+        published = f"{paper['loss_change_with_16']:+.2%}" if fleet == SCAVENGING[-1] else ""
+        changes = _change(ours[index], ours[0]), published, _change(parallel[index], parallel[0])
+        yield f"| {' | '.join((FLEETS[fleet][0], time, format(paper['time'][index], '.2f'), *changes))} |"
+    yield ""
+
+
+def unequal(results: Results, seeds: int) -> Iterator[str]:
+    """Yield a table for eight learners of two speeds. Goodput is the share of their time in which they train."""
+    solo, paper = _solo(results, "gpt"), table("goodput")["heterogeneous"]
+    job = solo._replace(fleet="unequal", atoll=True, batches=8 * solo.steps)
+    rows = _seeds(results, [job._replace(settings=settings) for _, settings, _ in UNEQUAL], seeds)
+    speed = sum(machine.speed for machine in FLEETS["unequal"][1])
+    yield f"Unequal hardware: {FLEETS['unequal'][0]}.\n"
+    yield "| Run | Time in steps | Goodput | Paper | Loss | Loss vs. waiting | Paper's score |\n" + "|---" * 7 + "|"
+    for (title, _, name), runs in zip(UNEQUAL, rows, strict=True):
+        time, goodput = fmean(one.time for one in runs), fmean(one.steps / speed / one.time for one in runs)
+        losses = spread([one.loss for one in runs], ".3f"), "" if runs is rows[0] else _change(runs, rows[0])
+        published, score = (f"{paper['goodput'][name]}%", str(paper["score"][name])) if name else ("", "")
+        yield f"| {' | '.join((title, f'{time:.0f}', f'{goodput:.0%}', published, *losses, score))} |"
+    yield ""

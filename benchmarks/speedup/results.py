@@ -1,0 +1,152 @@
+"""The fleets and recipes of the speedup benchmark, and the stored outcomes of their trials."""
+
+from __future__ import annotations
+
+import functools
+import json
+import math
+import sys
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import Executor, as_completed
+from dataclasses import asdict, fields, replace
+from pathlib import Path
+from statistics import fmean, stdev
+from typing import Any, NamedTuple
+
+import torch
+
+from atoll.protocol.config import Method, choice
+from benchmarks.common import circumstances
+from benchmarks.recipe.data import load_corpus
+from benchmarks.speedup.tasks import Example, Images, Intents, Task, Text
+from benchmarks.speedup.trial import Machine, Outcome, Trial, data_parallel, decoupled
+
+ONE, SLOW, THIN = Machine(), Machine(speed=0.25), Machine(thin=True)
+BORROWED, JITTERY, LAGGING = Machine(borrowed=True), Machine(jitter=0.1), Machine(jitter=0.1, speed=1 / 1.18)
+SITE_A, SITE_B = Machine(site=0), Machine(site=1)
+FLEETS: dict[str, tuple[str, tuple[Machine, ...]]] = {
+    "1": ("1 machine", (ONE,)),
+    "2": ("2 equal", (ONE,) * 2),
+    "4": ("4 equal", (ONE,) * 4),
+    "half": ("1 + 1 at half the speed", (ONE, Machine(speed=0.5))),
+    "slow": ("1 + 3 at a quarter of the speed", (ONE, *[SLOW] * 3)),
+    "small": ("1 + 3 with a quarter of the batch", (ONE, *[Machine(batch=0.25)] * 3)),
+    "thin": ("1 + 3 on thin links", (ONE, *[THIN] * 3)),
+    "slow-thin": ("1 + 3 slow, on thin links", (ONE, *[replace(SLOW, thin=True)] * 3)),
+    "16": ("16 equal", (ONE,) * 16),
+    "all-thin": ("4 equal, all on thin links", (THIN,) * 4),
+    "strong-thin": ("1 on a thin link + 1 slow", (THIN, SLOW)),
+    **{f"4-{n}": (f"4, and {n} by day", (ONE,) * 4 + (BORROWED,) * (n - 4)) for n in (5, 6, 8, 16)},
+    "unequal": ("8 learners with 10% jitter, half of them 18% slower", (JITTERY,) * 4 + (LAGGING,) * 4),
+    "private": ("2 sites with private data", (SITE_A, SITE_B)),
+    "private-small": ("site B has a quarter of the batch", (SITE_A, replace(SITE_B, batch=0.25))),
+    "private-slow": ("site B has a quarter of the speed", (SITE_A, replace(SITE_B, speed=0.25))),
+    "private-few": ("site B has a tenth of the rows", (SITE_A, replace(SITE_B, every_row=10))),
+    "private-thin": ("site B is on a thin link", (SITE_A, replace(SITE_B, thin=True))),
+}
+"""Title and machines of each fleet. The first machine is the strongest."""
+FEW = ("1", "4", "slow-thin")
+
+
+class Recipe(NamedTuple):
+    """A task with its length, the rate at which tuning starts, and its default fleets."""
+
+    title: str
+    task: Callable[[Path], Task]
+    steps: int
+    lr: float
+    fleets: tuple[str, ...] = FEW
+
+
+def _gpt(_: Path) -> Task:
+    return Text("micro", load_corpus("stdlib"))
+
+
+PRIVATE = tuple(name for name in FLEETS if name.startswith("private"))
+RECIPES = {
+    "gpt": Recipe("GPT, AdamW", _gpt, 768, 0.016, (*list(FLEETS)[:8], "private")),
+    "muon": Recipe("Example GPT, Muon", lambda _: Example(load_corpus("stdlib")), 768, 0.02),
+    "cnn": Recipe("CNN, SGD", lambda _: Images(), 768, 0.02, FEW + PRIVATE),
+    "gpt-long": Recipe("GPT, five times as long", _gpt, 3840, 0.008),
+    "fine-tune": Recipe("Full fine-tuning", functools.partial(Intents, lora=False), 288, 8e-4),
+    "lora": Recipe("LoRA", functools.partial(Intents, lora=True), 288, 0.008),
+}
+
+
+class Job(NamedTuple):
+    """One trial, and its key in the results."""
+
+    recipe: str
+    steps: int
+    lr: float
+    seed: int = 0
+    fleet: str = "1"
+    atoll: bool = False
+    settings: str = ""
+    batches: int = 0
+    batch: float = 1.0
+    """Factor on the batch of every machine."""
+
+
+@functools.cache
+def task_of(recipe: str, data: Path) -> Task:
+    """Load a task once per process."""
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)  # moments of rare tokens decay into denormals, which are slow
+    return RECIPES[recipe].task(data)
+
+
+def train(job: Job, data: Path) -> Outcome:
+    """Run one trial."""
+    settings = dict(map(setting_of, job.settings.split()))
+    machines = tuple(replace(machine, batch=machine.batch * job.batch) for machine in FLEETS[job.fleet][1])
+    trial = Trial(machines=machines, steps=job.steps, batches=job.batches, seed=job.seed, lr=job.lr, settings=settings)
+    task = task_of(job.recipe, data)
+    return decoupled(trial, task) if job.atoll else data_parallel(trial, task)
+
+
+def setting_of(word: str) -> tuple[str, Any]:
+    """Parse NAME=VALUE. Raises ConfigError."""
+    name, _, value = word.partition("=")
+    choice("setting", name, (*(field.name for field in fields(Method)), "grace_factor"))
+    try:
+        return name, json.loads(value)
+    except ValueError:
+        return name, value
+
+
+class Results:
+    """Stored outcomes by job. The newest line of a job counts. again: repeat the trials of Atoll."""
+
+    def __init__(self, path: Path, data: Path, pool: Executor, *, again: bool) -> None:
+        self._path, self._data, self._pool = path, data, pool
+        self._circumstances = {key: value for key, value in circumstances().items() if key in ("commit", "processor")}
+        lines = map(json.loads, path.read_text().splitlines() if path.exists() else [])
+        stored = {Job(**line["job"]): Outcome(**line["outcome"]) for line in lines}
+        self._outcomes = {job: outcome for job, outcome in stored.items() if not (again and job.atoll)}
+
+    def of(self, jobs: Iterable[Job]) -> list[Outcome]:
+        """Return the outcomes of these jobs; run and store those that are missing."""
+        jobs = list(jobs)
+        missing = [job for job in dict.fromkeys(jobs) if job not in self._outcomes]
+        futures = {self._pool.submit(train, job, self._data): job for job in missing}
+        for future in as_completed(futures):
+            job = futures[future]
+            outcome = self._outcomes[job] = future.result()
+            with self._path.open("a") as file:
+                print(json.dumps({"job": job._asdict(), "outcome": asdict(outcome), **self._circumstances}), file=file)
+            print(f"{job}: loss {outcome.loss:.4f}", file=sys.stderr)
+        return [self._outcomes[job] for job in jobs]
+
+    def tuned(self, job: Job) -> Job:
+        """Return the job with a learning rate that beats half and twice that rate, on the job's seed."""
+        jobs = [job._replace(lr=job.lr * factor) for factor in (1, 0.5, 2)]
+        losses = [outcome.loss for outcome in self.of(jobs)]
+        best = jobs[losses.index(min(losses))]
+        return job if best == job else self.tuned(best)
+
+
+def spread(values: Sequence[float], form: str = ".2f") -> str:
+    """Format the mean and the standard deviation over seeds."""
+    known = len(values) > 1 and all(map(math.isfinite, values))
+    return f"{fmean(values):{form}}" + (f" ± {stdev(values):{form.lstrip('+')}}" if known else "")
