@@ -13,6 +13,7 @@ nav:
       - API: reference/api.md
   - Run:
       - One machine or many: guide/clusters.md
+      - Lend an idle machine: guide/idle-machines.md
       - Across the internet: guide/networks.md
       - Failures: guide/failures.md
       - Ends and exit statuses: reference/shutdown.md

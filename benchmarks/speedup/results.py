@@ -16,11 +16,12 @@ from typing import Any, NamedTuple
 import torch
 
 from atoll.protocol.config import Method, choice
-from benchmarks.common import circumstances
+from benchmarks.common import ROOT, circumstances
 from benchmarks.recipe.data import load_corpus
 from benchmarks.speedup.tasks import Example, Images, Intents, Task, Text
 from benchmarks.speedup.trial import Machine, Outcome, Trial, data_parallel, decoupled
 
+RESULTS = ROOT / "benchmarks" / "speedup" / "results.jsonl"
 ONE, SLOW, THIN = Machine(), Machine(speed=0.25), Machine(thin=True)
 BORROWED, JITTERY, LAGGING = Machine(borrowed=True), Machine(jitter=0.1), Machine(jitter=0.1, speed=1 / 1.18)
 SITE_A, SITE_B = Machine(site=0), Machine(site=1)

@@ -24,7 +24,7 @@ from statistics import fmean
 from atoll.protocol.config import between, choice
 from benchmarks.common import OUT, ROOT
 from benchmarks.speedup import paper
-from benchmarks.speedup.results import FLEETS, PRIVATE, RECIPES, Job, Results, spread
+from benchmarks.speedup.results import FLEETS, PRIVATE, RECIPES, RESULTS, Job, Results, spread
 from benchmarks.speedup.trial import Machine, Outcome
 
 TUNED_FLEET = "4"
@@ -48,7 +48,7 @@ class Options:
     """Run the paper's experiments on borrowed and on unequal machines instead."""
     again: bool = False
     """Repeat the trials of Atoll. Baselines are kept."""
-    results: Path = ROOT / "benchmarks" / "speedup" / "results.jsonl"
+    results: Path = RESULTS
     data: Path = OUT
     """Folder with the Banking77 files for fine-tuning. They are downloaded if they are missing."""
     jobs: int = 2

@@ -97,14 +97,14 @@ class Trainee:
 
     def __init__(self, trial: Trial, task: Task) -> None:
         self.model = task.build(trial.seed)
-        self._optimizer = task.optimizer(self.model, trial.lr)
+        self.optimizer = task.optimizer(self.model, trial.lr)
         self._lr, self._clip = trial.lr, task.clip
         self.losses: list[float] = []
 
     def train(self, progress: float, batch: Batch) -> None:
         """Train one step at `progress` of the schedule. Raises DivergedError if the loss is not finite."""
-        set_rate(self._optimizer, self._lr * rate_factor(progress, warmup=WARMUP))
-        self.losses.append(train_step(self.model, self._optimizer, *batch, clip=self._clip, who="a trial"))
+        set_rate(self.optimizer, self._lr * rate_factor(progress, warmup=WARMUP))
+        self.losses.append(train_step(self.model, self.optimizer, *batch, clip=self._clip, who="a trial"))
 
 
 class Reader:

@@ -57,3 +57,9 @@ def reverse_tunnel(client: Machine, server: Machine, folder: Path, host: str, po
         "ssh", "-qN", "-o", "ExitOnForwardFailure=yes", *trust, "-R", f"{host}:{port}:127.0.0.1:{port}", server.address
     )
     wait_for_port(server, port)
+
+
+def drop(machine: Machine, packets: str) -> None:
+    """Let a firewall drop these incoming packets."""
+    chain = "type filter hook input priority 0"
+    machine.run(f"nft 'table ip firewall {{ chain input {{ {chain}; {packets} drop; }}; }}'")

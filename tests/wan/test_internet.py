@@ -20,7 +20,7 @@ from tests.tapes import audit
 from tests.waiting import wait_for
 from tests.wan.links import HUB, LINKS, Machine, missing, network
 from tests.wan.runs import STAND_IN, WanRun
-from tests.wan.servers import PASSWORD, nginx, reverse_tunnel, tinyproxy, wait_for_port
+from tests.wan.servers import PASSWORD, drop, nginx, reverse_tunnel, tinyproxy, wait_for_port
 
 pytestmark = pytest.mark.slow("tests/network/test_route.py::test_proxy__gets_the_password__and_resolves_the_name")
 URL, HIDDEN = f"https://{HUB}/atoll", "10.88.99.1"
@@ -86,11 +86,6 @@ def test_two_machines_that_cannot_reach_each_other__train_through_a_third(tmp_pa
         run = WanRun(home, tmp_path, *ENDLESS, "--listen", "127.0.0.1:7700", "--address", HUB if way == "ssh" else URL)
         train(run, home, far, environ)
         no_work_is_lost(run)
-
-
-def drop(machine: Machine, packets: str) -> None:
-    chain = "type filter hook input priority 0"
-    machine.run(f"nft 'table ip firewall {{ chain input {{ {chain}; {packets} drop; }}; }}'")
 
 
 def test_proxy_that_cuts_every_connection__costs_no_work(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Atoll beside torchft and plain DistributedDataParallel: two learners, of which one fails or has a thin link.
+"""Atoll beside torchft and plain DistributedDataParallel: two learners, of which one fails or is far away.
 
     python -m benchmarks.faults.peers.compare
 
@@ -8,6 +8,7 @@ README.md beside this file explains the figures and settings.
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import os
 import signal
@@ -30,9 +31,10 @@ from benchmarks.faults.peers.train import MODEL, sleep_until
 from benchmarks.recipe.data import load_corpus
 from benchmarks.recipe.evaluate import evaluate
 from benchmarks.recipe.model import build_model
+from benchmarks.speedup.results import spread
 from tests.ports import free_port
 from tests.waiting import wait_for
-from tests.wan.links import limited_to, network
+from tests.wan.links import LINKS, Link, limited_to, network
 
 HERE = Path(__file__).parent
 PACKAGES = OUT / "site-packages"
@@ -43,8 +45,8 @@ SYSTEMS = {
     "torchft-ddp": "torchft, DDP",
     "ddp": "DDP with torchrun",
 }
-SCENARIOS = {"faults": 0.0, "thin link": 10e6 / 8}
-"""Bytes per second between the learners; 0: no limit."""
+SCENARIOS = {"faults": None, "thin link": limited_to(10e6 / 8), "ocean": LINKS["ocean"]}
+"""The link between the learners; None: loopback, with faults."""
 FAULTS = ((30 / 90, signal.SIGKILL), (35 / 90, None), (65 / 90, signal.SIGSTOP), (75 / 90, signal.SIGCONT))
 """Signals to the second learner, each at a share of the time. None: it starts again."""
 READY_S = 20.0
@@ -109,10 +111,10 @@ class Site(NamedTuple):
 
 
 @contextmanager
-def sites(rate: float) -> Iterator[tuple[Site, Site]]:
-    """Provide the sites of both learners, behind a link of so many bytes per second; 0: no limit."""
-    if rate:
-        with network([limited_to(rate)]) as (hub, [site]):
+def sites(link: Link | None) -> Iterator[tuple[Site, Site]]:
+    """Provide the sites of both learners, behind this link if there is one."""
+    if link:
+        with network([link]) as (hub, [site]):
             yield Site(hub.address, site.device, hub.prefix), Site(site.address, site.device, site.prefix)
     else:
         yield Site("127.0.0.1", "lo"), Site("127.0.0.1", "lo")
@@ -150,9 +152,9 @@ def disturb(learner: Process, start_s: float, seconds: float, *, has_launcher: b
             learner.signal(fault, spare_root=has_launcher and fault == signal.SIGKILL)
 
 
-def train(system: str, rate: float, seconds: float, out: Path) -> None:
-    """Train with two learners, and leave the results in `out`. rate: bytes per second of the link, 0: no limit."""
-    with sites(rate) as places, ExitStack() as stack:
+def train(system: str, link: Link | None, seconds: float, out: Path) -> None:
+    """Train with two learners, and leave the results in `out`."""
+    with sites(link) as places, ExitStack() as stack:
         address, start_s = f"{places[0].host}:{free_port()}", time.time() + READY_S
         packages = [str(ROOT), *([str(PACKAGES)] if "torchft" in system else [])]
         environ = {"PYTHONPATH": os.pathsep.join(packages), "TORCHFT_LIGHTHOUSE": f"http://{address}"}
@@ -162,13 +164,13 @@ def train(system: str, rate: float, seconds: float, out: Path) -> None:
             stack.enter_context(started([*places[0].enter, *command], out / "server.log", environ)) if command else None
         )
         options = ["--out", str(out), "--start", str(start_s), "--seconds", str(seconds)]
-        options += ["--timeout", "60" if rate else "5"]
+        options += ["--timeout", "60" if link else "5"]
         learners = []
         for number, site in enumerate(places):
             own = environ | {"GLOO_SOCKET_IFNAME": site.interface, "ATOLL_NAME": f"learner{number}"}
             command = learner_command(system, number, site, address, options)
             learners.append(stack.enter_context(started(command, out / f"learner{number}.log", own)))
-        if not rate:
+        if not link:
             disturb(learners[1], start_s, seconds, has_launcher=system == "ddp")
         sleep_until(start_s + seconds)
         if system == "atoll" and server:
@@ -189,9 +191,9 @@ def result_of(system: str, out: Path) -> tuple[Any, float]:
     return model, final["tokens"]
 
 
-def measure(system: str, rate: float, seconds: float, out: Path) -> dict[str, float]:
+def measure(system: str, link: Link | None, seconds: float, out: Path) -> dict[str, float]:
     """Return the figures of one system in one scenario."""
-    train(system, rate, seconds, out)
+    train(system, link, seconds, out)
     model, tokens = result_of(system, out)
     busy_s = sum(map(float, (out / "busy0").read_text().split()))
     return {
@@ -201,33 +203,35 @@ def measure(system: str, rate: float, seconds: float, out: Path) -> dict[str, fl
     }
 
 
-def table(figures: dict[str, dict[str, dict[str, float]]]) -> str:
-    """Return the figures as a Markdown table."""
+def table(figures: dict[str, dict[str, list[dict[str, float]]]]) -> str:
+    """Return the figures as a Markdown table: means and standard deviations over the runs."""
     lines = ["| Scenario | System | Tokens per second | Survivor waits | Held-out loss |", "|---|---|---|---|---|"]
     for scenario, systems in figures.items():
-        for system, row in systems.items():
-            cells = f"{row['tokens_per_s']:,} | {row['waiting_s']} s | {row['loss']}"
-            lines.append(f"| {scenario} | {SYSTEMS[system]} | {cells} |")
+        for system, rows in systems.items():
+            forms = {"tokens_per_s": ",.0f", "waiting_s": ".1f", "loss": ".3f"}
+            tokens, waiting, loss = (spread([row[key] for row in rows], form) for key, form in forms.items())
+            lines.append(f"| {scenario} | {SYSTEMS[system]} | {tokens} | {waiting} s | {loss} |")
     return "\n".join(lines)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=90.0, help="duration of each run; failures scale with it")
+    parser.add_argument("--runs", type=int, default=3, help="runs of each system in each scenario")
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
     parser.add_argument("--scenarios", nargs="+", choices=SCENARIOS, default=list(SCENARIOS))
     parser.add_argument("--logs", type=Path, help="new folder in which all files of the runs stay")
     args = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # like Ctrl-C, so that all processes end
     install_torchft()
-    figures: dict[str, dict[str, dict[str, float]]] = {}
+    figures: dict[str, dict[str, list[dict[str, float]]]] = {}
     with tempfile.TemporaryDirectory() as folder:
         for scenario in args.scenarios:
-            for system in args.systems:
-                out = (args.logs or Path(folder)).resolve() / f"{scenario} {system}".replace(" ", "-")
+            for run, system in itertools.product(range(args.runs), args.systems):
+                out = (args.logs or Path(folder)).resolve() / f"{scenario} {system} {run}".replace(" ", "-")
                 out.mkdir(parents=True)
                 row = measure(system, SCENARIOS[scenario], args.seconds, out)
-                figures.setdefault(scenario, {})[system] = row
+                figures.setdefault(scenario, {}).setdefault(system, []).append(row)
                 print(f"{scenario}, {SYSTEMS[system]}: {row}", flush=True)
     about = circumstances()
     write("peers", {"seconds": args.seconds, **figures, "circumstances": about})

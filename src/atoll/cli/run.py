@@ -277,8 +277,9 @@ def show_evaluation(run_dir: Path, console: Console, line: EvalLine) -> None:
     """Print a result of `--eval`, and warn if it is the first that has clearly risen."""
     view, warned = console.view, evaluation_rise(console.view)
     view.evals.append(line)
-    slots = view.slots_last or line.slot  # the finish has slots of its own
-    console.show(f"evaluation at slot {min(line.slot, slots)}: {line.loss:g}")
+    row = view.history.slots.get(line.slot)
+    progress = row.progress if row is not None and view.regular(line.slot) else view.progress
+    console.show(f"evaluation at {progress:.0%} of the run: {line.loss:g}")
     for text in () if warned else evaluation_rise(view, str(run_dir)):
         console.warn(text)
 
