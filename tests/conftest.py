@@ -19,6 +19,8 @@ settings.load_profile("atoll")
 LONG = (
     "launcher/test_run.py",
     "simulation/test_scenarios.py",
+    "launcher/test_when_idle.py",
+    "devices/test_training.py",
     "launcher/test_ways_to_die.py",
     "audit/test_audit.py",
     "simulation/test_found_by_search.py",

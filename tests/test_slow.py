@@ -19,6 +19,10 @@ def tree_of(file: Path) -> ast.Module:
     return ast.parse(file.read_text())
 
 
+def is_mark(node: ast.AST) -> bool:
+    return isinstance(node, ast.Attribute) and node.attr == "slow" and ast.unparse(node) == MARK
+
+
 def covers(name: str) -> bool:
     """Whether `FILE::FUNCTION` is a test of the default suite."""
     file, _, function = name.partition("::")
@@ -34,9 +38,9 @@ def covers(name: str) -> bool:
 def test_every_slow_mark__names_a_fast_test() -> None:
     faults, count = [], 0
     for file in sorted((ROOT / "tests").rglob("test_*.py")):
-        nodes = list(ast.walk(tree_of(file)))
-        calls = [node for node in nodes if isinstance(node, ast.Call) and ast.unparse(node.func) == MARK]
-        bare = sum(isinstance(node, ast.Attribute) and ast.unparse(node) == MARK for node in nodes) - len(calls)
+        nodes = list(ast.walk(tree_of(file))) if MARK in file.read_text() else []
+        calls = [node for node in nodes if isinstance(node, ast.Call) and is_mark(node.func)]
+        bare = sum(map(is_mark, nodes)) - len(calls)
         names = [each.value for call in calls for each in call.args if isinstance(each, ast.Constant)]
         if bare or len(names) != len(calls):
             faults.append(f"{file.relative_to(ROOT)}: a slow mark without the name of a fast test")

@@ -174,7 +174,14 @@ class Attack:
             revoked_s = time.monotonic()
             assert call.code() is grpc.StatusCode.PERMISSION_DENIED
             self.revocations_s.append(time.monotonic() - revoked_s)
-            for method in ("Control/Session", "Control/Observe", "Bulk/Transfer", "Bulk/Fetch", "Bulk/Measure"):
+            for method in (
+                "Control/Session",
+                "Control/Observe",
+                "Control/Watch",
+                "Bulk/Transfer",
+                "Bulk/Fetch",
+                "Bulk/Measure",
+            ):
                 answer = self._call(method, token, [bytes(2**21)])
                 assert answer in (grpc.StatusCode.PERMISSION_DENIED, *BUSY), f"{method}: {answer!r}"
         ended.set()

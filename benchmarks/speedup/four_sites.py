@@ -54,7 +54,7 @@ class FourSites:
     """Print the speedup of four distant sites, and draw the held-out loss over time."""
 
     steps: int = 576
-    step_s: float = 0.35
+    step_s: float = 0.4
     """Seconds per step of the strongest site."""
     seeds: int = 3
     picture: Path = OUT / "four-sites.png"
@@ -203,7 +203,12 @@ def draw(options: FourSites, run: Finished, solo: Sequence[tuple[float, float]])
         axes.plot(minutes, losses, color=color, linewidth=2, label=label, marker="o", markevery=[-1])
         end = (minutes[-1], losses[-1])
         axes.annotate(
-            "{1:.2f} after {0:.1f} min".format(*end), end, (0, 12), textcoords="offset points", ha="center", color=color
+            "{1:.2f} after {0:.1f} min".format(*end),
+            end,
+            (0, -18),
+            textcoords="offset points",
+            ha="center",
+            color=color,
         )
     axes.set(xlabel="minutes since the start of the command", ylabel="held-out loss", ylim=(0, None))
     axes.set_xlim(0, 1.1 * max(solo[-1][0], run.time_s) / 60)

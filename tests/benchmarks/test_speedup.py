@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.speedup import published, study
+from benchmarks.speedup import paper, published, study
 from benchmarks.speedup.trial import Outcome
 
 ROOT = Path(__file__).parents[2]
@@ -31,7 +31,7 @@ def test_a_table__tunes_the_rate__and_continues_from_stored_trials(tmp_path: Pat
         loss = 20 + math.log(job.lr / 0.004) ** 2 - math.log(job.steps * (1.5 if job.atoll else 1))
         return Outcome(loss=loss, accuracies=[], tokens=1, time=job.steps, curve=[loss] * 4)
 
-    monkeypatch.setattr(study, "train", train)
+    monkeypatch.setattr("benchmarks.speedup.results.train", train)
     for seeds in (1, 2):
         options = study.Options(fleets=("2",), seeds=seeds, results=tmp_path / "results.jsonl")
         with ThreadPoolExecutor(1) as pool:
@@ -49,6 +49,8 @@ def test_pages__show_the_stored_results() -> None:
     tables = {name: list(study.Study(name, options, results).table()) for name in options.recipes}
     page, readme = (ROOT / "docs/reference/quality.md").read_text(), (ROOT / "README.md").read_text()
     assert [line for table in tables.values() for line in table if line not in page] == []
+    experiments = "\n".join([*paper.scavenging(results, 3), *paper.unequal(results, 3)]).splitlines()
+    assert [line for line in experiments if line not in page] == []
     rows = ["|".join(line.split("|")[:3]) for line in tables["gpt"][1:]]
     assert [row for row in rows if row not in readme] == []
 

@@ -67,8 +67,16 @@ def test_slow_machines__do_no_harm__as_they_do_with_the_papers_weights() -> None
     assert decoupled(trial, Points()).loss < data_parallel(replace(trial, machines=(ONE,)), Points()).loss < paper.loss
 
 
+@pytest.mark.slow("tests/benchmarks/test_trial.py::test_slow_machines__do_no_harm__as_they_do_with_the_papers_weights")
 @pytest.mark.parametrize("weak", [Machine(site=1, batch=0.25), Machine(site=1, speed=0.25)])
 def test_private_data__of_a_weak_site_is_learned(weak: Machine) -> None:
     trial = Trial(machines=(Machine(site=0), weak), steps=480, lr=4e-3)
     assert min(decoupled(trial, Points()).accuracies) > 0.93
     assert decoupled(replace(trial, settings={"weighting": "paper"}), Points()).accuracies[1] < 0.8
+
+
+def test_borrowed_machines__train_half_of_the_tokens__and_shorten_the_run() -> None:
+    trial = Trial(machines=(ONE, Machine(borrowed=True)), steps=0, batches=480, lr=0.01)
+    ours, parallel = decoupled(trial, Points()), data_parallel(trial, Points())
+    assert parallel.time == pytest.approx(360, abs=2)
+    assert (ours.time, ours.steps) == pytest.approx((360, 480), rel=0.1)

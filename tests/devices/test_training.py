@@ -45,6 +45,7 @@ def test_cuda__under_atoll_run__never_waits__and_passes_the_audit(start_atoll, t
     audit(tmp_path / "run")
 
 
+@pytest.mark.slow("tests/devices/test_training.py::test_cuda__under_atoll_run__never_waits__and_passes_the_audit")
 @pytest.mark.parametrize(("budget_kib", "terminate_at"), [(128, 0), (512, 0), (512, 5)])
 def test_cuda__stays_within_its_budget__from_join_to_finish_or_sigterm(
     start,  # noqa: F811

@@ -68,6 +68,9 @@ def output_of(process: subprocess.Popen[str], status: int = 0) -> str:
     return output
 
 
+@pytest.mark.slow(
+    "tests/devices/test_without_torch.py::test_jax__with_donated_sharded_and_stacked_arrays__never_recompiles"
+)
 def test_syncer__starts_from_a_file__is_repaired__resumes__and_is_pulled(install, tmp_path: Path) -> None:
     python, run = install(), tmp_path / "run"
     output_of(python("-c", "from atoll.cli.main import COMMANDS; [__import__(name) for name, _ in COMMANDS.values()]"))

@@ -70,6 +70,9 @@ def test_join__one_model_twice_at_once__is_refused__in_a_wrapper_too(start: Star
     atoll.join(model, optimizer, address=address, name="b", timeout_s=30.0).close()
 
 
+@pytest.mark.slow(
+    "tests/end_to_end/test_join_and_leave.py::test_join__one_model_twice_at_once__is_refused__in_a_wrapper_too"
+)
 def test_join__two_models_that_share_only_what_is_frozen__are_two_learners(start: Start) -> None:
     address = serving(start)
     backbone = nn.Linear(4, 4).requires_grad_(False)

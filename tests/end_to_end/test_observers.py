@@ -21,12 +21,14 @@ from atoll.monitor.remote_model import check_sizes, layout_of
 from atoll.protocol.bulk_messages import (
     FETCH_PART,
     OBSERVED,
+    WATCHED,
     FetchHeader,
     FetchPart,
     FetchQuery,
     Observed,
     ObserveQuery,
     PublishedFragment,
+    WatchQuery,
 )
 from atoll.protocol.channel import MIB
 from atoll.protocol.codec import encode
@@ -132,6 +134,28 @@ class Context:
 
 def query(run_id: str = "r", wait_ns: int = 0) -> bytes:
     return encode(FetchQuery(run_id, (), wait_ns))
+
+
+def test_waiting_machines__are_bounded_in_number__and_learn_how_the_syncer_ends(monkeypatch) -> None:
+    class Waiting(Context):
+        async def write(self, data: bytes) -> None:
+            answers.append(WATCHED.read(data).over)
+
+    async def work(over: bool) -> None:
+        served = observer_service.Observers("r", opened=lambda: None, published=dict, learners_ns=lambda: 0)
+        waiting = asyncio.ensure_future(served.watch(encode(WatchQuery(PROTOCOL_VERSION, "r")), Waiting()))
+        await asyncio.sleep(0)
+        for query, fault in ((WatchQuery(PROTOCOL_VERSION), "its limit"), (WatchQuery(1), "speaks protocol 1")):
+            with pytest.raises(Context.Aborted, match=fault):
+                await served.watch(encode(query), Context())
+        served.end(over=over)
+        await waiting
+
+    answers: list[bool] = []
+    monkeypatch.setattr(observer_service, "WATCHERS_MAX", 1)
+    for over in (False, True):
+        asyncio.run(work(over))
+    assert answers == [False, False, False, True]
 
 
 def test_observers__are_bounded_in_number__and_none_waits_beyond_the_end() -> None:

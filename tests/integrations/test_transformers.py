@@ -79,6 +79,7 @@ def test_subclass__reports_its_own_loss(run, steps, tmp_path: Path, caplog) -> N
     assert steps[-1].rate < 0.005
 
 
+@pytest.mark.slow("tests/integrations/test_transformers.py::test_epochs__end_with_those_of_the_run")
 def test_learner_that_returns__skips_a_broken_checkpoint__and_joins_the_current_epoch(run, steps, tmp_path: Path):
     run()
     arguments = {"num_train_epochs": 4, "save_strategy": "steps", "save_steps": 12, "eval_strategy": "epoch"}
@@ -93,6 +94,7 @@ def test_learner_that_returns__skips_a_broken_checkpoint__and_joins_the_current_
     assert steps[36].rate == pytest.approx(steps[35].rate, abs=0.001)
 
 
+@pytest.mark.slow("tests/integrations/test_transformers.py::test_epochs__end_with_those_of_the_run")
 def test_learner_with_other_data__is_refused(run, tmp_path: Path) -> None:
     class Intruder(TrainerCallback):
         def on_step_end(self, args, state, control, **_):
@@ -122,6 +124,7 @@ def test_stream__with_a_given_scheduler__and_batches_without_targets(run, steps,
     assert [step.loss == 0 for step in steps[:4]] == [True, False, False, True]
 
 
+@pytest.mark.slow("tests/integrations/test_transformers.py::test_epochs__end_with_those_of_the_run")
 def test_best_model__is_loaded_at_the_end(run, tmp_path: Path) -> None:
     run()
     best = {"save_strategy": "epoch", "eval_strategy": "epoch", "load_best_model_at_end": True}

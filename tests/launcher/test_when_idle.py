@@ -22,7 +22,9 @@ from tests.launcher.test_ways_to_die import MARK, processes
 from tests.tapes import audit, tape_lines
 from tests.waiting import wait_for
 
-LENT = "tests/launcher/test_when_idle.py::test_machine__is_lent__reclaimed__lent_again__and_learns_of_the_end"
+SLOW = pytest.mark.slow(
+    "tests/launcher/test_when_idle.py::test_machine__is_lent__reclaimed__lent_again__and_learns_of_the_end"
+)
 
 
 class Lent:
@@ -90,7 +92,7 @@ def test_machine__is_lent__reclaimed__lent_again__and_learns_of_the_end(lent: Le
     audit(lent.run)
 
 
-@pytest.mark.slow(LENT)
+@SLOW
 def test_foreign_load__takes_the_machine_back__and_our_own_does_not(lent: Lent) -> None:
     lent.start(test=False)
     lent.wait_for_merges()
@@ -102,7 +104,7 @@ def test_foreign_load__takes_the_machine_back__and_our_own_does_not(lent: Lent) 
     lent.wait_for_line("starts")
 
 
-@pytest.mark.slow(LENT)
+@SLOW
 def test_learner_that_hangs__is_killed(lent: Lent) -> None:
     lent.start("--shutdown-timeout", "1")
     lent.wait_for_merges()
@@ -113,7 +115,7 @@ def test_learner_that_hangs__is_killed(lent: Lent) -> None:
     assert not learner.is_running()
 
 
-@pytest.mark.slow(LENT)
+@SLOW
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM], ids=lambda n: n.name)
 def test_agent__outlives_its_learner__but_not_the_launcher(lent: Lent, number: signal.Signals) -> None:
     launcher = lent.start("--shutdown-timeout", "3")
@@ -126,7 +128,7 @@ def test_agent__outlives_its_learner__but_not_the_launcher(lent: Lent, number: s
     wait_for(lambda: not processes(lent.mark), "no process is left", deadline_s=30)
 
 
-@pytest.mark.slow(LENT)
+@SLOW
 def test_ticket_of_another_run__is_reported_at_once(lent: Lent, start_atoll) -> None:
     ticket = replace(read_ticket((lent.run / "ticket").read_text()), run_id="other")
     launcher = start_atoll("run", "--when-idle", str(SCRIPT), ATOLL_JOIN=str(ticket))

@@ -148,7 +148,7 @@ def join_run(options: Run, learners: int, run_dir: Path, command: Sequence[str])
     name = os.environ.get("ATOLL_NAME") or hold_default_name()
     names = [name] if learners == 1 else [f"{name}.{i + 1}" for i in range(learners)]
     environ, console = dict(os.environ), Console(quiet=options.quiet)
-    borrowed = borrowed_environment(environ) if options.when_idle else {}
+    borrowed = borrowed_environment(options.shutdown_timeout) if options.when_idle else {}
     scripts = Processes(run_dir=run_dir, environ=environ).scripts(command, names, options.shutdown_timeout, borrowed)
     run = LocalRun(run_dir=run_dir, scripts=scripts, shutdown_timeout_s=options.shutdown_timeout, show=console.show)
     plan = "joining"

@@ -51,10 +51,14 @@ def check_idle_options(options: IdleOptions) -> None:
             raise ConfigError(f"--{name.replace('_', '-')} does nothing without --when-idle; add that option")
 
 
-def borrowed_environment(environ: Mapping[str, str]) -> dict[str, str]:
+def borrowed_environment(shutdown_timeout_s: float) -> dict[str, str]:
     """Return the variables for the scripts of a lent machine."""
-    order = environ.get("CUDA_DEVICE_ORDER", "PCI_BUS_ID")  # so that CUDA numbers the GPUs as the probe does
-    return {LENDER: str(os.getpid()), RECLAIM_FILE: str(reclaim_file()), "CUDA_DEVICE_ORDER": order}
+    return {
+        LENDER: str(os.getpid()),
+        RECLAIM_FILE: str(reclaim_file()),
+        "CUDA_DEVICE_ORDER": "PCI_BUS_ID",  # numbers the GPUs as the probe does
+        "ATOLL_SHUTDOWN_TIMEOUT": f"{shutdown_timeout_s + 1:g}",  # the launcher kills it first, and reports that
+    }
 
 
 def probe_for(options: IdleOptions, environ: Mapping[str, str], learners: int) -> tuple[Probe, str]:
