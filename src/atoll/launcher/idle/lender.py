@@ -120,6 +120,8 @@ class Lender:
         if not child.running and (state == OVER or self.run_is_over):
             script.done = True
             return False
+        if self._watch.over and state not in (TRAINED, OVER):  # it would try to join for a minute
+            busy = "the run is over"
         trained, online = state == TRAINED, self._watch.online
         seen = Seen(now_s=time.monotonic(), busy=busy, running=child.running, trained=trained, online=online)
         action, text = policy.decide(seen)
