@@ -21,7 +21,7 @@ from typing import Any
 
 import psutil
 
-from atoll.common.script_state import TRAINED, read_state
+from atoll.common.script_state import LENDER, STATE_FILE, TRAINED, read_state
 from atoll.protocol.config import INTERVAL
 from benchmarks.common import ROOT, circumstances, write
 from tests.launcher.looking import pid_of
@@ -107,23 +107,17 @@ def owner(folder: Path) -> dict[str, Any]:
 def lost(folder: Path, yields: int, values: float, step_s: float) -> dict[str, Any]:
     """Let a learner on a home line yield after every three intervals, beside one that keeps the run going."""
     with network([LINKS["home"]]) as (hub, [home]):
-        run, busy = WanRun(hub, folder, "--listen", f"{HUB}:7700", "--steps", 10**9), folder / "busy"
+        run, state = WanRun(hub, folder, "--listen", f"{HUB}:7700", "--steps", 10**9), folder / "state"
         run.start(hub, "near", STAND_IN, values, step_s)
-        options = ("--when-idle", "--idle-after", 0, "--idle-test", f"test ! -e {busy}", "--run", folder / "lent")
-        run.start(home, "b", "-m", "atoll", "run", *options, STAND_IN, values, step_s, XDG_STATE_HOME=str(folder))
-
-        def wait_for_line(words: str, times: int) -> None:
-            wait_for(lambda: run.log("b").count(words) == times, words)
-
-        for done in range(1, yields + 1):
-            wait_for_line("starts", done)
-            time.sleep(0.1)  # the line comes just before the old state is removed
-            wait_for(lambda: read_state(folder / "lent/logs/b.state") == TRAINED, "a step")
-            time.sleep(3 * INTERVAL * step_s - 1)  # the test command notices within about a second
-            busy.touch()
-            wait_for_line("has exited", done)
-            if done < yields:
-                busy.unlink()
+        for _ in range(yields):  # without the launcher, which would wait ever longer after such short periods
+            state.unlink(missing_ok=True)
+            learner = run.start(
+                home, "b", STAND_IN, values, step_s, **{LENDER: str(os.getpid()), STATE_FILE: str(state)}
+            )
+            wait_for(lambda: read_state(state) == TRAINED, "a step", of=learner)
+            time.sleep(3 * INTERVAL * step_s)
+            learner.terminate()
+            learner.wait()
         wait_for(lambda: len(tape_lines(run.path, "sessionendline")) == yields, "the last merge")
     ends = {tuple(end["session"]): end for end in tape_lines(run.path, "sessionendline")}
     merged = [each for line in tape_lines(run.path, "slotline") for each in line["merged"]]
