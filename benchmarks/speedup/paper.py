@@ -43,14 +43,14 @@ def scavenging(results: Results, seeds: int) -> Iterator[str]:
     four = results.tuned(solo._replace(fleet="4"))
     batches = 4 * solo.steps
     ours = _seeds(results, [solo._replace(fleet=each, atoll=True, batches=batches) for each in SCAVENGING], seeds)
-    parallel = _seeds(results, [four, *(four._replace(fleet=each, batches=batches) for each in SCAVENGING[1:])], seeds)
+    parallel = _seeds(results, [four, four._replace(fleet=SCAVENGING[-1], batches=batches)], seeds)
     losses = (spread([one.loss for one in runs[0]], ".3f") for runs in (ours, parallel))
     yield "Scavenging. With four learners, the loss is {} with Atoll and {} data-parallel.\n".format(*losses)
     yield "| Learners | Time | Paper | Loss vs. four | Paper | Data-parallel, loss vs. four |\n" + "|---" * 6 + "|"
     for index, fleet in list(enumerate(SCAVENGING))[1:]:
         time = spread([one.time / base.time for one, base in zip(ours[index], ours[0], strict=True)], ".3f")
-        published = f"{paper['loss_change_with_16']:+.2%}" if fleet == SCAVENGING[-1] else ""
-        changes = _change(ours[index], ours[0]), published, _change(parallel[index], parallel[0])
+        compared = f"{paper['loss_change_with_16']:+.2%}", _change(parallel[1], parallel[0])
+        changes = _change(ours[index], ours[0]), *(compared if fleet == SCAVENGING[-1] else ("", ""))
         yield f"| {' | '.join((FLEETS[fleet][0], time, format(paper['time'][index], '.2f'), *changes))} |"
     yield ""
 
