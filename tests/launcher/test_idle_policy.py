@@ -63,7 +63,7 @@ def test_each_use_of_the_machine__restarts_the_wait__and_is_reported_once() -> N
     for _ in range(5):
         machine.spend(59)
         machine.spend(1, "a job")
-    assert (machine.actions, machine.texts) == ([], ["waits, because a job"])
+    assert (machine.actions, machine.texts) == ([], ["is waiting: a job"])
 
 
 def test_learner_that_hangs__is_killed() -> None:
@@ -180,7 +180,7 @@ def lend(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[.
 @pytest.mark.parametrize(
     ("test", "expected"),
     [
-        ("false", "a waits, because --idle-test reports"),
+        ("false", "a is waiting: --idle-test reports"),
         ("no-such-command", "warning: --idle-test failed with status 127"),
         ("kill -9 $$", "warning: --idle-test failed with status -9"),
         ("sleep 100", "warning: --idle-test took longer than"),

@@ -80,7 +80,7 @@ def test_machine__is_lent__reclaimed__lent_again__and_learns_of_the_end(lent: Le
     assert page["level"] != "bad"
 
     assert main(["reclaim", "--undo"]) == 0
-    out = lent.wait_for_line("has exited") + lent.wait_for_line("starts")
+    out = lent.wait_for_line("has exited") + lent.wait_for_line("is starting")
     wait_for(lambda: tape_lines(lent.run, "sessionendline"), "the merge of the first session's last work")
     assert sum(tape_lines(lent.run, "sessionendline")[0]["lost"]) == 0
     lent.busy.touch()
@@ -98,10 +98,10 @@ def test_foreign_load__takes_the_machine_back__and_our_own_does_not(lent: Lent) 
     lent.wait_for_merges()
     with subprocess.Popen([sys.executable, "-c", "while True: pass"]) as job:
         try:
-            assert "yields, because other programs use" in lent.wait_for_line("has exited")
+            assert "is yielding: other programs use" in lent.wait_for_line("has exited")
         finally:
             job.kill()
-    lent.wait_for_line("starts")
+    lent.wait_for_line("is starting")
 
 
 @SLOW
@@ -111,7 +111,7 @@ def test_learner_that_hangs__is_killed(lent: Lent) -> None:
     learner = psutil.Process(pid_of(lent.run.parent / "lent", "b"))
     learner.suspend()
     lent.busy.touch()
-    assert "is killed" in lent.wait_for_line("has exited")
+    assert "was killed" in lent.wait_for_line("has exited")
     assert not learner.is_running()
 
 

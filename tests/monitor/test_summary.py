@@ -211,7 +211,7 @@ def test_console__one_line_per_interval_and_what_happens_to_members():
     said = [line for record in tape() for line in console.feed(record)]
     intervals = [line for line in said if "% done" in line]
     assert len(intervals) == 2
-    training = "2 of 2 learners training, in 75% of the merges"
+    training = "2 of 2 learners training | 75% of them in each merge"
     assert intervals[0].startswith(f" 50% done | loss 3.333 | 150 tokens/s | {training}")
     assert "learner a is ready; waiting for 1 more learner" in said
     assert "learner b is ready" in said
@@ -294,4 +294,4 @@ def test_console__learners_that_nobody_expected_count_and_an_empty_interval_has_
     ]
     said = [line for record in lines for line in console.feed(record)]
     assert "merging begins with 1 learner" in said
-    assert said[-1].startswith(" 50% done | 2 of 2 learners training, in 0% of the merges")
+    assert said[-1].startswith(" 50% done | 2 of 2 learners training | 0% of them in each merge")

@@ -141,7 +141,7 @@ def join_run(options: Run, learners: int, run_dir: Path, command: Sequence[str])
     elsewhere = [*forwarded(options), *(f"--{name}" for name in ("eval", "track") if getattr(options, name))]
     if elsewhere:
         raise ConfigError(
-            f"{elsewhere[0]} belongs where the run was started; omit it, or unset {JOIN} to start a new run"
+            f"{elsewhere[0]} applies only on the machine that starts the run; omit it, or unset {JOIN} to start a new run"
         )
     if owner_of(run_dir) is not None:
         raise ConfigError(f"run={str(run_dir)!r} is the directory of a run, and this one needs its own; omit --run")

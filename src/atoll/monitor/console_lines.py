@@ -129,7 +129,7 @@ class ConsoleLines:
         if record.state == "ready":
             return [f"learner {name} is back ({record.reason})"]
         if record.reason.code == ReasonCode.YIELDED:
-            return [f"learner {name} gives way to the machine's owner"]
+            return [f"learner {name} yielded to the machine's owner"]
         if record.state == "ended" and record.reason.code not in (*GOOD_ENDS, ReasonCode.REPLACED):
             return [f"learner {name} has left ({record.reason}){self._missing()}"]
         return []
@@ -155,7 +155,7 @@ class ConsoleLines:
             parts.append(f"{new / max(1, now_ns - mark.now_ns) * 1e9:,.0f} tokens/s")
         parts.append(f"{len(view.ready())} of {count(view.learners, 'learner')} training")
         if shares := [slot.share for slot in slots if slot.share is not None]:
-            parts[-1] += f", in {fmean(shares):.0%} of the merges"
+            parts.append(f"{fmean(shares):.0%} of them in each merge")
         if view.progress < 1 and (remaining_s := left_s(view)) is not None:
             parts.append(f"{duration(remaining_s)} left")
         return " | ".join(parts)

@@ -101,7 +101,7 @@ def _faults(view: RunView, slow: Collection[str]) -> str:
             name for name, absences in absences_by_name.items() if absences[-1].back is not None
         ],
         "idle for a while": idle,
-        "gave way to the machine's owner": [name for name in view.history.spans if _yielded_ns(view, name)],
+        "yielded to the machine's owner": [name for name in view.history.spans if _yielded_ns(view, name)],
         "joined late": [name for name in view.history.spans if _late(view, name) is not None],
         "much slower than the fastest": list(slow),
     }

@@ -290,7 +290,7 @@ def _events(view: RunView) -> list[tuple[float, str]]:
         ready = [span.start_ns for span in spans if span.state == "ready"]
         found += [(ready[0], f"{name} joined")] if ready else []
         for span in (span for span in spans if span.state == YIELDED):
-            found.append((span.start_ns, f"{name} gave way to the machine's owner"))
+            found.append((span.start_ns, f"{name} yielded to the machine's owner"))
             found += [(span.stop_ns, f"{name} came back")] if span.stop_ns else []
         for absence in view.history.absences(name, last_ns):
             found.append((absence.start_ns, f"{name} went offline ({absence.reason})"))

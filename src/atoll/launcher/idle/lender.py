@@ -29,13 +29,13 @@ class IdleOptions:
     """Options for lending a machine. The field docs are the help texts."""
 
     when_idle: bool = False
-    """Train only while nobody else uses this machine, for the run in ATOLL_JOIN. `atoll reclaim` takes it back."""
+    """Join the run in ATOLL_JOIN, but train only while this machine is idle. `atoll reclaim` takes the machine back."""
     idle_after: float = IDLE_AFTER_S
     """Seconds for which the machine must be idle before training starts."""
     idle_hours: str | None = None
     """Train only within these hours of local time, such as 19:00-07:00."""
     idle_test: str | None = None
-    """Shell command that replaces the check of GPUs or CPU load. Exit status 0 means idle, and 1 busy."""
+    """Shell command that replaces the check of GPUs or CPU load. Exit status 0 means idle; 1 means busy."""
 
 
 def check_idle_options(options: IdleOptions) -> None:
@@ -64,14 +64,14 @@ def borrowed_environment(shutdown_timeout_s: float) -> dict[str, str]:
 def probe_for(options: IdleOptions, environ: Mapping[str, str], learners: int) -> tuple[Probe, str]:
     """Return the probe of this machine, and its condition in words. Raises ConfigError for GPUs that it cannot see."""
     if options.idle_test is not None:
-        return CommandProbe(options.idle_test, learners), "--idle-test has succeeded"
+        return CommandProbe(options.idle_test, learners), "--idle-test has reported an idle machine"
     gpus = gpus_of(environ)
     if not gpus.names:
         return LoadProbe(learners), "other programs have used less than half a core"
     if gpus.variable != CUDA:
         raise ConfigError("--when-idle can only watch NVIDIA GPUs; give --idle-test a command that checks yours")
     shares = [share_of(gpus.names, learner, learners) for learner in range(learners)]
-    return GpuProbe(shares), "no other program has used a GPU"
+    return GpuProbe(shares), "the assigned GPUs have been idle"
 
 
 class Lender:
@@ -143,7 +143,7 @@ class Lender:
         except ProbeError as error:
             if str(error) != self._fault:
                 self._show(f"warning: {error}")
-            self._fault, busy = str(error), ["the check for idle time fails"] * len(self._scripts)
+            self._fault, busy = str(error), ["the idle check failed"] * len(self._scripts)
         now = time.localtime()
         if os.path.lexists(self._reclaim_file):
             return ["the owner has reclaimed the machine (`atoll reclaim --undo` lends it again)"] * len(self._scripts)
@@ -161,5 +161,5 @@ class Lender:
         if offline and not self._offline:
             self._show(f"waiting up to {GIVE_UP_S / 3600:.0f} hours for the run: {offline}")
         elif self._offline and not offline:
-            self._show("the syncer answers again")
+            self._show("reconnected to the syncer")
         self._offline = offline

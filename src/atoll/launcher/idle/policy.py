@@ -131,11 +131,11 @@ class IdlePolicy:
     def _while_waiting(self, seen: Seen) -> Decision:
         if self._idle_since_s is None:
             is_new, self._shown_busy = not self._shown_busy, True
-            return Decision(text=f"waits, because {seen.busy}" if is_new else "")
+            return Decision(text=f"is waiting: {seen.busy}" if is_new else "")
         if seen.now_s < self._idle_since_s + self.wait_s or not seen.online:
             return Decision()
         self.state, self._started_s, self._training_since_s = "borrowed", seen.now_s, None
-        return Decision("start", "starts, because the machine is idle")
+        return Decision("start", "is starting: the machine is idle")
 
     def _while_borrowed(self, seen: Seen) -> Decision:
         if seen.trained and self._training_since_s is None:
@@ -143,7 +143,7 @@ class IdlePolicy:
         if seen.busy:
             self.state, self._stopped_s, self._shown_busy = "yielding", seen.now_s, True
             self._kill_at_s = seen.now_s + self._kill_after_s
-            return Decision("stop", f"yields, because {seen.busy}")
+            return Decision("stop", f"is yielding: {seen.busy}")
         if not seen.running and not seen.online:  # a restart would occupy the devices for nothing
             self.state = "waiting"
             return Decision()
@@ -155,7 +155,7 @@ class IdlePolicy:
         if seen.running:
             self._kill_at_s = seen.now_s + max(1.0, self._kill_after_s)
             hint = "if its steps take longer, raise --shutdown-timeout"
-            return Decision("kill", f"has not exited within {self._kill_after_s:g} s and is killed; {hint}")
+            return Decision("kill", f"did not exit within {self._kill_after_s:g} s and was killed; {hint}")
         self.state = "waiting"
         return Decision(text=f"has exited; {self._next_wait()}")
 
@@ -165,7 +165,7 @@ class IdlePolicy:
         joining_s, training_s = began_s - self._started_s, self._stopped_s - began_s
         if training_s >= joining_s:
             self.wait_s = self._usual_wait_s
-            return f"it returns after {self.wait_s:g} s of idle time"
+            return f"it will restart after {self.wait_s:g} s of idle time"
         self.wait_s = max(self._usual_wait_s, min(max(2 * self.wait_s, joining_s), WAIT_MAX_S))
         return (
             f"it spent {joining_s:.0f} s joining and only {training_s:.0f} s training, so it now waits for "
