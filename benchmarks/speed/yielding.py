@@ -93,7 +93,7 @@ def owner(folder: Path) -> dict[str, Any]:
     empty_s, run, lent = job_s(rounds), folder / "run", folder / "lent"
     with running("syncer", "--run", run, "--steps", 10**9, "--quiet"):
         wait_for((run / "ticket").exists, "the ticket")
-        environ = {"ATOLL_JOIN": (run / "ticket").read_text(), "ATOLL_NAME": "b", "XDG_STATE_HOME": str(folder)}
+        environ = {"ATOLL_JOIN": (run / "ticket").read_text(), "ATOLL_NAME": "b", "HOME": str(folder)}
         with running("run", "--when-idle", "--run", lent, TRAIN, **environ) as launcher:
             waiting = waiting_cost(launcher)
         with running("run", "--when-idle", "--idle-after", 2, "--run", lent, TRAIN, **environ):

@@ -108,7 +108,7 @@ def start_sites(
     extra = {"home": tinyproxy(hub, folder, allowed_port=7700)[0]}
     drop(hub, f"iifname {machines[-1].device} tcp dport 7700")
     for (name, speed), machine in zip(SITES.items(), machines, strict=True):
-        environ = environment() | extra.get(name, {}) | {"XDG_STATE_HOME": str(folder)}
+        environ = environment() | extra.get(name, {})
         words = ["--run", str(run), "--steps", str(options.steps), "--address", links.HUB]
         if started:
             wait_for((run / "ticket").exists, "the ticket", of=started[0])

@@ -19,10 +19,15 @@ def test_parent__without_pidfd__is_looked_for(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(os, "pidfd_open", refused, raising=False)
     monkeypatch.setattr(os, "_exit", ended.append)
     agent = AgentDriver.__new__(AgentDriver)
-    agent._loop = SimpleNamespace(call_later=lambda seconds, look: later.append(look))  # type: ignore[assignment]
-    agent._parent_pid = os.getppid()
-    agent._watch_parent()
-    assert (later, ended) == ([agent._look_for_parent], [])
+    agent._loop = SimpleNamespace(call_later=lambda seconds, look, pid: later.append(pid))  # type: ignore[assignment]
+    agent._parent_pid, agent._pidfd, agent._detached = os.getppid(), -1, False
+    agent._end_with(os.getppid())
+    assert (later, ended) == ([os.getppid()], [])
     agent._parent_pid = 0
-    agent._look_for_parent()
+    agent._look_for_parent(0)
     assert ended == [0]
+
+    agent._detached = True  # after a yield, it follows the launcher instead
+    for pid in (0, os.getpid(), 2**22 + 1):
+        agent._end_with(pid)
+    assert ended == [0, 0]

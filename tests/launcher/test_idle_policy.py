@@ -163,7 +163,7 @@ def test_gpus__that_cannot_be_watched() -> None:
 @pytest.fixture
 def lend(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., tuple[Lender, list[str]]]]:
     """lend(TEST_COMMAND, OPTION=...): a lender whose script does nothing, and the lines that it prints."""
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setenv("HOME", str(tmp_path))
     child = Child(name="a", command=["true"], log=tmp_path / "a.log", environ=os.environ)
 
     def make(test: str, problem: tuple[str, float] = ("", 0.0), **options: object) -> tuple[Lender, list[str]]:

@@ -49,7 +49,7 @@ def test_tracker_that_is_not_installed__is_one_warning(tmp_path: Path, monkeypat
 def test_learners_of_a_run_elsewhere__are_not_tracked_here(monkeypatch, capsys) -> None:
     monkeypatch.setenv("ATOLL_JOIN", "127.0.0.1:1")
     assert main(["run", "--track", "wandb", str(SCRIPT)]) == 2
-    assert "--track belongs where the run was started" in capsys.readouterr().err
+    assert "--track applies only on the machine" in capsys.readouterr().err
 
 
 def tracked(run_dir: Path, script: str) -> tuple[LocalRun, Child, list[str]]:

@@ -41,7 +41,7 @@ class Lent:
         words = ("run", "--when-idle", "--idle-after", "0", "--run", "lent", *options)
         words += ("--idle-test", "test ! -e busy") * test
         environ = {"ATOLL_JOIN": (self.run / "ticket").read_text(), "ATOLL_NAME": "b", MARK: self.mark}
-        environ["XDG_STATE_HOME"] = str(self._folder / "state")
+        environ["HOME"] = str(self._folder / "state")
         self.launcher = self._start_atoll(*words, str(SCRIPT), "--step-s", "0.02", **environ)
         return self.launcher
 
@@ -64,7 +64,7 @@ class Lent:
 
 @pytest.fixture
 def lent(start_atoll, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Lent:
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setenv("HOME", str(tmp_path / "state"))
     return Lent(start_atoll, tmp_path)
 
 

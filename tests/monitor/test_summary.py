@@ -228,8 +228,8 @@ def without_losses(records):
 def test_a_loss_that_was_never_passed__is_no_zero():
     console = ConsoleLines()
     said = [line for record in without_losses(tape()) for line in console.feed(record)]
-    assert any("  loss -  " in line for line in said)
-    assert not any("loss 0.0" in line for line in said)
+    assert any("tokens/s" in line for line in said)
+    assert not any("loss" in line for line in said)
     assert summarise(fold(without_losses(tape())))["train_loss"] is None
 
 
@@ -260,7 +260,7 @@ def test_console__of_a_run_that_had_begun__has_a_loss_in_its_first_line():
     for record in list(tape())[:11]:
         console.view.feed(record)
     said = [line for record in list(tape())[11:] for line in console.feed(record)]
-    first = next(line for line in said if "participation" in line)
+    first = next(line for line in said if "% done" in line)
     assert "loss" in first, said
 
 

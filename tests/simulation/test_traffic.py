@@ -141,7 +141,7 @@ def test_console_and_status__explain_the_traffic() -> None:
     world, console = ran(line("a", 0, 1.8), steps=480), ConsoleLines(intervals=False)
     run = RunLine(0, "", world.config.to_dict(), "", world.layout.fragment_sizes, {}, ())
     lines = [text for record in (run, *world.syncer.tape) for text in console.feed(record)]
-    assert any("on: 2-bit downloads (a has a downlink of 0.3 Mbit/s), interval 48 (a has" in text for text in lines)
+    assert any("links: 2-bit downloads (a has a downlink of 0.3 Mbit/s), interval 48 (a has" in text for text in lines)
     now = status(console.view)
     assert now.upload_bits == 16
     assert now.slot == now.slots < 100
@@ -185,7 +185,7 @@ def test_pause__skips_no_more_steps_than_usual__and_keeps_the_norms(monkeypatch:
     world = world_of(line("a", 0.3), steps=2400)
     world.run_until(lambda: world.syncer.core.slots.closed >= 60, limit_s=3600)
     world.agents["a"].learner.push(ShutdownRequested(world.clock.now_ns + 60 * S))
-    world.run_until(lambda: not len(world.syncer.core.roster), limit_s=100)
+    world.run_until(lambda: not world.agents["a"].alive, limit_s=100)
     world.syncer.feed(PauseRequested())
     assert changes(world)[-1][1] > 4 * 24
     assert {each.stretch for each in world.records(QuorumLine) if not each.needed} == {1}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from atoll.agent.machine.last_upload import LastUpload
 from atoll.plan.simulator.specs import MS, LearnerSpec, S
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.records import GrantLine, MemberLine, OutcomeLine, SessionEndLine
@@ -95,3 +96,33 @@ def test_revoked_site__cannot_finish_its_last_upload() -> None:
     world.at(YIELD_NS + 300 * MS, lambda: world.syncer.feed(SiteLockedOut("lab", "revoked")))
     world.run()
     assert first_end(world, "home@lab").now_ns < YIELD_NS + 400 * MS
+
+
+def test_last_learner_yields__and_its_work_is_merged_without_waiting_for_another() -> None:
+    world = World(seed=3, learners=[LearnerSpec(name="home", latency_ns=40 * MS)], steps=4000)
+    world.at(YIELD_NS, lambda: world.agents["home"].learner.terminate(yielding=True))
+    world.run_until(lambda: bool(world.records(SessionEndLine)), limit_s=20)
+    assert sum(first_end(world).lost) == 0
+    assert world.syncer.core.slots.reached <= 120 // 3 + 2 * world.config.fragments
+
+
+def test_last_upload__for_a_distant_slot__does_not_end_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(LastUpload, "_slot_for", lambda self, work: 1200 + work.announce.fragment)
+    world = World(seed=3, learners=[LearnerSpec(name="home")], steps=4000)
+    world.at(YIELD_NS, lambda: world.agents["home"].learner.terminate(yielding=True))
+    world.at(100 * S, lambda: None)
+    world.run_until(lambda: world.clock.now_ns >= 100 * S, limit_s=200)
+    assert world.syncer.core.slots.reached < 60
+
+
+def test_agents_that_never_finish__are_limited_in_number_and_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(LastUpload, "done", False)
+    monkeypatch.setattr("atoll.learner.machine.learner.LAST_UPLOAD_NS", 10**18)
+    monkeypatch.setattr("atoll.syncer.machine.members.LAST_UPLOAD_NS", 10 * S)
+    world = World(seed=3, learners=[LearnerSpec(name="home")], steps=4000)
+    for second in (2, 4, 6, 8):
+        world.at(second * S, lambda: world.agents["home"].learner.terminate(yielding=True))
+        world.at(second * S + 500 * MS, lambda: world.join(world.agents["home"].spec))
+    world.run_until(lambda: world.clock.now_ns > 9 * S, limit_s=10)
+    assert len(world.syncer.core.roster.uploaders()) == 2
+    world.run_until(lambda: not world.syncer.core.roster.uploaders(), limit_s=70)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -10,6 +11,7 @@ from atoll.cli.arguments import parse
 from atoll.launcher.idle.reclaim import borrowing_processes, reclaim_file
 
 POLL_S = 0.1
+REPORT_AFTER_S = 12.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,7 +36,11 @@ def main(argv: Sequence[str]) -> int:
         return 0
     file.parent.mkdir(parents=True, exist_ok=True)
     file.touch()
-    while borrowing_processes():
+    report_at_s = time.monotonic() + REPORT_AFTER_S
+    while processes := borrowing_processes():
+        if time.monotonic() >= report_at_s:
+            report_at_s, pids = math.inf, " ".join(str(process.pid) for process in processes)
+            print(f"still waiting; if `atoll run` is suspended, resume it, or run: kill {pids}", flush=True)
         time.sleep(POLL_S)
     print("this machine is yours; `atoll reclaim --undo` lends it again")
     return 0

@@ -140,9 +140,7 @@ def join_run(options: Run, learners: int, run_dir: Path, command: Sequence[str])
     """Be the restart loop for learners of a run elsewhere."""
     elsewhere = [*forwarded(options), *(f"--{name}" for name in ("eval", "track") if getattr(options, name))]
     if elsewhere:
-        raise ConfigError(
-            f"{elsewhere[0]} applies only on the machine that starts the run; omit it, or unset {JOIN} to start a new run"
-        )
+        raise ConfigError(f"{elsewhere[0]} applies only on the machine that starts the run; omit it, or unset {JOIN}")
     if owner_of(run_dir) is not None:
         raise ConfigError(f"run={str(run_dir)!r} is the directory of a run, and this one needs its own; omit --run")
     name = os.environ.get("ATOLL_NAME") or hold_default_name()

@@ -15,9 +15,9 @@ LENDER = "ATOLL_LENDER"
 
 
 def lender_pid() -> int:
-    """Return the PID of the `atoll run --when-idle` that started this script; 0 if none did."""
+    """Return the PID of the `atoll run --when-idle` that started this script; 0 if none did, or it is hidden."""
     text = os.environ.get(LENDER, "")
-    return int(text) if text.isdecimal() else 0
+    return int(text) if text.isdecimal() and os.path.exists(f"/proc/{text}") else 0
 
 
 def report_state(state: str) -> None:

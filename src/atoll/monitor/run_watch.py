@@ -44,12 +44,13 @@ class RunWatch:
             problem = self._attempt()
             if self.over:
                 return
-            delay_s = RETRY_FIRST_S if self.online else min(2 * delay_s, RETRY_LAST_S)
-            self.online, self._problem = False, (problem, self._problem[1] or time.monotonic())
+            delay_s = RETRY_FIRST_S if self.online and problem else min(2 * delay_s, RETRY_LAST_S)
+            self.online = not problem
+            self._problem = (problem, self._problem[1] or time.monotonic()) if problem else ("", 0.0)
             time.sleep(delay_s)
 
     def _attempt(self) -> str:
-        """Watch until the call ends. Returns why it did."""
+        """Watch until the call ends. Returns why it did; empty if the syncer is online, but has too many watchers."""
         if self._source == OVER or (is_path(self._source) and is_over(self._source)):
             self.over = True
             return ""
@@ -61,17 +62,21 @@ class RunWatch:
             return str(wrong)
         except AtollError as missing:
             return str(missing)
+        if error is None:
+            return ""
         if error.final:
             self._refusal = JoinError(f"cannot join the run at {access.address}. {error}")
         return f"no syncer answers at {access.address}. {error}"
 
-    def _watch(self, syncer: Endpoint, run_id: str) -> HopError:
+    def _watch(self, syncer: Endpoint, run_id: str) -> HopError | None:
         try:
             with syncer.blocking_channel(wire_channel.CONTROL_OPTIONS) as channel:
                 call = channel.unary_stream(f"/{wire_channel.CONTROL}/Watch")
                 for data in call(encode(WatchQuery(PROTOCOL_VERSION, run_id)), metadata=syncer.metadata):
                     self.over, self.online, self._problem = WATCHED.read(data).over, True, ("", 0.0)
         except grpc.RpcError as error:
+            if error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED:
+                return None
             if error.code() is grpc.StatusCode.FAILED_PRECONDITION:
                 return HopError("syncer", syncer.failure(error.code(), error.details()).text, final=True)
             return syncer.failure(error.code(), error.details())

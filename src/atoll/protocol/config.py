@@ -47,6 +47,8 @@ JUDGED_INTERVALS = 4
 
 SYNCER_WAIT_NS = 24 * 3600 * SECOND_NS
 """How long a learner trains on without a syncer, unless its own steps reach the end of the run first (R28)."""
+LAST_UPLOAD_NS = 15 * 60 * SECOND_NS
+"""Longest time for which an agent uploads after its learner has yielded (R41)."""
 
 
 BULK_SHARE_PERCENT = 90

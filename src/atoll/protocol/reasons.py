@@ -109,7 +109,7 @@ class ReasonCode(StrEnum):
     NO_GRACE = "no_grace", "there was no grace window"
     ALL_DECLARED = "all_declared", "all learners declared their last work"
     TIME_OVER = "time_over", "time was up"
-    PAUSING = "pausing", "the run pauses, and only learners that have left contributed"
+    PAUSING = "pausing", "nobody trains, and only learners that have left contributed"
 
     # the run entered another phase
     ALL_READY = "all_ready", "all expected learners are ready"

@@ -22,6 +22,7 @@ IDLE_AFTER_S = 60.0
 PROBE_EVERY_S = 0.5
 GIVE_UP_S = SYNCER_WAIT_NS / SECOND_NS
 """Seconds without a syncer after which a waiting machine gives up."""
+RECLAIMED = "the owner has reclaimed the machine (`atoll reclaim --undo` lends it again)"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -110,7 +111,8 @@ class Lender:
         if now_s >= self._probed_s + PROBE_EVERY_S:
             self._probed_s, self._busy = now_s, self._ask()
         self._check_syncer()
-        pairs = zip(self._scripts, self._policies, self._busy, strict=False)
+        reasons = [RECLAIMED] * len(self._scripts) if os.path.lexists(self._reclaim_file) else self._busy
+        pairs = zip(self._scripts, self._policies, reasons, strict=False)
         return [script for script, policy, busy in pairs if not script.done and self._steer(script, policy, busy)]
 
     def _steer(self, script: Script, policy: IdlePolicy, busy: str) -> bool:
@@ -132,6 +134,8 @@ class Lender:
             child.start()
         elif action == "stop":
             child.signal(signal.SIGTERM)
+            if trained:
+                child.backoff.quick = 0  # earlier crashes are no longer failures in a row
         elif action == "kill":
             child.kill()
         return action == "supervise"
@@ -145,8 +149,6 @@ class Lender:
                 self._show(f"warning: {error}")
             self._fault, busy = str(error), ["the idle check failed"] * len(self._scripts)
         now = time.localtime()
-        if os.path.lexists(self._reclaim_file):
-            return ["the owner has reclaimed the machine (`atoll reclaim --undo` lends it again)"] * len(self._scripts)
         if self._hours is not None and not self._hours.contains(60 * now.tm_hour + now.tm_min):
             return [f"the machine is lent only from {self._hours}"] * len(self._scripts)
         return busy

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import socket
 from pathlib import Path
 
@@ -16,8 +15,8 @@ RECLAIM_FILE = "ATOLL_RECLAIM_FILE"
 
 def reclaim_file() -> Path:
     """Return the file that exists while the machine is reclaimed. It is named by host, because homes are shared."""
-    state = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state"
-    return Path(state) / "atoll" / f"reclaimed-{socket.gethostname()}"
+    # Not XDG_STATE_HOME: a systemd unit and the owner's shell may disagree about it.
+    return Path.home() / ".local/state/atoll" / f"reclaimed-{socket.gethostname()}"
 
 
 def borrowing_processes() -> list[psutil.Process]:

@@ -45,7 +45,7 @@ from atoll.protocol.agent_messages import (
     UpdateArrived,
     UploadDone,
 )
-from atoll.protocol.config import SECOND_NS, SYNCER_WAIT_NS, Length, RunConfig
+from atoll.protocol.config import LAST_UPLOAD_NS, SECOND_NS, SYNCER_WAIT_NS, Length, RunConfig
 from atoll.protocol.link_fit import LinkFit
 from atoll.protocol.messages import (
     Admitted,
@@ -75,8 +75,6 @@ from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.tensors.bits import BITS, PLAIN, wire_bytes
 from atoll.tensors.layout import Layout
 
-YIELD_UPLOAD_NS = 15 * 60 * SECOND_NS
-"""Longest time for which the agent uploads after a yield."""
 FAREWELL_NS = SECOND_NS // 2
 """Time that the agent keeps for its last message, before it is killed with its learner."""
 
@@ -500,7 +498,7 @@ class LearnerMachine:
         elif self._shutdown.advance(self._now_ns):
             leave = Leave(reason, self.ledger.counters(), Timings(), uploading=True)
             unsettled = tuple(each.announce for each in self._out.unsettled)
-            deadline_ns = self._now_ns + YIELD_UPLOAD_NS if request.yielding else request.deadline_ns - FAREWELL_NS
+            deadline_ns = self._now_ns + LAST_UPLOAD_NS if request.yielding else request.deadline_ns - FAREWELL_NS
             captures = tuple(self._shutdown.captures.values())
             self._actions.append(Handover(leave, unsettled, captures, self._out.seq, deadline_ns))
         else:

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from statistics import fmean
 
 from atoll.common.state_machine import Average, Table
-from atoll.protocol.config import LEARNERS_MAX, SECOND_NS, RunConfig
+from atoll.protocol.config import LAST_UPLOAD_NS, LEARNERS_MAX, SECOND_NS, RunConfig
 from atoll.protocol.messages import NO_LINK, Counters, LinkSpeed, Outcome, SessionId, Timings
 from atoll.protocol.notice_rules import LOST_SHARE_MIN
 from atoll.protocol.reasons import HANDOVERS, NO_REASON, Reason, ReasonCode
@@ -129,6 +129,7 @@ class Member:
     """Fragments of which a contribution was missed since the last merge."""
     uploading: bool = False
     """Whether the session has ended, but its agent may still announce and upload its last work (R41)."""
+    ended_ns: int = 0
     ledger_closed: bool = False
     end_reason: Reason = NO_REASON
 
@@ -141,6 +142,11 @@ class Member:
     def reachable(self) -> bool:
         """Whether it receives the pace and the updates, and may be sending bytes."""
         return self.present or (self.uploading and self.stream is not None)
+
+    @property
+    def upload_deadline_ns(self) -> int:
+        """Time at which its agent is no longer expected to upload."""
+        return min(self.last_sign_ns, self.ended_ns + LAST_UPLOAD_NS) + UPLOADER_WAIT_NS
 
     @property
     def ready(self) -> bool:
@@ -230,9 +236,9 @@ class Roster:
         """Return the ended sessions whose agents may still upload (R41)."""
         return [m for m in self._settling.values() if m.uploading]
 
-    def silent_uploaders(self) -> list[Member]:
+    def overdue_uploaders(self) -> list[Member]:
         """Return the uploaders that are no longer expected."""
-        return [m for m in self.uploaders() if self._ctx.now_ns >= m.last_sign_ns + UPLOADER_WAIT_NS]
+        return [m for m in self.uploaders() if self._ctx.now_ns >= m.upload_deadline_ns]
 
     def within_lease(self, member: Member) -> bool:
         """Return whether it is connected, or its stream closed and it may still return within its lease."""
@@ -373,7 +379,7 @@ class Roster:
         )
         if previous.state == "ended":
             self._settling[member.session], member.end_reason = member, previous.reason
-            member.uploading = previous.reason.code in HANDOVERS
+            member.uploading, member.ended_ns = previous.reason.code in HANDOVERS, self._ctx.now_ns
             self.close_ledger(member)
             return
         self._current[previous.session.name] = member
@@ -412,7 +418,7 @@ class Roster:
             del self._current[member.session.name]
             self._ended[member.session.name] = reason.code
             self._order()
-            self._settling[member.session], member.end_reason = member, reason
+            self._settling[member.session], member.end_reason, member.ended_ns = member, reason, self._ctx.now_ns
         member.uploading = uploading
         if member.stream is not None and not uploading:
             self._by_stream.pop(member.stream, None)
@@ -548,8 +554,8 @@ class Roster:
         self._soonest_ns = min((each for each in deadlines if each > now_ns), default=None)
 
     def next_deadline_ns(self) -> int | None:
-        """Return the earliest time at which `expire` may have something to do, or an uploader falls silent."""
-        deadlines = [m.last_sign_ns + UPLOADER_WAIT_NS for m in self.uploaders()]
+        """Return the earliest time at which `expire` may have something to do, or an uploader is overdue."""
+        deadlines = [m.upload_deadline_ns for m in self.uploaders()]
         return min(deadlines + ([] if self._soonest_ns is None else [self._soonest_ns]), default=None)
 
 

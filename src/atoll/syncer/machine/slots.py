@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from atoll.common.state_machine import YOUNG, Average
 from atoll.protocol.messages import Finishing, Pace, Progress, SessionId
 from atoll.protocol.notice_rules import is_power_of_two
-from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.protocol.reasons import HANDOVERS, Reason, ReasonCode
 from atoll.protocol.token_units import stride_of
 from atoll.storage.records import QuorumLine, RunState
 from atoll.syncer.machine import slot_rules
@@ -29,6 +29,8 @@ from atoll.syncer.machine.traffic import TrafficControl
 from atoll.syncer.machine.tuning import in_force, tuned
 
 SAME_LEARNER_ROUNDS = 2
+WITHOUT_QUORUM_ROUNDS = 8
+"""Rounds that may close without a quorum. Otherwise one contribution to a distant slot could end the run."""
 
 
 class SlotEngine:
@@ -46,6 +48,8 @@ class SlotEngine:
         self._shards = shards
         self.reached = 0
         """T: the newest slot that reached its quorum (R2)."""
+        self._trained_slot = 0
+        """The newest slot that had a quorum of learners."""
         self.closed = 0
         """The newest slot that has closed."""
         self.last = config.slots
@@ -80,7 +84,7 @@ class SlotEngine:
         self._ctx.tuned = in_force(self._config, standing.changes)
         limit = self._config.slot_limit(standing.reached, standing.progress, self._ctx.tuned.length)
         self.last = limit if standing.last < 0 else standing.last
-        self.reached = self.closed = min(standing.reached, self.last)
+        self.reached = self.closed = self._trained_slot = min(standing.reached, self.last)
         self.progress.done = self._closed_progress = standing.progress
         self.progress.epochs = standing.epochs
         self._review_after = self.reached + YOUNG  # reports that were queued distort the first step times
@@ -171,6 +175,7 @@ class SlotEngine:
         if previous is not None and previous.state == "grace":
             self._close(previous, ReasonCode.NEXT_QUORUM)
         self._reach(number, needed, len(ready))
+        self._trained_slot = number
         return True
 
     def merge_departed(self) -> bool:
@@ -181,22 +186,27 @@ class SlotEngine:
         left = [member for member in self._roster.with_open() if member.state == "ended"]
         return self._close_next_for(c for member in left for c in member.open.values())
 
-    def merge_blocking(self) -> bool:
-        """Open and close the next slot if nobody trains, and an agent waits for that merge (R31).
+    def merge_handed_over(self) -> bool:
+        """Open and close the next slot for work that was handed over, if nobody trains (R31). Returns whether it did.
 
-        It can upload its last steps only after the outcome of its previous contribution. Returns whether it did.
+        While agents still upload, it closes only the slots whose outcome they need, or their other work would be late.
         """
         if self._config.locked or self._roster.ready():
             return False
-        uploaders = self._roster.uploaders()
+        left = [member for member in self._roster.with_open() if member.end_reason.code in HANDOVERS]
+        uploading = any(member.reachable for member in left)
         return self._close_next_for(
-            c for m in uploaders for c in m.open.values() if c.announce.own_step < m.account.received.steps
+            c
+            for m in left
+            for c in m.open.values()
+            if not uploading or (m.uploading and c.announce.own_step < m.account.received.steps)
         )
 
     def _close_next_for(self, contributions: Iterable[Contribution]) -> bool:
         """Close the next slot without a quorum if one of these is complete, and names it or a later one."""
         number, previous = self.reached + 1, self.live.get(self.reached)
-        newest = max((c.announce.slot for c in contributions if c.complete), default=0)
+        highest = self._trained_slot + WITHOUT_QUORUM_ROUNDS * self._config.fragments
+        newest = max((c.announce.slot for c in contributions if c.complete and c.announce.slot <= highest), default=0)
         if number > min(newest, self.last) or self._shards.away or self._backed_up(self._config.fragment_of(number)):
             return False
         if previous is not None and previous.state == "grace":

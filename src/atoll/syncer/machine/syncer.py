@@ -80,6 +80,8 @@ from atoll.syncer.machine.shards import Join, Shards, only
 from atoll.syncer.machine.slots import SlotEngine
 from atoll.tensors.layout import Layout
 
+UPLOADERS_PER_NAME = 2
+
 
 class Syncer:
     """The state machine of a syncer. `handle` is its only entry point.
@@ -179,7 +181,7 @@ class Syncer:
 
     def _advance(self) -> None:
         self.roster.expire()
-        for member in self.roster.silent_uploaders():
+        for member in self.roster.overdue_uploaders():
             self._end_session(member, member.end_reason)
         self.data.advance()
         self._seeding.advance()
@@ -193,7 +195,7 @@ class Syncer:
         changed = self.finish.try_start()
         if self.finish.phase == "running":
             changed |= self.slots.try_close()
-            changed |= self.slots.try_quorum() or self.slots.merge_blocking()
+            changed |= self.slots.try_quorum() or self.slots.merge_handed_over()
         for slot in sorted(self.slots.live.values(), key=lambda s: s.number):
             changed |= self.slots.try_collect(slot)
             changed |= self.slots.merging.try_merge(slot)
@@ -460,12 +462,18 @@ class Syncer:
         if not self._receive(member, message.counters, leaving=True):
             return
         member.timings = message.timings
-        if message.uploading and self.finish.phase in ("waiting", "running", "draining"):
+        if message.uploading and (member.uploading or self._may_upload(member)):
             self.roster.end(member, message.reason, uploading=True)
         else:
             self._end_session(
-                member, message.reason, Refuse("finished", "the run is over") if message.uploading else None
+                member, message.reason, Refuse("finished", "no more work is accepted") if message.uploading else None
             )
+
+    def _may_upload(self, member: Member) -> bool:
+        """Return whether the agent of a session that ends now may stay (R41)."""
+        names = [each.session.name for each in self.roster.uploaders()]
+        has_place = names.count(member.session.name) < UPLOADERS_PER_NAME and len(names) < self._handshake.learners_max
+        return has_place and self.finish.phase in ("waiting", "running", "draining")
 
     def _on_announce(self, member: Member, message: Announce) -> None:
         is_new = message.seq > member.newest_seq.get(message.fragment, 0)
