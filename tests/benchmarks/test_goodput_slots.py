@@ -74,9 +74,12 @@ class Schedule:
     def __init__(self, seed: int) -> None:
         # The goodput simulator models the paper: a given quorum, equal batches and a length in steps.
         plan = draw(seed)
-        settings = plan.settings | {"tokens": 0, "batch_tokens": 1, "steps": plan.settings["steps"] or 240}
+        settings = plan.settings | {"tokens": 0, "epochs": 0, "batch_tokens": 1, "steps": plan.settings["steps"] or 240}
         settings["quorum"] = settings.get("quorum") or (settings["learners"] + 1) // 2
-        self.world = FaultWorld(replace(plan, settings=settings))
+        # It has no handovers, after which slots close without a quorum, and no restarts of the syncer.
+        plan = replace(plan, faults=tuple(f for f in plan.faults if f.kind not in ("syncer dies", "files lost")))
+        faults = tuple(replace(each, kind="crash") if each.kind == "terminate" else each for each in plan.faults)
+        self.world = FaultWorld(replace(plan, settings=settings, faults=faults))
         self.moments: list[Moment] = []
         self.sessions: dict[SessionId, int] = {}
         self._steps: dict[int, int] = {}

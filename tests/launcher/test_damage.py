@@ -54,7 +54,7 @@ def test_lost_model__the_run_continues_with_what_learners_hold(start_atoll, tmp_
     again = start_atoll(*words, "--from-learners")
     out = again.communicate(timeout=240)[0]
     assert (again.returncode, learners.wait(60)) == (0, 0), out
-    assert "the model continues with values from" in out
+    assert "the model continues with the weights of" in out
     audit(run)
 
 
