@@ -54,7 +54,7 @@ class FourSites:
     """Print the speedup of four distant sites, and draw the held-out loss over time."""
 
     steps: int = 576
-    step_s: float = 0.4
+    step_s: float = 0.35
     """Seconds per step of the strongest site."""
     seeds: int = 3
     picture: Path = OUT / "four-sites.png"
@@ -226,10 +226,13 @@ def four_sites(options: FourSites) -> int:
     task_of(RECIPE, options.data).build(0)  # downloads the model
     with ProcessPoolExecutor(2, multiprocessing.get_context("spawn")) as pool, tempfile.TemporaryDirectory() as scratch:
         results = Results(RESULTS, options.data, pool, again=False)
-        solos = [results.tuned(Job(RECIPE, length * options.steps, RECIPES[RECIPE].lr)) for length in LENGTHS]
-        losses = [{job.steps: results.of([job._replace(seed=seed)])[0].loss for job in solos} for seed in seeds]
+        lr = results.tuned(Job(RECIPE, options.steps, RECIPES[RECIPE].lr)).lr
         start_s, folder = startup_s(options), (options.keep or Path(scratch)).resolve()
-        runs = [real_run(options, seed, solos[0].lr, folder / str(seed)) for seed in seeds]
+        runs = [real_run(options, seed, lr, folder / str(seed)) for seed in seeds]
+        results = Results(RESULTS, options.data, pool, again=False)
+        solos = [results.tuned(Job(RECIPE, length * options.steps, lr)) for length in LENGTHS]
+        results.of(job._replace(seed=seed) for job in solos for seed in seeds)  # keeps all cores busy
+        losses = [{job.steps: results.of([job._replace(seed=seed)])[0].loss for job in solos} for seed in seeds]
         batch = round(fmean(run.tokens for run in runs) / options.steps) / rows
         together = results.tuned(solos[0]._replace(batch=batch))
         parallel = [each.loss for each in results.of(together._replace(seed=seed) for seed in seeds)]

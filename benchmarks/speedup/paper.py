@@ -19,7 +19,6 @@ UNEQUAL = (
     ("quorum 8", "quorum=8", ""),
     ("quorum 1, without grace", "grace_factor=0 quorum=1", "K=1"),
     ("quorum 1, with grace", "quorum=1", "K=1+grace"),
-    ("defaults", "", ""),
 )
 """Title, settings, and the paper's row. Its quorum of 8 makes learners wait, and Atoll's does not."""
 
