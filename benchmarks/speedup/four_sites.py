@@ -41,9 +41,9 @@ from tests.wan.servers import drop, tinyproxy
 RECIPE = "fine-tune"
 SITES = {"local": 1.0, "region": 1.0, "ocean": 0.75, "home": 0.5}
 """Speed of each site. All but the first are behind the link of their name."""
-RECLAIMED = ((0.25, 0.35), (0.55, 0.65))
+RECLAIMED = ((0.35, 0.42), (0.7, 0.77))
 """When the owner has the borrowed site, in shares of the run's planned time."""
-KILLED = 0.8
+KILLED = 0.55
 IDLE_AFTER_S = 3
 """The default of a minute would be a quarter of this short run."""
 CURVE_POINTS = 16
