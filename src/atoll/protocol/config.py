@@ -354,7 +354,7 @@ class RunConfig(Method):
 
     def next_slot_of(self, fragment: int, after: int) -> int:
         """Return the first slot above `after` that serves `fragment`."""
-        return after + 1 + (fragment - after - 1) % self.fragments
+        return next_slot(fragment, after, self.fragments)
 
     def newest_slot_of(self, fragment: int, reached: int) -> int:
         """Return the last slot up to `reached` that serves `fragment`; 0: none."""
@@ -385,6 +385,11 @@ class RunConfig(Method):
         if missing:
             raise ConfigError(f"setting {missing[0]!r} is missing")
         return cls(**values)
+
+
+def next_slot(fragment: int, after: int, fragments: int) -> int:
+    """Return the first slot above `after` that serves `fragment`, in a run with this many fragments."""
+    return after + 1 + (fragment - after - 1) % fragments
 
 
 def downloads_max_of(layout: Layout) -> int:

@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from atoll.agent.machine.events import AgentAction, Refill
 from atoll.agent.machine.upload_queues import UploadQueues
 from atoll.protocol.agent_messages import Handover
+from atoll.protocol.config import next_slot
 from atoll.protocol.messages import Announce, Merged, Outcome, Pace, SyncerMessage, UpdateReady, Welcome
 from atoll.protocol.reasons import ReasonCode
 
@@ -136,4 +137,4 @@ class LastUpload:
         after = self._closed + int(upload_slots) + work.misses * self._fragments // 2
         if outcome := self._outcomes.get(fragment):
             after = max(after, outcome.slot)
-        return after + 1 + (fragment - after - 1) % self._fragments
+        return next_slot(fragment, after, self._fragments)

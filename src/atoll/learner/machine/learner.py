@@ -75,7 +75,7 @@ from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.tensors.bits import BITS, PLAIN, wire_bytes
 from atoll.tensors.layout import Layout
 
-FAREWELL_NS = SECOND_NS // 2
+LAST_MESSAGE_NS = SECOND_NS // 2
 """Time that the agent keeps for its last message, before it is killed with its learner."""
 
 LEARNER = Table(
@@ -149,9 +149,7 @@ class LearnerMachine:
         self._at_boundary = True
         """Whether the training thread is at a boundary, rather than in the middle of a step."""
         self._last = FinalRoundState(config, self.fragments, self._out, self._actions.append)
-        self._shutdown = Shutdown(
-            config, self.fragments, self.ledger, self._link, self._actions.append, async_copies=async_copies
-        )
+        self._shutdown = Shutdown(config, self.fragments, self._out)
         self.ended: End | None = None
 
     # ------------------------------------------------------------ what the driver may ask
@@ -498,7 +496,7 @@ class LearnerMachine:
         elif self._shutdown.advance(self._now_ns):
             leave = Leave(reason, self.ledger.counters(), Timings(), uploading=True)
             unsettled = tuple(each.announce for each in self._out.unsettled)
-            deadline_ns = self._now_ns + LAST_UPLOAD_NS if request.yielding else request.deadline_ns - FAREWELL_NS
+            deadline_ns = self._now_ns + LAST_UPLOAD_NS if request.yielding else request.deadline_ns - LAST_MESSAGE_NS
             captures = tuple(self._shutdown.captures.values())
             self._actions.append(Handover(leave, unsettled, captures, self._out.seq, deadline_ns))
         else:

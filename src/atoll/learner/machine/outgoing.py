@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from atoll.common.state_machine import Average
 from atoll.learner.machine.capture import CapturePlanner
-from atoll.learner.machine.events import Capture, LearnerAction, SendMessage
+from atoll.learner.machine.events import Capture, Divert, LearnerAction, SendMessage
 from atoll.learner.machine.fragment_state import LearnerFragment, Unsettled
 from atoll.learner.machine.ledger import LearnerLedger
 from atoll.learner.machine.link import Link
@@ -74,27 +74,43 @@ class OutgoingContributions:
     def capture(self, fragment: int, slot: int, now_ns: int, *, probe: bool = False, final: bool = False) -> None:
         """Capture all local work of the fragment for this slot."""
         own = self._fragments[fragment]
-        assert own.anchor is not None
         self.seq += 1
         c_steps, c_tokens = own.ledger.capture()
-        announce = Announce(
-            self.seq,
-            fragment,
-            slot,
-            own.anchor,
-            self._ledger.steps,
-            c_steps,
-            c_tokens,
-            self._ledger.counters(),
-            own.wire_bytes[PLAIN],
-            final,
-            bits=self._link.bits,
-        )
+        announce = replace(self._announce(fragment, c_steps, c_tokens), seq=self.seq, slot=slot, final=final)
         own.captured(announce, probe=probe)
         own.capturing_since_ns = now_ns
         self._act(Capture(announce))
         if not self._async_copies:
             self.captured(fragment, now_ns)
+
+    def capture_last(self, fragment: int, now_ns: int) -> Announce:
+        """Capture all unmerged work for the agent, which chooses its seq and slot (R41).
+
+        If the upload buffer still holds an unsettled contribution, the capture goes to the spare buffer.
+        """
+        own = self._fragments[fragment]
+        announce = self._announce(fragment, own.ledger.in_flight_steps + own.ledger.local_steps, own.ledger.pending)
+        own.capturing_since_ns = now_ns if self._async_copies else None
+        if own.unsettled is not None:
+            self._act(Divert(fragment))
+        self._act(Capture(announce))
+        return announce
+
+    def _announce(self, fragment: int, c_steps: int, c_tokens: int) -> Announce:
+        own = self._fragments[fragment]
+        assert own.anchor is not None
+        return Announce(
+            seq=0,
+            fragment=fragment,
+            slot=0,
+            anchor=own.anchor,
+            own_step=self._ledger.steps,
+            c_steps=c_steps,
+            c_tokens=c_tokens,
+            counters=self._ledger.counters(),
+            size_bytes=own.wire_bytes[PLAIN],
+            bits=self._link.bits,
+        )
 
     def captured(self, fragment: int, now_ns: int) -> None:
         """Announce a finished capture, with the current counters: a report may have been sent since."""
