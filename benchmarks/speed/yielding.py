@@ -33,6 +33,8 @@ from tests.wan.runs import STAND_IN, WanRun
 JOB = "import sys\nfor _ in range(int(sys.argv[1])): sum(range(1_000_000))"
 """The owner's job, on every core."""
 JOB_S, WAITING_S, EXITS = 60, 30, 5
+IMPORTS_S = 5
+"""Time that the launcher gets for its start, before its cost while waiting is measured."""
 TRAIN = ROOT / "examples/language_model/train.py"
 
 
@@ -59,9 +61,10 @@ def running(*words: object, **environ: str) -> Iterator[psutil.Popen]:
 
 
 def training(lent: Path) -> psutil.Process:
-    """Wait until the lent machine has trained for longer than it took to join, and return its learner."""
+    """Return the next learner once it has trained for longer than it took to join, so that no longer wait follows."""
     wait_for(lambda: not (lent / "logs/b.state").exists() or read_state(lent / "logs/b.state") != TRAINED, "a start")
     wait_for(lambda: read_state(lent / "logs/b.state") == TRAINED, "a step")
+    wait_for(lambda: psutil.pid_exists(pid_of(lent, "b")), "the new learner's PID")
     learner = psutil.Process(pid_of(lent, "b"))
     time.sleep(time.time() - learner.create_time() + 1)
     return learner
@@ -80,7 +83,7 @@ def exit_s(learner: psutil.Process) -> float:
 
 
 def waiting_cost(launcher: psutil.Process) -> dict[str, float]:
-    time.sleep(5)
+    time.sleep(IMPORTS_S)
     before_s = sum(launcher.cpu_times()[:4])
     time.sleep(WAITING_S)
     percent = 100 * (sum(launcher.cpu_times()[:4]) - before_s) / WAITING_S

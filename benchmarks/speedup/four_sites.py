@@ -86,8 +86,8 @@ def script(options: FourSites, seed: int, lr: float, step_s: float) -> list[str]
 
 def environment() -> dict[str, str]:
     """Return the environment of the sites, which reach only each other."""
-    own = {key: value for key, value in os.environ.items() if not key.lower().endswith("_proxy")}
-    return own | {"HF_HUB_OFFLINE": "1", "PYTHONPATH": os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])}
+    path = os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])
+    return links.environment() | {"HF_HUB_OFFLINE": "1", "PYTHONPATH": path}
 
 
 def startup_s(options: FourSites) -> float:
@@ -229,13 +229,12 @@ def four_sites(options: FourSites) -> int:
         lr = results.tuned(Job(RECIPE, options.steps, RECIPES[RECIPE].lr)).lr
         start_s, folder = startup_s(options), (options.keep or Path(scratch)).resolve()
         runs = [real_run(options, seed, lr, folder / str(seed)) for seed in seeds]
-        results = Results(RESULTS, options.data, pool, again=False)
         solos = [results.tuned(Job(RECIPE, length * options.steps, lr)) for length in LENGTHS]
-        results.of(job._replace(seed=seed) for job in solos for seed in seeds)  # keeps all cores busy
-        losses = [{job.steps: results.of([job._replace(seed=seed)])[0].loss for job in solos} for seed in seeds]
+        alone = results.of_seeds(solos, options.seeds)
+        losses = [{job.steps: each[seed].loss for job, each in zip(solos, alone, strict=True)} for seed in seeds]
         batch = round(fmean(run.tokens for run in runs) / options.steps) / rows
         together = results.tuned(solos[0]._replace(batch=batch))
-        parallel = [each.loss for each in results.of(together._replace(seed=seed) for seed in seeds)]
+        parallel = [each.loss for each in results.of_seeds([together], options.seeds)[0]]
 
     def solo_s(loss: float, seed: int) -> float:
         return start_s + options.step_s * speedup(loss, losses[seed])

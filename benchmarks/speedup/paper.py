@@ -23,11 +23,6 @@ UNEQUAL = (
 """Title, settings, and the paper's row. Its quorum of 8 makes learners wait, and Atoll's does not."""
 
 
-def _seeds(results: Results, jobs: Sequence[Job], seeds: int) -> list[list[Outcome]]:
-    results.of(job._replace(seed=seed) for job in jobs for seed in range(seeds))  # keeps all cores busy
-    return [results.of(job._replace(seed=seed) for seed in range(seeds)) for job in jobs]
-
-
 def _solo(results: Results, recipe: str) -> Job:
     return results.tuned(Job(recipe, RECIPES[recipe].steps, RECIPES[recipe].lr))
 
@@ -41,8 +36,8 @@ def scavenging(results: Results, seeds: int) -> Iterator[str]:
     solo, paper = _solo(results, "gpt-long"), table("goodput")["scavenging"]
     four = results.tuned(solo._replace(fleet="4"))
     batches = 4 * solo.steps
-    ours = _seeds(results, [solo._replace(fleet=each, atoll=True, batches=batches) for each in SCAVENGING], seeds)
-    parallel = _seeds(results, [four, four._replace(fleet=SCAVENGING[-1], batches=batches)], seeds)
+    ours = results.of_seeds([solo._replace(fleet=each, atoll=True, batches=batches) for each in SCAVENGING], seeds)
+    parallel = results.of_seeds([four, four._replace(fleet=SCAVENGING[-1], batches=batches)], seeds)
     losses = (spread([one.loss for one in runs[0]], ".3f") for runs in (ours, parallel))
     yield "Scavenging. With four learners, the loss is {} with Atoll and {} data-parallel.\n".format(*losses)
     yield "| Learners | Time | Paper | Loss vs. four | Paper | Data-parallel, loss vs. four |\n" + "|---" * 6 + "|"
@@ -58,7 +53,7 @@ def unequal(results: Results, seeds: int) -> Iterator[str]:
     """Yield a table for eight learners of two speeds. Goodput is the share of their time in which they train."""
     solo, paper = _solo(results, "gpt"), table("goodput")["heterogeneous"]
     job = solo._replace(fleet="unequal", atoll=True, batches=8 * solo.steps)
-    rows = _seeds(results, [job._replace(settings=settings) for _, settings, _ in UNEQUAL], seeds)
+    rows = results.of_seeds([job._replace(settings=settings) for _, settings, _ in UNEQUAL], seeds)
     speed = sum(machine.speed for machine in FLEETS["unequal"][1])
     yield f"Unequal hardware: {FLEETS['unequal'][0]}.\n"
     yield "| Run | Time in steps | Goodput | Paper | Loss | Loss vs. waiting | Paper's score |\n" + "|---" * 7 + "|"

@@ -85,6 +85,7 @@ class Job(NamedTuple):
     atoll: bool = False
     settings: str = ""
     batches: int = 0
+    """If above 0, the length in batches of the whole fleet. It replaces `steps`."""
     batch: float = 1.0
     """Factor on the batch of every machine."""
 
@@ -138,6 +139,11 @@ class Results:
                 print(json.dumps({"job": job._asdict(), "outcome": asdict(outcome), **self._circumstances}), file=file)
             print(f"{job}: loss {outcome.loss:.4f}", file=sys.stderr)
         return [self._outcomes[job] for job in jobs]
+
+    def of_seeds(self, jobs: Sequence[Job], seeds: int) -> list[list[Outcome]]:
+        """Return the outcomes by job and seed. The missing ones run together, which keeps all cores busy."""
+        outcomes = self.of(job._replace(seed=seed) for job in jobs for seed in range(seeds))
+        return [outcomes[start : start + seeds] for start in range(0, len(outcomes), seeds)]
 
     def tuned(self, job: Job) -> Job:
         """Return the job with a learning rate that beats half and twice that rate, on the job's seed."""

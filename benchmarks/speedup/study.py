@@ -74,7 +74,7 @@ class Study:
         self._options, self._results = options, results
         self.solo = results.tuned(Job(name, self.recipe.steps, self.recipe.lr))
         jobs = [self.solo, *map(self.atoll, self.fleets), *map(self.parallel, self.fleets)]
-        results.of(job._replace(seed=seed) for job in jobs for seed in range(options.seeds))  # keeps all cores busy
+        results.of_seeds(jobs, options.seeds)
 
     def atoll(self, fleet: str) -> Job:
         """Return the job of a fleet with Atoll."""
@@ -90,7 +90,7 @@ class Study:
 
     def outcomes(self, job: Job) -> list[Outcome]:
         """Return the outcome for each seed."""
-        return self._results.of(job._replace(seed=seed) for seed in range(self._options.seeds))
+        return self._results.of_seeds([job], self._options.seeds)[0]
 
     def _speedups(self, job: Job) -> str:
         losses = [outcome.loss for outcome in self.outcomes(job)]

@@ -88,6 +88,11 @@ class Machine:
 
 
 @functools.cache
+def environment() -> dict[str, str]:
+    """Return this process's environment without its proxy, which the emulated machines cannot reach."""
+    return {key: value for key, value in os.environ.items() if not key.lower().endswith("_proxy")}
+
+
 def missing() -> str:
     """Return why this machine cannot emulate links; empty if it can."""
     if os.geteuid() != 0:

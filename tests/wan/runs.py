@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 from pathlib import Path
 from typing import Any
 
 from tests.waiting import wait_for
-from tests.wan.links import Machine
+from tests.wan.links import Machine, environment
 
 STAND_IN = Path(__file__).with_name("stand_in.py")
 END_S = 600.0
@@ -29,8 +28,7 @@ class WanRun:
 
     def start(self, machine: Machine, name: str, *words: object, **environ: str) -> subprocess.Popen[str]:
         """Start Python with the run's ticket, and without this machine's proxy."""
-        own = {key: value for key, value in os.environ.items() if not key.lower().endswith("_proxy")}
-        own |= {"ATOLL_JOIN": self.ticket, "ATOLL_NAME": name} | environ
+        own = environment() | {"ATOLL_JOIN": self.ticket, "ATOLL_NAME": name} | environ
         with (self.folder / f"{name}.log").open("w") as log:
             self.processes[name] = machine.start(sys.executable, *words, env=own, stdout=log, stderr=log)
         return self.processes[name]
