@@ -13,12 +13,15 @@ from types import SimpleNamespace
 import pynvml
 import pytest
 
+from atoll.cli import reclaim
+from atoll.common.script_state import TRAINED
 from atoll.errors import ConfigError, SyncerGoneError
 from atoll.launcher.child import Child, Script
 from atoll.launcher.idle import lender, probes
 from atoll.launcher.idle.lender import IdleOptions, Lender, probe_for
 from atoll.launcher.idle.policy import WAIT_MAX_S, IdlePolicy, LoadJudge, Seen, Usage, hours_of
 from atoll.launcher.idle.probes import CommandProbe, GpuProbe, ProbeError
+from atoll.launcher.idle.reclaim import RECLAIM_FILE, borrowing_processes, reclaim_file
 from tests.waiting import wait_for
 
 GB = 10**9
@@ -211,6 +214,36 @@ def test_outside_the_hours__the_machine_is_busy(lend, monkeypatch) -> None:
     machine, lines = lend("", idle_hours=f"{(hour + 3) % 24}-{(hour + 4) % 24}")
     machine.look()
     assert "lent only from" in lines[0]
+
+
+@pytest.mark.parametrize(("state", "crashes"), [(TRAINED, 0), ("", 4)])
+def test_yield_after_training__ends_a_series_of_crashes(tmp_path: Path, monkeypatch, state: str, crashes: int) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setattr(lender, "PROBE_EVERY_S", 0)
+    child, busy = Child(name="a", command=["sleep", "100"], log=tmp_path / "a.log", environ=os.environ), [""]
+    script = Script(child=child, state_file=tmp_path / "a.state")
+    watch = SimpleNamespace(online=True, over=False, problem=lambda: ("", 0.0))
+    machine = Lender(IdleOptions(idle_after=0), [script], SimpleNamespace(busy=lambda: busy), watch, 1, print)
+    machine.look()
+    script.state_file.write_text(state)
+    child.backoff.quick, busy[0] = 4, "the owner is back"
+    machine.look()
+    wait_for(lambda: not child.running, "its exit")
+    assert child.backoff.quick == crashes
+
+
+def test_reclaim__names_a_learner_that_stays__whatever_its_xdg_state_home(tmp_path: Path, monkeypatch, capsys) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    with subprocess.Popen(["sleep", "100"], env=os.environ | {RECLAIM_FILE: str(reclaim_file())}) as learner:
+        monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "other"))
+        monkeypatch.setattr(reclaim, "REPORT_AFTER_S", 0)
+        monkeypatch.setattr(reclaim, "time", SimpleNamespace(monotonic=float, sleep=lambda _: learner.kill()))
+        try:
+            wait_for(borrowing_processes, "the learner", of=learner, deadline_s=10)
+            assert reclaim.main([]) == 0
+        finally:
+            learner.kill()
+    assert f"kill {learner.pid}\n" in capsys.readouterr().out
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd")

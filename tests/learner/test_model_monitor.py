@@ -156,6 +156,30 @@ def test_optimizer_with_weights_of_its_own__is_said_once(caplog: pytest.LogCaptu
     assert "overwrites merged updates" in line
 
 
+class OwnSGD(torch.optim.SGD):
+    """An optimizer from outside PyTorch, which may keep master weights."""
+
+
+@pytest.mark.parametrize(
+    ("kind", "steps_a_copy", "warnings"),
+    [(torch.optim.SGD, False, 0), (torch.optim.AdamW, False, 0), (torch.optim.SGD, True, 1), (OwnSGD, False, 1)],
+)
+def test_steps_that_undo_updates__are_suspect_only_if_the_optimizer_can_have_weights(
+    caplog: pytest.LogCaptureFixture, kind: type[torch.optim.Optimizer], steps_a_copy: bool, warnings: int
+) -> None:
+    watch = attached(model := nn.Linear(16, 16))
+    valley = model.weight.detach().clone()
+    optimizer = kind([valley] if steps_a_copy else model.parameters(), lr=0.1)
+    for step in range(UPDATES_UNDONE_MAX + 5):
+        optimizer.step()
+        model.weight.data.copy_(valley)
+        watch.stepped(step)
+        watch.before_update(0)
+        model.weight.data.add_(0.1)
+        watch.after_update(0)
+    assert len(said(caplog)) == warnings
+
+
 @pytest.fixture
 def ctrl_c() -> Iterator[None]:
     """A shell starts what runs in the background with SIGINT ignored, and Python leaves it so."""
