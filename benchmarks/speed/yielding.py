@@ -92,7 +92,7 @@ def waiting_cost(launcher: psutil.Process) -> dict[str, float]:
 
 def owner(folder: Path) -> dict[str, Any]:
     """Lend this machine to a run of the example's language model, and take it back by running a job."""
-    rounds = round(100 * JOB_S / job_s(100))
+    rounds = round(1000 * JOB_S / job_s(1000))
     empty_s, run, lent = job_s(rounds), folder / "run", folder / "lent"
     with running("syncer", "--run", run, "--steps", 10**9, "--quiet"):
         wait_for((run / "ticket").exists, "the ticket")

@@ -28,6 +28,8 @@ from atoll.launcher.process_registry import LAUNCHER, LISTENING_FILE, register
 from atoll.storage.run_directory import TAPE_FOLDER, gone_text
 
 POLL_S = 0.1
+POLL_EMPTY_S = 0.25
+"""Used while no child runs. Waking up is most of what a lent machine costs its owner then."""
 REGISTER_EVERY_S = 2.0
 SYNCER_TRIES = 3
 """Restarts of a syncer that says that it cannot work. A port, for example, may be free again."""
@@ -113,7 +115,7 @@ class LocalRun:
                 if self.tracker is not None:
                     self.tracker.start()
                 while (code := self._look()) is None:
-                    time.sleep(POLL_S)
+                    time.sleep(POLL_S if any(child.running for child in self._children) else POLL_EMPTY_S)
                 return code
             finally:
                 self._end_all()
