@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from atoll.storage.operator_requests import ask_to_stop
 from tests.end_to_end.test_restart import nothing_is_undone
 from tests.launcher.looking import FAST, SCRIPT, merges, pid_of
 from tests.ports import free_port
@@ -42,7 +43,8 @@ def test_lost_file__the_run_continues_from_the_newest_intact_one(start_atoll, tm
 )
 def test_lost_model__the_run_continues_with_what_learners_hold(start_atoll, tmp_path: Path) -> None:
     run = tmp_path / "run"
-    words = ("syncer", "--run", "run", "--listen", "127.0.0.1:0", "--steps", "400", "--keep-contributions", *FAST)
+    # Learners that reach the end of the run offline exit (R28), and then nobody holds the model.
+    words = ("syncer", "--run", "run", "--listen", "127.0.0.1:0", "--steps", "100000", "--keep-contributions", *FAST)
     syncer = start_atoll(*words)
     wait_for((run / "ticket").exists, "the syncer listens", of=syncer)
     learners = start_atoll("run", "--learners", "2", str(SCRIPT), "--step-s", "0.02", ATOLL_JOIN=str(run))
@@ -51,7 +53,9 @@ def test_lost_model__the_run_continues_with_what_learners_hold(start_atoll, tmp_
     syncer.wait()
     shutil.rmtree(run / "staged")
     assert "--from-learners" in start_atoll(*words, "--allow-data-loss").communicate(timeout=60)[0]
-    again = start_atoll(*words, "--from-learners")
+    before, again = len(merges(run)), start_atoll(*words, "--from-learners")
+    wait_for(lambda: len(merges(run)) >= before + 4, "four more merges", of=again)
+    ask_to_stop(run)
     out = again.communicate(timeout=240)[0]
     assert (again.returncode, learners.wait(60)) == (0, 0), out
     assert "the model continues with the weights of" in out

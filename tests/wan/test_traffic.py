@@ -20,10 +20,13 @@ pytestmark = pytest.mark.slow(
 )
 VALUES = 2e6
 JOIN = """
-import sys, torch, atoll
+import os, sys, torch, atoll
+from tests.waiting import wait_for
 torch.manual_seed(int(sys.argv[1]))
 model = torch.nn.Linear(1000, 1000, bias=False)
-learner = atoll.join(model, torch.optim.SGD(model.parameters()), timeout_s=8, options=atoll.JoinOptions(name_wait_s=0))
+optimizer = torch.optim.SGD(model.parameters())
+wait_for(lambda: os.path.exists(sys.argv[2]), "its turn")
+learner = atoll.join(model, optimizer, timeout_s=8, options=atoll.JoinOptions(name_wait_s=0))
 print(learner._rank.client.memory.progress_bytes, model.weight.sum().item(), flush=True)
 learner.close()
 """
@@ -87,10 +90,10 @@ def test_links_drop_to_a_tenth_and_recover__the_run_follows__survives_its_syncer
 def test_join__outlasts_its_timeout_while_bytes_arrive__and_skips_what_it_holds(tmp_path: Path) -> None:
     with network([LINKS["thin"]._replace(down_mbit=1.0)] * 3) as (hub, sites):
         run = WanRun(hub, tmp_path, "--listen", f"{HUB}:7700", "--min-ready", 4, "--steps", 300)
-        run.start(sites[0], "first", "-c", JOIN, 1)
-        wait_for((run.path / "layout.json").exists, "the first learner", of=run.processes["first"])
-        run.start(sites[1], "same", "-c", JOIN, 1)
-        run.start(sites[2], "other", "-c", JOIN, 2)
+        # These two start earlier and wait for the first, or its upload could end while they import PyTorch.
+        run.start(sites[1], "same", "-c", JOIN, 1, run.path / "layout.json")
+        run.start(sites[2], "other", "-c", JOIN, 2, run.path / "layout.json")
+        run.start(sites[0], "first", "-c", JOIN, 1, run.path)
         names = "first", "same", "other"
         assert [run.processes[name].wait(120) for name in names] == [0] * 3, [*map(run.log, names)]
         results = [line.split() for name in names for line in run.log(name).splitlines() if line[0].isdigit()]
