@@ -72,12 +72,13 @@ class Schedule:
     """What a world's syncer met, and what it decided."""
 
     def __init__(self, seed: int) -> None:
-        # The goodput simulator models the paper: a given quorum, equal batches and a length in steps.
+        # The goodput simulator models the paper: a given quorum, a fixed interval, equal batches and a length in steps.
         plan = draw(seed)
         settings = plan.settings | {"tokens": 0, "epochs": 0, "batch_tokens": 1, "steps": plan.settings["steps"] or 240}
         settings["quorum"] = settings.get("quorum") or (settings["learners"] + 1) // 2
-        # It has no handovers, after which slots close without a quorum, and no restarts of the syncer.
-        plan = replace(plan, faults=tuple(f for f in plan.faults if f.kind not in ("syncer dies", "files lost")))
+        settings["stretch_max"] = 1
+        # It has no handovers, after which slots close without a quorum, no restarts of the syncer, and no `atoll set`.
+        plan = replace(plan, faults=tuple(f for f in plan.faults if f.kind not in ("syncer dies", "files lost", "set")))
         faults = tuple(replace(each, kind="crash") if each.kind == "terminate" else each for each in plan.faults)
         self.world = FaultWorld(replace(plan, settings=settings, faults=faults))
         self.moments: list[Moment] = []
