@@ -16,6 +16,7 @@ from atoll.protocol.tls import NAME, Tls
 from atoll.protocol.validation import one_line
 
 AS_NAMED = (("grpc.ssl_target_name_override", NAME),)
+CLEANUP_S = 1.0
 NO_TOKEN = "the token is missing or wrong; join with the ticket that the syncer printed (ATOLL_JOIN)"
 OWN_STATUSES = (
     grpc.StatusCode.INVALID_ARGUMENT,
@@ -90,3 +91,12 @@ def open_port(server: Any, host: str, port: int, tls: Tls) -> int:
         return int(server.add_secure_port(target, grpc.ssl_server_credentials([(tls.key, tls.certificate)])))
     except RuntimeError:
         return 0
+
+
+async def close_port(server: Any, grace_s: float) -> None:
+    """Stop a server. Calls in progress are cancelled after `grace_s`, and then get a moment to clean up."""
+    await server.stop(grace_s)
+    # `stop` does not wait for gRPC's tasks (grpc/grpc#37239), which may print a traceback if the event loop ends first.
+    calls = [task for task in asyncio.all_tasks() if getattr(task.get_coro(), "__name__", "") == "_schedule_rpc_coro"]
+    if calls:
+        await asyncio.wait(calls, timeout=CLEANUP_S)

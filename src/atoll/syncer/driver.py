@@ -25,7 +25,7 @@ from atoll.common.priority import yield_to_training
 from atoll.common.state_machine import SetTimer, Wake
 from atoll.common.stdio import EndRequests, SafeCallbacks, ending_signals
 from atoll.errors import AtollError, RunError
-from atoll.network.endpoint import open_port
+from atoll.network.endpoint import close_port, open_port
 from atoll.protocol import channel as wire_channel
 from atoll.protocol.messages import Refuse, SessionId, ShardsAt, Welcome
 from atoll.protocol.validation import one_line
@@ -179,7 +179,7 @@ class SyncerServer:
             self._observers.end(over=False)
             await self._observers.last_fetches(self._show)
             self._shards.leave()
-            await server.stop(GOODBYE_S)
+            await close_port(server, GOODBYE_S)
             if gateway is not None:
                 gateway.close()
             for each in (self._shards, self._worker, self._tape_writer):

@@ -24,7 +24,7 @@ from atoll.common.priority import yield_to_training
 from atoll.common.stdio import SafeCallbacks, ending_signals
 from atoll.common.version import __version__
 from atoll.errors import FROM_LEARNERS, DamagedError, FencedError, RunError, SyncerGoneError
-from atoll.network.endpoint import Endpoint, open_port
+from atoll.network.endpoint import Endpoint, close_port, open_port
 from atoll.network.route import HopError
 from atoll.protocol import channel as wire_channel
 from atoll.protocol import codec
@@ -365,7 +365,7 @@ class _Stay:
         """Release everything except the number of the port."""
         if self._observers is not None:
             self._observers.end(over=self.over)
-        await self._server.stop(GOODBYE_S if self.over else 0)
+        await close_port(self._server, GOODBYE_S if self.over else 0)
         if self._served is not None:
             await asyncio.to_thread(self._served.close)
         with contextlib.suppress(OSError):
