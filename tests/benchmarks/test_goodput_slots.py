@@ -102,6 +102,8 @@ class Schedule:
         actions = self._handle(event, now_ns=now_ns)
         if self._seen:
             first = next(m for m in reversed(self.moments) if m.first)
+            # Any event may find the grace window over, just before the timer does.
+            first.wakes |= any(isinstance(a, Write) and isinstance(a.record, ClosedLine) for a in actions)
             lines = [a.record for a in actions if isinstance(a, Write) and isinstance(a.record, MemberLine)]
             back = {line.session for line in lines if line.before == "away" and line.state != "ended"}
             first.returned += sorted(self.sessions[session] for session in back)

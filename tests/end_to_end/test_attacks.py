@@ -94,7 +94,8 @@ def test_the_last_lines_of_the_tape_are_lost_with_power(attacked: Attacked) -> N
     attacked.ends_well(attacked.go_on(attacked.run), whole=False)
 
 
-def test_everything_but_the_training_processes_is_killed_again_and_again(attacked: Attacked) -> None:
+def test_everything_but_the_training_processes_is_killed_again_and_again(start: Start, tmp_path: Path) -> None:
+    attacked = Attacked(start, tmp_path, steps=2400)  # offline, learners must not reach the end by themselves (R28)
     syncer = attacked.syncer
     for _ in range(4):
         agents = [line["agent"] for learner in attacked.learners for line in learner.lines[-1:] if "agent" in line]

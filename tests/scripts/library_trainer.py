@@ -3,12 +3,15 @@
 It trains the model in the folder "base", and saves it with the Trainer's log to its own folder in "out".
 """
 
+import os
 import random
 import sys
+from pathlib import Path
 
 from datasets import Dataset
 
 from atoll.integrations.transformers import AtollCallback
+from tests.waiting import wait_for
 
 ROWS = 256
 ARGUMENTS = {"use_cpu": True, "report_to": "none", "disable_tqdm": True, "bf16": False, "logging_steps": 1}
@@ -48,6 +51,9 @@ def embeddings():
 
 
 trainer = {"sft": sft, "dpo": dpo, "dpo-lora": lambda: dpo(lora=True), "embeddings": embeddings}[sys.argv[1]]()
+# Imports take longer than training, so one learner could finish the run before the other joins.
+Path(f"{os.getpid()}.ready").touch()
+wait_for(lambda: len(list(Path().glob("*.ready"))) == 2, "the other learner")
 trainer.train()
 trainer.save_model()
 trainer.save_state()
