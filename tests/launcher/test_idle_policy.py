@@ -112,9 +112,11 @@ def test_hours__that_cannot_be_read(text: str) -> None:
         hours_of(text)
 
 
-def verdicts(loads: Sequence[tuple[float, float]], available_gb: int = 50, own_gb: int = 0) -> list[bool]:
+def verdicts(
+    loads: Sequence[tuple[float, float]], available_gb: int = 50, own_gb: int = 0, cores: int = 8
+) -> list[bool]:
     """loads: (all, own) cores in each second."""
-    judge, found = LoadJudge(), []
+    judge, found = LoadJudge(cores), []
     for second in range(len(loads) + 1):
         cpu_s, own_cpu_s = (sum(load[index] for load in loads[:second]) for index in (0, 1))
         found.append(bool(judge.busy(Usage(second, cpu_s, own_cpu_s, 100 * GB, available_gb * GB, own_gb * GB))))
@@ -125,6 +127,10 @@ def test_load__of_others_counts_from_the_second_sample__and_ours_never() -> None
     assert verdicts([(0.3, 0), (8, 7.3), (8, 7.3), (8, 8)]) == [False, False, True, False]
     assert verdicts([(64, 63)] * 3) == [False] * 3, "the kernel's own error at that load"
     assert verdicts([(2, 2), (2, -100), (2, 104), (2, 2)]) == [False] * 4, "a worker exited during a sample"
+
+
+def test_load__of_a_job_that_shares_the_only_core_with_the_learner__counts() -> None:
+    assert verdicts([(1, 0.9), (1, 0.6), (1, 0.6)], cores=1) == [False, False, True]
 
 
 def test_memory__that_others_fill_counts() -> None:

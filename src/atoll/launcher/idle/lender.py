@@ -68,7 +68,8 @@ def probe_for(options: IdleOptions, environ: Mapping[str, str], learners: int) -
         return CommandProbe(options.idle_test, learners), "--idle-test has reported an idle machine"
     gpus = gpus_of(environ)
     if not gpus.names:
-        return LoadProbe(learners), "other programs have used less than half a core"
+        probe = LoadProbe(learners)
+        return probe, f"other programs have used less than {probe.judge.busy_cores:.0%} of a core"
     if gpus.variable != CUDA:
         raise ConfigError("--when-idle can only watch NVIDIA GPUs; give --idle-test a command that checks yours")
     shares = [share_of(gpus.names, learner, learners) for learner in range(learners)]
@@ -163,5 +164,5 @@ class Lender:
         if offline and not self._offline:
             self._show(f"waiting up to {GIVE_UP_S / 3600:.0f} hours for the run: {offline}")
         elif self._offline and not offline:
-            self._show("reconnected to the syncer")
+            self._show("the syncer answers now")
         self._offline = offline

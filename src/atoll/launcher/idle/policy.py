@@ -11,8 +11,9 @@ from atoll.errors import ConfigError
 
 WAIT_MAX_S = 3600.0
 """Limit up to which short idle periods lengthen the wait."""
-BUSY_CORES = 0.5
-"""Foreign CPU load above which the machine is busy."""
+BUSY_CORES, BUSY_SHARE = 0.5, 0.25
+"""Foreign CPU load, and share of all cores, above either of which the machine is busy. On a single core, the owner's
+job competes with the learner, and never gets more than half."""
 OWN_LOAD_ERROR = 0.02
 """Share of our own load that may appear as foreign, because the kernel counts the two differently."""
 FREE_MEMORY_MIN = 0.1
@@ -59,7 +60,8 @@ class Usage(NamedTuple):
 class LoadJudge:
     """Judges a machine without GPUs by its foreign CPU load and its free memory."""
 
-    def __init__(self) -> None:
+    def __init__(self, cores: int) -> None:
+        self.busy_cores = min(BUSY_CORES, BUSY_SHARE * cores)
         self._last: Usage | None = None
         self._loads: deque[float] = deque([0.0, 0.0], maxlen=2)
 
@@ -69,7 +71,7 @@ class LoadJudge:
         if last is not None and (span_s := usage.at_s - last.at_s) > 0:
             own = (usage.own_cpu_s - last.own_cpu_s) / span_s
             foreign = (usage.cpu_s - last.cpu_s) / span_s - own
-            self._loads.append(foreign if foreign > BUSY_CORES + OWN_LOAD_ERROR * own else 0.0)
+            self._loads.append(foreign if foreign > self.busy_cores + OWN_LOAD_ERROR * own else 0.0)
         # Two samples in a row: if one of our processes exits during a sample, its time is missing from that one.
         if all(self._loads):
             return f"other programs use {min(self._loads):.1f} cores"

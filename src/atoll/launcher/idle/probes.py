@@ -49,11 +49,11 @@ class LoadProbe:
 
     def __init__(self, learners: int) -> None:
         self._learners = learners
-        self._judge = LoadJudge()
+        self.judge = LoadJudge(len(os.sched_getaffinity(0)))
 
     def busy(self) -> Sequence[str]:
         try:
-            return [self._judge.busy(_usage())] * self._learners
+            return [self.judge.busy(_usage())] * self._learners
         except (OSError, psutil.Error) as error:
             raise ProbeError(f"the CPU load cannot be read ({error})") from error
 
