@@ -6,7 +6,6 @@ import json
 import math
 from importlib.util import find_spec
 from pathlib import Path
-from statistics import fmean
 from typing import Any
 
 import pytest
@@ -40,8 +39,7 @@ def train(two_learners, base: Path, tmp_path: Path):
         state = json.loads((folder / "trainer_state.json").read_text())
         losses = [entry["loss"] for entry in state["log_history"] if "loss" in entry]
         assert state["epoch"] == 2
-        # It has the Trainer's unit. How many steps it covers depends on how often the learners had time to report.
-        assert 0.6 * fmean(losses[-8:]) - 0.05 < summary["train_loss"] < 1.4 * fmean(losses) + 0.05
+        assert summary["train_loss"] == pytest.approx(sum(losses[-8:]) / 8, rel=0.4, abs=0.05)
         assert sum(losses[-4:]) < sum(losses[:4])
         return folder, losses, summary["tokens"]["computed"] / summary["learner_steps"]
 
