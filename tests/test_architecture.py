@@ -29,7 +29,8 @@ ALLOWED = {
     "syncer": {"network", "storage", *BASE},
     "monitor": {"network", "storage", *BASE},
     "launcher": {"syncer", "monitor", "storage", *BASE},
-    "plan": {"learner", "agent.machine", "syncer.machine", "storage", *BASE},
+    "simulator": {"learner", "agent.machine", "syncer.machine", "storage", *BASE},
+    "plan": {"simulator", "storage", *BASE},
     "integrations": {"learner"},
     "cli": {"integrations", "launcher", "plan", "learner", "syncer", "monitor", "network", "storage", *BASE},
 }
@@ -108,7 +109,7 @@ def test_nothing_is_unpickled() -> None:
         assert "_object_list(" not in text, path
 
 
-@pytest.mark.parametrize("module", ["atoll", "atoll.plan.simulator.world", "atoll.agent.driver", "atoll.syncer.driver"])
+@pytest.mark.parametrize("module", ["atoll", "atoll.simulator.world", "atoll.agent.driver", "atoll.syncer.driver"])
 def test_no_torch_on_this_path(module: str) -> None:
     code = f"import sys, {module}; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

@@ -18,9 +18,9 @@ from typing import Any
 
 from atoll.learner.data.sampler import Sampler
 from atoll.learner.machine.shared_rows import SharedRows
-from atoll.plan.simulator.learner import SimLearner
-from atoll.plan.simulator.specs import MS, LearnerSpec, S
-from atoll.plan.simulator.world import Unchecked, World
+from atoll.simulator.learner import SimLearner
+from atoll.simulator.specs import MS, LearnerSpec, S
+from atoll.simulator.world import Unchecked, World
 from atoll.protocol.messages import RowRange, RowsGranted
 
 ROWS = 1_000_000

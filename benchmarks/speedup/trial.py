@@ -1,6 +1,6 @@
 """Trains one model on a fleet of machines, in virtual time.
 
-`decoupled` runs the real state machines with real tensors (plan.simulator.world), and costs little more than its
+`decoupled` runs the real state machines with real tensors (simulator.world), and costs little more than its
 steps. `data_parallel` is the baseline without Atoll; with one machine, it is that machine by itself.
 """
 
@@ -18,8 +18,8 @@ import torch
 from torch import nn
 
 from atoll.learner.pytorch.names import specs_of
-from atoll.plan.simulator.specs import MS, LearnerSpec, S
-from atoll.plan.simulator.world import World
+from atoll.simulator.specs import MS, LearnerSpec, S
+from atoll.simulator.world import World
 from atoll.protocol.config import INTERVAL, STRETCH_MAX
 from atoll.protocol.messages import SessionId
 from atoll.storage.records import SessionEndLine, SlotLine

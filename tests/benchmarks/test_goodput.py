@@ -9,7 +9,7 @@ from math import gamma
 import numpy as np
 import pytest
 
-from atoll.plan.simulator.specs import MS, LearnerSpec
+from atoll.simulator.specs import MS, LearnerSpec
 from atoll.storage.records import ClosedLine
 from benchmarks.paper.goodput import compare, failures
 from benchmarks.paper.goodput.command import main

@@ -20,7 +20,7 @@ from atoll.errors import RunError
 from atoll.monitor import run_view
 from atoll.monitor.metrics import MetricsPages, RunCollector
 from atoll.monitor.run_view import RunView
-from atoll.plan.simulator.specs import S
+from atoll.simulator.specs import S
 from atoll.storage.evaluations import EvalLine
 from atoll.storage.records import Record
 from tests.launcher.looking import FAST, SCRIPT

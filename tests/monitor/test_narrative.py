@@ -6,7 +6,7 @@ import pytest
 
 from atoll.monitor.narrative import Narrative, story
 from atoll.monitor.summary import fold
-from atoll.plan.simulator.specs import LearnerSpec, S
+from atoll.simulator.specs import LearnerSpec, S
 from atoll.storage.records import MemberLine, Record
 from tests.monitor.worlds import equal, tape_of, world
 from tests.simulation.world import World

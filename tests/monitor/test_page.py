@@ -26,7 +26,7 @@ from atoll.monitor.page_data import ABSENT, BINS_MAX, OFFLINE, page_data
 from atoll.monitor.reader import fold_run
 from atoll.monitor.summary import fold
 from atoll.monitor.web import Answer, WebServer
-from atoll.plan.simulator.specs import LearnerSpec, S
+from atoll.simulator.specs import LearnerSpec, S
 from atoll.protocol.messages import Announce, SessionId
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage import tape, tape_skim

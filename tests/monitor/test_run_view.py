@@ -19,7 +19,7 @@ from atoll.monitor.recent import window
 from atoll.monitor.run_view import RunView
 from atoll.monitor.status import status
 from atoll.monitor.summary import fold, summarise
-from atoll.plan.simulator.specs import MS, LearnerSpec, S
+from atoll.simulator.specs import MS, LearnerSpec, S
 from atoll.protocol.messages import SessionId
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.records import ClosedLine, MemberLine, OutcomeLine, SessionEndLine, SlotLine

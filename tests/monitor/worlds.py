@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from atoll.plan.simulator.specs import LearnerSpec
+from atoll.simulator.specs import LearnerSpec
 from atoll.protocol.messages import ContributionId, SessionId
 from atoll.storage.records import Record, RunLine
 from tests import tapes

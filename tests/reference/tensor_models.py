@@ -51,7 +51,7 @@ class Wire:
 
 
 class ModelBody(ABC):
-    """One learner's model (plan.simulator.fake_models.SimulatedModel), with a real learner's fragments. What a step
+    """One learner's model (simulator.fake_models.SimulatedModel), with a real learner's fragments. What a step
     does is the subclass's."""
 
     def __init__(self, model: nn.Module, layout: Layout, payload: str) -> None:
@@ -117,7 +117,7 @@ class ModelBody(ABC):
 
 
 class TensorMerger:
-    """The syncer's tensors (plan.simulator.fake_models.Merger), with the functions that the real syncer uses."""
+    """The syncer's tensors (simulator.fake_models.Merger), with the functions that the real syncer uses."""
 
     def __init__(self, config: RunConfig, layout: Layout) -> None:
         self._config = config

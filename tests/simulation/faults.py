@@ -7,9 +7,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from math import sqrt
 
-from atoll.plan.simulator.agent import SimAgent
-from atoll.plan.simulator.links import Bulk, Line, Rate
-from atoll.plan.simulator.specs import MS, S
+from atoll.simulator.agent import SimAgent
+from atoll.simulator.links import Bulk, Line, Rate
+from atoll.simulator.specs import MS, S
 from atoll.protocol.messages import Announce
 from atoll.syncer.machine.events import SettingsRequested, StopRequested, SyncerEvent
 from tests.simulation.coverage import Coverage

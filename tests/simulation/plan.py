@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from atoll.plan.simulator.specs import MS, LearnerSpec, S, Site
+from atoll.simulator.specs import MS, LearnerSpec, S, Site
 
 FAULTS = {
     "crash": "kill -9 of a learner and its agent; after for_ms a new session under its name, 0: never",

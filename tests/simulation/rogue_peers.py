@@ -9,8 +9,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from atoll.plan.simulator.links import Line
-from atoll.plan.simulator.specs import MS
+from atoll.simulator.links import Line
+from atoll.simulator.specs import MS
 from atoll.protocol.messages import (
     PROTOCOL_VERSION,
     Announce,

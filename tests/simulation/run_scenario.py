@@ -12,7 +12,7 @@ from pathlib import Path
 import tyro
 
 from atoll.errors import ConfigError
-from atoll.plan.simulator.specs import LearnerSpec, S, Site
+from atoll.simulator.specs import LearnerSpec, S, Site
 from atoll.storage.tape import encode_line
 from tests.simulation.expectations import EXPECT, check_expectations, figures
 from tests.simulation.faults import FaultWorld

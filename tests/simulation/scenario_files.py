@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from atoll.errors import ConfigError, literal, nearest, shown
-from atoll.plan.simulator.specs import LearnerSpec, Site
+from atoll.simulator.specs import LearnerSpec, Site
 from atoll.protocol.config import LEARNERS_MAX, RunConfig
 from tests.simulation.expectations import EXPECT, SHARES, check_expectations, figures
 from tests.simulation.plan import CHANGES, FAULTS, SYNCER_FAULTS, WHENS, Fault, Plan

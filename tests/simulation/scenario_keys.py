@@ -12,7 +12,7 @@ from math import inf, isfinite
 from typing import Any
 
 from atoll.errors import ConfigError, literal, shown
-from atoll.plan.simulator.specs import MS
+from atoll.simulator.specs import MS
 from atoll.protocol.config import SHARDS_MAX
 from tests.simulation.plan import FAULTS, WHENS
 

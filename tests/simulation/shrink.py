@@ -13,7 +13,7 @@ from dataclasses import fields, replace
 from typing import Any, TypeVar
 
 from atoll.errors import ConfigError
-from atoll.plan.simulator.specs import MS, LearnerSpec
+from atoll.simulator.specs import MS, LearnerSpec
 from tests.simulation.plan import Fault, Plan
 from tests.simulation.scenario_files import config_of
 from tests.simulation.scenario_keys import LASTING

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from atoll.plan.simulator.specs import MS, LearnerSpec
+from atoll.simulator.specs import MS, LearnerSpec
 from atoll.storage.records import SlotLine
 from atoll.storage.tape import decode_line
 from tests.simulation import fuzz as sim_fuzz

@@ -6,10 +6,10 @@ import random
 
 import pytest
 
-from atoll.plan.simulator.clock import Clock
-from atoll.plan.simulator.disk import TORN, Disk
-from atoll.plan.simulator.links import Bulk, Line, Rate, Transfer
-from atoll.plan.simulator.specs import MS
+from atoll.simulator.clock import Clock
+from atoll.simulator.disk import TORN, Disk
+from atoll.simulator.links import Bulk, Line, Rate, Transfer
+from atoll.simulator.specs import MS
 
 
 def run(clock: Clock, until_ns: int = 10**15) -> None:

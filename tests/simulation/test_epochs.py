@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from atoll.plan.simulator.specs import MS, LearnerSpec, S
+from atoll.simulator.specs import MS, LearnerSpec, S
 from atoll.storage.records import ReportLine
 from tests.simulation.test_unequal_fleets import training_s
 from tests.simulation.world import World

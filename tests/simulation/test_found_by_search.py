@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from atoll.agent.machine.events import StartUpload, UploadEnded
-from atoll.plan.simulator.specs import MS, LearnerSpec, S
+from atoll.simulator.specs import MS, LearnerSpec, S
 from atoll.protocol.messages import Announce
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.records import OutcomeLine, SessionEndLine, SlotLine

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from atoll.learner.pytorch.names import specs_of
-from atoll.plan.simulator.specs import LearnerSpec
+from atoll.simulator.specs import LearnerSpec
 from atoll.protocol.messages import SessionId
 from atoll.tensors.layout import make_layout
 from tests.reference.tensor_models import ModelBody, TensorMerger

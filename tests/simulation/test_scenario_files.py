@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from atoll.errors import ConfigError
-from atoll.plan.simulator.specs import MS, LearnerSpec, Site
+from atoll.simulator.specs import MS, LearnerSpec, Site
 from atoll.protocol.messages import ContributionId, SessionId, Version
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.records import ClosedLine, MergedContribution, QuorumLine, SessionEndLine, SlotLine, StartLine

@@ -11,7 +11,7 @@ from statistics import mean
 
 import pytest
 
-from atoll.plan.simulator.specs import MS, LearnerSpec, S
+from atoll.simulator.specs import MS, LearnerSpec, S
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.records import (
     ClosedLine,

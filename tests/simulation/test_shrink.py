@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from atoll.plan.simulator.specs import MS, LearnerSpec, S, Site
+from atoll.simulator.specs import MS, LearnerSpec, S, Site
 from tests.simulation.plan import Fault, Plan
 from tests.simulation.scenario_files import config_of, dumps, loads
 from tests.simulation.search import Outcome

@@ -7,8 +7,8 @@ import torch
 from torch import nn
 
 from atoll.learner.pytorch.names import specs_of
-from atoll.plan.simulator.specs import MS, LearnerSpec
-from atoll.plan.simulator.world import World
+from atoll.simulator.specs import MS, LearnerSpec
+from atoll.simulator.world import World
 from atoll.syncer.machine import merging, weighting
 from atoll.tensors.layout import make_layout
 from tests.reference.tensor_models import ModelBody, TensorMerger

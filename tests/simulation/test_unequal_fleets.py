@@ -10,7 +10,7 @@ import pytest
 
 from atoll.monitor.status import status
 from atoll.monitor.summary import fold
-from atoll.plan.simulator.specs import MS, LearnerSpec, S
+from atoll.simulator.specs import MS, LearnerSpec, S
 from atoll.storage.records import FleetLine, QuorumLine, SessionEndLine, SlotLine
 from atoll.syncer.machine.events import SettingsRequested
 from tests.monitor.worlds import equal, tape_of

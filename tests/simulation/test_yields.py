@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from atoll.agent.machine.last_upload import LastUpload
-from atoll.plan.simulator.specs import MS, LearnerSpec, S
+from atoll.simulator.specs import MS, LearnerSpec, S
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.records import GrantLine, MemberLine, OutcomeLine, SessionEndLine
 from atoll.syncer.machine.events import SiteLockedOut

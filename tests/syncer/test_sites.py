@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from atoll.plan.simulator.specs import MS, LearnerSpec
+from atoll.simulator.specs import MS, LearnerSpec
 from atoll.protocol.messages import Leave, Refuse, SessionId, Timings
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.records import OutcomeLine, SessionEndLine, SlotLine

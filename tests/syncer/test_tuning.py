@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from atoll.errors import ConfigError
-from atoll.plan.simulator.specs import MS, LearnerSpec, S
+from atoll.simulator.specs import MS, LearnerSpec, S
 from atoll.protocol.config import RunConfig
 from atoll.storage.records import QuorumLine, SettingsLine, SlotLine
 from atoll.syncer.machine.events import SettingsRequested

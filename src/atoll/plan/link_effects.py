@@ -1,6 +1,6 @@
 """Simulates a run over the sites' links.
 
-Runs the real state machines (`plan.simulator.world`) for a few rounds of slots, captures, transfers and merges.
+Runs the real state machines (`simulator.world`) for a few rounds of slots, captures, transfers and merges.
 """
 
 from __future__ import annotations
@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from atoll.plan.simulator.fake_models import FakeModel
-from atoll.plan.simulator.specs import LearnerSpec, Site
-from atoll.plan.simulator.world import World
+from atoll.simulator.fake_models import FakeModel
+from atoll.simulator.specs import LearnerSpec, Site
+from atoll.simulator.world import World
 from atoll.protocol.config import BULK_SHARE_PERCENT, SECOND_NS, WAIT_MAX_NS
 from atoll.protocol.messages import Announce, SessionId
 from atoll.storage.records import ClosedLine, SlotLine

@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, cast
 
-from atoll.plan.simulator.agent import SimAgent
+from atoll.simulator.agent import SimAgent
 from atoll.protocol.messages import Announce, ContributionId, SessionId
 from atoll.storage.records import Record, SlotLine
 from atoll.syncer.machine.events import (
@@ -49,8 +49,8 @@ from tests.simulation.checkers.transfers import Transfers
 from tests.simulation.checkers.waits import Waits
 
 if TYPE_CHECKING:
-    from atoll.plan.simulator.learner import SimLearner
-    from atoll.plan.simulator.shard import Published
+    from atoll.simulator.learner import SimLearner
+    from atoll.simulator.shard import Published
     from tests.simulation.world import World
 
 

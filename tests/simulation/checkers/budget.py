@@ -12,7 +12,7 @@ from atoll.storage.records import FleetLine, QuorumLine, Record, SessionEndLine,
 from atoll.syncer.machine.tuning import in_force
 
 if TYPE_CHECKING:
-    from atoll.plan.simulator.learner import SimLearner
+    from atoll.simulator.learner import SimLearner
     from tests.simulation.world import World
 
 

@@ -9,7 +9,7 @@ from math import ceil, prod
 from statistics import median
 from typing import TYPE_CHECKING
 
-from atoll.plan.simulator.specs import TAIL_FACTOR, LearnerSpec
+from atoll.simulator.specs import TAIL_FACTOR, LearnerSpec
 from atoll.protocol.messages import SessionId
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.records import ClosedLine, MemberLine, OutcomeLine, SessionEndLine, SlotLine
@@ -28,7 +28,7 @@ FAR = 4
 NARROW = 2
 """So many times as long where the syncer has memory for little more than a slot: uploads and merges take turns then."""
 COPY_MOST = 1.5
-"""A copy takes up to so many times `copy_ns` (plan.simulator.learner)."""
+"""A copy takes up to so many times `copy_ns` (simulator.learner)."""
 SLACK_ROUNDS = 1
 """For the round in which a window begins in the middle."""
 

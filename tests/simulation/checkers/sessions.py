@@ -11,7 +11,7 @@ from atoll.protocol.reasons import ReasonCode
 from atoll.storage.records import MemberLine, Record
 
 if TYPE_CHECKING:
-    from atoll.plan.simulator.learner import SimLearner
+    from atoll.simulator.learner import SimLearner
     from tests.simulation.world import World
 
 

@@ -25,7 +25,7 @@ from atoll.storage.records import (
 from atoll.syncer.machine.events import Merge
 
 if TYPE_CHECKING:
-    from atoll.plan.simulator.shard import Published
+    from atoll.simulator.shard import Published
     from tests.simulation.world import World
 
 NORMS_KEPT = 64

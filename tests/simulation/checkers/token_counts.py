@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from atoll.plan.simulator.learner import SimLearner
+    from atoll.simulator.learner import SimLearner
     from tests.simulation.world import World
 
 CHECK_ALL_EVERY = 64

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, cast
 
-from atoll.plan.simulator.agent import SimAgent
+from atoll.simulator.agent import SimAgent
 from atoll.protocol.messages import Announce, SessionId
 
 if TYPE_CHECKING:
-    from atoll.plan.simulator.learner import SimLearner
+    from atoll.simulator.learner import SimLearner
     from tests.simulation.checkers.tape import Tape
     from tests.simulation.world import World
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from atoll.plan.simulator.clock import Clock
-from atoll.plan.simulator.links import Rate
-from atoll.plan.simulator.specs import LearnerSpec, Site
+from atoll.simulator.clock import Clock
+from atoll.simulator.links import Rate
+from atoll.simulator.specs import LearnerSpec, Site
 from atoll.protocol.agent_messages import AgentHistory
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Announce, SessionId

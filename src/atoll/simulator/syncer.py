@@ -7,10 +7,10 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from atoll.common.state_machine import SetTimer, Wake
-from atoll.plan.simulator.clock import Timer
-from atoll.plan.simulator.disk import Disk
-from atoll.plan.simulator.environment import Environment
-from atoll.plan.simulator.shard import NO_SPACE, Published, SimShard, whole_norm
+from atoll.simulator.clock import Timer
+from atoll.simulator.disk import Disk
+from atoll.simulator.environment import Environment
+from atoll.simulator.shard import NO_SPACE, Published, SimShard, whole_norm
 from atoll.protocol.messages import Announce, ContributionId, Hello, SyncerMessage
 from atoll.storage.committed import Committed
 from atoll.storage.records import Record

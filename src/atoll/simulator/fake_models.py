@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Any, Protocol
 
-from atoll.plan.simulator.environment import Environment
+from atoll.simulator.environment import Environment
 from atoll.protocol.messages import Announce, SessionId
 from atoll.syncer.machine.events import OuterRates
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from atoll.plan.simulator.clock import Clock
+from atoll.simulator.clock import Clock
 
 CHUNKS = 4
 """Number of chunks of a transfer on a limited link; it can be cut, stalled or stopped between two of them."""

@@ -23,11 +23,11 @@ from atoll.learner.machine.events import (
 )
 from atoll.learner.machine.learner import LearnerMachine
 from atoll.learner.step_timers import Timers
-from atoll.plan.simulator.clock import Clock
-from atoll.plan.simulator.environment import Environment
-from atoll.plan.simulator.fake_models import SimulatedModel
-from atoll.plan.simulator.reader import SimReader
-from atoll.plan.simulator.specs import MS, TAIL_FACTOR, LearnerSpec
+from atoll.simulator.clock import Clock
+from atoll.simulator.environment import Environment
+from atoll.simulator.fake_models import SimulatedModel
+from atoll.simulator.reader import SimReader
+from atoll.simulator.specs import MS, TAIL_FACTOR, LearnerSpec
 from atoll.protocol.agent_messages import (
     AgentHistory,
     FromLearner,

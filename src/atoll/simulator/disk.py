@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from atoll.plan.simulator.clock import Clock
+from atoll.simulator.clock import Clock
 
 TORN = object()
 """Block that a reader finds where a write was cut off."""
