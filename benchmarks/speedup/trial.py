@@ -18,10 +18,10 @@ import torch
 from torch import nn
 
 from atoll.learner.pytorch.names import specs_of
-from atoll.simulator.specs import MS, LearnerSpec, S
-from atoll.simulator.world import World
 from atoll.protocol.config import INTERVAL, STRETCH_MAX
 from atoll.protocol.messages import SessionId
+from atoll.simulator.specs import MS, LearnerSpec, S
+from atoll.simulator.world import World
 from atoll.storage.records import SessionEndLine, SlotLine
 from atoll.tensors.layout import Layout, fragments_of, make_layout
 from benchmarks.recipe.schedule import rate_factor

@@ -93,7 +93,7 @@ def test_it_passes_on_the_run_itself(run: Path) -> None:
     assert told["merged"] > 0
 
 
-@pytest.mark.slow("tests/audit/test_audit.py::test_it_passes_on_the_run_itself")
+@pytest.mark.slow
 @pytest.mark.parametrize("more", [(), ("--bits", "1", "--shards", "2")], ids=["defaults", "quantized"])
 def test_it_passes_on_a_run_with(tmp_path: Path, more: tuple[str, ...]) -> None:
     directory = tmp_path / "run"
@@ -287,7 +287,7 @@ def said(directory: Path) -> str:
     return done.stdout
 
 
-@pytest.mark.slow("tests/audit/test_audit.py::test_without_step_logs_it_checks_the_rest")
+@pytest.mark.slow
 def test_without_step_logs_it_says_what_it_cannot_check(copy: Path) -> None:
     assert "audit: all equal: " in said(copy)
     gone = sorted((copy / "steps").glob("l1-*.jsonl"))
@@ -320,12 +320,7 @@ def test_without_step_logs_it_checks_the_rest(copy: Path, kind: str, field: str)
     assert audit(copy) is not None
 
 
-WHOLE = pytest.mark.slow(
-    "tests/audit/test_audit.py::test_it_counts_every_clock_again__worlds_in_which_anything_goes_wrong"
-)
-
-
-@pytest.mark.parametrize("whole", [False, pytest.param(True, marks=WHOLE)])
+@pytest.mark.parametrize("whole", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_it_counts_every_clock_again__worlds_in_which_anything_goes_wrong(tmp_path: Path, whole: bool) -> None:
     """Seed 45, 115 and 142: the syncer stands still while a session is granted that is no member yet."""
     audited = 0

@@ -89,9 +89,7 @@ def test_command__bad_input_is_one_line(words: list[str], message: str, capsys: 
         "bandwidth",
         pytest.param(
             "goodput",
-            marks=pytest.mark.slow(
-                "tests/benchmarks/test_bandwidth.py::test_charts__have_the_labels_of_those_in_the_docs"
-            ),
+            marks=pytest.mark.slow,
         ),
     ],
 )

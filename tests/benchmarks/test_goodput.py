@@ -71,7 +71,7 @@ def test_no_failure_no_stall() -> None:
 # ---------------------------------------------------------------- slot by slot
 
 
-@pytest.mark.slow("tests/benchmarks/test_goodput.py::test_the_closed_form_goes_as_slot_by_slot")
+@pytest.mark.slow
 @pytest.mark.parametrize("quorum", [1, 8])
 def test_a_crowd_goes_as_the_same_learners_in_a_virtual_world(quorum: int) -> None:
     """Its learners are simpler than the core's, its slots are the core's (test_goodput_slots)."""

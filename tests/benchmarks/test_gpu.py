@@ -37,7 +37,7 @@ def call(folder: Path, corpus: Corpus, seconds: float) -> State:
     return State.read(folder)
 
 
-@pytest.mark.slow("tests/benchmarks/test_gpu.py::test_lockstep__has_the_loss_of_the_real_state_machines")
+@pytest.mark.slow
 def test_second_call__trains_only_what_is_left__on_equal_tokens(
     tmp_path: Path, corpus: Corpus, monkeypatch: pytest.MonkeyPatch
 ) -> None:

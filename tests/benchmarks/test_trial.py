@@ -37,7 +37,7 @@ class Points(Classification):
         return nn.Sequential(nn.Linear(16, 64), norm, nn.ReLU(), nn.Linear(64, 8))
 
 
-@pytest.mark.slow("tests/benchmarks/test_gpu.py::test_lockstep__has_the_loss_of_the_real_state_machines")
+@pytest.mark.slow
 @pytest.mark.parametrize("muon", [False, True])
 def test_both_methods_learn__from_about_the_same_tokens(muon: bool, corpus: Corpus) -> None:
     task = Example(corpus) if muon else Text("micro", corpus)
@@ -67,7 +67,7 @@ def test_slow_machines__do_no_harm__as_they_do_with_the_papers_weights() -> None
     assert decoupled(trial, Points()).loss < data_parallel(replace(trial, machines=(ONE,)), Points()).loss < paper.loss
 
 
-@pytest.mark.slow("tests/benchmarks/test_trial.py::test_slow_machines__do_no_harm__as_they_do_with_the_papers_weights")
+@pytest.mark.slow
 @pytest.mark.parametrize("weak", [Machine(site=1, batch=0.25), Machine(site=1, speed=0.25)])
 def test_private_data__of_a_weak_site_is_learned(weak: Machine) -> None:
     trial = Trial(machines=(Machine(site=0), weak), steps=480, lr=4e-3)

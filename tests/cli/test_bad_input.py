@@ -168,9 +168,7 @@ def test_values_of_several_lines__are_told_in_one(here, capsys, argv) -> None:
     ("flags", "optimize"),
     [
         (["-O"], ""),
-        pytest.param(
-            [], "2", marks=pytest.mark.slow("tests/cli/test_bad_input.py::test_without_assertions__nothing_runs")
-        ),
+        pytest.param([], "2", marks=pytest.mark.slow),
     ],
 )
 def test_without_assertions__nothing_runs(flags, optimize) -> None:

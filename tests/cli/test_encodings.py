@@ -38,13 +38,11 @@ for words in [json.loads(line) for line in sys.stdin]:
 """
 
 
-OTHERS = pytest.mark.slow("tests/cli/test_encodings.py::test_commands__print_in_any_encoding")
-
-
 @pytest.mark.parametrize(
-    "terminal", ["C, no UTF-8 mode", *(pytest.param(n, marks=OTHERS) for n in TERMINALS if n != "C, no UTF-8 mode")]
+    "terminal",
+    ["C, no UTF-8 mode", *(pytest.param(n, marks=pytest.mark.slow) for n in TERMINALS if n != "C, no UTF-8 mode")],
 )
-@pytest.mark.parametrize("name", [pytest.param("letters", marks=OTHERS), "no UTF-8"])
+@pytest.mark.parametrize("name", [pytest.param("letters", marks=pytest.mark.slow), "no UTF-8"])
 def test_commands__print_in_any_encoding(tmp_path: Path, terminal: str, name: str) -> None:
     run, other = tmp_path / NAMES[name], tmp_path / "other"
     lines = tape_of(world(equal(2), steps=40))

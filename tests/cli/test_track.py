@@ -115,7 +115,7 @@ def track_twice(run: Path, to: str) -> str:
     return done[0].stdout
 
 
-@pytest.mark.slow("tests/cli/test_track.py::test_restart__sends_the_same_figures_for_the_same_slots")
+@pytest.mark.slow
 def test_tensorboard__reads_each_figure_once(run: Path) -> None:
     pytest.importorskip("tensorboard")
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
@@ -133,7 +133,7 @@ def test_tensorboard__reads_each_figure_once(run: Path) -> None:
             ]
 
 
-@pytest.mark.slow("tests/cli/test_track.py::test_restart__sends_the_same_figures_for_the_same_slots")
+@pytest.mark.slow
 def test_wandb_without_a_key__writes_runs_that_can_be_uploaded(run: Path) -> None:
     pytest.importorskip("wandb")
     assert track_twice(run, "wandb").startswith("wandb has no API key; writing to ")

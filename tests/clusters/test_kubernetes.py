@@ -130,7 +130,7 @@ def pods(tmp_path: Path) -> Iterator[Pods]:
     started.close()
 
 
-@pytest.mark.slow("tests/clusters/test_kubernetes.py::test_chart__is_what_kubernetes_takes")
+@pytest.mark.slow
 def test_containers__of_an_unprivileged_user_train(pods: Pods, tmp_path: Path) -> None:
     here = {"first-syncer": "127.0.0.1", ":7700": f":{free_port()}", ":7790": f":{free_port()}"}
     syncer = pods.start("StatefulSet", **here)

@@ -19,7 +19,7 @@ from tests.waiting import wait_for
 EXAMPLE = Path(__file__).parent.parent.parent / "examples" / "clusters" / "ray_learners.py"
 
 
-@pytest.mark.slow("tests/clusters/test_kubernetes.py::test_chart__is_what_kubernetes_takes")
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 def test_a_lost_node__its_learner_comes_back_on_another(start_python, tmp_path: Path) -> None:
     ray = pytest.importorskip("ray")

@@ -116,7 +116,7 @@ def slurm(tmp_path: Path) -> Iterator[Slurm]:
         cluster.close()
 
 
-@pytest.mark.slow("tests/clusters/test_kubernetes.py::test_chart__is_what_kubernetes_takes")
+@pytest.mark.slow
 def test_lost_nodes_and_requeued_jobs__do_not_stop_the_run(slurm: Slurm) -> None:
     run = slurm.folder / "run"
     given = {"RUN": str(run), "STEPS": "4000"}
@@ -153,7 +153,7 @@ def test_lost_nodes_and_requeued_jobs__do_not_stop_the_run(slurm: Slurm) -> None
     merged_again("l0")
 
 
-@pytest.mark.slow("tests/clusters/test_kubernetes.py::test_chart__is_what_kubernetes_takes")
+@pytest.mark.slow
 def test_job_with_priority__takes_the_node__and_the_learner_comes_back(slurm: Slurm) -> None:
     run = slurm.folder / "run"
     given = {"RUN": str(run), "STEPS": "1000000"}

@@ -45,7 +45,7 @@ def test_cuda__under_atoll_run__never_waits__and_passes_the_audit(start_atoll, t
     audit(tmp_path / "run")
 
 
-@pytest.mark.slow("tests/devices/test_training.py::test_cuda__under_atoll_run__never_waits__and_passes_the_audit")
+@pytest.mark.slow
 @pytest.mark.parametrize(("budget_kib", "terminate_at"), [(128, 0), (512, 0), (512, 5)])
 def test_cuda__stays_within_its_budget__from_join_to_finish_or_sigterm(
     start,  # noqa: F811
@@ -69,7 +69,7 @@ def test_other_devices__train_with_plain_copies(start, tmp_path: Path, kind: str
     assert check_run(output, tmp_path / "run")["compilations"][-1] <= COMPILATIONS_MAX
 
 
-@pytest.mark.slow("tests/devices/test_training.py::test_other_devices__train_with_plain_copies")
+@pytest.mark.slow
 def test_xla__trains__and_stops_compiling(start, tmp_path: Path) -> None:  # noqa: F811
     python = os.environ.get("XLA_PYTHON") or pytest.skip("needs XLA_PYTHON, see docs/internals/contributing.md")
     syncer = start("syncer", settings=SETTINGS | {"steps": 960})

@@ -68,9 +68,7 @@ def output_of(process: subprocess.Popen[str], status: int = 0) -> str:
     return output
 
 
-@pytest.mark.slow(
-    "tests/devices/test_without_torch.py::test_jax__with_donated_sharded_and_stacked_arrays__never_recompiles"
-)
+@pytest.mark.slow
 def test_syncer__starts_from_a_file__is_repaired__resumes__and_is_pulled(install, tmp_path: Path) -> None:
     python, run = install(), tmp_path / "run"
     output_of(python("-c", "from atoll.cli.main import COMMANDS; [__import__(name) for name, _ in COMMANDS.values()]"))
@@ -98,9 +96,7 @@ def test_syncer__starts_from_a_file__is_repaired__resumes__and_is_pulled(install
     assert (load_file(next(tmp_path.glob("pulled/*.safetensors")))["weight"] - initial.weight).mean() > 0.01
 
 
-@pytest.mark.slow(
-    "tests/devices/test_without_torch.py::test_jax__with_donated_sharded_and_stacked_arrays__never_recompiles"
-)
+@pytest.mark.slow
 def test_two_jax_learners__one_is_killed__and_pytorch_is_refused(install, tmp_path: Path) -> None:
     python, run = install("jax", "flax", "optax"), tmp_path / "run"
     words = ("--run", "run", "--learners", "2", "--steps", "1000000", str(ROOT / "examples/flax_optax.py"))

@@ -46,7 +46,7 @@ def join_error(address: str, timeout_s: float) -> str:
     return str(caught.value)
 
 
-@pytest.mark.slow("tests/end_to_end/test_real_run.py::test_refusals")
+@pytest.mark.slow
 def test_join__with_a_wrong_token_or_at_the_wrong_port__says_so(
     start: Start, tmp_path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -62,9 +62,7 @@ def test_join__with_a_wrong_token_or_at_the_wrong_port__says_so(
     assert "is not a syncer; is it a shard" in join_error(shard, 10.0)
 
 
-@pytest.mark.slow(
-    "tests/end_to_end/test_access.py::test_sessions__may_move_bytes_while_a_stream_is_open_and_a_little_longer"
-)
+@pytest.mark.slow
 def test_bulk__for_a_session_that_nobody_knows__is_refused(start: Start) -> None:
     syncer = start("syncer", settings=SETTINGS)
     where = syncer.expect("listening")

@@ -20,7 +20,7 @@ from tests.ports import free_port
 from tests.tapes import audit
 from tests.waiting import wait_for
 
-pytestmark = pytest.mark.slow("tests/simulation/test_fuzz.py::test_short_search")
+pytestmark = pytest.mark.slow
 SETTINGS = {**FAST, "learners": 2, "fragments": 4}
 
 

@@ -71,9 +71,7 @@ def run_two(start: Start, tmp_path: Path, shards: int) -> tuple[Path, dict[str, 
     return tmp_path / "run", found
 
 
-@pytest.mark.slow(
-    "tests/learner/test_join_page.py::test_a_loader_that_is_shorter_than_the_run__trains_to_its_end__and_the_file_loads"
-)
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, 2])
 def test_batch_norm__the_file_is_as_good_as_the_learners__and_newcomers_of_any_wrapping_join(
     start: Start, tmp_path: Path, shards: int
@@ -117,7 +115,7 @@ def _audit(run: Path) -> None:
     assert int(done.stdout) >= SETTINGS["fragments"], "at the least the last round is merged, however busy the machine"
 
 
-@pytest.mark.slow("tests/syncer/test_syncer.py::test_hello__mismatch_is_refused_in_words")
+@pytest.mark.slow
 def test_what_must_agree_beside_the_tensors(start: Start) -> None:
     served = start("syncer", settings=SETTINGS)
     address = f"127.0.0.1:{served.expect('listening')['port']}"

@@ -34,7 +34,7 @@ def good_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "machine_checks", lambda: iter(()))
 
 
-@pytest.mark.slow("tests/end_to_end/test_doctor.py::test_machine_checks__name_each_limit")
+@pytest.mark.slow
 def test_doctor__ticket_route_and_link_of_a_run(start, tmp_path, capsys, monkeypatch) -> None:
     monkeypatch.setenv("ATOLL_TOKEN", "right")
     monkeypatch.setattr(speed_test, "MOST_S", 0.3)

@@ -48,16 +48,13 @@ def test_join_and_close__again_and_again__leaves_nothing_behind(start: Start) ->
     assert counts[-1][1] == 0
 
 
-SAME = pytest.mark.slow(
-    "tests/end_to_end/test_join_and_leave.py::test_join__one_model_twice_at_once__is_refused__in_a_wrapper_too"
-)
-TYPES = pytest.mark.slow(
-    "tests/end_to_end/test_join_and_leave.py::test_defaults_of_the_script__for_new_tensors_are_not_ours"
-)
-
-
 @pytest.mark.parametrize(
-    "wrap", [pytest.param(lambda model: model, marks=SAME), nn.Sequential, pytest.param(nn.DataParallel, marks=SAME)]
+    "wrap",
+    [
+        pytest.param(lambda model: model, marks=pytest.mark.slow),
+        nn.Sequential,
+        pytest.param(nn.DataParallel, marks=pytest.mark.slow),
+    ],
 )
 def test_join__one_model_twice_at_once__is_refused__in_a_wrapper_too(start: Start, wrap: type[nn.Module]) -> None:
     address = serving(start)
@@ -70,9 +67,7 @@ def test_join__one_model_twice_at_once__is_refused__in_a_wrapper_too(start: Star
     atoll.join(model, optimizer, address=address, name="b", timeout_s=30.0).close()
 
 
-@pytest.mark.slow(
-    "tests/end_to_end/test_join_and_leave.py::test_join__one_model_twice_at_once__is_refused__in_a_wrapper_too"
-)
+@pytest.mark.slow
 def test_join__two_models_that_share_only_what_is_frozen__are_two_learners(start: Start) -> None:
     address = serving(start)
     backbone = nn.Linear(4, 4).requires_grad_(False)
@@ -85,9 +80,7 @@ def test_join__two_models_that_share_only_what_is_frozen__are_two_learners(start
         pass
 
 
-@pytest.mark.slow(
-    "tests/learner/test_exit_warnings.py::test_leaving__says_how_much__and_what_to_do_where_the_loop_just_ended"
-)
+@pytest.mark.slow
 def test_leaving_early__says_how_much_is_lost(start: Start, caplog: pytest.LogCaptureFixture) -> None:
     address = serving(start)
     learner = atoll.join(*small_model(), address=address, name="a", timeout_s=30.0)
@@ -124,8 +117,8 @@ def test_exception_in_the_middle_of_a_step__the_learner_says_that_it_broke(
     ("device", "dtype"),
     [
         ("meta", torch.float64),
-        pytest.param("cpu", torch.float64, marks=TYPES),
-        pytest.param("cpu", torch.bfloat16, marks=TYPES),
+        pytest.param("cpu", torch.float64, marks=pytest.mark.slow),
+        pytest.param("cpu", torch.bfloat16, marks=pytest.mark.slow),
     ],
 )
 def test_defaults_of_the_script__for_new_tensors_are_not_ours(start: Start, device: str, dtype: torch.dtype) -> None:

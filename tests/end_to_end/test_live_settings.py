@@ -13,7 +13,7 @@ from tests.tapes import audit
 from tests.waiting import wait_for
 
 
-@pytest.mark.slow("tests/syncer/test_tuning.py::test_change__holds_from_the_next_slot_on__also_for_the_next_syncer")
+@pytest.mark.slow
 def test_set__a_live_run__outlives_its_syncer__and_its_merges_are_audited(start, tmp_path, capsys) -> None:
     settings, run = {**FAST, "steps": 1200, "learners": 1, "fragments": 4}, tmp_path / "run"
     syncer = start("syncer", settings=settings)

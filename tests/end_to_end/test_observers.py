@@ -63,7 +63,7 @@ def metadata_of(path: Path) -> dict[str, str]:
         return file.metadata()
 
 
-@pytest.mark.slow("tests/cli/test_pull.py::test_pull__once__writes_the_model_and_then_nothing_new")
+@pytest.mark.slow
 def test_pull__over_the_network__gives_what_the_directory_gives(
     start, start_atoll, tmp_path, capsys, monkeypatch
 ) -> None:
@@ -316,9 +316,7 @@ def test_fetch__that_nobody_takes__is_ended(monkeypatch) -> None:
     asyncio.run(work())
 
 
-@pytest.mark.slow(
-    "tests/cli/test_pull.py::test_pull__every__of_a_run_whose_syncer_was_killed_takes_what_there_is_and_ends"
-)
+@pytest.mark.slow
 def test_pull__of_a_syncer_that_is_lost__says_so_after_a_while(start, tmp_path, capsys, monkeypatch) -> None:
     monkeypatch.setattr(pull, "GONE_S", 1.0)
     syncer = start("syncer", settings={**FAST, "steps": 100_000, "learners": 1})

@@ -16,7 +16,7 @@ from tests.waiting import wait_for
 SETTINGS = {"steps": 100_000, "interval": 4, "fragments": 2, "heartbeat_interval_ns": 100_000_000}
 
 
-@pytest.mark.slow("tests/launcher/test_run.py::test_a_run_survives_its_learner_and_its_syncer__pauses__and_ends")
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_syncer__paused_by_a_signal__resumed__and_stopped_for_good(start: Start, tmp_path: Path, number: int) -> None:
     run, model = tmp_path / "run", tmp_path / "run" / "model" / "manifest.json"

@@ -39,12 +39,11 @@ LONG = {"steps": 160}
 """Such an accelerator has a fragment ready for one slot of four: of 40 slots, not of 10, so that a few surely merge."""
 WIDE, SLICED = {"width": 8192}, LONG | {"bits": 2, "fragments": 4}
 """Tensors that are quantized, and cut into rows of which some ranks hold none."""
-SLOW = pytest.mark.slow("tests/end_to_end/test_ranks.py::test_ranks__are_one_learner__that_ends_with_equal_bits_on_all")
 
 
 @pytest.mark.parametrize(("how", "count", "options", "served"), [
     ("ddp", 2, {}, {}),
-    *(pytest.param(*case, marks=SLOW) for case in (
+    *(pytest.param(*case, marks=pytest.mark.slow) for case in (
         ("fsdp", 2, LATE | WIDE, SLICED), ("ddp", 2, LATE | FAR, LONG),
         ("fsdp", 2, {}, {}), ("tp", 2, {}, {}), ("hsdp", 4, {}, {}), ("ddp", 2, FAR, {}), ("fsdp", 2, FAR, {}),
         ("tp", 2, FAR, {}), ("tp", 2, WIDE, SLICED),
@@ -70,7 +69,7 @@ def test_ranks__are_one_learner__that_ends_with_equal_bits_on_all(
     assert len(merged) >= (3 if "late" in options else 8)
 
 
-@pytest.mark.slow("tests/learner/test_rendezvous.py::test_a_rank_that_cannot_join__ends_all_with_its_error")
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, FAR], ids=["one machine", "two"])
 def test_one_rank_dies__the_other_ends_with_its_name__and_both_come_back(start, served, tmp_path, options) -> None:
     first, second = ranks(start, served, tmp_path / "meet", "ddp", 2, step_s=0.05, **options)
@@ -85,7 +84,7 @@ def test_one_rank_dies__the_other_ends_with_its_name__and_both_come_back(start, 
     assert [name for name, _ in sessions] == ["ddp", "ddp"]
 
 
-@pytest.mark.slow("tests/learner/test_rendezvous.py::test_a_rank_that_cannot_join__ends_all_with_its_error")
+@pytest.mark.slow
 @pytest.mark.parametrize(("how", "first", "second", "words"), [
     ("fsdp", {}, {"nan_at": 12}, r"DivergedError.*step 12 .*not finite"),
     ("plain", {}, {}, r"RunError.*hold different values.*DistributedDataParallel"),
@@ -102,7 +101,7 @@ def test_what_ends_one_rank__ends_all_in_the_same_words(start, served, tmp_path,
     assert [process.wait() for process in both] == [1, 1]
 
 
-@pytest.mark.slow("tests/syncer/test_bulk_service.py::test_pieces__in_any_order_and_some_twice__make_one_contribution")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("payload", "inner", "apart"), [("bf16", "sgd", 0), ("fp32", "sgd", 1e-5), ("fp32", "muon", 1e-3)]
 )
@@ -127,7 +126,7 @@ def test_contribution_of_two_ranks__is_that_of_one_on_the_same_batches(start, tm
         assert (abs(a - b) <= 1).mean() >= 0.999
 
 
-@pytest.mark.slow("tests/end_to_end/test_ranks.py::test_ranks__are_one_learner__that_ends_with_equal_bits_on_all")
+@pytest.mark.slow
 def test_learners_of_one_two_and_four_ranks__train_one_run_that_the_audit_finds_whole(start, tmp_path: Path) -> None:
     """One rank is killed in the middle, and its learner comes back."""
     served = start("syncer", settings={**SETTINGS, "steps": 600})
@@ -150,7 +149,7 @@ def test_learners_of_one_two_and_four_ranks__train_one_run_that_the_audit_finds_
     assert "all equal" in found.stdout
 
 
-@pytest.mark.slow("tests/learner/test_join_page.py::test_accumulation__drops_no_batch_at_the_end_of_an_epoch")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "how",
     ["wrapped later", "sharded later", "compiled", "mixed precision", "bf16", "accumulated", "scaled", "restored"],
@@ -170,7 +169,7 @@ def test_loops_as_people_write_them(start, served, tmp_path: Path, how: str) -> 
     assert max(line["loss"] for line in done) < 1.0
 
 
-@pytest.mark.slow("tests/end_to_end/test_ranks.py::test_ranks__are_one_learner__that_ends_with_equal_bits_on_all")
+@pytest.mark.slow
 def test_a_job_of_two_learners__each_of_two_ranks(start, served, tmp_path: Path) -> None:
     every = ranks(start, served, tmp_path / "meet", "ddp", 4, learners=2)
     assert len({process.expect("done")["hash"] for process in every}) == 1
@@ -179,7 +178,7 @@ def test_a_job_of_two_learners__each_of_two_ranks(start, served, tmp_path: Path)
     assert {(end["session"][0], end["tokens"] % 8) for end in ends} == {("ddp0", 0), ("ddp1", 0)}
 
 
-@pytest.mark.slow("tests/end_to_end/test_ranks.py::test_ranks__are_one_learner__that_ends_with_equal_bits_on_all")
+@pytest.mark.slow
 def test_example__under_torchrun__trains_to_the_end(start, served) -> None:
     address = f"127.0.0.1:{served.lines[0]['port']}"
     command = [

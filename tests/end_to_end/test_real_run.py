@@ -51,13 +51,11 @@ def tape_of(tmp_path: Path, kind: type) -> list[Any]:
         0,
         pytest.param(
             1,
-            marks=pytest.mark.slow(
-                "tests/launcher/test_run.py::test_a_run_survives_its_learner_and_its_syncer__pauses__and_ends"
-            ),
+            marks=pytest.mark.slow,
         ),
     ],
 )
-@pytest.mark.slow("tests/audit/test_audit.py::test_it_passes_on_the_run_itself")
+@pytest.mark.slow
 def test_two_learners__to_the_finish__end_with_the_same_model(start, tmp_path, bits: int) -> None:
     syncer = start("syncer", settings={**FAST, "steps": 24, "learners": 2, "bits": bits})
     address = address_of(syncer)
@@ -79,7 +77,7 @@ def test_two_learners__to_the_finish__end_with_the_same_model(start, tmp_path, b
     assert sum(sum(end.merged) for end in ends) > 0
 
 
-@pytest.mark.slow("tests/launcher/test_run.py::test_a_run_survives_its_learner_and_its_syncer__pauses__and_ends")
+@pytest.mark.slow
 def test_learner__killed_in_mid_run__rejoins_under_its_name(start, tmp_path) -> None:
     syncer = start("syncer", settings={**FAST, "steps": 100_000, "learners": 2})
     address = address_of(syncer)
@@ -99,9 +97,7 @@ def test_learner__killed_in_mid_run__rejoins_under_its_name(start, tmp_path) -> 
     assert sessions[0] < sessions[1]
 
 
-@pytest.mark.slow(
-    "tests/syncer/test_slots.py::test_liveness__bulk_progress_counts_as_session_and_a_hang_is_idle_not_away"
-)
+@pytest.mark.slow
 def test_call_that_holds_the_interpreter__for_three_leases__costs_no_lease(start, tmp_path) -> None:
     syncer = start("syncer", settings={**FAST, "steps": 12, "learners": 1})
     learner = start("learner", address=address_of(syncer), name="a", hold_at=4, hold_s=3.0)
@@ -112,7 +108,7 @@ def test_call_that_holds_the_interpreter__for_three_leases__costs_no_lease(start
     assert len(tape_of(tmp_path, records.GrantLine)) == 1
 
 
-@pytest.mark.slow("tests/simulation/test_scenarios.py::test_thin_uplink__every_fragment_is_merged_within_the_bound")
+@pytest.mark.slow
 def test_links_that_carry_half_of_the_need__what_is_sent_comes_in_time__and_nothing_is_lost(start, tmp_path) -> None:
     """Buffers take megabytes at once. Who sends by that fills them, and then all comes too late, for the whole run."""
     settings = {"interval": 8, "overlap": 2, "fragments": 4, "steps": 240, "learners": 2, "bits": 16}
@@ -134,7 +130,7 @@ def test_links_that_carry_half_of_the_need__what_is_sent_comes_in_time__and_noth
     assert [sum(end.lost) for end in tape_of(tmp_path, records.SessionEndLine)] == [0, 0]
 
 
-@pytest.mark.slow("tests/end_to_end/test_real_run.py::test_imports__stay_out_of")
+@pytest.mark.slow
 def test_learner__has_a_connection_for_control_and_one_each_way_for_bulk__and_forks_loader_workers(
     start, tmp_path
 ) -> None:
@@ -149,7 +145,7 @@ def test_learner__has_a_connection_for_control_and_one_each_way_for_bulk__and_fo
     assert not psutil.Process(learner.popen.pid).net_connections("tcp")
 
 
-@pytest.mark.slow("tests/end_to_end/test_restart.py::test_syncer__killed_and_resumed__with_a_learner_that_joins_late")
+@pytest.mark.slow
 def test_syncer__killed__learner_trains_on(start, tmp_path) -> None:
     syncer = start("syncer", settings={**FAST, "steps": 100_000, "learners": 1})
     learner = start("learner", address=address_of(syncer), name="a")
@@ -159,7 +155,7 @@ def test_syncer__killed__learner_trains_on(start, tmp_path) -> None:
     learner.expect("step", lambda line: line["n"] >= seen + 100)
 
 
-@pytest.mark.slow("tests/launcher/test_run.py::test_a_run_survives_its_learner_and_its_syncer__pauses__and_ends")
+@pytest.mark.slow
 def test_syncer__stopped__ends_cleanly(start, tmp_path) -> None:
     syncer = start("syncer", settings={**FAST, "steps": 100_000, "learners": 1})
     learner = start("learner", address=address_of(syncer), name="a")
@@ -267,7 +263,7 @@ def test_imports__stay_out_of(modules: str, absent: str) -> None:
     assert subprocess.run([sys.executable, "-c", code], env=env, check=False).returncode == 0
 
 
-@pytest.mark.slow("tests/audit/test_audit.py::test_it_passes_on_the_run_itself")
+@pytest.mark.slow
 def test_settings_file__tells_what_the_tape_tells(start, tmp_path) -> None:
     syncer = start("syncer", settings={**FAST, "steps": 8, "learners": 1})
     learner = start("learner", address=address_of(syncer), name="a")

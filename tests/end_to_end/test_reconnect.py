@@ -53,7 +53,7 @@ def counts_add_up(run: Path) -> None:
 # ---------------------------------------------------------------- the agent
 
 
-@pytest.mark.slow("tests/agent/test_agent.py::test_new_agent__goes_on_with_the_session_and_asks_before_it_sends_again")
+@pytest.mark.slow
 def test_agent__killed_three_times__costs_neither_session_nor_finish(start, tmp_path) -> None:
     syncer = start("syncer", settings={**FAST, "steps": 600, "learners": 2})
     address = f"127.0.0.1:{syncer.expect('listening')['port']}"
@@ -73,7 +73,7 @@ def test_agent__killed_three_times__costs_neither_session_nor_finish(start, tmp_
     assert not psutil.pid_exists(agent)
 
 
-@pytest.mark.slow("tests/end_to_end/test_reconnect.py::test_heartbeats_that_stand_still__are_looked_at_twice")
+@pytest.mark.slow
 def test_agent__stopped__is_replaced(start, tmp_path) -> None:
     syncer = start("syncer", settings={**FAST, "steps": ENDLESS, "learners": 1})
     learner = start("learner", address=f"127.0.0.1:{syncer.expect('listening')['port']}", name="a", hung_s=1.5)
@@ -101,7 +101,7 @@ def restart(start: Callable[..., Process], run: Path, port: int, **settings: Any
     return syncer
 
 
-@pytest.mark.slow("tests/agent/test_agent.py::test_syncer_of_other_settings__is_not_obeyed")
+@pytest.mark.slow
 def test_another_run_at_the_old_address__is_warned_of__and_training_goes_on_to_its_end(start, tmp_path) -> None:
     first = start("syncer", settings={**FAST, "steps": 400, "learners": 1})
     port = first.expect("listening")["port"]
@@ -121,7 +121,7 @@ def test_another_run_at_the_old_address__is_warned_of__and_training_goes_on_to_i
     other.kill()
 
 
-@pytest.mark.slow("tests/learner/test_learner.py::test_without_a_syncer__nobody_waits_longer_than_its_timeout")
+@pytest.mark.slow
 def test_syncer__away_for_its_whole_wait__ends_the_learner_with_that_reason(start, tmp_path) -> None:
     syncer = start("syncer", settings={**FAST, "steps": ENDLESS, "learners": 1})
     learner = start(
@@ -134,9 +134,7 @@ def test_syncer__away_for_its_whole_wait__ends_the_learner_with_that_reason(star
     assert "away for 2 s (offline_timeout_s)" in failed["text"]
 
 
-@pytest.mark.slow(
-    "tests/learner/test_learner.py::test_session_in_place__trains_on_and_counts_from_its_first_parameters"
-)
+@pytest.mark.slow
 def test_session__evicted__continues_in_a_new_one_in_place(start, tmp_path) -> None:
     syncer = start("syncer", settings={**FAST, "steps": 400, "learners": 2})
     address = f"127.0.0.1:{syncer.expect('listening')['port']}"
@@ -153,7 +151,7 @@ def test_session__evicted__continues_in_a_new_one_in_place(start, tmp_path) -> N
     assert "granted a new one" in a.errors
 
 
-@pytest.mark.slow("tests/syncer/test_syncer.py::test_unknown_session__is_granted_another_one_in_place")
+@pytest.mark.slow
 def test_fresh_syncer_of_the_same_run__goes_on_with_the_learners_it_finds(start, tmp_path) -> None:
     settings = {"run_id": "one-run", "steps": ENDLESS}
     first = start("syncer", settings={**FAST, "learners": 1, **settings})

@@ -89,7 +89,7 @@ FAIL_POINTS = [
 """Where a syncer dies, one after the other (R11)."""
 
 
-@pytest.mark.slow("tests/syncer/test_power_cut.py::test_power_cut__at_any_point__leaves_what_was_published")
+@pytest.mark.slow
 def test_syncer__killed_at_each_fail_point__costs_no_merge_that_anyone_has_seen(start, tmp_path) -> None:
     settings, run = {**FAST, "steps": 600, "learners": 2, "fragments": 4}, tmp_path / "run"
     port = free_port()
@@ -110,9 +110,7 @@ def test_syncer__killed_at_each_fail_point__costs_no_merge_that_anyone_has_seen(
     assert fold.record().phase == "over"
 
 
-@pytest.mark.slow(
-    "tests/simulation/test_scenarios.py::test_lost_files__the_run_goes_on_with_the_values_that_a_learner_holds"
-)
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, 2])
 def test_syncer__its_files_lost__goes_on_with_the_values_that_a_learner_holds(start, tmp_path, shards: int) -> None:
     run, settings = tmp_path / "run", {**FAST, "steps": 500, "learners": 2, "fragments": 4, "shards": shards}
@@ -137,9 +135,7 @@ def test_syncer__its_files_lost__goes_on_with_the_values_that_a_learner_holds(st
     audit(run)
 
 
-@pytest.mark.slow(
-    "tests/storage/test_backup.py::test_backup__while_slots_are_merged__is_one_instant_with_every_file_that_it_names"
-)
+@pytest.mark.slow
 def test_syncer__gone_with_its_disk__goes_on_from_a_backup_with_the_learners_that_live(start, tmp_path) -> None:
     run, copy, settings = tmp_path / "run", tmp_path / "copy", {**FAST, "steps": 600, "learners": 2, "fragments": 4}
     syncer = start("syncer", settings=settings)
@@ -160,9 +156,7 @@ def test_syncer__gone_with_its_disk__goes_on_from_a_backup_with_the_learners_tha
     assert {line.fragment for line in after} == set(copied)
 
 
-@pytest.mark.slow(
-    "tests/agent/test_agent.py::test_older_syncer_that_woke_up__is_not_obeyed_and_tried_again_ever_more_rarely"
-)
+@pytest.mark.slow
 def test_syncer__that_another_has_replaced__ends_with_both_named__and_what_it_merges_counts_for_nobody(
     start, tmp_path
 ) -> None:
@@ -178,7 +172,7 @@ def test_syncer__that_another_has_replaced__ends_with_both_named__and_what_it_me
     assert told in syncer.errors
 
 
-@pytest.mark.slow("tests/launcher/test_run.py::test_a_run_survives_its_learner_and_its_syncer__pauses__and_ends")
+@pytest.mark.slow
 @pytest.mark.parametrize("alive", [True, False])
 def test_syncer__that_sessions_or_whose_run_is_over__is_not_resumed(start, tmp_path, alive: bool) -> None:
     settings = {**FAST, "steps": 100_000 if alive else 8, "learners": 1}

@@ -25,7 +25,7 @@ WIDE = 1200
 """A matrix of it has two ranges, which stay together; so two of them can lie on two shards."""
 
 
-@pytest.mark.slow("tests/end_to_end/test_tls.py::test_run__with_tls__is_encrypted_everywhere")
+@pytest.mark.slow
 def test_two_shards__have_a_part_of_every_fragment__and_the_syncer_has_none(start, tmp_path) -> None:
     """The lease is long: for so long the last round waits for late bytes, and only its merges are published in fp32."""
     run, settings = tmp_path / "run", {**FAST, "lease_interval_ns": 30 * SECOND_NS}
@@ -60,9 +60,7 @@ FAIL_POINTS = [
 """Where a shard dies, one after the other (R11, R21)."""
 
 
-@pytest.mark.slow(
-    "tests/syncer/test_shards.py::test_shard_dies__while_it_merges__its_bytes_are_asked_for_again_and_the_same_is_merged"
-)
+@pytest.mark.slow
 def test_shards_and_syncer__killed_in_turn__cost_no_merge_that_anyone_has_seen(start, tmp_path) -> None:
     run, port = tmp_path / "run", free_port()
     settings = {**FAST, "steps": 900, "learners": 2, "fragments": 4, "shards": 2}
@@ -85,7 +83,7 @@ def test_shards_and_syncer__killed_in_turn__cost_no_merge_that_anyone_has_seen(s
     counts_add_up(run)
 
 
-@pytest.mark.slow("tests/end_to_end/test_tls.py::test_run__with_tls__is_encrypted_everywhere")
+@pytest.mark.slow
 def test_observers__get_the_model_of_one_instant_from_all_shards__past_the_syncer(start, tmp_path) -> None:
     run = tmp_path / "run"
     syncer = start("syncer", settings={**FAST, "steps": 10_000, "learners": 1, "fragments": 2, "shards": 2})
@@ -106,7 +104,7 @@ def test_observers__get_the_model_of_one_instant_from_all_shards__past_the_synce
     }
 
 
-@pytest.mark.slow("tests/end_to_end/test_tls.py::test_run__with_tls__is_encrypted_everywhere")
+@pytest.mark.slow
 def test_shard__that_a_learner_cannot_reach__is_named(start, tmp_path) -> None:
     port = start("syncer", settings={**FAST, "steps": 40, "fragments": 2, "shards": 2}).expect("listening")["port"]
     for _ in range(2):
@@ -124,7 +122,7 @@ def test_shard__whose_run_is_gone__ends_by_itself(start, tmp_path) -> None:
     assert "has accepted this shard for" in shard.errors
 
 
-@pytest.mark.slow("tests/syncer/test_shard_count.py::test_parts__merged_apart__have_the_bits_of_the_whole")
+@pytest.mark.slow
 def test_shards_with_disks_of_their_own__leave_a_model_once_their_files_are_together(start, tmp_path) -> None:
     run = tmp_path / "run"
     syncer = start("syncer", settings={**FAST, "steps": 24, "learners": 1, "fragments": 4, "shards": 2})

@@ -63,7 +63,7 @@ def test_room__of_a_system_that_tells_nothing__is_not_known(tmp_path: Path) -> N
     assert free_memory(tmp_path, tmp_path) is None
 
 
-@pytest.mark.slow("tests/end_to_end/test_shared_memory.py::test_without_memfd__the_temporary_folder_must_hold_it")
+@pytest.mark.slow
 def test_too_little_memory__join_says_so_and_leaves_nothing(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     address = serving(start)
     monkeypatch.setattr(

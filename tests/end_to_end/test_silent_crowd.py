@@ -25,7 +25,7 @@ def crowd() -> Iterator[list[socket.socket]]:
         each.close()
 
 
-@pytest.mark.slow("tests/syncer/test_leftovers.py::test_descriptors__some_are_kept_for_the_disk")
+@pytest.mark.slow
 @pytest.mark.parametrize("first_words", [b"", PREFACE], ids=["silent", "http2"])
 def test_crowd__of_strangers__stops_no_merge_and_keeps_nobody_out_for_long(
     start: Start, crowd: list[socket.socket], first_words: bytes

@@ -58,7 +58,7 @@ def shards_of(ticket: str) -> list[Endpoint]:
 
 @pytest.mark.parametrize(
     "shards",
-    [1, pytest.param(2, marks=pytest.mark.slow("tests/end_to_end/test_site_tickets.py::test_sites__during_a_run"))],
+    [1, pytest.param(2, marks=pytest.mark.slow)],
 )
 def test_sites__during_a_run(start, start_atoll, ticket, tmp_path: Path, shards: int) -> None:
     """With one shard, everything travels inside WebSocket."""
@@ -108,7 +108,7 @@ def test_sites__during_a_run(start, start_atoll, ticket, tmp_path: Path, shards:
     assert not any(access_to(good).token.encode() in file.read_bytes() for file in files)
 
 
-@pytest.mark.slow("tests/end_to_end/test_site_tickets.py::test_sites__during_a_run")
+@pytest.mark.slow
 def test_tickets__survive_kill_9_and_a_backup__and_expire(start_python, start_atoll, ticket, tmp_path: Path) -> None:
     run, listen = tmp_path / "run", ("--listen", f"127.0.0.1:{(port := free_port_pair())}", "--quiet")
     address = ("--address", f"http://127.0.0.1:{port + 1}")

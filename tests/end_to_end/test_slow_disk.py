@@ -11,9 +11,7 @@ from tests.end_to_end.test_restart import merged_slots, nothing_is_undone
 from tests.waiting import wait_for
 
 
-@pytest.mark.slow(
-    "tests/simulation/test_scenarios.py::test_disk_full__merges_stop_learners_go_on_and_all_is_merged_later"
-)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "how",
     [

@@ -83,7 +83,7 @@ def audit(run: Path) -> str:
     return done.stdout
 
 
-@pytest.mark.slow("tests/learner/test_join_page.py::test_step_log_dir__holds_a_line_for_each_step")
+@pytest.mark.slow
 def test_steps_dir__audit_is_equal__two_sessions_of_one_learner_and_one_that_was_never_a_member(
     served: tuple[subprocess.Popen[str], str], tmp_path: Path
 ) -> None:
@@ -112,7 +112,7 @@ def test_steps_dir__audit_is_equal__two_sessions_of_one_learner_and_one_that_was
     assert "audit: all equal: " in audit(tmp_path / "run")
 
 
-@pytest.mark.slow("tests/audit/test_audit.py::test_without_step_logs_it_checks_the_rest")
+@pytest.mark.slow
 def test_without_steps_dir__the_audit_checks_the_rest_and_says_so(
     served: tuple[subprocess.Popen[str], str], tmp_path: Path
 ) -> None:

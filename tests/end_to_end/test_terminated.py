@@ -37,9 +37,7 @@ def test_sigterm__the_last_work_is_merged__and_the_exit_status_is_143(start: Sta
     assert last == end["steps"], "the step after which it left"
 
 
-@pytest.mark.slow(
-    "tests/end_to_end/test_terminated.py::test_sigterm__the_last_work_is_merged__and_the_exit_status_is_143"
-)
+@pytest.mark.slow
 def test_sigterm__to_one_of_two_ranks__ends_both_with_143(start: Start, tmp_path: Path) -> None:
     address = f"127.0.0.1:{start('syncer', settings={**SETTINGS, 'learners': 1}).expect('listening')['port']}"
     meet = str(tmp_path / "meet")

@@ -66,9 +66,7 @@ def is_as_before(process: psutil.Process, before: dict[str, int]) -> None:
     assert not more
 
 
-@pytest.mark.slow(
-    "tests/end_to_end/test_join_and_leave.py::test_join_and_close__again_and_again__leaves_nothing_behind"
-)
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [10, 1000])
 def test_joins_and_closes__leave_no_more_than_three(start: Start, count: int, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.ERROR, logger="atoll")  # what is captured is held

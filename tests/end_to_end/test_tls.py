@@ -32,9 +32,7 @@ def answers_in_the_clear(port: int) -> bool:
 @pytest.mark.parametrize(
     "shards",
     [
-        pytest.param(
-            1, marks=pytest.mark.slow("tests/end_to_end/test_tls.py::test_run__with_tls__is_encrypted_everywhere")
-        ),
+        pytest.param(1, marks=pytest.mark.slow),
         2,
     ],
 )
@@ -60,7 +58,7 @@ def test_run__with_tls__is_encrypted_everywhere(start, tmp_path, monkeypatch, sh
     counts_add_up(run)
 
 
-@pytest.mark.slow("tests/protocol/test_tls.py::test_tls__that_cannot_work__is_one_line")
+@pytest.mark.slow
 def test_sides_that_differ__say_so(start, tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Where it is sure, at once, as with a wrong token; a port that hangs up may be that of a syncer that starts."""
     secret = start("syncer", paths_of("run"), settings=SETTINGS).expect("listening")["port"]

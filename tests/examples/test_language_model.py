@@ -138,7 +138,7 @@ def test_train__with_a_syncer(
     assert float(out) < 5.5
 
 
-@pytest.mark.slow("tests/examples/test_language_model.py::test_train__with_a_syncer")
+@pytest.mark.slow
 def test_train__data_parallel(start_python, text: Path, tmp_path: Path) -> None:
     torchrun = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
     words = (str(EXAMPLE / "train.py"), "--steps", "5", "--data", str(text), *TINY)

@@ -16,7 +16,7 @@ from tests.waiting import wait_for
 NOTEBOOK = Path(__file__).parent.parent.parent / "examples" / "cloud_gpu.ipynb"
 
 
-@pytest.mark.slow("tests/examples/test_language_model.py::test_train__with_a_syncer")
+@pytest.mark.slow
 def test_the_notebook__trains_in_the_run_of_its_ticket(
     start_atoll, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

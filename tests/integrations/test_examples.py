@@ -15,13 +15,13 @@ EXAMPLES = Path(__file__).parent.parent.parent / "examples" / "huggingface"
 RUN = ("run", "--run", "run", "--interval", "8", "--listen", "127.0.0.1:0")
 
 
-@pytest.mark.slow("tests/integrations/test_transformers.py::test_epochs__end_with_those_of_the_run")
+@pytest.mark.slow
 def test_accelerate(start_atoll) -> None:
     process = start_atoll(*RUN, "--steps", "80", str(EXAMPLES / "accelerate_loop.py"))
     assert process.wait(120) == 0, process.stdout.read()
 
 
-@pytest.mark.slow("tests/integrations/test_transformers.py::test_epochs__end_with_those_of_the_run")
+@pytest.mark.slow
 def test_fine_tuned__exported__and_continued(start_atoll, base: Path, tmp_path: Path, capsys) -> None:
     script = (str(EXAMPLES / "fine_tune.py"), "--model", "base", "--data", "text.txt", "--length", "16", "--lr", "1e-2")
     process = start_atoll(*RUN, "--steps", "80", *script)
@@ -40,7 +40,7 @@ def test_fine_tuned__exported__and_continued(start_atoll, base: Path, tmp_path: 
     assert "exists; give a new folder" in capsys.readouterr().err
 
 
-@pytest.mark.slow("tests/integrations/test_transformers.py::test_epochs__end_with_those_of_the_run")
+@pytest.mark.slow
 def test_adapters(start_atoll, base: Path, tmp_path: Path, capsys) -> None:
     script = (str(EXAMPLES / "fine_tune.py"), "--model", "base", "--data", "text.txt", "--length", "16", "--lora", "4")
     process = start_atoll(*RUN, "--steps", "80", *script)

@@ -17,7 +17,7 @@ import atoll
 from tests.scripts.tiny_gpt2 import tiny_gpt2
 
 pytestmark = [
-    pytest.mark.slow("tests/integrations/test_transformers.py::test_subclass__reports_its_own_loss"),
+    pytest.mark.slow,
     pytest.mark.skipif(
         not all(map(find_spec, ("trl", "datasets", "sentence_transformers"))),
         reason="needs trl, datasets and sentence-transformers",

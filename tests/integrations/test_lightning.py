@@ -18,7 +18,6 @@ from atoll.integrations.lightning import AtollCallback
 
 IGNORE_TIPS = pytest.mark.filterwarnings("ignore:::lightning")
 EXAMPLE = Path(__file__).parent.parent.parent / "examples" / "huggingface" / "lightning_module.py"
-SLOW = pytest.mark.slow("tests/integrations/test_lightning.py::test_epochs__end_with_those_of_the_run")
 BATCH, BATCHES = 4, 12
 DATA = TensorDataset(torch.rand(BATCH * BATCHES, 4), torch.arange(BATCH * BATCHES))
 QUIET = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False, "num_sanity_val_steps": 0}
@@ -70,7 +69,7 @@ def test_epochs__end_with_those_of_the_run(run, steps, tmp_path: Path, caplog) -
     assert [record.message for record in caplog.records if record.name == "atoll"] == []
 
 
-@SLOW
+@pytest.mark.slow
 @IGNORE_TIPS
 def test_command_line_sets_the_length__and_a_late_learner_joins_the_current_epoch(run, steps, tmp_path: Path) -> None:
     run(epochs=4.0)
@@ -87,7 +86,7 @@ class Stream(IterableDataset):
         return iter(DATA)
 
 
-@SLOW
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -107,7 +106,7 @@ def test_other_arguments__keep_the_epochs(run, tmp_path: Path, arguments: dict) 
     assert len(module.validations) == 3
 
 
-@SLOW
+@pytest.mark.slow
 @IGNORE_TIPS
 def test_resumed_from_a_checkpoint(run, steps, tmp_path: Path) -> None:
     run()
@@ -117,7 +116,7 @@ def test_resumed_from_a_checkpoint(run, steps, tmp_path: Path) -> None:
     assert steps[-1].rate == 0.1 * 0.5**4
 
 
-@SLOW
+@pytest.mark.slow
 def test_example__on_two_learners(two_learners, tmp_path: Path) -> None:
     logs = two_learners(str(EXAMPLE))
     assert json.loads((tmp_path / "run/summary.json").read_text())["learner_steps"] == pytest.approx(3000, rel=0.1)

@@ -22,7 +22,6 @@ EPOCH_STEPS = 16
 SCRIPT = Path(__file__).parent.parent / "scripts" / "trainer.py"
 RUN = ("run", "--run", "run", "--interval", "8", "--fragments", "2", "--listen", "127.0.0.1:0")
 TORCHRUN = ("--", sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
-SLOW = pytest.mark.slow("tests/integrations/test_transformers.py::test_epochs__end_with_those_of_the_run")
 
 
 class StopAt(TrainerCallback):
@@ -79,7 +78,7 @@ def test_subclass__reports_its_own_loss(run, steps, tmp_path: Path, caplog) -> N
     assert steps[-1].rate < 0.005
 
 
-@pytest.mark.slow("tests/integrations/test_transformers.py::test_epochs__end_with_those_of_the_run")
+@pytest.mark.slow
 def test_learner_that_returns__skips_a_broken_checkpoint__and_joins_the_current_epoch(run, steps, tmp_path: Path):
     run()
     arguments = {"num_train_epochs": 4, "save_strategy": "steps", "save_steps": 12, "eval_strategy": "epoch"}
@@ -94,7 +93,7 @@ def test_learner_that_returns__skips_a_broken_checkpoint__and_joins_the_current_
     assert steps[36].rate == pytest.approx(steps[35].rate, abs=0.001)
 
 
-@pytest.mark.slow("tests/integrations/test_transformers.py::test_epochs__end_with_those_of_the_run")
+@pytest.mark.slow
 def test_learner_with_other_data__is_refused(run, tmp_path: Path) -> None:
     class Intruder(TrainerCallback):
         def on_step_end(self, args, state, control, **_):
@@ -108,7 +107,7 @@ def test_learner_with_other_data__is_refused(run, tmp_path: Path) -> None:
     trainer_of(tmp_path, AtollCallback(), Intruder()).train()
 
 
-@SLOW
+@pytest.mark.slow
 def test_stream__with_a_given_scheduler__and_batches_without_targets(run, steps, tmp_path: Path) -> None:
     class Stream(torch.utils.data.IterableDataset):
         def __iter__(self):
@@ -124,7 +123,7 @@ def test_stream__with_a_given_scheduler__and_batches_without_targets(run, steps,
     assert [step.loss == 0 for step in steps[:4]] == [True, False, False, True]
 
 
-@pytest.mark.slow("tests/integrations/test_transformers.py::test_epochs__end_with_those_of_the_run")
+@pytest.mark.slow
 def test_best_model__is_loaded_at_the_end(run, tmp_path: Path) -> None:
     run()
     best = {"save_strategy": "epoch", "eval_strategy": "epoch", "load_best_model_at_end": True}
@@ -133,7 +132,7 @@ def test_best_model__is_loaded_at_the_end(run, tmp_path: Path) -> None:
     assert trainer.evaluate()["eval_loss"] == pytest.approx(first) != last
 
 
-@SLOW
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -151,7 +150,7 @@ def test_other_arguments__keep_the_epochs(run, tmp_path: Path, arguments: dict, 
     assert logged(trainer, "eval_loss", "epoch") == pytest.approx([1, 2, 3], abs=0.2)
 
 
-@SLOW
+@pytest.mark.slow
 def test_data_parallel__reports_the_whole_batch_and_the_mean_loss(run, steps, tmp_path: Path) -> None:
     class TwoReplicas(Trainer):
         def compute_loss(self, model, inputs, **_):
@@ -165,7 +164,7 @@ def test_data_parallel__reports_the_whole_batch_and_the_mean_loss(run, steps, tm
     assert [step.loss for step in steps] == pytest.approx(logged(trainer, "loss"), rel=1e-3)
 
 
-@SLOW
+@pytest.mark.slow
 def test_training_that_begins_again__joins_again(run, steps, tmp_path: Path) -> None:
     class OutOfMemory(TrainerCallback):
         def on_step_end(self, args, state, control, **_):
@@ -191,7 +190,7 @@ def test_deepspeed__is_refused() -> None:
         AtollCallback().on_init_end(args, None, None)
 
 
-@SLOW
+@pytest.mark.slow
 @pytest.mark.parametrize(("launcher", "ranks"), [((), 1), (TORCHRUN, 2)], ids=["alone", "ddp"])
 def test_two_trainers_train_one_model(start_atoll, tmp_path: Path, launcher: tuple[str, ...], ranks: int) -> None:
     process = start_atoll(*RUN, "--learners", "2", *launcher, str(SCRIPT))
@@ -206,7 +205,7 @@ def test_two_trainers_train_one_model(start_atoll, tmp_path: Path, launcher: tup
     assert loss_of(merged, rows()).item() < 0.3 * before
 
 
-@SLOW
+@pytest.mark.slow
 def test_learners_of_the_pasted_line__have_their_own_folders(two_learners, tmp_path: Path) -> None:
     output = two_learners(str(SCRIPT))
     names = [checkpoint.parent.name for checkpoint in tmp_path.glob("out/*/checkpoint-*")]
@@ -214,7 +213,7 @@ def test_learners_of_the_pasted_line__have_their_own_folders(two_learners, tmp_p
     assert all(f"as {name!r}" in output for name in names)
 
 
-@SLOW
+@pytest.mark.slow
 def test_learner_that_is_killed_while_it_saves__returns(start_atoll, tmp_path: Path) -> None:
     process = start_atoll(*RUN, str(SCRIPT), "--die")
     out = process.communicate(timeout=240)[0]

@@ -66,7 +66,7 @@ def test_fault__strikes_what_it_names__and_a_stop_ends(learner, tmp_path, monkey
         wait_for(lambda: state_of(hit) == "S", "it continues")
 
 
-@pytest.mark.slow("tests/launcher/test_chaos.py::test_fault__strikes_what_it_names__and_a_stop_ends")
+@pytest.mark.slow
 def test_chaos__in_a_run__tells_the_tape__and_judges_the_figures(start_atoll, tmp_path, capsys, monkeypatch) -> None:
     monkeypatch.setattr(chaos, "CALM_S", 1.0)
     run = tmp_path / "run"

@@ -17,7 +17,7 @@ from tests.tapes import audit
 from tests.waiting import wait_for
 
 
-@pytest.mark.slow("tests/launcher/test_run.py::test_a_run_survives_its_learner_and_its_syncer__pauses__and_ends")
+@pytest.mark.slow
 def test_lost_file__the_run_continues_from_the_newest_intact_one(start_atoll, tmp_path: Path) -> None:
     run = tmp_path / "run"
     words = ("--run", "run", "--listen", "127.0.0.1:0", "--steps", "200", "--keep-contributions", *FAST)
@@ -38,9 +38,7 @@ def test_lost_file__the_run_continues_from_the_newest_intact_one(start_atoll, tm
     audit(run)
 
 
-@pytest.mark.slow(
-    "tests/simulation/test_scenarios.py::test_lost_files__the_run_goes_on_with_the_values_that_a_learner_holds"
-)
+@pytest.mark.slow
 def test_lost_model__the_run_continues_with_what_learners_hold(start_atoll, tmp_path: Path) -> None:
     run = tmp_path / "run"
     # Learners that reach the end of the run offline exit (R28), and then nobody holds the model.
@@ -62,7 +60,7 @@ def test_lost_model__the_run_continues_with_what_learners_hold(start_atoll, tmp_
     audit(run)
 
 
-@pytest.mark.slow("tests/end_to_end/test_tls.py::test_run__with_tls__is_encrypted_everywhere")
+@pytest.mark.slow
 def test_shards__killed_with_their_launcher__continue(start_atoll, tmp_path: Path) -> None:
     run = tmp_path / "run"
     words = ("run", "--run", "run", "--listen", f"127.0.0.1:{free_port()}", "--shards", "2")

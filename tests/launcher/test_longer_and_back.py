@@ -58,9 +58,7 @@ def pause(process) -> str:
     return process.communicate(timeout=60)[0]
 
 
-@pytest.mark.slow(
-    "tests/simulation/test_longer_and_back.py::test_extended_run__trains_on__also_after_a_restart_of_the_syncer"
-)
+@pytest.mark.slow
 def test_run__is_extended__while_running_paused_and_finished(start_atoll, atoll, tmp_path: Path) -> None:
     run, words = tmp_path / "run", ("run", *RUN, "--listen", "0.0.0.0:0", "--bits", "4")
     first = start_atoll(*words, "--steps", "400", str(SCRIPT), "--step-s", "0.05")
@@ -79,7 +77,7 @@ def test_run__is_extended__while_running_paused_and_finished(start_atoll, atoll,
     audit(run)
 
 
-@pytest.mark.slow("tests/storage/test_rollback.py::test_best_model__is_kept_as_a_file_and_as_a_checkpoint")
+@pytest.mark.slow
 def test_spike__is_reported__and_the_run_continues_from_the_best_model(start_atoll, atoll, tmp_path: Path) -> None:
     run = tmp_path / "run"
     (tmp_path / "train.py").write_text(SPOILED)
@@ -105,9 +103,7 @@ def test_spike__is_reported__and_the_run_continues_from_the_best_model(start_ato
     audit(run)
 
 
-@pytest.mark.slow(
-    "tests/simulation/test_longer_and_back.py::test_rollback__learners_that_kept_training_drop_their_work__and_go_back_too"
-)
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, 2])
 def test_rollback__while_a_learner_trains_on__and_after_the_end(start_atoll, atoll, tmp_path: Path, shards) -> None:
     run, words = tmp_path / "run", ("syncer", *RUN, "--shards", str(shards), "--bits", "4", "--steps", "600")

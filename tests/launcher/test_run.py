@@ -92,7 +92,7 @@ def test_a_run_survives_its_learner_and_its_syncer__pauses__and_ends(start_atoll
     assert (over.returncode, "is over" in out) == (0, True), out
 
 
-@pytest.mark.slow("tests/launcher/test_run.py::test_a_script_that_ends_without_joining__leaves_the_others_alone")
+@pytest.mark.slow
 def test_a_script_that_never_joins__is_told_which_line_to_add(start_atoll, tmp_path: Path) -> None:
     (tmp_path / "plain.py").write_text("trained = True\n")
     process = start_atoll("run", "--run", "run", "plain.py")
@@ -146,7 +146,7 @@ def test_a_script_that_has_not_joined_after_ten_minutes__is_named(tmp_path: Path
     assert said == [f"l1 has run for 10 minutes without calling atoll.join; see {sleeping.log}"]
 
 
-@pytest.mark.slow("tests/launcher/test_run.py::test_a_script_with_a_mistake__is_not_started_again")
+@pytest.mark.slow
 def test_a_script_that_keeps_failing__is_given_up_with_its_last_line(start_atoll, tmp_path: Path) -> None:
     (tmp_path / "broken.py").write_text("raise SystemExit('no data in /mnt')\n")
     process = start_atoll("run", "--run", "run", "broken.py")
@@ -205,7 +205,7 @@ raise ValueError("while it saves")
 """
 
 
-@pytest.mark.slow("tests/learner/test_epochs.py::test_scripts_that_contradict_the_length")
+@pytest.mark.slow
 def test_a_loop_over_epochs__ends_with_the_run__and_what_fails_after_it_is_said(start_atoll, tmp_path: Path) -> None:
     (tmp_path / "epochs.py").write_text(EPOCHS)
     process = start_atoll("run", "--run", "run", "--steps", "40", *FAST, "epochs.py")

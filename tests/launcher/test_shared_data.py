@@ -33,7 +33,7 @@ def received(folder: Path) -> Counter[int]:
     return Counter(int(row) for file in folder.iterdir() for row in file.read_text().split())
 
 
-@pytest.mark.slow("tests/syncer/test_data.py::test_session_that_ends__leaves_its_unread_rows_to_others")
+@pytest.mark.slow
 def test_no_row_is_lost__and_few_come_twice(start_atoll, tmp_path: Path) -> None:
     run, rows = tmp_path / "run", tmp_path / "rows"
     rows.mkdir()
@@ -60,7 +60,7 @@ def test_no_row_is_lost__and_few_come_twice(start_atoll, tmp_path: Path) -> None
     assert times.total() <= ledger.next + ledger.repeated + unreported
 
 
-@pytest.mark.slow("tests/learner/test_epochs.py::test_one_learner__makes_the_steps_of_the_unchanged_script")
+@pytest.mark.slow
 @pytest.mark.parametrize(("learners", "ranks"), [(3, 1), (2, 2)])
 def test_textbook_loop__reads_its_epochs_once__and_ends_its_schedule(start_atoll, tmp_path, learners, ranks) -> None:
     torchrun = (sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}")

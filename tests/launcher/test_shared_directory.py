@@ -10,7 +10,7 @@ from tests.launcher.looking import FAST, SCRIPT, merges
 from tests.waiting import wait_for
 
 
-@pytest.mark.slow("tests/protocol/test_ticket.py::test_a_run_directory_leads_to_where_its_syncer_is_now")
+@pytest.mark.slow
 def test_a_syncer_that_moves_is_found__and_a_script_that_comes_too_late_ends_well(start_atoll, tmp_path: Path) -> None:
     run = tmp_path / "run"
     words = ("syncer", "--run", "run", "--listen", "127.0.0.1:0", "--steps", "240", *FAST)

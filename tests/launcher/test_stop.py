@@ -20,7 +20,7 @@ from tests.tapes import tape_lines
 from tests.waiting import wait_for
 
 
-@pytest.mark.slow("tests/launcher/test_run.py::test_a_run_survives_its_learner_and_its_syncer__pauses__and_ends")
+@pytest.mark.slow
 def test_stop__paused_continued_and_ended_from_another_terminal(start_atoll, tmp_path, capsys) -> None:
     run, words = tmp_path / "run", ("run", "--run", "run", "--steps", "100000", *FAST, str(SCRIPT), "--step-s", "0.02")
     first = start_atoll(*words)
@@ -85,7 +85,7 @@ worker.kill()
     assert "worker: None" in keeper.communicate()[0]
 
 
-@pytest.mark.slow("tests/launcher/test_stop.py::test_keeper__gives_the_script_behind_a_wrapper_its_time")
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", WRAPPERS)
 def test_pause__in_a_long_step_behind_a_wrapper__merges_every_step(start_atoll, tmp_path: Path, kind: str) -> None:
     command = wrapped(kind, WORKERS, tmp_path)

@@ -19,7 +19,7 @@ from atoll.monitor.reader import fold_run
 from tests.launcher.looking import FAST, SCRIPT
 
 
-@pytest.mark.slow("tests/launcher/test_run.py::test_a_run_survives_its_learner_and_its_syncer__pauses__and_ends")
+@pytest.mark.slow
 def test_tensorboard__has_the_figures_of_a_run(start_atoll, tmp_path: Path) -> None:
     pytest.importorskip("tensorboard")
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator

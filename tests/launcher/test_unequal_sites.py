@@ -17,9 +17,7 @@ SITES = str(SCRIPT.with_name("sites.py"))
 AUDIT = Path(__file__).parents[2] / "tools" / "audit.py"
 
 
-@pytest.mark.slow(
-    "tests/simulation/test_unequal_fleets.py::test_budget__lost_tokens_are_trained_again__across_restarts_of_the_syncer"
-)
+@pytest.mark.slow
 def test_the_budget_survives_the_syncer__and_the_audit_passes(start_atoll, tmp_path: Path) -> None:
     run = tmp_path / "run"
     process = start_atoll(
@@ -37,7 +35,7 @@ def test_the_budget_survives_the_syncer__and_the_audit_passes(start_atoll, tmp_p
     assert "all equal" in audit.stdout, audit.stderr
 
 
-@pytest.mark.slow("tests/simulation/test_unequal_fleets.py::test_another_kind_of_data__is_refused__and_the_run_goes_on")
+@pytest.mark.slow
 def test_a_site_that_does_not_declare_its_data__is_refused_once(start_atoll, tmp_path: Path) -> None:
     run = tmp_path / "run"
     process = start_atoll("run", "--run", "run", "--tokens", "2B", *FAST, SITES)

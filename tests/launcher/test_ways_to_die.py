@@ -126,7 +126,7 @@ def test_nothing_outlives_a_closed_terminal(start) -> None:
     wait_for(lambda: not processes(run.mark), f"no process is left: {processes(run.mark)}", deadline_s=30)
 
 
-@pytest.mark.slow("tests/launcher/test_ways_to_die.py::test_nothing_outlives_the_launcher")
+@pytest.mark.slow
 def test_a_keeper_that_is_killed_leaves_nothing_of_its_script(start) -> None:
     run = start(before=("sh", "-c", 'sleep 998 & exec "$@"', "sh"))  # as an entry point of a container may do
     keeper = run.keeper()

@@ -25,10 +25,6 @@ from tests.launcher.test_ways_to_die import MARK, processes
 from tests.tapes import audit, tape_lines
 from tests.waiting import wait_for
 
-SLOW = pytest.mark.slow(
-    "tests/launcher/test_when_idle.py::test_machine__is_lent__reclaimed__lent_again__and_learns_of_the_end"
-)
-
 
 class Lent:
     """A syncer, and a machine that is lent to its run under the name b."""
@@ -95,7 +91,7 @@ def test_machine__is_lent__reclaimed__lent_again__and_learns_of_the_end(lent: Le
     audit(lent.run)
 
 
-@SLOW
+@pytest.mark.slow
 def test_foreign_load__takes_the_machine_back__and_our_own_does_not(lent: Lent) -> None:
     lent.start(test=False)
     lent.wait_for_merges()
@@ -107,7 +103,7 @@ def test_foreign_load__takes_the_machine_back__and_our_own_does_not(lent: Lent) 
     lent.wait_for_line("is starting")
 
 
-@SLOW
+@pytest.mark.slow
 def test_learner_that_hangs__is_killed(lent: Lent) -> None:
     lent.start("--shutdown-timeout", "1")
     lent.wait_for_merges()
@@ -118,7 +114,7 @@ def test_learner_that_hangs__is_killed(lent: Lent) -> None:
     assert not learner.is_running()
 
 
-@SLOW
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM], ids=lambda n: n.name)
 def test_agent__outlives_its_learner__but_not_the_launcher(lent: Lent, number: signal.Signals) -> None:
     launcher = lent.start("--shutdown-timeout", "3")
@@ -131,7 +127,7 @@ def test_agent__outlives_its_learner__but_not_the_launcher(lent: Lent, number: s
     wait_for(lambda: not processes(lent.mark), "no process is left", deadline_s=30)
 
 
-@SLOW
+@pytest.mark.slow
 def test_ticket_of_another_run__is_reported_at_once(lent: Lent, start_atoll) -> None:
     ticket = replace(read_ticket((lent.run / "ticket").read_text()), run_id="other")
     launcher = start_atoll("run", "--when-idle", str(SCRIPT), ATOLL_JOIN=str(ticket))

@@ -268,7 +268,7 @@ def test_data_weight__needs_private_data() -> None:
         data_choice_of(True, 5000)
 
 
-@pytest.mark.slow("tests/learner/test_data_order.py::test_stream_with_a_seed__differs_between_learners_and_sessions")
+@pytest.mark.slow
 @pytest.mark.parametrize(("shards", "shuffles", "reseeds"), [(1, False, False), (1, True, True), (64, False, True)])
 def test_stream_of_datasets__is_reseeded_only_if_that_changes_it(shards: int, shuffles: bool, reseeds: bool) -> None:
     stream = pytest.importorskip("datasets").Dataset.from_dict({"row": range(640)}).to_iterable_dataset(shards)

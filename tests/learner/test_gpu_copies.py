@@ -127,13 +127,10 @@ class Twin:
                 assert same, f"anchor of {fragment}: CPU != GPU"
 
 
-SEEDS = pytest.mark.slow("tests/learner/test_gpu_copies.py::test_late_lanes__change_no_bit")
-
-
 @pytest.mark.parametrize("budget_bytes", [10**6, 1000, 512], ids=["ample", "room for one", "scarce"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=["fp32 model", "bf16 model"])
 @pytest.mark.parametrize("payload", ["bf16", "fp32"])
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=SEEDS) for seed in range(1, 5))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 5))])
 def test_late_lanes__change_no_bit(seed: int, payload: str, dtype: torch.dtype, budget_bytes: int) -> None:
     twin = Twin(seed, payload, dtype, budget_bytes)
     twin.adopt()

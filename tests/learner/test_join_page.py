@@ -112,7 +112,7 @@ def test_accumulation__drops_no_batch_at_the_end_of_an_epoch(start: Start) -> No
         assert (counts, space["learner"].steps) == ([4, 2, 4, 2], 6)
 
 
-@pytest.mark.slow("tests/learner/test_join_page.py::test_scheduler__follows_the_run")
+@pytest.mark.slow
 def test_saved_state__goes_on_after_another_join(start: Start, tmp_path: Path, monkeypatch) -> None:  # noqa: F811
     monkeypatch.chdir(tmp_path)
     served = start("syncer", settings={"steps": 1000, "interval": 4, "fragments": 2})

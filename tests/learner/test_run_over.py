@@ -27,7 +27,7 @@ join.join(model, torch.optim.SGD(model.parameters(), lr=0.1), "127.0.0.1:1")
 """
 
 
-@pytest.mark.slow("tests/learner/test_run_over.py::test_run_over__can_be_caught_as_an_error_of_atoll")
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "status", "words"), [("finished", 0, "nothing is left to do"), ("run", 1, "refused")])
 def test_join__after_the_end_of_the_run__ends_the_script_with_status_0(kind: str, status: int, words: str) -> None:
     script = subprocess.run(

@@ -14,10 +14,10 @@ from atoll.monitor.diagnostics import advice, findings
 from atoll.monitor.page_data import page_data
 from atoll.monitor.status import status
 from atoll.monitor.summary import fold
-from atoll.simulator.specs import S
 from atoll.protocol.config import Method, RunConfig, settings_of
 from atoll.protocol.messages import PROTOCOL_VERSION, Heartbeat, Hello
 from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.simulator.specs import S
 from atoll.storage.records import (
     GrantLine,
     NoticeLine,

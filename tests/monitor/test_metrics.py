@@ -130,7 +130,7 @@ def get(url: str) -> Any:
         return json.load(answer)
 
 
-@pytest.mark.slow("tests/monitor/test_metrics.py::test_examples__name_only_metrics_that_exist")
+@pytest.mark.slow
 def test_prometheus__scrapes_a_run__and_evaluates_every_expression(start_atoll, tmp_path: Path) -> None:
     prometheus, promtool = shutil.which("prometheus"), shutil.which("promtool")
     if prometheus is None or promtool is None:

@@ -26,9 +26,9 @@ from atoll.monitor.page_data import ABSENT, BINS_MAX, OFFLINE, page_data
 from atoll.monitor.reader import fold_run
 from atoll.monitor.summary import fold
 from atoll.monitor.web import Answer, WebServer
-from atoll.simulator.specs import LearnerSpec, S
 from atoll.protocol.messages import Announce, SessionId
 from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.simulator.specs import LearnerSpec, S
 from atoll.storage import tape, tape_skim
 from atoll.storage.evaluations import EvalLine, append_eval, read_evals
 from atoll.storage.records import WASTED, GrantLine, MemberLine, NoticeLine, SlotLine
@@ -229,7 +229,7 @@ def test_served__beside_a_thousand_connections() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-@pytest.mark.slow("tests/monitor/test_page.py::test_saved__one_file_that_fetches_nothing__with_all_runs")
+@pytest.mark.slow
 def test_browser__draws_every_part(tmp_path: Path) -> None:
     browser = shutil.which("chromium")
     if browser is None:

@@ -19,9 +19,9 @@ from atoll.monitor.recent import window
 from atoll.monitor.run_view import RunView
 from atoll.monitor.status import status
 from atoll.monitor.summary import fold, summarise
-from atoll.simulator.specs import MS, LearnerSpec, S
 from atoll.protocol.messages import SessionId
 from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.simulator.specs import MS, LearnerSpec, S
 from atoll.storage.records import ClosedLine, MemberLine, OutcomeLine, SessionEndLine, SlotLine
 from tests.monitor.worlds import equal, tape_of, work, world
 from tests.simulation.faults import FaultWorld
@@ -38,10 +38,7 @@ def text_of(view: RunView, width: int) -> str:
 # ------------------------------------------------------------ any run
 
 
-VIEW = pytest.mark.slow("tests/monitor/test_run_view.py::test_view__is_never_at_a_loss")
-
-
-@pytest.mark.parametrize("seed", [0, 2, 4, *(pytest.param(n, marks=VIEW) for n in (1, 3, *range(5, 12)))])
+@pytest.mark.parametrize("seed", [0, 2, 4, *(pytest.param(n, marks=pytest.mark.slow) for n in (1, 3, *range(5, 12)))])
 def test_view__is_never_at_a_loss(seed: int) -> None:
     """Any faults, any moment: status, findings and story can be told, and nothing is out of range."""
     found = FaultWorld(draw(seed))
@@ -168,10 +165,7 @@ HEALTHY = {
 }
 
 
-FRAGMENTS = pytest.mark.slow("tests/monitor/test_run_view.py::test_finding__work_that_is_on_its_way_is_no_waste")
-
-
-@pytest.mark.parametrize("fragments", [4, *(pytest.param(fragments, marks=FRAGMENTS) for fragments in (1, 8))])
+@pytest.mark.parametrize("fragments", [4, *(pytest.param(fragments, marks=pytest.mark.slow) for fragments in (1, 8))])
 @pytest.mark.parametrize("who", HEALTHY)
 def test_finding__work_that_is_on_its_way_is_no_waste(who: str, fragments: int) -> None:
     """At no moment: not at the start, not when one has joined."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from atoll.simulator.specs import LearnerSpec
 from atoll.protocol.messages import ContributionId, SessionId
+from atoll.simulator.specs import LearnerSpec
 from atoll.storage.records import Record, RunLine
 from tests import tapes
 from tests.simulation.world import World

@@ -253,7 +253,7 @@ def test_examples() -> None:
         assert setup(found).learners >= 2
 
 
-@pytest.mark.slow("tests/plan/test_plan.py::test_the_command_for_the_syncer__is_one")
+@pytest.mark.slow
 def test_command__before_and_after_a_change(capsys: Said) -> None:
     changes = ["--what-if", "sites.box.price=1.2", "--what-if", "run.interval=48"]
     assert main(["plan", "two-gpus", *changes]) == 0
@@ -262,7 +262,7 @@ def test_command__before_and_after_a_change(capsys: Said) -> None:
     assert "(was 24) set in the file" in said
 
 
-@pytest.mark.slow("tests/plan/test_plan.py::test_the_command_for_the_syncer__is_one")
+@pytest.mark.slow
 def test_command__json(capsys: Said) -> None:
     assert main(["plan", "two-gpus", "--json"]) == 0
     found = json.loads(capsys.readouterr().out)
@@ -278,7 +278,7 @@ def test_the_page_has_every_key() -> None:
     assert len(list(documented())) == sum(map(len, TABLES.values()))
 
 
-@pytest.mark.slow("tests/plan/test_plan.py::test_a_plan_that_cannot_finish_says_why")
+@pytest.mark.slow
 def test_any_sites_give_a_plan_or_a_reason() -> None:
     for seed in range(20):
         chance = random.Random(seed)

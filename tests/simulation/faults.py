@@ -7,10 +7,10 @@ from collections.abc import Callable
 from dataclasses import replace
 from math import sqrt
 
+from atoll.protocol.messages import Announce
 from atoll.simulator.agent import SimAgent
 from atoll.simulator.links import Bulk, Line, Rate
 from atoll.simulator.specs import MS, S
-from atoll.protocol.messages import Announce
 from atoll.syncer.machine.events import SettingsRequested, StopRequested, SyncerEvent
 from tests.simulation.coverage import Coverage
 from tests.simulation.plan import CHANGES, SYNCER_FAULTS, Fault, Plan

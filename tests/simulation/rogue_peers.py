@@ -9,8 +9,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from atoll.simulator.links import Line
-from atoll.simulator.specs import MS
 from atoll.protocol.messages import (
     PROTOCOL_VERSION,
     Announce,
@@ -23,6 +21,8 @@ from atoll.protocol.messages import (
     Version,
     Welcome,
 )
+from atoll.simulator.links import Line
+from atoll.simulator.specs import MS
 
 if TYPE_CHECKING:
     from tests.simulation.world import World

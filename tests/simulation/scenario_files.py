@@ -20,8 +20,8 @@ from pathlib import Path
 from typing import Any
 
 from atoll.errors import ConfigError, literal, nearest, shown
-from atoll.simulator.specs import LearnerSpec, Site
 from atoll.protocol.config import LEARNERS_MAX, RunConfig
+from atoll.simulator.specs import LearnerSpec, Site
 from tests.simulation.expectations import EXPECT, SHARES, check_expectations, figures
 from tests.simulation.plan import CHANGES, FAULTS, SYNCER_FAULTS, WHENS, Fault, Plan
 from tests.simulation.rogue_peers import LIES, STRANGERS

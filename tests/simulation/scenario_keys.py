@@ -12,8 +12,8 @@ from math import inf, isfinite
 from typing import Any
 
 from atoll.errors import ConfigError, literal, shown
-from atoll.simulator.specs import MS
 from atoll.protocol.config import SHARDS_MAX
+from atoll.simulator.specs import MS
 from tests.simulation.plan import FAULTS, WHENS
 
 TIME_MS_MAX = 10**12

@@ -227,10 +227,7 @@ def test_minutes_end_a_search(monkeypatch: pytest.MonkeyPatch, capsys: Said) -> 
     assert capsys.readouterr().out.splitlines()[-1].startswith("1 seeds in")
 
 
-ONE_JOB = pytest.mark.slow("tests/simulation/test_command.py::test_clean_seeds_exit_0")
-
-
-@pytest.mark.parametrize("jobs", [pytest.param("1", marks=ONE_JOB), "2"])
+@pytest.mark.parametrize("jobs", [pytest.param("1", marks=pytest.mark.slow), "2"])
 def test_clean_seeds_exit_0(jobs: str, capsys: Said) -> None:
     assert main(["fuzz", "--seeds", "2", "--seed", "1", "--jobs", jobs]) == 0
     assert capsys.readouterr().out.splitlines()[-1].startswith("2 seeds in ")

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from atoll.agent.machine.events import StartUpload, UploadEnded
-from atoll.simulator.specs import MS, LearnerSpec, S
 from atoll.protocol.messages import Announce
 from atoll.protocol.reasons import ReasonCode
+from atoll.simulator.specs import MS, LearnerSpec, S
 from atoll.storage.records import OutcomeLine, SessionEndLine, SlotLine
 from tests.simulation.checkers.transfers import Transfers
 from tests.simulation.plan import Fault, Plan
@@ -110,14 +110,11 @@ def longest_gap_rounds(world: World, name: str, fragment: int) -> float:
     return max(b - a for a, b in pairwise(slots)) / world.config.fragments
 
 
-FAR = pytest.mark.slow(
-    "tests/simulation/test_found_by_search.py::test_far_away__no_fragment_is_passed_by_in_each_round"
+@pytest.mark.parametrize(
+    ("latency_ms", "interval", "overlap"), [(101, 8, 2), pytest.param(150, 12, 1, marks=pytest.mark.slow)]
 )
-
-
-@pytest.mark.parametrize(("latency_ms", "interval", "overlap"), [(101, 8, 2), pytest.param(150, 12, 1, marks=FAR)])
 @pytest.mark.parametrize("apply", ["overwrite", "rebase"])
-@pytest.mark.parametrize("jitter", [pytest.param(0.0, marks=FAR), 0.02])
+@pytest.mark.parametrize("jitter", [pytest.param(0.0, marks=pytest.mark.slow), 0.02])
 def test_far_away__no_fragment_is_passed_by_in_each_round(
     latency_ms: int, interval: int, overlap: int, apply: str, jitter: float
 ) -> None:
@@ -187,12 +184,7 @@ def test_thin_link__nothing_is_tried_that_cannot_arrive_while_the_link_is_known_
     assert in_vain < 0.2 * merged, (in_vain, merged)
 
 
-UPLINK = pytest.mark.slow(
-    "tests/simulation/test_found_by_search.py::test_thin_uplink__no_fragment_misses_its_chance_for_ever_because_it_was_just_overwritten"
-)
-
-
-@pytest.mark.parametrize("seed", [1201, *(pytest.param(seed, marks=UPLINK) for seed in range(1202, 1209))])
+@pytest.mark.parametrize("seed", [1201, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1202, 1209))])
 def test_thin_uplink__no_fragment_misses_its_chance_for_ever_because_it_was_just_overwritten(seed: int) -> None:
     """Its update came whenever the uplink was free; a step later another fragment had taken it: never merged."""
     spec = LearnerSpec(name="l0", step_ns=100 * MS, jitter=0.02, latency_ns=MS)

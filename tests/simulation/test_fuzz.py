@@ -7,10 +7,8 @@ import pytest
 from tests.simulation.random_plans import draw
 from tests.simulation.search import run_plan
 
-SEARCH = pytest.mark.slow("tests/simulation/test_fuzz.py::test_short_search")
 
-
-@pytest.mark.parametrize("first", [0, *(pytest.param(first, marks=SEARCH) for first in (6, 12, 18))])
+@pytest.mark.parametrize("first", [0, *(pytest.param(first, marks=pytest.mark.slow) for first in (6, 12, 18))])
 def test_short_search(first: int) -> None:
     for seed in range(100_000 + first, 100_006 + first):
         plan = draw(seed)
@@ -26,7 +24,7 @@ def test_a_seed_draws_the_same_again() -> None:
     assert draw(5) != draw(6)
 
 
-@pytest.mark.slow("tests/simulation/test_scenarios.py::test_ten_equal_runs_of_a_seed_give_equal_tapes")
+@pytest.mark.slow
 def test_ten_runs_of_a_seed_give_equal_traces() -> None:
     def trace() -> list[object]:
         return list(run_plan(draw(12)).syncer.tape)

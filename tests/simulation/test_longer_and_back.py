@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from atoll.protocol.reasons import ReasonCode
 from atoll.simulator import world as unchecked
 from atoll.simulator.specs import LearnerSpec, S
-from atoll.protocol.reasons import ReasonCode
 from atoll.storage.data_state import NO_DATA
 from atoll.storage.records import QuorumLine, ReopenedLine, SettingsLine, SlotLine
 from atoll.storage.rollback import end_sessions

@@ -10,10 +10,11 @@ from tests.simulation.search import watched
 
 LONG_ONES = ("outage-10000-steps", "outage-300-steps", "thin-uplink", "thin-downlink", "quorum-changes")
 """Other tests here and in test_scenarios.py are about the same, and short."""
-LONG = pytest.mark.slow("tests/simulation/test_named_scenarios.py::test_it_ends_well_and_keeps_its_promises")
 
 
-@pytest.mark.parametrize("name", [pytest.param(name, marks=[LONG] if name in LONG_ONES else []) for name in names()])
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.slow] if name in LONG_ONES else []) for name in names()]
+)
 def test_it_ends_well_and_keeps_its_promises(name: str) -> None:
     outcome, world = watched(named(name))
     assert (outcome.kind, outcome.text) == ("ok", "")

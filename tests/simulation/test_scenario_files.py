@@ -12,9 +12,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from atoll.errors import ConfigError
-from atoll.simulator.specs import MS, LearnerSpec, Site
 from atoll.protocol.messages import ContributionId, SessionId, Version
 from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.simulator.specs import MS, LearnerSpec, Site
 from atoll.storage.records import ClosedLine, MergedContribution, QuorumLine, SessionEndLine, SlotLine, StartLine
 from tests.simulation import scenario_files
 from tests.simulation.expectations import EXPECT, SHARES, check_expectations, densest, figures

@@ -11,8 +11,8 @@ from statistics import mean
 
 import pytest
 
-from atoll.simulator.specs import MS, LearnerSpec, S
 from atoll.protocol.reasons import ReasonCode
+from atoll.simulator.specs import MS, LearnerSpec, S
 from atoll.storage.records import (
     ClosedLine,
     MemberLine,
@@ -91,12 +91,7 @@ def test_equal_learners__nobody_waits_after_the_first_parameters() -> None:
         assert learner.blocked_ns["parameters"] < 1 * S
 
 
-SPEEDS = pytest.mark.slow(
-    "tests/simulation/test_scenarios.py::test_speeds_1_to_7__everyone_takes_part_in_every_fragment"
-)
-
-
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=SPEEDS) for seed in (1, 2))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2))])
 def test_speeds_1_to_7__everyone_takes_part_in_every_fragment(seed: int) -> None:
     factors = (1, 2, 3, 4, 7)
     learners = [LearnerSpec(name=f"x{k}", step_ns=100 * MS * k) for k in factors]
@@ -120,10 +115,7 @@ def test_a_step_that_spans_many_slots__its_learner_still_reaches_every_fragment(
 # ---------------------------------------------------------------- pace (R2)
 
 
-PACE = pytest.mark.slow("tests/simulation/test_scenarios.py::test_pace__slots_go_with_the_kth_fastest")
-
-
-@pytest.mark.parametrize("quorum", [1, 4, *(pytest.param(quorum, marks=PACE) for quorum in (2, 5))])
+@pytest.mark.parametrize("quorum", [1, 4, *(pytest.param(quorum, marks=pytest.mark.slow) for quorum in (2, 5))])
 def test_pace__slots_go_with_the_kth_fastest(quorum: int) -> None:
     factors = (1, 2, 3, 4, 7)
     learners = [LearnerSpec(name=f"x{k}", step_ns=100 * MS * k, jitter=0.1) for k in factors]
@@ -166,12 +158,7 @@ def test_pace__a_change_of_the_fastest_leaves_no_backlog() -> None:
 # ---------------------------------------------------------------- failures
 
 
-RECOVERY = pytest.mark.slow(
-    "tests/simulation/test_scenarios.py::test_recovery__learner_dies_in_mid_upload__work_is_merged_once"
-)
-
-
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=RECOVERY) for seed in range(1, 4))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))])
 def test_recovery__learner_dies_in_mid_upload__work_is_merged_once(seed: int) -> None:
     learners = equal(3, up_bytes_per_s=1.5 * NEED)
     world = World(seed=seed, learners=learners, steps=360)
@@ -291,13 +278,8 @@ def test_thin_uplink__every_fragment_is_merged_within_the_bound(share: float) ->
     assert yield_of(world) > 0.999, "with private data, the final round waits for its last work (R22)"
 
 
-DOWNLINK = pytest.mark.slow(
-    "tests/simulation/test_scenarios.py::test_thin_downlink__no_work_is_merged_twice_and_nobody_is_stuck"
-)
-
-
 @pytest.mark.parametrize("share", [0.9, 0.4])
-@pytest.mark.parametrize("apply", ["rebase", pytest.param("overwrite", marks=DOWNLINK)])
+@pytest.mark.parametrize("apply", ["rebase", pytest.param("overwrite", marks=pytest.mark.slow)])
 def test_thin_downlink__no_work_is_merged_twice_and_nobody_is_stuck(share: float, apply: str) -> None:
     thin = LearnerSpec(name="thin", down_bytes_per_s=share * NEED)
     world = World(seed=16, learners=[*equal(3), thin], steps=960, apply=apply)
@@ -422,10 +404,7 @@ def test_sigterm__to_all_learners__loses_no_step(learners: int, at_ms: int) -> N
 # ---------------------------------------------------------------- the whole
 
 
-EQUAL = pytest.mark.slow("tests/simulation/test_scenarios.py::test_ten_equal_runs_of_a_seed_give_equal_tapes")
-
-
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=EQUAL) for seed in range(1, 6))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 6))])
 def test_ten_equal_runs_of_a_seed_give_equal_tapes(seed: int) -> None:
     def tape() -> list[object]:
         learners = [LearnerSpec(name=f"x{k}", step_ns=100 * MS * k, jitter=0.3) for k in (1, 2, 3)]
@@ -449,7 +428,7 @@ def test_quorum_counts_ready__participation_is_reported_apart() -> None:
     assert all((c.ready, c.live, len(c.participants)) == (3, 4, 3) for c in late)
 
 
-@pytest.mark.slow("tests/simulation/test_fuzz.py::test_short_search")
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["diloco", "streaming"])
 def test_lock_mode__a_stream_that_comes_back_in_mid_step_does_not_begin_a_wait(mode: str) -> None:
     """The work of a contribution is unsettled when the stream is cut; Welcome comes while a step is being trained."""
@@ -462,12 +441,7 @@ def test_lock_mode__a_stream_that_comes_back_in_mid_step_does_not_begin_a_wait(m
         world.run()
 
 
-SHORT = pytest.mark.slow(
-    "tests/simulation/test_scenarios.py::test_link__a_short_cut_of_the_control_stream_costs_no_session"
-)
-
-
-@pytest.mark.parametrize("apply", ["rebase", pytest.param("overwrite", marks=SHORT)])
+@pytest.mark.parametrize("apply", ["rebase", pytest.param("overwrite", marks=pytest.mark.slow)])
 def test_link__a_short_cut_of_the_control_stream_costs_no_session(apply: str) -> None:
     """Shorter than the time between two reports: what is told again must not look older than what was heard."""
     factors = (1, 2, 3)
@@ -526,13 +500,8 @@ def test_far__a_round_trip_longer_than_a_slot_costs_no_participation(overlap: in
     assert sum(len(line.merged) for line in slots) >= 0.95 * len(slots) * len(learners)
 
 
-LOST = pytest.mark.slow(
-    "tests/simulation/test_scenarios.py::test_lost_files__the_run_goes_on_with_the_values_that_a_learner_holds"
-)
-
-
 @pytest.mark.parametrize("shards", [1, 2])
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=LOST) for seed in range(1, 6))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 6))])
 def test_lost_files__the_run_goes_on_with_the_values_that_a_learner_holds(seed: int, shards: int) -> None:
     world = World(seed=seed, learners=equal(3), steps=480, shards=shards, shard_link_ns=MS)
     world.at(int((7 + seed / 7) * S), lambda: world.syncer.die(2 * S, lost=True))

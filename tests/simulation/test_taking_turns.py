@@ -40,7 +40,7 @@ def distance(count: int) -> float:
     return float(world.sessions[0].body.flat(0).norm())
 
 
-@pytest.mark.slow("tests/syncer/test_slots.py::test_learners_that_take_turns__share_the_outer_rate")
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 4])
 def test_the_run_converges__because_absent_learners_scale_the_step(count: int, monkeypatch) -> None:
     assert distance(count) < 1e-5

@@ -11,10 +11,10 @@ from atoll.learner.machine.events import ShutdownRequested
 from atoll.learner.machine.link import Link
 from atoll.monitor.console_lines import ConsoleLines
 from atoll.monitor.status import status
+from atoll.protocol.link_fit import LinkFit
 from atoll.simulator.fake_models import FakeModel
 from atoll.simulator.specs import MS, LearnerSpec, S, Site
 from atoll.simulator.world import Unchecked
-from atoll.protocol.link_fit import LinkFit
 from atoll.storage.records import PhaseLine, QuorumLine, RunLine, SlotLine, TrafficLine
 from atoll.storage.run_snapshot import RunSnapshot
 from atoll.syncer.machine.events import PauseRequested

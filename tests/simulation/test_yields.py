@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from atoll.agent.machine.last_upload import LastUpload
-from atoll.simulator.specs import MS, LearnerSpec, S
 from atoll.protocol.reasons import ReasonCode
+from atoll.simulator.specs import MS, LearnerSpec, S
 from atoll.storage.records import GrantLine, MemberLine, OutcomeLine, SessionEndLine
 from atoll.syncer.machine.events import SiteLockedOut
 from atoll.syncer.machine.members import UPLOADER_WAIT_NS

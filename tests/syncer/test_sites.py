@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from atoll.simulator.specs import MS, LearnerSpec
 from atoll.protocol.messages import Leave, Refuse, SessionId, Timings
 from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.simulator.specs import MS, LearnerSpec
 from atoll.storage.records import OutcomeLine, SessionEndLine, SlotLine
 from atoll.storage.site_tickets import DAMAGED, REVOKED, VALID, SiteTicket, read_site_tickets, write_site_ticket
 from atoll.syncer import ticket_watch

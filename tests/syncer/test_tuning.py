@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from atoll.errors import ConfigError
-from atoll.simulator.specs import MS, LearnerSpec, S
 from atoll.protocol.config import RunConfig
+from atoll.simulator.specs import MS, LearnerSpec, S
 from atoll.storage.records import QuorumLine, SettingsLine, SlotLine
 from atoll.syncer.machine.events import SettingsRequested
 from atoll.syncer.machine.tuning import tuned

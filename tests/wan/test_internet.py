@@ -22,7 +22,7 @@ from tests.wan.links import HUB, LINKS, Machine, missing, network
 from tests.wan.runs import STAND_IN, WanRun
 from tests.wan.servers import PASSWORD, drop, nginx, reverse_tunnel, tinyproxy, wait_for_port
 
-pytestmark = pytest.mark.slow("tests/network/test_route.py::test_proxy__gets_the_password__and_resolves_the_name")
+pytestmark = pytest.mark.slow
 URL, HIDDEN = f"https://{HUB}/atoll", "10.88.99.1"
 ENDLESS = ("--steps", 10**6, "--keep-contributions")
 

@@ -15,9 +15,7 @@ from tests.wan.links import HUB, LINKS, missing, network
 from tests.wan.runs import STAND_IN, WanRun
 from tests.wan.test_internet import lines
 
-pytestmark = pytest.mark.slow(
-    "tests/simulation/test_traffic.py::test_bits_fall_first__and_only_then_the_interval_grows"
-)
+pytestmark = pytest.mark.slow
 VALUES = 2e6
 JOIN = """
 import os, sys, torch, atoll

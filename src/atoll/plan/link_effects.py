@@ -10,11 +10,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from atoll.protocol.config import BULK_SHARE_PERCENT, SECOND_NS, WAIT_MAX_NS
+from atoll.protocol.messages import Announce, SessionId
 from atoll.simulator.fake_models import FakeModel
 from atoll.simulator.specs import LearnerSpec, Site
 from atoll.simulator.world import World
-from atoll.protocol.config import BULK_SHARE_PERCENT, SECOND_NS, WAIT_MAX_NS
-from atoll.protocol.messages import Announce, SessionId
 from atoll.storage.records import ClosedLine, SlotLine
 
 ROUNDS = 7

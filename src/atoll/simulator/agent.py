@@ -32,13 +32,6 @@ from atoll.agent.machine.events import (
 )
 from atoll.common.state_machine import SetTimer, Wake
 from atoll.learner.machine.events import LearnerEvent
-from atoll.simulator.clock import Timer
-from atoll.simulator.environment import Environment
-from atoll.simulator.learner import SimLearner
-from atoll.simulator.links import Bulk, Line, Rate, Transfer
-from atoll.simulator.shard import Published
-from atoll.simulator.specs import MS, LearnerSpec
-from atoll.simulator.syncer import SimSyncer
 from atoll.protocol.agent_messages import AgentHistory, MessageReceived, StagingFreed
 from atoll.protocol.messages import (
     PROTOCOL_VERSION,
@@ -53,6 +46,13 @@ from atoll.protocol.messages import (
     Version,
     Welcome,
 )
+from atoll.simulator.clock import Timer
+from atoll.simulator.environment import Environment
+from atoll.simulator.learner import SimLearner
+from atoll.simulator.links import Bulk, Line, Rate, Transfer
+from atoll.simulator.shard import Published
+from atoll.simulator.specs import MS, LearnerSpec
+from atoll.simulator.syncer import SimSyncer
 from atoll.syncer.machine.events import BulkProgress
 
 NAME_WAIT_NS = 60_000 * MS

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from atoll.simulator.clock import Clock
-from atoll.simulator.links import Rate
-from atoll.simulator.specs import LearnerSpec, Site
 from atoll.protocol.agent_messages import AgentHistory
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Announce, SessionId
+from atoll.simulator.clock import Clock
+from atoll.simulator.links import Rate
+from atoll.simulator.specs import LearnerSpec, Site
 from atoll.syncer.machine.events import SyncerEvent
 from atoll.tensors.bits import wire_bytes
 from atoll.tensors.layout import Layout

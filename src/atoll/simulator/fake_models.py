@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from typing import Any, Protocol
 
-from atoll.simulator.environment import Environment
 from atoll.protocol.messages import Announce, SessionId
+from atoll.simulator.environment import Environment
 from atoll.syncer.machine.events import OuterRates
 
 OWN_WEIGHTS = 10**15

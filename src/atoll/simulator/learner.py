@@ -23,17 +23,17 @@ from atoll.learner.machine.events import (
 )
 from atoll.learner.machine.learner import LearnerMachine
 from atoll.learner.step_timers import Timers
-from atoll.simulator.clock import Clock
-from atoll.simulator.environment import Environment
-from atoll.simulator.fake_models import SimulatedModel
-from atoll.simulator.reader import SimReader
-from atoll.simulator.specs import MS, TAIL_FACTOR, LearnerSpec
 from atoll.protocol.agent_messages import (
     AgentHistory,
     FromLearner,
     StreamLost,
 )
 from atoll.protocol.messages import Announce, SessionId, Timings
+from atoll.simulator.clock import Clock
+from atoll.simulator.environment import Environment
+from atoll.simulator.fake_models import SimulatedModel
+from atoll.simulator.reader import SimReader
+from atoll.simulator.specs import MS, TAIL_FACTOR, LearnerSpec
 
 SHUTDOWN_TIMEOUT_NS = 8_000 * MS
 """Time from SIGTERM to the kill."""

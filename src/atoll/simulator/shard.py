@@ -13,10 +13,10 @@ from dataclasses import dataclass, replace
 from math import hypot, sqrt
 from typing import Any, Protocol, assert_never
 
+from atoll.protocol.messages import Announce, ContributionId, Merged, SessionId, Version
 from atoll.simulator.disk import Disk
 from atoll.simulator.environment import Environment
 from atoll.simulator.links import Line
-from atoll.protocol.messages import Announce, ContributionId, Merged, SessionId, Version
 from atoll.storage.records import StagedFile
 from atoll.syncer.machine.events import (
     Accept,

@@ -7,11 +7,11 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from atoll.common.state_machine import SetTimer, Wake
+from atoll.protocol.messages import Announce, ContributionId, Hello, SyncerMessage
 from atoll.simulator.clock import Timer
 from atoll.simulator.disk import Disk
 from atoll.simulator.environment import Environment
 from atoll.simulator.shard import NO_SPACE, Published, SimShard, whole_norm
-from atoll.protocol.messages import Announce, ContributionId, Hello, SyncerMessage
 from atoll.storage.committed import Committed
 from atoll.storage.records import Record
 from atoll.storage.run_snapshot import RunSnapshot

@@ -12,14 +12,14 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
+from atoll.protocol.config import RunConfig
+from atoll.protocol.messages import SessionId
 from atoll.simulator.agent import SimAgent
 from atoll.simulator.environment import Environment, Unchecked
 from atoll.simulator.fake_models import FakeMerger, FakeModel, Merger, SimulatedModel
 from atoll.simulator.learner import SimLearner
 from atoll.simulator.specs import MS, LearnerSpec, S, Site
 from atoll.simulator.syncer import SimSyncer
-from atoll.protocol.config import RunConfig
-from atoll.protocol.messages import SessionId
 from atoll.tensors.layout import Layout, TensorSpec, make_layout
 
 __all__ = ["MS", "LearnerSpec", "S", "Unchecked", "World"]

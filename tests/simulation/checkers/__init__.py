@@ -21,8 +21,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, cast
 
-from atoll.simulator.agent import SimAgent
 from atoll.protocol.messages import Announce, ContributionId, SessionId
+from atoll.simulator.agent import SimAgent
 from atoll.storage.records import Record, SlotLine
 from atoll.syncer.machine.events import (
     Accept,

@@ -9,9 +9,9 @@ from math import ceil, prod
 from statistics import median
 from typing import TYPE_CHECKING
 
-from atoll.simulator.specs import TAIL_FACTOR, LearnerSpec
 from atoll.protocol.messages import SessionId
 from atoll.protocol.reasons import ReasonCode
+from atoll.simulator.specs import TAIL_FACTOR, LearnerSpec
 from atoll.storage.records import ClosedLine, MemberLine, OutcomeLine, SessionEndLine, SlotLine
 
 if TYPE_CHECKING:

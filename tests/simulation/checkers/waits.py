@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, cast
 
-from atoll.simulator.agent import SimAgent
 from atoll.protocol.messages import Announce, SessionId
+from atoll.simulator.agent import SimAgent
 
 if TYPE_CHECKING:
     from atoll.simulator.learner import SimLearner
