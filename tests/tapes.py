@@ -39,7 +39,7 @@ def merged_slots(run: Path) -> list[int]:
 
 
 def write_tape(folder: Path, records: Sequence[Record]) -> None:
-    """A whole tape at once, as a syncer of epoch 1 writes it."""
+    """A whole tape at once, as a syncer of term 1 writes it."""
     tape = Tape(folder, 1, "")
     for record in records:
         tape.append(record)

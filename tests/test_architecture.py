@@ -37,7 +37,7 @@ ALLOWED = {
 """Besides, every folder may import `atoll.errors`. `agent.machine`: only that part of it."""
 PURE = {
     "__future__", "abc", "bisect", "collections", "dataclasses", "enum", "functools", "hashlib", "heapq", "itertools",
-    "math", "operator", "re", "statistics", "types", "typing",
+    "math", "msgspec", "operator", "re", "statistics", "types", "typing",
 }  # fmt: skip
 IMPURE_CALLS = {"open", "print", "input", "exec", "eval", "__import__"}
 IMPURE_HELPERS = {"errors.py"}

@@ -177,7 +177,7 @@ class Run:
         head, self.lines = read_tape(self.dir / "tape")
         must([x["i"] for x in self.lines] == list(range(len(self.lines))), "lines of the tape are missing")
         self.run, self.set = self.lines[0], self.lines[0]["settings"]
-        must(self.run["kind"] == "runline" and head["schema"] == 5, "the tape does not begin a run, in schema 5")
+        must(self.run["kind"] == "runline" and head["schema"] == 6, "the tape does not begin a run, in schema 6")
         self.P, self.s = self.set["fragments"], self.set["interval"] // self.set["fragments"]
         self.trained = self.run["fragment_sizes"]
         self.cuts = [cuts([n for _, n, _ in rows], t) for rows, t in zip(self.run["layout"], self.trained)]
@@ -328,8 +328,8 @@ def redo_merges(run):
         slot = line["slot"]
         must(p == slot % run.P and slot > slot_of[p], f"slot {slot} is out of order")
         must(tuple(line["base"]) == version[p], f"slot {slot} starts from version {line['base']}, not {version[p]}")
-        if line["merged"]:  # a syncer that went on with the run has an epoch of its own
-            must(line["version"][0] >= version[p][0], f"slot {slot} is of an older epoch than the one before")
+        if line["merged"]:  # a syncer that went on with the run has a term of its own
+            must(line["version"][0] >= version[p][0], f"slot {slot} is of an older term than the one before")
             version[p] = (line["version"][0], version[p][1] + 1)
         slot_of[p] = slot
         must(tuple(line["version"]) == version[p], f"slot {slot} makes version {line['version']}, not {version[p]}")
@@ -575,7 +575,7 @@ def train_loss_and_uptime(run, span_s):
         steps, tokens, loss, at = last.get(session, (0, 0, 0.0, None))
         if x["kind"] == "reportline" and x["steps"] > steps and at is not None:
             new, ns, (t, n) = x["steps"] - steps, x["now_ns"] - at, pace.get(session, (0, 0))
-            ns = min(ns, max(run.set["lease_interval_ns"], 4 * new * t // n)) if n else ns
+            ns = min(ns, max(run.set["liveness_timeout_ns"], 4 * new * t // n)) if n else ns
             pace[session] = (t + ns, n + new)
             spans.append((x["now_ns"] - ns, x["now_ns"]))
         rows.append((x["tokens"] - tokens, x["loss_sum"] - loss))

@@ -168,7 +168,7 @@ def table(mutants: list[Mutant], needed: dict[str, int]) -> str:
         for rule in mutant.rules:
             by_rule[rule].append(mutant)
     rows = ["rule  mutants  killed  seeds: median  max"]
-    for rule in sorted(by_rule, key=lambda r: (r[0] != "R", int(r[1:]))):
+    for rule in sorted(by_rule, key=lambda rule: int(rule[1:])):
         seeds = [needed[m.name] for m in by_rule[rule] if m.name in needed]
         figures = f"{median(seeds):>13g}  {max(seeds):>3}" if seeds else f"{'-':>13}  {'-':>3}"
         rows.append(f"{rule:<4}  {len(by_rule[rule]):>7}  {len(seeds):>6}  {figures}")

@@ -76,10 +76,10 @@ def load_corpus(*sources: str | os.PathLike[str]) -> Corpus:
     return Corpus(name=name, train=train, heldout=heldout, notice=notice)
 
 
-def shard_of(corpus: Corpus, *, learner_index: int, learners: int) -> np.ndarray:
+def share_of(corpus: Corpus, *, learner_index: int, learners: int) -> np.ndarray:
     """Return this learner's 1/learners of the training bytes, uint8.
 
-    Chunks of about 64 KiB are assigned in turn, so that shards are similar although files are sorted. A smaller corpus
+    Chunks of about 64 KiB are assigned in turn, so that shares are similar although files are sorted. A smaller corpus
     is cut into `learners` parts. A learner_index beyond `learners` wraps around.
     """
     if learners < 1 or learner_index < 0:
@@ -134,7 +134,7 @@ def batches(
     batch: int,
     length: int,
 ) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield (inputs, targets), int64 [batch, length], without end: random windows of the learner's own shard.
+    """Yield (inputs, targets), int64 [batch, length], without end: random windows of the learner's own share.
 
     The generator is seeded with (seed, name, generation), so a session can be replayed, and a new session gets other
     windows.
@@ -142,13 +142,13 @@ def batches(
     if batch < 1 or length < 1:
         raise ConfigError(f"batch={batch} and length={length} must be at least 1")
     check_corpus(corpus, learners=learners, length=length)
-    shard = shard_of(corpus, learner_index=learner_index, learners=learners)
+    share = share_of(corpus, learner_index=learner_index, learners=learners)
     generator = generator_of(seed, name, generation)
-    return _draw(shard, generator, batch, length)
+    return _draw(share, generator, batch, length)
 
 
 def _draw(
-    shard: np.ndarray, generator: np.random.Generator, batch: int, length: int
+    share: np.ndarray, generator: np.random.Generator, batch: int, length: int
 ) -> Iterator[tuple[Tensor, Tensor]]:
     while True:
-        yield windows(shard, generator.integers(0, len(shard) - length, size=batch), length)
+        yield windows(share, generator.integers(0, len(share) - length, size=batch), length)

@@ -63,7 +63,7 @@ def main() -> None:
     fragments = ModelFragments(TorchBackend(model), layout, "bf16", heap)
     fragments.capture_seed(anchors=False)
     for fragment, size in enumerate(layout.payload_sizes("bf16")):
-        heap.staging(0, size)[:] = heap.upload(fragment)
+        heap.inbox(0, size)[:] = heap.upload(fragment)
         fragments.apply(fragment, 0, "adopt", subtract_sent=False)
     sizes = layout.fragment_sizes
     source, target = np.ones(max(sizes), np.float32), np.empty(max(sizes), np.float32)

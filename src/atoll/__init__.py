@@ -12,20 +12,20 @@ from atoll.common.version import __version__
 from atoll.errors import require
 
 if TYPE_CHECKING:
-    from atoll.learner.data.sampler import Sampler, shards
+    from atoll.learner.data.sampler import Sampler, files
     from atoll.learner.options import JoinOptions
     from atoll.learner.pytorch.api import Learner
     from atoll.learner.pytorch.join import join
     from atoll.learner.pytorch.load import load
 
-__all__ = ["JoinOptions", "Learner", "Sampler", "__version__", "join", "load", "shards"]
+__all__ = ["JoinOptions", "Learner", "Sampler", "__version__", "files", "join", "load"]
 _MODULES = {
     "join": "pytorch.join",
     "load": "pytorch.load",
     "Learner": "pytorch.api",
     "JoinOptions": "options",
     "Sampler": "data.sampler",
-    "shards": "data.sampler",
+    "files": "data.sampler",
 }
 
 

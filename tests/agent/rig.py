@@ -36,7 +36,7 @@ SESSION = SessionId("a", 1)
 
 
 class Rig:
-    """Also stands in for the agent's shared memory: `data` is both the upload and the staging buffer."""
+    """Also stands in for the agent's shared memory: `data` is both the upload and the inbox."""
 
     def __init__(self, threads: ThreadPool, connections: int) -> None:
         self.complete: list[tuple[Arrival, Sequence[InspectedRange]]] = []
@@ -59,7 +59,7 @@ class Rig:
     def upload(self, fragment: int) -> memoryview:
         return memoryview(self.data)
 
-    def staging(self, staging: int, fragment: int, size_bytes: int, *, exact: bool) -> memoryview:
+    def inbox(self, inbox: int, fragment: int, size_bytes: int, *, exact: bool) -> memoryview:
         return memoryview(self.data)
 
     def moved(self, size_bytes: int) -> None:

@@ -30,10 +30,10 @@ from atoll.common.state_machine import SetTimer, Wake
 from atoll.protocol.agent_messages import (
     AgentHistory,
     FromLearner,
+    InboxFreed,
     MessageReceived,
     SeedOffered,
     SessionBegun,
-    StagingFreed,
     StreamLost,
     UpdateArrived,
     UploadDone,
@@ -64,7 +64,7 @@ def started(places: int = 2) -> Agent:
     assert agent.start(now_ns=0) == [Connect(0, 0)]
     agent.handle(Connected(WELCOME), now_ns=1)
     for place in range(places):
-        agent.handle(StagingFreed(place), now_ns=1)
+        agent.handle(InboxFreed(place), now_ns=1)
     return agent
 
 
@@ -115,7 +115,7 @@ def test_updates_coalesce_and_keep_their_place_in_the_queue() -> None:
     for fragment, n in ((0, 1), (1, 1), (0, 2), (0, 3)):
         agent.handle(FromSyncer(update(fragment, n)), now_ns=3)
     agent.handle(DownloadEnded(5, 0, Version(1, 1), 1, Merged(), True), now_ns=4)
-    after = agent.handle(StagingFreed(0), now_ns=5)
+    after = agent.handle(InboxFreed(0), now_ns=5)
     assert after == [StartDownload(0, Version(1, 3), 0, 10)]
 
 
@@ -159,7 +159,7 @@ def test_a_outcome_stops_the_upload_and_drops_it_from_the_queue() -> None:
 
 
 def test_reconnect__what_has_no_outcome_is_announced_again_in_order_then_the_newest_report() -> None:
-    """Hazard 45: nothing hangs on a message that was lost."""
+    """Nothing hangs on a message that was lost."""
     agent = started()
     for seq, fragment in ((1, 3), (2, 1), (3, 2)):
         agent.handle(FromLearner(announce(seq, fragment)), now_ns=2)
@@ -318,7 +318,7 @@ def test_restarted_syncer__is_sent_again_what_is_not_committed() -> None:
         agent.handle(FromLearner(announce(seq, fragment)), now_ns=2)
         agent.handle(UploadEnded(fragment, seq, "ok", 10, 5), now_ns=3)
     agent.handle(ConnectionLost("x"), now_ns=3)
-    welcome = replace(WELCOME, epoch=2, merged=(Merged(7, 1), Merged()))
+    welcome = replace(WELCOME, term=2, merged=(Merged(7, 1), Merged()))
     actions = agent.handle(Connected(welcome), now_ns=4)
     assert [a.message for a in only(actions, ToSyncer)] == [announce(1, 0), announce(2, 1)]
     assert only(actions, StartUpload) == [StartUpload(1, 2, 10, again=True)]
@@ -360,19 +360,18 @@ def test_new_session__one_that_leaves_meanwhile_is_let_go() -> None:
 
 def test_older_syncer_that_woke_up__is_not_obeyed_and_tried_again_ever_more_rarely() -> None:
     agent = started()
-    newer = replace(WELCOME, epoch=3)
+    newer = replace(WELCOME, term=3)
     agent.handle(ConnectionLost("x"), now_ns=3)
     assert agent.refusal_of(newer) is None
     agent.handle(Connected(newer), now_ns=4)
     [connect] = only(agent.handle(ConnectionLost("x"), now_ns=5), Connect)
-    assert connect.epoch == 3, "Hello tells it"
-    refusal = agent.refusal_of(replace(WELCOME, epoch=2))
-    assert refusal == Refuse("epoch", "an older syncer of the run answers there: its epoch is 2, the newest 3")
+    refusal = agent.refusal_of(replace(WELCOME, term=2))
+    assert refusal == Refuse("term", "an older syncer of the run answers there: its term is 2, the newest 3")
     delays = []
     for turn in range(6, 9):
         agent.handle(FromSyncer(refusal), now_ns=turn)
         lost, connect = agent.handle(ConnectionLost("closed"), now_ns=turn)
-        assert lost == ToLearner(StreamLost(refusal.message, "epoch")), "the learner warns and trains on"
+        assert lost == ToLearner(StreamLost(refusal.message, "term")), "the learner warns and trains on"
         delays.append(connect.delay_ns)
     assert delays == [S, 2 * S, 4 * S]
     assert agent.refusal_of(newer) is None
@@ -385,20 +384,20 @@ def test_syncer_of_other_settings__is_not_obeyed() -> None:
     assert refusal.kind == "run"
 
 
-def test_next_agent_of_a_session__knows_the_epoch() -> None:
-    agent = Agent(past=AgentHistory(7, (), (), epoch=4))
-    assert agent.start(now_ns=0) == [Connect(7, 0, 4)]
-    assert agent.refusal_of(replace(WELCOME, epoch=3)) is not None
+def test_next_agent_of_a_session__knows_the_term() -> None:
+    agent = Agent(past=AgentHistory(7, (), (), term=4))
+    assert agent.start(now_ns=0) == [Connect(7, 0)]
+    assert agent.refusal_of(replace(WELCOME, term=3)) is not None
 
 
-def test_a_copy_of_the_run_elsewhere__with_the_same_epoch__is_refused_with_both_named() -> None:
+def test_a_copy_of_the_run_elsewhere__with_the_same_term__is_refused_with_both_named() -> None:
     """R13: who has a copy of the directory takes the same number, and another random name."""
-    agent = Agent(past=AgentHistory(7, (), (), epoch=WELCOME.epoch, holder="aa"))
+    agent = Agent(past=AgentHistory(7, (), (), term=WELCOME.term, holder="aa"))
     for holder, taken in (("aa", True), ("", True), ("bb", False)):
         refusal = agent.refusal_of(replace(WELCOME, holder=holder))
         assert (refusal is None) == taken
         assert taken or all(name in refusal.message for name in ("held by aa", "held by bb"))
-    assert agent.refusal_of(replace(WELCOME, epoch=WELCOME.epoch + 1, holder="bb")) is None
+    assert agent.refusal_of(replace(WELCOME, term=WELCOME.term + 1, holder="bb")) is None
     agent.start(now_ns=0)
     agent.handle(Wake(), now_ns=HOLDER_WAIT_NS)
     assert agent.refusal_of(replace(WELCOME, holder="bb")) is None, "the one that it knew is gone"

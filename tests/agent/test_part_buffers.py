@@ -24,10 +24,10 @@ def test_parts_of_all_shards__are_the_whole__each_byte_once(
     layout = make_layout([*specs, TensorSpec("w", (9,), "float32")], 1)
     ways = [grids(layout.fragments, payload) for payload in ("bf16", "fp32")]
     data = bytearray(ways[exact][0].cuts[-1])
-    memory: Any = SimpleNamespace(staging=lambda staging, size_bytes: memoryview(data)[:size_bytes])
+    memory: Any = SimpleNamespace(inbox=lambda inbox, size_bytes: memoryview(data)[:size_bytes])
     for row in parts_of(layout, shards):
         size = grids(row, "fp32" if exact else "bf16")[0].cuts[-1]
         if size:
-            part = PartBuffers(memory, row, *ways).staging(0, 0, size, exact=exact)
+            part = PartBuffers(memory, row, *ways).inbox(0, 0, size, exact=exact)
             part[0:size] = bytes(byte + 1 for byte in part[0:size])
     assert set(data) == {1}

@@ -48,7 +48,7 @@ def test_both_methods_learn__from_about_the_same_tokens(muon: bool, corpus: Corp
 
 
 def test_one_learner_with_a_plain_outer_step__is_that_machine_alone() -> None:
-    """Hazard 1, including BatchNorm's statistics."""
+    """The comparison includes BatchNorm's statistics."""
     plain = {"outer_lr": 1.0, "outer_momentum": 0.0, "payload": "fp32"}
     trial, task = Trial(machines=(ONE,), steps=96, settings=plain), Points(batch_norm=True)
     assert decoupled(trial, task).loss == pytest.approx(data_parallel(trial, task).loss, rel=0.01)

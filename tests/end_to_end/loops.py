@@ -1,4 +1,4 @@
-"""Loops of two ranks as people write them: each is one learner, or is told in one line why not."""
+"""Loops of several ranks as people write them: each is one learner, or is told in one line why not."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import time
 from typing import Any
 
 
-def loop(address: str, number: int, meet: str, how: str) -> int:
-    """One of two ranks.
+def loop(address: str, number: int, meet: str, how: str, count: int) -> int:
+    """One of `count` ranks.
 
     how: wrapped later | sharded later (after atoll.join) | compiled | mixed precision (of fully_shard) | bf16
     (parameters) | accumulated (two batches a step) | scaled (by a GradScaler, which finds inf in steps 1 and 5) |
-    restored (the optimizer, after batch 5 from its checkpoint).
+    restored (the optimizer, after batch 5 from its checkpoint) | hsdp (two replicas of two ranks).
     """
     import torch
     import torch.distributed as dist
@@ -20,10 +20,10 @@ def loop(address: str, number: int, meet: str, how: str) -> int:
 
     import atoll
     from atoll.errors import AtollError
-    from tests.end_to_end.process import say
+    from tests.end_to_end.process import say, sharded
 
     torch.set_num_threads(1)
-    dist.init_process_group("gloo", store=dist.FileStore(meet, 2), rank=number, world_size=2)
+    dist.init_process_group("gloo", store=dist.FileStore(meet, count), rank=number, world_size=count)
     torch.manual_seed(0)
     model: Any = nn.Sequential(nn.Linear(16, 10), nn.Tanh(), nn.Linear(10, 16))
     if how == "bf16":
@@ -32,6 +32,8 @@ def loop(address: str, number: int, meet: str, how: str) -> int:
         policy = MixedPrecisionPolicy(param_dtype=torch.bfloat16 if how == "mixed precision" else None)
         for module in (model[2], model):
             fully_shard(module, mp_policy=policy)
+    elif how == "hsdp":
+        model, _ = sharded(how, count)
     elif "later" not in how:
         model = nn.parallel.DistributedDataParallel(model)
     if how == "compiled":

@@ -112,7 +112,7 @@ def shard(
 
 
 def hold_the_interpreter(seconds: float) -> None:
-    """A call into C that keeps the interpreter lock, as a compiler or a collector may (hazard 43)."""
+    """A call into C that keeps the interpreter lock, as a compiler or a collector may."""
     ctypes.PyDLL(None).usleep(int(seconds * 1e6))
 
 
@@ -313,7 +313,7 @@ def contribution(
             dist.broadcast(shared, src=rank)
             mine |= shared
     size = layout.fragments[0].payload_bytes(payload)
-    heap.staging(0, size)[:] = heap.upload(0)[:size]
+    heap.inbox(0, size)[:] = heap.upload(0)[:size]
     fragments.begin_apply(0, 0, "adopt", subtract_sent=False).finish()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     if inner == "muon":

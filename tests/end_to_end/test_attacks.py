@@ -72,7 +72,7 @@ def test_two_syncers_resume_at_once__one_has_the_run(attacked: Attacked) -> None
 
 
 def test_a_copy_goes_on_elsewhere__then_the_run_itself_again(start: Start, tmp_path: Path) -> None:
-    """Both have the same epoch, and learners have followed the copy: it takes them 10 s to believe the other."""
+    """Both have the same term, and learners have followed the copy: it takes them 10 s to believe the other."""
     attacked, copy = Attacked(start, tmp_path, steps=3000), tmp_path / "copy"
     attacked.syncer.kill()
     shutil.copytree(attacked.run, copy)
@@ -111,7 +111,7 @@ def test_everything_but_the_training_processes_is_killed_again_and_again(start: 
 
 
 @pytest.mark.parametrize("seconds", [0.5, 3.0])
-def test_the_syncer_sleeps_through_its_lease_again_and_again(attacked: Attacked, seconds: float) -> None:
+def test_the_syncer_sleeps_through_its_timeout_again_and_again(attacked: Attacked, seconds: float) -> None:
     for _ in range(4):
         pause(attacked.syncer.popen.pid, seconds)
         attacked.await_slots(4)

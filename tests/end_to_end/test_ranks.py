@@ -152,20 +152,31 @@ def test_learners_of_one_two_and_four_ranks__train_one_run_that_the_audit_finds_
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "how",
-    ["wrapped later", "sharded later", "compiled", "mixed precision", "bf16", "accumulated", "scaled", "restored"],
+    [
+        "wrapped later",
+        "sharded later",
+        "compiled",
+        "mixed precision",
+        "bf16",
+        "accumulated",
+        "scaled",
+        "restored",
+        "hsdp",
+    ],
 )
 def test_loops_as_people_write_them(start, served, tmp_path: Path, how: str) -> None:
     given = {"address": f"127.0.0.1:{served.lines[0]['port']}", "meet": str(tmp_path / "meet"), "how": how}
-    both = [start("loop", number=number, **given) for number in range(2)]
+    count = 4 if how == "hsdp" else 2
+    every = [start("loop", number=number, count=count, **given) for number in range(count)]
     if how == "sharded later":
-        for process in both:
+        for process in every:
             assert re.search("sharded after atoll.join; call fully_shard", process.expect("failed")["text"])
         return
-    done = [process.expect("done") for process in both]
+    done = [process.expect("done") for process in every]
     assert served.wait() == 0
     assert done[0]["trained"] == done[0]["steps"] == done[0]["batches"] - 2 * (how == "scaled")
-    rows = done[0]["rows"] + done[1]["rows"]
-    assert len(set(rows)) == len(rows) == 8 * done[0]["batches"], "no row comes twice, on either rank"
+    rows = [row for line in done for row in line["rows"]]
+    assert len(set(rows)) == len(rows) == 4 * count * done[0]["batches"], "no row comes twice, on any rank"
     assert max(line["loss"] for line in done) < 1.0
 
 

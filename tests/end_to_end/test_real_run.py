@@ -34,7 +34,7 @@ from tests.relay import Relay
 from tests.tapes import tape_lines
 
 SECOND_NS = 1_000_000_000
-FAST = {"heartbeat_interval_ns": SECOND_NS // 10, "lease_interval_ns": SECOND_NS, "interval": 4, "overlap": 1}
+FAST = {"heartbeat_interval_ns": SECOND_NS // 10, "liveness_timeout_ns": SECOND_NS, "interval": 4, "overlap": 1}
 
 
 def address_of(syncer: Any) -> str:
@@ -98,7 +98,7 @@ def test_learner__killed_in_mid_run__rejoins_under_its_name(start, tmp_path) -> 
 
 
 @pytest.mark.slow
-def test_call_that_holds_the_interpreter__for_three_leases__costs_no_lease(start, tmp_path) -> None:
+def test_call_that_holds_the_interpreter__for_three_timeouts__is_no_silence(start, tmp_path) -> None:
     syncer = start("syncer", settings={**FAST, "steps": 12, "learners": 1})
     learner = start("learner", address=address_of(syncer), name="a", hold_at=4, hold_s=3.0)
     learner.expect("done")

@@ -24,7 +24,7 @@ from tests.end_to_end.conftest import Process
 from tests.waiting import wait_for
 
 SECOND_NS = 1_000_000_000
-FAST = {"heartbeat_interval_ns": SECOND_NS // 10, "lease_interval_ns": SECOND_NS, "interval": 4, "overlap": 1}
+FAST = {"heartbeat_interval_ns": SECOND_NS // 10, "liveness_timeout_ns": SECOND_NS, "interval": 4, "overlap": 1}
 ENDLESS = 100_000
 
 

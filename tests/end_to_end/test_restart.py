@@ -81,7 +81,7 @@ FAIL_POINTS = [
     ("after", SHARD, "Merger", "merge", 3),  # written, and not staged
     ("after", SHARD, "Merger", "stage", 3),  # staged, and no line names it
     ("after", "atoll.syncer.tape_writer", "TapeWriter", "write_now", 3),  # the line is written, and not synced
-    ("after", "atoll.syncer.committer", "Committer", "flush_and_check_epoch", 3),  # committed, and not published
+    ("after", "atoll.syncer.committer", "Committer", "flush_and_check_term", 3),  # committed, and not published
     ("after", SHARD, "Merger", "adopt", 3),  # adopted, and nobody knows
     ("after", SHARD, "Merger", "restore", 2),  # while it goes on after the last death
     ("after", DRIVER, "SyncerServer", "_write", 40),
@@ -129,7 +129,7 @@ def test_syncer__its_files_lost__goes_on_with_the_values_that_a_learner_holds(st
     assert [each.wait() for each in (*learners, syncer, *others)] == [0] * (3 + len(others))
     assert done[0]["hash"] == done[1]["hash"]
     first, again = lines_of(run, records.SeedLine)
-    assert (first.version, again.version.epoch, again.source in "ab") == (Version(1, 0), 2, True)
+    assert (first.version, again.version.term, again.source in "ab") == (Version(1, 0), 2, True)
     nothing_is_undone(run)
     counts_add_up(run)
     audit(run)
@@ -152,7 +152,7 @@ def test_syncer__gone_with_its_disk__goes_on_from_a_backup_with_the_learners_tha
     assert done[0]["hash"] == done[1]["hash"]
     nothing_is_undone(copy)
     counts_add_up(copy)
-    after = [line for line in merged_slots(copy) if line.version.epoch == 2]
+    after = [line for line in merged_slots(copy) if line.version.term == 2]
     assert {line.fragment for line in after} == set(copied)
 
 
@@ -160,15 +160,15 @@ def test_syncer__gone_with_its_disk__goes_on_from_a_backup_with_the_learners_tha
 def test_syncer__that_another_has_replaced__ends_with_both_named__and_what_it_merges_counts_for_nobody(
     start, tmp_path
 ) -> None:
-    """Hazards 13, 47: it was asleep, or a copy of its directory was started elsewhere."""
+    """It was asleep, or a copy of its directory was started elsewhere."""
     run = tmp_path / "run"
     syncer = start("syncer", settings={**FAST, "steps": 100_000, "learners": 1})
     learner = start("learner", address=f"127.0.0.1:{syncer.expect('listening')['port']}", name="a")
     learner.expect("step", lambda line: line["n"] >= 20)
-    other = RunDir(run, "").take_epoch()
+    other = RunDir(run, "").take_term()
     assert syncer.wait() == 1
     syncer.kill()
-    told = f"another syncer has taken over this run: epoch 2, held by {other.holder}; this one (1, held by "
+    told = f"another syncer has taken over this run: term 2, held by {other.holder}; this one (1, held by "
     assert told in syncer.errors
 
 

@@ -64,36 +64,36 @@ class Twin:
                     parameter.add_(change.to(parameter.dtype))
                 trained[1].running_var.mul_(1.01)
 
-    def stage(self, fragment: int) -> None:
+    def deliver(self, fragment: int) -> None:
         whole = self.layout.fragments[fragment]
         size = whole.payload_bytes(self.payload)
         values = torch.randn(size, generator=torch.Generator().manual_seed(self.chance.getrandbits(30)))
         trained = values[: whole.parameters.size].to(PAYLOADS[self.payload])
         raw = torch.cat((trained.view(torch.uint8), values[: whole.buffers.size].abs().view(torch.uint8)))
         for heap in self.heaps:
-            torch.frombuffer(heap.staging(0, size), dtype=torch.uint8).copy_(raw)
+            torch.frombuffer(heap.inbox(0, size), dtype=torch.uint8).copy_(raw)
 
     def adopt(self) -> None:
         for fragment in range(FRAGMENTS):
-            self.stage(fragment)
+            self.deliver(fragment)
             self.host.apply(fragment, 0, "adopt", subtract_sent=False)
             self.copies.do(ApplyUpdate(fragment, None, 0, "adopt", False))
             assert self.copies.ready == 1
             self.end(1)
 
-    def begin(self, staged: bool) -> None:
-        """A capture, or an update, for a fragment without a pending copy. There is one staging buffer."""
+    def begin(self, inbox_full: bool) -> None:
+        """A capture, or an update, for a fragment without a pending copy. There is one inbox."""
         free = [fragment for fragment in range(FRAGMENTS) if fragment not in self.busy]
         if not free:
             return
         fragment = self.chance.choice(free)
-        if self.chance.random() < 0.5 or staged:
+        if self.chance.random() < 0.5 or inbox_full:
             self.host.capture(fragment)
             self.copies.do(Capture(SimpleNamespace(fragment=fragment, bits=16)))
             self.busy[fragment] = "captured"
             return
         how, less = self.chance.choice(["rebase", "damped", "overwrite"]), fragment in self.sent
-        self.stage(fragment)
+        self.deliver(fragment)
         if self.chance.random() < 0.5:  # the host does not wait for what the device has to wait for
             self.device.begin_apply(fragment, 0, how, subtract_sent=less).end()
             self.host.apply(fragment, 0, how, subtract_sent=less)
@@ -139,7 +139,7 @@ def test_late_lanes__change_no_bit(seed: int, payload: str, dtype: torch.dtype, 
         twin.train()
         twin.end(twin.copies.ready)
         for _ in range(twin.chance.randint(0, 2)):
-            twin.begin(staged=any(how != "captured" for how in twin.busy.values()))
+            twin.begin(inbox_full=any(how != "captured" for how in twin.busy.values()))
         if twin.chance.random() < 0.3:
             twin.check()
     twin.end(twin.copies.pending)

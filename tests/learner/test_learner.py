@@ -153,7 +153,7 @@ def test_take__what_is_not_newer_is_freed_and_updates_coalesce() -> None:
 
 
 def test_unsettled__a_fragment_is_not_captured_again_until_the_update_that_contains_it_is_taken() -> None:
-    """Hazard 45: ending "unsettled" earlier merged 24,491 of 28,800 token-fragments twice."""
+    """Ending "unsettled" earlier merged 24,491 of 28,800 token-fragments twice."""
     hand = Hand()
     hand.step()
     hand.step()
@@ -228,7 +228,7 @@ def test_progress__goes_on_without_a_syncer_and_waits_for_the_slots_when_it_is_b
     for _ in range(60):
         hand.step()
         seen.append(hand.core.progress)
-    assert seen[20] == 2 / 40, "for a lease it stands at one slot"
+    assert seen[20] == 2 / 40, "for a timeout it stands at one slot"
     assert seen == sorted(seen)
     assert seen[-1] == 1.0
     hand = Hand(steps=100)
@@ -254,7 +254,7 @@ def test_new_agent__is_told_what_is_unsettled_and_which_places_are_free() -> Non
     past = hand.core.past()
     assert past.generation == 7
     assert dict(past.held) == {0: Version(1, 0), 1: Version(1, 1)}
-    assert past.staging_buffers == (0, 1, 3)
+    assert past.inboxes == (0, 1, 3)
     hand.feed(StreamLost("the agent ended"))
     hand.step()
     again = [a.message for a in only(hand.feed(AgentRestarted()), SendMessage)]
@@ -336,7 +336,7 @@ def test_refusal_ends_it_with_the_syncers_words() -> None:
 
 
 def test_progress_is_global() -> None:
-    """Hazard 48: a late learner trained at warm-up rates, or a whole interval at rate 0."""
+    """A late learner trained at warm-up rates, or a whole interval at rate 0."""
     hand = Hand(adopt=False)
     hand.receive(Welcome(7, 1, True, (), 10, 0, "running", (Merged(), Merged())))
     for fragment in range(P):

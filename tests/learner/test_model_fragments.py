@@ -44,7 +44,7 @@ def test_apply__gives_every_tensor_its_own_values(how: str, subtract_sent: bool)
     fragments.capture(0)
     train()
     update = torch.randn(layout.fragments[0].size, generator=chance)
-    memory.staging(0, update.nbytes)[:] = update.numpy().tobytes()
+    memory.inbox(0, update.nbytes)[:] = update.numpy().tobytes()
     sent = torch.frombuffer(memory.upload(0), dtype=torch.float32).clone() if subtract_sent else None
     theta, anchor = torch.from_numpy(fragments.theta(0)), torch.from_numpy(fragments.anchor(0))
     keep = 0.5 if how == "damped" else 1.0

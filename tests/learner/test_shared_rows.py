@@ -161,10 +161,10 @@ def test_new_session__has_no_leases__and_what_is_left_counts_as_repeated() -> No
     assert asked.number == 1
 
 
-def test_shards__a_file_counts_as_read_when_the_next_begins(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_files__a_file_counts_as_read_when_the_next_begins(monkeypatch: pytest.MonkeyPatch) -> None:
     reader = Reader(leased=3)
     monkeypatch.setattr(sampler, "newest_reader", lambda: reader)
-    files = atoll.shards([f"{number}.tar" for number in range(5)])
+    files = atoll.files([f"{number}.tar" for number in range(5)])
     first = next(files)
     for _ in range(50):
         reader.step()

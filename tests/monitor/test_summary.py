@@ -164,7 +164,7 @@ def test_training_uptime__a_long_pause_is_not_stepping():
     lines += [report(111, "a", A, 11, 1100, 0.0)]
     for line in lines:
         view.feed(line)
-    assert view.stepping.length == (10 + 5) * SECOND  # a lease is 5 s, 4 steps are 4
+    assert view.stepping.length == (10 + 5) * SECOND  # a timeout is 5 s, 4 steps are 4
     assert summarise(view)["training_uptime"] == 15 / 110
 
 
@@ -271,7 +271,7 @@ def test_console__a_session_that_ends_is_said_at_once_and_that_nobody_is_left():
     left = MemberLine(3 * SECOND, SessionId("a", A), "ready", "ended", Reason(ReasonCode.INTERRUPTED))
     assert console.feed(left) == ["learner a has left (interrupted)"]
     assert console.feed(MemberLine(4 * SECOND, SessionId("b", B), "ready", "away", Reason(ReasonCode.SILENT))) == [
-        "learner b went offline (no message for a lease)",
+        "learner b went offline (no message within the timeout)",
         "no learner is online; waiting for one to join",
     ]
     assert console.feed(MemberLine(5 * SECOND, SessionId("b", B), "away", "ended", Reason(ReasonCode.NO_PLACE))) == [

@@ -41,10 +41,10 @@ TENSORS = (
 CHUNK = bulk_messages.Chunk(memoryview(b"\x00\x01\x02\xff"))
 
 EXAMPLES: tuple[Any, ...] = (
-    core.Hello(9, "run-1", "berlin-1", 0, HASH, TENSORS, "relu", 1, (core.Anchor(V1, HASH),) * 2, 0, 1),
+    core.Hello(10, "run-1", "berlin-1", 0, HASH, TENSORS, "relu", "berlin", 1e6, Length(600)),
     core.Report(COUNTERS, TIMINGS, 123_456_789, (1, 2**32 - 1), (0.5, -1.25), (("train/grad_norm", 1.5),), 1.25),
     core.Heartbeat(41, True, 10**9),
-    core.Announce(7, 1, 12, V1, 40, 4, 8192, COUNTERS, 128, True, (core.AppliedVersion(38, 0, V2),)),
+    core.Announce(7, 1, 12, V1, 40, 4, 8192, COUNTERS, 128, True, 4),
     core.Declare(),
     core.RowsRequest(3, 10_000, 640, 64, (7, 2**32 - 1)),
     core.Leave(Reason(ReasonCode.FAILED, "ValueError"), COUNTERS, TIMINGS),
@@ -79,7 +79,7 @@ EXAMPLES: tuple[Any, ...] = (
     ),
     bulk_messages.ObserveQuery(4),
     bulk_messages.Observed("run-1", "bf16", 2, HASH, TENSORS, "relu", (), (("interval", 30),), 10**9),
-    bulk_messages.WatchQuery(9, "run-1"),
+    bulk_messages.WatchQuery(10, "run-1"),
     bulk_messages.Watched(over=True),
     bulk_messages.FetchQuery("run-1", (HASH, ""), 10**9),
     bulk_messages.FetchPart(

@@ -1,4 +1,4 @@
-"""Values of every type that travels, drawn from the same marks that the checks are made of."""
+"""Values of every type that travels, drawn from the limits of that type."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ from types import NoneType, UnionType
 from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 
 from hypothesis import strategies as st
+from msgspec import Meta
 
-from atoll.common.limits import Longest, Matching, OfFragments
+from atoll.common.limits import ONE_PER_FRAGMENT
 from atoll.protocol.validation import NUMBER_MAX, TEXT_LENGTH_MAX
 
 ENTRIES_MAX = 4
@@ -19,7 +20,7 @@ LETTERS = st.characters(categories=["L", "N", "P", "Zs"], exclude_characters="\u
 
 def values_of(hint: Any, fragments: int) -> st.SearchStrategy[Any]:
     """All that may come of this type in a run of `fragments` fragments."""
-    mark = None
+    mark = Meta()
     if get_origin(hint) is Annotated:
         hint, mark = get_args(hint)
     origin = get_origin(hint)
@@ -36,22 +37,23 @@ def values_of(hint: Any, fragments: int) -> st.SearchStrategy[Any]:
     return _plain(hint, mark, fragments)
 
 
-def _tuples(hints: tuple[Any, ...], mark: Any, fragments: int) -> st.SearchStrategy[Any]:
+def _tuples(hints: tuple[Any, ...], mark: Meta, fragments: int) -> st.SearchStrategy[Any]:
     if hints[-1] is not ...:
         return st.tuples(*[values_of(one, fragments) for one in hints])
     entries = values_of(hints[0], fragments)
-    if isinstance(mark, OfFragments):
+    if mark == ONE_PER_FRAGMENT:
         return st.just(()) | st.tuples(*[entries] * fragments)
-    return st.lists(entries, max_size=min(mark.length, ENTRIES_MAX)).map(tuple)
+    assert mark.max_length, f"a tuple of {hints[0]} has no limit"
+    return st.lists(entries, max_size=min(mark.max_length, ENTRIES_MAX)).map(tuple)
 
 
-def _plain(hint: Any, mark: Any, fragments: int) -> st.SearchStrategy[Any]:
-    if hint is str and isinstance(mark, Matching):
+def _plain(hint: Any, mark: Meta, fragments: int) -> st.SearchStrategy[Any]:
+    if hint is str and mark.pattern:
         return st.from_regex(mark.pattern, fullmatch=True)
     if isinstance(hint, type) and issubclass(hint, Enum):
         return st.sampled_from(hint)
-    length = min(mark.length if isinstance(mark, Longest) else TEXT_LENGTH_MAX, LENGTH_MAX)
-    highest = fragments - 1 if isinstance(mark, OfFragments) else getattr(mark, "highest", NUMBER_MAX)
+    length = min(mark.max_length or TEXT_LENGTH_MAX, LENGTH_MAX)
+    highest = fragments - 1 if mark.title == "fragment" else mark.le or NUMBER_MAX
     strategies: dict[Any, st.SearchStrategy[Any]] = {
         bool: st.booleans(),
         NoneType: st.none(),

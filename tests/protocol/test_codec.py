@@ -6,7 +6,7 @@ from __future__ import annotations
 import tracemalloc
 from contextlib import suppress
 from dataclasses import MISSING, fields
-from typing import Any, NamedTuple, get_type_hints
+from typing import Any, get_type_hints
 
 import msgspec
 import pytest
@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 
 from atoll.protocol import bulk_messages, codec, validation
 from atoll.protocol import messages as core
+from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.validation import WireError
 from atoll.syncer.machine.ledger import SessionAccount
 from atoll.tensors.layout import TensorSpec
@@ -40,7 +41,7 @@ def test_envelope__keeps_the_order_and_is_bounded() -> None:
     beats = [core.Heartbeat(n, False) for n in range(codec.BATCH_MAX)]
     assert [codec.FROM_LEARNER.read(*single) for single in codec.unseal(codec.seal(beats))] == beats
     for wrong in ([], [*beats, core.Declare()]):
-        with pytest.raises(WireError, match="1 to 64 are allowed"):
+        with pytest.raises(WireError, match=r"of length [<>]= (1|64)"):
             codec.unseal(codec.seal(wrong))
 
 
@@ -146,34 +147,35 @@ def hello(**values: Any) -> core.Hello:
 
 def announce(**values: Any) -> core.Announce:
     wanted = dict.fromkeys(get_type_hints(core.Announce), 0)
-    rest = {"anchor": core.Version(0, 0), "counters": core.Counters(), "final": False, "applied": ()}
+    rest = {"anchor": core.Version(0, 0), "counters": core.Counters(), "final": False}
     return core.Announce(**{**wanted, **rest, **values})
 
 
 @pytest.mark.parametrize(
     ("message", "words"),
     [
-        (hello(name="a b"), "name='a b' must be 1 to 64"),
-        (hello(name="x" * 65), "1 to 64"),
-        (hello(name=""), "1 to 64"),
-        (hello(run_id="../b"), "run_id="),
-        (hello(fingerprint="xyz"), "32 hex"),
+        (hello(name="a b"), "regex.*name"),
+        (hello(name="x" * 65), "regex.*name"),
+        (hello(name=""), "regex.*name"),
+        (hello(name="a\n"), "name=.* must be one printable line"),
+        (hello(run_id="../b"), "regex.*run_id"),
+        (hello(fingerprint="xyz"), "regex.*fingerprint"),
         (hello(generation=2**63), "generation"),
         (hello(generation=-1), "generation=-1 must be between 0 and"),
-        (hello(tensors=(TensorSpec("w", (1,) * 9, "float32"),)), "shape has 9 entries; at most 8"),
-        (hello(tensors=(TensorSpec("w", (2**50,), "float32"),)), "shape=1125"),
-        (hello(extra="x" * 201), "extra="),
+        (hello(tensors=(TensorSpec("w", (1,) * 9, "float32"),)), "length <= 8.*shape"),
+        (hello(tensors=(TensorSpec("w", (2**50,), "float32"),)), "<= 281474976710656.*shape"),
+        (hello(extra="x" * 201), "length <= 200.*extra"),
         (core.Report(core.Counters(steps=1, tokens=2**53 + 1)), "tokens"),
         (core.Report(core.Counters(loss_sum=float("nan"))), "finite"),
         (core.Report(core.Counters(lost=(1, 2))), "lost has 2 entries; the run has 3 fragments"),
         (core.Report(core.Counters(lost=(1, -2, 3))), "lost=-2"),
-        (core.Report(core.Counters(), core.Timings((("x", 1),) * 33)), "blocked_ns has 33 entries"),
-        (core.Report(core.Counters(), metrics=(("a", 1.0),) * 33), "metrics has 33 entries"),
-        (core.Report(core.Counters(), metrics=(("a b", 1.0),)), "metrics='a b' must be 1 to 64"),
+        (core.Report(core.Counters(), core.Timings((("x", 1),) * 33)), "length <= 32.*blocked_ns"),
+        (core.Report(core.Counters(), metrics=(("a", 1.0),) * 33), "length <= 32.*metrics"),
+        (core.Report(core.Counters(), metrics=(("a b", 1.0),)), "regex.*metrics"),
         (core.Report(core.Counters(), metrics=(("a", float("inf")),)), "finite"),
+        (core.Leave(Reason(ReasonCode.FAILED, "x" * 2001), core.Counters(), core.Timings()), "detail has 2001"),
         (core.Heartbeat(2**53 + 1, False), "steps"),
         (announce(fragment=3), "fragment=3 must be between 0 and 2"),
-        (announce(applied=(core.AppliedVersion(1, 3, core.Version(1, 1)),)), "fragment=3"),
         (announce(anchor=core.Version(1, 2**63)), "n=9223"),
     ],
 )
@@ -195,15 +197,6 @@ def test_texts_for_people__leave_as_the_line_that_is_let_in() -> None:
     for text in ("a\n\tb", "x" * 3000, "bell \x07", "\u2028"):
         [(kind, body)] = codec.unseal(codec.seal([core.Refuse("run", text)]))
         assert codec.FROM_SYNCER.read(kind, body).message == validation.one_line(text)
-
-
-class Bare(NamedTuple):
-    items: tuple[int, ...]
-
-
-def test_type__with_a_tuple_of_any_length__cannot_be_checked() -> None:
-    with pytest.raises(AssertionError, match="items has no limit"):
-        validation.checker(Bare)
 
 
 def test_data__is_not_copied_while_it_is_read() -> None:

@@ -13,9 +13,9 @@ from atoll.protocol import agent_pipe
 from atoll.protocol.agent_messages import (
     FromLearner,
     Handover,
+    InboxFreed,
     MessageReceived,
     SeedOffered,
-    StagingFreed,
     StreamLost,
     UpdateArrived,
     UploadDone,
@@ -38,7 +38,7 @@ ITEMS = [
     UploadDone(1, 2, 3, 4, True),
     Handover(Leave(Reason(ReasonCode.YIELDED), Counters(), Timings(), uploading=True), (), (), 1, 2),
     SeedOffered((1, 2)),
-    StagingFreed(3),
+    InboxFreed(3),
     AgentCost(1, 2, 3),
 ]
 
@@ -86,9 +86,9 @@ def test_pipe__whose_other_end_is_closed__says_so() -> None:
     ours, theirs = socket.socketpair()
     with ours:
         end = Pipe(ours)
-        Pipe(theirs).send(StagingFreed(1))
+        Pipe(theirs).send(InboxFreed(1))
         theirs.close()
-        assert end.receive() == [StagingFreed(1)]
+        assert end.receive() == [InboxFreed(1)]
         with pytest.raises(PipeError, match="ended"):
             end.receive()
 
@@ -104,8 +104,8 @@ def test_memory__seen_from_both_sides() -> None:
     for side in (ours, theirs, ours):
         side.grow(plan)
     ours.upload(1)[:] = b"abcdef"
-    theirs.staging(PLACES - 1, 10_000)[-1:] = b"z"
+    theirs.inbox(PLACES - 1, 10_000)[-1:] = b"z"
     assert bytes(theirs.upload(1)) == b"abcdef"
-    assert bytes(ours.staging(PLACES - 1, 10_000)[-1:]) == b"z"
+    assert bytes(ours.inbox(PLACES - 1, 10_000)[-1:]) == b"z"
     os.close(theirs.fd)
     os.close(fd)

@@ -95,7 +95,7 @@ class ModelBody(ABC):
 
     def apply(self, fragment: int, payload: Tensor, how: str, *, subtract_sent: bool) -> None:
         """Take an update: adopt | overwrite | rebase | damped."""
-        torch.frombuffer(self._heap.staging(0, len(payload)), dtype=torch.uint8).copy_(payload)
+        torch.frombuffer(self._heap.inbox(0, len(payload)), dtype=torch.uint8).copy_(payload)
         self._fragments.apply(fragment, 0, how, subtract_sent=subtract_sent)
 
     def revert(self, fragment: int) -> None:

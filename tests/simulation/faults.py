@@ -104,7 +104,7 @@ class FaultWorld(World):
         """After its last fault and after the healing; never where contributions are spoilt by chance."""
         if self.plan.bad_share or self.plan.learners_max or self.plan.norms_rise:
             return None
-        return max(self.plan.heal_at_ns, self.disturbed.get(name, 0) + self.config.lease_interval_ns)
+        return max(self.plan.heal_at_ns, self.disturbed.get(name, 0) + self.config.liveness_timeout_ns)
 
     def was_disturbed(self, name: str) -> bool:
         return bool(self.plan.bad_share) or name in self.disturbed or "" in self.disturbed
@@ -140,8 +140,8 @@ class FaultWorld(World):
         if not struck:
             return
         who = "" if fault.kind in SYNCER_FAULTS else fault.learner
-        if fault.kind in ("syncer dies", "files lost"):  # slots may wait for a lease after that
-            until_ns += self.config.lease_interval_ns
+        if fault.kind in ("syncer dies", "files lost"):  # slots may wait for a timeout after that
+            until_ns += self.config.liveness_timeout_ns
         self.disturbed[who] = max(self.disturbed.get(who, 0), until_ns)
         self.struck.append(fault)
         self.coverage.struck(fault.kind, self.slot_states())
@@ -181,7 +181,7 @@ class FaultWorld(World):
                 self.strangers.append(Stranger(self, STRANGERS[int(fault.factor) - 1], self._known_name()))
             case "rogue":
                 rogue = Rogue(self, LIES[int(fault.factor) - 1])
-                longest_ns = max(fault.for_ns, 2 * self.config.lease_interval_ns)
+                longest_ns = max(fault.for_ns, 2 * self.config.liveness_timeout_ns)
                 self._for(replace(fault, for_ns=longest_ns), rogue.hang_up)
         return True
 

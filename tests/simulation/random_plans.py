@@ -215,7 +215,7 @@ def _settings(chance: random.Random) -> dict[str, Any]:
     overlap = 0 if mode == "diloco" else chance.choice((0, 1, 2, 2, 4, 4))
     if mode == "streaming":
         overlap = min(overlap, fragments * slot_steps - 1)
-    lease_ns = chance.choice((1, 2, 5)) * S
+    timeout_ns = chance.choice((1, 2, 5)) * S
     return {
         "mode": mode,
         "fragments": fragments,
@@ -225,8 +225,8 @@ def _settings(chance: random.Random) -> dict[str, Any]:
         "apply": chance.choice(("rebase", "overwrite")),
         "stale_max": chance.choice((0, 1, 1, 2)),
         "grace_factor": chance.choice((0.0, 0.8, 0.8, 0.8)),
-        "heartbeat_interval_ns": lease_ns // chance.choice((4, 6, 10)),
-        "lease_interval_ns": lease_ns,
+        "heartbeat_interval_ns": timeout_ns // chance.choice((4, 6, 10)),
+        "liveness_timeout_ns": timeout_ns,
         "start_wait_ns": chance.choice((0, 1, 5)) * S,
     }
 
@@ -240,12 +240,12 @@ def _deaths(chance: random.Random, settings: dict[str, Any], expected_ns: int) -
     """Of the syncer; often none."""
     if chance.random() >= MORTAL:
         return []
-    lease_ns, states = settings["lease_interval_ns"], (*_states(settings), "open")
+    timeout_ns, states = settings["liveness_timeout_ns"], (*_states(settings), "open")
     return [
         Fault(
             kind="syncer dies",
             at_ns=chance.choice((chance.randint(0, 400) * MS, int(chance.uniform(0, HEAL_AT) * expected_ns))),
-            for_ns=chance.choice((1 * MS, 300 * MS, lease_ns // 2, lease_ns * 13 // 10, 3 * lease_ns)),
+            for_ns=chance.choice((1 * MS, 300 * MS, timeout_ns // 2, timeout_ns * 13 // 10, 3 * timeout_ns)),
             when=chance.choice(states) if chance.random() < AIMED else "",
         )
         for _ in range(chance.randint(1, 4))
@@ -271,13 +271,13 @@ def _shards(chance: random.Random, settings: dict[str, Any], expected_ns: int) -
     """How many, how far from the syncer, and when which of them dies."""
     if chance.random() >= SPREAD:
         return 1, 0, []
-    count, lease_ns = chance.choice((2, 2, 3, 4)), settings["lease_interval_ns"]
+    count, timeout_ns = chance.choice((2, 2, 3, 4)), settings["liveness_timeout_ns"]
     states = (*_states(settings), "open")
     deaths = [
         Fault(
             kind="shard dies",
             at_ns=chance.choice((chance.randint(0, 400) * MS, int(chance.uniform(0, HEAL_AT) * expected_ns))),
-            for_ns=chance.choice((1 * MS, 50 * MS, 300 * MS, lease_ns * 13 // 10, 3 * lease_ns)),
+            for_ns=chance.choice((1 * MS, 50 * MS, 300 * MS, timeout_ns * 13 // 10, 3 * timeout_ns)),
             factor=float(chance.randint(1, count)),
             when=chance.choice(states) if chance.random() < AIMED else "",
         )
@@ -339,7 +339,7 @@ def _faults(
 def _fault(
     chance: random.Random, learners: tuple[LearnerSpec, ...], expected_ns: int, settings: dict[str, Any]
 ) -> Fault:
-    kind, lease_ns = chance.choice([*ANYWHERE, "rogue", "rogue"]), settings["lease_interval_ns"]
+    kind, timeout_ns = chance.choice([*ANYWHERE, "rogue", "rogue"]), settings["liveness_timeout_ns"]
     at_ns, when = int(chance.uniform(0, HEAL_AT) * expected_ns), ""
     if kind == "stop":
         at_ns = int(chance.uniform(0.5, 0.9) * expected_ns)
@@ -349,11 +349,11 @@ def _fault(
         when = chance.choice(_states(settings))
     if when == "finished":
         kind = chance.choice(("sleep", "partition", "partition up", "partition down", "cut control", "terminate"))
-    for_ns = chance.choice((50 * MS, 300 * MS, lease_ns * 4 // 10, lease_ns * 13 // 10, 3 * lease_ns))
+    for_ns = chance.choice((50 * MS, 300 * MS, timeout_ns * 4 // 10, timeout_ns * 13 // 10, 3 * timeout_ns))
     if kind == "syncer sleeps" and chance.random() < 0.1:
-        for_ns = 20 * lease_ns
+        for_ns = 20 * timeout_ns
     if when == "finished":
-        for_ns = chance.choice((300 * MS, 8 * lease_ns))
+        for_ns = chance.choice((300 * MS, 8 * timeout_ns))
     elif kind in ("crash", "terminate"):
         for_ns = chance.choice((0, 50 * MS, 50 * MS, for_ns))
     return Fault(

@@ -73,7 +73,7 @@ class Stranger:
         return hello
 
     def receive(self, stream: int, message: SyncerMessage) -> None:
-        if isinstance(message, Welcome) and self.kind == "replaced" and message.epoch > 1:
+        if isinstance(message, Welcome) and self.kind == "replaced" and message.term > 1:
             # A syncer that has begun again knows only names that are in use: this session gets another.
             self.answer = self.kind
             self._world.syncer.stream_closed(stream)
@@ -118,7 +118,7 @@ class Rogue(Stranger):
             self._world.syncer.stream_closed(self.stream)
 
     def _say(self, messages: list[Callable[[], object]]) -> None:
-        pause_ns = self._world.config.lease_interval_ns if self.lie == "not ready" else 0
+        pause_ns = self._world.config.liveness_timeout_ns if self.lie == "not ready" else 0
         for index, message in enumerate(messages):
             at_ns = MS + index * (MS + pause_ns)
             say = lambda message=message: self._world.syncer.received(self.stream, message())  # noqa: E731

@@ -299,7 +299,7 @@ fragments = 1
 interval = 3
 overlap = 0
 steps = 54
-lease_interval_ns = 1999999974
+liveness_timeout_ns = 1999999974
 start_wait_ns = 0
 [[learner]]
 name = "l0"

@@ -346,7 +346,6 @@ def test_kept_promises_are_silent_and_missed_ones_say_both_figures() -> None:
 
 
 def test_a_run_that_merged_nothing_keeps_no_promise() -> None:
-    """Hazard 44."""
     empty: Any = Tape([], yield_min=0.1, participation_min=0.1, slots_min=1)
     assert len(check_expectations(empty)) == 3
 

@@ -128,7 +128,7 @@ def test_pace__slots_go_with_the_kth_fastest(quorum: int) -> None:
 
 
 def test_pace__surplus_from_an_outage_is_forgotten() -> None:
-    """Hazard 41: hundreds of slots ran in a second after an outage."""
+    """Hundreds of slots ran in a second after an outage."""
     world = World(seed=5, learners=equal(4), steps=480)
 
     def cut(yes: bool) -> None:
@@ -259,7 +259,7 @@ def test_disk_full__merges_stop_learners_go_on_and_all_is_merged_later() -> None
     assert min(e.steps for e in ends(world)) >= 235
 
 
-# ---------------------------------------------------------------- thin links (R4, hazards 42 and 45)
+# ---------------------------------------------------------------- thin links (R4)
 
 
 @pytest.mark.parametrize("share", [0.9, 0.4])
@@ -418,11 +418,11 @@ def test_ten_equal_runs_of_a_seed_give_equal_tapes(seed: int) -> None:
 
 
 def test_quorum_counts_ready__participation_is_reported_apart() -> None:
-    """Hazard 12: size, live and contributors are three numbers."""
+    """Size, live and contributors are three numbers."""
     world = World(seed=26, learners=equal(4), steps=400)
     world.at(5 * S, lambda: world.hang("l3", 100 * S))
     world.run()
-    hung_ns = 5 * S + world.config.lease_interval_ns + 3 * S
+    hung_ns = 5 * S + world.config.liveness_timeout_ns + 3 * S
     late = [c for c in world.records(ClosedLine) if c.now_ns > hung_ns and c.slot <= world.config.slots]
     assert late
     assert all((c.ready, c.live, len(c.participants)) == (3, 4, 3) for c in late)
@@ -472,7 +472,7 @@ def test_streaming__updates_that_are_held_back_leave_a_place_for_the_one_that_is
 
 
 def test_finish__far_learners_whose_uploads_take_a_round_trip_each_lose_nothing() -> None:
-    """8 uploads one after the other, 600 ms each: longer than a lease, and no average transfer shows it."""
+    """8 uploads one after the other, 600 ms each: longer than a timeout, and no average transfer shows it."""
     world = World(seed=30, learners=[*equal(1), LearnerSpec(name="far", latency_ns=300 * MS)], steps=60, interval=8)
     world.run()
     assert sum(sum(e.lost) for e in ends(world)) == 0
@@ -507,7 +507,7 @@ def test_lost_files__the_run_goes_on_with_the_values_that_a_learner_holds(seed: 
     world.at(int((7 + seed / 7) * S), lambda: world.syncer.die(2 * S, lost=True))
     world.run()
     first, again = world.records(SeedLine)
-    assert (first.version.n, again.version.epoch, again.source[0]) == (0, 2, "l")
-    after = [line for line in world.records(SlotLine) if line.merged and line.version.epoch == 2]
+    assert (first.version.n, again.version.term, again.source[0]) == (0, 2, "l")
+    after = [line for line in world.records(SlotLine) if line.merged and line.version.term == 2]
     assert mean(len(line.merged) for line in after) > 2.8
     assert yield_of(world) > 0.99

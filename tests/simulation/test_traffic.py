@@ -134,7 +134,7 @@ def test_explicit_settings_win(bits: int) -> None:
 def test_final_round__waits_for_a_weak_learner_no_longer_than_its_work_is_worth() -> None:
     world = ran(line("a"), line("weak", 0.1, step_ns=2 * S), steps=2400)
     times = {each.phase: each.now_ns for each in world.records(PhaseLine)}
-    assert times["finished"] - times["final"] < world.config.lease_interval_ns + S
+    assert times["finished"] - times["final"] < world.config.liveness_timeout_ns + S
 
 
 def test_console_and_status__explain_the_traffic() -> None:

@@ -51,7 +51,7 @@ class FakeRun:
         directory.write_settings(config.to_dict())
         directory.write_layout(self.layout)
         self.folder = directory.staged
-        self.tape = Tape(directory.tape, directory.take_epoch().number, "")
+        self.tape = Tape(directory.tape, directory.take_term().number, "")
 
     def commit(self, slot: int) -> None:
         """Slot t makes version t of its fragment."""

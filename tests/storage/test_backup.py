@@ -49,7 +49,7 @@ def test_backup__while_slots_are_merged__is_one_instant_with_every_file_that_it_
         for staged in row.staged:
             open_staged(tmp_path / "copy" / "staged", staged, Grid(fragment, "fp32"))  # the momentum too
     assert len(list((tmp_path / "copy" / "staged").iterdir())) == len(rows)
-    assert open_rundir(tmp_path / "copy", "r").take_epoch().number == 2
+    assert open_rundir(tmp_path / "copy", "r").take_term().number == 2
     assert sorted(path.name for path in tmp_path.iterdir()) == ["copy", "run"]
 
 

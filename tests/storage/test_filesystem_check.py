@@ -46,7 +46,7 @@ def test_look__a_usual_file_system_has_all_and_keeps_nothing_of_it(tmp_path) -> 
 def test_look__directories_that_cannot_be_synced__are_said_and_runs_are_kept(tmp_path, no_directory_sync) -> None:
     [text] = look_at(tmp_path)
     assert text.endswith("so a power failure may lose the newest merges")
-    run = FakeRun(tmp_path / "run")  # epochs, staged files and the tape
+    run = FakeRun(tmp_path / "run")  # terms, staged files and the tape
     run.begin(3)
     write_atomic(tmp_path / "file", b"x")
 
@@ -75,6 +75,6 @@ def test_look__what_no_run_can_do_without__is_refused_with_its_reason(tmp_path, 
             look_at(tmp_path)
     real = os.open
     monkeypatch.setattr(os, "open", lambda path, flags, *mode: real(path, flags & ~os.O_EXCL, *mode))
-    with pytest.raises(RunError, match="two syncers could take the same epoch"):
+    with pytest.raises(RunError, match="two syncers could take the same term"):
         look_at(tmp_path)
     assert list(tmp_path.iterdir()) == []

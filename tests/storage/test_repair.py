@@ -60,7 +60,7 @@ def test_lost_file__its_fragment_goes_on_from_the_version_before(run, how) -> No
     assert said == "fragment 1 continues from slot 4: the file of slot 7 is damaged or missing"
     assert slots(run) == [6, 4, 8]
     versions = MergedReader(run.path).versions()
-    assert [(version.epoch, version.n) for version in versions] == [(1, 6), (2, 8), (1, 8)]
+    assert [(version.term, version.n) for version in versions] == [(1, 6), (2, 8), (1, 8)]
     assert repair_run(run.path) == ()
 
 

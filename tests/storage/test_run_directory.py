@@ -47,17 +47,17 @@ def test_settings__there_and_back(tmp_path) -> None:
         run.write_settings({"run_id": "two"})
 
 
-def test_epochs__are_taken_once(tmp_path) -> None:
+def test_terms__are_taken_once(tmp_path) -> None:
     run = run_directory.open_rundir(tmp_path, "one")
-    first, second = run.take_epoch(), run.take_epoch()
+    first, second = run.take_term(), run.take_term()
     assert (first.number, second.number) == (1, 2)
     assert first.holder != second.holder
-    assert (tmp_path / "epochs" / "0000000001").read_text().strip() == first.holder
-    (tmp_path / "epochs" / "0000000001").unlink()
-    (tmp_path / "epochs" / "0000000002").unlink()
+    assert (tmp_path / "terms" / "0000000001").read_text().strip() == first.holder
+    (tmp_path / "terms" / "0000000001").unlink()
+    (tmp_path / "terms" / "0000000002").unlink()
     run.tape.mkdir()
     (run.tape / "0000000002-0000.jsonl").touch()
-    assert run.take_epoch().number == 3, "the tape remembers what the folder has lost"
+    assert run.take_term().number == 3, "the tape remembers what the folder has lost"
 
 
 def test_write_atomic__that_fails__leaves_the_old_file(tmp_path, monkeypatch) -> None:

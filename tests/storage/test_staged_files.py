@@ -32,8 +32,8 @@ def test_there_and_back__two_files_take_turns(tmp_path) -> None:
     assert sorted(path.name for path in tmp_path.iterdir()) == ["0000-1a.safetensors", "0000-1b.safetensors"]
 
 
-def test_another_epoch__has_files_of_its_own() -> None:
-    names = {staged_name(0, Version(epoch, n)) for epoch in (1, 2) for n in range(4)}
+def test_another_term__has_files_of_its_own() -> None:
+    names = {staged_name(0, Version(term, n)) for term in (1, 2) for n in range(4)}
     assert len(names) == 4
 
 

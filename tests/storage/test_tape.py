@@ -92,7 +92,7 @@ def test_there_and_back__and_on_from_where_it_stopped(tmp_path) -> None:
     writer.close()
     assert [(e.i, e.record) for e in reader.entries()] == [(1, SLOT)]
     assert list(reader.entries()) == []
-    assert [(head.epoch, head.holder) for head in heads_of(tmp_path / "t")] == [(1, "holder")]
+    assert [(head.term, head.holder) for head in heads_of(tmp_path / "t")] == [(1, "holder")]
 
 
 def test_torn_at_any_byte__readers_keep_all_whole_lines(tmp_path) -> None:
@@ -128,8 +128,8 @@ def test_of_a_newer_version__unknown_kinds_and_fields_are_skipped__another_schem
     )
     path.write_bytes(head + novelty)
     assert records_of(tmp_path / "t") == [None, GRANT]
-    path.write_bytes(head.replace(b'"schema":5', b'"schema":3'))
-    with pytest.raises(RunError, match="has schema 3, but this version of Atoll reads 5"):
+    path.write_bytes(head.replace(b'"schema":6', b'"schema":5').replace(b'"term"', b'"epoch"'))
+    with pytest.raises(RunError, match="has schema 5, but this version of Atoll reads 6"):
         records_of(tmp_path / "t")
 
 
@@ -245,10 +245,10 @@ def test_a_syncer_that_died_at_once_after_a_reboot__has_not_turned_the_clock_of_
     late_ns = 2**62  # this machine has not been up for so long
     with closing(Tape(tmp_path, 1, "h")) as tape:
         tape.append(NoticeLine(late_ns, "before the reboot"))
-    for epoch in (2, 3):
+    for term in (2, 3):
         past = past_of(tmp_path, 1)
         assert past.last_ns == late_ns
-        Tape(tmp_path, epoch, "h", past).close()  # its head is all that it wrote
+        Tape(tmp_path, term, "h", past).close()  # its head is all that it wrote
 
 
 def test_a_file_whose_writer_died_while_it_began__is_none(tmp_path) -> None:

@@ -64,7 +64,7 @@ def one_session(bench: Bench, name: str, how: str) -> None:
 @pytest.mark.parametrize("names", [7, *(pytest.param(names, marks=pytest.mark.slow) for names in (1, SESSIONS))])
 def test_thousand_sessions__leave_nothing_in_the_machine(names: int, how: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(members, "NAMES_MAX", 20)
-    bench = Bench(steps=10**6, lease_interval_ns=5 * S, learners_max=20)
+    bench = Bench(steps=10**6, liveness_timeout_ns=5 * S, learners_max=20)
     bench.join("stays")
     marks, merged = [], 0
     for index in range(SESSIONS):
@@ -81,7 +81,7 @@ def test_thousand_sessions__leave_nothing_in_the_machine(names: int, how: str, m
 
 
 def test_thousands_of_slots__leave_nothing_in_the_machine() -> None:
-    bench, marks = Bench(steps=10**6, lease_interval_ns=5 * S), []
+    bench, marks = Bench(steps=10**6, liveness_timeout_ns=5 * S), []
     bench.join("a")
     for slot in range(1, 3001):
         bench.now_ns += 100 * MS

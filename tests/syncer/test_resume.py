@@ -58,7 +58,7 @@ def test_restart__what_is_committed_stays__what_was_begun_is_empty__no_number_is
     assert [(line.slot, line.merged) for line in bench.written(SlotLine)] == [(2, ())]
     for name in ("a", "b"):
         welcome = back(bench, name)
-        assert (welcome.resumed, welcome.epoch, welcome.slot) == (True, 2, 2)
+        assert (welcome.resumed, welcome.term, welcome.slot) == (True, 2, 2)
         assert welcome.merged == (Merged(), Merged(bench.sessions[name].generation, 1))
     again = bench.announce("a", 2, 2, steps=4)
     assert [str(each.reason) for each in bench.told("a", Outcome)] == ["its slot had closed (slot 2)"]
@@ -68,10 +68,10 @@ def test_restart__what_is_committed_stays__what_was_begun_is_empty__no_number_is
         bench.report(name, 6)
     assert again.c_tokens < message.c_tokens
     merged = [line for line in bench.written(SlotLine) if line.merged]
-    assert [(line.slot, line.version) for line in merged] == [(3, Version(2, 2))], "of this syncer's epoch"
+    assert [(line.slot, line.version) for line in merged] == [(3, Version(2, 2))], "of this syncer's term"
 
 
-def test_restart__no_slot_begins_before_all_are_back__or_have_had_a_lease() -> None:
+def test_restart__no_slot_begins_before_all_are_back__or_have_timed_out() -> None:
     bench = running()
     restarted(bench)
     back(bench, "a")

@@ -85,7 +85,7 @@ def test_version_0__whose_line_the_disk_does_not_take__is_said_and_written_again
 
 
 def test_slot__empty_is_recorded_and_makes_no_version() -> None:
-    """Hazard 27: a counter advanced on empty merges."""
+    """A counter advanced on empty merges."""
     bench = Bench()
     bench.join("a")
     bench.report("a", 2)
@@ -169,7 +169,6 @@ def test_collecting__ends_when_a_participant_is_gone() -> None:
 
 
 def test_liveness__bulk_progress_counts_as_session_and_a_hang_is_idle_not_away() -> None:
-    """Hazards 30 and 43."""
     bench = Bench()
     bench.join("a")
     for _ in range(20):
@@ -188,10 +187,10 @@ def test_liveness__a_short_pause_of_fast_steps_is_no_hang() -> None:
     for steps in range(2, 40, 2):
         bench.now_ns += 20 * MS
         bench.report("a", steps)
-    lease_ns, member = bench.config.lease_interval_ns, bench.core.roster.by_name("a")
+    timeout_ns, member = bench.config.liveness_timeout_ns, bench.core.roster.by_name("a")
     assert member is not None
     paused_ns = bench.now_ns
-    while bench.now_ns < paused_ns + lease_ns - 100 * MS:
+    while bench.now_ns < paused_ns + timeout_ns - 100 * MS:
         bench.now_ns += 100 * MS
         bench.beat("a", 38)
     assert member.ready
@@ -210,7 +209,6 @@ def test_liveness__one_that_waits_by_r9_is_ready() -> None:
 
 
 def test_warning__the_same_single_learner_fills_slot_after_slot() -> None:
-    """Hazard 11."""
     bench = Bench(learners=2, quorum=1)
     bench.join("a")
     bench.join("b")
@@ -256,7 +254,7 @@ def test_liveness__one_that_was_silent_on_an_open_stream_is_told_what_it_missed(
 
 
 def test_liveness__one_that_was_silent_on_a_stream_that_holds_is_told_what_it_missed() -> None:
-    """Packets were lost for a lease: nothing closes, and nobody says Welcome."""
+    """Packets were lost for a timeout: nothing closes, and nobody says Welcome."""
     bench = Bench(auto=False, learners=2)
     bench.join("a")
     bench.join("b")
@@ -276,7 +274,7 @@ def test_liveness__one_that_was_silent_on_a_stream_that_holds_is_told_what_it_mi
 
 @pytest.mark.parametrize("gap_ns", [3 * S, 9 * S])
 def test_pace__reports_that_queued_up_while_the_syncer_stood_still_make_no_burst_of_slots(gap_ns: int) -> None:
-    """Hazard 41 with open streams: all that was said in the outage arrives within a millisecond."""
+    """The streams stay open, so all reports from the outage arrive within a millisecond."""
     bench = Bench(learners=2, steps=400)
     bench.join("a")
     bench.join("b")

@@ -39,10 +39,10 @@ from atoll.syncer.machine.syncer import Syncer
 from atoll.tensors.layout import TensorSpec
 from tests.syncer.helpers import MS, Bench, S
 
-# ---------------------------------------------------------------- joining (R13, hazards 9, 15)
+# ---------------------------------------------------------------- joining (R13)
 
 
-def test_hello__generation_is_epoch_times_2_to_32_plus_n_and_on_the_tape_before_it_is_sent() -> None:
+def test_hello__generation_is_term_times_2_to_32_plus_n_and_on_the_tape_before_it_is_sent() -> None:
     bench = Bench()
     answer = bench.hello("a")
     assert isinstance(answer, Welcome)
@@ -86,8 +86,8 @@ def test_hello__a_name_in_use_is_refused_and_a_closed_one_replaced() -> None:
     assert [e.session.generation for e in bench.written(SessionEndLine)] == [first.generation]
 
 
-def test_hello__a_name_past_its_lease_is_replaced_and_the_old_session_is_told_when_it_wakes() -> None:
-    """Hazards 14 and 47: liveness belongs to a session; two sessions of a name never throw each other out for ever."""
+def test_hello__a_name_past_its_timeout_is_replaced_and_the_old_session_is_told_when_it_wakes() -> None:
+    """Liveness belongs to a session; two sessions of a name never throw each other out for ever."""
     bench = Bench()
     bench.join("a")
     old = bench.sessions["a"]
@@ -175,7 +175,7 @@ def test_contribution__damaged_or_not_finite_is_refused_and_the_others_go_on(
 
 @pytest.mark.parametrize(("c_steps", "c_tokens"), [(0, 100), (2, 0), (2, -5), (-1, 10), (3, 10**9)])
 def test_contribution__weight_must_be_finite_positive_and_earned(c_steps: int, c_tokens: int) -> None:
-    """Hazard 7: one negative, NaN or huge token count spoilt the mean."""
+    """One negative, NaN or huge token count spoilt the mean."""
     bench = Bench()
     bench.join("a")
     bench.announce("a", 1, 1, steps=2, c_steps=c_steps, c_tokens=c_tokens)
@@ -254,7 +254,7 @@ def unseeded(*names: str) -> Bench:
 def test_version_0__a_seeder_that_only_beats_gives_way_to_another() -> None:
     bench = unseeded("a", "b")
     assert bench.told("a", SeedRequest)
-    for now_ns in (bench.config.lease_interval_ns - 1, bench.config.lease_interval_ns):
+    for now_ns in (bench.config.liveness_timeout_ns - 1, bench.config.liveness_timeout_ns):
         assert not bench.told("b", SeedRequest)
         bench.now_ns = now_ns
         for name in ("a", "b"):
@@ -270,7 +270,7 @@ def test_version_0__a_seeder_that_only_beats_gives_way_to_another() -> None:
 
 def test_version_0__bytes_that_move_keep_the_seeder() -> None:
     bench = unseeded("a", "b")
-    for _ in range(5 * bench.config.lease_interval_ns // S):
+    for _ in range(5 * bench.config.liveness_timeout_ns // S):
         bench.now_ns += 1 * S
         bench.feed(BulkProgress(bench.sessions["a"]))
         bench.beat("b", 0, waiting=True)

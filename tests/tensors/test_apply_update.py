@@ -59,7 +59,7 @@ def test_nesterov__equals_numpy_bit_for_bit_and_leaves_its_arguments():
 
 @law
 @given(values, values)
-def test_hazard_1__one_learner_lands_on_its_own_weights(anchor, theta):
+def test_one_learner_lands_on_its_own_weights(anchor, theta):
     a, b = vector(anchor), vector(theta)
     delta = -decode(encode(torch.sub(b, a), "fp32"), "fp32", 20)
     merged = merge_fragment([delta], [123.0], fragment_of(20), "average")
@@ -69,7 +69,7 @@ def test_hazard_1__one_learner_lands_on_its_own_weights(anchor, theta):
     assert bool(((landed - b).abs() <= ulp).all())
 
 
-def test_hazard_6__many_small_bf16_deltas_add_up_without_bias():
+def test_many_small_bf16_deltas_add_up_without_bias():
     steps = 4000
     delta = decode(encode(-torch.full((8,), 2.0**-12), "bf16"), "bf16", 8)
     theta, momentum = torch.ones(8), torch.zeros(8)

@@ -86,7 +86,7 @@ def test_ranks__capture_and_apply_their_part_of_each_slice__even_if_it_is_empty(
         for rank in ranks:
             rank.begin_capture(index).finish()
         assert heap.upload(index) == gather({"w": VALUES}, fragment).numpy().tobytes()
-        heap.staging(0, 4 * fragment.size)[:] = gather({"w": 3 * VALUES}, fragment).numpy().tobytes()
+        heap.inbox(0, 4 * fragment.size)[:] = gather({"w": 3 * VALUES}, fragment).numpy().tobytes()
         for rank in ranks:
             rank.begin_apply(index, 0, "rebase", subtract_sent=True).finish()
     for model, region in zip(models, regions, strict=True):

@@ -75,7 +75,7 @@ def test_links_drop_to_a_tenth_and_recover__the_run_follows__survives_its_syncer
         run.processes["syncer"].kill()
         run.processes["syncer"].wait()
         run.start(hub, "syncer", "-m", "atoll", "syncer", "--run", run.path, *options)
-        assert settle(thin=True)[-1].version.epoch == 2
+        assert settle(thin=True)[-1].version.term == 2
         limit(10, 20)
         assert upload_bits(settle(thin=False)) > 3
         ask_to_stop(run.path)

@@ -89,7 +89,7 @@ def run(crowd: Crowd, configs: Sequence[RunConfig], *, seed: int, ahead: bool = 
 def _events(chance: np.random.Generator, crowd: Crowd, config: RunConfig, steps: int) -> tuple[Array, Array, Array]:
     """(when [E], who [E], 1: a step ended, 0: it is idle), for learners that wait for nobody."""
     at_s, who, kind = [], [], []
-    idle_s = max(IDLE_STEPS * crowd.step_s, config.lease_interval_ns / S)
+    idle_s = max(IDLE_STEPS * crowd.step_s, config.liveness_timeout_ns / S)
     slowest = min(crowd.speeds)
     for learner, speed in enumerate(crowd.speeds):
         count = int(steps * speed / slowest)

@@ -55,7 +55,7 @@ class Slots:
         self._locked = np.array([c.locked for c in configs])
         self._overlap = np.array([c.overlap for c in configs])
         self._factor = np.array([c.grace_factor for c in configs])
-        self._lease_ns = np.array([c.lease_interval_ns for c in configs])
+        self._timeout_ns = np.array([c.liveness_timeout_ns for c in configs])
         self._heartbeat_ns = np.array([c.heartbeat_interval_ns for c in configs])
         self._quorum = np.array([[c.quorum_of(ready) for ready in range(learners + 1)] for c in configs])
         rate = np.array([c.average_rate for c in configs])
@@ -198,8 +198,8 @@ class Slots:
         return kth
 
     def _known(self, runs: Array, kth: Array) -> Array:
-        """That step in whole ns; a lease where nobody's is known."""
-        return np.where(np.isinf(kth), self._lease_ns[runs], np.floor(np.where(np.isinf(kth), 0, kth)))
+        """That step in whole ns; a timeout where nobody's is known."""
+        return np.where(np.isinf(kth), self._timeout_ns[runs], np.floor(np.where(np.isinf(kth), 0, kth)))
 
     def _grace_ns(self, runs: Array, kth: Array) -> Array:
         none = self._locked[runs] | np.isinf(kth)

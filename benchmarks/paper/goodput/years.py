@@ -38,7 +38,7 @@ def figures(
     """
     own_chips = chips / len(speeds)
     befell = [stalls(chance, failures, own_chips, horizon_s) for _ in speeds]
-    missed_s = max(IDLE_STEPS * step_s, config.lease_interval_ns / 1e9) - step_s
+    missed_s = max(IDLE_STEPS * step_s, config.liveness_timeout_ns / 1e9) - step_s
     classes = np.array(sorted(set(speeds), reverse=True))
     length_s, moving, ready = _stretches(befell, [int((classes == v).argmax()) for v in speeds], missed_s, horizon_s)
 

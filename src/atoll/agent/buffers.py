@@ -42,9 +42,9 @@ class Buffers:
         """Return the bytes that go to the shard."""
         return self._memory.outgoing(fragment)
 
-    def staging(self, staging: int, fragment: int, size_bytes: int, *, exact: bool) -> Writable:
+    def inbox(self, inbox: int, fragment: int, size_bytes: int, *, exact: bool) -> Writable:
         """Return the buffer for an update. exact: an update in fp32."""
-        return self._memory.staging(staging, size_bytes)
+        return self._memory.inbox(inbox, size_bytes)
 
     def moved(self, size_bytes: int) -> None:
         """Count transferred bytes."""
@@ -64,10 +64,10 @@ class PartBuffers(Buffers):
     def upload(self, fragment: int) -> Writable:
         return Scattered(self._memory.outgoing(fragment), self._spans[0][fragment])
 
-    def staging(self, staging: int, fragment: int, size_bytes: int, *, exact: bool) -> Writable:
+    def inbox(self, inbox: int, fragment: int, size_bytes: int, *, exact: bool) -> Writable:
         """size_bytes: size of the part. The size alone does not identify the format: buffers have the same length in
         bf16 and fp32."""
-        data = self._memory.staging(staging, self._grids[exact][fragment].cuts[-1])
+        data = self._memory.inbox(inbox, self._grids[exact][fragment].cuts[-1])
         spans = self._spans[exact][fragment]
         assert sum(stop - start for start, stop in spans) == size_bytes
         return Scattered(data, spans)

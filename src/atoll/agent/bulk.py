@@ -117,7 +117,7 @@ class Bulk:
         holders = self._holders[action.fragment]
         for number, shard in enumerate(self._downloads):
             if number not in holders:
-                shard.forget_partial(action.staging)
+                shard.forget_partial(action.inbox)
         found: dict[int, DownloadEnded] = {}
         wanted, unrequested = action.version, set(holders)
 
@@ -134,7 +134,7 @@ class Bulk:
             ended = [found[number] for number in holders]
             versions = [each.version for each in ended if each.version is not None]
             if len(versions) < len(ended) or not all(each.hash_ok for each in ended):
-                return DownloadEnded(action.fragment, action.staging, None, 0, Merged(), False)
+                return DownloadEnded(action.fragment, action.inbox, None, 0, Merged(), False)
             wanted = max(versions)
             if set(versions) == {wanted}:
                 return replace(ended[0], bytes_per_s=sum(each.bytes_per_s for each in ended))

@@ -1,4 +1,4 @@
-"""Downloads from one shard into staging buffers, resumed after a broken connection.
+"""Downloads from one shard into inboxes, resumed after a broken connection.
 
 A quantized update arrives as a chain of differences to an older version (R19), of which a copy is kept here.
 """
@@ -41,9 +41,9 @@ ROOM_TIMES = 10
 
 @dataclass(slots=True)
 class _Partial:
-    """The bytes of one version that a staging buffer holds."""
+    """The bytes of one version that an inbox holds."""
 
-    staging: int
+    inbox: int
     size_bytes: int
     attempt: int
     """Stays the same after a broken connection, so that the syncer continues with the same version."""
@@ -51,7 +51,7 @@ class _Partial:
     digests: bytes = b""
     cover: ByteIntervals = field(default_factory=ByteIntervals)
     code: bytearray = field(default_factory=bytearray)
-    """Receives the bytes instead of the staging buffer if they are differences."""
+    """Receives the bytes instead of the inbox if they are differences."""
 
     @property
     def complete(self) -> bool:
@@ -68,7 +68,7 @@ class _Base:
 
 
 class _Incoming:
-    """One attempt to fill `target`, a staging buffer. moved: receives the size of each piece on the wire."""
+    """One attempt to fill `target`, an inbox. moved: receives the size of each piece on the wire."""
 
     def __init__(
         self,
@@ -128,9 +128,9 @@ class Downloads:
         self._may_quantize = config.update_bits != (PLAIN,)
         self._attempts = itertools.count(1)
 
-    def forget_partial(self, staging: int) -> None:
+    def forget_partial(self, inbox: int) -> None:
         """Forget what a broken download left in this buffer, because another one writes there now."""
-        self._partials = {fragment: each for fragment, each in self._partials.items() if each.staging != staging}
+        self._partials = {fragment: each for fragment, each in self._partials.items() if each.inbox != inbox}
 
     async def download(self, action: StartDownload, requested: Callable[[], None]) -> DownloadEnded:
         """Fetch the shard's part of a fragment's newest version. After a failure, the next call fetches only the rest.
@@ -139,7 +139,7 @@ class Downloads:
         """
         cuts = (self._exact_grids if action.exact else self._grids)[action.fragment].cuts
         share, action = cuts[-1] / max(1, action.size_bytes), replace(action, size_bytes=cuts[-1])
-        progress, target = self._resume(action), self._staging(action, action.staging)
+        progress, target = self._resume(action), self._inbox(action, action.inbox)
         base = await self._base_of(action)
         incoming = self._incoming(action, progress, base, requested)
         try:
@@ -150,10 +150,10 @@ class Downloads:
             _check(progress, header, await off_loop(lambda: range_digests(target, cuts), cuts[-1]), cuts)
         except WireError as error:
             self._failed(action.fragment, progress, error)
-            return DownloadEnded(action.fragment, action.staging, None, 0, Merged(), False)
+            return DownloadEnded(action.fragment, action.inbox, None, 0, Merged(), False)
         await self._keep(action, target, header)
         rate = self.pool.flow.bytes_per_s if header.size_bytes else 0.0
-        return DownloadEnded(action.fragment, action.staging, header.version, header.slot, header.merged, True, rate)
+        return DownloadEnded(action.fragment, action.inbox, header.version, header.slot, header.merged, True, rate)
 
     def _failed(self, fragment: int, progress: _Partial, error: WireError) -> None:
         """Keep what is sound. After anything but a broken connection, the next attempt asks for the whole fragment."""
@@ -172,19 +172,19 @@ class Downloads:
         own, cuts = self._buffers.upload(action.fragment), self._grids[action.fragment].cuts
         return _Base(NO_VERSION, identity(await off_loop(lambda: range_digests(own, cuts), cuts[-1])), own)
 
-    def _staging(self, action: StartDownload, staging: int) -> Writable:
-        return self._buffers.staging(staging, action.fragment, action.size_bytes, exact=action.exact)
+    def _inbox(self, action: StartDownload, inbox: int) -> Writable:
+        return self._buffers.inbox(inbox, action.fragment, action.size_bytes, exact=action.exact)
 
     def _resume(self, action: StartDownload) -> _Partial:
         """Return what an earlier attempt left, moved to this buffer. Other remains in this buffer are lost."""
         old = self._partials.pop(action.fragment, None)
-        self.forget_partial(action.staging)
+        self.forget_partial(action.inbox)
         if not (old and old.header and old.size_bytes == action.size_bytes and not (action.exact and old.code)):
-            return _Partial(action.staging, action.size_bytes, next(self._attempts))
-        if old.staging != action.staging:
-            target, source = (self._staging(action, staging) for staging in (action.staging, old.staging))
+            return _Partial(action.inbox, action.size_bytes, next(self._attempts))
+        if old.inbox != action.inbox:
+            target, source = (self._inbox(action, inbox) for inbox in (action.inbox, old.inbox))
             target[0 : old.size_bytes] = source[0 : old.size_bytes]
-            old.staging = action.staging
+            old.inbox = action.inbox
         return old
 
     def _incoming(
@@ -192,7 +192,7 @@ class Downloads:
     ) -> _Incoming:
         version = action.version if progress.header is None else min(action.version, progress.header.version)
         first = DownloadPiece(action.fragment, version, 0, attempt=progress.attempt, base=base.hash if base else "")
-        return _Incoming(first, progress, self._staging(action, action.staging), self._buffers.moved, requested)
+        return _Incoming(first, progress, self._inbox(action, action.inbox), self._buffers.moved, requested)
 
     async def _receive(self, incoming: _Incoming, progress: _Partial, expected_bytes: int) -> DownloadHeader:
         for _ in range(ROUNDS_MAX):

@@ -344,8 +344,6 @@ class AgentDriver:
             setup.fingerprint,
             setup.tensors,
             setup.extra,
-            action.epoch,
-            holder=action.holder,
             site=setup.site,
             bytes_s=setup.bytes_s,
             length=setup.length,

@@ -27,16 +27,16 @@ from atoll.learner.machine.learner import LearnerMachine
 from atoll.protocol.agent_messages import (
     FromLearner,
     Handover,
+    InboxFreed,
     MessageReceived,
     SeedOffered,
     SessionBegun,
-    StagingFreed,
 )
 from atoll.protocol.config import SYNCER_WAIT_NS, RunConfig
 from atoll.protocol.messages import Announce, LearnerMessage, Leave, Report, RowsGranted, SessionId, Timings, Welcome
 from atoll.tensors.layout import Layout
 
-ToAgent = FromLearner | Handover | SeedOffered | SessionBegun | StagingFreed
+ToAgent = FromLearner | Handover | SeedOffered | SessionBegun | InboxFreed
 
 
 class Host(Protocol):
@@ -106,7 +106,7 @@ class LearnerCore:
                 case Handover():
                     self.host.send(replace(action, leave=cast(Leave, self._completed(action.leave))))
                 case Free():
-                    self.host.send(StagingFreed(action.staging))
+                    self.host.send(InboxFreed(action.inbox))
                 case CaptureSeed():
                     self.executor.do(action)
                     self.host.send(SeedOffered(self._layout.payload_sizes(self._settings.payload)))
@@ -145,8 +145,8 @@ class LearnerCore:
         self.machine = self._new_machine(old)
         self.host.session_replaced(old)
         self.host.send(SessionBegun(generation))
-        for staging in old.staged():
-            self.host.send(StagingFreed(staging))
+        for inbox in old.full_inboxes():
+            self.host.send(InboxFreed(inbox))
 
     def _completed(self, message: LearnerMessage) -> LearnerMessage:
         """Fill in the fields that the machine does not track."""

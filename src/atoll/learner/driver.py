@@ -21,7 +21,7 @@ from atoll.learner.process.connection import Connection, run_over
 from atoll.learner.process.log_lines import ConnectionLog, TransferLog, pending_tokens, warn_at_the_end, warn_of_leaving
 from atoll.learner.process.signals import EXIT_TERMINATED, DeferredInterrupt, Termination
 from atoll.learner.step_timers import Timers
-from atoll.protocol.agent_messages import MessageReceived, StagingFreed
+from atoll.protocol.agent_messages import InboxFreed, MessageReceived
 from atoll.protocol.agent_pipe import AgentCost
 from atoll.protocol.config import NO_LENGTH, Length, RunConfig
 from atoll.protocol.messages import Report, SeedProgress, SessionId, Timings
@@ -112,8 +112,8 @@ class Driver:
         if self._connection.welcome.slot < CHAIN_MAX * self.settings.fragments:
             # If these values are version 0, the agent downloads only the changes.
             self.executor.do(CaptureSeed(check=False))
-        for staging in range(self.settings.staging_buffers):
-            self.send(StagingFreed(staging))
+        for inbox in range(self.settings.inboxes):
+            self.send(InboxFreed(inbox))
         self._feed(self._connection.events)
         self.termination.watch()
         try:

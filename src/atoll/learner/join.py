@@ -6,12 +6,14 @@ import contextlib
 import logging
 import multiprocessing
 import os
+import re
 import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from atoll.common.limits import NAME_PATTERN
 from atoll.common.script_state import JOINED, lender_pid, report_state
 from atoll.common.stdio import open_missing
 from atoll.common.units import format_quantity
@@ -32,7 +34,6 @@ from atoll.protocol.config import NO_LENGTH, Length
 from atoll.protocol.shared_memory import plan_of
 from atoll.protocol.sites import name_at
 from atoll.protocol.ticket import OVER, Access, access_to, is_over, is_path, is_ticket, site_of, source_of
-from atoll.protocol.validation import NAME_PATTERN
 from atoll.storage.step_log import SessionLogs, check_folder
 from atoll.tensors import kernels
 from atoll.tensors.layout import PARAMETER, TensorSpec, check_tensors, fingerprint
@@ -41,7 +42,7 @@ _log = logging.getLogger("atoll")
 RESTARTS = "TORCHELASTIC_RESTART_COUNT"
 """Environment variable that torchrun sets."""
 NAME_WAIT_S = 60.0
-"""Seconds that a process which torchrun restarted waits for its name: the lease of its last session must expire."""
+"""Seconds that a process which torchrun restarted waits for its name: the timeout of its last session must expire."""
 RESOLUTION = {"bfloat16": 256, "float16": 2048}
 """Inverse of the smallest relative change of a value in this format."""
 
@@ -155,7 +156,7 @@ def start_driver(
 
 def check_name(name: str) -> None:
     """Raise ConfigError if no learner can have this name."""
-    if not isinstance(name, str) or not NAME_PATTERN.fullmatch(name):
+    if not isinstance(name, str) or not re.fullmatch(NAME_PATTERN, name):
         raise ConfigError(f"name={str(name)[:80]!r} must be 1 to {NAME_LENGTH_MAX} letters, digits, '.', '_' or '-'")
 
 

@@ -26,13 +26,13 @@ READ_BACK_VALUES = 65_536
 
 
 class Buffers(Protocol):
-    """Source of upload and staging buffers, such as protocol.shared_memory.SharedMemory."""
+    """Source of upload buffers and inboxes, such as protocol.shared_memory.SharedMemory."""
 
     def upload(self, fragment: int) -> memoryview:
         """Return the upload buffer of a fragment."""
 
-    def staging(self, staging: int, size_bytes: int) -> memoryview:
-        """Return the first `size_bytes` of a staging buffer."""
+    def inbox(self, inbox: int, size_bytes: int) -> memoryview:
+        """Return the first `size_bytes` of an inbox."""
 
 
 class FastCopies(Protocol):
@@ -63,20 +63,20 @@ class LocalBuffers:
 
     def __init__(self, layout: Layout, payload: str, fast: FastCopies | None = None) -> None:
         self._upload_bytes = layout.payload_sizes(payload)
-        self._staging_bytes = max(layout.payload_sizes("fp32"))
+        self._inbox_bytes = max(layout.payload_sizes("fp32"))
         self._fast = fast
         self._uploads: dict[int, np.ndarray] = {}
-        self._staging: dict[int, np.ndarray] = {}
+        self._inbox: dict[int, np.ndarray] = {}
 
     def upload(self, fragment: int) -> memoryview:
         if fragment not in self._uploads:
             self._uploads[fragment] = host_memory(self._fast, self._upload_bytes[fragment])
         return self._uploads[fragment].data
 
-    def staging(self, staging: int, size_bytes: int) -> memoryview:
-        if staging not in self._staging:
-            self._staging[staging] = host_memory(self._fast, self._staging_bytes)
-        return self._staging[staging].data[:size_bytes]
+    def inbox(self, inbox: int, size_bytes: int) -> memoryview:
+        if inbox not in self._inbox:
+            self._inbox[inbox] = host_memory(self._fast, self._inbox_bytes)
+        return self._inbox[inbox].data[:size_bytes]
 
 
 def upload_of(buffers: Buffers, fragment: int) -> np.ndarray:
@@ -84,13 +84,13 @@ def upload_of(buffers: Buffers, fragment: int) -> np.ndarray:
     return np.frombuffer(buffers.upload(fragment), dtype=np.uint8)
 
 
-def staging_of(buffers: Buffers, fragment: Fragment, staging: int, payload: str) -> np.ndarray:
-    """Return a staged update as uint8."""
-    return np.frombuffer(buffers.staging(staging, fragment.payload_bytes(payload)), dtype=np.uint8)
+def inbox_of(buffers: Buffers, fragment: Fragment, inbox: int, payload: str) -> np.ndarray:
+    """Return the update in an inbox as uint8."""
+    return np.frombuffer(buffers.inbox(inbox, fragment.payload_bytes(payload)), dtype=np.uint8)
 
 
 class ModelFragments:
-    """Moves fragments between a model and the upload and staging buffers.
+    """Moves fragments between a model and the upload buffers and inboxes.
 
     The upload buffer keeps a contribution until it is settled. The model's own buffers travel as values, not as
     differences, so that their average is a valid statistic whatever anchors the learners had (R29).
@@ -115,8 +115,8 @@ class ModelFragments:
             case Capture(announce):
                 self.quantized[announce.fragment] = announce.bits != PLAIN
                 return self.begin_capture(announce.fragment)
-            case ApplyUpdate(fragment, _, staging, how, subtract_sent, exact):
-                return self.begin_apply(fragment, staging, how, subtract_sent=subtract_sent, exact=exact)
+            case ApplyUpdate(fragment, _, inbox, how, subtract_sent, exact):
+                return self.begin_apply(fragment, inbox, how, subtract_sent=subtract_sent, exact=exact)
             case Revert():
                 self.revert(action.fragment)
             case CaptureSeed():
@@ -134,14 +134,14 @@ class ModelFragments:
         return DONE
 
     def begin_apply(
-        self, fragment: int, staging: int, how: str, *, subtract_sent: bool, exact: bool = False
+        self, fragment: int, inbox: int, how: str, *, subtract_sent: bool, exact: bool = False
     ) -> PendingCopy:
         """Start applying an update. The model changes when the copy ends."""
         whole, is_training = self._layout.fragments[fragment], how != "adopt" and not exact
         if self._fast is None or not is_training or not self._fast.supports(whole):
-            apply = partial(self.apply, fragment, staging, how, subtract_sent=subtract_sent, exact=exact)
+            apply = partial(self.apply, fragment, inbox, how, subtract_sent=subtract_sent, exact=exact)
             return PendingCopy(None, apply)
-        raw, sent = self._staging(fragment, staging, self._payload), self._upload(fragment) if subtract_sent else None
+        raw, sent = self._inbox(fragment, inbox, self._payload), self._upload(fragment) if subtract_sent else None
         copy = self._fast.apply(whole, raw, self._anchors[fragment], sent, how)
         self._anchor_written[fragment] = copy.event
         return copy
@@ -165,10 +165,10 @@ class ModelFragments:
                 _check_finite(fragment, values)
             encode_fragment(values, fragment, self._payload, self._upload(fragment.index))
 
-    def apply(self, fragment: int, staging: int, how: str, *, subtract_sent: bool, exact: bool = False) -> None:
-        """Apply a staged update and make it the anchor (R7). The arguments are those of ApplyUpdate."""
+    def apply(self, fragment: int, inbox: int, how: str, *, subtract_sent: bool, exact: bool = False) -> None:
+        """Apply the update in an inbox and make it the anchor (R7). The arguments are those of ApplyUpdate."""
         whole = self._layout.fragments[fragment]
-        raw = self._staging(fragment, staging, "fp32" if exact else self._payload)
+        raw = self._inbox(fragment, inbox, "fp32" if exact else self._payload)
         sent = self._upload(fragment) if subtract_sent else None
         if how in KEEP and len(raw) == len(self._anchors[fragment]):
             self._rebase(whole, raw, sent, KEEP[how])
@@ -257,8 +257,8 @@ class ModelFragments:
     def _upload(self, fragment: int) -> np.ndarray:
         return upload_of(self._buffers, fragment)
 
-    def _staging(self, fragment: int, staging: int, payload: str) -> np.ndarray:
-        return staging_of(self._buffers, self._layout.fragments[fragment], staging, payload)
+    def _inbox(self, fragment: int, inbox: int, payload: str) -> np.ndarray:
+        return inbox_of(self._buffers, self._layout.fragments[fragment], inbox, payload)
 
     def _decode(self, raw: np.ndarray, fragment: Fragment) -> np.ndarray:
         return decode_fragment(raw, fragment, fragment.payload_of(len(raw), self._payload))

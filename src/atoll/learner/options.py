@@ -7,10 +7,10 @@ import re
 from dataclasses import dataclass, fields
 from fnmatch import fnmatchcase
 
+from atoll.common.limits import NAME_PATTERN
 from atoll.common.units import quantity
 from atoll.errors import ConfigError
 from atoll.protocol.config import SYNCER_WAIT_NS, choice
-from atoll.protocol.validation import NAME_PATTERN
 from atoll.tensors.layout import EXTRA_LENGTH_MAX
 
 BUFFERS = ("average", "local")
@@ -94,7 +94,7 @@ def shares_buffer(buffers: str | tuple[str, ...], name: str) -> bool:
 
 def check_site(site: str) -> str:
     """Return `site`. Raises ConfigError if it cannot be a site's name."""
-    if site and (not isinstance(site, str) or not NAME_PATTERN.fullmatch(site) or len(site) > SITE_LENGTH_MAX):
+    if site and (not isinstance(site, str) or not re.fullmatch(NAME_PATTERN, site) or len(site) > SITE_LENGTH_MAX):
         raise ConfigError(f"site={str(site)[:80]!r} must be 1 to {SITE_LENGTH_MAX} letters, digits, '.', '_' or '-'")
     return site
 

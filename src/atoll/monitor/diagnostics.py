@@ -93,7 +93,7 @@ def _silent(view: RunView) -> Iterator[Finding]:
         return
     step_ns = max((session.step_ns for session in view.sessions.values() if session.state == "ready"), default=0.0)
     report_s = view.config.slot_steps * step_ns / 1e9
-    if view.silent_s > max(SILENT_S, 2 * view.config.lease_interval_ns / 1e9, SILENT_REPORTS * report_s):
+    if view.silent_s > max(SILENT_S, 2 * view.config.liveness_timeout_ns / 1e9, SILENT_REPORTS * report_s):
         yield Finding(
             "silent",
             f"the run's tape has not grown for {view.silent_s:.0f} s, although its syncer is running, so all figures "

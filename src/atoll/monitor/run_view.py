@@ -48,7 +48,7 @@ PAUSED, BROKEN_OFF = "paused", "interrupted"
 ENDED = ("over", PAUSED, BROKEN_OFF)
 KINDS: dict[str, type] = {kind.__name__.lower(): kind for kind in get_args(Record)}
 STEPPING_LIMIT = 4
-"""Pauses longer than this many average steps, and longer than a lease, do not count as training."""
+"""Pauses longer than this many average steps, and longer than a timeout, do not count as training."""
 
 
 LIVE_SLOTS = 1024
@@ -339,9 +339,9 @@ class RunView:
         span_ns = line.now_ns - since_ns
         session.pace(span_ns, new, line.tokens - session.tokens)
         if session.stepping_steps:
-            lease_ns = self.config.lease_interval_ns if self.config is not None else 0
+            timeout_ns = self.config.liveness_timeout_ns if self.config is not None else 0
             limit_ns = STEPPING_LIMIT * new * session.stepping_ns // session.stepping_steps
-            span_ns = min(span_ns, max(lease_ns, limit_ns))
+            span_ns = min(span_ns, max(timeout_ns, limit_ns))
         session.stepping_ns += span_ns
         session.stepping_steps += new
         self.stepping.add(line.now_ns - span_ns, line.now_ns)

@@ -188,7 +188,7 @@ def _world(
     make_body: Any,
 ) -> World:
     interval = exchange.interval // merged_steps
-    lease_ns = max(5 * SECOND_NS, 4 * max(spec.step_ns for spec in specs))
+    timeout_ns = max(5 * SECOND_NS, 4 * max(spec.step_ns for spec in specs))
     return World(
         seed=SEED,
         learners=specs,
@@ -202,8 +202,8 @@ def _world(
         fragment_values=max(1, int(exchange.fragment_bytes * scale / 2)),
         merge_ns=max(1, int(exchange.merge_s * len(specs) * learners_per_sample * scale * SECOND_NS)),
         commit_ns=max(1, int(exchange.write_s * scale * SECOND_NS)),
-        lease_interval_ns=lease_ns,
-        heartbeat_interval_ns=lease_ns // 10,
+        liveness_timeout_ns=timeout_ns,
+        heartbeat_interval_ns=timeout_ns // 10,
         start_wait_ns=WAIT_MAX_NS,
         make_body=make_body,
     )

@@ -24,7 +24,7 @@ TRAINING_BYTES = 16
 """Bytes per parameter of a learner in fp32: weights, gradient and two AdamW moments, without activations."""
 SYNCER_BYTES = 4 + 4 + BYTES
 """Bytes per parameter in the syncer: Theta and momentum in fp32, and the published version."""
-STAGING = 4
+INBOXES = 4
 
 
 class Impossible(Exception):
@@ -220,7 +220,7 @@ def _memory(sites: Sites, chosen: Setup) -> Memory:
     size = model_bytes(sites)
     fragment = size / chosen.fragments
     held = sites.model.parameters * SYNCER_BYTES + 2 * chosen.learners * fragment
-    return Memory(learner=3 * size + STAGING * fragment, syncer=held)
+    return Memory(learner=3 * size + INBOXES * fragment, syncer=held)
 
 
 def _check_memory(sites: Sites, chosen: Setup) -> None:

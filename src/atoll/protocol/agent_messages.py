@@ -31,12 +31,12 @@ class StreamLost:
 
 @dataclass(frozen=True, slots=True)
 class UpdateArrived:
-    """An update is staged in shared memory at `staging`, and its hash is verified."""
+    """An update is in shared memory, in `inbox`, and its hash is verified."""
 
     fragment: int
     version: Version
     slot: int
-    staging: int
+    inbox: int
     merged: Merged
     exact: bool = False
     bytes_per_s: float = 0.0
@@ -88,13 +88,13 @@ class AgentHistory:
 
     generation: int
     held: tuple[tuple[int, Version], ...]
-    """(fragment, version) that the learner holds or has staged. Older versions are not fetched."""
-    staging_buffers: tuple[int, ...]
-    """Free staging buffers."""
-    epoch: int = 0
-    """Highest syncer epoch seen (R13)."""
+    """(fragment, version) that the learner holds or has in an inbox. Older versions are not fetched."""
+    inboxes: tuple[int, ...]
+    """Free inboxes."""
+    term: int = 0
+    """Highest syncer term seen (R13)."""
     holder: str = ""
-    """Holder of that epoch."""
+    """Holder of that term."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +113,7 @@ class SeedOffered:
 
 
 @dataclass(frozen=True, slots=True)
-class StagingFreed:
-    """The training thread returns a staging buffer."""
+class InboxFreed:
+    """The training thread returns an inbox."""
 
-    staging: int
+    inbox: int

@@ -18,10 +18,10 @@ from atoll.protocol.agent_messages import (
     AgentHistory,
     FromLearner,
     Handover,
+    InboxFreed,
     MessageReceived,
     SeedOffered,
     SessionBegun,
-    StagingFreed,
     StreamLost,
     UpdateArrived,
     UploadDone,
@@ -94,7 +94,7 @@ class BulkTrouble:
 _HEARD, _FROM_LEARNER = "<", ">"
 _FRAME = Shape(tuple[str, msgspec.Raw, int])
 _BODIES = Kinds(
-    *(StreamLost, UpdateArrived, UploadDone, Handover, SeedOffered, StagingFreed, SessionBegun),
+    *(StreamLost, UpdateArrived, UploadDone, Handover, SeedOffered, InboxFreed, SessionBegun),
     *(Setup, AgentCost, BulkTrouble),
     *get_args(SyncerMessage),
     *get_args(LearnerMessage),

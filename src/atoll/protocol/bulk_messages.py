@@ -9,7 +9,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated, NamedTuple
 
-from atoll.common.limits import FragmentIndex, Hash, Longest, Name, PerFragment, UpTo, Word
+from msgspec import Meta
+
+from atoll.common.limits import FragmentIndex, Hash, Name, PerFragment, Word
 from atoll.protocol.channel import CHUNK_BYTES_MAX
 from atoll.protocol.codec import Shape
 from atoll.protocol.messages import (
@@ -25,7 +27,7 @@ from atoll.tensors.layout import EXTRA_LENGTH_MAX, TENSORS_MAX, TensorSpec
 INTERVALS_MAX = 4096
 WAIT_NS_MAX = 366 * 86_400 * 10**9
 DIGESTS_BYTES_MAX = 128 * 1024
-Digests = Annotated[bytes, Longest(DIGESTS_BYTES_MAX)]
+Digests = Annotated[bytes, Meta(max_length=DIGESTS_BYTES_MAX)]
 """16 bytes for each range of a payload, concatenated."""
 CONNECTIONS_MAX = 32
 """Largest number of connections of one learner in one direction."""
@@ -83,7 +85,7 @@ class UploadState:
     """Not needed: its slot is settled, or it was never announced."""
     held: bool = False
     """Not admitted yet (R27)."""
-    missing: Annotated[tuple[Interval, ...], Longest(INTERVALS_MAX)] = ()
+    missing: Annotated[tuple[Interval, ...], Meta(max_length=INTERVALS_MAX)] = ()
     """Bytes that have not arrived or were damaged. Only in the answer to a piece without data."""
 
 
@@ -93,7 +95,7 @@ class DownloadPiece:
 
     fragment: FragmentIndex
     version: Version
-    size_bytes: Annotated[int, UpTo(CHUNK_BYTES_MAX)]
+    size_bytes: Annotated[int, Meta(le=CHUNK_BYTES_MAX)]
     start: int = 0
     attempt: int = 0
     """Pieces with the same number come from the same version, even if a newer one is published meanwhile."""
@@ -157,13 +159,13 @@ class Observed:
 
     run_id: Name
     payload: Word = ""
-    fragments: Annotated[int, UpTo(TENSORS_MAX)] = 0
+    fragments: Annotated[int, Meta(le=TENSORS_MAX)] = 0
     fingerprint: Hash = ""
-    tensors: Annotated[tuple[TensorSpec, ...], Longest(TENSORS_MAX)] = ()
-    extra: Annotated[str, Longest(EXTRA_LENGTH_MAX)] = ""
+    tensors: Annotated[tuple[TensorSpec, ...], Meta(max_length=TENSORS_MAX)] = ()
+    extra: Annotated[str, Meta(max_length=EXTRA_LENGTH_MAX)] = ""
     shards: Addresses = ()
     """Addresses of several shards, as in ShardsAt. Each answers Fetch with its part of every fragment."""
-    settings: Annotated[tuple[Setting, ...], Longest(SETTINGS_MAX)] = ()
+    settings: Annotated[tuple[Setting, ...], Meta(max_length=SETTINGS_MAX)] = ()
     """As in Welcome."""
     slot_interval_ns: int = 0
     """Time between two slots; 0 while unknown."""
@@ -174,7 +176,7 @@ class WatchQuery:
     """Watch: is the run over? For a machine that waits to join."""
 
     protocol: int
-    run_id: Annotated[str, Longest(128)] = ""
+    run_id: Annotated[str, Meta(max_length=128)] = ""
     """Empty: any run."""
 
 
@@ -192,7 +194,7 @@ class FetchQuery:
     run_id: Name
     have: PerFragment[Hash] = ()
     """Hashes of the payloads that the observer holds."""
-    wait_ns: Annotated[int, UpTo(WAIT_NS_MAX)] = 0
+    wait_ns: Annotated[int, Meta(le=WAIT_NS_MAX)] = 0
 
 
 @dataclass(frozen=True, slots=True)

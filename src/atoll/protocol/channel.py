@@ -45,7 +45,7 @@ def _options(message_bytes_max: int) -> Options:
         # Reconnects within seconds after a long absence.
         ("grpc.initial_reconnect_backoff_ms", 200),
         ("grpc.max_reconnect_backoff_ms", 5_000),
-        # Without this option, two channels to one target share a TCP connection (hazard 39).
+        # Without this option, two channels to one target share a TCP connection.
         ("grpc.use_local_subchannel_pool", 1),
         ("grpc.enable_retries", 0),
         ("grpc.enable_http_proxy", 0),  # network/route.py chooses between the proxy and a direct connection

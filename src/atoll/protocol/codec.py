@@ -11,10 +11,11 @@ from dataclasses import dataclass
 from typing import Annotated, Any, Generic, TypeVar, get_args
 
 import msgspec
+from msgspec import Meta
 
-from atoll.common.limits import Longest, Word
+from atoll.common.limits import Word
 from atoll.protocol.messages import LearnerMessage, SyncerMessage
-from atoll.protocol.validation import WireError, checker, one_line, tidy
+from atoll.protocol.validation import WireError, check, one_line, tidy
 
 BATCH_MAX = 64
 T = TypeVar("T")
@@ -31,7 +32,7 @@ class Shape(Generic[T]):
         self._decode = msgspec.msgpack.Decoder(kind).decode
 
     def decode(self, data: Buffer) -> T:
-        """Decode a value of the right type, without checking limits."""
+        """Decode a value of the right type, within the limits of that type."""
         try:
             return self._decode(data)
         except (msgspec.DecodeError, RecursionError) as error:
@@ -40,7 +41,7 @@ class Shape(Generic[T]):
     def read(self, data: Buffer, fragments: int = 0) -> T:
         """Decode a value and check all limits. fragments: number of the run's fragments, 0 while it is unknown."""
         value = self.decode(data)
-        checker(self.kind)(value, fragments)
+        check(value, fragments)
         return value
 
 
@@ -76,9 +77,7 @@ FROM_SYNCER = Kinds(*get_args(SyncerMessage))
 class Envelope:
     """Content of one write: (kind, body) of messages, in order."""
 
-    messages: Annotated[tuple[tuple[Word, msgspec.Raw], ...], Longest(BATCH_MAX)]
-    colour: int = 0
-    """Reserved: always 0."""
+    messages: Annotated[tuple[tuple[Word, msgspec.Raw], ...], Meta(min_length=1, max_length=BATCH_MAX)]
 
 
 _open = msgspec.msgpack.Decoder(Envelope).decode
@@ -86,7 +85,7 @@ _open = msgspec.msgpack.Decoder(Envelope).decode
 
 def seal(messages: Iterable[Any]) -> bytes:
     """Encode at most BATCH_MAX messages as one envelope."""
-    return encode({"messages": [(type(message).__name__, tidy(message)) for message in messages], "colour": 0})
+    return encode({"messages": [(type(message).__name__, tidy(message)) for message in messages]})
 
 
 def unseal(data: bytes) -> tuple[tuple[str, msgspec.Raw], ...]:
@@ -95,6 +94,4 @@ def unseal(data: bytes) -> tuple[tuple[str, msgspec.Raw], ...]:
         messages = _open(data).messages
     except (msgspec.DecodeError, RecursionError) as error:
         raise WireError(one_line(f"no envelope can be read: {error}")) from error
-    if not 0 < len(messages) <= BATCH_MAX:
-        raise WireError(f"an envelope holds {len(messages)} messages; 1 to {BATCH_MAX} are allowed")
     return messages

@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, field, fields, replace
 from math import ceil
 from typing import Any, NamedTuple
 
-from atoll.common.limits import COUNT_MAX
+from atoll.common.limits import COUNT_MAX, FRAGMENTS_MAX
 from atoll.errors import ConfigError
 from atoll.tensors.bits import BITS, PLAIN, UPDATE_BITS_MIN
 from atoll.tensors.layout import Layout
@@ -33,15 +33,14 @@ EPOCHS_MAX = 10**9
 EPOCH_DECIMALS = 9
 """Epochs are sums of fractions. Rounded to this many decimals, the last batch of one reaches a whole number."""
 SEED_MAX = 2**63 - 1
-FRAGMENTS_MAX = 2**20
 SECOND_NS = 1_000_000_000
 WAIT_MAX_NS = 366 * 86_400 * SECOND_NS
 OUTER_LR_MAX = 100.0
 """Far above useful values (about 1). Catches a typing error that would spoil the model at the first merge."""
 AUTO_RATE = -1.0
 """Value of `outer_lr` or `outer_momentum` with which the syncer chooses it for each merge (R17)."""
-STAGING_BUFFERS = 4
-STAGING_BYTES = 128 * 2**20
+INBOXES = 4
+INBOXES_BYTES = 128 * 2**20
 JUDGED_INTERVALS = 4
 
 
@@ -206,7 +205,7 @@ class RunConfig(Method):
     """Processes that hold the run's bytes (R21). With 1 it is the syncer itself."""
     payload: str = "bf16"
     """Format of contributions and updates on the wire."""
-    downloads_max: int = STAGING_BUFFERS
+    downloads_max: int = INBOXES
     """Updates that a learner may download or hold at once. The syncer allows more if fragments are small."""
     stretch_max: int = 1
     """Largest factor by which the syncer may lengthen the interval (R36)."""
@@ -218,7 +217,7 @@ class RunConfig(Method):
     """Rate of the exponential moving averages of waits."""
     heartbeat_interval_ns: int = SECOND_NS // 2
     """Time between two heartbeats of an agent."""
-    lease_interval_ns: int = 5 * SECOND_NS
+    liveness_timeout_ns: int = 5 * SECOND_NS
     """A learner that is silent for this long is away."""
     start_wait_ns: int = 120 * SECOND_NS
     """Slots begin this long after the first learner is ready, whoever is missing."""
@@ -269,11 +268,11 @@ class RunConfig(Method):
             )
         if self.mode == "streaming" and self.overlap >= self.interval:
             raise ConfigError(f"overlap={self.overlap} must be below interval={self.interval} in mode=streaming")
-        between("lease_interval_ns", self.lease_interval_ns, 1, WAIT_MAX_NS)
-        if not 0 < self.heartbeat_interval_ns < self.lease_interval_ns:
+        between("liveness_timeout_ns", self.liveness_timeout_ns, 1, WAIT_MAX_NS)
+        if not 0 < self.heartbeat_interval_ns < self.liveness_timeout_ns:
             raise ConfigError(
                 f"heartbeat_interval_ns={self.heartbeat_interval_ns} must be above 0 and below "
-                f"lease_interval_ns={self.lease_interval_ns}"
+                f"liveness_timeout_ns={self.liveness_timeout_ns}"
             )
         between("start_wait_ns", self.start_wait_ns, 0, WAIT_MAX_NS)
 
@@ -316,8 +315,8 @@ class RunConfig(Method):
         return (PLAIN,) if self.locked else tuple(max(bits, UPDATE_BITS_MIN) for bits in self.upload_bits)
 
     @property
-    def staging_buffers(self) -> int:
-        """Number of updates that an agent may stage at once.
+    def inboxes(self) -> int:
+        """Number of updates that an agent may hold in shared memory at once.
 
         The lock modes hold updates back until their step and may receive them in any order, so they need one buffer per
         fragment and one more. With fewer, all learners could wait for an update that has no buffer to arrive in.
@@ -327,7 +326,7 @@ class RunConfig(Method):
     @property
     def clock_jump_min_ns(self) -> int:
         """A syncer that did nothing for longer was suspended itself, so the learners' silence does not count (R10)."""
-        return self.lease_interval_ns // 4
+        return self.liveness_timeout_ns // 4
 
     @property
     def slot_steps(self) -> int:
@@ -394,4 +393,4 @@ def next_slot(fragment: int, after: int, fragments: int) -> int:
 
 def downloads_max_of(layout: Layout) -> int:
     """Return the default of `downloads_max`. On a long path, several small updates cross within one round trip."""
-    return max(STAGING_BUFFERS, min(len(layout.fragments), STAGING_BYTES // max(layout.payload_sizes("fp32"))))
+    return max(INBOXES, min(len(layout.fragments), INBOXES_BYTES // max(layout.payload_sizes("fp32"))))

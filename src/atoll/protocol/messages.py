@@ -1,13 +1,10 @@
 """Messages of a session between learner and syncer.
 
 A new field is optional and has a neutral default. If the meaning of a field changes, PROTOCOL_VERSION must be raised. A
-NamedTuple is an array on the wire and keeps its length. Limits are marks on the types (`common/limits.py`).
+NamedTuple is an array on the wire and keeps its length. Limits are part of the types (`common/limits.py`).
 
-Names (R13): a *session* is (learner name, generation); a restart is a new session. A *version* is (epoch, n). A
+Names (R13): a *session* is (learner name, generation); a restart is a new session. A *version* is (term, n). A
 contribution is identified by its `ContributionId` and described by its `Announce`.
-
-Some fields are reserved for rules that are not implemented yet, and have neutral values: the anchors of a returning
-learner (R13), its ranks (R24) and the times at which updates were applied (R18).
 """
 
 from __future__ import annotations
@@ -15,17 +12,16 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated, NamedTuple
 
+from msgspec import Meta
+
 from atoll.common.limits import (
     NAME_PATTERN,
     Count,
     FragmentIndex,
     Hash,
     LearnerName,
-    Longest,
-    Matching,
     MetricName,
     PerFragment,
-    UpTo,
     Word,
 )
 from atoll.protocol.config import NO_LENGTH, SHARDS_MAX, STRETCH_MAX, Length
@@ -33,23 +29,22 @@ from atoll.protocol.reasons import Reason
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import CONSTANTS_BYTES_MAX, EXTRA_LENGTH_MAX, TENSORS_MAX, TensorName, TensorSpec
 
-PROTOCOL_VERSION = 9
+PROTOCOL_VERSION = 10
 ADDRESS_LENGTH_MAX = 300
-APPLIED_MAX = 100_000
 FINGERPRINT_ROWS = 32
 ROWS_MAX = 2**40
 RANGES_MAX = 16
 MILLION = 1_000_000
 DATA_WEIGHT_MIN, DATA_WEIGHT_MAX = 1e-9, 1e18
 SETTINGS_MAX = 256
-Setting = tuple[Word, str | int | float]
-Constant = tuple[TensorName, Annotated[bytes, Longest(CONSTANTS_BYTES_MAX)]]
+Setting = tuple[Word, Annotated[str, Meta(max_length=128)] | int | float]
+Constant = tuple[TensorName, Annotated[bytes, Meta(max_length=CONSTANTS_BYTES_MAX)]]
 METRICS_MAX = 32
-Metrics = Annotated[tuple[tuple[MetricName, float], ...], Longest(METRICS_MAX)]
+Metrics = Annotated[tuple[tuple[MetricName, float], ...], Meta(max_length=METRICS_MAX)]
 
 
-Address = Annotated[str, Longest(ADDRESS_LENGTH_MAX)]
-Addresses = Annotated[tuple[Address, ...], Longest(SHARDS_MAX)]
+Address = Annotated[str, Meta(max_length=ADDRESS_LENGTH_MAX)]
+Addresses = Annotated[tuple[Address, ...], Meta(max_length=SHARDS_MAX)]
 
 
 def protocol_fault(spoken: int, who: str = "learner") -> str:
@@ -72,9 +67,9 @@ class SessionId(NamedTuple):
 
 
 class Version(NamedTuple):
-    """[epoch, n], with the epoch of its commit. Only grows."""
+    """[term, n], with the term of its commit. Only grows."""
 
-    epoch: int
+    term: int
     n: int
 
 
@@ -84,21 +79,6 @@ class ContributionId(NamedTuple):
     session: SessionId
     fragment: FragmentIndex
     seq: int
-
-
-class Anchor(NamedTuple):
-    """[version, hash] of a fragment that a learner holds (R13)."""
-
-    version: Version
-    hash: Hash
-
-
-class AppliedVersion(NamedTuple):
-    """[own_step, fragment, version]: at which of its steps a learner applied which version (R18)."""
-
-    own_step: Count
-    fragment: FragmentIndex
-    version: Version
 
 
 class RowRange(NamedTuple):
@@ -146,8 +126,8 @@ class LinkSpeed(NamedTuple):
     up_bytes_per_s: Count = 0
     down_bytes_per_s: Count = 0
     round_trip_ns: Count = 0
-    up_ppm: Annotated[int, UpTo(MILLION)] = MILLION
-    down_ppm: Annotated[int, UpTo(MILLION)] = MILLION
+    up_ppm: Annotated[int, Meta(le=MILLION)] = MILLION
+    down_ppm: Annotated[int, Meta(le=MILLION)] = MILLION
 
 
 NO_LINK = LinkSpeed()
@@ -176,7 +156,7 @@ class Timings:
     """Time that `step()` cost the training thread in this session. Recorded, never used for decisions, so it may be
     empty."""
 
-    blocked_ns: Annotated[tuple[tuple[Word, int], ...], Longest(32)] = ()
+    blocked_ns: Annotated[tuple[tuple[Word, int], ...], Meta(max_length=32)] = ()
     """(cause, ns) of the waits that R9 allows (parameters, lock, finish, ranks) and of local copies (capture,
     apply)."""
     step_ns: int = 0
@@ -198,23 +178,14 @@ class Hello:
     """
 
     protocol: int
-    run_id: Annotated[str, Matching(f"({NAME_PATTERN})?", "empty, or a run's name")]
+    run_id: Annotated[str, Meta(pattern=f"^({NAME_PATTERN})?$")]
     """Empty: any run."""
     name: LearnerName
     generation: int
     fingerprint: Hash
-    tensors: Annotated[tuple[TensorSpec, ...], Longest(TENSORS_MAX)]
-    extra: Annotated[str, Longest(EXTRA_LENGTH_MAX)] = ""
+    tensors: Annotated[tuple[TensorSpec, ...], Meta(max_length=TENSORS_MAX)]
+    extra: Annotated[str, Meta(max_length=EXTRA_LENGTH_MAX)] = ""
     """JoinOptions.compatibility_tag. Part of the fingerprint."""
-    epoch: int = 0
-    """Highest syncer epoch seen (R13)."""
-    anchors: PerFragment[Anchor] = ()
-    """Anchors per fragment; empty: not given (R13)."""
-    rank: int = 0
-    """Rank of the sender within its learner (R24)."""
-    ranks: int = 1
-    holder: Word = ""
-    """Holder of that epoch; empty: not given."""
     site: Word = ""
     """Learners with the same site share a bandwidth limit."""
     bytes_s: float = 0.0
@@ -233,9 +204,9 @@ class Report:
     timings: Timings = Timings()
     sent_ns: int = 0
     """The agent's monotonic clock at sending. The syncer returns it in Pace, which measures the delay."""
-    batches: Annotated[tuple[Count, ...], Longest(64)] = ()
+    batches: Annotated[tuple[Count, ...], Meta(max_length=64)] = ()
     """Checksums of the session's first batches; empty while unknown. Equal ones show that learners read alike."""
-    frozen: Annotated[tuple[float, ...], Longest(64)] = ()
+    frozen: Annotated[tuple[float, ...], Meta(max_length=64)] = ()
     """Which frozen parameters the model uses, then figures of them, nearly equal for equal weights. Empty: none."""
     metrics: Metrics = ()
     """Newest values of the script's own metrics since the previous report, by name."""
@@ -275,9 +246,7 @@ class Announce:
     size_bytes: int
     final: bool = False
     """Part of the final round (R22). A regular contribution may name the same slot if a stop shortened the run."""
-    applied: Annotated[tuple[AppliedVersion, ...], Longest(APPLIED_MAX)] = ()
-    """Versions applied since the previous contribution (R18)."""
-    bits: Annotated[int, UpTo(PLAIN)] = PLAIN
+    bits: Annotated[int, Meta(le=PLAIN)] = PLAIN
     """Bits per parameter to which the agent quantizes it (R20). `size_bytes` is the size before that."""
 
 
@@ -304,11 +273,11 @@ class RowsRequest:
 
     number: int
     """Counts from 1 in each session. The same number gets the same answer."""
-    dataset_rows: Annotated[int, UpTo(ROWS_MAX)]
+    dataset_rows: Annotated[int, Meta(le=ROWS_MAX)]
     """Length of the data set, which must be equal for all learners."""
     wanted: Count
     least: Count
-    fingerprint: Annotated[tuple[Count, ...], Longest(FINGERPRINT_ROWS)] = ()
+    fingerprint: Annotated[tuple[Count, ...], Meta(max_length=FINGERPRINT_ROWS)] = ()
     """Checksums of a few rows; empty if the learner's data is not compared."""
 
 
@@ -331,10 +300,10 @@ class Welcome:
     """Answer to Hello: the granted session, the run's settings and its state."""
 
     generation: int
-    epoch: int
+    term: int
     resumed: bool
     """The same session continues on a new stream."""
-    settings: Annotated[tuple[Setting, ...], Longest(SETTINGS_MAX)]
+    settings: Annotated[tuple[Setting, ...], Meta(max_length=SETTINGS_MAX)]
     slot: int
     """T: newest slot that has closed."""
     slot_interval_ns: int
@@ -342,12 +311,12 @@ class Welcome:
     """waiting | running | draining | final | finished"""
     merged: PerFragment[Merged]
     """Newest merged contributions of the receiver, per fragment (R6)."""
-    constants: Annotated[tuple[Constant, ...], Longest(TENSORS_MAX)] = ()
+    constants: Annotated[tuple[Constant, ...], Meta(max_length=TENSORS_MAX)] = ()
     """Integer tensors of version 0 by name (R29), for a new session."""
-    shards: Annotated[int, UpTo(SHARDS_MAX)] = 1
+    shards: Annotated[int, Meta(le=SHARDS_MAX)] = 1
     """Number of processes that hold the run's bytes (R21)."""
     holder: Word = ""
-    """Random name of the epoch's holder (R13). Set by the driver."""
+    """Random name of the term's holder (R13). Set by the driver."""
     progress: Progress = NO_PROGRESS
 
 
@@ -406,7 +375,7 @@ class Pace:
     """`sent_ns` of the receiver's newest report, and how long ago the syncer read it; 0: none yet."""
     echo_age_ns: int = 0
     progress: Progress = NO_PROGRESS
-    stretch: Annotated[int, UpTo(STRETCH_MAX)] = 1
+    stretch: Annotated[int, Meta(le=STRETCH_MAX)] = 1
     """Factor by which the next slot is longer than the settings say (R36)."""
 
 
@@ -495,7 +464,7 @@ class RowsGranted:
     """Answer to RowsRequest. fault: why this learner cannot share the run's data."""
 
     number: int
-    ranges: Annotated[tuple[RowRange, ...], Longest(RANGES_MAX)] = ()
+    ranges: Annotated[tuple[RowRange, ...], Meta(max_length=RANGES_MAX)] = ()
     fault: str = ""
 
 

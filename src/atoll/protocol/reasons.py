@@ -77,7 +77,7 @@ class ReasonCode(StrEnum):
     # a session changed its state
     FIRST_PARAMETERS = "first_parameters", "it has its first parameters"
     DISCONNECTED = "disconnected", "connection closed"
-    SILENT = "silent", "no message for a lease"
+    SILENT = "silent", "no message within the timeout"
     BACK = "back", "connected again"
     STALLED = "stalled", "no new step"
     STEPPING = "stepping", "training again"

@@ -1,9 +1,9 @@
-"""The memory that a learner and its agent share: upload and staging buffers.
+"""The memory that a learner and its agent share: upload buffers and inboxes.
 
     page 0            four int64: own steps (training process), waiting by R9 (training process),
                       bulk bytes moved (agent), heartbeats (agent)
     upload buffers    one per fragment: the contribution that is unsettled, or the fragment of version 0
-    staging buffers   each as large as the largest fragment: updates that arrived and wait for a step boundary
+    inboxes           each as large as the largest fragment: updates that arrived and wait for a step boundary
     spare buffers     one per fragment, after one flag per fragment: the last capture of a learner that exits, if the
                       upload buffer is in use (R41). They take no memory until then.
 
@@ -38,8 +38,8 @@ class MemoryLayout:
 
     upload_bytes: tuple[int, ...]
     upload_offsets: tuple[int, ...]
-    staging_bytes: int
-    staging_offsets: tuple[int, ...]
+    inbox_bytes: int
+    inbox_offsets: tuple[int, ...]
     total_bytes: int
     """Size without the spare buffers."""
 
@@ -49,25 +49,25 @@ class MemoryLayout:
         return self.total_bytes + _aligned(len(self.upload_bytes))
 
 
-def make_plan(upload_bytes: Sequence[int], update_bytes: Sequence[int], staging_buffers: int) -> MemoryLayout:
-    """Return the memory layout for fragments of the given sizes and this many staging buffers."""
+def make_plan(upload_bytes: Sequence[int], update_bytes: Sequence[int], inboxes: int) -> MemoryLayout:
+    """Return the memory layout for fragments of the given sizes and this many inboxes."""
     uploads = tuple(upload_bytes)
     offset = PAGE_BYTES
     upload_offsets = []
     for size in uploads:
         upload_offsets.append(offset)
         offset += _aligned(size)
-    staging = max(update_bytes)
-    staging_offsets = []
-    for _ in range(staging_buffers):
-        staging_offsets.append(offset)
-        offset += _aligned(staging)
-    return MemoryLayout(uploads, tuple(upload_offsets), staging, tuple(staging_offsets), offset)
+    inbox = max(update_bytes)
+    inbox_offsets = []
+    for _ in range(inboxes):
+        inbox_offsets.append(offset)
+        offset += _aligned(inbox)
+    return MemoryLayout(uploads, tuple(upload_offsets), inbox, tuple(inbox_offsets), offset)
 
 
 def plan_of(layout: Layout, config: RunConfig) -> MemoryLayout:
     """Return a learner's memory layout in this run. The last updates are in fp32 (R22)."""
-    return make_plan(layout.payload_sizes(config.payload), layout.payload_sizes("fp32"), config.staging_buffers)
+    return make_plan(layout.payload_sizes(config.payload), layout.payload_sizes("fp32"), config.inboxes)
 
 
 def create_file() -> int:
@@ -82,10 +82,10 @@ def create_file() -> int:
 
 
 def _no_memory(plan: MemoryLayout, why: str) -> str:
-    uploads, buffers = sum(plan.upload_bytes), len(plan.staging_offsets)
+    uploads, buffers = sum(plan.upload_bytes), len(plan.inbox_offsets)
     return (
         f"this learner needs {gib(plan.total_bytes)} of shared memory ({gib(uploads)} for what it sends, "
-        f"{buffers} staging buffers of {gib(plan.staging_bytes)} for what it gets), and {why}; give it more, or train "
+        f"{buffers} inboxes of {gib(plan.inbox_bytes)} for what it gets), and {why}; give it more, or train "
         "a smaller part of the model"
     )
 
@@ -160,12 +160,12 @@ class SharedMemory:
         start = self.plan.upload_offsets[fragment] + spare * self.plan.spare_shift_bytes
         return self._data[start : start + self.plan.upload_bytes[fragment]]
 
-    def staging(self, staging: int, size_bytes: int) -> memoryview:
-        """Return the first `size_bytes` of a staging buffer."""
+    def inbox(self, inbox: int, size_bytes: int) -> memoryview:
+        """Return the first `size_bytes` of an inbox."""
         assert self._data is not None
         assert self.plan is not None
-        assert 0 <= size_bytes <= self.plan.staging_bytes
-        start = self.plan.staging_offsets[staging]
+        assert 0 <= size_bytes <= self.plan.inbox_bytes
+        start = self.plan.inbox_offsets[inbox]
         return self._data[start : start + size_bytes]
 
     @property

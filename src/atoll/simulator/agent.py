@@ -32,7 +32,7 @@ from atoll.agent.machine.events import (
 )
 from atoll.common.state_machine import SetTimer, Wake
 from atoll.learner.machine.events import LearnerEvent
-from atoll.protocol.agent_messages import AgentHistory, MessageReceived, StagingFreed
+from atoll.protocol.agent_messages import AgentHistory, InboxFreed, MessageReceived
 from atoll.protocol.messages import (
     PROTOCOL_VERSION,
     Admitted,
@@ -79,8 +79,8 @@ class SimAgent:
         self.uploads: dict[int, Any] = {}
         """Upload buffers: the captured contribution of each fragment."""
         self.spares: dict[int, Any] = {}
-        self.staging_buffers: dict[int, Any] = {}
-        """Staging buffers with downloaded payloads."""
+        self.inboxes: dict[int, Any] = {}
+        """Inboxes with downloaded payloads."""
         self.refusals: list[str] = []
         self._control_cuts = 0
         self._suspensions = 0
@@ -185,7 +185,7 @@ class SimAgent:
         """Start the next agent of the same session, with the shared memory that this one left."""
         agent = SimAgent(self._world, self._syncer, self.spec, past)
         agent.session, agent.learner = self.session, self.learner
-        agent.uploads, agent.spares, agent.staging_buffers = self.uploads, self.spares, self.staging_buffers
+        agent.uploads, agent.spares, agent.inboxes = self.uploads, self.spares, self.inboxes
         agent.up_rate, agent.down_rate = self.up_rate, self.down_rate
         self._world.replace_agent(self, agent, past)
         agent.start()
@@ -288,7 +288,7 @@ class SimAgent:
         if isinstance(message, Welcome):
             self.note_line()
             self._welcomed = True
-            if message.epoch > self.core._epoch:
+            if message.term > self.core._term:
                 self._world.checkers.transfers.new_syncer(self)
             session = SessionId(self.spec.name, message.generation)
             if self.session not in (None, session):
@@ -321,8 +321,8 @@ class SimAgent:
             assert self.session is not None
             self.learner = SimLearner(self._world, self, self.session)
             self._world.sessions.append(self.learner)
-            for staging in range(self._world.config.staging_buffers):
-                self._feed(StagingFreed(staging))
+            for inbox in range(self._world.config.inboxes):
+                self._feed(InboxFreed(inbox))
         if self.learner is not None:
             self.learner.push(event)
 
@@ -407,7 +407,7 @@ class SimAgent:
         """Request a fragment from all shards, and again from those that returned an older version than others."""
         clock, latency_ns, session = self._world.clock, self.spec.latency_ns, self.session
         assert session is not None
-        fragment, staging, shards = action.fragment, action.staging, self._syncer.shards
+        fragment, inbox, shards = action.fragment, action.inbox, self._syncer.shards
         self._world.checkers.transfers.download_begins(self, fragment)
         found: dict[int, Published | None] = {}
 
@@ -423,7 +423,7 @@ class SimAgent:
             self.feed(event)
 
         def failed() -> None:
-            broken = DownloadEnded(fragment, staging, None, 0, Merged(), True)
+            broken = DownloadEnded(fragment, inbox, None, 0, Merged(), True)
             clock.call_after(latency_ns, lambda: end(broken))
 
         def ended(transfer: Transfer) -> None:
@@ -436,9 +436,9 @@ class SimAgent:
             hash_ok = self._world.download_is_whole()
             newest = found[0]
             assert newest is not None
-            self.staging_buffers[staging] = newest.payload
+            self.inboxes[inbox] = newest.payload
             merged = newest.merged_for(session)
-            done = DownloadEnded(fragment, staging, newest.version, newest.slot, merged, hash_ok, transfer.bytes_per_s)
+            done = DownloadEnded(fragment, inbox, newest.version, newest.slot, merged, hash_ok, transfer.bytes_per_s)
             self.downloaded_bytes[fragment] = transfer.total_bytes
             self._held[fragment] = newest.version if hash_ok else Version(0, 0)
             clock.call_after(latency_ns, lambda: end(done))

@@ -2,8 +2,8 @@
 
 The displacement r = theta - A of each fragment is a number of tokens: a step adds its tokens, a capture must match the
 learner's token counts, and a rebase subtracts what was sent. The syncer's side counts the tokens in each version, and a
-learner that applies it must find what was committed. This immediately reveals weights that do not match the delta
-(hazard 5), work that is merged twice (hazard 45) and parameters that were never committed (hazard 10).
+learner that applies it must find what was committed. This immediately reveals weights that do not match the delta,
+work that is merged twice and parameters that were never committed.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class FakeModel:
         self._sent = [0] * fragments
 
     def step(self, tokens: int) -> None:
-        assert None not in self.anchors, "a learner trained before it had all first parameters (hazard 8)"
+        assert None not in self.anchors, "a learner trained before it had all first parameters"
         self.displacement = [r + tokens for r in self.displacement]
 
     def capture(self, announce: Announce) -> int:

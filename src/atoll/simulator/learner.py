@@ -48,7 +48,7 @@ class Agent(Protocol):
     learner: SimLearner | None
     uploads: dict[int, Any]
     spares: dict[int, Any]
-    staging_buffers: dict[int, Any]
+    inboxes: dict[int, Any]
 
     def feed(self, event: ToAgent, /) -> None: ...
     def awake(self, action: Callable[[], None], /) -> None: ...
@@ -262,10 +262,10 @@ class SimLearner:
 
     def _apply(self, action: ApplyUpdate) -> PendingCopy:
         assert tuple(action.version) > self.held[action.fragment], "updates are applied once, and versions only grow"
-        payload = self.agent.staging_buffers[action.staging]
+        payload = self.agent.inboxes[action.inbox]
 
         def applied() -> None:
-            self.held[action.fragment] = (action.version.epoch, action.version.n)
+            self.held[action.fragment] = (action.version.term, action.version.n)
             self.body.apply(action.fragment, payload, action.how, subtract_sent=action.subtract_sent)
 
         return self._copy(applied)

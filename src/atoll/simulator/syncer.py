@@ -76,7 +76,7 @@ class SimSyncer:
         self._world = world
         self._limits = {"learners_max": learners_max} if learners_max else {}
         self.memory_bytes = memory * max(world.fragment_bytes) or None
-        self._epoch = 1
+        self._term = 1
         self.alive = True
         self.core = self._machine(shards)
         self.disk = Disk(world.clock, commit_ns)
@@ -110,7 +110,7 @@ class SimSyncer:
         )
 
     def start(self) -> None:
-        self.feed(Started(epoch=1, has_init=False))
+        self.feed(Started(term=1, has_init=False))
 
     # ------------------------------------------------------------ death and return (R11, R13)
 
@@ -122,7 +122,7 @@ class SimSyncer:
         if not self.alive or self._asleep_since_ns is not None:
             return False
         self.alive = False
-        self._epoch += 1
+        self._term += 1
         streams, self.streams = self.streams, {}
         for stream, peer in streams.items():
             peer.syncer_died(stream)
@@ -153,12 +153,12 @@ class SimSyncer:
         self._world.checkers.syncer_restarts()
         for shard in self.shards:
             shard.go_on()
-        self.feed(Started(self._epoch, False, standing.record(), standing.committed.rows(), self.lost))
+        self.feed(Started(self._term, False, standing.record(), standing.committed.rows(), self.lost))
 
     def living(self, act: Callable[..., None]) -> Callable[..., None]:
         """Wrap a callback so that it does nothing if the syncer has died since."""
-        epoch = self._epoch
-        return lambda *found: act(*found) if epoch == self._epoch else None
+        term = self._term
+        return lambda *found: act(*found) if term == self._term else None
 
     def feed(self, event: SyncerEvent) -> None:
         """Handle an event and execute its actions in order, or queue it while the syncer is suspended."""

@@ -19,11 +19,11 @@ from atoll.protocol.config import RunConfig
 from atoll.protocol.ticket import TICKET_FILE
 from atoll.storage.records import CommittedFragment, StagedFile, TapeFile
 from atoll.storage.run_directory import (
-    EPOCHS_FOLDER,
     KEY_FILE,
     SITES_FOLDER,
     STAGED_FOLDER,
     TAPE_FOLDER,
+    TERMS_FOLDER,
     read_layout,
     read_settings,
 )
@@ -90,7 +90,7 @@ def _copy(run_dir: Path, to: Path, layout: Layout) -> tuple[CommittedFragment, .
         if all(copied.get(row.fragment) == row.staged for row in rows):
             _remove_others(folder, rows)
             _copy_tape(run_dir / TAPE_FOLDER, to / TAPE_FOLDER, past.files)
-            _copy_files(run_dir / EPOCHS_FOLDER, to / EPOCHS_FOLDER, os.listdir(run_dir / EPOCHS_FOLDER))
+            _copy_files(run_dir / TERMS_FOLDER, to / TERMS_FOLDER, os.listdir(run_dir / TERMS_FOLDER))
             if sites := [path.name for path in (run_dir / SITES_FOLDER).glob("*.json")]:
                 _copy_files(run_dir / SITES_FOLDER, to / SITES_FOLDER, sites)
             _copy_files(run_dir, to, [name for name in SETTINGS if (run_dir / name).exists()])

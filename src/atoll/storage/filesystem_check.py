@@ -45,7 +45,7 @@ def _probe_file(folder: Path) -> Iterator[Path]:
 
 
 def _check_required(folder: Path, path: Path) -> None:
-    """Check what tape, epochs and staged files depend on: exclusive creation, sync, allocation and mapping."""
+    """Check what tape, terms and staged files depend on: exclusive creation, sync, allocation and mapping."""
     try:
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o644)
         try:
@@ -69,7 +69,7 @@ def _check_required(folder: Path, path: Path) -> None:
         return
     raise RunError(
         f"the file system of {folder} cannot hold a run: it allows exclusive creation of a file that exists, so two "
-        "syncers could take the same epoch; choose a directory on another file system"
+        "syncers could take the same term; choose a directory on another file system"
     )
 
 

@@ -41,7 +41,7 @@ def contribution_path(directory: Path, slot: int, key: ContributionId, share: Sh
 
 def seed_path(directory: Path, fragment: int, version: Version, share: Share | None = None) -> Path:
     """Return the path of a fragment of version 0, or of a model that a learner uploaded again (R12)."""
-    folder = f"version-{version.epoch}-{version.n}" if version.n else "version-0"
+    folder = f"version-{version.term}-{version.n}" if version.n else "version-0"
     return directory / folder / _file(f"fragment-{fragment:04d}", share)
 
 

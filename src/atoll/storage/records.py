@@ -14,13 +14,14 @@ from dataclasses import dataclass
 from math import sqrt
 from typing import Annotated, NamedTuple
 
-from atoll.common.limits import Longest
+from msgspec import Meta
+
 from atoll.protocol.messages import ContributionId, RowRange, RowsRead, SessionId, Version
 from atoll.protocol.reasons import Reason
 from atoll.storage.data_state import NO_DATA, DataState
 from atoll.tensors.bits import PLAIN
 
-TAPE_SCHEMA = 5
+TAPE_SCHEMA = 6
 TENSORS_OF_A_FILE = 8
 
 
@@ -35,7 +36,7 @@ class StagedFile(NamedTuple):
     """A file with tensors of one fragment, written before the line that names it (R11)."""
 
     name: str
-    hashes: Annotated[dict[str, str], Longest(TENSORS_OF_A_FILE)]
+    hashes: Annotated[dict[str, str], Meta(max_length=TENSORS_OF_A_FILE)]
     """Hash of each tensor in the file: theta, momentum, and shadow if the update is quantized (R19)."""
 
 
@@ -171,9 +172,9 @@ class HeadLine:
 
     schema: int
     now_ns: int
-    epoch: int
+    term: int
     holder: str
-    """Random name of the syncer that holds the epoch (R13)."""
+    """Random name of the syncer that holds the term (R13)."""
     earlier: tuple[TapeFile, ...] = ()
     """Earlier tape files, in order."""
     committed: tuple[CommittedFragment, ...] = ()
@@ -206,7 +207,7 @@ class ResumedLine:
     """A syncer continues the run of an earlier one (R11). All clocks are set to `slot`, the newest one reached."""
 
     now_ns: int
-    epoch: int
+    term: int
     slot: int
 
 
@@ -541,7 +542,7 @@ class DataReturnLine:
 
 @dataclass(frozen=True, slots=True)
 class ClockJumpLine:
-    """The syncer itself was suspended: leases are extended, and steps reported soon after count for no slot (R2)."""
+    """The syncer itself was suspended: timeouts are extended, and steps reported soon after count for no slot (R2)."""
 
     now_ns: int
     gap_ns: int

@@ -1,6 +1,6 @@
 """Continues a run after its disk has lost files.
 
-Runs before a syncer starts, as an epoch of its own. It writes a new tape file that counts only the readable part of
+Runs before a syncer starts, as a term of its own. It writes a new tape file that counts only the readable part of
 earlier ones, and one line for each fragment that falls back to an older version. Damaged files stay where they are.
 Momentum comes from the staged file of the version that is used. Learners are asked for their values only if a fragment
 has no intact version left (syncer/machine/seeding.py).
@@ -50,12 +50,12 @@ def repair_run(run_dir: Path) -> tuple[str, ...]:
     elif reused:
         notices.insert(0, f"the tape lost its lines after line {past.lines}: the run has files that are newer")
     if notices:
-        epoch = rundir.take_epoch()
-        with closing(Tape(rundir.tape, epoch.number, epoch.holder, past)) as tape:
+        term = rundir.take_term()
+        with closing(Tape(rundir.tape, term.number, term.holder, past)) as tape:
             for text in notices:  # timed by the run's own clock, which may come from another machine
                 tape.append(NoticeLine(past.last_ns, text))
             for each in lost:
-                tape.append(each.line(past.last_ns, epoch.number, files, layout, config.payload))
+                tape.append(each.line(past.last_ns, term.number, files, layout, config.payload))
     return tuple(notices)
 
 
@@ -72,14 +72,14 @@ class _LostCommit(NamedTuple):
             return f"{found}, according to its file: the tape ends at slot {newest}"
         return f"{found}: the file of slot {newest} is damaged or missing"
 
-    def line(self, now_ns: int, epoch: int, files: StagedFragments, layout: Layout, payload: str) -> RestoredLine:
+    def line(self, now_ns: int, term: int, files: StagedFragments, layout: Layout, payload: str) -> RestoredLine:
         """Return the line that commits the replacement, under a version above all earlier ones."""
         kind = "fp32" if self.row.exact else payload
         where = self.row.fragment, self.replacement.staged
         theta = files.read(*where, "theta") if self.row.exact else files.published(*where)
         if isinstance(theta, str):
             raise RunError(f"{theta}: it was intact when last read; the disk loses data: copy the run to another")
-        version = Version(epoch, max(self.row.version.n, self.replacement.version.n) + 1)
+        version = Version(term, max(self.row.version.n, self.replacement.version.n) + 1)
         update_hash = update_hash_of(theta, layout.fragments[self.row.fragment], kind)
         return RestoredLine(
             now_ns, self.row.fragment, version, self.replacement.version, self.replacement.staged, update_hash

@@ -1,6 +1,6 @@
 """Returns a run to a checkpoint (R40), and extends a run that has no syncer (R38).
 
-Like a repair (R12), both write a tape file in an epoch of their own, and publish old values as new versions. One line
+Like a repair (R12), both write a tape file in a term of their own, and publish old values as new versions. One line
 commits the change, so a crash leaves the run as it was or as it should be. The caller must have checked that no syncer
 is running.
 """
@@ -71,18 +71,18 @@ class IdleRun:
             RunError: The checkpoint is damaged. Nothing has changed then.
         """
         hashes = self._update_hashes(target.folder, target.checkpoint)
-        epoch = self._dir.take_epoch()
+        term = self._dir.take_term()
         staged = [
-            self._stage(target.folder, row.fragment, row.staged, epoch.number) for row in target.checkpoint.fragments
+            self._stage(target.folder, row.fragment, row.staged, term.number) for row in target.checkpoint.fragments
         ]
-        line = self._reopened(target.checkpoint, epoch.number, staged, hashes)
+        line = self._reopened(target.checkpoint, term.number, staged, hashes)
         self._save_undo()
         self._write(
-            epoch.number, epoch.holder, [*end_sessions(self._standing, line.now_ns, ReasonCode.ROLLED_BACK), line]
+            term.number, term.holder, [*end_sessions(self._standing, line.now_ns, ReasonCode.ROLLED_BACK), line]
         )
         for fragment, files in enumerate(staged):  # a later repair must not fall back to these
             for file in files:
-                remove_older((self._dir.staged / file.name).parent, fragment, epoch.number)
+                remove_older((self._dir.staged / file.name).parent, fragment, term.number)
         export_staged(self._dir)
         return line.progress
 
@@ -95,15 +95,15 @@ class IdleRun:
         Raises:
             RunError: The model's files are damaged.
         """
-        epoch, lines = self._dir.take_epoch(), list[Record]()
+        term, lines = self._dir.take_term(), list[Record]()
         if self._standing.last >= 0 or self._standing.phase == "over":
             hashes, staged = self._update_hashes(self._dir.staged, self._now), [row.staged for row in self._rows]
             lines = [*end_sessions(self._standing, self._past.last_ns, ReasonCode.RUN_OVER)]
-            lines.append(self._reopened(self._now, epoch.number, staged, hashes))
+            lines.append(self._reopened(self._now, term.number, staged, hashes))
         progress = self._now.length.rescaled(self._now.progress, length)
         changes = tuple((unit, value) for unit, value in length._asdict().items() if value)
         lines.append(SettingsLine(self._past.last_ns, self._standing.reached + 1, changes, "", progress=progress))
-        self._write(epoch.number, epoch.holder, lines)
+        self._write(term.number, term.holder, lines)
         return progress
 
     def _update_hashes(self, folder: Path, checkpoint: Checkpoint) -> list[str]:
@@ -114,11 +114,11 @@ class IdleRun:
             for row in checkpoint.fragments
         ]
 
-    def _stage(self, folder: Path, fragment: int, files: tuple[StagedFile, ...], epoch: int) -> tuple[StagedFile, ...]:
-        """Link a fragment's files into staged/, under names of an epoch in which no syncer writes."""
+    def _stage(self, folder: Path, fragment: int, files: tuple[StagedFile, ...], term: int) -> tuple[StagedFile, ...]:
+        """Link a fragment's files into staged/, under names of a term in which no syncer writes."""
         staged = []
         for file in files:
-            name = Path(file.name).with_name(f"{fragment:04d}-{epoch}a.safetensors")
+            name = Path(file.name).with_name(f"{fragment:04d}-{term}a.safetensors")
             link_or_copy(folder / file.name, self._dir.staged / name)
             sync_directory((self._dir.staged / name).parent)
             staged.append(file._replace(name=str(name)))
@@ -131,11 +131,11 @@ class IdleRun:
                 keep(saved)
 
     def _reopened(
-        self, source: Checkpoint, epoch: int, staged: list[tuple[StagedFile, ...]], hashes: list[str]
+        self, source: Checkpoint, term: int, staged: list[tuple[StagedFile, ...]], hashes: list[str]
     ) -> ReopenedLine:
         now_ns = self._past.last_ns
         fragments = tuple(
-            RestoredLine(now_ns, row.fragment, Version(epoch, row.version.n + 1), old.version, files, update_hash)
+            RestoredLine(now_ns, row.fragment, Version(term, row.version.n + 1), old.version, files, update_hash)
             for row, old, files, update_hash in zip(self._rows, source.fragments, staged, hashes, strict=True)
         )
         progress = source.length.rescaled(source.progress, self._now.length)
@@ -144,11 +144,11 @@ class IdleRun:
             now_ns, self._standing.reached, slot, fragments, progress, source.epochs, source.tokens, source.data
         )
 
-    def _write(self, epoch: int, holder: str, lines: list[Record]) -> None:
+    def _write(self, term: int, holder: str, lines: list[Record]) -> None:
         if is_over(str(self._dir.path)):  # the run's token is gone, so the next syncer creates new credentials
             (self._dir.path / KEY_FILE).unlink(missing_ok=True)
             (self._dir.path / TICKET_FILE).unlink()
-        with closing(Tape(self._dir.tape, epoch, holder, self._past)) as tape:
+        with closing(Tape(self._dir.tape, term, holder, self._past)) as tape:
             for line in lines:
                 tape.append(line, sync=isinstance(line, ReopenedLine))
 

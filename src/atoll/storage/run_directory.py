@@ -3,7 +3,7 @@
 run.toml             resolved settings
 layout.json          the tensors of the model: names, shapes, dtypes (the split into fragments follows from them)
 tape/                every decision (storage/tape.py)
-epochs/0000000001    one per session of the syncer, created exclusively, holding a random name (R13)
+terms/0000000001    one per session of the syncer, created exclusively, holding a random name (R13)
 staged/              Theta and momentum (storage/staged_files.py)
 checkpoints/         earlier states, for `atoll rollback` (storage/checkpoints.py)
 contributions/       merged contributions, if they are kept (storage/kept_contributions.py)
@@ -46,13 +46,13 @@ EVALUATED_FOLDER = "evaluated"
 """A copy of the model while `--eval` runs."""
 CHECKPOINTS_FOLDER = "checkpoints"
 STAGED_FOLDER = "staged"
-EPOCHS_FOLDER = "epochs"
-EPOCH_DIGITS = 10
-EPOCH_NAME = re.compile(r"[0-9]{1,18}")
+TERMS_FOLDER = "terms"
+TERM_DIGITS = 10
+TERM_NAME = re.compile(r"[0-9]{1,18}")
 
 
 @dataclass(frozen=True, slots=True)
-class Epoch:
+class Term:
     """One session of a syncer. holder: its random name."""
 
     number: int
@@ -114,16 +114,16 @@ class RunDir:
         )
         write_atomic(layout_file(self.path), msgspec.json.encode(file) + b"\n")
 
-    def take_epoch(self) -> Epoch:
-        """Take the next epoch. Exclusive creation ensures that two syncers never get the same one."""
-        directory = self.path / EPOCHS_FOLDER
+    def take_term(self) -> Term:
+        """Take the next term. Exclusive creation ensures that two syncers never get the same one."""
+        directory = self.path / TERMS_FOLDER
         directory.mkdir(exist_ok=True)
         holder = secrets.token_hex(8)
         files = [path.name for path in (*directory.iterdir(), *self.tape.glob("*.jsonl"))]  # either may have lost some
-        number = 1 + max((int(name.split("-")[0]) for name in files if EPOCH_NAME.match(name)), default=0)
+        number = 1 + max((int(name.split("-")[0]) for name in files if TERM_NAME.match(name)), default=0)
         while True:
             try:
-                fd = os.open(directory / f"{number:0{EPOCH_DIGITS}d}", os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
+                fd = os.open(directory / f"{number:0{TERM_DIGITS}d}", os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
             except FileExistsError:
                 number += 1
                 continue
@@ -133,17 +133,17 @@ class RunDir:
             finally:
                 os.close(fd)
             sync_directory(directory)
-            return Epoch(number, holder)
+            return Term(number, holder)
 
-    def epoch_above(self, number: int) -> Epoch | None:
-        """Return the newest epoch if it is above `number`, which means that this syncer was replaced (R13)."""
-        directory = self.path / EPOCHS_FOLDER
-        newest = max((int(p.name) for p in directory.iterdir() if EPOCH_NAME.fullmatch(p.name)), default=0)
+    def term_above(self, number: int) -> Term | None:
+        """Return the newest term if it is above `number`, which means that this syncer was replaced (R13)."""
+        directory = self.path / TERMS_FOLDER
+        newest = max((int(p.name) for p in directory.iterdir() if TERM_NAME.fullmatch(p.name)), default=0)
         if newest <= number:
             return None
         with contextlib.suppress(OSError):
-            return Epoch(newest, (directory / f"{newest:0{EPOCH_DIGITS}d}").read_text().strip())
-        return Epoch(newest, "unknown")
+            return Term(newest, (directory / f"{newest:0{TERM_DIGITS}d}").read_text().strip())
+        return Term(newest, "unknown")
 
 
 def open_rundir(path: Path, run_id: str) -> RunDir:
@@ -158,9 +158,9 @@ def open_rundir(path: Path, run_id: str) -> RunDir:
             raise RunError(f"directory {path} holds run {owner!r}, not {run_id!r}; choose another directory")
         if owner is None:
             _claim(path, {"run_id": run_id})
-        for name in (STAGED_FOLDER, CONTRIBUTIONS_FOLDER, EPOCHS_FOLDER):
+        for name in (STAGED_FOLDER, CONTRIBUTIONS_FOLDER, TERMS_FOLDER):
             (path / name).mkdir(exist_ok=True)
-        for folder in (path, path / STAGED_FOLDER, path / EPOCHS_FOLDER, path / "model"):
+        for folder in (path, path / STAGED_FOLDER, path / TERMS_FOLDER, path / "model"):
             remove_asides(folder)
         sync_directory(path)
     except OSError as error:
@@ -185,7 +185,7 @@ def _claim(path: Path, settings: Mapping[str, Value]) -> None:
 
 RUN_FILES = (
     "run.toml", "layout.json", TAPE_FOLDER, "listening.json", "processes.json", TICKET_FILE, KEY_FILE,
-    "request.json", "evals.jsonl", STAGED_FOLDER, CONTRIBUTIONS_FOLDER, EPOCHS_FOLDER, "steps", "logs",
+    "request.json", "evals.jsonl", STAGED_FOLDER, CONTRIBUTIONS_FOLDER, TERMS_FOLDER, "steps", "logs",
     "model", SUMMARY_FILE, EVALUATED_FOLDER, SITES_FOLDER, CHECKPOINTS_FOLDER,
 )  # fmt: skip
 """Everything that a run creates in its directory."""

@@ -1,6 +1,6 @@
 """The directory of one of several shards.
 
-A shard locks it, and records the newest epoch that it has accepted, so that it can refuse requests of an older syncer
+A shard locks it, and records the newest term that it has accepted, so that it can refuse requests of an older syncer
 (R13).
 """
 
@@ -14,7 +14,7 @@ from atoll.common.atomic_files import claim, is_claimed, write_atomic
 from atoll.errors import FencedError, RunError
 from atoll.storage.run_directory import STAGED_FOLDER, RunDir, open_rundir, owner_of
 
-LOCK, EPOCH = "lock", "epoch"
+LOCK, TERM = "lock", "term"
 
 
 class ShardFiles:
@@ -35,10 +35,10 @@ class ShardFiles:
         numbers = sorted(int(path.name) for path in staged.iterdir() if path.name.isdigit()) if staged.is_dir() else []
         return next((number for number in numbers if not is_claimed(self._folder(number) / LOCK)), None)
 
-    def lock(self, run_id: str, number: int, epoch: int) -> RunDir:
+    def lock(self, run_id: str, number: int, term: int) -> RunDir:
         """Lock the directory for this shard of this run.
 
-        Raises RunError if another process holds it, FencedError if `epoch` is outdated.
+        Raises RunError if another process holds it, FencedError if `term` is outdated.
         """
         rundir = open_rundir(self._path, run_id)
         folder = self._folder(number)
@@ -50,10 +50,10 @@ class ShardFiles:
                 raise RunError(f"shard {number} of the run in {self._path} is already running; give another --number")
         newest = 0
         with contextlib.suppress(OSError, ValueError):
-            newest = int((folder / EPOCH).read_text())
-        if epoch < newest:
-            raise FencedError(f"the syncer has epoch {epoch}, but shard {number} has accepted epoch {newest}")
-        write_atomic(folder / EPOCH, f"{epoch}\n".encode())
+            newest = int((folder / TERM).read_text())
+        if term < newest:
+            raise FencedError(f"the syncer has term {term}, but shard {number} has accepted term {newest}")
+        write_atomic(folder / TERM, f"{term}\n".encode())
         self.run_id, self.number = run_id, number
         return rundir
 

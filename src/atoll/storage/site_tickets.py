@@ -14,10 +14,11 @@ from pathlib import Path
 from typing import Annotated
 
 import msgspec
+from msgspec import Meta
 
 from atoll.common.atomic_files import sync_directory, write_atomic
-from atoll.common.limits import SITE_PATTERN, Longest, Word
-from atoll.protocol.validation import WireError, checker
+from atoll.common.limits import SITE_PATTERN, Word
+from atoll.protocol.validation import WireError, check
 from atoll.storage.run_directory import SITES_FOLDER
 
 SITES_MAX = 4096
@@ -31,7 +32,7 @@ class SiteTicket:
     """What the syncer needs to check the ticket of one site."""
 
     site: Word
-    digest: Annotated[str, Longest(64)]
+    digest: Annotated[str, Meta(max_length=64)]
     read_only: bool
     expires_s: float
     """Unix time; 0: never."""
@@ -67,7 +68,7 @@ def read_site_ticket(run_dir: Path, site: str, now_s: float, known: SiteTicket |
             return None
         with path.open("rb") as file:
             ticket = replace(msgspec.json.decode(file.read(FILE_BYTES_MAX), type=SiteTicket), site=site)
-        checker(SiteTicket)(ticket, 0)
+        check(ticket)
     except (msgspec.DecodeError, WireError, RecursionError, PermissionError):
         return damaged
     except OSError:

@@ -129,11 +129,11 @@ def open_staged(folder: Path, staged: StagedFile, grid: Grid) -> tuple[np.ndarra
     return tuple(data[span].view(entries[name].dtype) for name, span in spans.items())
 
 
-def remove_older(folder: Path, fragment: int, epoch: int) -> None:
-    """Remove a fragment's files from before this epoch; call it once a newer line names another file."""
+def remove_older(folder: Path, fragment: int, term: int) -> None:
+    """Remove a fragment's files from before this term; call it once a newer line names another file."""
     for path in folder.glob(f"{fragment:04d}-*.safetensors"):
         found = NAME.fullmatch(path.name)
-        if found is not None and int(found[1]) < epoch:
+        if found is not None and int(found[1]) < term:
             with contextlib.suppress(OSError):
                 path.unlink()
 

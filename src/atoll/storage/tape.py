@@ -1,8 +1,8 @@
 """Writes and reads the tape, one JSON line per decision.
 
 A line is {"i": number without gaps, "kind": class name in lower case, ...fields}. The tape is a folder of files named
-`<epoch>-<part>.jsonl`. Each begins with a head (storage.records.HeadLine) that lists the earlier files and how much of
-each is valid. A new file begins with each epoch of a syncer, when a file has grown large, and after a failed sync:
+`<term>-<part>.jsonl`. Each begins with a head (storage.records.HeadLine) that lists the earlier files and how much of
+each is valid. A new file begins with each term of a syncer, when a file has grown large, and after a failed sync:
 unsynced lines are then written again to the new file, since a second sync of the old one may falsely succeed (R11).
 
 The newest file with a complete head ends the tape. Readers ignore an incomplete last line there, left by a writer that
@@ -44,6 +44,12 @@ OLD_TAPE = "tape.jsonl"
 class _Head(msgspec.Struct):
     i: int
     kind: str
+
+
+class _Schema(msgspec.Struct):
+    """The field that a file's first line has in every version."""
+
+    schema: int | str = "unknown"
 
 
 _head_decoder = msgspec.json.Decoder(_Head)
@@ -101,9 +107,9 @@ def decode_line(line: bytes) -> tuple[int, str, Record | None]:
 # ------------------------------------------------------------------------------------------------ reading
 
 
-def tape_file(epoch: int, part: int) -> str:
+def tape_file(term: int, part: int) -> str:
     """Return the name of a tape file; names sort in tape order."""
-    return f"{epoch:010d}-{part:04d}.jsonl"
+    return f"{term:010d}-{part:04d}.jsonl"
 
 
 def tape_files(folder: Path, lost: list[str] | None = None) -> list[TapeFile]:
@@ -123,15 +129,15 @@ def _newest(folder: Path, lost: list[str] | None) -> tuple[str, HeadLine] | None
         if not line.endswith(b"\n"):
             continue  # its writer died while creating it
         try:
-            record = decode_line(line)[2]
+            schema = msgspec.json.decode(line, type=_Schema).schema
+            record = decode_line(line)[2] if schema == TAPE_SCHEMA else None
         except msgspec.DecodeError as error:
             damage = f"{folder / name} is damaged at byte 0 ({error})"
             if lost is None:
                 raise DamagedError(damage) from error
             lost.append(damage)
             continue
-        if not isinstance(record, HeadLine) or record.schema != TAPE_SCHEMA:
-            schema = record.schema if isinstance(record, HeadLine) else "unknown"
+        if not isinstance(record, HeadLine):
             raise RunError(
                 f"{folder / name} has schema {schema}, but this version of Atoll reads {TAPE_SCHEMA}; "
                 "install the version that wrote it"
@@ -336,16 +342,16 @@ def past_of(folder: Path, steps_max: int, *, allow_data_loss: bool = False) -> P
 
 
 class Tape:
-    """Writes the tape for one epoch. Only one process may write; `flush` and `append` may run in different threads.
+    """Writes the tape for one term. Only one process may write; `flush` and `append` may run in different threads.
 
     past: the tape of an existing run to continue.
     """
 
     def __init__(
-        self, folder: Path, epoch: int, holder: str, past: Past | None = None, *, file_bytes_max: int = FILE_BYTES_MAX
+        self, folder: Path, term: int, holder: str, past: Past | None = None, *, file_bytes_max: int = FILE_BYTES_MAX
     ) -> None:
         past = past or Past(RunSnapshot())
-        self._folder, self._epoch, self._holder = folder, epoch, holder
+        self._folder, self._term, self._holder = folder, term, holder
         self._file_bytes_max = file_bytes_max
         folder.mkdir(exist_ok=True)
         if _names(folder) and not past.files:
@@ -385,17 +391,17 @@ class Tape:
         part, first = self._newest_part, self._next - len(self._unsynced)
         earlier = self._earlier
         if self._fd >= 0:
-            earlier = [*earlier, TapeFile(tape_file(self._epoch, self._part), self._flushed_bytes)]
+            earlier = [*earlier, TapeFile(tape_file(self._term, self._part), self._flushed_bytes)]
         head = HeadLine(
             TAPE_SCHEMA,
             self._last_ns,
-            self._epoch,
+            self._term,
             self._holder,
             tuple(earlier),
             self._standing.committed.rows(),
             self._standing.record(),
         )
-        path = self._folder / tape_file(self._epoch, part)
+        path = self._folder / tape_file(self._term, part)
         data = encode_line(first, head) + b"".join(line for line, _ in self._unsynced)
         fd = _begin(path, data)
         if self._fd >= 0:

@@ -6,25 +6,26 @@ The driver uses this to refuse impossible runs. Once a run has begun, its state 
 from __future__ import annotations
 
 import platform
+import re
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from importlib.metadata import version
 from pathlib import Path
 
 from atoll.common.atomic_files import is_claimed
+from atoll.common.limits import NAME_PATTERN, NAME_RULE
 from atoll.common.version import __version__
 from atoll.errors import AtollError, ConfigError, RunError
 from atoll.protocol.config import Length, RunConfig, downloads_max_of
 from atoll.protocol.messages import Hello, Refuse, protocol_fault
-from atoll.protocol.validation import WireError, check_name
 from atoll.storage.filesystem_check import look_at
 from atoll.storage.initial_model import check_fits, check_model_file, unused_names, with_constants_of
 from atoll.storage.records import RunLine
 from atoll.storage.run_directory import (
     STAGED_FOLDER,
     TAPE_FOLDER,
-    Epoch,
     RunDir,
+    Term,
     layout_file,
     open_rundir,
     read_layout,
@@ -91,13 +92,9 @@ class Bootstrap:
         self._options = options
         self.resumed = resumed_run(options.run_dir) if options.resume else None
         """The run to resume; None if it is new or no learner had joined."""
-        run_id = options.config.run_id
-        if options.resume:
-            run_id = str(read_settings(options.run_dir)["run_id"])
-        try:
-            self.run_id = check_name("run_id", run_id)
-        except WireError as error:
-            raise ConfigError(str(error)) from error
+        self.run_id = str(read_settings(options.run_dir)["run_id"]) if options.resume else options.config.run_id
+        if not re.fullmatch(NAME_PATTERN, self.run_id):
+            raise ConfigError(f"run_id={self.run_id[:80]!r} must be {NAME_RULE}")
         if options.init is not None:
             check_model_file(options.init)
 
@@ -106,8 +103,8 @@ class Bootstrap:
         """Number of shards of the run."""
         return (self._options.config if self.resumed is None else self.resumed.config).shards
 
-    def open_directory(self) -> tuple[RunDir, Epoch]:
-        """Open the run directory and claim an epoch in it."""
+    def open_directory(self) -> tuple[RunDir, Term]:
+        """Open the run directory and claim a term in it."""
         path, steps_max = self._options.run_dir, self._options.config.norm_steps_max
         self.rundir = open_rundir(path, self.run_id)
         self.limits = look_at(path)
@@ -126,7 +123,7 @@ class Bootstrap:
         self.resumes_ns = self.past.last_ns + outage_ns(self.rundir.tape, standing)
         if standing.phase == "over":
             raise RunError(f"the run in {path} is over; its model is in {self.rundir.model}")
-        return self.rundir, self.rundir.take_epoch()
+        return self.rundir, self.rundir.take_term()
 
     def _begin_again(self, path: Path) -> None:
         """Treat a run as new if its syncer was killed before the first tape line."""

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 from atoll.errors import FencedError
-from atoll.storage.run_directory import Epoch, RunDir
+from atoll.storage.run_directory import RunDir, Term
 from atoll.syncer.machine.events import Commit, CommitDone, DiskFailed
 from atoll.syncer.open_files import reason_of
 from atoll.syncer.shard.merge_thread import MergeThread
@@ -21,10 +21,10 @@ class Committer:
         tape: TapeWriter,
         worker: MergeThread,
         rundir: RunDir,
-        epoch: Epoch,
+        term: Term,
         done: Callable[[CommitDone | DiskFailed], None],
     ) -> None:
-        self._tape, self._worker, self._rundir, self._epoch, self._done = tape, worker, rundir, epoch, done
+        self._tape, self._worker, self._rundir, self._term, self._done = tape, worker, rundir, term, done
         self._written: set[int] = set()
         """Slots whose line is on the tape, but not synced."""
 
@@ -43,18 +43,18 @@ class Committer:
         except OSError as error:
             asyncio.get_running_loop().call_soon(ended, error)
         else:
-            self._worker.write(self.flush_and_check_epoch, ended)
+            self._worker.write(self.flush_and_check_term, ended)
 
-    def flush_and_check_epoch(self) -> None:
+    def flush_and_check_term(self) -> None:
         """Sync the tape, and raise FencedError if another syncer has taken over the run (R13).
 
         Only after this check may learners receive the committed version.
         """
         self._tape.flush()
-        newer = self._rundir.epoch_above(self._epoch.number)
+        newer = self._rundir.term_above(self._term.number)
         if newer is not None:
-            current = f"{self._epoch.number}, held by {self._epoch.holder}"
+            current = f"{self._term.number}, held by {self._term.holder}"
             raise FencedError(
-                f"another syncer has taken over this run: epoch {newer.number}, held by {newer.holder}; this one "
+                f"another syncer has taken over this run: term {newer.number}, held by {newer.holder}; this one "
                 f"({current}) exits, and its later merges do not count"
             )

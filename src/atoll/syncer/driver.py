@@ -157,10 +157,10 @@ class SyncerServer:
         # Ports first: a port in use must not leave a directory behind that looks like a run.
         server, port = self._open_port()
         gateway = Gateway(self._options.host, port) if self._options.websocket else None
-        rundir, self._epoch = self._bootstrap.open_directory()
+        rundir, self._term = self._bootstrap.open_directory()
         self._inode, self._directory_gone = rundir.path.stat().st_ino, False
-        self._tape_writer.open(rundir.tape, self._epoch, self._bootstrap.past)
-        self._committer = Committer(self._tape_writer, self._worker, rundir, self._epoch, self.dispatch)
+        self._tape_writer.open(rundir.tape, self._term, self._bootstrap.past)
+        self._committer = Committer(self._tape_writer, self._worker, rundir, self._term, self.dispatch)
         try:
             await server.start()
             if self._bootstrap.resumed is not None:
@@ -431,7 +431,7 @@ class SyncerServer:
             return
         self._write(self._bootstrap.first_line(result, self._now_ns()), sync=True)
         self._begin(result, memory_bytes)
-        self._start(Started(self._epoch.number, self._options.init is not None))
+        self._start(Started(self._term.number, self._options.init is not None))
 
     def _resume(self, opened: Opened) -> None:
         """Resume a run whose syncer has ended. Everything that its tape calls committed stays committed (R11)."""
@@ -440,10 +440,10 @@ class SyncerServer:
         self._awake_ns = self._now_ns()
         self._begin(opened, memory_for_contributions(self._options.memory_bytes, opened.config, opened.layout))
         standing, committed = past.record(), past.committed.rows()
-        self._notice(f"syncer {self._epoch.number} of this run resumes at slot {standing.reached}")
+        self._notice(f"syncer {self._term.number} of this run resumes at slot {standing.reached}")
         has_init = self._options.init is not None
         lost = self._options.from_learners
-        self._start(Started(self._epoch.number, has_init, standing, committed, lost))
+        self._start(Started(self._term.number, has_init, standing, committed, lost))
 
     def _start(self, started: Started) -> None:
         """Dispatch the start, and report the shards that are not connected yet."""
@@ -464,7 +464,7 @@ class SyncerServer:
             self._notice(warning)
         self._shards.begin(
             opened,
-            self._epoch.number,
+            self._term.number,
             self._bootstrap.rundir,
             init=self._options.init,
             keep=self._options.keep_contributions,
@@ -486,7 +486,7 @@ class SyncerServer:
         if isinstance(action.message, Welcome):
             session = self._sessions[action.stream] = SessionId(stream.hello.name, action.message.generation)
             self._shards.session_opened(session, stream.hello.site, stream.hello.bytes_s)
-            stream.send(replace(action.message, holder=self._epoch.holder))
+            stream.send(replace(action.message, holder=self._term.holder))
             self._send_shards(stream)
             return
         stream.send(action.message)

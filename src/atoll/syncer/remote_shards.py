@@ -132,12 +132,12 @@ class RemoteShards:
         """The shards that are offline."""
         return tuple(shard for shard in range(self._count) if shard not in self._links)
 
-    def begin(self, opened: Opened, epoch: int, rundir: RunDir, *, init: Path | None, keep: bool) -> None:
+    def begin(self, opened: Opened, term: int, rundir: RunDir, *, init: Path | None, keep: bool) -> None:
         """Start the run on all connected shards once it has a model."""
         config, layout, self._files = opened.config, opened.layout, rundir
         settings, file = tuple(config.to_dict().items()), "" if init is None else os.fspath(init.absolute())
         self._welcome = ShardWelcome(
-            self._run_id, epoch, 0, settings, layout.tensors(), layout.extra, file, keep_contributions=keep
+            self._run_id, term, 0, settings, layout.tensors(), layout.extra, file, keep_contributions=keep
         )
         for shard, link in self._links.items():
             self._greet(shard, link, self._welcome)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from atoll.errors import RunError
 from atoll.storage.records import Record
-from atoll.storage.run_directory import Epoch
+from atoll.storage.run_directory import Term
 from atoll.storage.tape import Past, Tape
 from atoll.syncer.open_files import reason_of
 
@@ -26,9 +26,9 @@ class TapeWriter:
         self._kept: deque[Record] = deque()
         self._unsynced = False
 
-    def open(self, folder: Path, epoch: Epoch, past: Past) -> None:
-        """Open the tape of this epoch, after those of earlier ones."""
-        self.tape = Tape(folder, epoch.number, epoch.holder, past)
+    def open(self, folder: Path, term: Term, past: Past) -> None:
+        """Open the tape of this term, after those of earlier ones."""
+        self.tape = Tape(folder, term.number, term.holder, past)
 
     def write(self, record: Record, *, sync: bool = False) -> None:
         """Append a line, or keep it in memory while the disk is full. sync: make the next `sync` flush it to disk."""

@@ -16,14 +16,16 @@ from math import prod
 from types import EllipsisType
 from typing import Annotated
 
-from atoll.common.limits import Longest, UpTo, Word
+from msgspec import Meta
+
+from atoll.common.limits import Word
 from atoll.errors import ConfigError, LayoutError
 
 TENSORS_MAX = 100_000
 NAME_LENGTH_MAX = 512
 RESERVED_NAME = "__metadata__"
 """Key in the header of a safetensors file that cannot be a tensor name."""
-TensorName = Annotated[str, Longest(NAME_LENGTH_MAX)]
+TensorName = Annotated[str, Meta(max_length=NAME_LENGTH_MAX)]
 DIMENSIONS_MAX = 8
 ALIASES_MAX = 64
 BALANCE_MAX = 1.25
@@ -57,14 +59,14 @@ class TensorSpec:
     """
 
     name: TensorName
-    shape: Annotated[tuple[Annotated[int, UpTo(2**48)], ...], Longest(DIMENSIONS_MAX)]
+    shape: Annotated[tuple[Annotated[int, Meta(le=2**48)], ...], Meta(max_length=DIMENSIONS_MAX)]
     dtype: Word
     averaged: bool = False
-    aliases: Annotated[tuple[TensorName, ...], Longest(ALIASES_MAX)] = ()
+    aliases: Annotated[tuple[TensorName, ...], Meta(max_length=ALIASES_MAX)] = ()
     kind: Word = PARAMETER
     """parameter: trained and merged. buffer: floating-point, averaged (R29). constant: integers, which keep their
     values of version 0 everywhere."""
-    value: Annotated[bytes, Longest(CONSTANTS_BYTES_MAX)] = b""
+    value: Annotated[bytes, Meta(max_length=CONSTANTS_BYTES_MAX)] = b""
     """Values of a constant, row-major and little-endian. They may differ between learners when they join."""
     framework: Word = PYTORCH
     """Frameworks order the values of equal layers differently, so a run accepts only one."""
@@ -283,7 +285,7 @@ def _check_tensor(tensor: TensorSpec) -> None:
 
 
 def fingerprint(tensors: Iterable[TensorSpec], extra: str = "") -> str:
-    """Return blake2b-128 over `extra` and the sorted names, aliases, shapes, dtypes and kinds (hazard 9)."""
+    """Return blake2b-128 over `extra` and the sorted names, aliases, shapes, dtypes and kinds."""
     lines = sorted(tensor.describe() for tensor in tensors)
     if extra:
         lines.append(f"extra {extra}")

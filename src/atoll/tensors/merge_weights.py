@@ -9,7 +9,7 @@ from atoll.errors import ConfigError
 
 
 def normalised(weights: Sequence[float]) -> list[float]:
-    """Return w_l / (w_0 + w_1 + ...). Every weight must be finite and positive (hazard 7)."""
+    """Return w_l / (w_0 + w_1 + ...). Every weight must be finite and positive."""
     total = 0.0
     for index, value in enumerate(weights):
         if not (math.isfinite(value) and value > 0):

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from atoll.errors import ConfigError, DataError
-from benchmarks.recipe.data import CHUNK_BYTES, Corpus, batches, check_corpus, load_corpus, shard_of
+from benchmarks.recipe.data import CHUNK_BYTES, Corpus, batches, check_corpus, load_corpus, share_of
 from benchmarks.recipe.evaluate import evaluate
 
 
@@ -183,25 +183,25 @@ def test_load__unreadable_file_is_an_error_of_ours(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("size", [100, 1001, 3 * CHUNK_BYTES + 5, 10 * CHUNK_BYTES + 77])
 @pytest.mark.parametrize("learners", [1, 2, 3, 7])
-def test_shards__are_disjoint_equal_and_together_everything(size, learners):
+def test_shares__are_disjoint_equal_and_together_everything(size, learners):
     corpus = Corpus(name="n", train=np.arange(size, dtype=np.uint32), heldout=np.zeros(0, np.uint8))
-    shards = [shard_of(corpus, learner_index=i, learners=learners) for i in range(learners)]
-    assert np.array_equal(np.sort(np.concatenate(shards)), corpus.train)
-    assert max(map(len, shards)) - min(map(len, shards)) <= 1 + size // CHUNK_BYTES
-    again = shard_of(corpus, learner_index=learners, learners=learners)
-    assert np.array_equal(again, shards[0])
+    shares = [share_of(corpus, learner_index=i, learners=learners) for i in range(learners)]
+    assert np.array_equal(np.sort(np.concatenate(shares)), corpus.train)
+    assert max(map(len, shares)) - min(map(len, shares)) <= 1 + size // CHUNK_BYTES
+    again = share_of(corpus, learner_index=learners, learners=learners)
+    assert np.array_equal(again, shares[0])
 
 
-def test_shards__of_a_sorted_corpus_look_alike():
+def test_shares__of_a_sorted_corpus_look_alike():
     rising = np.arange(100 * CHUNK_BYTES) // CHUNK_BYTES
     corpus = Corpus(name="n", train=rising, heldout=np.zeros(0, np.uint8))
-    means = [shard_of(corpus, learner_index=i, learners=4).mean() for i in range(4)]
+    means = [share_of(corpus, learner_index=i, learners=4).mean() for i in range(4)]
     assert max(means) - min(means) <= 4
 
 
-def test_batches__windows_come_from_the_own_shard_and_targets_are_one_on():
+def test_batches__windows_come_from_the_own_share_and_targets_are_one_on():
     corpus = corpus_of(5000)
-    own = shard_of(corpus, learner_index=1, learners=2).tobytes()
+    own = share_of(corpus, learner_index=1, learners=2).tobytes()
     for inputs, targets in draw(corpus, learner_index=1):
         assert (inputs.dtype, inputs.shape, targets.shape) == (torch.int64, (4, 16), (4, 16))
         assert torch.equal(inputs[:, 1:], targets[:, :-1])
@@ -209,7 +209,7 @@ def test_batches__windows_come_from_the_own_shard_and_targets_are_one_on():
             assert bytes([*row, last]) in own
 
 
-def test_batches__every_byte_of_the_shard_can_be_drawn():
+def test_batches__every_byte_of_the_share_can_be_drawn():
     corpus = Corpus(name="n", train=np.arange(160, dtype=np.uint8), heldout=np.zeros(20, np.uint8))
     seen: set[int] = set()
     for inputs, targets in draw(corpus, count=300, learners=1, batch=8, length=4):
@@ -234,7 +234,7 @@ def test_batches__too_short_is_refused_with_the_numbers():
     with pytest.raises(ConfigError, match="batch=0"):
         draw(corpus_of(5000), batch=0)
     with pytest.raises(ConfigError, match="learners=0"):
-        shard_of(corpus_of(10), learner_index=0, learners=0)
+        share_of(corpus_of(10), learner_index=0, learners=0)
 
 
 class Uniform(nn.Module):

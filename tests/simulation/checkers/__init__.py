@@ -194,7 +194,7 @@ class Checkers:
         self.ledgers.check()
         self.waits.passed(learner)
         self.budget.passed(learner)
-        self.transfers.staging_buffers(cast("SimAgent", learner.agent))
+        self.transfers.inboxes(cast("SimAgent", learner.agent))
 
     # ------------------------------------------------------------ the end
 

@@ -112,7 +112,7 @@ class Pace:
 
     def _step_ns(self) -> int:
         step_ns = self._shadow.kth_step_ns()
-        return int(step_ns) if step_ns is not None else self._config.lease_interval_ns
+        return int(step_ns) if step_ns is not None else self._config.liveness_timeout_ns
 
     # ------------------------------------------------------------ quorum and grace
 
@@ -125,7 +125,7 @@ class Pace:
     def _quorum(self, record: QuorumLine) -> None:
         shadow, number = self._shadow, record.slot
         assert self._phase == "running", "a slot opens only while the run goes on"
-        assert not self._somebody_returns(), "a slot begins before all are back, or have had a lease for it (R5)"
+        assert not self._somebody_returns(), "a slot begins before all are back, or have had a timeout for it (R5)"
         assert number == shadow.reached + 1, "quorums come in slot order, one at a time"
         assert number <= self._last, "no regular slot after the last"
         assert record.ready == len(shadow.ready()), f"{record.ready} ready, in truth {len(shadow.ready())}"
@@ -183,9 +183,9 @@ class Pace:
         naming = self._naming(number)
         inside = {c.id for c in naming}
         assert set(record.participants) == inside, f"slot {number}: participants are those announced by now (R5)"
-        assert record.ready == len(shadow.ready()), "ready is a number of its own (hazard 12)"
+        assert record.ready == len(shadow.ready()), "ready is a number of its own"
         present = sum(m.present for m in shadow.members.values())
-        assert record.live == present, f"{record.live} live, in truth {present} (hazard 12)"
+        assert record.live == present, f"{record.live} live, in truth {present}"
         slot.closed_ns, slot.participants = now_ns, naming
 
     def _close_regular(self, record: ClosedLine, slot: _Slot) -> None:
@@ -203,7 +203,7 @@ class Pace:
         self._watch_alone(record)
 
     def _watch_alone(self, record: ClosedLine) -> None:
-        """Hazard 11, counted again."""
+        """Count the slots in a row that a single learner has filled."""
         sessions = {each.session for each in record.participants}
         if len(sessions) != 1 or record.ready < 2:
             self._sole = None
@@ -216,16 +216,20 @@ class Pace:
     def _close_final(self, record: ClosedLine) -> None:
         """R22: whoever may yet upload is waited for, while bytes of theirs move, for at most 10 bounds."""
         assert self._phase == "final", "the last slots close in the finish"
-        now_ns, lease_ns = record.now_ns, self._config.lease_interval_ns
+        now_ns, timeout_ns = record.now_ns, self._config.liveness_timeout_ns
         may_hurry = not self._config.locked and not self._world.checkers.budget.private
-        if may_hurry and now_ns >= self._phase_ns + lease_ns and any(m.declared for m in self._shadow.members.values()):
+        if (
+            may_hurry
+            and now_ns >= self._phase_ns + timeout_ns
+            and any(m.declared for m in self._shadow.members.values())
+        ):
             return
         for member in self._shadow.members.values():
-            received = member.present or (member.state == "away" and now_ns < member.last_sign_ns + lease_ns)
+            received = member.present or (member.state == "away" and now_ns < member.last_sign_ns + timeout_ns)
             if not (received and member.adopted) or member.declared:
                 continue
-            patient = now_ns - self._phase_ns >= FINISH_PATIENCE * lease_ns
-            stands = now_ns >= max(member.moved_ns, self._phase_ns) + lease_ns
+            patient = now_ns - self._phase_ns >= FINISH_PATIENCE * timeout_ns
+            stands = now_ns >= max(member.moved_ns, self._phase_ns) + timeout_ns
             assert patient or stands, f"the last round ends while bytes of {member.session} move (R22)"
 
     # ------------------------------------------------------------ collecting
@@ -236,14 +240,14 @@ class Pace:
     def _may_end(self, slot: _Slot, now_ns: int) -> bool:
         """R5: whether collecting may, and so must, end now."""
         config = self._config
-        lease_ns = config.lease_interval_ns
+        timeout_ns = config.liveness_timeout_ns
         missing = [c for c in slot.participants if not c.complete and not c.settled]
-        if not any(self._owner(c).reachable and (c.held or now_ns < c.progress_at_ns + lease_ns) for c in missing):
+        if not any(self._owner(c).reachable and (c.held or now_ns < c.progress_at_ns + timeout_ns) for c in missing):
             return True
         if any(c.held for c in missing):
             return False
         if slot.number > self._last:
-            return now_ns >= self._phase_ns + lease_ns
+            return now_ns >= self._phase_ns + timeout_ns
         if config.mode != "decoupled":
             return False
         step_ns = self._step_ns()
@@ -372,10 +376,10 @@ class Pace:
         assert self._votes(number) < self._shadow.needed(), f"slot {number} has its quorum and does not open (R2)"
 
     def _somebody_returns(self) -> bool:
-        """After a restart no slot begins while one that was ready has a lease to come back (R5)."""
+        """After a restart no slot begins while one that was ready has a timeout to come back (R5)."""
         return any(member.stream == -1 for member in self._shadow.ready())
 
     @property
     def warnings_due(self) -> int:
-        """How often people had to be told that one learner alone fills the slots (hazard 11)."""
+        """How often people had to be told that one learner alone fills the slots."""
         return self._warnings

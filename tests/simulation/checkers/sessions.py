@@ -35,13 +35,13 @@ class Sessions:
             self._away_since_ns.pop(learner.session, None)
 
     def ends(self, learner: SimLearner, end: End) -> None:
-        """R28: without a syncer it waits a lease at the end of the run, and longer before it."""
+        """R28: without a syncer it waits a timeout at the end of the run, and longer before it."""
         if end.kind == "syncer lost":
             since_ns = self._away_since_ns.get(learner.session)
             assert since_ns is not None, f"{learner.session} gives up, and has a syncer"
             waited_ns = self._world.clock.now_ns - since_ns
-            lease_ns = self._world.config.lease_interval_ns
-            assert waited_ns >= lease_ns, f"{learner.session} gives up after {waited_ns / 1e9:.3f} s without a syncer"
+            timeout_ns = self._world.config.liveness_timeout_ns
+            assert waited_ns >= timeout_ns, f"{learner.session} gives up after {waited_ns / 1e9:.3f} s without a syncer"
 
     def succeeded(self, before: SessionId) -> None:
         """The process of this session goes on in a new one, because the syncer did not know it any more."""

@@ -196,7 +196,7 @@ class Shadow:
         return known[min(self.needed(), len(known)) - 1] * self._world.checkers.traffic.stretch if known else None
 
     def idle_after_ns(self, member: ShadowMember) -> int:
-        return max(int(IDLE_STEPS * (member.step_ns or 0.0)), self._config.lease_interval_ns)
+        return max(int(IDLE_STEPS * (member.step_ns or 0.0)), self._config.liveness_timeout_ns)
 
     # ------------------------------------------------------------ the wire
 
@@ -397,12 +397,12 @@ class Shadow:
         """R10: each change of state has its reason in what was heard."""
         member = self.members[record.session]
         assert member.state == record.before, f"{record} but the member is {member.state}"
-        now_ns, lease_ns, reason = record.now_ns, self._config.lease_interval_ns, record.reason.code
+        now_ns, timeout_ns, reason = record.now_ns, self._config.liveness_timeout_ns, record.reason.code
         if record.state == "away" and reason == ReasonCode.DISCONNECTED:
             assert self._closing == member.stream, f"{member.session} is away, its stream did not close"
         elif record.state == "away":
-            assert now_ns >= member.last_sign_ns + lease_ns, f"{member.session} was heard within its lease (R10)"
-            self._check_silence(member, now_ns - lease_ns)
+            assert now_ns >= member.last_sign_ns + timeout_ns, f"{member.session} was heard within its timeout (R10)"
+            self._check_silence(member, now_ns - timeout_ns)
         elif record.state == "idle" and record.before == "ready":
             assert not member.waiting, f"{member.session} waits by R9 and is called idle"
             assert now_ns >= member.last_advance_ns + self.idle_after_ns(member), f"{member.session} steps (R10)"
@@ -501,7 +501,7 @@ class Shadow:
             gone = self._by_stream.pop(event.stream, None)
             assert gone is None or gone.stream != event.stream or not gone.present, f"{gone} is there, without a stream"
         self._granting = self._closing = None
-        now_ns, lease_ns = self._world.clock.now_ns, self._config.lease_interval_ns
+        now_ns, timeout_ns = self._world.clock.now_ns, self._config.liveness_timeout_ns
         if self._world.syncer.over:
             return
         ending = self._world.syncer.core.finish.phase in ("draining", "final", "finished")
@@ -510,7 +510,9 @@ class Shadow:
                 continue
             if ending and member.stream in self._world.syncer.streams:
                 assert member.stream in self._finishing, f"{member.session} was not told that the run is ending (R22)"
-            assert now_ns < member.last_sign_ns + lease_ns, f"{member.session} is {member.state} and silent for a lease"
+            assert now_ns < member.last_sign_ns + timeout_ns, (
+                f"{member.session} is {member.state} and silent for a timeout"
+            )
             if member.state == "ready" and not member.waiting:
                 assert now_ns < member.last_advance_ns + self.idle_after_ns(member), (
                     f"{member.session} stalls and counts"

@@ -80,7 +80,7 @@ class Transfers:
         seen.wanted[message.fragment] = (since, max(newest, message.version))
 
     def download_begins(self, agent: SimAgent, fragment: int) -> None:
-        """Who waits longest goes first (hazard 17)."""
+        """Who waits longest goes first."""
         seen = self._of(agent)
         wanted = {each: row for each, row in seen.wanted.items() if each not in seen.fetching}
         assert fragment in wanted, f"{agent.name} fetches fragment {fragment}, and nothing of it is new"
@@ -99,16 +99,16 @@ class Transfers:
             seen.turns += 1
             seen.wanted[event.fragment] = (seen.turns, found[1])
 
-    def staging_buffers(self, agent: SimAgent) -> None:
-        """Every staging buffer is free, being filled, or holds what its learner has not taken."""
+    def inboxes(self, agent: SimAgent) -> None:
+        """Every inbox is free, being filled, or holds what its learner has not taken."""
         learner = agent.learner
         if learner is None or not learner.alive or not agent.alive or agent.asleep:
             return
         on_its_way = sum(isinstance(event, UpdateArrived) for event in learner.queued)
-        held = len(learner.machine.staged()) + on_its_way + len(agent.core._staging_buffers)
+        held = len(learner.machine.full_inboxes()) + on_its_way + len(agent.core._inboxes)
         held += len(agent.core._asked)
-        assert held == self._world.config.staging_buffers, (
-            f"{agent.name} knows of {held} staging buffers of {self._world.config.staging_buffers}"
+        assert held == self._world.config.inboxes, (
+            f"{agent.name} knows of {held} inboxes of {self._world.config.inboxes}"
         )
 
     # ------------------------------------------------------------ uploads

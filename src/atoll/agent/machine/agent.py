@@ -41,10 +41,10 @@ from atoll.protocol.agent_messages import (
     AgentHistory,
     FromLearner,
     Handover,
+    InboxFreed,
     MessageReceived,
     SeedOffered,
     SessionBegun,
-    StagingFreed,
     StreamLost,
     UpdateArrived,
 )
@@ -74,7 +74,7 @@ REFUSED_LAST_NS = 30_000_000_000
 """Longest delay between two attempts after a refusal."""
 NAME_RETRY_NS = 500_000_000
 HOLDER_WAIT_NS = 10_000_000_000
-"""Another syncer with the same epoch is obeyed after this time: the run may have been restarted after a lost disk."""
+"""Another syncer with the same term is obeyed after this time: the run may have been restarted after a lost disk."""
 FAREWELL_NS = 2_000_000_000
 FINAL_REFUSALS = ("finished", "replaced", "data", "ticket")
 """Refusals that end a granted session: its run is over, its name has a newer session, its data does not fit, or its
@@ -111,10 +111,10 @@ class Agent:
         self._actions: list[AgentAction] = []
         self._now_ns = 0
         self._generation = 0
-        self._epoch = 0
-        """Highest epoch that was obeyed."""
+        self._term = 0
+        """Highest term that was obeyed."""
         self._holder = ""
-        """Holder of that epoch."""
+        """Holder of that term."""
         self._lost_ns = 0
         """Time at which the stream ended."""
         self._settings: tuple[Setting, ...] | None = None
@@ -145,11 +145,11 @@ class Agent:
         """Downloads in progress, by fragment."""
         self._download_after_ns = 0
         self._delivered: dict[int, Version] = {}
-        self._staging_buffers: list[int] = []
+        self._inboxes: list[int] = []
         if past is not None:
-            self._generation, self._epoch, self._holder = past.generation, past.epoch, past.holder
+            self._generation, self._term, self._holder = past.generation, past.term, past.holder
             self._delivered = dict(past.held)
-            self._staging_buffers = list(past.staging_buffers)
+            self._inboxes = list(past.inboxes)
         self._spoken = False
         self._done = False
 
@@ -161,7 +161,7 @@ class Agent:
     def start(self, *, now_ns: int) -> list[AgentAction]:
         """Return the first actions: connect."""
         self._started_ns = now_ns
-        return [Connect(self._generation, 0, self._epoch, self._holder)]
+        return [Connect(self._generation, 0)]
 
     def handle(self, event: AgentEvent, *, now_ns: int) -> list[AgentAction]:
         """Handle one event. Returns the actions to carry out, in order."""
@@ -191,8 +191,8 @@ class Agent:
                 self._asked[event.fragment].requested = True
             case DownloadEnded():
                 self._on_download_ended(event)
-            case StagingFreed():
-                self._staging_buffers.append(event.staging)
+            case InboxFreed():
+                self._inboxes.append(event.inbox)
             case HeartbeatDue():
                 self._on_beat(event)
             case Connected():
@@ -217,17 +217,17 @@ class Agent:
 
         The driver then handles the Refuse as if the syncer had sent it, and ends the stream. The agent tries again.
         """
-        if welcome.epoch < self._epoch:
-            text = f"an older syncer of the run answers there: its epoch is {welcome.epoch}, the newest {self._epoch}"
-            return Refuse("epoch", text)
+        if welcome.term < self._term:
+            text = f"an older syncer of the run answers there: its term is {welcome.term}, the newest {self._term}"
+            return Refuse("term", text)
         other = "" not in (welcome.holder, self._holder) and welcome.holder != self._holder
-        if welcome.epoch == self._epoch and other and self._now_ns - self._lost_ns < HOLDER_WAIT_NS:
+        if welcome.term == self._term and other and self._now_ns - self._lost_ns < HOLDER_WAIT_NS:
             text = (
-                f"two syncers of the run have epoch {self._epoch}: this learner obeys the one held by {self._holder}, "
+                f"two syncers of the run have term {self._term}: this learner obeys the one held by {self._holder}, "
                 f"and there answers the one held by {welcome.holder}; one has a copy of the run's directory: end it, "
                 "or resume the run once more"
             )
-            return Refuse("epoch", text)
+            return Refuse("term", text)
         if self._settings not in (None, welcome.settings):
             text = "the syncer there is of another run: its settings are not those that this learner joined by"
             return Refuse("run", text)
@@ -236,8 +236,8 @@ class Agent:
     def _on_connected(self, event: Connected) -> None:
         assert isinstance(event.welcome, Welcome)
         assert self.refusal_of(event.welcome) is None, "the driver asks first"
-        restarted = 0 < self._epoch < event.welcome.epoch
-        self._epoch, self._settings = event.welcome.epoch, event.welcome.settings
+        restarted = 0 < self._term < event.welcome.term
+        self._term, self._settings = event.welcome.term, event.welcome.settings
         self._holder = event.welcome.holder
         if self._generation not in (0, event.welcome.generation):
             if self._leave is not None:
@@ -298,7 +298,7 @@ class Agent:
         else:
             delay_ns = NAME_RETRY_NS
             self._actions.append(ToLearner(StreamLost(refusal.message, refusal.kind)))
-        self._actions.append(Connect(self._generation, delay_ns, self._epoch, self._holder))
+        self._actions.append(Connect(self._generation, delay_ns))
 
     def _on_from_learner(self, event: FromLearner) -> None:
         message = event.message
@@ -415,7 +415,7 @@ class Agent:
     def _on_download_ended(self, event: DownloadEnded) -> None:
         download = self._asked.pop(event.fragment)
         if event.version is None or not event.hash_ok or download.void:
-            self._staging_buffers.append(event.staging)
+            self._inboxes.append(event.inbox)
             self._download_after_ns = self._now_ns + BACKOFF_FIRST_NS
             return
         # A newer version of a queued fragment goes to the end. Otherwise one fragment could block a thin downlink
@@ -425,7 +425,7 @@ class Agent:
             self._downloads[event.fragment] = wanted
         self._delivered[event.fragment] = event.version
         arrived = UpdateArrived(
-            event.fragment, event.version, event.slot, event.staging, event.merged, download.exact, event.bytes_per_s
+            event.fragment, event.version, event.slot, event.inbox, event.merged, download.exact, event.bytes_per_s
         )
         self._actions.append(ToLearner(arrived))
 
@@ -452,15 +452,15 @@ class Agent:
     def _pump_download(self) -> Iterator[int]:
         """Start the downloads that can start. Yields times at which to check again."""
         wanted = [ready for fragment, ready in self._downloads.items() if fragment not in self._asked]
-        if not wanted or not self._staging_buffers or not all(each.requested for each in self._asked.values()):
+        if not wanted or not self._inboxes or not all(each.requested for each in self._asked.values()):
             return
         if self._now_ns < self._download_after_ns:
             yield self._download_after_ns
             return
-        ready, staging = wanted[0], self._staging_buffers.pop(0)
+        ready, inbox = wanted[0], self._inboxes.pop(0)
         self._asked[ready.fragment] = _Download(exact=ready.exact)
         self._actions.append(
             StartDownload(
-                ready.fragment, ready.version, staging, ready.size_bytes, ready.exact, ready.coded_bytes, ready.hash
+                ready.fragment, ready.version, inbox, ready.size_bytes, ready.exact, ready.coded_bytes, ready.hash
             )
         )

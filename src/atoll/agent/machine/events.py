@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from atoll.common.state_machine import SetTimer, Wake
-from atoll.protocol.agent_messages import AgentMessage, FromLearner, Handover, SeedOffered, SessionBegun, StagingFreed
+from atoll.protocol.agent_messages import AgentMessage, FromLearner, Handover, InboxFreed, SeedOffered, SessionBegun
 from atoll.protocol.messages import LearnerMessage, Merged, SyncerMessage, Version
 from atoll.tensors.bits import PLAIN
 
@@ -77,7 +77,7 @@ class DownloadEnded:
     """
 
     fragment: int
-    staging: int
+    inbox: int
     version: Version | None
     slot: int
     merged: Merged
@@ -108,7 +108,7 @@ AgentEvent = (
     | Refilled
     | SessionBegun
     | SeedOffered
-    | StagingFreed
+    | InboxFreed
     | Connected
     | ConnectionLost
     | FromSyncer
@@ -149,10 +149,6 @@ class Connect:
 
     generation: int
     delay_ns: int
-    epoch: int = 0
-    """Highest syncer epoch seen, for Hello (R13)."""
-    holder: str = ""
-    """Holder of that epoch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,14 +191,14 @@ class Refill:
 
 @dataclass(frozen=True, slots=True)
 class StartDownload:
-    """Fetch the newest version of `fragment`, at least `version`, into `staging`. Answered by DownloadEnded.
+    """Fetch the newest version of `fragment`, at least `version`, into `inbox`. Answered by DownloadEnded.
 
     Every shard has a part. If they serve different versions, those with the older one are asked again.
     """
 
     fragment: int
     version: Version
-    staging: int
+    inbox: int
     size_bytes: int
     exact: bool = False
     """The update is in fp32, like the last ones of a run (R22)."""

@@ -138,12 +138,12 @@ def _accelerated_processes() -> int:
     return 0 if state is None else int(state._shared_state.get("num_processes", 0))
 
 
-def shards(files: Sequence[Item]) -> Iterator[Item]:
+def files(paths: Sequence[Item]) -> Iterator[Item]:
     """Yield files (or other items) without end. In each epoch, one learner gets each file.
 
     A file counts as read when the loop asks for the next one. Call `atoll.join` first.
     """
-    sampler = Sampler(files)
+    sampler = Sampler(paths)
     sampler.split_again = False  # Accelerate sees only loaders
     for index in sampler.draw(1, ahead=1):
-        yield files[index]
+        yield paths[index]

@@ -18,8 +18,8 @@ from atoll.protocol.messages import ROWS_MAX
 
 _log = logging.getLogger("atoll")
 FIRST_BATCHES = 16
-SHARDS_ENOUGH = 64
-"""With this many shards in a random order, two learners seldom read the same one."""
+FILES_ENOUGH = 64
+"""With this many files in a random order, two learners seldom read the same one."""
 SKIP_SLOW_S = 30.0
 SEEDS = 2**24
 """Leaves room for the stream's own seed, to which `set_epoch` usually adds."""
@@ -50,11 +50,11 @@ def can_reseed(dataset: Any) -> bool:
         dataset = dataset.dataset
     if not hasattr(dataset, "_ex_iterable"):
         return hasattr(dataset, "set_epoch")
-    # All streams of Hugging Face have the method, but without `shuffle` it only changes the order of their shards.
+    # All streams of Hugging Face have the method, but without `shuffle` it only changes the order of their files.
     stage = dataset._ex_iterable
     while stage is not None and "Shuffled" not in type(stage).__name__:
         stage = getattr(stage, "ex_iterable", None)
-    return stage is not None or dataset.num_shards >= SHARDS_ENOUGH
+    return stage is not None or dataset.num_shards >= FILES_ENOUGH
 
 
 class Stream:
@@ -99,7 +99,7 @@ class Stream:
 
     def _divided(self, batches: Iterator[Any], reader: Any) -> Generator[Any, None, None]:
         batches = itertools.chain([next(batches)], batches)
-        if reader.rows.dataset_rows not in (0, ROWS_MAX):  # the stream itself draws from `atoll.shards`
+        if reader.rows.dataset_rows not in (0, ROWS_MAX):  # the stream itself draws from `atoll.files`
             yield from batches
         numbers = Sampler(range(ROWS_MAX), shuffle=False)
         numbers.reader, here = reader, 0
@@ -120,6 +120,6 @@ class Stream:
                 self._warned = True
                 _log.warning(
                     "skipping the batches of other learners in this stream is slow (%d to go); shuffle it with a "
-                    "seed that its set_epoch(seed) method sets, or divide its files with atoll.shards",
+                    "seed that its set_epoch(seed) method sets, or divide its files with atoll.files",
                     count,
                 )

@@ -125,7 +125,7 @@ class CapturePlanner:
             yield self._config.fragment_of(slot), [slot]
 
     def _overdue(self) -> list[int]:
-        """Return fragments whose last turn passed without a mergeable capture, longest unmerged first (hazard 17)."""
+        """Return fragments whose last turn passed without a mergeable capture, longest unmerged first."""
         late = []
         for fragment, view in enumerate(self._fragments):
             turn = self._config.next_slot_of(fragment, self._at.closed) - self._config.fragments

@@ -109,7 +109,7 @@ class CaptureSeed:
 
 @dataclass(frozen=True, slots=True)
 class ApplyUpdate:
-    """Apply a staged update to the model, at this boundary or a later one, and make it the anchor (R7). Answered by
+    """Apply a downloaded update to the model, at this boundary or a later one, and make it the anchor (R7). Answered by
     UpdateApplied.
 
     how: adopt (first parameters) | overwrite | rebase | damped (a rebase that keeps half). subtract_sent: the update
@@ -118,7 +118,7 @@ class ApplyUpdate:
 
     fragment: int
     version: Version
-    staging: int
+    inbox: int
     how: str
     subtract_sent: bool
     exact: bool = False
@@ -134,9 +134,9 @@ class Revert:
 
 @dataclass(frozen=True, slots=True)
 class Free:
-    """A staging buffer is free: its update was applied, or is not needed."""
+    """An inbox is free: its update was applied, or is not needed."""
 
-    staging: int
+    inbox: int
 
 
 @dataclass(frozen=True, slots=True)

@@ -56,7 +56,7 @@ class LearnerFragment:
     newest: UpdateReady | None = None
     """Newest update that the syncer has announced."""
     arrived: UpdateArrived | None = None
-    """Newest update that is staged and not applied yet."""
+    """Newest update that is downloaded and not applied yet."""
     unsettled: Unsettled | None = None
     last_named: int = 0
     """Slot of the last capture that was not missed."""
@@ -92,12 +92,12 @@ class LearnerFragment:
             self.newest = message
 
     def arrive(self, event: UpdateArrived) -> int | None:
-        """Stage an update. Returns the buffer that becomes free: its own if a newer update is already staged."""
+        """Keep an update. Returns the inbox that becomes free: its own if a newer update is already waiting."""
         older = self.arrived
         if older is not None and older.version >= event.version:
-            return event.staging
+            return event.inbox
         self.arrived = event
-        return older.staging if older is not None else None
+        return older.inbox if older is not None else None
 
     def is_newer(self, update: UpdateArrived) -> bool:
         """Whether the update is newer than the anchor."""

@@ -45,10 +45,10 @@ class IncomingUpdates:
         """T when a contribution was last settled."""
 
     def receive(self, update: UpdateArrived) -> None:
-        """Keep only the newest staged update of a fragment."""
-        staging = self._fragments[update.fragment].arrive(update)
-        if staging is not None:
-            self._act(Free(staging))
+        """Keep only the newest downloaded update of a fragment."""
+        inbox = self._fragments[update.fragment].arrive(update)
+        if inbox is not None:
+            self._act(Free(inbox))
 
     def receive_outcome(self, outcome: Outcome) -> None:
         """Keep the outcome for the next boundary: the current step is not counted yet, and a revert would drop its
@@ -93,13 +93,13 @@ class IncomingUpdates:
         if update.slot > self._forecast.closed:
             self._forecast.receive_slot(update.slot, self._forecast.interval_ns, now_ns)
         if not own.is_newer(update):
-            self._act(Free(update.staging))
+            self._act(Free(update.inbox))
             return
         first = own.anchor is None or joining
         contains = not first and own.contains_unsettled(update, self._generation)
         how = "adopt" if first else "damped" if contains and self._is_delayed(own) else self._config.apply
         own.applying = PendingUpdate(update, how, contains)
-        self._act(ApplyUpdate(fragment, update.version, update.staging, own.applying.how, contains, update.exact))
+        self._act(ApplyUpdate(fragment, update.version, update.inbox, own.applying.how, contains, update.exact))
         if not self._async_copies:
             self.applied(fragment)
 
@@ -120,7 +120,7 @@ class IncomingUpdates:
         assert own.applying is not None
         applying, own.applying = own.applying, None
         update, contains = applying.update, applying.contains
-        self._act(Free(update.staging))
+        self._act(Free(update.inbox))
         if applying.how == "adopt":
             own.anchor = update.version
             return

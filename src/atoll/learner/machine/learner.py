@@ -116,7 +116,7 @@ class LearnerMachine:
         self._config = config
         self._name = name
         self._generation = generation
-        self._epoch = 0
+        self._term = 0
         self._holder = ""
         self._actions: list[LearnerAction] = []
         self._now_ns = 0
@@ -202,14 +202,14 @@ class LearnerMachine:
     def past(self) -> AgentHistory:
         """Return the state that a new agent of this session needs (R28). `AgentRestarted` sends it the rest."""
         held = tuple((fragment, own.held) for fragment, own in enumerate(self.fragments) if own.held is not None)
-        staged = self.staged()
-        free = tuple(staging for staging in range(self._config.staging_buffers) if staging not in staged)
-        return AgentHistory(self._generation, held, free, self._epoch, self._holder)
+        full = self.full_inboxes()
+        free = tuple(inbox for inbox in range(self._config.inboxes) if inbox not in full)
+        return AgentHistory(self._generation, held, free, self._term, self._holder)
 
-    def staged(self) -> list[int]:
-        """Return the staging buffers that hold updates which are not applied yet."""
-        arrived = [own.arrived.staging for own in self.fragments if own.arrived is not None]
-        return arrived + [own.applying.update.staging for own in self.fragments if own.applying is not None]
+    def full_inboxes(self) -> list[int]:
+        """Return the inboxes that hold updates which are not applied yet."""
+        arrived = [own.arrived.inbox for own in self.fragments if own.arrived is not None]
+        return arrived + [own.applying.update.inbox for own in self.fragments if own.applying is not None]
 
     @property
     def anchors(self) -> list[Version | None]:
@@ -298,7 +298,7 @@ class LearnerMachine:
 
     def _on_welcome(self, message: Welcome) -> None:
         assert message.generation == self._generation
-        self._epoch, self._holder, self._merged = message.epoch, message.holder, message.merged
+        self._term, self._holder, self._merged = message.term, message.holder, message.merged
         self._offline.back()
         self._offline.receive(message.progress, message.slot, self.ledger.steps)
         if self.state == "joining":

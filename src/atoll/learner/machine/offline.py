@@ -61,15 +61,16 @@ class OfflineProgress:
     def look(self, steps: int, now_ns: int) -> None:
         """Update the progress. steps: own steps so far.
 
-        With a syncer, own steps count up to the length of one slot, so that schedules wait for the slots. After a lease
-        without a syncer they all count, and when it returns, progress stands still until the slots have caught up.
+        With a syncer, own steps count up to the length of one slot, so that schedules wait for the slots. After the
+        liveness timeout without a syncer they all count. When it returns, progress stands still until the slots have
+        caught up.
         """
         done, per_slot, per_step, *_ = self._received
         epochs, total = self._estimate_epochs(), self.length.epochs
         self.epochs = max(self.epochs, min(epochs, nextafter(total, 0)) if total else epochs)
         done = epochs / total if total else done
         own = (steps - self._received_at_step) * per_step
-        counted = own if self._lost_for(now_ns, self._config.lease_interval_ns) else min(own, per_slot)
+        counted = own if self._lost_for(now_ns, self._config.liveness_timeout_ns) else min(own, per_slot)
         self.progress = min(1.0, max(self.progress, round(done + counted, DECIMALS)))
         at_end = not self.connected and round(done + own, DECIMALS) >= 1
         if at_end and self._at_end_since_ns is None:
@@ -86,10 +87,10 @@ class OfflineProgress:
 
     def gave_up(self, now_ns: int) -> str:
         """Return why the learner stops waiting for the syncer; empty if it trains on. At the end of the run it waits a
-        lease longer."""
+        timeout longer."""
         if self._lost_for(now_ns, self._wait_ns):
             return f"the syncer has been away for {self._wait_ns / 1e9:.0f} s (offline_timeout_s)"
         ended_ns = self._at_end_since_ns
-        if ended_ns is not None and now_ns >= ended_ns + self._config.lease_interval_ns:
+        if ended_ns is not None and now_ns >= ended_ns + self._config.liveness_timeout_ns:
             return "the syncer is offline, and this learner has reached the end of the run"
         return ""

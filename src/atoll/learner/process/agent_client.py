@@ -1,6 +1,6 @@
 """Starts the agent process, restarts it if it dies, and exchanges messages with it.
 
-gRPC never runs in the training process, so that data loader workers may be forked at any time (hazard 38). An agent
+gRPC never runs in the training process, so that data loader workers may be forked at any time. An agent
 that dies or hangs is replaced by a new one of the same session, and training continues meanwhile (R28).
 """
 

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from atoll.learner.model_fragments import LocalBuffers, ModelFragments, staging_of
+from atoll.learner.model_fragments import LocalBuffers, ModelFragments, inbox_of
 from atoll.learner.options import GPU_BUFFER_MIN_BYTES
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.flat import PIECE_VALUES
@@ -119,7 +119,7 @@ def _exercise(model: nn.Module, payload: str, accelerator: Accelerator | None, b
 
     for how in ("adopt", "rebase", "damped", "overwrite"):
         update = random.uniform(1, 2, fragment.size).astype(np.float32)
-        encode_fragment(update, fragment, payload, staging_of(buffers, fragment, 0, payload))
+        encode_fragment(update, fragment, payload, inbox_of(buffers, fragment, 0, payload))
         fragments.begin_apply(0, 0, how, subtract_sent=how == "rebase").finish()
         train()
         capture = fragments.begin_capture(0)

@@ -71,7 +71,7 @@ class DataOrder:
         self._reader.has_private_loader |= not shared
         self._by_epoch, counts = by_epoch, not self._open_loops
         may_share = shared and self._reader.choice.shared and not self._sharing
-        length, ranks = batch_count(loader), 1 if _has_own_shard(loader) else self._reader.ranks
+        length, ranks = batch_count(loader), 1 if _has_own_rows(loader) else self._reader.ranks
         stream, restore = None, None
         if _is_stream(loader):
             stream = self._stream(loader, may_share=may_share)
@@ -150,7 +150,7 @@ def _is_stream(loader: Any) -> bool:
     return not _samplers(loader) or isinstance(getattr(loader, "dataset", None), IterableDataset)
 
 
-def _has_own_shard(loader: Any) -> bool:
+def _has_own_rows(loader: Any) -> bool:
     """Return whether a loader's length counts only this rank's batches."""
     distributed = any(isinstance(sampler, DistributedSampler) for sampler in _samplers(loader))
     return distributed or type(loader).__module__.startswith("accelerate.")

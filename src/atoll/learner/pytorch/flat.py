@@ -77,9 +77,9 @@ def gather(params: Mapping[str, Tensor], fragment: Fragment, piece_values: int =
     flat = torch.empty(fragment.size, dtype=torch.float32, device="cpu")
     with torch.no_grad():
         if isinstance(params, ModelTensors) and _copy_together(fragment, tensors):
-            staging, views = params.staging(fragment)
+            scratch, views = params.scratch(fragment)
             torch._foreach_copy_(views, tensors)
-            return flat.copy_(staging)
+            return flat.copy_(scratch)
         for piece, view in _paired(tensors, flat, piece_values):
             view.copy_(piece.cpu())
     return flat
@@ -94,8 +94,8 @@ def scatter_(params: Mapping[str, Tensor], fragment: Fragment, flat: Tensor, pie
     tensors = tensors_of(params, fragment)
     with torch.no_grad():
         if isinstance(params, ModelTensors) and _copy_together(fragment, tensors):
-            staging, views = params.staging(fragment)
-            staging.copy_(flat)
+            scratch, views = params.scratch(fragment)
+            scratch.copy_(flat)
             torch._foreach_copy_(tensors, views)
             return
         for piece, view in _paired(tensors, flat, piece_values):

@@ -249,7 +249,7 @@ class ModelTensors(Mapping[str, Tensor]):
             self._places[id(specs)] = specs, [({}, "") if ref is None else (ref.home, ref.leaf) for ref in refs]
         return [home.get(leaf) for home, leaf in self._places[id(specs)][1]]
 
-    def staging(self, fragment: Fragment) -> tuple[Tensor, Sequence[Tensor]]:
+    def scratch(self, fragment: Fragment) -> tuple[Tensor, Sequence[Tensor]]:
         """Return memory for the values of a fragment: flat (fp32), and as its tensors. Valid until the next call.
 
         Creating thousands of views costs more than copying their values, so they are kept.

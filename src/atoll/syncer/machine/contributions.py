@@ -94,7 +94,7 @@ class Contribution:
 
 
 def weight_is_valid(announce: Announce) -> bool:
-    """Return whether the weight is finite and positive and the learner computed at least what it claims (hazard 7)."""
+    """Return whether the weight is finite and positive and the learner computed at least what it claims."""
     steps, tokens = announce.c_steps, announce.c_tokens
     if steps < 1 or tokens < 1 or steps > announce.counters.steps or tokens > announce.counters.tokens:
         return False
@@ -116,7 +116,7 @@ class NormCheck(NamedTuple):
 class NormHistory:
     """The last 64 norms *seen* for a fragment, including refused ones.
 
-    A history of accepted norms alone would lock up: after honest norms rise, it refuses them for ever (hazard 46).
+    A history of accepted norms alone would lock up: after honest norms rise, it refuses them for ever.
     """
 
     def __init__(self, norms: Iterable[float] = (), usual_max: float = 0.0) -> None:

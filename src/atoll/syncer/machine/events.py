@@ -5,7 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated, NamedTuple
 
-from atoll.common.limits import Hashes, Longest, PerFragment
+from msgspec import Meta
+
+from atoll.common.limits import Hashes, PerFragment
 from atoll.common.state_machine import SetTimer, Wake
 from atoll.protocol.config import SHARDS_MAX
 from atoll.protocol.messages import Announce, ContributionId, SessionId, SyncerMessage, Version
@@ -14,7 +16,7 @@ from atoll.storage.records import CommittedFragment, Record, RunState, StagedFil
 from atoll.tensors.bits import PLAIN
 
 SESSIONS_MAX = 65_536
-StagedFiles = Annotated[tuple[StagedFile, ...], Longest(SHARDS_MAX)]
+StagedFiles = Annotated[tuple[StagedFile, ...], Meta(max_length=SHARDS_MAX)]
 """The files of one fragment, one per shard that stores a part of it, in shard order."""
 
 # ---------------------------------------------------------------- events
@@ -28,7 +30,7 @@ class Started:
     the run stopped before version 0.
     """
 
-    epoch: int
+    term: int
     """Claimed by exclusive creation of a file, so that no two syncers share it (R13)."""
     has_init: bool
     """Whether version 0 is read from a file (R22)."""
@@ -105,7 +107,7 @@ class MergeDone:
     """Hash of the encoded update."""
     update_bytes: int
     delta_norm: float
-    cosines: Annotated[tuple[float | None, ...], Longest(SESSIONS_MAX)] = ()
+    cosines: Annotated[tuple[float | None, ...], Meta(max_length=SESSIONS_MAX)] = ()
     """Cosine between each input and the merged delta, in input order. Shown to people, like the fields below."""
     follows: float | None = None
     """Cosine between the merged delta and the momentum before it; None without momentum."""
@@ -296,7 +298,7 @@ class Merge:
     fragment: int
     base: Version
     version: Version
-    inputs: Annotated[tuple[Input, ...], Longest(SESSIONS_MAX)]
+    inputs: Annotated[tuple[Input, ...], Meta(max_length=SESSIONS_MAX)]
     file: str
     rates: OuterRates
     exact: bool = False
@@ -358,7 +360,7 @@ class Publish:
     fragment: int
     version: Version
     slot: int
-    merged: Annotated[tuple[tuple[SessionId, int], ...], Longest(SESSIONS_MAX)]
+    merged: Annotated[tuple[tuple[SessionId, int], ...], Meta(max_length=SESSIONS_MAX)]
     """Newest merged seq of each session, for the headers of downloads (R6)."""
     staged: StagedFiles = ()
     """The files that its tape line names."""

@@ -197,7 +197,7 @@ class Finish:
             self._roster.end(member, member.end_reason)
 
     def _bound_ns(self) -> int:
-        """Return the time limit of a phase: a lease, 4 whole-model transfers and 2 steps, both of the slowest learner.
+        """Return the time limit of a phase: a liveness timeout, plus 4 model transfers and 2 steps of the slowest.
 
         The steps are included because a learner reads messages only at step boundaries.
         """
@@ -205,7 +205,7 @@ class Finish:
         transfer_ns = max((m.transfer_ns.get() for m in present), default=0.0)
         step_ns = max((m.step_ns.get() for m in present), default=0.0)
         whole_ns = FINISH_TRANSFERS * self._config.fragments * transfer_ns
-        return int(self._config.lease_interval_ns + whole_ns + 2 * step_ns)
+        return int(self._config.liveness_timeout_ns + whole_ns + 2 * step_ns)
 
     def _download_ns(self) -> int:
         """Return ample time for the slowest download of the final model, which is far larger than any upload."""
@@ -232,14 +232,14 @@ class Finish:
     def _hurry(self) -> None:
         """Limit the wait for the others, because a strong learner has uploaded its last work (R22).
 
-        The timeout is the longest of the final round's duration so far, a lease, the worth of the missing work, and
+        The timeout is the longest of the final round's duration so far, a timeout, the worth of the missing work, and
         some round trips of the farthest learner.
         """
         assert self._deadline_ns is not None
         now_ns = self._ctx.now_ns
         round_trip_ns = max((m.link.round_trip_ns for m in self._roster.present()), default=0)
-        travel_ns = STRAGGLER_ROUND_TRIPS * min(round_trip_ns, self._config.lease_interval_ns)
-        wait_ns = max(now_ns - self._began_ns, self._config.lease_interval_ns, self._worth_ns(), travel_ns)
+        travel_ns = STRAGGLER_ROUND_TRIPS * min(round_trip_ns, self._config.liveness_timeout_ns)
+        wait_ns = max(now_ns - self._began_ns, self._config.liveness_timeout_ns, self._worth_ns(), travel_ns)
         self._latest_ns = min(self._latest_ns, now_ns + wait_ns)
         self._slots.final_deadline_ns = self._deadline_ns = min(self._deadline_ns, self._latest_ns)
 
@@ -308,14 +308,14 @@ class Finish:
             self._ctx.send(member.stream, Finished(self._fragments.versions()))
 
     def moved(self) -> None:
-        """Extend the finish by a lease from now, because bulk bytes moved.
+        """Extend the finish by a timeout from now, because bulk bytes moved.
 
         The average upload time alone is no good limit if downloads or round trips dominate, or if no upload has
         completed yet.
         """
         if self.phase not in ("final", "finished") or self._deadline_ns is None:
             return
-        until_ns = min(self._ctx.now_ns + self._config.lease_interval_ns, self._latest_ns)
+        until_ns = min(self._ctx.now_ns + self._config.liveness_timeout_ns, self._latest_ns)
         self._deadline_ns = max(self._deadline_ns, until_ns)
         self._slots.final_deadline_ns = self._deadline_ns
 

@@ -17,10 +17,10 @@ from atoll.tensors.bits import PLAIN
 def staged_name(fragment: int, version: Version) -> str:
     """Return the file name for this version of a fragment (R11, R13).
 
-    Two files alternate, so that the committed one stays untouched while its successor is written. The epoch is part of
+    Two files alternate, so that the committed one stays untouched while its successor is written. The term is part of
     the name, so that an old syncer that wakes up late overwrites nothing.
     """
-    return f"{fragment:04d}-{version.epoch}{'ab'[version.n % 2]}.safetensors"
+    return f"{fragment:04d}-{version.term}{'ab'[version.n % 2]}.safetensors"
 
 
 @dataclass(slots=True)
@@ -52,10 +52,10 @@ class CommittedFragments:
         self._roster = roster
         self._states = [FragmentState(Version(0, 0)) for _ in range(ctx.config.fragments)]
 
-    def begin(self, epoch: int) -> None:
-        """Set version 0 of this epoch."""
+    def begin(self, term: int) -> None:
+        """Set version 0 of this term."""
         for state in self._states:
-            state.version = Version(epoch, 0)
+            state.version = Version(term, 0)
 
     def restore(self, committed: Sequence[CommittedFragment], standing: RunState, reached: int) -> None:
         """Restore the fragments after a restart of the syncer. reached: the newest regular slot."""
@@ -69,9 +69,9 @@ class CommittedFragments:
             state.history = NormHistory(*history)
             state.settled_slot = max(settled, config.newest_slot_of(row.fragment, reached))
 
-    def renew(self, epoch: int) -> None:
+    def renew(self, term: int) -> None:
         """Set a version above all that learners may hold, after the committed files were lost (R12)."""
-        version = Version(epoch, 1 + max(state.version.n for state in self._states))
+        version = Version(term, 1 + max(state.version.n for state in self._states))
         for state in self._states:
             state.version, state.staged, state.exact = version, (), False
 
@@ -87,7 +87,7 @@ class CommittedFragments:
 
     def next_version(self, index: int) -> Version:
         """Return the version that the next merge of a fragment will make."""
-        return Version(self._roster.epoch, self._states[index].version.n + 1)
+        return Version(self._roster.term, self._states[index].version.n + 1)
 
     def publish(self, index: int) -> None:
         """Let learners download the committed version (R11)."""

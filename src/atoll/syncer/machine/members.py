@@ -4,8 +4,8 @@
     any of them --closed/silent--> away --returned--> idle (or joining)
     any --left/replaced/over--> ended
 
-Liveness belongs to a session (name, generation), never to a name (hazard 14). A closed stream counts as a disconnect at
-once; silence counts only after a lease.
+Liveness belongs to a session (name, generation), never to a name. A closed stream counts as a disconnect at
+once; silence counts only after a timeout.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ GENERATION_SHIFT = 32
 NAMES_MAX = 2 * LEARNERS_MAX
 """Number of names whose newest session is remembered, so that an older one that reconnects can be refused."""
 IDLE_STEPS = 4
-"""A learner is idle after this many of its own steps, and at least a lease, without a new one (R10)."""
+"""A learner is idle after this many of its own steps, and at least a timeout, without a new one (R10)."""
 KEEPING_UP = 1.04
 """Largest ratio of a learner's step time to the fastest one's at which slots wait for it by default (R3)."""
 MEAN_REPORTS = 100
@@ -135,7 +135,7 @@ class Member:
 
     @property
     def present(self) -> bool:
-        """Whether it is connected and within its lease."""
+        """Whether it is connected and within its timeout."""
         return self.state in ("joining", "ready", "idle")
 
     @property
@@ -206,7 +206,7 @@ class Roster:
         """Cached result of `ready`; None after any state has changed."""
         self._soonest_ns: int | None = None
         """Earliest time at which a member can be silent or stalled. With many learners, most events come before it."""
-        self.epoch = 0
+        self.term = 0
         self.ended_tokens = 0.0
         """Tokens of ended sessions that count toward a token budget (R33)."""
 
@@ -240,14 +240,14 @@ class Roster:
         """Return the uploaders that are no longer expected."""
         return [m for m in self.uploaders() if self._ctx.now_ns >= m.upload_deadline_ns]
 
-    def within_lease(self, member: Member) -> bool:
-        """Return whether it is connected, or its stream closed and it may still return within its lease."""
-        alive_until_ns = member.last_sign_ns + self._config.lease_interval_ns
+    def within_timeout(self, member: Member) -> bool:
+        """Return whether it is connected, or its stream closed and it may still return within its timeout."""
+        alive_until_ns = member.last_sign_ns + self._config.liveness_timeout_ns
         return member.present or (member.state == "away" and self._ctx.now_ns < alive_until_ns)
 
     def returning(self) -> list[Member]:
-        """Return connected members, and those within their lease: a broken connection is not a dead learner (R22)."""
-        return [m for m in self._ordered if self.within_lease(m)]
+        """Return connected members, and those within their timeout: a broken connection is not a dead learner (R22)."""
+        return [m for m in self._ordered if self.within_timeout(m)]
 
     def ready(self) -> list[Member]:
         """Return the members that count for quorum, grace and "all" (R10)."""
@@ -318,10 +318,10 @@ class Roster:
     # ------------------------------------------------------------ session cycle
 
     def grant(self, name: str, stream: int, clock: int, *, trained: bool) -> Member:
-        """Start a new session under a free name: generation = epoch * 2^32 + n (R13)."""
+        """Start a new session under a free name: generation = term * 2^32 + n (R13)."""
         assert name not in self._current
         self._granted += 1
-        session = SessionId(name, (self.epoch << GENERATION_SHIFT) + self._granted)
+        session = SessionId(name, (self.term << GENERATION_SHIFT) + self._granted)
         now_ns = self._ctx.now_ns
         member = Member(
             session,
@@ -349,7 +349,7 @@ class Roster:
     def restore(
         self, previous: KnownSession, merged: Mapping[int, int], outcomes: dict[int, Outcome], clock: int
     ) -> None:
-        """Restore a session from before the syncer's restart. It has a lease in which to return.
+        """Restore a session from before the syncer's restart. It has a timeout in which to return.
 
         Both mappings go by fragment. merged: the newest seq that was merged. outcomes: the newest that was not.
         """
@@ -387,7 +387,7 @@ class Roster:
         self._watch(member)
 
     def expects_returns(self) -> bool:
-        """Return whether a member that was ready before the syncer's restart may still return within its lease (R5)."""
+        """Return whether a member that was ready before the syncer's restart may still return in time (R5)."""
         return any(member.stream is None for member in self.ready())
 
     def attach(self, member: Member, stream: int) -> None:
@@ -506,13 +506,13 @@ class Roster:
     def idle_after_ns(self, member: Member) -> int:
         """Return the time without a step after which a member is idle.
 
-        It is 4 of its own steps, but at least a lease, because on a busy machine a short pause does not mean that it
+        It is 4 of its own steps, but at least a timeout, because on a busy machine a short pause does not mean that it
         hangs.
         """
-        return max(int(IDLE_STEPS * member.step_ns.get()), self._config.lease_interval_ns)
+        return max(int(IDLE_STEPS * member.step_ns.get()), self._config.liveness_timeout_ns)
 
     def clock_jumped(self, gap_ns: int) -> None:
-        """Extend all leases after the syncer was suspended. Steps made in that time are surplus (R2)."""
+        """Extend all timeouts after the syncer was suspended. Steps made in that time are surplus (R2)."""
         for member in self:
             member.last_sign_ns += gap_ns
             member.last_advance_ns += gap_ns
@@ -525,7 +525,7 @@ class Roster:
 
     def _deadline_ns(self, member: Member) -> int:
         """Return when it becomes silent or stalled if nothing more arrives from it."""
-        deadline_ns = member.last_sign_ns + self._config.lease_interval_ns
+        deadline_ns = member.last_sign_ns + self._config.liveness_timeout_ns
         if member.ready and not member.waiting:
             return min(deadline_ns, member.last_advance_ns + self.idle_after_ns(member))
         return deadline_ns
@@ -544,9 +544,9 @@ class Roster:
         for member in self._ordered:
             if not member.present or now_ns < self._deadline_ns(member):
                 continue
-            if now_ns >= member.last_sign_ns + self._config.lease_interval_ns:
-                lease_s = self._config.lease_interval_ns / 1e9
-                self.move(member, "silent", Reason(ReasonCode.SILENT, f"{lease_s:.1f} s"))
+            if now_ns >= member.last_sign_ns + self._config.liveness_timeout_ns:
+                timeout_s = self._config.liveness_timeout_ns / 1e9
+                self.move(member, "silent", Reason(ReasonCode.SILENT, f"{timeout_s:.1f} s"))
             else:
                 limit_ns = self.idle_after_ns(member)
                 self.move(member, "stalled", Reason(ReasonCode.STALLED, f"for {limit_ns / 1e9:.1f} s"))

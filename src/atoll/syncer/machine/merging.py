@@ -259,7 +259,7 @@ class Merging:
             )
 
     def _record_empty(self, slot: Slot) -> None:
-        """Record an empty slot, which changes nothing and makes no version (hazard 27).
+        """Record an empty slot, which changes nothing and makes no version.
 
         Learners are notified: with stale_max = 0 they would otherwise wait for its version before they capture again.
         """

@@ -2,8 +2,8 @@
 
 A run whose files are lost uses the same path (R12): a learner that has trained in it uploads its values.
 
-The learner that is asked, the *seeder*, has a lease in which bytes must move, and twice as long after each failed
-attempt. Copying a large model may take longer than a lease, and without the increase two learners that are asked in
+The learner that is asked, the *seeder*, has a timeout in which bytes must move, and twice as long after each failed
+attempt. Copying a large model may take longer than a timeout, and without the increase two learners that are asked in
 turn could keep each other from finishing.
 """
 
@@ -223,7 +223,7 @@ class Seeding:
 
     @property
     def _patience_ns(self) -> int:
-        return self._ctx.config.lease_interval_ns << min(self._stalls, STALLS_MAX)
+        return self._ctx.config.liveness_timeout_ns << min(self._stalls, STALLS_MAX)
 
     @property
     def _deadline_ns(self) -> int:

@@ -122,9 +122,9 @@ class SlotEngine:
         return OuterRates(self._ctx.tuned.outer_lr, self._ctx.tuned.outer_momentum)
 
     def _step_ns(self) -> int:
-        """Return the step time of the K-th fastest ready learner times the stretch, or a lease while none is known."""
+        """Return the stretched step time of the K-th fastest ready learner; the liveness timeout while unknown."""
         step_ns = self._roster.kth_step_ns(self.quorum_size())
-        return int(step_ns * self._ctx.traffic.stretch) if step_ns is not None else self._config.lease_interval_ns
+        return int(step_ns * self._ctx.traffic.stretch) if step_ns is not None else self._config.liveness_timeout_ns
 
     # ------------------------------------------------------------ pace and quorum (R2, R3)
 
@@ -337,7 +337,7 @@ class SlotEngine:
                 self._ctx.send(member.stream, Finishing(slot.number))
 
     def _watch_diversity(self, slot: Slot) -> None:
-        """Notify if a single learner fills slot after slot while others are ready (hazard 11)."""
+        """Notify if a single learner fills slot after slot while others are ready."""
         sessions = {c.session for c in slot.participants}
         if len(sessions) != 1 or len(self._roster.ready()) < 2:
             self._sole = None
@@ -362,9 +362,9 @@ class SlotEngine:
                 continue
             member = self._roster.by_session(contribution.session)
             silent_ns = now_ns - contribution.progress_at_ns
-            stuck = contribution.state == "announced" and silent_ns >= self._config.lease_interval_ns
+            stuck = contribution.state == "announced" and silent_ns >= self._config.liveness_timeout_ns
             final = slot.number > self.last
-            reachable = member is not None and (self._roster.within_lease(member) if final else member.reachable)
+            reachable = member is not None and (self._roster.within_timeout(member) if final else member.reachable)
             if reachable and not stuck:
                 return True
         return False
@@ -444,7 +444,7 @@ class SlotEngine:
                 if not (self._config.locked and slot.number <= self.last):
                     deadlines.extend(self._collect_deadlines(slot))
                 deadlines.extend(
-                    c.progress_at_ns + self._config.lease_interval_ns
+                    c.progress_at_ns + self._config.liveness_timeout_ns
                     for c in slot.participants
                     if c.state == "announced"
                 )

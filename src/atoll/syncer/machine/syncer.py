@@ -227,11 +227,11 @@ class Syncer:
     # ------------------------------------------------------------ start and version 0 (R22)
 
     def _on_started(self, event: Started) -> None:
-        self.roster.epoch = event.epoch
+        self.roster.term = event.term
         if event.standing is not None:
             self._resume_run(event.standing, event.committed, lost=event.lost)
         if not event.committed:
-            self.fragments.begin(event.epoch)
+            self.fragments.begin(event.term)
             self._seeding.begin(from_file=event.has_init)
 
     def _on_commit_done(self, event: CommitDone) -> None:
@@ -246,7 +246,7 @@ class Syncer:
         self._ctx.fleet, self.roster.ended_tokens = standing.fleet, standing.ended_tokens
         self._ctx.traffic = standing.traffic or self._ctx.traffic
         reached = standing.reached if standing.last < 0 else min(standing.reached, standing.last)
-        self._ctx.write(ResumedLine(self._ctx.now_ns, self.roster.epoch, reached))
+        self._ctx.write(ResumedLine(self._ctx.now_ns, self.roster.term, reached))
         if committed:
             self.fragments.restore(committed, standing, reached)
         if committed and not lost:
@@ -255,7 +255,7 @@ class Syncer:
                 self.fragments.publish(index)
         self.slots.restore(standing)
         if committed and lost:
-            self.fragments.renew(self.roster.epoch)
+            self.fragments.renew(self.roster.term)
             self._seeding.begin_recovery()
         for session in standing.sessions:
             merged = {row.fragment: dict(row.merged).get(session.session, 0) for row in committed}
@@ -280,7 +280,7 @@ class Syncer:
             self._admit(event)
 
     def _admit(self, event: StreamOpened) -> None:
-        """Start a new session. It replaces an older one of this name that is disconnected or past its lease."""
+        """Start a new session. It replaces an older one of this name that is disconnected or past its timeout."""
         name = event.hello.name
         old = self.roster.by_name(name)
         if old is not None:
@@ -304,7 +304,7 @@ class Syncer:
             member.stream,
             Welcome(
                 member.session.generation,
-                self.roster.epoch,
+                self.roster.term,
                 resumed,
                 tuple(self._config.to_dict().items()),
                 self.slots.closed,
@@ -392,7 +392,7 @@ class Syncer:
     def _record_sign(self, member: Member) -> None:
         """Record a sign of life.
 
-        If the member was silent for a lease on an open stream, send the messages that it missed.
+        If the member was silent for a timeout on an open stream, send the messages that it missed.
         """
         silent = member.state == "away"
         self.roster.record_sign(member)

@@ -71,7 +71,7 @@ class ShardHost:
     """Shards that are offline: none, because this one is in the same process."""
 
     def begin(
-        self, opened: Opened, epoch: int, rundir: RunDir, *, init: Path | None, keep: bool, part: int | None = None
+        self, opened: Opened, term: int, rundir: RunDir, *, init: Path | None, keep: bool, part: int | None = None
     ) -> None:
         """Start the shard once the run has a model. keep: keep contributions for the audit. part: see `Shard`."""
         config, whole = opened.config, opened.layout

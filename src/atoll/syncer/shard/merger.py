@@ -366,8 +366,8 @@ class Merger:
         assert made.staged is not None
         theta, momentum = made.tensors
         before = self.states.get(fragment)
-        if before is not None and before.version.epoch < made.version.epoch:
-            remove_older(self._folder, fragment, made.version.epoch)
+        if before is not None and before.version.term < made.version.term:
+            remove_older(self._folder, fragment, made.version.term)
         state = self.states[fragment] = CommittedVersion(made.version, made.staged, theta, momentum, made.update)
         return state
 

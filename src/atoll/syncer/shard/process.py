@@ -315,7 +315,7 @@ class _Stay:
     async def _begin(self, welcome: ShardWelcome) -> None:
         config = RunConfig.from_dict(dict(welcome.settings))
         layout = make_layout(welcome.tensors, config.fragments, welcome.extra)
-        rundir = self._files.lock(welcome.run_id, welcome.shard, welcome.epoch)
+        rundir = self._files.lock(welcome.run_id, welcome.shard, welcome.term)
         served = self._served = ShardHost(
             welcome.run_id,
             self._options.threads,
@@ -327,7 +327,7 @@ class _Stay:
         )
         served.begin(
             Opened(config, layout, ()),
-            welcome.epoch,
+            welcome.term,
             rundir,
             init=Path(welcome.init) if welcome.init else None,
             keep=welcome.keep_contributions,

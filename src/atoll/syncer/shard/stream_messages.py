@@ -9,7 +9,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated, get_args
 
-from atoll.common.limits import Longest, Name, UpTo, Word
+from msgspec import Meta
+
+from atoll.common.limits import Name, Word
 from atoll.protocol.codec import Kinds
 from atoll.protocol.config import SHARDS_MAX
 from atoll.protocol.messages import Address, SessionId, Setting
@@ -41,7 +43,7 @@ class ShardHello:
     """Version of Atoll."""
     run_id: Word
     """ID of the run whose files it stores; empty if it has none."""
-    shard: Annotated[int, UpTo(SHARDS_MAX)] | None
+    shard: Annotated[int, Meta(le=SHARDS_MAX)] | None
     """Number of the shard; None for any missing one."""
     address: Address
     """Address for learners. Without a host, it is the host at which they reach the syncer."""
@@ -52,13 +54,13 @@ class ShardWelcome:
     """Accepts a shard and describes the run, which has a model."""
 
     run_id: Name
-    epoch: int
-    """Epoch of the syncer (R13)."""
-    shard: Annotated[int, UpTo(SHARDS_MAX)]
-    settings: Annotated[tuple[Setting, ...], Longest(256)]
-    tensors: Annotated[tuple[TensorSpec, ...], Longest(TENSORS_MAX)]
-    extra: Annotated[str, Longest(EXTRA_LENGTH_MAX)]
-    init: Annotated[str, Longest(PATH_LENGTH_MAX)]
+    term: int
+    """Term of the syncer (R13)."""
+    shard: Annotated[int, Meta(le=SHARDS_MAX)]
+    settings: Annotated[tuple[Setting, ...], Meta(max_length=256)]
+    tensors: Annotated[tuple[TensorSpec, ...], Meta(max_length=TENSORS_MAX)]
+    extra: Annotated[str, Meta(max_length=EXTRA_LENGTH_MAX)]
+    init: Annotated[str, Meta(max_length=PATH_LENGTH_MAX)]
     """Path of the file with version 0, which all shards can read; empty if a learner uploads version 0."""
     keep_contributions: bool
 
@@ -99,7 +101,7 @@ class SessionOver:
 class SiteTickets:
     """The tickets of all sites, sent before ShardWelcome and after each change. The syncer's clock decides expiry."""
 
-    tickets: Annotated[tuple[SiteTicket, ...], Longest(2 * SITES_MAX)]
+    tickets: Annotated[tuple[SiteTicket, ...], Meta(max_length=2 * SITES_MAX)]
 
 
 @dataclass(frozen=True, slots=True)

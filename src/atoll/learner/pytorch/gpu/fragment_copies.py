@@ -102,7 +102,7 @@ class GpuCopies:
 
     def _apply_now(self, fragment: Fragment, host: list[Tensor], how: str) -> None:
         self._training.do(partial(_update, list(self._pieces(fragment)), how, *host, store_anchor=True))
-        self._training.record().synchronize()  # the staging buffer is reused after this
+        self._training.record().synchronize()  # the inbox is reused after this
 
     def _pieces(self, fragment: Fragment) -> Iterator[Piece]:
         start = 0

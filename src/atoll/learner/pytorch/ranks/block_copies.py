@@ -20,13 +20,11 @@ class BlockMemory(Protocol):
     def put(self, fragment: int, own: np.ndarray, captured: PendingCopy) -> PendingCopy:
         """Store what a capture produces."""
 
-    def get(
-        self, fragment: int, staging: int | None, payload: str, own: np.ndarray, after: Event | None
-    ) -> Event | None:
+    def get(self, fragment: int, inbox: int | None, payload: str, own: np.ndarray, after: Event | None) -> Event | None:
         """Fetch this rank's part of an update into `own`. Returns an event after which it is complete; None: it is
         complete.
 
-        staging None: fetch what was sent. Calls are carried out in order.
+        inbox None: fetch what was sent. Calls are carried out in order.
         """
 
 
@@ -51,7 +49,7 @@ class BlockFragments(ModelFragments):
         payload = config.payload
         super().__init__(backend, share.own, payload, LocalBuffers(share.own, payload, fast), fast)
         self._memory = memory
-        self._staging_read: dict[int, Event | None] = {}
+        self._inbox_read: dict[int, Event | None] = {}
 
     def revert(self, fragment: int) -> None:
         if self._holds(fragment):
@@ -74,23 +72,23 @@ class BlockFragments(ModelFragments):
             self._memory.put(fragment, self._upload(fragment), DONE).finish()
 
     def begin_apply(
-        self, fragment: int, staging: int, how: str, *, subtract_sent: bool, exact: bool = False
+        self, fragment: int, inbox: int, how: str, *, subtract_sent: bool, exact: bool = False
     ) -> PendingCopy:
         """Apply an update once this rank's blocks of it have arrived."""
         if not self._holds(fragment):
             return DONE
-        begin = partial(super().begin_apply, fragment, staging, how, subtract_sent=subtract_sent, exact=exact)
+        begin = partial(super().begin_apply, fragment, inbox, how, subtract_sent=subtract_sent, exact=exact)
         payload = "fp32" if exact else self._payload
-        own = self._staging(fragment, staging, payload)
+        own = self._inbox(fragment, inbox, payload)
         if subtract_sent and self.quantized.get(fragment):
             self._memory.get(fragment, None, self._payload, self._upload(fragment), None)
-        fetched = self._memory.get(fragment, staging, payload, own, self._staging_read.get(staging))
+        fetched = self._memory.get(fragment, inbox, payload, own, self._inbox_read.get(inbox))
         if fetched is None:
-            return self._begun(staging, begin())
-        return PendingCopy(fetched, lambda: self._begun(staging, begin()).end())
+            return self._begun(inbox, begin())
+        return PendingCopy(fetched, lambda: self._begun(inbox, begin()).end())
 
-    def _begun(self, staging: int, copy: PendingCopy) -> PendingCopy:
-        self._staging_read[staging] = copy.event
+    def _begun(self, inbox: int, copy: PendingCopy) -> PendingCopy:
+        self._inbox_read[inbox] = copy.event
         return copy
 
 

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from atoll.learner.action_executor import Event, PendingCopy
-from atoll.learner.model_fragments import Buffers, staging_of, upload_of
+from atoll.learner.model_fragments import Buffers, inbox_of, upload_of
 from atoll.learner.pytorch.local_tensors import Region, region_of
 from atoll.learner.pytorch.names import ModelTensors
 from atoll.tensors.layout import PARAMETER, PAYLOAD_BYTES, Fragment, Layout, RowSlice, TensorSpec
@@ -83,13 +83,11 @@ class Blocks:
 
         return PendingCopy(captured.event, end)
 
-    def get(
-        self, fragment: int, staging: int | None, payload: str, own: np.ndarray, after: Event | None
-    ) -> Event | None:
+    def get(self, fragment: int, inbox: int | None, payload: str, own: np.ndarray, after: Event | None) -> Event | None:
         """Copy this rank's part of an update, or of what was sent, at once. after: when `own` is free."""
         if after is not None:
             after.synchronize()
-        self.read(fragment, staging, payload, own)
+        self.read(fragment, inbox, payload, own)
         return None
 
     def write(self, fragment: int, own: np.ndarray) -> None:
@@ -98,12 +96,12 @@ class Blocks:
             if region.first:
                 theirs.copy_(ours)
 
-    def read(self, fragment: int, staging: int | None, payload: str, own: np.ndarray) -> None:
-        """Read this rank's part of an update into `own`. staging None: of what was sent."""
-        if staging is None:
+    def read(self, fragment: int, inbox: int | None, payload: str, own: np.ndarray) -> None:
+        """Read this rank's part of an update into `own`. inbox None: of what was sent."""
+        if inbox is None:
             whole = upload_of(self._buffers, fragment)
         else:
-            whole = staging_of(self._buffers, self._share.whole.fragments[fragment], staging, payload)
+            whole = inbox_of(self._buffers, self._share.whole.fragments[fragment], inbox, payload)
         for _, theirs, ours in self._blocks(fragment, payload, whole, own):
             ours.copy_(theirs)
 

@@ -143,10 +143,10 @@ class PutBlocks(RankMessage, frozen=True):
 
 
 class GetBlocks(RankMessage, frozen=True):
-    """Request for the rank's blocks of an update. staging None: of what was sent."""
+    """Request for the rank's blocks of an update. inbox None: of what was sent."""
 
     fragment: int
-    staging: int | None
+    inbox: int | None
     payload: str
 
 

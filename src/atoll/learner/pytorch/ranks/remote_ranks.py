@@ -65,13 +65,13 @@ class RemoteBlocks:
 
         return PendingCopy(TransferEvent(self._worker.submit(transfer)), captured.end)
 
-    def get(self, fragment: int, staging: int | None, payload: str, own: np.ndarray, after: Event | None) -> Event:
+    def get(self, fragment: int, inbox: int | None, payload: str, own: np.ndarray, after: Event | None) -> Event:
         """Fetch this rank's part of an update, or of what was sent, into `own`. Returns the event of the transfer."""
 
         def transfer() -> None:
             if after is not None:
                 after.synchronize()
-            self._link.send(GetBlocks(fragment, staging, payload))
+            self._link.send(GetBlocks(fragment, inbox, payload))
             self._link.receive_into(own.data)
 
         return TransferEvent(self._worker.submit(transfer))
@@ -110,5 +110,5 @@ def _answer(link: Link, share: Share, blocks: Blocks, payload: str) -> None:
         blocks.write(asked.fragment, own)
         link.send(asked)
     else:
-        blocks.read(asked.fragment, asked.staging, asked.payload, own)
+        blocks.read(asked.fragment, asked.inbox, asked.payload, own)
         link.send_bytes(own.data)

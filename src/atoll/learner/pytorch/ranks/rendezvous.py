@@ -156,20 +156,24 @@ def counts_batch(model: nn.Module) -> bool:
     """Whether this rank's batch is its own. Under tensor parallelism all ranks of a mesh see the same one."""
     if any(map(is_fsdp, model.modules())):
         return True
-    return all(place == 0 for mesh in _meshes(model)[:1] for place in mesh.get_coordinate() or ())
+    return all(place == 0 for p in _distributed(model)[:1] for place in p.device_mesh.get_coordinate() or ())
 
 
-def _meshes(model: nn.Module) -> list[Any]:
-    """Return the device mesh of each parameter that has one."""
-    return [p.device_mesh for p in model.parameters() if hasattr(p, "device_mesh")]
+def _distributed(model: nn.Module) -> list[Any]:
+    """Return the parameters that are DTensors."""
+    return [p for p in model.parameters() if hasattr(p, "device_mesh")]
 
 
 def ranks_with_own_data(model: nn.Module, count: int) -> int:
-    """Return how many of `count` ranks read different rows: 1 under tensor parallelism, 0 if mixed with FSDP."""
-    meshes = _meshes(model)
-    if any(mesh.ndim > 1 for mesh in meshes):
+    """Return how many of `count` ranks read different rows: 1 under tensor parallelism, 0 if that is combined."""
+    placements = [p.placements for p in _distributed(model)]
+    if any(map(is_fsdp, model.modules())):
+        # HSDP replicates along the first of its two dimensions. FSDP over tensor parallelism splits along it.
+        fsdp_only = all(len(each) == 1 or (len(each) == 2 and each[0].is_replicate()) for each in placements)
+        return count if fsdp_only else 0
+    if any(len(each) > 1 for each in placements):
         return 0
-    return count if not meshes or any(map(is_fsdp, model.modules())) else 1
+    return 1 if placements else count
 
 
 # ---------------------------------------------------------------- all of it
