@@ -43,5 +43,5 @@ while going_on:
         print(f"{learner.name}: {learner.progress:4.0%} of the run, loss {loss.item():.3f}")
     going_on = learner.step(tokens=64, loss=loss)  # 3: this rank's tokens; False on all ranks at the same step
 
-print(f"rank {dist.get_rank()} of {learner.name}: the run is over")  # it holds its part of the final parameters
+print(f"rank {dist.get_rank()} of {learner.name}: the run is over")  # each rank holds its part of the final parameters
 dist.destroy_process_group()

@@ -27,7 +27,7 @@ while True:
     optimizer.step()
     if learner.steps % 200 == 0:
         print(f"{learner.name}: {learner.progress:4.0%} of the run, loss {loss.item():.3f}")
-    if not learner.step(tokens=256, loss=loss):  # 3: publishes, takes what arrived, never waits
+    if not learner.step(tokens=256, loss=loss):  # 3: this exchanges fragments, and never waits
         break  # 4: the run is over, the model holds its final parameters
 
 print(f"{learner.name}: the run is over, loss {loss.item():.3f}")

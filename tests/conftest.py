@@ -82,7 +82,7 @@ def part_of(part: str, files: list[str]) -> set[str]:
     return set(sorted(set(files))[int(found[1]) - 1 :: int(found[2])])
 
 
-@pytest.hookimpl(trylast=True)  # after -m and -k
+@pytest.hookimpl(trylast=True)  # this hook must run after -m and -k
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Keep the files of --part and order them; the tests of a file stay in their order."""
     root = Path(__file__).parent

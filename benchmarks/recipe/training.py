@@ -83,14 +83,14 @@ def train_step(
     Raises DivergedError before a non-finite step is applied.
     """
     loss = F.cross_entropy(model(inputs).flatten(0, -2), targets.flatten())
-    value: float = loss.item()  # device sync
+    value: float = loss.item()  # this call waits for the device
     optimizer.zero_grad(set_to_none=True)
     plain = getattr(model, "module", model)
     balance = plain.balance() if isinstance(plain, ByteModel) else 0.0
     (loss + BALANCE_WEIGHT * balance if isinstance(balance, Tensor) else loss).backward()
     if not math.isfinite(value):
         raise DivergedError(f"loss {value} of {who} is not finite; lower the learning rate or check the data")
-    norm = nn.utils.clip_grad_norm_(model.parameters(), clip).item()  # device sync
+    norm = nn.utils.clip_grad_norm_(model.parameters(), clip).item()  # this call waits for the device
     if not math.isfinite(norm):
         raise DivergedError(f"gradient norm {norm} of {who} is not finite; lower the learning rate")
     optimizer.step()

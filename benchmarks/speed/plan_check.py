@@ -141,7 +141,7 @@ def measure(name: str, said: dict[str, float]) -> tuple[dict[str, float], dict[s
     speed = bare_tokens_per_s(case["model"], case["learners"])
     size, step_s = fragment_bytes(case["model"]), Loop(case["model"], 0, None).tokens / speed
     link_bytes_per_s = even_bytes_per_s(size, step_s) * (case["share"] or 0.0) / HEADERS
-    # As the bare loops, which train with AdamW: and else the learners' threads wait for one another.
+    # The settings match the bare loops, which train with AdamW. Several threads per learner would wait for one another.
     environment = os.environ | {"ATOLL_TOKEN": secrets.token_hex(16), "OMP_NUM_THREADS": "1"}
     python = (sys.executable, "-m", "atoll")
 
@@ -168,7 +168,7 @@ def measure(name: str, said: dict[str, float]) -> tuple[dict[str, float], dict[s
         if any(codes):
             raise SystemExit(f"{name}: exit statuses {codes}")
         found = figures(run, size, case["learners"])
-    # A machine that others use too is faster now and slower then.
+    # The speed of a shared machine varies over time.
     bare = (speed + bare_tokens_per_s(case["model"], case["learners"])) / 2 * case["learners"]
     predicted = {
         "participation": said["participation"],

@@ -27,7 +27,7 @@ from benchmarks.common import circumstances, write
 from benchmarks.speed.overhead import start_syncer
 
 RANKS, WIDTH, STEPS = 2, 2048, 30
-# Else the allocator keeps what was freed, up to 3 GB, and more of it in one process than in another.
+# The allocator would otherwise keep up to 3 GB of freed memory, more in one process than in another.
 os.environ["MALLOC_MMAP_THRESHOLD_"] = "1000000"
 MB = 1e6
 

@@ -112,7 +112,7 @@ def lost(folder: Path, yields: int, values: float, step_s: float) -> dict[str, A
     with network([LINKS["home"]]) as (hub, [home]):
         run, state = WanRun(hub, folder, "--listen", f"{HUB}:7700", "--steps", 10**9), folder / "state"
         run.start(hub, "near", STAND_IN, values, step_s)
-        for _ in range(yields):  # without the launcher, which would wait ever longer after such short periods
+        for _ in range(yields):  # the launcher is left out, because it would wait ever longer after such short periods
             state.unlink(missing_ok=True)
             learner = run.start(
                 home, "b", STAND_IN, values, step_s, **{LENDER: str(os.getpid()), STATE_FILE: str(state)}

@@ -223,7 +223,7 @@ def four_sites(options: FourSites) -> int:
     between("seeds", options.seeds, 1, 100)
     between("steps", options.steps, 48, 10**6)
     rows, seeds = task_of(RECIPE, options.data).rows, range(options.seeds)
-    task_of(RECIPE, options.data).build(0)  # downloads the model
+    task_of(RECIPE, options.data).build(0)  # building the model downloads it
     with ProcessPoolExecutor(2, multiprocessing.get_context("spawn")) as pool, tempfile.TemporaryDirectory() as scratch:
         results = Results(RESULTS, options.data, pool, again=False)
         lr = results.tuned(Job(RECIPE, options.steps, RECIPES[RECIPE].lr)).lr

@@ -27,11 +27,11 @@ def train(config):
     try:
         learner = atoll.join(model, optimizer, config["run"])
     except RunOverError:
-        return  # Ray would take it for a failure
+        return  # Ray would take the error for a failure
     running = True
     while running:
         points = torch.rand(32, 2, generator=generator) * 2 - 1
-        targets = (points.norm(dim=1) < 0.7).long()  # inside or outside of a circle
+        targets = (points.norm(dim=1) < 0.7).long()  # a point is inside or outside of a circle
         loss = torch.nn.functional.cross_entropy(model(points.to(device)), targets.to(device))
         optimizer.zero_grad()
         loss.backward()

@@ -11,7 +11,8 @@ import atoll
 
 accelerator = Accelerator(gradient_accumulation_steps=4)
 points = torch.rand(4096, 2, generator=torch.Generator().manual_seed(0)) * 2 - 1
-data = torch.utils.data.TensorDataset(points, (points.norm(dim=1) < 0.7).long())  # inside or outside of a circle
+# A point is inside or outside of a circle.
+data = torch.utils.data.TensorDataset(points, (points.norm(dim=1) < 0.7).long())
 model = nn.Sequential(nn.Linear(2, 64), nn.ReLU(), nn.Linear(64, 2))
 model, optimizer, loader = accelerator.prepare(
     model,

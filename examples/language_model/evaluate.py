@@ -15,7 +15,7 @@ args = parser.parse_args()
 
 model = load_model(args.model)
 _, heldout = read_text(args.data)
-starts = torch.linspace(0, len(heldout) - LENGTH - 1, 512).long()  # the same windows for every model
+starts = torch.linspace(0, len(heldout) - LENGTH - 1, 512).long()  # every model gets the same windows
 losses = []
 with torch.no_grad():
     for some in starts.split(32):

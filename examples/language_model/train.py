@@ -31,7 +31,7 @@ parser.add_argument("--seed", type=int, default=0)
 parser.add_argument("--log-every", type=int, default=50, metavar="STEPS")
 args = parser.parse_args()
 
-rank, ranks = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))  # set by torchrun
+rank, ranks = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))  # torchrun sets these
 on_gpu = torch.cuda.is_available()
 device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", 0))) if on_gpu else torch.device("cpu")
 if on_gpu:
@@ -73,7 +73,7 @@ while running:
 
     step += 1
     if learner:
-        running = learner.step(tokens=inputs.numel(), loss=loss)  # uploads and applies fragments; never waits
+        running = learner.step(tokens=inputs.numel(), loss=loss)  # this exchanges fragments, and never waits
         progress = learner.progress
     else:
         running, progress = step < args.steps, step / args.steps

@@ -412,7 +412,7 @@ def test_uploads__one_that_is_dropped_on_its_way_still_tells_the_rate_of_the_lin
     uploads.add(0, 1, 1000)
     list(uploads.pump(0))
     uploads.drop(0, 1)
-    for shard in range(shards):  # they share the link: the first part has it for itself
+    for shard in range(shards):  # the shards share the link, and the first part has it for itself
         uploads.ended(UploadEnded(0, 1, "unwanted", 0 if shard else 500, 10, shard), 10)
     told = [act.event for act in acts if isinstance(act, ToLearner)]
     assert told == [UploadDone(0, 1, 500, 10, True)]

@@ -27,7 +27,7 @@ def test_parent__without_pidfd__is_looked_for(monkeypatch: pytest.MonkeyPatch) -
     agent._look_for_parent(0)
     assert ended == [0]
 
-    agent._detached = True  # after a yield, it follows the launcher instead
+    agent._detached = True  # after a yield, the agent follows the launcher instead
     for pid in (0, os.getpid(), 2**22 + 1):
         agent._end_with(pid)
     assert ended == [0, 0]

@@ -18,7 +18,7 @@ SCRIPT = Path(__file__).parent.parent / "scripts/train.py"
 def run(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A short run of two learners, one slow, in `overwrite` so that every outcome but lost occurs."""
     root = tmp_path_factory.getbasetemp()
-    if "PYTEST_XDIST_WORKER" in os.environ:  # all workers have the same one
+    if "PYTEST_XDIST_WORKER" in os.environ:  # all workers share one run
         root = root.parent
     directory = root / "audited"
     with (root / "audited.lock").open("w") as lock:

@@ -267,7 +267,7 @@ def test_it_fails_on_every_single_contribution_that_is_altered(run: Path, tmp_pa
 )
 def test_it_fails_on_a_changed_file(copy: Path, file: str) -> None:
     flip_byte(copy / file)
-    if file.startswith("staged"):  # one of both is the newest
+    if file.startswith("staged"):  # one of the two files is the newest
         flip_byte(copy / file.replace("-1a", "-1c").replace("-1b", "-1a").replace("-1c", "-1b"))
     assert audit(copy) is not None
 

@@ -77,7 +77,7 @@ class Schedule:
         settings = plan.settings | {"tokens": 0, "epochs": 0, "batch_tokens": 1, "steps": plan.settings["steps"] or 240}
         settings["quorum"] = settings.get("quorum") or (settings["learners"] + 1) // 2
         settings["stretch_max"] = 1
-        # It has no handovers, after which slots close without a quorum, no restarts of the syncer, and no `atoll set`.
+        # That simulator has no handovers, no restarts of the syncer, and no `atoll set`.
         plan = replace(plan, faults=tuple(f for f in plan.faults if f.kind not in ("syncer dies", "files lost", "set")))
         faults = tuple(replace(each, kind="crash") if each.kind == "terminate" else each for each in plan.faults)
         self.world = FaultWorld(replace(plan, settings=settings, faults=faults))
@@ -113,7 +113,7 @@ class Schedule:
         """What the syncer does first after it has taken an event in, and again after each change of its own."""
         started = self._try_start()
         busy = [slot.fragment for slot in self._core.slots.live.values() if slot.state in BUSY]
-        if self._core.shards.away:  # as if a merge of each were under way
+        if self._core.shards.away:  # a missing shard acts like a merge of every fragment
             busy = list(range(self.world.config.fragments))
         if not self._seen:
             self.moments.append(self._moment())

@@ -117,7 +117,7 @@ class Pods:
     def close(self) -> None:
         for process in self._started:
             for child in psutil.Process(process.pid).children() if process.poll() is None else ():
-                child.kill()  # the first process of its namespace, which ends the others
+                child.kill()  # the first process of a namespace takes the others with it
             process.wait()
 
 

@@ -94,7 +94,7 @@ class Slurm:
         self.daemons[node].wait()
         processes = self.processes_on(node)
         managers = {parent for each in processes for parent in each.parents() if parent.name() == "slurmstepd"}
-        for process in [*managers, *processes]:  # managers first: they would report that the jobs have ended
+        for process in [*managers, *processes]:  # the managers go first, or they would report that the jobs have ended
             process.kill()
 
     def close(self) -> None:
@@ -143,7 +143,7 @@ def test_lost_nodes_and_requeued_jobs__do_not_stop_the_run(slurm: Slurm) -> None
     print(f"{time.monotonic() - began_s:.1f} s from the loss of a node to the next merge of its learner")
 
     before = sessions(run, "l0")
-    slurm.call("scancel", "--batch", "--signal=USR1", f"{learners}_0")  # as at its time limit
+    slurm.call("scancel", "--batch", "--signal=USR1", f"{learners}_0")  # Slurm sends this signal at a job's time limit
     wait_for(lambda: sessions(run, "l0") > before, "the learner's job has started again")
     merged_again("l0")
 

@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 
 import torch
-import torch._dynamo  # before torch.cuda is replaced
+import torch._dynamo  # this import must come before torch.cuda is replaced
 from torch import nn
 
 import atoll

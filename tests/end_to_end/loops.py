@@ -54,7 +54,7 @@ def loop(address: str, number: int, meet: str, how: str, count: int) -> int:
         while going_on:
             batches += 1
             if batches % 10 == 1:
-                data = learner.batches(loader)  # a new pass
+                data = learner.batches(loader)  # a new pass begins
             rows += next(data).tolist()
             parts = 2 if how == "accumulated" else 1
             optimizer.zero_grad()

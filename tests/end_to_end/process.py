@@ -228,7 +228,7 @@ def rank(
     if count > 1:
         dist.init_process_group("gloo", store=dist.FileStore(meet, count), rank=number, world_size=count)
     process_group = None
-    if learners > 1:  # in one job, each of neighbouring ranks
+    if learners > 1:  # the learners share one job, and each has neighboring ranks
         groups = [dist.new_group(list(range(i, i + count // learners))) for i in range(0, count, count // learners)]
         mine = number * learners // count
         process_group, name = groups[mine], f"{name}{mine}"

@@ -81,7 +81,7 @@ def test_sessions__may_move_bytes_while_a_stream_is_open_and_a_little_longer() -
     sessions, session = Sessions(lambda: now_s[0]), SessionId("a", 1)
     assert session not in sessions
     sessions.opened(session)
-    sessions.opened(session)  # it reconnects before the old stream is closed
+    sessions.opened(session)  # the session reconnects before the old stream is closed
     sessions.closed(session)
     now_s[0] = 10 * LINGER_S
     assert session in sessions

@@ -65,7 +65,7 @@ def test_two_syncers_resume_at_once__one_has_the_run(attacked: Attacked) -> None
     wait_for(lambda: any(each.popen.poll() is not None for each in both), "one to be refused")
     [lost] = [each for each in both if each.popen.poll() is not None]
     [won] = [each for each in both if each is not lost]
-    if won is both[1]:  # learners look for it at the other port
+    if won is both[1]:  # learners look for the syncer at the other port
         won.kill()
         won = attacked.go_on(attacked.run)
     attacked.ends_well(won)
@@ -88,7 +88,7 @@ def test_the_last_lines_of_the_tape_are_lost_with_power(attacked: Attacked) -> N
     assert tape is not None
     lines = tape.read_bytes().splitlines(keepends=True)
     merges = [n for n, line in enumerate(lines) if b'"slotline"' in line and b'"merged":[]' not in line]
-    # Two of the same fragment: one file of it was written anew, and the tape does not know of it.
+    # The tape loses two merges of one fragment, so one of its files is newer than any line.
     tape.write_bytes(b"".join(lines[: merges[-SETTINGS["fragments"] - 1]]) + lines[-1][:30])
     assert "the run has files that are newer" in repair_run(attacked.run)[0]
     attacked.ends_well(attacked.go_on(attacked.run), whole=False)

@@ -80,7 +80,8 @@ def test_batch_norm__the_file_is_as_good_as_the_learners__and_newcomers_of_any_w
     assert set(learners) == {"a", "bb"}
     file = run / "model" / "model.safetensors"
     fresh, other = net(), torch.compile(net(), backend="eager")
-    fresh.load_state_dict({**torch.load(_as_pt(file, tmp_path), weights_only=True)})  # strict: nothing is missing
+    # A strict load shows that nothing is missing.
+    fresh.load_state_dict({**torch.load(_as_pt(file, tmp_path), weights_only=True)})
     atoll.load(other, file)
     assert accuracy(fresh) > 0.95
     assert accuracy(fresh) == accuracy(other._orig_mod)

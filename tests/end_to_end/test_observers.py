@@ -96,7 +96,7 @@ def test_pull__over_the_network__gives_what_the_directory_gives(
     assert pulled.keys() == read.keys() == {f"{n}.{part}" for n in range(4) for part in ("weight", "bias")}
     assert all(torch.equal(pulled[name], read[name]) for name in read)
     flat = torch.cat([pulled[f"{n}.{part}"].reshape(-1) for n in range(4) for part in ("bias", "weight")])
-    assert done["hash"] == hash_of(flat)  # what the learner holds at its end
+    assert done["hash"] == hash_of(flat)  # the file has the learner's final values
     tape = [entry.record for entry in read_tape(tmp_path / "run" / "tape")]
     assert [line.session.name for line in tape if isinstance(line, records.GrantLine)] == ["a"]
 

@@ -76,14 +76,15 @@ def test_syncer__killed_and_resumed__with_a_learner_that_joins_late(start, tmp_p
 DRIVER, SHARD = "atoll.syncer.driver", "atoll.syncer.shard.merger"
 FAIL_POINTS = [
     ("before", DRIVER, "SyncerServer", "_send", 1),  # a session is granted, and was not told
-    ("before", SHARD, "Merger", "seed_staged", 1),  # version 0
+    ("before", SHARD, "Merger", "seed_staged", 1),  # version 0 is not staged yet
     ("after", SHARD, "Merger", "seed_staged", 1),
-    ("after", SHARD, "Merger", "merge", 3),  # written, and not staged
-    ("after", SHARD, "Merger", "stage", 3),  # staged, and no line names it
+    ("after", SHARD, "Merger", "merge", 3),  # the merge is written, and not staged
+    ("after", SHARD, "Merger", "stage", 3),  # the merge is staged, and no line names it
     ("after", "atoll.syncer.tape_writer", "TapeWriter", "write_now", 3),  # the line is written, and not synced
-    ("after", "atoll.syncer.committer", "Committer", "flush_and_check_term", 3),  # committed, and not published
-    ("after", SHARD, "Merger", "adopt", 3),  # adopted, and nobody knows
-    ("after", SHARD, "Merger", "restore", 2),  # while it goes on after the last death
+    # The merge is committed, and not published.
+    ("after", "atoll.syncer.committer", "Committer", "flush_and_check_term", 3),
+    ("after", SHARD, "Merger", "adopt", 3),  # the shard has adopted the version, and has not announced it
+    ("after", SHARD, "Merger", "restore", 2),  # the process is recovering from the previous kill
     ("after", DRIVER, "SyncerServer", "_write", 40),
 ]
 """Where a syncer dies, one after the other (R11)."""

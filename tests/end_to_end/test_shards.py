@@ -49,13 +49,13 @@ def test_two_shards__have_a_part_of_every_fragment__and_the_syncer_has_none(star
 
 SHARD = "atoll.syncer.shard.merger"
 FAIL_POINTS = [
-    ("after", "atoll.syncer.shard.process", "_Stay", "_begin", 1),  # it was welcomed, and has nothing
+    ("after", "atoll.syncer.shard.process", "_Stay", "_begin", 1),  # the shard was welcomed, and has no files
     ("after", SHARD, "Merger", "seed_staged", 1),  # version 0 is staged, and no line names it
     ("after", SHARD, "Merger", "merge", 3),
     ("before", SHARD, "Merger", "stage", 3),
     ("after", SHARD, "Merger", "stage", 3),  # the syncer does not hear of it
     ("before", SHARD, "Merger", "adopt", 3),  # the line is synced
-    ("after", SHARD, "Merger", "restore", 1),  # while it goes on after the last death
+    ("after", SHARD, "Merger", "restore", 1),  # the process is recovering from the previous kill
 ]
 """Where a shard dies, one after the other (R11, R21)."""
 

@@ -93,7 +93,7 @@ def test_steps_dir__audit_is_equal__two_sessions_of_one_learner_and_one_that_was
     first, going_on = learner.generation, True
     is_granted_a_session_and_dies(learner._rank._connection.setup)
     while going_on and learner.steps < 6:
-        step(model, learner, 0)  # an empty batch, and one that a scaler skipped, have no row
+        step(model, learner, 0)  # empty and skipped batches have no row
         going_on = step(model, learner, 3 + learner.steps)
     learner.step(5, 1.0, skipped=True)
     is_put_out(learner)

@@ -24,7 +24,7 @@ GROWTH_MAX_BYTES = 24 * MIB
 
 
 def held(process: psutil.Process) -> dict[str, int]:
-    if process.pid == os.getpid():  # what the allocator keeps of what was given back is no leak
+    if process.pid == os.getpid():  # freed memory that the allocator keeps is no leak
         ctypes.CDLL(None).malloc_trim(0)
     memory = process.memory_full_info()
     return {
@@ -69,7 +69,7 @@ def is_as_before(process: psutil.Process, before: dict[str, int]) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [10, 1000])
 def test_joins_and_closes__leave_no_more_than_three(start: Start, count: int, caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.ERROR, logger="atoll")  # what is captured is held
+    caplog.set_level(logging.ERROR, logger="atoll")  # captured log records would look like a leak
     syncer: Any = start("syncer", settings=SETTINGS)
     address = f"127.0.0.1:{syncer.expect('listening')['port']}"
     ours, theirs = psutil.Process(os.getpid()), psutil.Process(syncer.popen.pid)

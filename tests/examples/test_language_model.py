@@ -15,7 +15,7 @@ from safetensors.torch import save_file
 
 ROOT = Path(__file__).parent.parent.parent
 EXAMPLE = ROOT / "examples" / "language_model"
-sys.path.insert(0, str(EXAMPLE))  # its files import each other as siblings
+sys.path.insert(0, str(EXAMPLE))  # the example's files import each other as siblings
 
 from data import random_batches, read_text  # noqa: E402
 from model import LanguageModel  # noqa: E402
@@ -54,7 +54,7 @@ def test_training__lowers_the_loss(text: Path) -> None:
         loss.backward()
         optimizer.step()
         losses.append(loss.item())
-    assert losses[0] == pytest.approx(5.545, abs=0.01)  # ln 256: it starts without any preference
+    assert losses[0] == pytest.approx(5.545, abs=0.01)  # an untrained model has a loss of ln 256
     assert losses[-1] < 3.0
     assert [name for name, tensor in model.state_dict().items() if tensor.equal(before[name])] == []
 
@@ -145,5 +145,5 @@ def test_train__data_parallel(start_python, text: Path, tmp_path: Path) -> None:
     ranks = start_python(*torchrun, *words, stderr=PIPE)
     out, errors = ranks.communicate(timeout=120)
     assert ranks.returncode == 0, errors
-    assert [re.fullmatch(STEP, line)[1] for line in out.splitlines()] == ["2", "4", "5"]  # of one rank
+    assert [re.fullmatch(STEP, line)[1] for line in out.splitlines()] == ["2", "4", "5"]  # only one rank prints
     assert (tmp_path / "model.safetensors").exists()

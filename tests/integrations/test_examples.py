@@ -35,7 +35,7 @@ def test_fine_tuned__exported__and_continued(start_atoll, base: Path, tmp_path: 
         AutoModelForCausalLM.from_pretrained(tmp_path / name)(batch, labels=batch).loss for name in ("base", "tuned")
     )
     assert after < 0.5 * before
-    check_model_file(tmp_path / "tuned")  # as --init
+    check_model_file(tmp_path / "tuned")  # --init makes the same check
     assert main(export) == 2
     assert "exists; give a new folder" in capsys.readouterr().err
 

@@ -74,7 +74,7 @@ def test_shards__killed_with_their_launcher__continue(start_atoll, tmp_path: Pat
     wait_for(lambda: len(merges(run)) > before + 2, "merges after all of them died", of=first)
     first.kill()
     first.wait()
-    again = start_atoll("run", "--run", "run", "--keep-contributions", str(SCRIPT))  # it knows its shards
+    again = start_atoll("run", "--run", "run", "--keep-contributions", str(SCRIPT))  # the run has recorded its shards
     out = again.communicate(timeout=240)[0]
     assert again.returncode == 0, out
     nothing_is_undone(run)

@@ -14,7 +14,7 @@ from atoll.launcher.environment import gpus_of, learner_environment, share_of, s
 def test_gpus__those_of_the_environment_or_all(tmp_path: Path) -> None:
     for name in ("nvidia0", "nvidia1", "nvidiactl", "nvidia-uvm", "null"):
         (tmp_path / name).touch()
-    (tmp_path / "nvidia2").mkdir()  # cannot be opened, like a GPU of another job
+    (tmp_path / "nvidia2").mkdir()  # a folder cannot be opened, like a GPU of another job
     assert gpus_of({}, tmp_path).names == ["0", "1"]
     assert gpus_of({"CUDA_VISIBLE_DEVICES": "3, GPU-5a"}, tmp_path).names == ["3", "GPU-5a"]
     assert not any(gpus_of({"CUDA_VISIBLE_DEVICES": none}, tmp_path).names for none in ("", "-1"))
@@ -72,7 +72,7 @@ def test_command_line__our_options_end_where_the_command_begins(words: str, opti
 @pytest.mark.parametrize(
     ("error", "has_worked", "restarts"),
     [
-        ("TypeError: no", True, 10),  # a single bad batch, for example
+        ("TypeError: no", True, 10),  # a single bad batch may cause this
         ("TypeError: no", False, 0),
         ("[rank1]: NameError: no", False, 0),
         ("atoll.errors.JoinError: the syncer at a:1 refused: another model", False, 4),

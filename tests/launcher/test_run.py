@@ -53,7 +53,8 @@ def test_a_run_survives_its_learner_and_its_syncer__pauses__and_ends(start_atoll
     run = tmp_path / "run"
     options = ("--learners", "2", "--run", "run", "--steps", "400", "--keep-contributions", "--track", "wandb", *FAST)
     words = ("run", *options, str(SCRIPT))
-    first = start_atoll(*words, "--step-s", "0.1")  # long enough for a learner to come back on a busy machine
+    # The run lasts long enough for a learner to come back on a busy machine.
+    first = start_atoll(*words, "--step-s", "0.1")
     wait_for(lambda: len(merges(run)) > 5, "the first merges", of=first)
 
     tracker = pid_of(run, "track")
@@ -77,7 +78,7 @@ def test_a_run_survives_its_learner_and_its_syncer__pauses__and_ends(start_atoll
     assert main(["stop", str(copy)]) == 0
     assert fold_run(copy).phase == "over"
 
-    more = [word for word in words[1:] if word != "--keep-contributions"]  # it goes on keeping them, for the audit
+    more = [word for word in words[1:] if word != "--keep-contributions"]  # a resumed run still keeps contributions
     again = start_atoll("run", "--init", "run/model/model.safetensors", *more)
     out = again.communicate(timeout=240)[0]
     assert again.returncode == 0, out

@@ -128,7 +128,7 @@ def test_nothing_outlives_a_closed_terminal(start) -> None:
 
 @pytest.mark.slow
 def test_a_keeper_that_is_killed_leaves_nothing_of_its_script(start) -> None:
-    run = start(before=("sh", "-c", 'sleep 998 & exec "$@"', "sh"))  # as an entry point of a container may do
+    run = start(before=("sh", "-c", 'sleep 998 & exec "$@"', "sh"))  # the entry point of a container may do this
     keeper = run.keeper()
     below = descendants(keeper)
     assert len(below) == 2

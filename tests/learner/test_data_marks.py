@@ -24,7 +24,7 @@ def checksums_of(seed: int, batches: int = BATCHES, *, fixed: bool = False) -> t
     first = torch.randn(8, 4, generator=data)
     for _ in range(batches):
         model(first if fixed else torch.randn(8, 4, generator=data))
-        model.eval()(torch.randn(8, 4))  # an evaluation
+        model.eval()(torch.randn(8, 4))  # an evaluation must not count
         with torch.no_grad():
             model.train()(torch.randn(8, 4))
         marks.stepped()
@@ -139,7 +139,7 @@ def frozen_model(seed: int = 0) -> nn.Module:
 )
 def test_frozen_parameters__are_alike_in_any_precision(dtypes: tuple[torch.dtype, ...]) -> None:
     model, ours = frozen_model(), frozen_marks(frozen_model())
-    nn.init.zeros_(model[-1].weight)  # trained
+    nn.init.zeros_(model[-1].weight)  # training changes these weights
     for dtype in dtypes:
         model = model.to(dtype)
     assert not other_weights(frozen_marks(model), ours)

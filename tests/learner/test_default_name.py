@@ -15,7 +15,7 @@ def test_default_names__differ_while_they_are_held__and_come_back(monkeypatch) -
     assert len(second) <= 32, "room for a site"
     release_name(f"{first}@berlin")
     with socket.socket(socket.AF_UNIX) as elsewhere:
-        elsewhere.bind(f"\0atoll-{first}")  # another process has it now
+        elsewhere.bind(f"\0atoll-{first}")  # another process has the name now
         third = hold_default_name()
         assert third[-2:] == "-3"
     assert hold_default_name() == first

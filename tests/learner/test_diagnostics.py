@@ -57,6 +57,6 @@ def test_join__reads_the_first_parameters_back__and_needs_no_calls_of_linux(star
     learner = atoll.join(model, torch.optim.SGD(model.parameters()), address, name="a")
     with mock.patch.object(TorchBackend, "write"), pytest.raises(RunError, match="does not hold the run's values"):
         atoll.join(broken, torch.optim.SGD(broken.parameters()), address, name="b")
-    for _ in learner.batches([1] * 1000):  # ends with the run, without a `break`
+    for _ in learner.batches([1] * 1000):  # the loop ends with the run, without a `break`
         learner.step(1)
     assert learner.progress == 1

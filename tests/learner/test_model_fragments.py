@@ -61,7 +61,7 @@ def test_module_replaced_by_one_of_its_shape__is_followed() -> None:
     with torch.no_grad():
         model[1].weight.fill_(7.0)
     assert (fragments.theta(0) == 7.0).sum() == 4
-    fragments.apply(0, 0, "adopt", subtract_sent=False)  # an update of zeros
+    fragments.apply(0, 0, "adopt", subtract_sent=False)  # the update consists of zeros
     assert not model[1].weight.any()
 
 

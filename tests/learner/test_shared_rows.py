@@ -193,7 +193,7 @@ def test_passes_of_one_step__do_not_repeat_the_same_batch() -> None:
     reader, seen = Reader(), []
     loader = loader_of(reader)
     for _ in range(5):
-        for batch in islice(loader, 2):  # accumulates two batches
+        for batch in islice(loader, 2):  # each step accumulates two batches
             seen += batch.tolist()
         reader.step()
     assert seen == rows_at(0, 100, ROWS, "r").tolist()

@@ -242,7 +242,7 @@ def test_console__a_lost_learner_and_its_return_are_said():
     over = SessionEndLine(
         3 * SECOND, SessionId("b", B), Reason(ReasonCode.REPLACED), 1, 100, 1.0, (0, 100), (0, 0), (100, 0), (), 0, 0, 0
     )
-    assert console.feed(over) == []  # three quarters of its work: a notice says so
+    assert console.feed(over) == []  # a notice reports the lost three quarters of its work
     little = SessionEndLine(
         3 * SECOND, SessionId("b", B), Reason(ReasonCode.REPLACED), 1, 100, 1.0, (99, 100), (0, 0), (1, 0), (), 0, 0, 0
     )

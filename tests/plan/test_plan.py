@@ -56,7 +56,7 @@ def test_a_run_that_can_be_worked_out() -> None:
     assert best.days * 24 == pytest.approx(13.9, rel=0.01)
     assert best.cost == pytest.approx(83.3, rel=0.01)
     assert [link.arrives for link in plan.links] == pytest.approx([1, 1], abs=0.03)
-    for link in plan.links:  # 200 MB in 24 steps of 1 s
+    for link in plan.links:  # each link moves 200 MB in 24 steps of 1 s
         assert link.up == pytest.approx(200e6 / 24, rel=0.05)
         assert link.used == pytest.approx(200e6 / 24 / 125e6)
 

@@ -130,7 +130,7 @@ def test_hostile_frames__are_refused_in_bounded_memory() -> None:
         zstandard.compress(bomb),
         unsized,
         CODE[4 : 4 + zstandard.frame_header_size(CODE[4:])] + unsized[zstandard.frame_header_size(unsized) :],
-        b"\x50\x2a\x4d\x18" + framed(CONTENT),  # a skippable frame
+        b"\x50\x2a\x4d\x18" + framed(CONTENT),  # zstd has skippable frames, which have no content
         CODE[4:] * 2,
         zstandard.compress(CONTENT[:-1]),
         zstandard.compress(CONTENT + b"\x05"),

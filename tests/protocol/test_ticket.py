@@ -25,7 +25,7 @@ def test_a_ticket_carries_what_it_was_made_of(ticket: Ticket) -> None:
     line = str(ticket)
     assert read_ticket(f" {line}\n") == ticket
     assert line.isascii()
-    assert not set(line) & set(" '\"$\\`\n")  # can be pasted into a shell as it is
+    assert not set(line) & set(" '\"$\\`\n")  # the line can be pasted into a shell as it is
 
 
 @given(st.integers(0, len(str(TICKET)) - 1), st.sampled_from("Aa0-_=é "))

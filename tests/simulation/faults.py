@@ -73,7 +73,7 @@ class FaultWorld(World):
         """To its end. AssertionError: safety. NoProgress: liveness. Anything else: a crash."""
         while not self.syncer.over:
             if self.syncer.lost and not any(learner.holds for learner in self.sessions):
-                return  # only a copy of the run helps now: who had its values has given up (R28)
+                return  # only a backup helps now: the learners that held the model have given up (R28)
             if self.clock.now_ns > self.plan.limit_ns or not self.clock.run_next():
                 raise NoProgress(self.why_pending())
         self.checkers.check_end()

@@ -51,7 +51,8 @@ def draw(seed: int) -> Plan:
     """Everything, from the seed."""
     chance = random.Random(seed)
     changing = seed >= CHANGING_LINKS_FROM
-    if random.Random(f"outage/{seed}").random() < OUTAGE and not changing:  # its own chance keeps other seeds the same
+    # A separate generator keeps other seeds the same.
+    if random.Random(f"outage/{seed}").random() < OUTAGE and not changing:
         return _outage(chance, seed)
     if chance.random() < THIN and not changing:
         return _thin(chance, seed)
@@ -86,7 +87,7 @@ def draw(seed: int) -> Plan:
     if random.Random(f"copies/{seed}").random() < COPIES:
         learners = tuple(replace(spec, copy_ns=int(spec.step_ns * chance.uniform(0.1, 2.5))) for spec in learners)
     learners = _unequal(random.Random(f"fleet/{seed}"), settings, learners, expected_ns)
-    narrow = random.Random(f"room/{seed}")  # its own chance: what else a seed draws stays as it was
+    narrow = random.Random(f"room/{seed}")  # a separate generator keeps the seed's other draws the same
     return Plan(
         seed=seed,
         settings=settings,
@@ -118,7 +119,8 @@ def _unequal(
     learners = tuple(replace(spec, tokens=batch * chance.choice((1, 2, 2, 2, 2, 8))) for spec in learners)
     if chance.random() < BUDGET:
         tokens = sum(spec.tokens * expected_ns // spec.step_ns for spec in learners)
-        most = 2 * settings["steps"] * min(spec.tokens for spec in learners)  # any one of them may have to finish it
+        # Any one learner may have to finish the run.
+        most = 2 * settings["steps"] * min(spec.tokens for spec in learners)
         settings |= {"steps": 0, "tokens": min(tokens, most)}
     elif random.Random(f"epochs/{expected_ns}").random() < BUDGET:
         learners = tuple(replace(spec, batches=max(1, expected_ns // spec.step_ns // 3)) for spec in learners)

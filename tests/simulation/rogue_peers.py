@@ -80,7 +80,7 @@ class Stranger:
             return
         assert isinstance(message, Refuse), f"a stranger was told {message}"
         if self.kind == "replaced" and message.kind in ("finished", "settings"):
-            self.answer = message.kind  # as above, at the end of the run, or where it has as many learners as it may
+            self.answer = message.kind  # a restarted syncer may also be finished, or full
             return
         assert message.kind == self.kind, f"refused for {message.kind}, and it was {self.kind}"
         self.answer = message.kind

@@ -181,7 +181,7 @@ def test_short_run__keeps_eight_rounds(length: dict[str, int]) -> None:
 
 
 def test_pause__skips_no_more_steps_than_usual__and_keeps_the_norms(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(World, "checkers_type", Unchecked)  # they do not know the slots of a pause
+    monkeypatch.setattr(World, "checkers_type", Unchecked)  # the checkers do not model the slots of a pause
     world = world_of(line("a", 0.3), steps=2400)
     world.run_until(lambda: world.syncer.core.slots.closed >= 60, limit_s=3600)
     world.agents["a"].learner.push(ShutdownRequested(world.clock.now_ns + 60 * S))

@@ -47,7 +47,7 @@ def test_backup__while_slots_are_merged__is_one_instant_with_every_file_that_it_
     assert not reader.read().damage
     for row, fragment in zip(rows, run.layout.fragments, strict=True):
         for staged in row.staged:
-            open_staged(tmp_path / "copy" / "staged", staged, Grid(fragment, "fp32"))  # the momentum too
+            open_staged(tmp_path / "copy" / "staged", staged, Grid(fragment, "fp32"))  # the copy includes the momentum
     assert len(list((tmp_path / "copy" / "staged").iterdir())) == len(rows)
     assert open_rundir(tmp_path / "copy", "r").take_term().number == 2
     assert sorted(path.name for path in tmp_path.iterdir()) == ["copy", "run"]

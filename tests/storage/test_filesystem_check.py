@@ -46,7 +46,7 @@ def test_look__a_usual_file_system_has_all_and_keeps_nothing_of_it(tmp_path) -> 
 def test_look__directories_that_cannot_be_synced__are_said_and_runs_are_kept(tmp_path, no_directory_sync) -> None:
     [text] = look_at(tmp_path)
     assert text.endswith("so a power failure may lose the newest merges")
-    run = FakeRun(tmp_path / "run")  # terms, staged files and the tape
+    run = FakeRun(tmp_path / "run")  # this writes terms, staged files and the tape
     run.begin(3)
     write_atomic(tmp_path / "file", b"x")
 

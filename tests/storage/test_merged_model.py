@@ -130,7 +130,7 @@ def test_read__beside_a_writer_at_full_speed__is_always_of_one_slot(run) -> None
             try:
                 model = reader.read()
             except RunError:
-                continue  # overtaken: fsync is fast here
+                continue  # merges overtook the reader, because fsync is fast here
             seen += 1
             newest = [
                 max([t for t in range(1, model.slot + 1) if t % FRAGMENTS == p], default=0) for p in range(FRAGMENTS)

@@ -67,7 +67,7 @@ def test_lost_file__its_fragment_goes_on_from_the_version_before(run, how) -> No
 def test_lost_lines__fragments_take_the_newest_files_that_are_whole(run) -> None:
     tape = newest_file(run.path / "tape")
     lines = tape.read_bytes().split(b"\n")
-    spoil(tape, len(b"\n".join(lines[:5])) + 3)  # the line of slot 4
+    spoil(tape, len(b"\n".join(lines[:5])) + 3)  # this damages the line of slot 4
     with pytest.raises(RunError, match="--allow-data-loss"):
         list(read_tape(run.path / "tape"))
     said = repair_run(run.path)
@@ -100,7 +100,7 @@ def test_damage_in_an_older_file__costs_figures_and_not_the_run(run) -> None:
     with closing(Tape(tape, 2, "", past)) as newer:
         newer.append(NoticeLine(9, "on"), sync=True)
     older, newest = sorted(tape.iterdir())
-    spoil(older, older.read_bytes().index(b"\n") + 1)  # where its second line begins
+    spoil(older, older.read_bytes().index(b"\n") + 1)  # this damages the file's second line
     assert past_of(tape, 100).standing.record() == past.standing.record()
     said: list[str] = []
     entries = list(read_past(tape, said.append))

@@ -44,7 +44,7 @@ def test_half_written_or_bent_at_any_byte__is_told(tmp_path) -> None:
     for cut in range(0, len(whole), 7):
         path.write_bytes(whole[:cut])
         assert isinstance(staged_files.read_staged(tmp_path, file, "theta", GRID), str)
-        with pytest.raises(DamagedError):  # and no fault of the bus, as a mapping without an end has
+        with pytest.raises(DamagedError):  # mapping a truncated file would cause a bus error instead
             staged_files.open_staged(tmp_path, file, GRID)
     for at in range(len(whole) - 40, len(whole)):
         path.write_bytes(whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :])

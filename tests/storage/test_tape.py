@@ -248,7 +248,7 @@ def test_a_syncer_that_died_at_once_after_a_reboot__has_not_turned_the_clock_of_
     for term in (2, 3):
         past = past_of(tmp_path, 1)
         assert past.last_ns == late_ns
-        Tape(tmp_path, term, "h", past).close()  # its head is all that it wrote
+        Tape(tmp_path, term, "h", past).close()  # this syncer writes only its head
 
 
 def test_a_file_whose_writer_died_while_it_began__is_none(tmp_path) -> None:

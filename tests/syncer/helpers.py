@@ -44,6 +44,7 @@ from atoll.tensors.layout import TensorSpec, make_layout
 
 MS = 1_000_000
 S = 1_000 * MS
+HASH = "0" * 32
 
 
 class Bench:
@@ -79,7 +80,7 @@ class Bench:
             if isinstance(action, Send):
                 self.sent.setdefault(action.stream, []).append(action.message)
             elif self.auto and isinstance(action, Merge):
-                self.answer(MergeDone(action.slot, True, "u", 20, 1.0))
+                self.answer(MergeDone(action.slot, True, HASH, 20, 1.0))
             elif self.auto and isinstance(action, Stage):
                 self.answer(StageDone(action.slot, (StagedFile(f"fragment {action.fragment}", {}),)))
             elif isinstance(action, Commit) and (self.auto or not action.slot):
@@ -88,7 +89,7 @@ class Bench:
                 self.files, self.turn = action.files, action.turn
             elif isinstance(action, StageSeed):
                 count, staged = self.config.fragments, tuple((StagedFile(name, {}),) for name in self.files)
-                self.answer(SeedStaged(staged, ("v0",) * count, (20,) * count, self.turn))
+                self.answer(SeedStaged(staged, (HASH,) * count, (20,) * count, self.turn))
         return actions
 
     def pass_ns(self, ns: int) -> None:

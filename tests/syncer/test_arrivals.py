@@ -153,7 +153,7 @@ def test_crew__waits_for_those_under_way_when_one_fails__and_lets_others_in_betw
     with pytest.raises(OSError, match="full"):
         pool.map(work, range(100))
     count = len(ended)
-    pool.close()  # waits for all that was begun
+    pool.close()  # closing waits for all work in progress
     assert len(ended) == count < 10
     pool = ThreadPool(2)
     assert pool.map(work, range(1, 6)) == [1, 2, 3, 4, 5]

@@ -126,7 +126,7 @@ def test_quantized_updates__follow_theta__and_a_restarted_syncer_continues_from_
     for n, bits in enumerate((2, 4, 16, 3), 1):
         held = bytes(bench.merger.states[0].update.data)
         done = bench.merge([bench.sent(n, 1.0)], n, bits=bits)
-        bench.merger._made[0].suspect = True  # as after a failed sync
+        bench.merger._made[0].suspect = True  # a failed sync sets this flag
         staged, state = bench.merger.stage(0), bench.merger.adopt(0)
         shadow = follow(shadow, torch.tensor(state.theta), rows, fragment.parameters.size, bits)
         assert bytes(state.update.data) == encode_fragment(shadow, fragment, "bf16").numpy().tobytes()

@@ -72,7 +72,7 @@ def test_work_that_hardly_changes_the_model__is_told_to_its_learner_after_two_ro
     norms = {"a": 1.0, "b": norm}
     for name in norms:
         bench.join(name)
-    for slot in range(1, 5):  # two rounds of two fragments
+    for slot in range(1, 5):  # four slots are two rounds
         assert not bench.told("b", Advice)
         seq, version = (slot + 1) // 2, bench.core.fragments[slot % 2].version
         for name in norms:

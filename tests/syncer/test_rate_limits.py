@@ -29,7 +29,7 @@ def test_caps__of_a_site_are_shared__and_the_strictest_counts() -> None:
     caps.add(C, "", 0.0)
     for session in (A, B):
         last_s = caps.pause_s(session, 500_000, second_ns)
-    assert 0.89 < last_s < 0.91  # a second's worth, less what may go ahead
+    assert 0.89 < last_s < 0.91  # the pause is a second, less the allowed burst
     assert caps.pause_s(C, 10**9, second_ns) == 0
     caps.whole = RateLimit(1e3)
     assert caps.pause_s(C, 10**3, second_ns) > 0.8

@@ -135,7 +135,7 @@ def test_shard_dies__while_it_merges__its_bytes_are_asked_for_again_and_the_same
     bench.feed(ShardBack(1))
     for name, message in messages.items():
         assert bench.told(name, Admitted) == [Admitted(1, 1, 1)]
-        part(bench, name, message, 1, admission=0)  # said before it died
+        part(bench, name, message, 1, admission=0)  # the shard sent this before it died
         part(bench, name, message, 0, admission=1)
         assert state_of(bench, name, message) == "announced"
         part(bench, name, message, 1, admission=1)

@@ -78,7 +78,7 @@ def test_many_small_bf16_deltas_add_up_without_bias():
         theta, momentum = nesterov(theta, momentum, merge_fragment([delta], [1.0], fragment_of(8)), lr=1.0, mu=0.0)
         swallowed = swallowed - delta.bfloat16()
     torch.testing.assert_close(theta, torch.full((8,), 1 + steps * 2.0**-12), rtol=1e-5, atol=0)
-    assert swallowed.float().max() == 1.0  # what a syncer in bf16 would do
+    assert swallowed.float().max() == 1.0  # a syncer in bf16 would lose these deltas
 
 
 @law

@@ -174,7 +174,7 @@ def train(system: str, link: Link | None, seconds: float, out: Path) -> None:
             disturb(learners[1], start_s, seconds, has_launcher=system == "ddp")
         sleep_until(start_s + seconds)
         if system == "atoll" and server:
-            ask_to_stop(out / "run")  # like `atoll stop`: learners upload their last work
+            ask_to_stop(out / "run")  # learners upload their last work, as after `atoll stop`
             psutil.wait_procs([each.root for each in (server, *learners)], timeout=PATIENCE_S)
         else:
             wait_for((out / "final.pt").exists, "the model; --logs DIR keeps what the processes printed")
@@ -222,7 +222,7 @@ def main() -> None:
     parser.add_argument("--scenarios", nargs="+", choices=SCENARIOS, default=list(SCENARIOS))
     parser.add_argument("--logs", type=Path, help="new folder in which all files of the runs stay")
     args = parser.parse_args()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # like Ctrl-C, so that all processes end
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # SIGTERM acts like Ctrl-C, so that all processes end
     install_torchft()
     figures: dict[str, dict[str, list[dict[str, float]]]] = {}
     with tempfile.TemporaryDirectory() as folder:

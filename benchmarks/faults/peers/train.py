@@ -146,7 +146,7 @@ def torchft_manager(args: argparse.Namespace, states: dict[str, Any], **options:
         init_sync=False,  # all learners start from the same seed
         **options,
     )
-    manager.store = store  # lives as long as the manager
+    manager.store = store  # the store must live as long as the manager
     return manager
 
 

@@ -57,7 +57,7 @@ class Bulk:
         for row in parts:
             buffers = Buffers(memory) if config.shards == 1 else PartBuffers(memory, row, usual, exact)
             own = grids(row, config.payload)
-            # A pool for each direction: the answer to an upload would otherwise wait behind a download.
+            # Each direction has its own pool, or the answer to an upload would wait behind a download.
             self._uploads.append(Uploads(ConnectionPool(most=most), buffers, own, send))
             self._downloads.append(Downloads(ConnectionPool(most=most), buffers, own, grids(row, "fp32"), config))
 

@@ -124,7 +124,7 @@ class Downloads:
         self._partials: dict[int, _Partial] = {}
         """Remains of broken downloads, by fragment."""
         self._bases: dict[int, _Base | None] = {}
-        """By fragment, from its first download on. None: no copy is kept."""
+        """Copy of each fragment, from its first download on. None: no copy is kept."""
         self._may_quantize = config.update_bits != (PLAIN,)
         self._attempts = itertools.count(1)
 

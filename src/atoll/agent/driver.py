@@ -131,7 +131,7 @@ class AgentDriver:
             self._loop.add_reader(self._pidfd, os._exit, 0)
         except ProcessLookupError:
             os._exit(0)
-        except (AttributeError, OSError):  # not everywhere, and not in every container
+        except (AttributeError, OSError):  # some systems and containers lack this call
             self._look_for_parent(pid)
 
     def _look_for_parent(self, pid: int) -> None:
@@ -272,7 +272,7 @@ class AgentDriver:
         reason = connection.fault or reason
         if connection is self._connection:
             if self._bulk is not None:
-                self._bulk.disconnect()  # after a change of address, they would each need a timeout to find out
+                self._bulk.disconnect()  # after a change of address, each bulk connection would wait for its timeout
             self.dispatch(ConnectionLost(reason))
 
     async def _serve(self, connection: _Connection, channel: grpc.aio.Channel, action: Connect) -> str:

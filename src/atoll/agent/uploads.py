@@ -68,13 +68,14 @@ class _Upload:
         self._code, cuts = await self._coded(), self._grid.cuts
         self._spans: Sequence[tuple[int, int]] = [(0, self._size_bytes)]
         if self._action.again:
-            # Ask first: a contribution that has arrived completely may already be merged, and its buffer reused.
+            # The query comes first: a contribution that has arrived completely may be merged already, and its buffer
+            # reused.
             self._spans = self._state_of(await self._pool.ask(self._piece(0, Chunk(), b""))).missing
             if not all(start < stop <= self._size_bytes for start, stop in self._spans):
                 raise WireError(f"the shard misses bytes outside the {self._size_bytes} of the upload")
         self._digests = asyncio.create_task(off_loop(lambda: range_digests(self._values, cuts), cuts[-1]))
         if self._code:
-            await self._digests  # or their time would count as the link's, and might exceed it
+            await self._digests  # hashing must not count as time on the link
         await self._pool.move(self, self._spans)
 
     async def _coded(self) -> bytes:
@@ -123,7 +124,7 @@ class _Upload:
         """Return the state of an upload that must continue. Raises _SettledError for any other."""
         state = answer.upload
         if state is None:
-            raise WireError("the answer to an upload has no state")
+            raise WireError("protocol error: the syncer's reply to an upload lacks UploadState")
         if not (state.complete or state.held or state.unwanted):
             return state
         if self.result == "broken":

@@ -53,7 +53,7 @@ class PatientOutput(io.RawIOBase):
         rest = bytes(data)
         size = len(rest)
         if self._behind and self._is_writable(0.0):
-            rest = b"\n" + rest  # ends the line that was cut off
+            rest = b"\n" + rest  # the newline ends the line that was cut off
             self._behind = False
         while rest:
             if not self._is_writable(0.0 if self._behind else READER_WAIT_S):
@@ -80,7 +80,7 @@ def open_missing() -> None:
         try:
             os.fstat(fd)
         except OSError:
-            os.open(os.devnull, os.O_RDWR)  # gets the lowest free number, which is fd
+            os.open(os.devnull, os.O_RDWR)  # the new descriptor gets the lowest free number, which is fd
             os.set_inheritable(fd, True)
 
 

@@ -72,7 +72,8 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         loop = trainer.fit_loop.epoch_loop
         loop._num_ready_batches_reached = lambda: loop.batch_progress.is_last_batch
         wrap(loop, "_should_check_val_fx", lambda check, fetcher: _validates(trainer, check, fetcher))
-        self.on_train_epoch_start(trainer, module)  # Lightning skips it after a checkpoint from the middle of an epoch
+        # Lightning skips this hook after a checkpoint from the middle of an epoch.
+        self.on_train_epoch_start(trainer, module)
 
     def on_train_epoch_start(self, trainer: Any, module: Any) -> None:
         """Enter the run's current epoch."""
@@ -102,7 +103,7 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         """Report the batch, and end the epoch and the training with those of the run."""
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         if loss is not None:
-            loss = loss * trainer.accumulate_grad_batches  # Lightning has divided it
+            loss = loss * trainer.accumulate_grad_batches  # Lightning has divided the loss
         running = self.learner.step(batch_size(batch), loss)
         epoch_ends = not running or self._epoch() != trainer.current_epoch
         if epoch_ends:

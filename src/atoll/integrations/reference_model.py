@@ -42,7 +42,8 @@ class ReferenceModel:
             _log.warning("the run starts from other weights than the script, so the reference is stale; %s", REMEDY)
             return
         self._load(self._trained)
-        if self._args.should_save:  # for learners that restart or join late, when the run has newer weights
+        # Learners that restart or join late need this file, because the run has newer weights by then.
+        if self._args.should_save:
             partial = Path(self._args.output_dir, "reference.partial")
             save_file({name: each.detach().contiguous() for name, each in self._copies.items()}, partial)
             partial.replace(file)

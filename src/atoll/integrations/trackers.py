@@ -29,7 +29,7 @@ class WandbTracker:
         except ImportError as error:  # a folder named wandb can be imported too, but is empty
             raise RunError("atoll track --to wandb needs wandb: pip install wandb") from error
         try:
-            setup(Settings(silent=True, console="off", x_disable_stats=True))  # silent: never ask for a key
+            setup(Settings(silent=True, console="off", x_disable_stats=True))  # a silent wandb never asks for a key
         except ValueError as error:
             raise RunError(f"wandb refuses its settings, which may come from WANDB_ variables: {error}") from error
         self._run_dir, self._run_id = run_dir, run_id
@@ -41,7 +41,7 @@ class WandbTracker:
         if name not in self._runs:
             run = self._start(name)
             run.define_metric("loss", step_metric="tokens")
-            if run.url and not self._runs:  # None if offline
+            if run.url and not self._runs:  # an offline run has no URL
                 print(f"show the figures at {run.url}", flush=True)
             self._runs[name] = run, run.step
         run, first = self._runs[name]
@@ -85,7 +85,8 @@ class TensorBoardTracker:
 
         if name not in self._writers:
             self._writers[name] = self._writer(str(self._folder / name))
-            self._writers[name].add_event(Event(step=0, session_log={"status": "START"}))  # purges older events
+            # This event purges older ones.
+            self._writers[name].add_event(Event(step=0, session_log={"status": "START"}))
         writer, points = self._writers[name], [(key, value, slots) for key, value in figures.items()]
         if "loss" in figures:
             points += [(f"loss_over_{axis}", figures["loss"], int(figures[axis])) for axis in ("steps", "tokens")]

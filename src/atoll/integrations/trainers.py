@@ -83,7 +83,7 @@ class RunBatches:
 
 def batch_size(batch: Any) -> int | Tensor:
     """Return the tokens of a batch of text without padding, or the examples of any other. Never waits for the GPU."""
-    if hasattr(batch, "num_graphs"):  # PyTorch Geometric
+    if hasattr(batch, "num_graphs"):  # the batch comes from PyTorch Geometric
         return int(batch.num_graphs)
     if isinstance(batch, Mapping):
         if texts := [key for key, ids in batch.items() if str(key).endswith("input_ids") and isinstance(ids, Tensor)]:
@@ -91,7 +91,7 @@ def batch_size(batch: Any) -> int | Tensor:
         return _size_of_fields([batch[key] for key in sorted(batch, key=lambda key: "label" in str(key))])
     if not isinstance(batch, list | tuple):
         return _size_of_fields([batch, *getattr(batch, "__dict__", {}).values()])
-    if all(isinstance(row, str | Mapping) and not _has_arrays(row) for row in batch):  # rows that are not collated
+    if all(isinstance(row, str | Mapping) and not _has_arrays(row) for row in batch):  # the rows are not collated
         return len(batch)
     return _size_of_fields(list(batch))
 

@@ -26,9 +26,9 @@ WRONG_SCRIPT = re.compile(
 )
 """How the last line of a traceback begins if the script is wrong, so that it would fail again."""
 LOCKED_OUT = re.compile(r"atoll\.errors\.(DataKindError: |(Evicted|Join)Error: .*ticket: the ticket of site )")
-"""The same if the run refuses this learner for good, even after it has trained."""
+"""Last line of a traceback if the run refuses this learner for good, even after it has trained."""
 REFUSED = re.compile(r"atoll\.errors\.JoinError: (cannot join the run|.* refused: )")
-"""The same if the run does not take this learner, which waiting may change."""
+"""Last line of a traceback if the run does not take this learner, which waiting may change."""
 
 
 @dataclass(slots=True)

@@ -79,7 +79,7 @@ def follow(run_dir: Path, command: list[str]) -> None:
 def _evaluate_slot(run_dir: Path, reader: MergedReader, command: list[str], *, final: bool) -> None:
     final_model = run_dir / "model" / FILE
     folder = run_dir / EVALUATED_FOLDER
-    shutil.rmtree(folder, ignore_errors=True)  # of an evaluation that was killed
+    shutil.rmtree(folder, ignore_errors=True)  # a killed evaluation may have left this folder
     folder.mkdir()
     try:
         with draft(run_dir, BEST, RunConfig.from_dict(read_settings(run_dir)), reader.state) as saved:

@@ -52,7 +52,7 @@ class Faults:
         return next(filter(None, (self._try(learners) for _ in range(TRIES))), "") if learners else ""
 
     def _try(self, learners: list[str]) -> str:
-        """The same; empty if the process that was drawn does not run, because of an earlier fault."""
+        """Cause one random fault and describe it; empty if an earlier fault has ended the process that was drawn."""
         [kind] = self._chance.choices(KINDS, [kind.weight for kind in KINDS])
         name = SYNCER if kind.target == "syncer" else self._chance.choice(learners)
         process = registered(self._run_dir).get(name)

@@ -182,7 +182,7 @@ class LocalRun:
         if code in {EXIT_SIGNAL + number for number in ending_signals()}:
             self.show("the syncer was stopped by a signal, which pauses the run")
             return self._pause(code)
-        if code == EXIT_WRONG and syncer.backoff.quick >= SYNCER_TRIES:  # its last line says what to change
+        if code == EXIT_WRONG and syncer.backoff.quick >= SYNCER_TRIES:  # the syncer's last line says what to change
             self._pause(EXIT_WRONG)
             raise RunError(syncer.last_error())
         self._restart(syncer, lasting=True)
@@ -258,7 +258,7 @@ class LocalRun:
         if not over and any(script.child.code != EXIT_OVER for script in self.scripts):
             self.show("no learner is left")
             return self._pause(EXIT_FAILED)
-        if self.syncer is not None:  # it ends the run, unless other learners join
+        if self.syncer is not None:  # the syncer ends the run, unless other learners join
             self._tell_of_waiting()
             return None
         self.show("the run is over" if over else "all scripts have ended, but the run is not over")

@@ -55,7 +55,7 @@ def claim_run(run: Path) -> int:
         os.close(fd)
         raise RunError(f"run {run} is already running; watch it with: atoll status {run} --follow") from None
     except OSError:
-        pass  # a file system without locks: the syncer still notices another one
+        pass  # the file system has no locks, but the syncer still notices a second one
     return fd
 
 
@@ -83,9 +83,10 @@ def _reserve(host: str, port: int) -> bool:
     """Return whether this run may use the port: it is free, and no other run is about to open it."""
     path = Path(tempfile.gettempdir()) / f"atoll-port-{port}"
     try:
-        if not path.exists():  # it may belong to another user
+        if not path.exists():  # an existing file may belong to another user
             path.touch(0o644)
-        fcntl.flock(os.open(path, os.O_RDONLY | os.O_CLOEXEC), fcntl.LOCK_EX | fcntl.LOCK_NB)  # until this process ends
+        # The lock lasts until this process ends.
+        fcntl.flock(os.open(path, os.O_RDONLY | os.O_CLOEXEC), fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:
         return False
     return _is_free(host, port)

@@ -191,6 +191,7 @@ def _close_all_at_exit() -> None:
 
     def close() -> None:
         for learner in running_learners():
-            learner.close(getattr(sys, "last_value", None))  # set if an exception, such as Ctrl-C, ended the script
+            # Python sets last_value if an exception, such as Ctrl-C, ended the script.
+            learner.close(getattr(sys, "last_value", None))
 
     atexit.register(close)

@@ -138,7 +138,8 @@ class LearnerCore:
     def _replace_session(self, generation: int) -> None:
         """Continue in a new session, because the syncer no longer has the old one (R28)."""
         old = self.machine
-        self.executor.end(self.executor.pending)  # completes the model; the new session ignores these copies
+        # Pending copies complete the model, although the new session ignores them.
+        self.executor.end(self.executor.pending)
         self._earlier_steps += old.ledger.steps
         self._data.begin_session()
         self.session = SessionId(self.session.name, generation)

@@ -121,7 +121,7 @@ class Driver:
         finally:
             if self._machine.state in ("joining", "over"):
                 self.termination.close()
-        self.client.flush()  # the report that makes it ready must not wait for the first step
+        self.client.flush()  # the report that makes the learner ready must not wait for the first step
         if (end := self._machine.ended) is not None:
             self.client.finish()
             if end.kind == "terminated":
@@ -131,8 +131,8 @@ class Driver:
 
     def step(self, tokens: int, loss: float | None, skipped: bool) -> End | None:
         self._feed(self.client.poll())
-        self._wait(math.inf)  # in case Ctrl-C ended the previous step's wait
-        self.data.stepped()  # also if the step is skipped: its rows were read, and the other ranks count them
+        self._wait(math.inf)  # Ctrl-C may have ended the previous step's wait
+        self.data.stepped()  # a skipped step counts too: its rows were read, and the other ranks count them
         if not tokens and not skipped:
             self._warn_of_empty_steps()
         if tokens and not skipped and not self._machine.over and self._machine.waiting is None:
@@ -141,7 +141,7 @@ class Driver:
             self.client.flush()
         end = self._machine.ended
         if end is not None and end.kind == "terminated":
-            # Here, because the job may be killed as soon as another rank exits.
+            # The upload must end before the other ranks are released, because their exit may kill the job.
             self.client.wait_for_end(self.termination.left_s or 0.0)
         return end
 
@@ -204,7 +204,8 @@ class Driver:
                 "targets, omit it, or pass tokens=0 or skipped=True)"
             )
         if self._machine.counts:
-            self._logs.write(tokens, loss)  # before it is reported: a crash leaves no reported step without its line
+            # The log comes before the report, so that a crash leaves no reported step without its line.
+            self._logs.write(tokens, loss)
             self.client.memory.steps = step
         self._check_termination()
         self._core.step(tokens, loss)

@@ -93,7 +93,8 @@ def join_run(backend: ModelBackend, arguments: JoinArguments) -> Driver:
 def prepare_process() -> None:
     """Make this process ready to start an agent. Raises JoinError in a worker that runs the user's script again."""
     check_assertions()
-    if getattr(multiprocessing.current_process(), "_inheriting", False):  # a spawned one that still imports the script
+    # A spawned worker is still importing the script.
+    if getattr(multiprocessing.current_process(), "_inheriting", False):
         raise JoinError(
             "atoll.join was called in a worker that multiprocessing started, which runs the script again; put the "
             'script below `if __name__ == "__main__":`'
@@ -161,7 +162,7 @@ def check_name(name: str) -> None:
 
 
 def _access(source: str) -> Access:
-    if source == OVER:  # read from a ticket file
+    if source == OVER:  # the ticket file of a finished run holds this word
         raise run_over("", "the run is over")
     if is_path(source) and is_over(source):
         raise run_over(source, "the run is over")

@@ -197,7 +197,8 @@ class ModelFragments:
             kernels.rebase(theta, anchor[at], update[at], None if merged is None else merged[at], keep)
 
         def rebase_buffers(theta: np.ndarray, at: slice) -> None:
-            # Clipped to two valid statistics, because a sum of differences could make a variance negative.
+            # The result stays between two valid statistics, because a sum of differences could make a variance
+            # negative.
             new = new_buffers[at]
             np.clip(new + (theta - base_buffers[at]), np.minimum(new, theta), np.maximum(new, theta), out=theta)
 

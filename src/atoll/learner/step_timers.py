@@ -61,6 +61,6 @@ class Timers:
         return {**self.by_cause, **own}
 
     def timings(self) -> Timings:
-        """The same for the syncer."""
+        """Return the timings for a report to the syncer."""
         causes = tuple(sorted(self.by_cause.items()))
         return Timings(causes, self.step_ns, self.step_ns_max, self.gap_ns_max)

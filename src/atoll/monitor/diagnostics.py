@@ -120,7 +120,8 @@ def _unmerged(view: RunView) -> Iterator[Finding]:
     """Detect ready learners that have not been merged for long."""
     for name, session in ready_sessions(view):
         rounds = unmerged_slots(view, session) / view.fragments
-        if rounds >= UNMERGED_ROUNDS and not session.last_outcome.startswith("refused"):  # reported already
+        # A refusal is reported elsewhere.
+        if rounds >= UNMERGED_ROUNDS and not session.last_outcome.startswith("refused"):
             yield Finding("unmerged", f"{name} has not been merged for {rounds:.0f} rounds; {reason_of(view, name)}")
 
 

@@ -77,7 +77,7 @@ def astray(view: RunView) -> Iterator[str]:
     """Report learners whose work points away from the others' in most merges. It is merged all the same."""
     cosines: dict[str, list[float]] = {}
     for row in newest(view, 4 * ASTRAY_MERGES):
-        if len(row.merged) >= ASTRAY_LEARNERS:  # of two, nobody can say which one is wrong
+        if len(row.merged) >= ASTRAY_LEARNERS:  # two learners are too few to identify an outlier
             for part in row.merged:
                 cosines.setdefault(part.name, []).append(part.cosine or 0.0)
     usual = {name: median(found) for name, found in cosines.items() if len(found) >= ASTRAY_MERGES}

@@ -51,7 +51,7 @@ class Follower:
 
         Returns False if there is more to read after `limit_s` seconds; the next call continues there.
         """
-        written = is_written(self._path)  # checked before reading, so that no final line is missed
+        written = is_written(self._path)  # this check comes before the read, so that no final line is missed
         stop_s = time.monotonic() + limit_s
         unread, self._unread = self._unread or self.records(), None
         for count, record in enumerate(unread):

@@ -84,7 +84,8 @@ def on_the_way(view: RunView, session: SessionView, rows: list[SlotRow]) -> floa
     """
     tokens_slot = session.tokens / max(1, view.slots_closed - session.ready_since)
     slot_ns = (rows[-1].closed_ns - rows[0].closed_ns) / (len(rows) - 1)
-    first_slots = 1 + (session.step_ns / slot_ns if slot_ns else 0.0)  # slots until its first contribution
+    # This many slots pass until its first contribution.
+    first_slots = 1 + (session.step_ns / slot_ns if slot_ns else 0.0)
 
     def waiting(slot: int) -> float:
         online = max(0, slot - session.ready_since)

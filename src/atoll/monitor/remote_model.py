@@ -143,7 +143,7 @@ class NetworkReader:
         assert self._layout is not None
         for _ in range(TRIES):
             with contextlib.ExitStack() as open_calls:
-                # Open all calls at once: at the end of a run, a shard waits only for open calls.
+                # All calls open at once, because at the end of a run a shard waits only for open calls.
                 calls = [open_calls.enter_context(shard.call(self.run_id, wait_s)) for shard in self._shards]
                 heads = [shard.head(call) for shard, call in zip(self._shards, calls, strict=True)]
                 ended = all(head.over for head in heads)

@@ -144,7 +144,7 @@ class RunView:
         if self.first_ns is None:
             self.first_ns = record.now_ns
         self.last_ns = record.now_ns
-        match record:  # the most frequent ones first
+        match record:  # the most frequent cases come first
             case ReportLine():
                 self._on_report(record)
             case SlotLine():

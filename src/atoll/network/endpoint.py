@@ -46,7 +46,7 @@ class Endpoint:
     async def channel(self, options: Options) -> grpc.aio.Channel:
         """Open a channel for asyncio, with a TCP connection of its own. Raises HopError."""
         search = asyncio.wrap_future(self._found())
-        search.add_done_callback(lambda done: done.exception())  # no warning if every caller has given up
+        search.add_done_callback(lambda done: done.exception())  # asyncio must not warn if every caller has given up
         return self._open(grpc.aio, (await asyncio.shield(search))[1], options)
 
     def blocking_channel(self, options: Options) -> grpc.Channel:

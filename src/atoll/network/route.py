@@ -92,7 +92,7 @@ async def find_route(address: str, tls: Tls, environ: Mapping[str, str] = os.env
     assert isinstance(proxied, HopError)
     assert isinstance(direct, HopError)
     if direct.hop not in ("DNS", "TCP") and proxied.hop == "proxy":
-        raise direct  # it came further
+        raise direct  # the direct attempt came further
     raise HopError(proxied.hop, f"{proxied.text} (a direct connection fails at {direct.hop})", final=proxied.final)
 
 
@@ -211,7 +211,7 @@ async def _request_tunnel(stream: TcpStream, proxy: SplitResult, target: str) ->
         lines.append(f"Proxy-Authorization: Basic {login.decode()}")
     await stream.write("\r\n".join([*lines, "", ""]).encode())
     reply = b""
-    # Byte by byte, because whatever follows the reply belongs to the tunnel.
+    # The reply is read byte by byte, because whatever follows it belongs to the tunnel.
     while not reply.endswith(b"\r\n\r\n") and len(reply) < PROXY_REPLY_BYTES_MAX and (byte := await stream.read(1)):
         reply += byte
     if not reply:

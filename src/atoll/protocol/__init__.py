@@ -1,1 +1,1 @@
-"""What the processes say to each other."""
+"""The messages between the processes."""

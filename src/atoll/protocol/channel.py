@@ -35,14 +35,14 @@ def _options(message_bytes_max: int) -> Options:
     return (
         ("grpc.max_receive_message_length", message_bytes_max),
         ("grpc.max_send_message_length", message_bytes_max),
-        # Detects a peer that vanished within about 20 s, and keeps idle connections alive in routers and proxies.
+        # Pings detect a vanished peer within about 20 s, and keep idle connections alive in routers and proxies.
         ("grpc.keepalive_time_ms", 10_000),
         ("grpc.keepalive_timeout_ms", 10_000),
         ("grpc.http2.ping_timeout_ms", 20_000),
         ("grpc.keepalive_permit_without_calls", 1),
         ("grpc.http2.max_pings_without_data", 0),
         ("grpc.http2.min_ping_interval_without_data_ms", 10_000),
-        # Reconnects within seconds after a long absence.
+        # A short backoff lets a channel reconnect within seconds after a long outage.
         ("grpc.initial_reconnect_backoff_ms", 200),
         ("grpc.max_reconnect_backoff_ms", 5_000),
         # Without this option, two channels to one target share a TCP connection.

@@ -114,6 +114,6 @@ def _decompress(frame: memoryview, least_bytes: int, most_bytes: int) -> np.ndar
         content = zstandard.ZstdDecompressor().decompress(frame, allow_extra_data=False)
     except zstandard.ZstdError as error:
         raise WireError(f"a quantized range cannot be read: {error}") from error
-    if len(content) != size_bytes:  # a skippable frame
+    if len(content) != size_bytes:  # zstd has skippable frames, which have no content
         raise WireError(f"a quantized range holds {len(content)} bytes, not {size_bytes}")
     return np.frombuffer(content, dtype=np.uint8)

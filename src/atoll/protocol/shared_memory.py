@@ -118,7 +118,7 @@ class SharedMemory:
         if memory is not None and memory.free_bytes < plan.total_bytes:
             raise JoinError(_no_memory(plan, f"{memory.where} has {gib(memory.free_bytes)} left"))
         try:
-            if hasattr(os, "posix_fallocate"):  # macOS lacks it
+            if hasattr(os, "posix_fallocate"):  # macOS lacks this call
                 os.posix_fallocate(self.fd, 0, plan.total_bytes)
         except OSError as error:
             raise JoinError(_no_memory(plan, error.strerror or str(error))) from error

@@ -130,7 +130,7 @@ def source_of(address: str | None, environ: Mapping[str, str] = os.environ) -> s
             f"there is no run to join; start this script with `atoll run SCRIPT`, or set {JOIN} to the line that "
             "`atoll run` prints"
         )
-    if ticket := WITH_TICKET.search(source):  # pasted with quotes, or with the name of the variable
+    if ticket := WITH_TICKET.search(source):  # the ticket was pasted with quotes, or with the name of the variable
         return ticket[0]
     if not SECRET.search(source) or os.path.exists(source):
         return source

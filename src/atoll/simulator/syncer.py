@@ -139,7 +139,7 @@ class SimSyncer:
         records = self.disk.read("tape")
         previous = {id(record) for record in self.tape}
         for record in records:
-            if id(record) not in previous:  # its commit was in progress, and now counts
+            if id(record) not in previous:  # this line's commit was in progress, and now counts
                 self.tape.append(record)
                 self.committed.feed(record)
         standing = RunSnapshot(self._world.config.norm_steps_max)

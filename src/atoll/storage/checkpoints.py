@@ -98,7 +98,7 @@ def draft(run_dir: Path, kind: str, config: RunConfig, read_state: Callable[[], 
     """
     folder = run_dir / CHECKPOINTS_FOLDER / f".{kind}"
     folder.parent.mkdir(exist_ok=True)
-    shutil.rmtree(folder, ignore_errors=True)  # left by a writer that was killed
+    shutil.rmtree(folder, ignore_errors=True)  # a killed writer may have left this folder
     try:
         yield Saved(kind, folder, checkpoint_of(config, _link_state(run_dir, folder, read_state)))
     finally:

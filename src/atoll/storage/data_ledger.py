@@ -32,7 +32,7 @@ class _Share:
     granted: tuple[RowRange, ...] = ()
     """Answer to that request."""
     unread: list[LeasedRows] = field(default_factory=list)
-    """In reading order."""
+    """Ranges in reading order."""
     seen: RowsRead = NO_ROWS
     """Rows read, according to its newest line."""
 

@@ -1,4 +1,4 @@
-"""What `storage.data_ledger` knows, as the head of a tape file holds it (R16)."""
+"""The state of `storage.data_ledger`, as the head of a tape file holds it (R16)."""
 
 from __future__ import annotations
 

@@ -516,7 +516,7 @@ class DataLine:
     now_ns: int
     session: SessionId
     number: int
-    """Of its request."""
+    """Number of the request."""
     rows: int
     """Length of the data set."""
     ranges: tuple[RowRange, ...]

@@ -52,7 +52,7 @@ def repair_run(run_dir: Path) -> tuple[str, ...]:
     if notices:
         term = rundir.take_term()
         with closing(Tape(rundir.tape, term.number, term.holder, past)) as tape:
-            for text in notices:  # timed by the run's own clock, which may come from another machine
+            for text in notices:  # these lines use the run's own clock, which may come from another machine
                 tape.append(NoticeLine(past.last_ns, text))
             for each in lost:
                 tape.append(each.line(past.last_ns, term.number, files, layout, config.payload))

@@ -80,7 +80,7 @@ class IdleRun:
         self._write(
             term.number, term.holder, [*end_sessions(self._standing, line.now_ns, ReasonCode.ROLLED_BACK), line]
         )
-        for fragment, files in enumerate(staged):  # a later repair must not fall back to these
+        for fragment, files in enumerate(staged):  # a later repair must not fall back to older files
             for file in files:
                 remove_older((self._dir.staged / file.name).parent, fragment, term.number)
         export_staged(self._dir)

@@ -119,7 +119,8 @@ class RunDir:
         directory = self.path / TERMS_FOLDER
         directory.mkdir(exist_ok=True)
         holder = secrets.token_hex(8)
-        files = [path.name for path in (*directory.iterdir(), *self.tape.glob("*.jsonl"))]  # either may have lost some
+        # Either folder may have lost files.
+        files = [path.name for path in (*directory.iterdir(), *self.tape.glob("*.jsonl"))]
         number = 1 + max((int(name.split("-")[0]) for name in files if TERM_NAME.match(name)), default=0)
         while True:
             try:
@@ -176,7 +177,7 @@ def keeps_contributions(path: Path) -> bool:
 
 def _claim(path: Path, settings: Mapping[str, Value]) -> None:
     if not is_vacant(path):
-        owner = owner_of(path)  # read last, since another run may have started here since the first check
+        owner = owner_of(path)  # another run may have started here since the first check
         holds = "is not empty and holds no run" if owner is None else f"holds run {owner!r}"
         raise RunError(f"directory {path} {holds}; choose another directory")
     if not write_first(path / "run.toml", toml_bytes(settings)):

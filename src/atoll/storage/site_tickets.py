@@ -81,5 +81,5 @@ def read_site_tickets(run_dir: Path, now_s: float, known: Mapping[str, SiteTicke
     names = os.listdir(run_dir / SITES_FOLDER) if SITES_FOLDER in os.listdir(run_dir) else []
     sites = sorted(name.removesuffix(".json") for name in names if name.endswith(".json"))
     tickets = [read_site_ticket(run_dir, site, now_s, known.get(site)) for site in sites[:SITES_MAX]]
-    run_dir.stat()  # if it was moved meanwhile, the files only seemed to be deleted
+    run_dir.stat()  # if the directory was moved meanwhile, the files only seemed to be deleted
     return tuple(filter(None, tickets))

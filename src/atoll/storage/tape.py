@@ -58,7 +58,7 @@ _HEAD = re.compile(rb'\{"i":(\d{1,18}),"kind":"([a-z0-9]+)",')
 NEWEST_BYTES = 2 * 1024 * 1024
 """Bytes at the end of a long tape that its fastest readers read in full."""
 REPORTED_SLOTS = 16
-"""Of so many old slots, `TapeReader(thin=True)` reads the reports of two, within which every learner reports."""
+"""`TapeReader(thin=True)` reads the reports of two in this many old slots. Every learner reports within two."""
 
 
 class Entry(NamedTuple):
@@ -100,7 +100,7 @@ def decode_line(line: bytes) -> tuple[int, str, Record | None]:
     decoder = _decoders.get(kind)
     record: Any = decoder.decode(line) if decoder is not None else None
     if decoder is None:
-        _head_decoder.decode(line)  # detect damage in lines of unknown kinds too
+        _head_decoder.decode(line)  # lines of unknown kinds may be damaged too
     return i, kind, record
 
 
@@ -127,7 +127,7 @@ def _newest(folder: Path, lost: list[str] | None) -> tuple[str, HeadLine] | None
         with (folder / name).open("rb") as file:
             line = file.readline(LINE_BYTES_MAX)
         if not line.endswith(b"\n"):
-            continue  # its writer died while creating it
+            continue  # the file's writer died while creating it
         try:
             schema = msgspec.json.decode(line, type=_Schema).schema
             record = decode_line(line)[2] if schema == TAPE_SCHEMA else None
@@ -212,7 +212,7 @@ class TapeReader:
             if self._next < 0:
                 self._next = entry.i
             if entry.i < self._next:
-                continue  # repeated after a failed sync
+                continue  # this line was repeated after a failed sync
             if entry.i != self._next:
                 missing = f"{path} jumps from line {self._next - 1} to {entry.i} before byte {entry.stop_bytes}"
                 raise DamagedError(f"{missing}: lines are missing")
@@ -450,7 +450,7 @@ class Tape:
                 self._flushed_bytes = stop
                 self._mark_synced(count)
                 if stop > self._file_bytes_max and not self._unsynced:
-                    with contextlib.suppress(OSError):  # without disk space, keep using the current file
+                    with contextlib.suppress(OSError):  # without disk space, the current file stays in use
                         self._begin_file()
 
     def _synced(self) -> bool:

@@ -85,7 +85,8 @@ class TensorFile:
         self.data_bytes = -(-least // HEADER_BYTES) * HEADER_BYTES
         """Offset of the first tensor."""
         if path.is_file() and ((found := path.stat()).st_size > self.data_bytes + end or found.st_nlink > 1):
-            path.unlink()  # shortening it would crash a reader that has it mapped, and a checkpoint may share it (R39)
+            # Truncating the file would crash a reader that has it mapped, and a checkpoint may share it (R39).
+            path.unlink()
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
             reserve(self._fd, self.data_bytes + end)

@@ -118,7 +118,7 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
 
     def _revocable(self, handler: Any, token: str, method: str) -> Any:
         async def serve(requests: Any, context: Any) -> None:
-            if fault := self._fault(token, method):  # revoked since the call arrived
+            if fault := self._fault(token, method):  # the ticket was revoked since the call arrived
                 await context.abort(grpc.StatusCode.PERMISSION_DENIED, fault)
             if method in LIMITED_CALLS and countOf(self._calls.values(), (token, method)) >= OBSERVER_CALLS_MAX:
                 await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "this site has too many calls open")

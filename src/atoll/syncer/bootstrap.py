@@ -32,6 +32,7 @@ from atoll.storage.run_directory import (
     read_settings,
 )
 from atoll.storage.tape import Past, check_schema, newest_file, outage_ns, past_of
+from atoll.syncer.memory_budget import check_disk, memory_for_contributions
 from atoll.syncer.options import SyncerOptions
 from atoll.tensors.layout import Layout, balance_warning, check_tensors, fragments_of, make_layout
 from atoll.tensors.shard_parts import parts_of, shares_of
@@ -152,6 +153,8 @@ class Bootstrap:
             if self._options.init is not None:
                 layout = with_constants_of(self._options.init, layout)
                 check_fits(self._options.init, layout)
+            check_disk(self._options.run_dir, config, layout)
+            memory_for_contributions(self._options.memory_bytes, config, layout)
             self.rundir.write_settings(config.to_dict())
             self.rundir.write_layout(layout)
         except (AtollError, OSError) as error:

@@ -118,7 +118,8 @@ def _outward_address() -> str:
     """Return this machine's address on its default route. No packet is sent."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
-            probe.connect(("192.0.2.1", 9))  # reserved for documentation, so it is never on a local network
+            # This address is reserved for documentation, so it is never on a local network.
+            probe.connect(("192.0.2.1", 9))
             return str(probe.getsockname()[0])
         except OSError:
             return "127.0.0.1"

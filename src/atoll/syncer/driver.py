@@ -24,7 +24,7 @@ import grpc
 from atoll.common.priority import yield_to_training
 from atoll.common.state_machine import SetTimer, Wake
 from atoll.common.stdio import EndRequests, SafeCallbacks, ending_signals
-from atoll.errors import AtollError, RunError
+from atoll.errors import RunError
 from atoll.network.endpoint import close_port, open_port
 from atoll.protocol import channel as wire_channel
 from atoll.protocol.messages import Refuse, SessionId, ShardsAt, Welcome
@@ -65,7 +65,7 @@ from atoll.syncer.machine.events import (
     WriteModel,
 )
 from atoll.syncer.machine.syncer import Syncer
-from atoll.syncer.memory_budget import check_disk, memory_for_contributions
+from atoll.syncer.memory_budget import memory_for_contributions
 from atoll.syncer.observer_service import Observers
 from atoll.syncer.open_files import DescriptorReserve, raise_limit, reason_of
 from atoll.syncer.options import Listening, SyncerOptions
@@ -152,9 +152,9 @@ class SyncerServer:
         self._done: asyncio.Future[int] = self._loop.create_future()
         self._early_export: asyncio.Task[str | None] | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
-        # Before the first await, because asyncio's own handler would cancel the current task.
+        # Our handlers are installed before the first await, because asyncio's own would cancel the current task.
         self._handle_signals()
-        # Ports first: a port in use must not leave a directory behind that looks like a run.
+        # The ports open first: a port in use must not leave a directory behind that looks like a run.
         server, port = self._open_port()
         gateway = Gateway(self._options.host, port) if self._options.websocket else None
         rundir, self._term = self._bootstrap.open_directory()
@@ -421,16 +421,8 @@ class SyncerServer:
             stream.close()
             self._refused(stream, result)
             return
-        try:
-            memory_bytes = memory_for_contributions(self._options.memory_bytes, result.config, result.layout)
-            check_disk(self._options.run_dir, result.config, result.layout)
-        except AtollError as error:
-            stream.send(Refuse("settings", f"the syncer cannot start the run: {error}"))
-            stream.close()
-            self._fail(error)
-            return
         self._write(self._bootstrap.first_line(result, self._now_ns()), sync=True)
-        self._begin(result, memory_bytes)
+        self._begin(result)
         self._start(Started(self._term.number, self._options.init is not None))
 
     def _resume(self, opened: Opened) -> None:
@@ -438,7 +430,7 @@ class SyncerServer:
         past = self._bootstrap.past.standing
         self._clock_offset_ns = self._bootstrap.resumes_ns - time.monotonic_ns()
         self._awake_ns = self._now_ns()
-        self._begin(opened, memory_for_contributions(self._options.memory_bytes, opened.config, opened.layout))
+        self._begin(opened)
         standing, committed = past.record(), past.committed.rows()
         self._notice(f"syncer {self._term.number} of this run resumes at slot {standing.reached}")
         has_init = self._options.init is not None
@@ -452,10 +444,11 @@ class SyncerServer:
         for event in (*missing, started) if started.committed else (started, *missing):
             self.dispatch(event)
 
-    def _begin(self, opened: Opened, memory_bytes: int) -> None:
+    def _begin(self, opened: Opened) -> None:
         """Start the state machine and the shards once the run has a model."""
         self._opened = opened
         config, layout = opened.config, opened.layout
+        memory_bytes = memory_for_contributions(self._options.memory_bytes, config, layout)
         self._machine = Syncer(
             config, layout, memory_bytes=memory_bytes, shards=config.shards, join=joined_by(layout, config.shards)
         )

@@ -33,7 +33,7 @@ class Gateway:
     def __init__(self, host: str, port: int) -> None:
         self._host, self._port = host, port
         self.strangers: dict[_Connection, None] = {}
-        """In the order of their arrival."""
+        """Connections in the order of their arrival."""
         self.answered: set[_Connection] = set()
         try:
             self._server = in_background(self._listen()).result()
@@ -61,7 +61,7 @@ class Gateway:
         )
 
     def _check(self, connection: ServerConnection, request: Request) -> Response | None:
-        if "Upgrade" not in request.headers:  # a load balancer's health check, or a person with a browser
+        if "Upgrade" not in request.headers:  # the caller is a load balancer's health check, or a browser
             return connection.respond(HTTPStatus.OK, GREETING)
         if len(self.answered) >= ANSWERED_MAX:
             return connection.respond(HTTPStatus.SERVICE_UNAVAILABLE, "Too many connections.\n")

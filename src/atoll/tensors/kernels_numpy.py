@@ -21,7 +21,7 @@ SHIFTS = np.array([0, 2, 4, 6], dtype=np.uint8)
 
 @dataclass(frozen=True, slots=True)
 class State:
-    """What an outer step reads, and where it writes; all 1-D, of one length."""
+    """Inputs and outputs of an outer step; all 1-D, of one length."""
 
     theta: np.ndarray
     momentum: np.ndarray
@@ -34,7 +34,7 @@ class State:
 
 
 class Stepped(NamedTuple):
-    """What an outer step says of itself."""
+    """Statistics of an outer step."""
 
     finite: bool
     figures: np.ndarray
@@ -68,7 +68,7 @@ def block_sums(values: np.ndarray) -> np.ndarray:
 
 
 def squares(payload: np.ndarray) -> np.ndarray:
-    """Of each block, the sum of squares."""
+    """Return the sum of squares of each block."""
     values = widened(payload).astype(np.float64)
     return block_sums(values * values)
 
@@ -90,7 +90,7 @@ def mean(sent: Sequence[np.ndarray], shares: Sequence[float]) -> np.ndarray:
 
 
 def directions(sent: Sequence[np.ndarray], coefficients: Sequence[float]) -> np.ndarray:
-    """Of each block, the sum of squares of `mixed`."""
+    """Return the sum of squares of each block of `mixed`."""
     values = mixed(sent, coefficients)
     return block_sums(values * values)
 

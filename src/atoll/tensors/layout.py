@@ -134,7 +134,7 @@ class RowSlice(TensorSpec):
         return f"{self.name}[{self.rows.start}:{self.rows.stop}]"
 
 
-@dataclass(frozen=True)  # without slots, for cached properties: a fragment may have thousands of tensors
+@dataclass(frozen=True)  # slots would rule out cached properties, which a fragment of thousands of tensors needs
 class Fragment:
     """The tensors of one fragment, end to end: the unit that is versioned, committed and hashed.
 

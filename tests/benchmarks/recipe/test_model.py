@@ -16,7 +16,7 @@ NANO = ModelConfig(layers=2, width=16, heads=2, hidden=24, context=12)
 def nano() -> ByteModel:
     torch.manual_seed(1)
     model = ByteModel(NANO)
-    for block in model.blocks:  # zero at birth, which would hide what attention sees
+    for block in model.blocks:  # these weights start at zero, which would hide what attention sees
         torch.nn.init.normal_(block.attention.out.weight, std=0.5)
         torch.nn.init.normal_(block.mlp.down.weight, std=0.5)
     return model

@@ -129,7 +129,7 @@ class Pace:
         assert number == shadow.reached + 1, "quorums come in slot order, one at a time"
         assert number <= self._last, "no regular slot after the last"
         assert record.ready == len(shadow.ready()), f"{record.ready} ready, in truth {len(shadow.ready())}"
-        leaving = not record.needed and not shadow.ready()  # R31
+        leaving = not record.needed and not shadow.ready()  # work that was handed over needs no quorum (R31)
         assert leaving or record.needed == shadow.needed(), f"K_eff {record.needed}, by R3 {shadow.needed()}"
         votes, last_epoch = self._votes(number), self._config.epochs and record.progress == 1
         assert last_epoch or votes >= record.needed, f"slot {number}: {votes} of {record.needed} clocks"

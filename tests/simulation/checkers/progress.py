@@ -149,7 +149,7 @@ class Progress:
             return None
         ways_ns = [ns + 2 * spec.latency_ns for ns in (up_ns, down_ns)]
         both = prod(min(1.0, interval_ns / max(way_ns, 1.0)) for way_ns in ways_ns)
-        share = min(both, interval_ns / max(transfer_ns, 1.0))  # It needs a turn of each direction.
+        share = min(both, interval_ns / max(transfer_ns, 1.0))  # A merge needs a turn of each direction.
         if share < THIN_LEAST:
             return None
         round_ns = fragments * interval_ns
@@ -162,7 +162,7 @@ class Progress:
         stale_ns = world.config.stale_max * round_ns
         age_ns = down_ns + up_ns + 3 * spec.latency_ns + world.merge_path_ns + step_ns + 2 * spec.copy_ns
         if down_ns > interval_ns:
-            age_ns += round_ns / 2  # What it fetches has waited for its turn, half a round in the mean.
+            age_ns += round_ns / 2  # A download has waited for its turn, half a round on average.
         if age_ns > stale_ns + overlap_ns:
             return None  # The anchor is too old, or the bytes too late, by the time that they are in.
         away_ns = 2 * step_ns + world.merge_path_ns + 2 * transfer_ns + 2 * spec.copy_ns

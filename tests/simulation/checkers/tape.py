@@ -247,7 +247,7 @@ class Tape:
         last_round_ns = next(r.now_ns for r in tape if isinstance(r, PhaseLine) and r.phase == "final")
         mine = [r for r in tape if isinstance(r, MemberLine) and r.session == session]
         if not any(r.state == "ready" and r.now_ns < last_round_ns for r in mine):
-            return  # Nobody knew that it had begun.
+            return  # No process has seen the run begin.
         last = self._world.syncer.core.slots.last
         excused = {
             r.id.fragment

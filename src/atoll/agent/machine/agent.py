@@ -124,7 +124,7 @@ class Agent:
         self._backoff_ns = BACKOFF_FIRST_NS
         self._refused_ns = REFUSED_FIRST_NS
         self._refusal: Refuse | None = None
-        """What the syncer sent before it closed the newest stream."""
+        """Refusal that the syncer sent before it closed the newest stream."""
         self._between_sessions = False
         """A new session was granted, and the training thread has not begun it yet."""
         self._announced: dict[int, Announce] = {}
@@ -252,7 +252,8 @@ class Agent:
         self._actions.append(ToLearner(MessageReceived(event.welcome, self._now_ns)))
         self._last_upload.receive(event.welcome)
         if self._leave is not None and self._leave.uploading:
-            self._actions.append(ToSyncer(self._leave))  # first, because a learner that returns is not ready (R10)
+            # Leave goes first, because a learner that returns is not ready (R10).
+            self._actions.append(ToSyncer(self._leave))
         report, newest = self._report, self._newest
         for announce in sorted(self._announced.values(), key=lambda a: a.seq):
             assert newest is not None

@@ -209,7 +209,7 @@ class UploadQueues:
             queue.forget()
 
     def drop(self, fragment: int, seq: int) -> None:
-        """Drop a contribution that is no longer needed. A running upload still measures the link's rate."""
+        """Drop a contribution that is no longer needed. If its upload has begun, still record the rate."""
         key = fragment, seq
         for queue in self._queues:
             queue.drop(key)

@@ -57,8 +57,9 @@ def borrowed_environment(shutdown_timeout_s: float) -> dict[str, str]:
     return {
         LENDER: str(os.getpid()),
         RECLAIM_FILE: str(reclaim_file()),
-        "CUDA_DEVICE_ORDER": "PCI_BUS_ID",  # numbers the GPUs as the probe does
-        "ATOLL_SHUTDOWN_TIMEOUT": f"{shutdown_timeout_s + 1:g}",  # the launcher kills it first, and reports that
+        "CUDA_DEVICE_ORDER": "PCI_BUS_ID",  # CUDA must number the GPUs as the probe does
+        # The launcher kills a late script first, and reports that.
+        "ATOLL_SHUTDOWN_TIMEOUT": f"{shutdown_timeout_s + 1:g}",
     }
 
 
@@ -123,7 +124,7 @@ class Lender:
         if not child.running and (state == OVER or self.run_is_over):
             script.done = True
             return False
-        if self._watch.over and state not in (TRAINED, OVER):  # it would try to join for a minute
+        if self._watch.over and state not in (TRAINED, OVER):  # the script would try to join for a minute
             busy = "the run is over"
         trained, online = state == TRAINED, self._watch.online
         seen = Seen(now_s=time.monotonic(), busy=busy, running=child.running, trained=trained, online=online)

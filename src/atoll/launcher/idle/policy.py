@@ -72,7 +72,7 @@ class LoadJudge:
             own = (usage.own_cpu_s - last.own_cpu_s) / span_s
             foreign = (usage.cpu_s - last.cpu_s) / span_s - own
             self._loads.append(foreign if foreign > self.busy_cores + OWN_LOAD_ERROR * own else 0.0)
-        # Two samples in a row: if one of our processes exits during a sample, its time is missing from that one.
+        # Two samples in a row must agree, because a sample misses the time of our processes that exit during it.
         if all(self._loads):
             return f"other programs use {min(self._loads):.1f} cores"
         foreign_bytes = usage.total_bytes - usage.available_bytes - usage.own_bytes

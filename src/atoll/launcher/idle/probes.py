@@ -39,7 +39,7 @@ def own_processes() -> list[psutil.Process]:
     """Return all processes below this one."""
     try:
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-    except ChildProcessError:  # saves reading all of /proc while nothing runs
+    except ChildProcessError:  # this shortcut saves reading all of /proc while nothing runs
         return []
     return list(psutil.Process().children(recursive=True))
 
@@ -62,7 +62,7 @@ def _usage() -> Usage:
     own_cpu_s, own_bytes = sum(os.times()[:4]), 0
     for process in own_processes():
         with contextlib.suppress(psutil.Error):
-            own_cpu_s += sum(process.cpu_times()[:4])  # with its children that have exited
+            own_cpu_s += sum(process.cpu_times()[:4])  # the sum includes children that have exited
             own_bytes += process.memory_info().rss
     usable, cores = os.sched_getaffinity(0), psutil.cpu_times(percpu=True)
     cpu_s = sum(core.user + core.nice + core.system for number, core in enumerate(cores) if number in usable)

@@ -15,7 +15,7 @@ RECLAIM_FILE = "ATOLL_RECLAIM_FILE"
 
 def reclaim_file() -> Path:
     """Return the file that exists while the machine is reclaimed. It is named by host, because homes are shared."""
-    # Not XDG_STATE_HOME: a systemd unit and the owner's shell may disagree about it.
+    # The path ignores XDG_STATE_HOME, because a systemd unit and the owner's shell may disagree about it.
     return Path.home() / ".local/state/atoll" / f"reclaimed-{socket.gethostname()}"
 
 

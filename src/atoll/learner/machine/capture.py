@@ -149,7 +149,7 @@ class CapturePlanner:
             return False
         since = 1 << rounds.bit_length() - 1
         if since >= OFTEN_ROUNDS and rounds >= since * 3 // 2:
-            since = since * 3 // 2  # what was captured then came too late, perhaps
+            since = since * 3 // 2  # that capture may have come too late
         return rounds - since < HELD_ROUNDS
 
     def _slots_of(self, fragment: int, link: _Uplink) -> list[int]:

@@ -243,7 +243,7 @@ class LearnerMachine:
         return actions
 
     def _dispatch(self, event: LearnerEvent) -> None:
-        match event:  # the most frequent ones first
+        match event:  # the most frequent cases come first
             case Stepped():
                 self._on_stepped(event)
             case MessageReceived():
@@ -292,7 +292,7 @@ class LearnerMachine:
             case Finishing() | FinalRound() | Finished():
                 self._last.receive(message)
             case ShardsAt() | Admitted() | Advice() | RowsGranted() | SeedProgress():
-                pass  # for the agent, the log and the sampler
+                pass  # the agent, the log and the sampler handle these
             case _:
                 assert_never(message)
 
@@ -431,11 +431,11 @@ class LearnerMachine:
             self._shutdown.captured(event.fragment)
         else:
             self._out.captured(event.fragment, self._now_ns)
-        self._apply_arrived()  # what waited for the copy belongs to the same boundary
+        self._apply_arrived()  # updates that waited for the copy belong to the same boundary
 
     def _on_update_applied(self, event: UpdateApplied) -> None:
         self._incoming.applied(event.fragment)
-        self._apply_arrived()  # what waited for the copy belongs to the same boundary
+        self._apply_arrived()  # updates that waited for the copy belong to the same boundary
 
     def _apply_arrived(self) -> None:
         if not self._shutdown.begun:

@@ -12,7 +12,7 @@ from atoll.protocol.messages import MILLION, LinkSpeed
 SAMPLES = 5
 """Number of transfers whose median counts. It ignores a single stall, and follows a real change after three."""
 UNMEASURED_BITS = 2
-"""For a learner that has not transferred anything yet. Too few bits cost little, but too many cost whole merges."""
+"""Bits before the first transfer. Too few bits cost little, but too many cost whole merges."""
 ASYMMETRY = 8
 """Until the first upload, the uplink is assumed to be this many times slower than the downlink, as on a home line."""
 

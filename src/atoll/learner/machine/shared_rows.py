@@ -79,7 +79,7 @@ class SharedRows:
         epoch, offset = divmod(self._newest.start, self.dataset_rows)
         if self._offset is None:
             self._offset = (offset + self.dataset_rows // 2) % self.dataset_rows
-        count = max(self._per_step, self._stop - self.received)  # doubles while a loader fills its queue
+        count = max(self._per_step, self._stop - self.received)  # the count doubles while a loader fills its queue
         start, stop = self._offset, min(self._offset + count, self.dataset_rows)
         self._append(RowRange(epoch * self.dataset_rows + start, epoch * self.dataset_rows + stop), repeated=True)
         self._offset = stop % self.dataset_rows

@@ -116,7 +116,7 @@ class AgentClient:
                 self._lost(str(error))
         items += self._waiting_items
         self._waiting_items = []
-        # Only after everything that the old agent sent was handled: the buffers that it filled are in use until then.
+        # The new agent starts only after the old one's messages are handled: its buffers are in use until then.
         return items or self._restarted()
 
     def put_back(self, items: list[Any]) -> None:

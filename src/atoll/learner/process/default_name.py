@@ -22,17 +22,17 @@ _held: dict[str, socket.socket] = {}
 
 def hold_default_name() -> str:
     """Return a free name of this machine, and hold it until `release_name`."""
-    # Machines often have equal host names, such as "localhost"; hardly ever with the same network card.
+    # Machines often have equal host names, such as "localhost", but hardly ever equal network cards.
     machine = blake2b(uuid.getnode().to_bytes(8), digest_size=2).hexdigest()
     host = re.sub(r"[^A-Za-z0-9._-]", "-", socket.gethostname()) or "learner"
-    with suppress(OSError):  # no descriptors, which the agent's start reports, or a sandbox without such sockets
+    with suppress(OSError):  # a sandbox may lack such sockets, and the agent's start reports a lack of descriptors
         for number in range(1, TRIES):
             tail = f"-{machine}" + (f"-{number}" if number > 1 else "")
             name = host[:HOST_LENGTH_MAX] + tail
             holder = socket.socket(socket.AF_UNIX)
             try:
                 holder.bind(f"\0atoll-{name}")
-            except OSError:  # another learner has it
+            except OSError:  # another learner has this name
                 holder.close()
             else:
                 _held[name] = holder

@@ -118,7 +118,7 @@ def warn_of_leaving(
     name: str, sizes: Sequence[int], ledger: LearnerLedger, progress: float, reason: ReasonCode
 ) -> None:
     """Warn about what a learner loses that leaves before the run is over."""
-    if not ledger.tokens or reason == ReasonCode.DIVERGED:  # that raises an error, which says enough
+    if not ledger.tokens or reason == ReasonCode.DIVERGED:  # divergence raises an error, which says enough
         return
     pending = pending_tokens(sizes, ledger)
     _log.warning(

@@ -58,7 +58,7 @@ class Termination:
                 signal.signal(signal.SIGTERM, self._receive)
 
     def _receive(self, number: int, frame: FrameType | None) -> None:
-        if os.getpid() != self._pid:  # a forked data loader worker
+        if os.getpid() != self._pid:  # this process is a forked data loader worker
             signal.signal(number, self._previous)
             os.kill(os.getpid(), number)
             return

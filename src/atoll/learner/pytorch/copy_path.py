@@ -64,7 +64,7 @@ def choose_copies(
             accelerator.pin(memory.everything)
         budget_bytes = limit_bytes or default_budget_bytes(layout, payload, accelerator.free_bytes())
         return GpuCopies(accelerator, backend.tensors, payload, budget_bytes)
-    except Exception as error:  # the plain path needs nothing of what failed here
+    except Exception as error:  # plain copies work without the code that failed here
         _log.warning(
             "background copies failed their self-check (%s); using plain copies, which block training. Please report "
             "this with the output of `atoll doctor`",
@@ -113,9 +113,9 @@ def _exercise(model: nn.Module, payload: str, accelerator: Accelerator | None, b
 
     def train() -> None:
         if accelerator is not None:
-            accelerator.training.stall()  # so that a copy that does not wait for training reads old values
+            accelerator.training.stall()  # the stall makes a copy that does not wait for training read old values
         for tensor in backend.tensors.values():
-            tensor.detach().neg_()  # exact on any device
+            tensor.detach().neg_()  # negation is exact on any device
 
     for how in ("adopt", "rebase", "damped", "overwrite"):
         update = random.uniform(1, 2, fragment.size).astype(np.float32)

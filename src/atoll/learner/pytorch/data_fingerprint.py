@@ -63,5 +63,5 @@ def _exact_values(value: Any) -> Iterator[Any]:
     elif isinstance(value, Mapping | list | tuple):
         for each in [value[key] for key in sorted(value, key=str)] if isinstance(value, Mapping) else value:
             yield from _exact_values(each)
-    elif str(getattr(value, "dtype", "")).endswith(("int32", "int64")):  # narrower ones are decoded images or sound
+    elif str(getattr(value, "dtype", "")).endswith(("int32", "int64")):  # narrower integers are decoded images or sound
         yield from value.reshape(-1).tolist()

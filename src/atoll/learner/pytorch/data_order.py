@@ -106,7 +106,7 @@ class DataOrder:
                 return stream
         reader = self._reader if may_share and not self._open_loops else None
         self._streams.append(stream := Stream(loader, self._next_seed(), reader, by_epoch=self._by_epoch))
-        if isinstance(loader, Iterator) and not self._open_loops:  # the script creates one for each epoch
+        if isinstance(loader, Iterator) and not self._open_loops:  # the script creates an iterator for each epoch
             stream.length = stream.length or self.batches_per_pass
         return stream
 
@@ -121,7 +121,8 @@ class DataOrder:
                 for batch in loader:
                     restore()  # other loops over this loader still end
                     yield batch
-                share(loader, self._reader)  # one over persistent workers has ended this pass
+                # Another loop over persistent workers has ended our pass, and removed the sampler.
+                share(loader, self._reader)
         finally:
             restore()
             self._sharing = False
@@ -192,7 +193,7 @@ def _rearranged(loader: Any, seed: int) -> Iterator[Any]:
         return
     fields = vars(getattr(loader, "base_dataloader", loader))  # DataLoader forbids assignments; Accelerate wraps it
     name = "sampler" if fields.get("batch_sampler") is None else "batch_sampler"
-    if not isinstance(wrapper := fields.get(name), Rearranged):  # it stays, because persistent workers keep it
+    if not isinstance(wrapper := fields.get(name), Rearranged):  # the wrapper stays, because persistent workers keep it
         wrapper = fields[name] = Rearranged(wrapper)
     wrapper.order_seed = seed
     for batch in loader:
@@ -243,10 +244,12 @@ def _samplers(loader: Any) -> list[Any]:
 
 def _reseed(sampler: Any, seed: int) -> bool:
     if isinstance(sampler, Sampler):
-        return True  # gives each learner rows of its own
-    if isinstance(getattr(sampler, "initial_seed", None), int):  # Accelerate: seeds its generator before each epoch
+        return True  # this sampler gives each learner rows of its own
+    # Accelerate's sampler seeds its generator before each epoch.
+    if isinstance(getattr(sampler, "initial_seed", None), int):
         sampler.initial_seed = (sampler.initial_seed + seed) % SEED_MAX
-    elif isinstance(getattr(sampler, "seed", None), int) and getattr(sampler, "shuffle", True):  # DistributedSampler
+    elif isinstance(getattr(sampler, "seed", None), int) and getattr(sampler, "shuffle", True):
+        # DistributedSampler has these attributes.
         sampler.seed = (sampler.seed + seed) % SEED_MAX
     elif hasattr(sampler, "generator"):
         # Without a generator, the sampler takes its seed from torch's global one; so do we.

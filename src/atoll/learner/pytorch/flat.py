@@ -61,7 +61,7 @@ def _check_flat(flat: Tensor, fragment: Fragment) -> None:
 def pieces(tensors: Iterable[Tensor], values_max: int) -> Iterator[Tensor]:
     """Yield views of at most `values_max` values that cover the tensors in row-major order. Copies nothing."""
     for tensor in tensors:
-        if tensor.numel() <= values_max or tensor.device.type in TRACED:  # there, each view is a compilation
+        if tensor.numel() <= values_max or tensor.device.type in TRACED:  # a traced device compiles each view
             yield tensor
         elif tensor.is_contiguous():
             yield from tensor.detach().view(-1).split(values_max)
@@ -120,4 +120,4 @@ def sample(tensor: Tensor, count: int) -> Tensor:
     if tensor.is_contiguous():
         return tensor.view(-1)[::stride][:count].float()
     positions = torch.arange(0, tensor.numel(), stride, dtype=torch.int64, device=tensor.device)
-    return tensor.take(positions[:count]).float()  # `reshape` would copy all of it
+    return tensor.take(positions[:count]).float()  # `reshape` would copy the whole tensor

@@ -59,7 +59,7 @@ def region_of(name: str, tensor: Tensor, *, first: bool) -> Region:
             first = first and coordinate == 0
         elif kind == "Shard":
             length = shape[placement.dim]
-            rows = -(-length // mesh.size(dim))  # same split as torch.chunk
+            rows = -(-length // mesh.size(dim))  # torch.chunk splits in the same way
             start = min(coordinate * rows, length)
             starts[placement.dim] += start
             shape[placement.dim] = min(rows, length - start)

@@ -142,7 +142,8 @@ def _kind_of(ref: TensorRef, tensor: Tensor) -> str | None:
     if _dtype(tensor) in CONSTANT_BYTES:
         return None if tensor.device.type == "meta" else CONSTANT
     # Non-finite values would be refused (R25); such a buffer is a mask, not a statistic.
-    values = tensor.cpu() if type(tensor) is Tensor and not tensor.is_meta else tensor  # spares the device's memory
+    # Checking on the host spares the device's memory.
+    values = tensor.cpu() if type(tensor) is Tensor and not tensor.is_meta else tensor
     finite = _dtype(tensor) in DTYPES and (tensor.device.type == "meta" or bool(torch.isfinite(values).all()))
     return BUFFER if finite else None
 

@@ -123,7 +123,8 @@ class OptimizerState:
             )
         optimizer = state["optimizer"]
         names = (name for group in optimizer["param_groups"] for name in group["params"])
-        without: dict[str, Any] = {name: {} for name in names}  # torch expects a state even where no gradient has been
+        # torch expects a state even for parameters without a gradient.
+        without: dict[str, Any] = {name: {} for name in names}
         optimizer = {**optimizer, "state": without | optimizer["state"]}
         with self._optimizer_steps.paused() as optimizers:
             set_optimizer_state_dict(self._model, optimizers, optimizer)

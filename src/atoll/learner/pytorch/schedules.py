@@ -49,7 +49,8 @@ class Schedule:
         self.fractional = False
         """Whether the script passes fractions of epochs to `step`, as is usual for warm restarts."""
         self._optimizer = unwrapped(scheduler.optimizer)
-        scheduler.optimizer._opt_called = True  # or torch warns that the scheduler steps before the optimizer
+        # torch would otherwise warn that the scheduler steps before the optimizer.
+        scheduler.optimizer._opt_called = True
         if self._optimizer.state or getattr(scheduler, "last_epoch", 0):  # the script has loaded a checkpoint
             for group in self._optimizer.param_groups:
                 _assign(group, "lr", group["initial_lr"])
@@ -58,7 +59,7 @@ class Schedule:
         self._initial = copy.deepcopy((scheduler.state_dict(), [_settings(g) for g in self._optimizer.param_groups]))
         self._position = 0
         self._optimizer.register_load_state_dict_post_hook(lambda _: self._reload())
-        # A subclass, because the scheduler's `state_dict` would include attributes of the instance.
+        # The override goes into a subclass, because `state_dict` would include attributes of the instance.
         methods = {
             "step": lambda _, *args, **kwargs: on_call(self, *args, **kwargs),
             "load_state_dict": lambda *_: None,
@@ -163,13 +164,14 @@ class Schedules:
             return
         self._rates = []
         self._schedules = [each for each in self._schedules if each.scheduler is not scheduler]
-        scheduler.__class__ = getattr(scheduler, "_atoll_kind", type(scheduler))  # it may have followed another learner
+        # The scheduler may have followed another learner.
+        scheduler.__class__ = getattr(scheduler, "_atoll_kind", type(scheduler))
         self._schedules.append(schedule := Schedule(scheduler, self._called))
         horizon = None if any(self._script) else getattr(scheduler, "T_max", None)
         schedule.total = total or getattr(scheduler, "total_steps", horizon)
         if schedule.total is not None or self._steps >= OBSERVED_STEPS:
             self._move(schedule)
-        elif self._status().progress:  # its first rate would be far too high for the model of a late learner
+        elif self._status().progress:  # a schedule's first rate would be far too high for the model of a late learner
             schedule.hold()
 
     def stepped(self) -> None:
@@ -200,7 +202,8 @@ class Schedules:
             return
         schedule.calls += 1
         earlier, schedule.called_at_step = schedule.called_at_step, self._steps
-        if OBSERVED_STEPS <= earlier < self._steps:  # only every few steps, or only after a warm-up of its own
+        # The script changes the rate only every few steps, or after a warm-up of its own.
+        if OBSERVED_STEPS <= earlier < self._steps:
             period = self._steps - earlier
             self._count_steps(schedule, 1 / period, idle_steps=earlier if period == 1 else 0)
 

@@ -87,7 +87,8 @@ class IncomingContributions:
         if message.slot < 1 or config.fragment_of(message.slot) != message.fragment:
             return f"slot {message.slot} does not serve fragment {message.fragment}"
         published = self._seeding.done or self._seeding.recovering
-        if not published or message.anchor > self._fragments[message.fragment].version:
+        newest = self._fragments[message.fragment].version
+        if not published or message.anchor.term > newest.term or message.anchor.n > newest.n:
             return f"it holds version {tuple(message.anchor)} of fragment {message.fragment}, which was never published"
         if message.fragment in member.open:
             return f"it announced fragment {message.fragment} twice at once"

@@ -115,7 +115,7 @@ class Member:
     last_outcome: dict[int, Outcome] = field(default_factory=dict)
     batches: tuple[int, ...] = ()
     frozen: tuple[float, ...] = ()
-    """From its newest report."""
+    """Checksums of its batches and frozen parameters, from its newest report."""
     alike_warned: bool = False
     base_warned: bool = False
     idle_merges: int = 0

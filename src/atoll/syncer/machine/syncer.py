@@ -81,6 +81,8 @@ from atoll.syncer.machine.slots import SlotEngine
 from atoll.tensors.layout import Layout
 
 UPLOADERS_PER_NAME = 2
+PASSES_PER_TOKEN_MAX = 1000
+"""No script reads its data this often per token that it trains on. Such a claim would end a run of epochs."""
 
 
 class Syncer:
@@ -143,7 +145,7 @@ class Syncer:
         return self._ctx.take()
 
     def _dispatch(self, event: SyncerEvent) -> None:
-        match event:  # the most frequent ones first
+        match event:  # the most frequent cases come first
             case Received():
                 self._on_received(event)
             case BulkProgress():
@@ -190,7 +192,7 @@ class Syncer:
         self._set_timer()
 
     def _advance_once(self) -> bool:
-        if self._seeding.recovering:  # nothing to merge into
+        if self._seeding.recovering:  # there is no model to merge into
             return self._admission.review()
         changed = self.finish.try_start()
         if self.finish.phase == "running":
@@ -423,6 +425,9 @@ class Syncer:
     def _on_report(self, member: Member, message: Report) -> None:
         if not (self.seeded or self._seeding.recovering):
             self._expel(member, "it reported before version 0 was committed")
+            return
+        if not 0 <= message.passes <= PASSES_PER_TOKEN_MAX * (message.counters.tokens + 1):
+            self._expel(member, f"it reported {message.passes:g} passes in {message.counters.tokens} tokens")
             return
         if not self._receive(member, message.counters) or not self._check_data(member, message.counters):
             return

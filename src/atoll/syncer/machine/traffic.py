@@ -99,7 +99,7 @@ class TrafficControl:
         ample = min(fitting(round_ns / SPARE), max(fitting(round_ns / PLAIN_SPARE), UPDATE_BITS_HARMLESS))
         current = self._ctx.traffic.bits
         needed = max(fitting(round_ns), UPDATE_BITS_HARMLESS) if current == PLAIN else fitting(round_ns)
-        # Negated, because fewer bits mean less traffic.
+        # The bits are negated, because fewer of them mean less traffic.
         bits = -self._fewer_bits.next(-current, -needed, -ample, at_once=current == PLAIN)
         return bits, _cause(main if bits < UPDATE_BITS_HARMLESS else weakest, "downlink")
 

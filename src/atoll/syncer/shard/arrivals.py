@@ -56,7 +56,8 @@ def allocate(size_bytes: int, folder: Path | None) -> np.ndarray:
     if folder is None:
         pages = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
         if hasattr(mmap, "MADV_HUGEPAGE"):
-            with contextlib.suppress(OSError):  # small pages are as good, and their first use takes five times as long
+            # Small pages work too, although their first use takes five times as long.
+            with contextlib.suppress(OSError):
                 pages.madvise(mmap.MADV_HUGEPAGE)
         return np.frombuffer(pages, dtype=np.uint8)
     with tempfile.TemporaryFile(dir=folder) as file:
@@ -162,7 +163,7 @@ class Arrival:
             if self.complete:
                 return
             if coded_bytes != self.coded_bytes:
-                if self._decoding is not None:  # or a sender could start any number of them at once
+                if self._decoding is not None:  # a sender must not start any number of decodings at once
                     await asyncio.wait({self._decoding})
                 self._restart(coded_bytes)
             gaps = list(self.cover.gaps(start, start + len(data)))

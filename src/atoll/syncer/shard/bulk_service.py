@@ -136,7 +136,7 @@ class BulkService:
         """Events of fragments for whose next version a download waits."""
         self._pinned: dict[tuple[SessionId, int], _Pinned] = {}
         self._timed_out: dict[SessionId, Hashable] = {}
-        """Newest transfer whose Accept or version never came, so that its further pieces do not wait again."""
+        """Each session's last transfer that timed out. Its remaining pieces do not wait."""
         self._progress_ns: dict[SessionId, int] = {}
         self._streams: dict[SessionId, list[OpenCall]] = {}
         """Open streams, oldest first."""
@@ -233,7 +233,7 @@ class BulkService:
                     await context.write(self._answer())
                     while (data := await context.read()) is not grpc.aio.EOF and session in self.sessions:
                         await context.write(await self._handle(session, data))
-                        del data  # or every idle stream would keep its last piece
+                        del data  # an idle stream must not keep its last piece in memory
 
     def end_streams(self) -> None:
         """End all streams. gRPC prints a traceback for each handler that is still waiting when the process exits."""

@@ -189,7 +189,7 @@ class Shard:
             return
         for fragment in range(len(seed.files)):
             self._service.discard(ContributionId(seed.session, fragment, 0))
-        self._seed_room.set()  # wake blocked uploads so that they cancel
+        self._seed_room.set()  # blocked uploads must wake up to be canceled
         if not self._has_stream(seed.session):
             self._service.forget(seed.session)
 
@@ -320,7 +320,7 @@ class Shard:
     def _restored(self, action: Publish, found: CommittedVersion | OSError) -> None:
         if isinstance(found, OSError):
             self._retry_later("a committed fragment cannot be read", found, lambda: self._publish(action))
-        elif self._merger.states[action.fragment] is found:  # else a newer version is served already
+        elif self._merger.states[action.fragment] is found:  # otherwise a newer version is served already
             self._serve(action, found.update)
 
     def _serve(self, action: Publish, update: Update) -> None:

@@ -43,8 +43,9 @@ class RateLimits:
         The learners of a site share one limit, and the newest request of any of them applies. Learners with
         different tickets never share one, so that none can throttle another.
         """
-        if not bytes_s:
+        if bytes_s <= 0:
             return
+        bytes_s = max(1.0, bytes_s)  # a tiny rate would overflow the pause
         if site:
             self._sessions[session] = self._sites.setdefault((site_of_name(session.name), site), RateLimit(bytes_s))
         else:

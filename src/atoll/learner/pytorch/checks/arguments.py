@@ -151,7 +151,7 @@ def check_optimizers(model: nn.Module, optimizers: list[Any]) -> None:
     for identity, (name, parameter) in own.items():
         if parameter.requires_grad and identity not in held_ids:
             raise ConfigError(f"parameter {name!r} is trainable but not in the optimizer; add it, or freeze it")
-    for parameter in held:  # it may hold frozen ones, which torch's optimizers skip
+    for parameter in held:  # an optimizer may hold frozen parameters, which torch skips
         if id(parameter) not in own:
             shape = list(parameter.shape)
             raise ConfigError(f"the optimizer holds a tensor {shape} that is not a parameter of the model")

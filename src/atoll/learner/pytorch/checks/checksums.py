@@ -80,7 +80,8 @@ class BatchChecksums:
             self.close()
             parts = dict.fromkeys(part for module in modules for part in module.children())
             trained = (part for part in parts if any(p.requires_grad for p in part.parameters()))
-            watchable = (part for part in trained if not isinstance(part, torch.jit.ScriptModule))  # it takes no hooks
+            # A ScriptModule takes no hooks.
+            watchable = (part for part in trained if not isinstance(part, torch.jit.ScriptModule))
             self._inputs = [_Inputs(part) for part in islice(watchable, PARTS)]
 
     @property
@@ -173,7 +174,7 @@ class FrozenChecksums:
 
 
 def _is_compiled(module: nn.Module) -> bool:
-    is_script = isinstance(module, torch.jit.ScriptModule)  # takes no hooks
+    is_script = isinstance(module, torch.jit.ScriptModule)  # a ScriptModule takes no hooks
     return is_script or getattr(module, "_compiled_call_impl", None) is not None
 
 

@@ -136,7 +136,7 @@ class ModelMonitor:
     def _before_optimizer_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         if id(optimizer) not in self._is_plain and self._updates < UPDATES_WATCHED:
             self._is_plain[id(optimizer)] = self._has_no_weights(optimizer)
-        if self._frozen:  # forget those that were frozen only for a part of the step, as a GAN's discriminator is
+        if self._frozen:  # some parameters are frozen only for a part of the step, as a GAN's discriminator is
             self._frozen = {name: tensor for name, tensor in self._frozen.items() if not tensor.requires_grad}
 
     def _check_ties(self, now: dict[str, Hashable]) -> None:
@@ -191,7 +191,7 @@ class ModelMonitor:
             self._compare(*(copy.get() for copy in self._stepped_on.popleft()))
 
     def _compare(self, before: Tensor, after: Tensor, now: Tensor) -> None:
-        # An honest step can undo an update too, if the outer step has overshot a narrow valley.
+        # Stock optimizers are exempt: after an outer step has overshot, their step looks like an undone update.
         if now.shape != after.shape or (self._is_plain and all(self._is_plain.values())):
             return
         change = float((after - before).norm())

@@ -45,7 +45,8 @@ class Piece(NamedTuple):
     def load(self, payload: Tensor) -> Tensor:
         """Return its values in a payload (uint8, on the host or the device), on the device."""
         raw = payload[self.span]
-        misaligned = raw.storage_offset() % self.dtype.itemsize != 0  # buffers follow any number of bf16 values
+        # fp32 buffers are misaligned after an odd number of bf16 values.
+        misaligned = raw.storage_offset() % self.dtype.itemsize != 0
         return raw.to(self.theta.device, non_blocking=True, copy=misaligned).view(self.dtype).view(self.theta.shape)
 
     def store(self, payload: Tensor, values: Tensor) -> None:

@@ -97,7 +97,8 @@ class Follower:
         while True:
             with self.timers.timed(cause):
                 order = self._link.receive()
-            if isinstance(order, NextStep | FirstRows):  # FirstRows: only rank 0 reads data, and sends on its batches
+            # FirstRows comes if only rank 0 reads data, and forwards its batches.
+            if isinstance(order, NextStep | FirstRows):
                 for answer in order.rows:
                     self.data.granted(answer)
             match order:

@@ -107,7 +107,7 @@ def own_address() -> str:
         return socket.gethostbyname(socket.gethostname())
     family, kind, _, _, target = socket.getaddrinfo(master, 9, type=socket.SOCK_DGRAM)[0]
     with socket.socket(family, kind) as probe:
-        probe.connect(target)  # sends nothing
+        probe.connect(target)  # connecting a UDP socket sends nothing
         source = str(probe.getsockname()[0])
     return master if source == target[0] else source
 

@@ -183,7 +183,7 @@ class Link:
         if sock.family != socket.AF_UNIX:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             for name, value in KEEP_ALIVE.items():
-                if hasattr(socket, name):  # not every system has all
+                if hasattr(socket, name):  # some systems lack some of these options
                     sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
         self.sock = sock
         _links.add(self)

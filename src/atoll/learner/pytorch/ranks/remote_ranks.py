@@ -96,7 +96,7 @@ def serve(link: Link, layout: Layout, payload: str, buffers: Buffers) -> None:
         except Exception:
             _log.exception("a request from a rank on another machine failed")
         finally:
-            link.close()  # and the rank ends
+            link.close()  # closing its link ends the rank
 
     threading.Thread(target=work, name="atoll-far-rank", daemon=True).start()
 
