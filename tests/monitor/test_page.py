@@ -97,6 +97,13 @@ def test_learners__their_cells_tell_when_they_were_merged_and_when_offline() -> 
     assert cells["l1"][-1] >= 75
 
 
+def test_events__say_when_a_learner_went_offline_and_came_back() -> None:
+    seconds = {text: round(at_s) for at_s, text in page_data(fold(tape_of(crashed())))["events"]}
+    assert seconds["l1 joined"] == 0
+    assert seconds["l1 went offline (connection closed)"] == 6
+    assert [at_s for text, at_s in seconds.items() if text.startswith("l1 came back after 3.")] == [9]
+
+
 def test_late_learner__is_absent_before() -> None:
     late = LearnerSpec(name="late", joins_at_ns=8 * S)
     data = page_data(fold(tape_of(world([*equal(2), late]))))

@@ -14,7 +14,6 @@ from atoll.monitor.diagnostics import advice, findings, reason_of
 from atoll.monitor.learner_problems import LISTED_MAX
 from atoll.monitor.live_view import LiveView
 from atoll.monitor.live_view import draw as draw_picture
-from atoll.monitor.narrative import story
 from atoll.monitor.recent import window
 from atoll.monitor.run_view import RunView
 from atoll.monitor.status import status
@@ -26,7 +25,6 @@ from atoll.storage.records import ClosedLine, MemberLine, OutcomeLine, SessionEn
 from tests.monitor.worlds import equal, tape_of, work, world
 from tests.simulation.faults import FaultWorld
 from tests.simulation.random_plans import draw
-from tests.simulation.world import World
 
 
 def text_of(view: RunView, width: int) -> str:
@@ -40,7 +38,7 @@ def text_of(view: RunView, width: int) -> str:
 
 @pytest.mark.parametrize("seed", [0, 2, 4, *(pytest.param(n, marks=pytest.mark.slow) for n in (1, 3, *range(5, 12)))])
 def test_view__is_never_at_a_loss(seed: int) -> None:
-    """Any faults, any moment: status, findings and story can be told, and nothing is out of range."""
+    """Any faults, any moment: status and findings can be computed, and nothing is out of range."""
     found = FaultWorld(draw(seed))
     found.run_plan()
     view = RunView()
@@ -59,7 +57,6 @@ def check(view: RunView) -> None:
     assert all(row.merged is None or 0 <= row.merged <= 1 for row in now.learners)
     assert all(row.lag_slots is None or 0 <= row.lag_slots <= now.slot for row in now.learners)
     assert all(finding.text for finding in findings(view))
-    assert story(view).headline
     found = Counter(finding.kind for finding in advice(view))
     assert found
     assert max(found.values()) <= LISTED_MAX + 1
@@ -99,19 +96,6 @@ def view_tokens(view: RunView) -> float:
 
 
 # ------------------------------------------------------------ words
-
-
-def test_story__says_who_was_lost_when_and_how_it_came_back() -> None:
-    made = World(seed=5, learners=equal(3), fragments=4, interval=8, steps=160)
-    made.at(6 * S, lambda: made.crash("l1", back_after_ns=3 * S))
-    made.run()
-    told = story(fold(tape_of(made)))
-    assert told.headline.endswith("Went offline and came back: l1.")
-    mine = next(line for line in told.learners if line.startswith("l1:"))
-    assert re.search(
-        r"Went offline 6 s into the run \(connection closed\) and came back after 3\.\d s as a new process\.", mine
-    )
-    assert all("Lost" not in line for line in told.learners if not line.startswith("l1:"))
 
 
 def test_status__tells_what_the_slot_in_progress_waits_for() -> None:

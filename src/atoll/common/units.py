@@ -100,6 +100,18 @@ def _time(value_s: float) -> str:
     return f"{value_s * 1e3:.3g} ms"
 
 
+def duration(seconds: float) -> str:
+    """Return `0.4 s`, `12 s`, `4 min 05 s` or `3 h 20 min`."""
+    if seconds < 10:
+        return f"{seconds:.1f} s"
+    whole = round(seconds)
+    if whole < 60:
+        return f"{whole} s"
+    if whole < 3600:
+        return f"{whole // 60} min {whole % 60:02d} s"
+    return f"{whole // 3600} h {whole % 3600 // 60:02d} min"
+
+
 def count(number: int, noun: str) -> str:
     """Return `1 learner`, `2 learners`."""
     return f"{number:,} {noun}{'' if number == 1 else 's'}"

@@ -5,10 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from statistics import fmean
 
-from atoll.common.units import count
+from atoll.common.units import count, duration
 from atoll.monitor.counters import Settled
 from atoll.monitor.history import PRESENT
-from atoll.monitor.narrative import duration
 from atoll.monitor.run_view import RunView
 from atoll.monitor.status import left_s
 from atoll.monitor.summary import weighted

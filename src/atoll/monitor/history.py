@@ -23,8 +23,6 @@ from atoll.storage.records import (
 )
 
 NOTICES_MAX = 1000
-LONG_RUN_NS = 600 * 10**9
-"""Duration from which times are shown in minutes."""
 YIELDED = "yielded"
 """State of a learner whose session has ended because the owner needs the machine."""
 GONE = ("ended", YIELDED)
@@ -82,7 +80,6 @@ class Span:
     state: str
     start_ns: int
     stop_ns: int
-    generation: int
     reason: Reason
 
 
@@ -92,11 +89,8 @@ class Absence:
 
     start_ns: int
     stop_ns: int
-    generation: int
-    """Generation of the session that went offline."""
     reason: Reason
-    back: int | None
-    """Generation of the session that came back, the same or a new one; None if none did."""
+    came_back: bool = False
 
 
 @dataclass(slots=True)
@@ -159,15 +153,8 @@ class History:
         spans = self.spans.setdefault(line.session.name, [])
         if spans and not spans[-1].stop_ns:
             spans[-1].stop_ns = line.now_ns
-        spans.append(
-            Span(
-                YIELDED if line.reason.code == ReasonCode.YIELDED else line.state,
-                line.now_ns,
-                0,
-                line.session.generation,
-                line.reason,
-            )
-        )
+        state = YIELDED if line.reason.code == ReasonCode.YIELDED else line.state
+        spans.append(Span(state, line.now_ns, 0, line.reason))
 
     def loss(self, now_ns: int, tokens: int, loss_sum: float) -> None:
         if self.loss_tokens and tokens <= self.loss_tokens[-1]:
@@ -204,19 +191,11 @@ class History:
         for span in spans:
             is_absent = span.state == "away" or (span.state == "ended" and (absent or span is not spans[-1]))
             if is_absent and not absent:
-                found.append(Absence(span.start_ns, now_ns, span.generation, span.reason, back=None))
+                found.append(Absence(span.start_ns, now_ns, span.reason))
             elif absent and not is_absent:
-                found[-1].stop_ns, found[-1].back = span.start_ns, span.generation
+                found[-1].stop_ns, found[-1].came_back = span.start_ns, True
             absent = is_absent
         return found
-
-    def first_ready_ns(self, name: str) -> int | None:
-        """Return the time when a learner first became ready."""
-        return next((span.start_ns for span in self.spans.get(name, []) if span.state == "ready"), None)
-
-    def spent_ns(self, name: str, state: str, now_ns: int) -> int:
-        """Return the total time that a learner spent in a state."""
-        return sum((span.stop_ns or now_ns) - span.start_ns for span in self.spans.get(name, []) if span.state == state)
 
 
 def _part(merge: MergedContribution) -> Part:

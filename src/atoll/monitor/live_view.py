@@ -11,8 +11,8 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
+from atoll.common.units import duration
 from atoll.monitor.console_lines import ConsoleLines
-from atoll.monitor.narrative import duration
 from atoll.monitor.run_view import RunView
 from atoll.monitor.status import LearnerStatus, ShardStatus, Status, recent_waits, status
 from atoll.storage.records import Record

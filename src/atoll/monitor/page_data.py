@@ -7,14 +7,15 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import Any
 
+from atoll.common.units import duration
 from atoll.monitor.bottlenecks import bottlenecks
 from atoll.monitor.diagnostics import UNMERGED_ROUNDS, advice
 from atoll.monitor.history import YIELDED, Span
 from atoll.monitor.learner_problems import other_units
-from atoll.monitor.narrative import duration, setting, story
 from atoll.monitor.run_view import ENDED, RunView
 from atoll.monitor.status import LearnerStatus, Status, status
 from atoll.monitor.summary import fragment_ledgers, weighted_tokens
+from atoll.protocol.config import AUTO_RATE
 from atoll.protocol.reasons import GOOD_ENDS, ReasonCode
 from atoll.storage.evaluations import EvalLine
 
@@ -50,7 +51,6 @@ def page_data(view: RunView, evals: Sequence[EvalLine] = ()) -> dict[str, Any]:
         "evaluated": evals[-1].loss if evals else None,
         "kept": now.kept,
         "problems": [*_remedies(view, now), *problems],
-        "story": story(view, evals[-1].loss if evals else None).headline,
         "learners": [_learner(view, learner, bins) for learner in now.learners],
         "seconds": bins.length_s * bins.count,
         "curve": _curve(view),
@@ -119,7 +119,7 @@ def takes_part(view: RunView, learner: LearnerStatus) -> bool:
 def left_early(view: RunView, name: str) -> bool:
     """Whether a learner ended, or went offline for good, before the run was over."""
     absences = view.history.absences(name, view.last_ns or 0)
-    gone = bool(absences) and absences[-1].back is None
+    gone = bool(absences) and not absences[-1].came_back
     return gone or view.history.spans[name][-1].reason.code not in (*GOOD_ENDS, ReasonCode.YIELDED)
 
 
@@ -294,7 +294,7 @@ def _events(view: RunView) -> list[tuple[float, str]]:
             found += [(span.stop_ns, f"{name} came back")] if span.stop_ns else []
         for absence in view.history.absences(name, last_ns):
             found.append((absence.start_ns, f"{name} went offline ({absence.reason})"))
-            if absence.back is not None:
+            if absence.came_back:
                 away = duration((absence.stop_ns - absence.start_ns) / 1e9)
                 found.append((absence.stop_ns, f"{name} came back after {away}"))
         if spans[-1].state == "ended" and spans[-1].reason.code not in GOOD_ENDS:
@@ -312,6 +312,15 @@ def _details(view: RunView) -> dict[str, list[tuple[str, str]]]:
     versions = view.run.versions if view.run is not None else {}
     return {
         "Outcome of all tokens": [(name, f"{count:,.0f} ({count / whole:.1%})") for name, count in tokens.items()],
-        "Settings": [(name, str(value)) for name, value in (setting(*pair) for pair in sorted(settings.items()))],
+        "Settings": [(name, str(value)) for name, value in (_setting(*pair) for pair in sorted(settings.items()))],
         "Versions": [(name, str(value)) for name, value in sorted(versions.items())],
     }
+
+
+def _setting(name: str, value: object) -> tuple[str, object]:
+    """Return name and value of a setting as displayed."""
+    if name.endswith("_ns") and isinstance(value, int):
+        return name.removesuffix("_ns"), duration(value / 1e9)
+    if (name, value) in (("quorum", 0), ("batch_tokens", 0)) or (name.startswith("outer_") and value == AUTO_RATE):
+        return name, "auto"
+    return ("learners before slots begin" if name == "learners" else name), value

@@ -169,7 +169,6 @@ function draw() {
   byId("problems").replaceChildren(...run.problems.concat(complete ? [] : "still reading this run: more figures follow")
     .map((text) => element("li", text)));
   byId("losses").textContent = [`Training ${short(run.loss)}`, run.evaluated != null && `held-out ${short(run.evaluated)}`].filter(Boolean).join(", ");
-  byId("story").textContent = run.story;
   drawLoss(runs);
   drawLearners(run);
   if (!complete) return;
