@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -13,8 +13,6 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 WIDTH_INCHES = 8.0
-HIDDEN_SHARE = 0.25
-"""Share of the tokens left out of a loss chart. The steep start would flatten the differences that follow."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,23 +59,6 @@ def dots(title: str, rows: Sequence[Dot]) -> Figure:
     axes.errorbar(values, [row.name for row in rows], xerr=deviations, fmt="o", markersize=4, capsize=3)
     axes.invert_yaxis()
     axes.grid(alpha=0.3)
-    return figure
-
-
-def losses(title: str, panels: Mapping[str, Sequence[Curve]]) -> Figure:
-    """Plot loss over tokens, one panel below the other. A curve has the same color in every panel."""
-    names = sorted({curve.name for curves in panels.values() for curve in curves})
-    figure = _figure(title, 0.8 + 2.4 * len(panels))
-    column = figure.subplots(len(panels), sharex=True, squeeze=False)[:, 0]
-    for axes, (name, curves) in zip(column, panels.items(), strict=True):
-        for curve in curves:
-            shown = [(x, y) for x, y in zip(curve.xs, curve.ys, strict=True) if x >= HIDDEN_SHARE * curve.xs[-1]]
-            label = f"{curve.ys[-1]:.3f} {curve.name}" if shown else f"diverged: {curve.name}"
-            axes.plot([x for x, _ in shown], [y for _, y in shown], f"C{names.index(curve.name)}", label=label)
-        axes.set_title(name, fontsize="medium")
-        axes.grid(alpha=0.3)
-        axes.legend(loc="center left", bbox_to_anchor=(1, 0.5), frameon=False)
-    column[-1].set_xlabel("tokens")
     return figure
 
 

@@ -18,7 +18,7 @@ import torch
 from atoll.protocol.config import Method, choice
 from benchmarks.common import ROOT, circumstances
 from benchmarks.recipe.data import load_corpus
-from benchmarks.speedup.tasks import Example, Images, Intents, Task, Text
+from benchmarks.speedup.tasks import Example, GpuText, Images, Intents, Task, Text
 from benchmarks.speedup.trial import Machine, Outcome, Trial, data_parallel, decoupled
 
 RESULTS = ROOT / "benchmarks" / "speedup" / "results.jsonl"
@@ -69,6 +69,7 @@ RECIPES = {
     "muon": Recipe("Example GPT, Muon", lambda _: Example(load_corpus("stdlib")), 768, 0.02),
     "cnn": Recipe("CNN, SGD", lambda _: Images(), 768, 0.02, FEW + PRIVATE),
     "gpt-long": Recipe("GPT, five times as long", _gpt, 3840, 0.008),
+    "gpu": Recipe("GPT, 11M parameters", lambda _: GpuText("small", load_corpus("stdlib"), rows=16), 768, 1e-3, ("4",)),
     "fine-tune": Recipe("Full fine-tuning", functools.partial(Intents, lora=False), 288, 8e-4),
     "lora": Recipe("LoRA", functools.partial(Intents, lora=True), 288, 0.008),
 }

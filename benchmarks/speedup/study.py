@@ -3,6 +3,7 @@
     python -m benchmarks.speedup   # the tables, and docs/images/speedup.png
     python -m benchmarks.speedup --recipes gpt --fleets 16 --seeds 1
     python -m benchmarks.speedup --recipes gpt --fleets 4 --settings bits=1
+    python -m benchmarks.speedup --recipes gpu --seeds 1   # needs a CUDA device
     python -m benchmarks.speedup --paper
 
 Speedup is how many times longer the strongest machine would have to train by itself, without Atoll, to reach the same
@@ -38,7 +39,7 @@ class Options:
     """Print the speedup of each fleet. Runs the trials that are not stored yet."""
 
     recipes: tuple[str, ...] = ("gpt", "muon", "cnn")
-    """Also: gpt-long, fine-tune, lora."""
+    """Also: gpt-long, fine-tune, lora, gpu."""
     fleets: tuple[str, ...] = ()
     """Names in FLEETS. Default: those of each recipe."""
     seeds: int = 3

@@ -95,6 +95,25 @@ class Text(Task):
         return evaluate.evaluate(model, self._corpus, batches=batches, batch=EVAL_ROWS, length=self.row_tokens)
 
 
+class GpuText(Text):
+    """A GPT on a GPU. The syncer's merges stay on the CPU, as in a real run."""
+
+    device = torch.device("cuda")
+
+    def __init__(self, model: str, corpus: data.Corpus, rows: int) -> None:
+        if not torch.cuda.is_available():
+            raise ConfigError("torch finds no GPU; use --recipes gpt to train a smaller model on the CPU")
+        super().__init__(model, corpus)
+        self.rows = rows
+
+    def build(self, seed: int) -> nn.Module:
+        return super().build(seed).to(self.device)
+
+    def batch(self, row_ids: np.ndarray) -> Batch:
+        inputs, targets = super().batch(row_ids)
+        return inputs.to(self.device), targets.to(self.device)
+
+
 class Example(Text):
     """The model and the Muon optimizer of examples/language_model, at half the width."""
 

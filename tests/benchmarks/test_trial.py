@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 import torch
 from torch import nn
 
+from atoll.errors import ConfigError
 from benchmarks.recipe.data import Corpus
-from benchmarks.speedup.tasks import Batch, Classification, Example, Text
+from benchmarks.speedup.tasks import Batch, Classification, Example, GpuText, Text
 from benchmarks.speedup.trial import Machine, Trial, data_parallel, decoupled
+from tests.devices import stand_in
+from tests.forked import run_forked
 
 ONE = Machine()
 
@@ -47,8 +51,31 @@ def test_both_methods_learn__from_about_the_same_tokens(muon: bool, corpus: Corp
     assert parallel.tokens == 18 * 256 <= ours.tokens <= 20 * 256
 
 
+@mock.patch("benchmarks.speedup.tasks.EVAL_BYTES", 1024)
+def compare_device_with_cpu(corpus: Corpus) -> None:
+    """Run in a process of its own, because the simulated device cannot be uninstalled."""
+    trial = Trial(machines=(ONE, ONE), steps=8, lr=0.01, settings={"fragments": 2, "interval": 4})
+    on_cpu = [train(trial, Text("micro", corpus)).loss for train in (decoupled, data_parallel)]
+    with mock.patch("torch.cuda.is_available", return_value=True):
+        task = GpuText("micro", corpus, rows=8)
+    task.device = stand_in.install("sim")  # autograd refuses the simulated CUDA device
+    assert next(task.build(0).parameters()).device == task.device
+    assert [train(trial, task).loss for train in (decoupled, data_parallel)] == pytest.approx(on_cpu, rel=1e-3)
+
+
+@pytest.mark.slow
+def test_gpu_trials__reach_the_losses_of_the_cpu__on_a_simulated_device(corpus: Corpus) -> None:
+    run_forked(compare_device_with_cpu, corpus)
+
+
+def test_gpu_trials__without_a_gpu__name_the_recipe_for_the_cpu(corpus: Corpus, monkeypatch) -> None:
+    monkeypatch.setattr("torch.cuda.is_available", lambda: False)
+    with pytest.raises(ConfigError, match="use --recipes gpt"):
+        GpuText("micro", corpus, rows=8)
+
+
 def test_one_learner_with_a_plain_outer_step__is_that_machine_alone() -> None:
-    """Hazard 1, including BatchNorm's statistics."""
+    """The outer step has the right sign and size, also for BatchNorm's statistics."""
     plain = {"outer_lr": 1.0, "outer_momentum": 0.0, "payload": "fp32"}
     trial, task = Trial(machines=(ONE,), steps=96, settings=plain), Points(batch_norm=True)
     assert decoupled(trial, task).loss == pytest.approx(data_parallel(trial, task).loss, rel=0.01)
