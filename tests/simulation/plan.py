@@ -1,14 +1,17 @@
 """Everything that decides a simulated run, as plain data.
 
-A plan comes from a seed (`random_plans.py`), from a scenario file (`scenario_files.py`) or from the shrinker
-(`shrink.py`). The same plan always gives the same trace.
+A plan comes from a seed (`random_plans.py`), a test or the shrinker (`shrink.py`). The same plan always gives the same
+trace.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
+
+import msgspec
 
 from atoll.simulator.specs import MS, LearnerSpec, S, Site
 
@@ -110,7 +113,7 @@ class Plan:
     bad_share: float = 0.0
     """Share of contributions that arrive damaged, not finite or huge."""
     norms_rise: float = 0.0
-    """In the second half of the run all norms are so many times as large (hazard 46); 0: they stay."""
+    """In the second half of the run all norms are so many times as large; 0: they stay."""
     merge_ns: int = 2 * MS
     commit_ns: int = 1 * MS
     learners_max: int = 0
@@ -125,10 +128,16 @@ class Plan:
     """From then on nothing breaks, except faults that wait for the finish; somebody is kept alive. 0: never heals."""
     limit_ns: int = 3600 * S
     """A run that is not over by then makes no progress."""
-    name: str = ""
-    """Of a scenario."""
-    expect: dict[str, float] = field(default_factory=dict)
-    """What a scenario promises: see scenario.EXPECT."""
+
+    def save(self, path: Path) -> None:
+        """Write the plan as JSON."""
+        path.parent.mkdir(exist_ok=True)
+        path.write_bytes(msgspec.json.format(msgspec.json.encode(self)) + b"\n")
+
+    @staticmethod
+    def load(path: Path) -> Plan:
+        """Read a plan that `save` wrote."""
+        return msgspec.json.decode(path.read_bytes(), type=Plan)
 
     def describe(self) -> Iterator[str]:
         """What was drawn, line by line."""

@@ -13,10 +13,9 @@ from dataclasses import fields, replace
 from typing import Any, TypeVar
 
 from atoll.errors import ConfigError
+from atoll.protocol.config import RunConfig
 from atoll.simulator.specs import MS, LearnerSpec
 from tests.simulation.plan import Fault, Plan
-from tests.simulation.scenario_files import config_of
-from tests.simulation.scenario_keys import LASTING
 from tests.simulation.search import Outcome, outcome_of
 
 Thing = TypeVar("Thing")
@@ -45,6 +44,8 @@ PLAIN_LEARNER: dict[str, Any] = {
     "tokens": 1000,
 }
 NEEDED_SETTINGS = ("steps", "fragments", "interval")
+DURATION_OPTIONAL = ("crash", "terminate", "join", "same name", "stranger", "rogue", "stop", "set")
+"""Faults that also have an effect with for_ns=0."""
 FOR_MIN_NS = 10 * MS
 """Faults are not made shorter than this."""
 
@@ -232,7 +233,7 @@ def _plainer(fault: Fault) -> Iterator[Fault]:
     """At a time instead of a state, shorter, weaker, at an earlier or rounder time: each is plainer than `fault`."""
     if fault.when:
         yield replace(fault, when="")
-    if fault.kind not in LASTING and fault.for_ns:
+    if fault.kind in DURATION_OPTIONAL and fault.for_ns:
         yield replace(fault, for_ns=0)
     if fault.for_ns // 2 >= FOR_MIN_NS:
         yield replace(fault, for_ns=fault.for_ns // 2 // MS * MS)
@@ -255,6 +256,11 @@ def _smaller(value: int, first: int = 0) -> Iterator[int]:
         less, step = less + step, step * 2
     if last >= first:
         yield last
+
+
+def config_of(plan: Plan) -> RunConfig:
+    """Return the settings of the run. Raises ConfigError if they cannot work."""
+    return RunConfig.from_dict({"run_id": "shrunk", "learners": len(plan.learners), **plan.settings})
 
 
 def _valid(plan: Plan) -> bool:

@@ -15,15 +15,11 @@ from atoll.protocol.reasons import ReasonCode
 from atoll.simulator.specs import MS, LearnerSpec, S
 from atoll.storage.records import OutcomeLine, SessionEndLine, SlotLine
 from tests.simulation.checkers.transfers import Transfers
+from tests.simulation.helpers import equal
 from tests.simulation.plan import Fault, Plan
 from tests.simulation.rogue_peers import LIES, Rogue
-from tests.simulation.scenario_files import loads
 from tests.simulation.search import run_plan
 from tests.simulation.world import World
-
-
-def equal(count: int, **spec: Any) -> list[LearnerSpec]:
-    return [LearnerSpec(name=f"l{i}", **spec) for i in range(count)]
 
 
 def merged_slots(world: World, name: str, fragment: int | None = None) -> list[int]:
@@ -113,22 +109,24 @@ def longest_gap_rounds(world: World, name: str, fragment: int) -> float:
 @pytest.mark.parametrize(
     ("latency_ms", "interval", "overlap"), [(101, 8, 2), pytest.param(150, 12, 1, marks=pytest.mark.slow)]
 )
-@pytest.mark.parametrize("apply", ["overwrite", "rebase"])
-@pytest.mark.parametrize("jitter", [pytest.param(0.0, marks=pytest.mark.slow), 0.02])
+@pytest.mark.parametrize("apply", ["overwrite", pytest.param("rebase", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    ("jitter", "seed"),
+    [(0.02, 9), *(pytest.param(*each, marks=pytest.mark.slow) for each in ((0.02, 11), (0.0, 9), (0.0, 11)))],
+)
 def test_far_away__no_fragment_is_passed_by_in_each_round(
-    latency_ms: int, interval: int, overlap: int, apply: str, jitter: float
+    latency_ms: int, interval: int, overlap: int, apply: str, jitter: float, seed: int
 ) -> None:
     """Its slot had just closed each time, or the uplink was free only while its anchor was too old."""
     near = equal(3, step_ns=50 * MS, jitter=jitter, latency_ns=MS)
     far = replace(near[0], name="far", latency_ns=latency_ms * MS)
     settings: dict[str, Any] = {"fragments": 4, "interval": interval, "overlap": overlap, "apply": apply}
-    for seed in (9, 11):
-        world = World(seed=seed, learners=[*near, far], steps=70 * interval, fragment_values=10_000, **settings)
-        world.run()
-        gaps = [longest_gap_rounds(world, "far", fragment) for fragment in range(4)]
-        assert max(gaps) <= 13, (seed, gaps)
-        in_vain, merged = outcomes(world, "far", ReasonCode.SLOT_CLOSED), len(merged_slots(world, "far"))
-        assert in_vain < 0.15 * (in_vain + merged), (seed, in_vain, merged)
+    world = World(seed=seed, learners=[*near, far], steps=70 * interval, fragment_values=10_000, **settings)
+    world.run()
+    gaps = [longest_gap_rounds(world, "far", fragment) for fragment in range(4)]
+    assert max(gaps) <= 13, gaps
+    in_vain, merged = outcomes(world, "far", ReasonCode.SLOT_CLOSED), len(merged_slots(world, "far"))
+    assert in_vain < 0.15 * (in_vain + merged), (in_vain, merged)
 
 
 @pytest.mark.parametrize(
@@ -250,7 +248,7 @@ def test_mad_learner__alone_in_its_slots_it_does_not_become_the_model() -> None:
 
 
 def test_cut_in_the_last_round__it_is_no_death() -> None:
-    world = World(seed=10, learners=equal(3, up_bytes_per_s=1e6))
+    world = World(seed=10, learners=equal(3, up_bytes_per_s=1e6), steps=72)
     world.run_until(lambda: world.syncer.core.finish.phase == "final", limit_s=600)
     world.agents["l1"].cut_control()
     world.clock.call_after(1 * S, world.agents["l1"].mend_control)
@@ -290,101 +288,35 @@ def test_checker__an_upload_that_the_session_before_began_is_none_of_the_new_one
         checker.upload_begins(agent, StartUpload(1, 4, 100))  # type: ignore[arg-type]
 
 
-SLEEPER_IN_THE_FINISH = """
-seed = 2004743
-bad_share = 0.2
-[settings]
-mode = "diloco"
-fragments = 1
-interval = 3
-overlap = 0
-steps = 54
-lease_interval_ns = 1999999974
-start_wait_ns = 0
-[[learner]]
-name = "l0"
-step_ms = 1000
-jitter = 0.6
-down_bytes_per_s = 2067.1859854991544
-[[learner]]
-name = "l1"
-step_ms = 250
-jitter = 0.0
-latency_ms = 80
-up_bytes_per_s = 56844.87585777493
-down_bytes_per_s = 48673.224237522714
-[[fault]]
-kind = "join"
-at_ms = 0
-learner = "l0"
-[[fault]]
-kind = "sleep"
-at_ms = 57000
-for_ms = 6000
-learner = "l0"
-"""
-
-
 def test_finish__one_that_slept_is_waited_for_while_its_bytes_move_before_it_says_a_word() -> None:
-    run_plan(loads(SLEEPER_IN_THE_FINISH, "sleeper"))
-
-
-STOPPED_WITHOUT_FILES = """
-seed = 2007197
-merge_ms = 40
-commit_ms = 30
-heal_at_ms = 7005
-limit_ms = 740100
-
-[settings]
-fragments = 1
-interval = 1
-steps = 13
-
-[[learner]]
-name = "l0"
-step_ms = 200
-jitter = 0.0
-
-[[learner]]
-name = "l2"
-jitter = 0.0
-latency_ms = 80
-
-[[learner]]
-name = "l3"
-step_ms = 50
-jitter = 0.0
-
-[[fault]]
-kind = "straggle"
-at_ms = 134
-for_ms = 2000
-learner = "l3"
-factor = 20.0
-
-[[fault]]
-kind = "disk full"
-at_ms = 2364
-for_ms = 12
-
-[[fault]]
-kind = "files lost"
-at_ms = 2700
-for_ms = 18
-when = "staging"
-
-[[fault]]
-kind = "sleep"
-at_ms = 3000
-for_ms = 3250
-learner = "l0"
-
-[[fault]]
-kind = "stop"
-at_ms = 6000
-"""
+    slow = LearnerSpec(name="l0", step_ns=S, jitter=0.6, down_bytes_per_s=2067.1859854991544)
+    link: dict[str, Any] = {"up_bytes_per_s": 56844.87585777493, "down_bytes_per_s": 48673.224237522714}
+    far = LearnerSpec(name="l1", step_ns=250 * MS, jitter=0.0, latency_ns=80 * MS, **link)
+    settings = {"mode": "diloco", "fragments": 1, "interval": 3, "overlap": 0, "steps": 54}
+    settings |= {"lease_interval_ns": 1_999_999_974, "start_wait_ns": 0}
+    faults = Fault(kind="join", at_ns=0, learner="l0"), Fault(kind="sleep", at_ns=57 * S, for_ns=6 * S, learner="l0")
+    run_plan(Plan(seed=2004743, settings=settings, learners=(slow, far), faults=faults, bad_share=0.2))
 
 
 def test_stop__while_files_are_lost__one_that_slept_through_it_is_told_when_it_wakes() -> None:
-    run_plan(loads(STOPPED_WITHOUT_FILES, "stopped"))
+    plan = Plan(
+        seed=2007197,
+        settings={"fragments": 1, "interval": 1, "steps": 13},
+        learners=(
+            LearnerSpec(name="l0", step_ns=200 * MS, jitter=0.0),
+            LearnerSpec(name="l2", jitter=0.0, latency_ns=80 * MS),
+            LearnerSpec(name="l3", step_ns=50 * MS, jitter=0.0),
+        ),
+        faults=(
+            Fault(kind="straggle", at_ns=134 * MS, for_ns=2 * S, learner="l3", factor=20.0),
+            Fault(kind="disk full", at_ns=2364 * MS, for_ns=12 * MS),
+            Fault(kind="files lost", at_ns=2700 * MS, for_ns=18 * MS, when="staging"),
+            Fault(kind="sleep", at_ns=3 * S, for_ns=3250 * MS, learner="l0"),
+            Fault(kind="stop", at_ns=6 * S),
+        ),
+        merge_ns=40 * MS,
+        commit_ns=30 * MS,
+        heal_at_ns=7005 * MS,
+        limit_ns=740_100 * MS,
+    )
+    run_plan(plan)

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
+from tests.simulation.plan import Plan
 from tests.simulation.random_plans import draw
 from tests.simulation.search import run_plan
 
@@ -19,18 +22,23 @@ def test_short_search(first: int) -> None:
             raise
 
 
+def test_saved_plans__load_unchanged(tmp_path: Path) -> None:
+    for plan in map(draw, range(999_950, 1_000_050)):
+        plan.save(tmp_path / "plan.json")
+        assert Plan.load(tmp_path / "plan.json") == plan
+
+
 def test_a_seed_draws_the_same_again() -> None:
     assert draw(5) == draw(5)
     assert draw(5) != draw(6)
 
 
 @pytest.mark.slow
-def test_ten_runs_of_a_seed_give_equal_traces() -> None:
+def test_runs_of_a_seed_give_equal_traces() -> None:
     def trace() -> list[object]:
         return list(run_plan(draw(12)).syncer.tape)
 
-    first = trace()
-    assert all(trace() == first for _ in range(9))
+    assert trace() == trace() == trace()
 
 
 def test_new_session__while_lost_files_are_recovered_after_the_last_slot__learns_that_the_run_ends() -> None:

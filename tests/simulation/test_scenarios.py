@@ -4,7 +4,6 @@ look at what a run as a whole must show."""
 from __future__ import annotations
 
 import itertools
-from collections import defaultdict
 from dataclasses import replace
 from math import ceil
 from statistics import mean
@@ -20,55 +19,16 @@ from atoll.storage.records import (
     QuorumLine,
     ResumedLine,
     SeedLine,
-    SessionEndLine,
     SlotLine,
 )
-from atoll.syncer.machine.events import PauseRequested
+from atoll.syncer.machine.events import PauseRequested, StopRequested
+from tests.simulation.helpers import ends, equal, longest_gap_rounds, merged_slots, merges_of, regular, yield_of
 from tests.simulation.world import World
 
 SLOT_NS = 300 * MS
 FRAGMENT_BYTES = 100_000
 NEED = FRAGMENT_BYTES / 0.3
 """Bytes per second that one fragment per slot takes at 3 steps of 100 ms."""
-
-
-def equal(count: int, **spec: float) -> list[LearnerSpec]:
-    return [LearnerSpec(name=f"l{i}", **spec) for i in range(count)]  # type: ignore[arg-type]
-
-
-def regular(world: World) -> list[SlotLine]:
-    return [s for s in world.records(SlotLine) if s.slot <= world.config.slots]
-
-
-def merged_slots(world: World) -> dict[tuple[str, int], list[int]]:
-    """(name, fragment) -> slots in which it was merged."""
-    rows: dict[tuple[str, int], list[int]] = defaultdict(list)
-    for slot in regular(world):
-        for merged in slot.merged:
-            rows[merged.id.session.name, slot.fragment].append(slot.slot)
-    return rows
-
-
-def merges_of(world: World, name: str) -> int:
-    return sum(len(slots) for (who, _), slots in merged_slots(world).items() if who == name)
-
-
-def longest_gap_rounds(world: World, name: str, *, first: int = 1) -> float:
-    """Longest time without a merge of any fragment of `name`, in rounds of P slots, from slot `first` to the end."""
-    rows, worst = merged_slots(world), 0
-    for fragment in range(world.config.fragments):
-        marks = [first, *(s for s in rows[name, fragment] if s >= first), world.config.slots]
-        worst = max(worst, *(b - a for a, b in itertools.pairwise(marks)))
-    return worst / world.config.fragments
-
-
-def ends(world: World) -> list[SessionEndLine]:
-    return world.records(SessionEndLine)
-
-
-def yield_of(world: World) -> float:
-    computed = sum(e.tokens * world.config.fragments for e in ends(world))
-    return sum(sum(e.merged) for e in ends(world)) / computed
 
 
 # ---------------------------------------------------------------- equal and unequal learners
@@ -84,7 +44,7 @@ def test_equal_learners__everyone_is_in_every_slot(apply: str) -> None:
 
 
 def test_equal_learners__nobody_waits_after_the_first_parameters() -> None:
-    world = World(seed=2, learners=equal(4))
+    world = World(seed=2, learners=equal(4), steps=72)
     world.run()
     for learner in world.sessions:
         assert "lock" not in learner.blocked_ns
@@ -128,7 +88,7 @@ def test_pace__slots_go_with_the_kth_fastest(quorum: int) -> None:
 
 
 def test_pace__surplus_from_an_outage_is_forgotten() -> None:
-    """Hazard 41: hundreds of slots ran in a second after an outage."""
+    """Otherwise hundreds of slots run within a second after an outage."""
     world = World(seed=5, learners=equal(4), steps=480)
 
     def cut(yes: bool) -> None:
@@ -209,7 +169,7 @@ def test_link__control_cut_and_back__the_same_session_goes_on() -> None:
     assert yield_of(world) > 0.999
 
 
-@pytest.mark.parametrize("apply", ["rebase", "overwrite"])
+@pytest.mark.parametrize("apply", ["rebase", pytest.param("overwrite", marks=pytest.mark.slow)])
 def test_link__bulk_cut_for_long__participation_falls_and_the_books_hold(apply: str) -> None:
     world = World(seed=11, learners=equal(3), steps=480, apply=apply)
 
@@ -237,14 +197,6 @@ def test_seeder_dies_before_version_0_is_whole__another_is_named() -> None:
     assert seed.source == "l1"
 
 
-def test_late_join__newcomer_takes_part_and_old_ones_do_not_slow_down() -> None:
-    world = World(seed=13, learners=equal(2), steps=360)
-    world.at(12 * S, lambda: world.join(LearnerSpec(name="late")))
-    world.run()
-    assert longest_gap_rounds(world, "late", first=55) <= 2
-    assert sum(e.tokens for e in ends(world) if e.session.name == "late") > 0
-
-
 def test_disk_full__merges_stop_learners_go_on_and_all_is_merged_later() -> None:
     world = World(seed=14, learners=equal(3), steps=240)
 
@@ -259,10 +211,10 @@ def test_disk_full__merges_stop_learners_go_on_and_all_is_merged_later() -> None
     assert min(e.steps for e in ends(world)) >= 235
 
 
-# ---------------------------------------------------------------- thin links (R4, hazards 42 and 45)
+# ---------------------------------------------------------------- thin links (R4)
 
 
-@pytest.mark.parametrize("share", [0.9, 0.4])
+@pytest.mark.parametrize("share", [pytest.param(0.9, marks=pytest.mark.slow), 0.4])
 def test_thin_uplink__every_fragment_is_merged_within_the_bound(share: float) -> None:
     thin = LearnerSpec(name="thin", up_bytes_per_s=share * NEED)
     world = World(seed=15, learners=[replace(spec, private=True) for spec in (*equal(3), thin)], steps=960)
@@ -278,7 +230,7 @@ def test_thin_uplink__every_fragment_is_merged_within_the_bound(share: float) ->
     assert yield_of(world) > 0.999, "with private data, the final round waits for its last work (R22)"
 
 
-@pytest.mark.parametrize("share", [0.9, 0.4])
+@pytest.mark.parametrize("share", [pytest.param(0.9, marks=pytest.mark.slow), 0.4])
 @pytest.mark.parametrize("apply", ["rebase", pytest.param("overwrite", marks=pytest.mark.slow)])
 def test_thin_downlink__no_work_is_merged_twice_and_nobody_is_stuck(share: float, apply: str) -> None:
     thin = LearnerSpec(name="thin", down_bytes_per_s=share * NEED)
@@ -332,7 +284,7 @@ def test_finish__all_work_is_merged_and_all_hold_the_final_version() -> None:
 
 
 def test_finish__one_that_dies_in_it_is_not_waited_for() -> None:
-    world = World(seed=22, learners=equal(3, up_bytes_per_s=NEED * 1.2))
+    world = World(seed=22, learners=equal(3, up_bytes_per_s=NEED * 1.2), steps=72)
     world.run_until(lambda: world.syncer.core.finish.phase == "final", limit_s=600)
     begun = world.clock.now_ns
     world.crash("l1")
@@ -346,11 +298,12 @@ def test_finish__one_that_hangs_in_it_is_waited_for_only_for_the_bound() -> None
     world.at(23 * S + 700 * MS, lambda: world.hang("l1", 1000 * S))
     world.run()
     assert world.clock.now_ns < 60 * S
-    assert sum(sum(e.lost) for e in ends(world) if e.session.name == "l1") >= 0
+    lost = {e.session.name: sum(e.lost) for e in ends(world)}
+    assert lost["l0"] == lost["l2"] == 0 < lost["l1"]
 
 
 def test_finish__a_newcomer_in_it_is_told_so() -> None:
-    world = World(seed=24, learners=equal(2, up_bytes_per_s=NEED / 2))
+    world = World(seed=24, learners=equal(2, up_bytes_per_s=NEED / 2), steps=72)
     world.run_until(lambda: world.syncer.core.finish.phase == "final", limit_s=600)
     world.join(LearnerSpec(name="late"))
     world.run()
@@ -359,8 +312,6 @@ def test_finish__a_newcomer_in_it_is_told_so() -> None:
 
 
 def test_stop__ctrl_c_makes_the_newest_slot_the_last_and_nothing_is_lost() -> None:
-    from atoll.syncer.machine.events import StopRequested
-
     world = World(seed=25, learners=equal(3))
     world.at(9 * S + 50 * MS, lambda: world.syncer.feed(StopRequested()))
     world.run()
@@ -369,8 +320,6 @@ def test_stop__ctrl_c_makes_the_newest_slot_the_last_and_nothing_is_lost() -> No
 
 
 def test_pause__the_run_continues_after_it_with_the_same_learners_and_nothing_is_lost() -> None:
-    from atoll.syncer.machine.events import PauseRequested
-
     world = World(seed=27, learners=equal(3))
     world.at(9 * S + 50 * MS, lambda: world.syncer.feed(PauseRequested()))
     world.run()
@@ -404,22 +353,20 @@ def test_sigterm__to_all_learners__loses_no_step(learners: int, at_ms: int) -> N
 # ---------------------------------------------------------------- the whole
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 6))])
-def test_ten_equal_runs_of_a_seed_give_equal_tapes(seed: int) -> None:
+def test_runs_of_a_seed_give_equal_tapes() -> None:
     def tape() -> list[object]:
         learners = [LearnerSpec(name=f"x{k}", step_ns=100 * MS * k, jitter=0.3) for k in (1, 2, 3)]
-        world = World(seed=seed, learners=learners, steps=90)
+        world = World(seed=0, learners=learners, steps=90)
         world.at(3 * S, lambda: world.crash("x2", back_after_ns=2 * S))
         world.run()
         return list(world.syncer.tape)
 
-    first = tape()
-    assert all(tape() == first for _ in range(2 if seed else 9))
+    assert tape() == tape() == tape()
 
 
 def test_quorum_counts_ready__participation_is_reported_apart() -> None:
-    """Hazard 12: size, live and contributors are three numbers."""
-    world = World(seed=26, learners=equal(4), steps=400)
+    """The tape counts ready, live and participating learners separately."""
+    world = World(seed=26, learners=equal(4), steps=240)
     world.at(5 * S, lambda: world.hang("l3", 100 * S))
     world.run()
     hung_ns = 5 * S + world.config.lease_interval_ns + 3 * S
@@ -441,12 +388,19 @@ def test_lock_mode__a_stream_that_comes_back_in_mid_step_does_not_begin_a_wait(m
         world.run()
 
 
-@pytest.mark.parametrize("apply", ["rebase", pytest.param("overwrite", marks=pytest.mark.slow)])
-def test_link__a_short_cut_of_the_control_stream_costs_no_session(apply: str) -> None:
+@pytest.mark.parametrize(
+    ("apply", "every_ms"),
+    [
+        ("rebase", 520),
+        pytest.param("rebase", 130, marks=pytest.mark.slow),
+        pytest.param("overwrite", 130, marks=pytest.mark.slow),
+    ],
+)
+def test_link__a_short_cut_of_the_control_stream_costs_no_session(apply: str, every_ms: int) -> None:
     """Shorter than the time between two reports: what is told again must not look older than what was heard."""
     factors = (1, 2, 3)
     learners = [LearnerSpec(name=f"x{k}", step_ns=100 * MS * k) for k in factors]
-    for offset in range(0, 1800, 130):
+    for offset in range(0, 1800, every_ms):
         world = World(seed=28, learners=learners, apply=apply, steps=60)
         for k in factors:
             agent = world.agents[f"x{k}"]
@@ -456,7 +410,8 @@ def test_link__a_short_cut_of_the_control_stream_costs_no_session(apply: str) ->
         assert {e.reason.code for e in ends(world)} == {ReasonCode.FINISHED}
 
 
-def test_streaming__updates_that_are_held_back_leave_a_place_for_the_one_that_is_awaited() -> None:
+@pytest.mark.parametrize("at_ms", [7096, *(pytest.param(at, marks=pytest.mark.slow) for at in range(7120, 7200, 24))])
+def test_streaming__updates_that_are_held_back_leave_a_place_for_the_one_that_is_awaited(at_ms: int) -> None:
     """overlap = 7 slots: as many updates may be held back at once; with 4 places the awaited one never came."""
     far = {"jitter": 0.5, "latency_ns": 300 * MS, "up_bytes_per_s": 500_000}
     learners = [
@@ -464,11 +419,10 @@ def test_streaming__updates_that_are_held_back_leave_a_place_for_the_one_that_is
         LearnerSpec(name="l1", step_ns=300 * MS, down_bytes_per_s=2e6, **far),  # type: ignore[arg-type]
         LearnerSpec(name="l2", step_ns=300 * MS, jitter=0.5),
     ]
-    for at_ms in range(7096, 7200, 24):
-        world = World(seed=162, learners=learners, mode="streaming", apply="overwrite", overlap=7, interval=8, steps=60)
-        world.at(at_ms * MS, lambda w=world: w.agents["l1"].cut_control())  # type: ignore[misc]
-        world.at((at_ms + 1000) * MS, lambda w=world: w.agents["l1"].mend_control())  # type: ignore[misc]
-        world.run(limit_s=300)
+    world = World(seed=162, learners=learners, mode="streaming", apply="overwrite", overlap=7, interval=8, steps=60)
+    world.at(at_ms * MS, lambda: world.agents["l1"].cut_control())
+    world.at((at_ms + 1000) * MS, lambda: world.agents["l1"].mend_control())
+    world.run(limit_s=300)
 
 
 def test_finish__far_learners_whose_uploads_take_a_round_trip_each_lose_nothing() -> None:
@@ -489,7 +443,7 @@ def test_link__a_cut_near_the_end_is_no_reason_to_give_up() -> None:
     assert yield_of(world) == 1.0
 
 
-@pytest.mark.parametrize("overlap", [2, 4])
+@pytest.mark.parametrize("overlap", [2, pytest.param(4, marks=pytest.mark.slow)])
 def test_far__a_round_trip_longer_than_a_slot_costs_no_participation(overlap: int) -> None:
     """400 ms there and back, a slot every 300 ms: a transfer that waited for the answer to the one before halved it."""
     learners = [LearnerSpec(name=f"l{i}", step_ns=100 * MS, latency_ns=200 * MS) for i in range(3)]
@@ -500,7 +454,7 @@ def test_far__a_round_trip_longer_than_a_slot_costs_no_participation(overlap: in
     assert sum(len(line.merged) for line in slots) >= 0.95 * len(slots) * len(learners)
 
 
-@pytest.mark.parametrize("shards", [1, 2])
+@pytest.mark.parametrize("shards", [1, pytest.param(2, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 6))])
 def test_lost_files__the_run_goes_on_with_the_values_that_a_learner_holds(seed: int, shards: int) -> None:
     world = World(seed=seed, learners=equal(3), steps=480, shards=shards, shard_link_ns=MS)

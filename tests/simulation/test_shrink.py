@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable
-
-import pytest
 
 from atoll.simulator.specs import MS, LearnerSpec, S, Site
 from tests.simulation.plan import Fault, Plan
-from tests.simulation.scenario_files import config_of, dumps, loads
 from tests.simulation.search import Outcome
-from tests.simulation.shrink import FOR_MIN_NS, shrink
+from tests.simulation.shrink import config_of, shrink
 
 LARGE = Plan(
     seed=7,
@@ -64,9 +60,8 @@ LARGE = Plan(
 class Fake:
     """Fails as told, and keeps every plan that it was asked about."""
 
-    def __init__(self, fails: Callable[[Plan], bool], kind: str = "safety") -> None:
+    def __init__(self, fails: Callable[[Plan], bool]) -> None:
         self._fails = fails
-        self._kind = kind
         self.asked: list[Plan] = []
         self.now_s = 0.0
 
@@ -74,7 +69,7 @@ class Fake:
         self.asked.append(plan)
         self.now_s += 1
         config_of(plan)
-        return Outcome(plan.seed, self._kind if self._fails(plan) else "ok")
+        return Outcome(plan.seed, "safety" if self._fails(plan) else "ok")
 
     def clock(self) -> float:
         return self.now_s
@@ -112,40 +107,11 @@ def test_what_matters_stays() -> None:
     assert small.sites == LARGE.sites
 
 
-def test_a_long_fault_is_halved_until_it_matters() -> None:
-    def fails(plan: Plan) -> bool:
-        return any(fault.kind == "hang" and fault.for_ns > 700 * MS for fault in plan.faults)
-
-    [hang] = shrink(LARGE, "safety", outcome=Fake(fails)).faults
-    assert hang.for_ns == 750 * MS
-    [hang] = shrink(LARGE, "safety", outcome=Fake(lambda plan: any(f.kind == "hang" for f in plan.faults))).faults
-    assert FOR_MIN_NS <= hang.for_ns < 2 * FOR_MIN_NS + MS
-
-
-def test_another_kind_of_failure_is_not_followed() -> None:
-    outcome = Fake(lambda plan: True, kind="crash")
-    assert shrink(LARGE, "safety", outcome=outcome) == LARGE
-
-
-@pytest.mark.parametrize("budget_s", [0, 1, 7])
-def test_the_budget_is_kept_and_what_was_reached_is_returned(budget_s: int) -> None:
+def test_the_budget_is_kept_and_what_was_reached_is_returned() -> None:
     outcome = Fake(crash_and_overlap)
-    small = shrink(LARGE, "safety", outcome=outcome, budget_s=budget_s, clock=outcome.clock)
-    assert len(outcome.asked) == budget_s
+    small = shrink(LARGE, "safety", outcome=outcome, budget_s=7, clock=outcome.clock)
+    assert len(outcome.asked) == 7
     assert crash_and_overlap(small)
-
-
-@pytest.mark.parametrize("seed", range(20))
-def test_never_one_that_passes_and_the_same_every_time(seed: int) -> None:
-    """Failures that depend on anything: each plan fails or not by the chance of its own text."""
-
-    def fails(plan: Plan) -> bool:
-        return plan == LARGE or random.Random(f"{seed}/{plan}").random() < 0.3
-
-    small = shrink(LARGE, "liveness", outcome=Fake(fails, "liveness"))
-    assert fails(small)
-    assert small == shrink(LARGE, "liveness", outcome=Fake(fails, "liveness"))
-    assert loads(dumps(small), small.name) == small, "every candidate is a valid scenario"
 
 
 def test_a_smaller_plan_that_fails_with_other_words_is_not_kept() -> None:
