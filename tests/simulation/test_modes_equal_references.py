@@ -159,7 +159,7 @@ def test_streaming_is_streaming(apply: str, tau: int) -> None:
 
 
 def test_one_learner__average_lr_1_mu_0__lands_on_its_own_weights() -> None:
-    """Hazard 1: the outer step went in the wrong direction."""
+    """An outer step with the wrong sign would move away from them."""
     layout = make_layout(specs_of(Model()), 1)
     shops: list[TensorMerger] = []
 

@@ -82,7 +82,10 @@ def test_round_trips__lengthen_the_interval() -> None:
     assert share(world, "a") > 0.95
 
 
-@pytest.mark.parametrize(("up", "down"), [(0.3, 0), (0, 2), (0.07, 0), (0, 0.8)])
+@pytest.mark.parametrize(
+    ("up", "down"),
+    [pytest.param(0.3, 0, marks=pytest.mark.slow), pytest.param(0, 2, marks=pytest.mark.slow), (0.07, 0), (0, 0.8)],
+)
 def test_one_weak_link__does_not_degrade_the_others__and_is_still_merged(up: float, down: float) -> None:
     world = ran(line("a"), line("weak", up, down), steps=1440)
     assert changes(world) == ([(4, 24)] if down else [])
@@ -91,7 +94,7 @@ def test_one_weak_link__does_not_degrade_the_others__and_is_still_merged(up: flo
     assert share(world, "weak") > 0.5 * (up / 1.3 or down / 16)
 
 
-@pytest.mark.parametrize(("up", "down"), [(0.7, 0), (0, 1.2)])
+@pytest.mark.parametrize(("up", "down"), [(0.7, 0), pytest.param(0, 1.2, marks=pytest.mark.slow)])
 def test_private_site__keeps_its_share_of_the_weight(up: float, down: float) -> None:
     world = ran(line("a", private=True), line("b", private=True), line("weak", up, down, private=True))
     assert changes(world)[-1][1] == 72
@@ -99,6 +102,7 @@ def test_private_site__keeps_its_share_of_the_weight(up: float, down: float) -> 
     assert {m.weight for each in late_slots(world) for m in each.merged} == {1.0}
 
 
+@pytest.mark.slow
 def test_syncer_on_a_home_line() -> None:
     home = Site(name="home", up_bytes_per_s=20 * BIT, down_bytes_per_s=4 * BIT)
     world = ran(*(line(name, site="home") for name in "abcd"), sites=[home], steps=1920)
@@ -131,6 +135,7 @@ def test_explicit_settings_win(bits: int) -> None:
     assert {each.bits for each in late_slots(world)} == {max(2, bits)}
 
 
+@pytest.mark.slow
 def test_final_round__waits_for_a_weak_learner_no_longer_than_its_work_is_worth() -> None:
     world = ran(line("a"), line("weak", 0.1, step_ns=2 * S), steps=2400)
     times = {each.phase: each.now_ns for each in world.records(PhaseLine)}

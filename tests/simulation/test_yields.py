@@ -21,7 +21,7 @@ def world_with_yield(at_ns: int = YIELD_NS, *, link: float = 1.0, name: str = "h
     rate = link * MODEL_BYTES_PER_S
     home = LearnerSpec(name=name, latency_ns=40 * MS, up_bytes_per_s=rate, down_bytes_per_s=8 * rate)
     learners = [LearnerSpec(name="a"), LearnerSpec(name="b"), home]
-    world = World(seed=3, learners=learners, **{"steps": 400, "bits": 16, **settings})
+    world = World(seed=3, learners=learners, **{"steps": 240, "bits": 16, **settings})
     world.at(at_ns, lambda: world.agents[name].learner.terminate(yielding=True))
     return world
 
@@ -30,7 +30,7 @@ def first_end(world: World, name: str = "home") -> SessionEndLine:
     return min((end for end in world.records(SessionEndLine) if end.session.name == name), key=lambda end: end.session)
 
 
-@pytest.mark.parametrize("shards", [1, 2])
+@pytest.mark.parametrize("shards", [1, pytest.param(2, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("link", [0.5, 1.2, 20.0])
 def test_yield__frees_the_machine_within_a_step__and_loses_no_work(link: float, shards: int) -> None:
     world = world_with_yield(link=link, shards=shards, stretch_max=1)

@@ -183,9 +183,9 @@ class Pace:
         naming = self._naming(number)
         inside = {c.id for c in naming}
         assert set(record.participants) == inside, f"slot {number}: participants are those announced by now (R5)"
-        assert record.ready == len(shadow.ready()), "ready is a number of its own (hazard 12)"
+        assert record.ready == len(shadow.ready()), "ready is a number of its own"
         present = sum(m.present for m in shadow.members.values())
-        assert record.live == present, f"{record.live} live, in truth {present} (hazard 12)"
+        assert record.live == present, f"{record.live} live, in truth {present}"
         slot.closed_ns, slot.participants = now_ns, naming
 
     def _close_regular(self, record: ClosedLine, slot: _Slot) -> None:
@@ -203,7 +203,7 @@ class Pace:
         self._watch_alone(record)
 
     def _watch_alone(self, record: ClosedLine) -> None:
-        """Hazard 11, counted again."""
+        """Count the warnings that are due because one learner fills the slots by itself."""
         sessions = {each.session for each in record.participants}
         if len(sessions) != 1 or record.ready < 2:
             self._sole = None
@@ -377,5 +377,5 @@ class Pace:
 
     @property
     def warnings_due(self) -> int:
-        """How often people had to be told that one learner alone fills the slots (hazard 11)."""
+        """How often people had to be told that one learner alone fills the slots."""
         return self._warnings

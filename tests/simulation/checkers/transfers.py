@@ -80,7 +80,7 @@ class Transfers:
         seen.wanted[message.fragment] = (since, max(newest, message.version))
 
     def download_begins(self, agent: SimAgent, fragment: int) -> None:
-        """Who waits longest goes first (hazard 17)."""
+        """Who waits longest goes first."""
         seen = self._of(agent)
         wanted = {each: row for each, row in seen.wanted.items() if each not in seen.fetching}
         assert fragment in wanted, f"{agent.name} fetches fragment {fragment}, and nothing of it is new"

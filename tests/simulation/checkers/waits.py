@@ -32,7 +32,7 @@ class Waits:
         self._seq[session] = announce.seq
         assert tuple(announce.anchor) == learner.held[fragment], (
             f"{session} fragment {fragment}: the delta is against {learner.held[fragment]}, "
-            f"not {tuple(announce.anchor)} (hazard 2)"
+            f"not {tuple(announce.anchor)}"
         )
         assert announce.slot % config.fragments == fragment, f"slot {announce.slot} does not serve fragment {fragment}"
         assert announce.own_step == learner.machine.ledger.steps
@@ -71,8 +71,8 @@ class Waits:
         assert not learner.machine.over, "a step after the end"
         published = self._world.syncer.published
         for fragment, held in enumerate(learner.held):
-            assert held >= (1, 0), f"{learner.session} trains without parameters of fragment {fragment} (hazard 8)"
-            assert held <= tuple(published[fragment].version), "parameters that were never committed (hazard 10)"
+            assert held >= (1, 0), f"{learner.session} trains without parameters of fragment {fragment}"
+            assert held <= tuple(published[fragment].version), "parameters that were never committed"
 
     def begins(self, learner: SimLearner) -> None:
         """R22: one that knows of the end begins no step that counts; in the lock modes up to `overlap` more."""
