@@ -203,7 +203,7 @@ class Pace:
         self._watch_alone(record)
 
     def _watch_alone(self, record: ClosedLine) -> None:
-        """Count the slots in a row that a single learner has filled."""
+        """Count the warnings that are due because one learner fills the slots by itself."""
         sessions = {each.session for each in record.participants}
         if len(sessions) != 1 or record.ready < 2:
             self._sole = None
