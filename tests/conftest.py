@@ -1,7 +1,7 @@
-"""For all tests: one thread of torch per process, busy machines fail nothing, long files first, parts of the suite."""
+"""For all tests: one thread of torch per process, busy machines fail nothing, and long files go first."""
 
+import gc
 import os
-import re
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -13,7 +13,8 @@ from hypothesis import HealthCheck, settings
 # Several processes with several threads each wait for one another.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
-settings.register_profile("atoll", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile("atoll", max_examples=40, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile("nightly", settings.get_profile("atoll"), max_examples=1000)
 settings.load_profile("atoll")
 
 LONG = (
@@ -65,34 +66,19 @@ def start_atoll(start_python: Callable[..., subprocess.Popen[str]]) -> Callable[
     return lambda *words, **environ: start_python("-m", "atoll", *words, **environ)
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--part", metavar="K/N", help="run the K-th of N parts of the selected tests, in whole files")
-
-
-def pytest_configure(config: pytest.Config) -> None:
-    if config.getoption("part") is not None:
-        part_of(config.getoption("part"), [])
-
-
-def part_of(part: str, files: list[str]) -> set[str]:
-    """The files of part "K/N": every N-th one, from the K-th on."""
-    found = re.fullmatch(r"(\d{1,4})/(\d{1,4})", part)
-    if found is None or not 1 <= int(found[1]) <= int(found[2]):
-        raise pytest.UsageError(f"--part={part} must be K/N with K from 1 to N, for example 2/4")
-    return set(sorted(set(files))[int(found[1]) - 1 :: int(found[2])])
-
-
 @pytest.hookimpl(trylast=True)  # this hook must run after -m and -k
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Keep the files of --part and order them; the tests of a file stay in their order."""
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Start with the longest files; the tests of a file stay in their order."""
     root = Path(__file__).parent
 
     def rank(item: pytest.Item) -> int:
         file = item.path.relative_to(root).as_posix()
         return LONG.index(file) if file in LONG else len(LONG)
 
-    if config.getoption("part") is not None:
-        files = part_of(config.getoption("part"), [str(item.path) for item in items])
-        config.hook.pytest_deselected(items=[item for item in items if str(item.path) not in files])
-        items[:] = [item for item in items if str(item.path) in files]
     items.sort(key=rank)
+
+
+def pytest_collection_finish() -> None:
+    """Keep the garbage collector from scanning the imported libraries, and simulated worlds, again and again."""
+    gc.freeze()
+    gc.set_threshold(50_000)

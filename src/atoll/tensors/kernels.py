@@ -47,7 +47,7 @@ def _load() -> ctypes.CDLL | str:
     paths = [Path(__file__).with_name(LIBRARY + suffix) for suffix in EXTENSION_SUFFIXES]
     path = next((each for each in paths if each.exists()), None)
     if path is None:
-        return "the compiled kernels are missing; install Atoll again where a C compiler (cc) is"
+        return "the compiled kernels are missing; install Atoll from a wheel, or with a C compiler (cc)"
     try:
         library = ctypes.CDLL(str(path))
         for name, (arguments, result) in _SIGNATURES.items():
