@@ -47,7 +47,7 @@ def test_without_the_library__numpy_works_and_the_remedy_is_named(monkeypatch: p
     monkeypatch.setattr(kernels, "LIBRARY", "_none")
     kernels._load.cache_clear()
     try:
-        assert "install Atoll again where a C compiler (cc) is" in kernels.missing()
+        assert "install Atoll from a wheel, or with a C compiler (cc)" in kernels.missing()
         assert kernels.squares(np.ones(3, np.float32)).tolist() == [3.0]
     finally:
         monkeypatch.undo()
