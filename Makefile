@@ -1,4 +1,4 @@
-# make demo | test | slow [PART=2/4] | lint | docs | bench | mutants | audit RUN=DIR
+# make demo | test | slow | fuzz | mutants | oldest-torch | wheel | lint | docs | bench | audit RUN=DIR
 # TORCH_SPEC: another torch (for example TORCH_SPEC=torch==2.6.0); PIP_ARGS: extra arguments for pip.
 PYTHON ?= python3
 VENV ?= .venv
@@ -7,7 +7,10 @@ PIP_ARGS ?=
 BIN := $(VENV)/bin
 RUN ?= runs/demo
 
-.PHONY: install dev demo test slow lint docs bench audit mutants clean
+.PHONY: install dev demo test slow fuzz mutants oldest-torch wheel lint docs bench audit clean
+
+# Tests start hundreds of processes, and without cached bytecode each would compile Atoll again.
+unexport PYTHONDONTWRITEBYTECODE
 
 PIP := $(BIN)/pip install --quiet --disable-pip-version-check $(PIP_ARGS) $(if $(TORCH_SPEC),"$(TORCH_SPEC)",-c constraints.txt)
 
@@ -27,13 +30,36 @@ $(VENV)/.dev: $(VENV)/.installed
 demo: install
 	$(BIN)/python tools/demo.py
 
-# Files side by side, one worker per core, no more than four: each starts runs of several processes.
-test: lint docs
-	$(BIN)/python -m pytest -m "not slow" -q -n logical --maxprocesses 4 --dist loadfile --no-loadscope-reorder
+# Each file starts runs of several processes, so there is one worker per core, and at most four.
+PYTEST := $(BIN)/python -m pytest -q -n logical --maxprocesses 4 --dist loadfile --no-loadscope-reorder
 
-# PART=2/4 runs the second quarter.
-slow: dev
-	$(BIN)/python -m pytest -m slow --timeout=1200 $(if $(PART),--part "$(PART)")
+test: dev
+	$(MAKE) --no-print-directory --jobs 2 --output-sync lint docs
+	$(PYTEST) -m "not slow"
+
+$(VENV)/.slow: $(VENV)/.dev
+	$(PIP) -e ".[torch,jax,dev,slow]"
+	touch $@
+
+slow: $(VENV)/.slow
+	$(PYTEST) -m "slow and not alone" --timeout=900
+	$(PYTEST) -m "slow and alone" --timeout=900 -n 0
+
+# The time of day gives every search new seeds. A failure prints the line that repeats it.
+fuzz: dev
+	$(BIN)/python -m tests.simulation fuzz --seed $$(date +%s) --seeds 2000
+	$(PYTEST) -m "hypothesis and not slow" --hypothesis-profile nightly --timeout=900
+
+mutants: dev
+	$(BIN)/python tools/mutants.py
+
+# The wheel is built from the source package, and tested with a PATH that has no compiler.
+wheel: dev
+	rm -rf dist build/clean
+	$(BIN)/python -m build
+	$(BIN)/python -m venv build/clean
+	PATH= build/clean/bin/pip install --quiet --disable-pip-version-check $(PIP_ARGS) --only-binary :all: dist/*.whl
+	PATH= build/clean/bin/python tools/check_wheel.py
 
 lint: dev
 	$(BIN)/ruff check .
@@ -49,9 +75,6 @@ bench: dev
 
 audit: install
 	$(BIN)/python tools/audit.py $(RUN)
-
-mutants: dev
-	$(BIN)/python tools/mutants.py
 
 clean:
 	rm -rf $(VENV) build dist .pytest_cache .mypy_cache .ruff_cache .hypothesis

@@ -31,15 +31,17 @@ nav:
   - Internals:
       - Architecture: internals/architecture.md
       - Design decisions: internals/design-decisions.md
-      - Protocol: internals/protocol.md
+      - Protocol invariants: internals/protocol.md
+      - Tuning policy: internals/tuning.md
       - Arithmetic: internals/numerics.md
       - Messages: internals/wire-format.md
       - Tape: internals/tape.md
       - summary.json: reference/summary-json.md
       - Research simulators: internals/paper.md
   - Contribute:
-      - Change and test: internals/contributing.md
+      - Change and test: CONTRIBUTING.md
       - Simulation: internals/simulation.md
+      - Report a vulnerability: SECURITY.md
       - Publish a version: internals/releasing.md
 theme:
   name: material

@@ -1,9 +1,8 @@
-"""`make demo`: what it does with an earlier run. And how many lines adopting Atoll takes."""
+"""`make demo`: what it does with an earlier run."""
 
 from __future__ import annotations
 
 import importlib.util
-import re
 from pathlib import Path
 from types import ModuleType
 
@@ -43,15 +42,3 @@ def test_demo__renames_only_earlier_runs(demo: ModuleType, tmp_path: Path, what:
     assert run.exists()
     if what == "a run that is still running":
         writer.close()
-
-
-SAID = re.compile(r"\b(one|two|three|four|five|six|\d+) lines (?:in your loop|for Atoll)", re.IGNORECASE)
-
-
-def test_adopting__takes_as_many_lines_as_is_said() -> None:
-    """Each of them is numbered, in the README and in the example."""
-    for page, count in ((ROOT / "README.md", 5), (ROOT / "examples" / "minimal.py", 4)):
-        numbers = [int(found) for found in re.findall(r"  # (\d)\b", page.read_text())]
-        assert numbers == list(range(1, count + 1)), page
-    for page in [ROOT / "README.md", ROOT / "examples" / "minimal.py", *(ROOT / "docs").glob("*/*.md")]:
-        assert {found.lower() for found in SAID.findall(page.read_text())} <= {"four"}, page

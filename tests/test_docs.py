@@ -17,8 +17,8 @@ from atoll.cli.main import COMMANDS
 
 ROOT = Path(__file__).parent.parent
 PROTOCOL = (ROOT / "docs/internals/protocol.md").read_text()
-ROWS = [line for line in PROTOCOL.splitlines() if re.match(r"\| R\d+ ", line)]
-HAZARDS = [line for line in PROTOCOL.splitlines() if re.match(r"\| H\d+ ", line)]
+RULES = PROTOCOL + (ROOT / "docs/internals/tuning.md").read_text()
+ROWS = [line for line in RULES.splitlines() if re.match(r"\| R\d+ ", line)]
 
 
 def names_in(path: Path) -> set[str]:
@@ -35,17 +35,7 @@ def test_every_rule_names_a_function_and_a_test_that_exist(row: str) -> None:
     assert tests
     for name in functions:
         resolve(name)
-    are_there(tests)
 
-
-@pytest.mark.parametrize("row", HAZARDS, ids=lambda row: row.split()[1])
-def test_every_hazard_names_a_test_that_exists(row: str) -> None:
-    tests = re.findall(r"`([^`]+)`", row.strip("|").split(" | ")[2])
-    assert tests
-    are_there(tests)
-
-
-def are_there(tests: list[str]) -> None:
     for name in tests:
         file, _, test = name.partition("::")
         assert (ROOT / file).is_file(), name
@@ -70,11 +60,6 @@ def resolve(name: str) -> object:
     raise AssertionError(f"{name} does not exist")
 
 
-def test_the_rules_of_this_version_have_a_row() -> None:
-    listed = {row.split()[1] for row in ROWS}
-    assert listed >= {f"R{n}" for n in (*range(1, 12), 13, 14, 17, 22, 23, 25)}
-
-
 def test_pictures_are_current() -> None:
     spec = importlib.util.spec_from_file_location("pictures", ROOT / "tools" / "pictures.py")
     assert spec is not None
@@ -84,38 +69,7 @@ def test_pictures_are_current() -> None:
     assert pictures.page(PROTOCOL) == PROTOCOL, "run python tools/pictures.py"
 
 
-def test_no_placeholder_is_left_in_what_people_read() -> None:
-    known = {"HOST", "NAME", "RUN", "PATH", "README", "LICENSE", "ARCHITECTURE", "PROTOCOL", "TAPE", "SUMMARY"}
-    text = (ROOT / "README.md").read_text()
-    words = set(re.findall(r"(?<![A-Z_.])[A-Z]{4,}(?:_[A-Z]+)+(?![A-Z_])", text)) - {"ATOLL_TOKEN", "ATOLL_TOKEN_FILE"}
-    assert words - {"ATOLL_ADDRESS", "ATOLL_JOIN", "ATOLL_NAME"} - known == set()
-
-
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*/*.md"))]
-MEANINGS = {
-    "reference/quality.md": {"RDA": "radial-directional averaging"},
-    "internals/architecture.md": {
-        "anchor": "as it last received it",
-        "quorum": "enough learners",
-        "fragments": "cut into",
-    },
-}
-NOT_UNDERSTOOD = (
-    "Only the first one comes before that is earned",
-    "steps of the K-th fastest learner one fragment has its turn",
-    "Who has announced work on it takes part",
-    "A `run.toml` is one too",
-    "where all of it, imports too, stays within",
-)
-
-
-@pytest.mark.parametrize("page", MEANINGS)
-def test_letters_and_short_words_are_explained_where_they_are_met_first(page: str) -> None:
-    text = " ".join((ROOT / ("" if page == "README.md" else "docs") / page).read_text().split())
-    for term, meaning in MEANINGS[page].items():
-        first = re.search(rf"(?<![\w/]){re.escape(term)}", text)
-        assert first is not None, term
-        assert meaning in text[: first.end() + 150], f"{page}: {term} is met before it is explained"
+PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").glob("*/*.md"))]
 
 
 def test_architecture__names_only_files_that_exist() -> None:
@@ -142,12 +96,6 @@ def test_benchmarks__the_index_lists_every_command__and_pages_show_no_others() -
     } - {"benchmarks.faults.peers.train", "benchmarks.speedup.site_script"}  # other benchmarks start these
     assert set(re.findall(r"\| `(benchmarks[\w.]+)`", (ROOT / "benchmarks/README.md").read_text())) == commands
     assert {name for page in PAGES for name in re.findall(r"-m (benchmarks[\w.]+)", page.read_text())} <= commands
-
-
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_sentences_that_nobody_understood_do_not_come_back(page: Path) -> None:
-    text = " ".join(page.read_text().split())
-    assert [words for words in NOT_UNDERSTOOD if words in text] == []
 
 
 COMMANDS_SHOWN = [

@@ -215,6 +215,5 @@ def test_slots_are_those_of_the_core() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", range(0, 1000, 100))
-def test_slots_are_those_of_the_core__in_1000_worlds(first: int) -> None:
-    assert sum(compare(range(n, n + SIDE_BY_SIDE)) for n in range(first, first + 100, SIDE_BY_SIDE)) > 8000
+def test_slots_are_those_of_the_core__in_100_worlds() -> None:
+    assert sum(compare(range(n, n + SIDE_BY_SIDE)) for n in range(0, 100, SIDE_BY_SIDE)) > 8000

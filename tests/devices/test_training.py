@@ -71,7 +71,7 @@ def test_other_devices__train_with_plain_copies(start, tmp_path: Path, kind: str
 
 @pytest.mark.slow
 def test_xla__trains__and_stops_compiling(start, tmp_path: Path) -> None:  # noqa: F811
-    python = os.environ.get("XLA_PYTHON") or pytest.skip("needs XLA_PYTHON, see docs/internals/contributing.md")
+    python = os.environ.get("XLA_PYTHON") or pytest.skip("needs XLA_PYTHON, see CONTRIBUTING.md")
     syncer = start("syncer", settings=SETTINGS | {"steps": 960})
     environ = {"PJRT_DEVICE": "CPU", "ATOLL_ADDRESS": address_of(syncer), "PYTHONPATH": f"{ROOT}/src:{ROOT}"}
     output = subprocess.check_output([python, train.__file__, "xla"], env=os.environ | environ, text=True)

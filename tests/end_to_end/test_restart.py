@@ -157,11 +157,10 @@ def test_syncer__gone_with_its_disk__goes_on_from_a_backup_with_the_learners_tha
     assert {line.fragment for line in after} == set(copied)
 
 
-@pytest.mark.slow
 def test_syncer__that_another_has_replaced__ends_with_both_named__and_what_it_merges_counts_for_nobody(
     start, tmp_path
 ) -> None:
-    """It was asleep, or a copy of its directory was started elsewhere."""
+    """The old syncer was asleep, or a copy of its directory was started elsewhere."""
     run = tmp_path / "run"
     syncer = start("syncer", settings={**FAST, "steps": 100_000, "learners": 1})
     learner = start("learner", address=f"127.0.0.1:{syncer.expect('listening')['port']}", name="a")
@@ -175,7 +174,7 @@ def test_syncer__that_another_has_replaced__ends_with_both_named__and_what_it_me
 
 @pytest.mark.slow
 @pytest.mark.parametrize("alive", [True, False])
-def test_syncer__that_sessions_or_whose_run_is_over__is_not_resumed(start, tmp_path, alive: bool) -> None:
+def test_syncer__that_is_alive_or_whose_run_is_over__is_not_resumed(start, tmp_path, alive: bool) -> None:
     settings = {**FAST, "steps": 100_000 if alive else 8, "learners": 1}
     syncer = start("syncer", settings=settings)
     learner = start("learner", address=f"127.0.0.1:{syncer.expect('listening')['port']}", name="a")

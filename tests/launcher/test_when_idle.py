@@ -92,6 +92,7 @@ def test_machine__is_lent__reclaimed__lent_again__and_learns_of_the_end(lent: Le
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 def test_foreign_load__takes_the_machine_back__and_our_own_does_not(lent: Lent) -> None:
     lent.start(test=False)
     lent.wait_for_merges()

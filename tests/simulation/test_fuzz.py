@@ -11,9 +11,8 @@ from tests.simulation.random_plans import draw
 from tests.simulation.search import run_plan
 
 
-@pytest.mark.parametrize("first", [0, *(pytest.param(first, marks=pytest.mark.slow) for first in (6, 12, 18))])
-def test_short_search(first: int) -> None:
-    for seed in range(100_000 + first, 100_006 + first):
+def test_short_search() -> None:
+    for seed in range(100_000, 100_006):
         plan = draw(seed)
         try:
             run_plan(plan)

@@ -31,7 +31,7 @@ ENDLESS = ("--steps", 10**6, "--keep-contributions")
 def tools() -> None:
     absent = [name for name in ("nginx", "tinyproxy", "sshd", "nft", "openssl", "iperf3") if shutil.which(name) is None]
     if missing() or absent:
-        pytest.skip(missing() or f"needs {', '.join(absent)} (docs/internals/contributing.md)")
+        pytest.skip(missing() or f"needs {', '.join(absent)} (CONTRIBUTING.md)")
 
 
 def train(

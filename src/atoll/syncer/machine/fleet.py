@@ -18,8 +18,6 @@ from atoll.syncer.machine.members import Member, Roster
 
 STRONG_SHARE = 2 / 3
 """Share of the highest throughput that a learner needs to become the lead."""
-BATCH_DRIFT = 0.1
-"""Relative change of the lead's mean batch that changes the run's batch."""
 DECLARED_BY = {
     "shared": "neither shared=False nor data_weight",
     "private": "shared=False and no data_weight",
@@ -64,17 +62,11 @@ class Fleet:
         """Update the lead and the run's batch after a report."""
         if not new_steps or not member.tokens_per_ns:
             return
-        fleet, before = self._ctx.fleet, member.reported_steps - new_steps
+        lead, before = self._ctx.fleet.lead, member.reported_steps - new_steps
         # First steps include compilation and warm-up, so each founder is compared once more after an interval.
         due = before == 0 or before < self._ctx.config.interval <= member.reported_steps
-        if not fleet.lead:
-            self._lead(elect([m for m in self._roster if m.tokens_per_ns]))
-        elif member.founder and due:
-            self._elect()
-        elif member.session.name == fleet.lead and member.reported_steps >= self._ctx.config.interval:
-            ratio = member.batch_tokens / fleet.batch_tokens
-            if abs(ratio - 1) > BATCH_DRIFT and ratio <= UNITS_FACTOR:
-                self._lead(member)
+        if not lead or (member.founder and due):
+            self._elect([m for m in self._roster if m.tokens_per_ns and (m.founder or not lead)])
         self._warn_of_units(member)
 
     def evicted(self, member: Member) -> None:
@@ -82,13 +74,12 @@ class Fleet:
         if member.session.name == self._ctx.fleet.lead:
             self._change(replace(self._ctx.fleet, lead=""))
 
-    def _elect(self) -> None:
-        founders = [m for m in self._roster if m.founder and m.tokens_per_ns]
-        if any(m.session.name == self._ctx.fleet.lead for m in founders):
-            self._lead(elect(founders))
-
-    def _lead(self, member: Member) -> None:
-        self._change(replace(self._ctx.fleet, lead=member.session.name, batch_tokens=member.batch_tokens))
+    def _elect(self, candidates: Sequence[Member]) -> None:
+        """Elect the lead, unless the present one is away and so cannot be compared."""
+        fleet = self._ctx.fleet
+        if not fleet.lead or any(m.session.name == fleet.lead for m in candidates):
+            lead = elect(candidates)
+            self._change(replace(fleet, lead=lead.session.name, batch_tokens=lead.batch_tokens))
 
     def _change(self, fleet: FleetLine) -> None:
         if fleet != self._ctx.fleet:

@@ -1,0 +1,41 @@
+name: nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  slow:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with: {python-version: "3.11", cache: pip, cache-dependency-path: constraints.txt}
+      # The runner's image already has Chrome.
+      - run: >-
+          sudo apt-get update && sudo apt-get install --yes --no-install-recommends
+          iperf3 iproute2 nftables nginx-light openssh-server prometheus slurm-wlm tinyproxy-bin
+      # Network namespaces and Slurm need root.
+      - run: make dev && sudo --preserve-env env PATH="$PATH" make slow
+
+  make:
+    name: make ${{ matrix.target }}
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [fuzz, mutants, oldest-torch, wheel]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with: {python-version: "3.11", cache: pip, cache-dependency-path: constraints.txt}
+      - run: make ${{ matrix.target }}
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with: {name: "failing-plans-${{ matrix.target }}", path: sim-failures, if-no-files-found: ignore}
