@@ -16,6 +16,7 @@ nav:
       - Lend an idle machine: guide/idle-machines.md
       - Across the internet: guide/networks.md
       - Failures: guide/failures.md
+      - Command line: reference/command-line.md
       - Ends and exit statuses: reference/shutdown.md
       - Security: guide/security.md
   - Watch: guide/monitoring.md

@@ -1,4 +1,4 @@
-"""Command-line handling for benchmarks whose options are a dataclass."""
+"""Command-line handling for benchmarks whose options are a dataclass. `atoll.common.options` adds help texts."""
 
 from __future__ import annotations
 

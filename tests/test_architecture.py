@@ -117,7 +117,7 @@ def test_no_torch_on_this_path(module: str) -> None:
 
 @pytest.mark.parametrize(("package", "folder"), [("torch", "pytorch"), ("jax", "jax")])
 def test_a_framework_stays_in_its_folder(package: str, folder: str) -> None:
-    gates = {"__init__.py", "jax.py", "cli/export.py", "cli/plan.py"}  # these check that it is installed
+    gates = {"__init__.py", "jax.py", "cli/pretrained.py", "cli/plan.py"}  # these check that it is installed
     gates |= {f"integrations/{name}.py" for name in ("transformers", "lightning", "trainers", "reference_model")}
     for path in modules():
         file = path.relative_to(SOURCE).as_posix()
@@ -133,7 +133,7 @@ def test_no_import_cycles__not_even_for_annotations() -> None:
 def test_no_orphan_modules() -> None:
     """Every module is imported by another, is a package, or is started by name."""
     known = {"atoll.learner.jax.doctor", "atoll.learner.pytorch.doctor"}
-    known |= {"atoll.__main__", "atoll.cli.main", *(module for module, _ in COMMANDS.values())}
+    known |= {"atoll.__main__", "atoll.cli.main", *(f"atoll.cli.{name}" for name in COMMANDS)}
     for path in (path for folder in ("src", "tests", "benchmarks") for path in (ROOT / folder).rglob("*.py")):
         known |= imports(path)
         known |= {word.strip("\"'(),:") for word in path.read_text().split() if "atoll." in word}

@@ -8,12 +8,11 @@ import importlib.util
 import re
 import shlex
 from pathlib import Path
-from typing import Any
 
+import click
 import pytest
 
-from atoll.cli.arguments import parse
-from atoll.cli.main import COMMANDS
+from atoll.cli.main import main
 
 ROOT = Path(__file__).parent.parent
 PROTOCOL = (ROOT / "docs/internals/protocol.md").read_text()
@@ -84,13 +83,6 @@ def test_pictures_are_current() -> None:
     assert pictures.page(PROTOCOL) == PROTOCOL, "run python tools/pictures.py"
 
 
-def test_no_placeholder_is_left_in_what_people_read() -> None:
-    known = {"HOST", "NAME", "RUN", "PATH", "README", "LICENSE", "ARCHITECTURE", "PROTOCOL", "TAPE", "SUMMARY"}
-    text = (ROOT / "README.md").read_text()
-    words = set(re.findall(r"(?<![A-Z_.])[A-Z]{4,}(?:_[A-Z]+)+(?![A-Z_])", text)) - {"ATOLL_TOKEN", "ATOLL_TOKEN_FILE"}
-    assert words - {"ATOLL_ADDRESS", "ATOLL_JOIN", "ATOLL_NAME"} - known == set()
-
-
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*/*.md"))]
 MEANINGS = {
     "reference/quality.md": {"RDA": "radial-directional averaging"},
@@ -150,6 +142,14 @@ def test_sentences_that_nobody_understood_do_not_come_back(page: Path) -> None:
     assert [words for words in NOT_UNDERSTOOD if words in text] == []
 
 
+def test_users_meet_only_the_listed_variables() -> None:
+    listed = set(re.findall(r"^\| `(ATOLL_\w+)`", (ROOT / "docs/reference/command-line.md").read_text(), re.MULTILINE))
+    examples = [path for path in (ROOT / "examples").rglob("*.*") if path.suffix != ".pyc"]
+    texts = [path.read_text() for path in (*PAGES, *examples) if "internals" not in path.parts]
+    assert {name for text in texts for name in re.findall(r"\bATOLL_\w+", text)} == listed
+    assert len(listed) <= 5
+
+
 COMMANDS_SHOWN = [
     (page.name, re.split("  #| > ", line)[0])
     for page in PAGES
@@ -161,15 +161,5 @@ COMMANDS_SHOWN = [
 
 @pytest.mark.parametrize(("page", "line"), COMMANDS_SHOWN)
 def test_commands_that_a_page_shows__have_these_options(page: str, line: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    class Parsed(Exception):
-        """The command line is good; nothing is started."""
-
-    def parsed(*arguments: Any) -> None:
-        parse(*arguments)
-        raise Parsed
-
-    name, *words = shlex.split(line)[1:]
-    module = importlib.import_module(COMMANDS[name][0])
-    monkeypatch.setattr(module, "parse", parsed)
-    with pytest.raises(Parsed):
-        module.main(words)
+    monkeypatch.setattr(click.Command, "invoke", lambda command, ctx: 0)  # parses, but starts nothing
+    assert main(shlex.split(line)[1:]) == 0

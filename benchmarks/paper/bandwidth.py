@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from atoll.cli.tables import as_json, table
+from atoll.common.options import option
 from atoll.common.units import format_quantity, quantity
 from atoll.errors import ConfigError
 from atoll.plan import bandwidth as sim
@@ -36,23 +37,17 @@ class Bandwidth:
     What was assumed, and how it compares with the published figures: docs/internals/paper.md.
     """
 
-    parameters: str = "10B"
-    """Size of the model."""
+    parameters: str = option("Size of the model.", "10B")
     layers: int = 48
-    step: str = "0.8 s"
-    """Length of a training step at a site, without any exchange."""
-    interval: int = 24
-    """H of decoupled: steps in which the whole model is sent once."""
-    bits: float = 16
-    """Of a value on the wire, for decoupled."""
-    link: str = ""
-    """A rate: say what each method makes of it."""
-    table: bool = False
-    """The published table beside ours."""
-    picture: Path | None = None
-    """With --table: share of the time that computes over the link's rate, for 10B parameters, as .svg or .png."""
-    json: bool = False
-    """One JSON object."""
+    step: str = option("Length of a training step at a site, without any exchange.", "0.8 s")
+    interval: int = option("H of decoupled: steps in which the whole model is sent once.", 24)
+    bits: float = option("Of a value on the wire, for decoupled.", 16)
+    link: str = option("A rate: say what each method makes of it.", "")
+    table: bool = option("The published table beside ours.", False)
+    picture: Path | None = option(
+        "With --table: share of the time that computes over the link's rate, for 10B parameters, as .svg or .png."
+    )
+    json: bool = option("One JSON object.", False)
 
 
 def bandwidth(options: Bandwidth) -> int:

@@ -10,6 +10,7 @@ from statistics import fmean, stdev
 from typing import Any
 
 from atoll.cli.tables import as_json, table, tracked
+from atoll.common.options import option
 from atoll.errors import ConfigError
 from atoll.protocol.config import SEED_MAX, STEPS_MAX, between
 from benchmarks import charts
@@ -27,29 +28,18 @@ class Train:
     and what was assumed.
     """
 
-    model: str = "tiny"
-    """micro, mini or tiny: 0.04M, 0.13M or 0.9M parameters."""
+    model: str = option("micro, mini or tiny: 0.04M, 0.13M or 0.9M parameters.", "tiny")
     learners: int = 4
-    steps: int = 200
-    """Of each learner, without failures."""
-    every: float = 100
-    """Mean steps between two failures of one learner."""
-    away: int = 20
-    """Steps until it is back."""
-    quorum: int = 0
-    """K: learners that a merge needs; 0: the default."""
-    no_grace: bool = False
-    """Slots close at once when they have their quorum."""
-    sweep: bool = False
-    """Every K, with and without grace, in place of the comparison with data-parallel."""
-    seeds: int = 3
-    """How many runs each figure is the mean of."""
-    seed: int = 0
-    """The first seed; the others follow."""
-    json: bool = False
-    """One JSON object."""
-    picture: Path | None = None
-    """Write a chart of the losses, as .svg or .png."""
+    steps: int = option("Of each learner, without failures.", 200)
+    every: float = option("Mean steps between two failures of one learner.", 100)
+    away: int = option("Steps until it is back.", 20)
+    quorum: int = option("K: learners that a merge needs; 0: the default.", 0)
+    no_grace: bool = option("Slots close at once when they have their quorum.", False)
+    sweep: bool = option("Every K, with and without grace, in place of the comparison with data-parallel.", False)
+    seeds: int = option("How many runs each figure is the mean of.", 3)
+    seed: int = option("The first seed; the others follow.", 0)
+    json: bool = option("One JSON object.", False)
+    picture: Path | None = option("Write a chart of the losses, as .svg or .png.")
 
 
 def train(options: Train) -> int:

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any
 
 from atoll.common.thread_pool import default_threads
+from atoll.common.units import quantity
 from atoll.syncer.machine.admission import memory_bytes_min
-from atoll.syncer.memory_budget import parse_size
 from atoll.tensors.layout import TensorSpec, make_layout
 from atoll.tensors.ranges import RANGE_VALUES
 from benchmarks.common import circumstances, write
@@ -46,7 +46,7 @@ def sum_of_r27(memory_bytes: int) -> int:
 
 def measure(layout: Any, memory_bytes: int, slots: int, folder: Path, bits: str, *, limited: bool) -> dict[str, float]:
     words = ["--min-ready", str(LEARNERS), "--quorum", str(LEARNERS), "--steps", str(10**6), "--bits", bits]
-    words += ["--fragments", str(FRAGMENTS), "--interval", str(FRAGMENTS), "--memory", str(memory_bytes)]
+    words += ["--fragments", str(FRAGMENTS), "--interval", str(FRAGMENTS), "--memory", f"{memory_bytes}B"]
     expected = sum_of_r27(memory_bytes)
     with tempfile.TemporaryDirectory(dir=folder) as name:
         syncer = Watched(Path(name) / "run", words, int(1.1 * expected) if limited else None)
@@ -82,7 +82,7 @@ def main() -> None:
     layout = layout_of(args.values)
     least = memory_bytes_min(LEARNERS, layout.payload_sizes("bf16"))
     found = {}
-    for name, memory_bytes in (("asked", parse_size("memory", args.memory)), ("least", least)):
+    for name, memory_bytes in (("asked", int(quantity(args.memory, "size", "memory"))), ("least", least)):
         if args.only not in (None, name):
             continue
         found[name] = {"memory_gib": round(memory_bytes / 2**30, 2)}

@@ -142,11 +142,13 @@ def measure(name: str, said: dict[str, float]) -> tuple[dict[str, float], dict[s
     size, step_s = fragment_bytes(case["model"]), Loop(case["model"], 0, None).tokens / speed
     link_bytes_per_s = even_bytes_per_s(size, step_s) * (case["share"] or 0.0) / HEADERS
     # As the bare loops, which train with AdamW: and else the learners' threads wait for one another.
-    environment = os.environ | {"ATOLL_TOKEN": secrets.token_hex(16), "OMP_NUM_THREADS": "1"}
+    environment = os.environ | {"OMP_NUM_THREADS": "1"}
     python = (sys.executable, "-m", "atoll")
 
     with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
         run = Path(directory) / "run"
+        Path(directory, "token").write_text(secrets.token_hex(16))
+        environment["ATOLL_CREDENTIALS"] = directory
         link = limited_to(link_bytes_per_s) if link_bytes_per_s else LINKS["lan"]
         hub, sites = stack.enter_context(network([link] * case["learners"]))
         syncer = subprocess.Popen(

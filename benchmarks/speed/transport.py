@@ -2,7 +2,7 @@
 
     python -m benchmarks.speed.transport
     python -m benchmarks.speed.transport --megabytes 64 --pairs 10
-    ATOLL_TLS_CERT=atoll.crt ATOLL_TLS_KEY=atoll.key python -m benchmarks.speed.transport      # also the same with TLS
+    ATOLL_CREDENTIALS=credentials python -m benchmarks.speed.transport      # also the same with TLS
 
 On the loopback of one machine, in alternating pairs. Ours ends when the syncer has compared the digests of all ranges
 and knows the norms.

@@ -2,13 +2,7 @@
 
 import sys
 
-import tyro
-
-from atoll.errors import AtollError
+from benchmarks.cli import run_module
 from benchmarks.speedup.study import Options, main
 
-try:
-    main(tyro.cli(Options, prog="python -m benchmarks.speedup"))
-except AtollError as error:
-    print(error, file=sys.stderr)
-    sys.exit(2)
+sys.exit(run_module("benchmarks.speedup", Options, main, None))

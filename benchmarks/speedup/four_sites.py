@@ -25,6 +25,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 import atoll
+from atoll.common.options import option
 from atoll.errors import NothingMergedError, OvertakenError, RunError
 from atoll.protocol.config import between
 from atoll.storage.merged_model import MergedReader, write_merged
@@ -54,14 +55,11 @@ class FourSites:
     """Print the speedup of four distant sites, and draw the held-out loss over time."""
 
     steps: int = 576
-    step_s: float = 0.35
-    """Seconds per step of the strongest site."""
+    step_s: float = option("Seconds per step of the strongest site.", 0.35)
     seeds: int = 3
     picture: Path = OUT / "four-sites.png"
-    data: Path = OUT
-    """Folder with the Banking77 files. They are downloaded if they are missing."""
-    keep: Path | None = None
-    """New folder in which the runs' files stay."""
+    data: Path = option("Folder with the Banking77 files. They are downloaded if they are missing.", OUT)
+    keep: Path | None = option("New folder in which the runs' files stay.")
 
 
 class Finished(NamedTuple):

@@ -21,6 +21,7 @@ from itertools import pairwise
 from pathlib import Path
 from statistics import fmean
 
+from atoll.common.options import option
 from atoll.protocol.config import between, choice
 from benchmarks.common import OUT, ROOT
 from benchmarks.speedup import paper
@@ -37,22 +38,19 @@ LENGTHS = (1, 2, 4)
 class Options:
     """Print the speedup of each fleet. Runs the trials that are not stored yet."""
 
-    recipes: tuple[str, ...] = ("gpt", "muon", "cnn")
-    """Also: gpt-long, fine-tune, lora."""
-    fleets: tuple[str, ...] = ()
-    """Names in FLEETS. Default: those of each recipe."""
+    recipes: tuple[str, ...] = option(
+        "Repeat the option for several. Also: gpt-long, fine-tune, lora.", ("gpt", "muon", "cnn")
+    )
+    fleets: tuple[str, ...] = option("Names in FLEETS. Default: those of each recipe.", ())
     seeds: int = 3
-    settings: tuple[str, ...] = ()
-    """Settings of Atoll as NAME=VALUE, such as weighting=paper."""
-    paper: bool = False
-    """Run the paper's experiments on borrowed and on unequal machines instead."""
-    again: bool = False
-    """Repeat the trials of Atoll. Baselines are kept."""
+    settings: tuple[str, ...] = option("Settings of Atoll as NAME=VALUE, such as weighting=paper.", ())
+    paper: bool = option("Run the paper's experiments on borrowed and on unequal machines instead.", False)
+    again: bool = option("Repeat the trials of Atoll. Baselines are kept.", False)
     results: Path = RESULTS
-    data: Path = OUT
-    """Folder with the Banking77 files for fine-tuning. They are downloaded if they are missing."""
-    jobs: int = 2
-    """Trials that run at the same time, on one core each."""
+    data: Path = option(
+        "Folder with the Banking77 files for fine-tuning. They are downloaded if they are missing.", OUT
+    )
+    jobs: int = option("Trials that run at the same time, on one core each.", 2)
 
 
 def speedup(loss: float, solo: Mapping[int, float]) -> float:
@@ -158,7 +156,7 @@ def draw(studies: Sequence[Study], path: Path) -> None:
     figure.savefig(path, dpi=110)
 
 
-def main(options: Options) -> None:
+def main(options: Options) -> int:
     """Run, print and draw."""
     between("seeds", options.seeds, 1, 100)
     between("jobs", options.jobs, 1, 1024)
@@ -170,7 +168,7 @@ def main(options: Options) -> None:
         results, studies = Results(options.results, options.data, pool, again=options.again), []
         if options.paper:
             print("\n".join([*paper.scavenging(results, options.seeds), *paper.unequal(results, options.seeds)]))
-            return
+            return 0
         for name in options.recipes:
             studies.append(Study(name, options, results))
             print("\n".join(studies[-1].table()), flush=True)
@@ -180,3 +178,4 @@ def main(options: Options) -> None:
     picture = (ROOT / "docs/images" if is_default else OUT) / "speedup.png"
     draw(studies, picture)
     print(f"Loss over time: {picture.relative_to(ROOT)}")
+    return 0

@@ -47,7 +47,7 @@ if ranks > 1:
     model = DistributedDataParallel(model)
 
 learner, name = None, "alone"
-if "ATOLL_JOIN" in os.environ or "ATOLL_ADDRESS" in os.environ:
+if "ATOLL_JOIN" in os.environ:
     learner = atoll.join(model, optimizer, steps=args.steps)  # the model now holds the parameters of the run
     name = f"{learner.name} {learner.generation}"
 

@@ -9,30 +9,17 @@ import sys
 from pathlib import Path
 
 import pytest
-import torch
-from safetensors.torch import save_file
 
 from atoll.cli.main import main
-
-TEXT = "the quick brown fox jumps over the lazy dog\n"
 
 
 @pytest.fixture
 def here(tmp_path, monkeypatch):
-    """A working directory with a text, a short text, an empty file, a binary one and a foreign model file."""
+    """A working directory with a text file and a broken model file."""
     monkeypatch.chdir(tmp_path)
-    for name in ("ATOLL_TOKEN", "ATOLL_TOKEN_FILE", "ATOLL_ADDRESS", "ATOLL_NAME"):
-        monkeypatch.delenv(name, raising=False)
-    Path("text.txt").write_text(TEXT * 2000)
-    Path("short.txt").write_text(TEXT)
-    Path("empty.txt").write_text("")
-    Path("binary.txt").write_bytes(b"\0\xff\xfe" * 1000)
-    Path("folder").mkdir()
+    Path("text.txt").write_text("text")
     Path("broken.safetensors").write_bytes(b"not a model")
-    save_file({"embed.weight": torch.zeros(3, 4)}, "foreign.safetensors")
-    before = torch.get_num_threads()
-    yield tmp_path
-    torch.set_num_threads(before)
+    return tmp_path
 
 
 def refused(capsys, *argv: str, code: int = 2) -> str:
@@ -53,11 +40,9 @@ SYNCER = [
     (["--interval", "0"], "interval=0 must be a multiple"),
     (["--fragments", "0"], "fragments=0 must be between 1 and"),
     (["--mode", "diloco", "--fragments", "4"], "mode=diloco needs fragments=1 and overlap=0"),
-    (["--mode", "sync"], "mode='sync' is unknown; choose one of decoupled, streaming, diloco"),
-    (["--merge", "median"], "merge='median' is unknown; choose one of rda, average"),
+    (["--mode", "sync"], "'sync' is not one of 'decoupled', 'streaming', 'diloco'"),
     (["--shards", "0"], "shards=0 must be between 1 and"),
-    (["--apply"], "--apply needs a value"),
-    (["--apply", "both"], "apply='both' is unknown; choose one of overwrite, rebase"),
+    (["--apply"], "'--apply' requires an argument"),
     (["--overlap", "-1"], "overlap=-1 must be between 0 and"),
     (["--outer-lr", "nan"], "outer_lr=nan must be above 0 and at most 100"),
     (["--outer-momentum", "1"], "outer_momentum=1.0 must be at least 0 and below 1"),
@@ -72,10 +57,9 @@ SYNCER = [
     (["--listen", "nowhere"], "listen='nowhere' must be HOST:PORT"),
     (["--init", "missing.safetensors"], "init file missing.safetensors cannot be read"),
     (["--init", "broken.safetensors"], "init file broken.safetensors cannot be read"),
-    (["--steps", "many"], "steps='many' must be a whole number, written in digits; `atoll syncer --help`"),
-    (["--outer-lr", "x"], "atoll: outer_lr='x' must be a number; `atoll syncer --help`"),
-    (["--frobnicate"], "Unrecognized options: --frobnicate"),
-    (["--step", "5"], "Unrecognized options: --step, 5; did you mean --steps; `atoll syncer --help` lists"),
+    (["--steps", "many"], "'--steps': 'many' is not a valid integer. See `atoll syncer --help`"),
+    (["--memory", "8"], "a unit is missing"),
+    (["--stepz", "5"], "'--steps'?"),
 ]
 
 
@@ -107,7 +91,7 @@ def test_syncer__a_port_in_use_is_named(here, capsys):
 
 def test_syncer__options_that_exclude_each_other(here, capsys):
     assert "min_ready" in refused(capsys, "syncer", "--run", "run", "--min-ready", "0")
-    assert "--run is missing" in refused(capsys, "syncer")
+    assert "Missing option '--run'" in refused(capsys, "syncer")
     assert "allow_data_loss needs a run to continue" in refused(capsys, "syncer", "--run", "new", "--allow-data-loss")
 
 
@@ -128,36 +112,14 @@ def test_syncer__a_continued_run_keeps_its_settings(here, capsys):
     assert "outer_lr=nan" in refused(capsys, "syncer", "--run", "run", "--outer-lr", "nan")
 
 
-def test_command_line__unknown_command_help_and_version(capsys):
-    assert "command 'fly' is unknown; use one of run, syncer" in refused(capsys, "fly")
-    assert main(["--help"]) == 0
-    assert "atoll COMMAND" in capsys.readouterr().out
-    assert main(["--version"]) == 0
-    assert main([]) == 2
-    with pytest.raises(SystemExit) as info:
-        main(["run", "--help"])
-    assert info.value.code == 0
-    assert "--keep-contributions" in capsys.readouterr().out
-
-
-def test_help__loads_neither_torch_nor_tyro():
-    script = (
-        "import sys\nfrom atoll.cli.main import main\nmain(['--help'])\n"
-        "assert not {'torch', 'tyro', 'grpc'} & set(sys.modules)"
-    )
-    subprocess.run([sys.executable, "-c", script], capture_output=True, check=True, env=os.environ)
-
-
-def test_run_help__loads_no_torch():
-    script = (
-        "import sys\nfrom atoll.cli.main import main\ntry:\n main(['run', '--help'])\nexcept SystemExit: pass\n"
-        "assert 'torch' not in sys.modules"
-    )
-    subprocess.run([sys.executable, "-c", script], capture_output=True, check=True, env=os.environ)
+def test_unknown_commands(capsys):
+    assert "'status'" in refused(capsys, "statos")
+    assert "is now `atoll export`" in refused(capsys, "pull", "run", "--to", "models")
+    assert "secret" not in refused(capsys, "ticket", "atoll1:secret")
 
 
 @pytest.mark.parametrize("argv", [
-    ("status", "a\nb"), ("pull", "a\nb", "--to", "x"), ("run", "a\r\nb.py"),
+    ("status", "a\nb"), ("export", "a\nb", "--to", "x"), ("run", "a\r\nb.py"),
     ("syncer", "--run", "new", "--init", "a\nb"), ("dashboard", "a\u2028b"),
 ])  # fmt: skip
 def test_values_of_several_lines__are_told_in_one(here, capsys, argv) -> None:

@@ -55,7 +55,7 @@ def test_commands__print_in_any_encoding(tmp_path: Path, terminal: str, name: st
         ("status", str(run), "--json"): 0,
         ("status", str(run), "--follow"): 0,
         ("dashboard", str(run), str(other), "--save", str(tmp_path / "c.html")): 0,
-        ("pull", str(run), "--to", str(tmp_path / "models")): 2,
+        ("export", str(run), "--to", str(tmp_path / "models")): 2,
         ("run", str(run / "none.py")): 2,
         ("syncer", "--run", str(run)): 0,
     }

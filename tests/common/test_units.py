@@ -22,6 +22,8 @@ from atoll.errors import ConfigError
         ("1e9", "count", 1e9),
         ("80 GB", "size", 80e9),
         ("1 GiB", "size", 2**30),
+        ("8G", "size", 8 * 2**30),
+        ("20KB", "size", 20e3),
         ("20 ms", "time", 0.02),
         ("1 year", "time", 365 * 86_400),
         ("  .5 h ", "time", 1800),

@@ -54,7 +54,7 @@ def test_cuda__stays_within_its_budget__from_join_to_finish_or_sigterm(
 ) -> None:
     """The model has 558 KiB. 512 KiB hold the buffer of one copy, and 128 KiB none."""
     address = address_of(start("syncer", settings=SETTINGS | {"steps": 24}))
-    output = run_forked(train.main, "cuda", f"{budget_kib} KiB", terminate_at, ATOLL_ADDRESS=address)
+    output = run_forked(train.main, "cuda", f"{budget_kib} KiB", terminate_at, ATOLL_JOIN=address)
     print(output)
     assert "background copies, up to" in output
     assert 0 < json.loads(output.splitlines()[-1])["extra_bytes"] <= budget_kib * 1024
@@ -63,7 +63,7 @@ def test_cuda__stays_within_its_budget__from_join_to_finish_or_sigterm(
 @pytest.mark.parametrize("kind", ["lazy", "sim"])
 def test_other_devices__train_with_plain_copies(start, tmp_path: Path, kind: str) -> None:  # noqa: F811
     syncer = start("syncer", settings=SETTINGS)
-    output = run_forked(train.main, kind, ATOLL_ADDRESS=address_of(syncer))
+    output = run_forked(train.main, kind, ATOLL_JOIN=address_of(syncer))
     assert syncer.wait() == 0
     assert f"{kind}:0, plain copies" in output
     assert check_run(output, tmp_path / "run")["compilations"][-1] <= COMPILATIONS_MAX
@@ -73,7 +73,7 @@ def test_other_devices__train_with_plain_copies(start, tmp_path: Path, kind: str
 def test_xla__trains__and_stops_compiling(start, tmp_path: Path) -> None:  # noqa: F811
     python = os.environ.get("XLA_PYTHON") or pytest.skip("needs XLA_PYTHON, see docs/internals/contributing.md")
     syncer = start("syncer", settings=SETTINGS | {"steps": 960})
-    environ = {"PJRT_DEVICE": "CPU", "ATOLL_ADDRESS": address_of(syncer), "PYTHONPATH": f"{ROOT}/src:{ROOT}"}
+    environ = {"PJRT_DEVICE": "CPU", "ATOLL_JOIN": address_of(syncer), "PYTHONPATH": f"{ROOT}/src:{ROOT}"}
     output = subprocess.check_output([python, train.__file__, "xla"], env=os.environ | environ, text=True)
     assert syncer.wait() == 0
     compilations = check_run(output, tmp_path / "run")["compilations"]

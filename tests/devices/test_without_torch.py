@@ -71,7 +71,7 @@ def output_of(process: subprocess.Popen[str], status: int = 0) -> str:
 @pytest.mark.slow
 def test_syncer__starts_from_a_file__is_repaired__resumes__and_is_pulled(install, tmp_path: Path) -> None:
     python, run = install(), tmp_path / "run"
-    output_of(python("-c", "from atoll.cli.main import COMMANDS; [__import__(name) for name, _ in COMMANDS.values()]"))
+    output_of(python("-c", "from atoll.cli.main import COMMANDS; [__import__(f'atoll.cli.{n}') for n in COMMANDS]"))
     assert "can be a syncer, but no learner" in python("-m", "atoll", "doctor").communicate()[0]
     initial, model = torch.nn.Linear(400, 400).bfloat16(), torch.nn.Linear(400, 400)
     save_model(initial, tmp_path / "init.safetensors")
@@ -92,7 +92,7 @@ def test_syncer__starts_from_a_file__is_repaired__resumes__and_is_pulled(install
         (run / "staged" / before[-1].staged[0].name).write_bytes(b"")
         syncer = python(*words[:-2], "--allow-data-loss")
         wait_for(lambda: trained(len(before) + 3), "merges after the repair", of=syncer)
-    output_of(python("-m", "atoll", "pull", "run", "--to", "pulled"))
+    output_of(python("-m", "atoll", "export", "run", "--to", "pulled"))
     assert (load_file(next(tmp_path.glob("pulled/*.safetensors")))["weight"] - initial.weight).mean() > 0.01
 
 
@@ -123,4 +123,4 @@ def test_two_jax_learners__one_is_killed__and_pytorch_is_refused(install, tmp_pa
 
 def test_jax__with_donated_sharded_and_stacked_arrays__never_recompiles(start, start_python) -> None:  # noqa: F811
     address = address_of(start("syncer", settings={"steps": 240, "interval": 24, "fragments": 3}))
-    output_of(start_python("-m", "tests.devices.jax_checks", "run/model/model.safetensors", ATOLL_ADDRESS=address))
+    output_of(start_python("-m", "tests.devices.jax_checks", "run/model/model.safetensors", ATOLL_JOIN=address))

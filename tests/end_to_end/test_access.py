@@ -14,6 +14,7 @@ from atoll.protocol.codec import encode
 from atoll.protocol.messages import SessionId
 from atoll.syncer.access import LINGER_S, LINGERING_MAX, Sessions
 from tests.end_to_end.conftest import Start
+from tests.tls import TLS_FOLDER, credentials
 
 SETTINGS = {"run_id": "r", "steps": 100_000, "interval": 4, "fragments": 2, "learners": 1}
 METHODS = ("Control/Session", "Control/Observe", "Bulk/Transfer", "Bulk/Fetch", "Bulk/Measure")
@@ -28,7 +29,7 @@ def ask(port: int, method: str, question: bytes, token: str) -> tuple[grpc.Statu
 
 
 def test_token__is_asked_for_by_every_method(start: Start) -> None:
-    syncer = start("syncer", {"ATOLL_TOKEN": "right"}, settings=SETTINGS)
+    syncer = start("syncer", credentials("right"), settings=SETTINGS)
     where = syncer.expect("listening")
     for method in METHODS:
         for token in ("", "wrong", "site/../x"):
@@ -50,11 +51,11 @@ def join_error(address: str, timeout_s: float) -> str:
 def test_join__with_a_wrong_token_or_at_the_wrong_port__says_so(
     start: Start, tmp_path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    where = start("syncer", {"ATOLL_TOKEN": "right"}, settings=SETTINGS).expect("listening")
-    monkeypatch.setenv("ATOLL_TOKEN", "wrong")
+    where = start("syncer", credentials("right"), settings=SETTINGS).expect("listening")
+    monkeypatch.setenv("ATOLL_CREDENTIALS", str(TLS_FOLDER / "wrong"))
     text = join_error(f"127.0.0.1:{where['port']}", 60.0)
     assert "ticket: the token is missing or wrong; join with the ticket" in text
-    monkeypatch.setenv("ATOLL_TOKEN", "right")
+    monkeypatch.setenv("ATOLL_CREDENTIALS", str(TLS_FOLDER / "right"))
     other = start("syncer", settings=SETTINGS | {"shards": 2}, run_dir=str(tmp_path / "other")).expect("listening")
     shard = start("shard", syncer=f"127.0.0.1:{other['port']}", run_dir=str(tmp_path / "other")).expect("listening")[
         "at"

@@ -18,6 +18,7 @@ from atoll.protocol.ticket import Access, Ticket
 from atoll.syncer.link_meter import LinkMeter
 from tests.end_to_end.test_real_run import FAST, address_of
 from tests.relay import Relay
+from tests.tls import TLS_FOLDER
 
 THIN_BYTES_PER_S = 1_600_000
 
@@ -36,7 +37,7 @@ def good_machine(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 def test_doctor__ticket_route_and_link_of_a_run(start, tmp_path, capsys, monkeypatch) -> None:
-    monkeypatch.setenv("ATOLL_TOKEN", "right")
+    monkeypatch.setenv("ATOLL_CREDENTIALS", str(TLS_FOLDER / "right"))
     monkeypatch.setattr(speed_test, "MOST_S", 0.3)
     syncer = start("syncer", settings={**FAST, "steps": 100_000, "learners": 1})
     address = address_of(syncer)
@@ -44,9 +45,9 @@ def test_doctor__ticket_route_and_link_of_a_run(start, tmp_path, capsys, monkeyp
     assert found["run"].startswith("ok")
     assert found["link"].startswith("ok")
     assert "is known once learners train" in found["link"]
-    monkeypatch.setenv("ATOLL_TOKEN", "wrong")
+    monkeypatch.setenv("ATOLL_CREDENTIALS", str(TLS_FOLDER / "wrong"))
     assert "PROBLEM" in checks(capsys, address, status=1)["run"]
-    monkeypatch.setenv("ATOLL_TOKEN", "right")
+    monkeypatch.setenv("ATOLL_CREDENTIALS", str(TLS_FOLDER / "right"))
     with monkeypatch.context() as stale:
         stale.setenv("ATOLL_JOIN", str(Ticket(address, "another", "right")))
         assert "get a new ticket" in checks(capsys, status=1)["run"]

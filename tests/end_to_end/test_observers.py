@@ -15,7 +15,7 @@ import torch
 from safetensors import safe_open
 from safetensors.torch import load_file
 
-from atoll.cli import pull
+from atoll.cli import export
 from atoll.cli.main import main
 from atoll.monitor.remote_model import check_sizes, layout_of
 from atoll.protocol.bulk_messages import (
@@ -45,13 +45,14 @@ from atoll.syncer.observer_service import OBSERVERS_MAX
 from atoll.syncer.shard.bulk_service import Published
 from atoll.tensors.layout import TensorSpec, make_layout
 from tests.end_to_end.test_real_run import FAST, address_of
+from tests.tls import TLS_FOLDER, credentials
 from tests.waiting import wait_for
 
 LIMIT_S = 60.0
 
 
 def refused(capsys, *argv: str) -> str:
-    assert main(["pull", *argv]) == 2
+    assert main(["export", *argv]) == 2
     lines = capsys.readouterr().err.splitlines()
     assert len(lines) == 1
     assert lines[0].startswith("atoll: ")
@@ -64,20 +65,20 @@ def metadata_of(path: Path) -> dict[str, str]:
 
 
 @pytest.mark.slow
-def test_pull__over_the_network__gives_what_the_directory_gives(
+def test_export__over_the_network__gives_what_the_directory_gives(
     start, start_atoll, tmp_path, capsys, monkeypatch
 ) -> None:
-    monkeypatch.setenv("ATOLL_TOKEN", "right")
+    monkeypatch.setenv("ATOLL_CREDENTIALS", str(TLS_FOLDER / "right"))
     syncer = start("syncer", settings={**FAST, "steps": 100_000, "learners": 1})
     address = address_of(syncer)
     to = tmp_path / "to"
     assert f"nothing is merged yet at {address}: no learner has joined" in refused(capsys, address, "--to", str(to))
-    monkeypatch.setenv("ATOLL_TOKEN", "wrong")
+    monkeypatch.setenv("ATOLL_CREDENTIALS", str(TLS_FOLDER / "wrong"))
     told = refused(capsys, address, "--to", str(to))
     assert "the token is missing or wrong; join with the ticket" in told
     assert "wrong-" not in told
-    monkeypatch.setenv("ATOLL_TOKEN", "right")
-    follower = start_atoll("pull", address, "--to", str(to), "--every", "1s", ATOLL_TOKEN="right")
+    monkeypatch.setenv("ATOLL_CREDENTIALS", str(TLS_FOLDER / "right"))
+    follower = start_atoll("export", address, "--to", str(to), "--every", "1s", **credentials("right"))
     learner = start("learner", address=address, name="a")
     learner.expect("step", lambda line: line["n"] >= 5)
     wait_for(lambda: len(list(to.glob("model-*"))) >= 2, "two models")
@@ -90,7 +91,7 @@ def test_pull__over_the_network__gives_what_the_directory_gives(
     found = newest_written(to)
     assert found is not None
     again = tmp_path / "again"
-    assert main(["pull", str(tmp_path / "run"), "--to", str(again)]) == 0
+    assert main(["export", str(tmp_path / "run"), "--to", str(again)]) == 0
     assert metadata_of(again / found[0].name) == found[1]
     pulled, read = load_file(found[0]), load_file(again / found[0].name)
     assert pulled.keys() == read.keys() == {f"{n}.{part}" for n in range(4) for part in ("weight", "bias")}
@@ -107,7 +108,7 @@ def hash_of(flat: torch.Tensor) -> str:
     return digest_text(flat.numpy().tobytes())
 
 
-def test_pull__nobody_there__is_one_line(tmp_path, capsys) -> None:
+def test_export__nobody_there__is_one_line(tmp_path, capsys) -> None:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{free.getsockname()[1]}"
@@ -317,15 +318,17 @@ def test_fetch__that_nobody_takes__is_ended(monkeypatch) -> None:
 
 
 @pytest.mark.slow
-def test_pull__of_a_syncer_that_is_lost__says_so_after_a_while(start, tmp_path, capsys, monkeypatch) -> None:
-    monkeypatch.setattr(pull, "GONE_S", 1.0)
+def test_export__of_a_syncer_that_is_lost__says_so_after_a_while(start, tmp_path, capsys, monkeypatch) -> None:
+    monkeypatch.setattr(export, "GONE_S", 1.0)
     syncer = start("syncer", settings={**FAST, "steps": 100_000, "learners": 1})
     address = address_of(syncer)
     to = tmp_path / "to"
     learner = start("learner", address=address, name="a")
     learner.expect("step", lambda line: line["n"] >= 5)
     codes: list[int] = []
-    follower = threading.Thread(target=lambda: codes.append(main(["pull", address, "--to", str(to), "--every", "1s"])))
+    follower = threading.Thread(
+        target=lambda: codes.append(main(["export", address, "--to", str(to), "--every", "1s"]))
+    )
     follower.start()
     wait_for(lambda: list(to.glob("model-*")), "a model")
     syncer.popen.kill()

@@ -195,7 +195,7 @@ def test_example__under_torchrun__trains_to_the_end(start, served) -> None:
         capture_output=True,
         text=True,
         check=False,
-        env={**os.environ, "ATOLL_ADDRESS": address, "PYTHONPATH": str(ROOT / "src")},
+        env={**os.environ, "ATOLL_JOIN": address, "PYTHONPATH": str(ROOT / "src")},
     )
     assert done.returncode == 0, done.stderr
     assert done.stdout.count("the run is over") == 2

@@ -32,6 +32,7 @@ from atoll.tensors.hashing import digest_text
 from atoll.tensors.layout import fingerprint
 from tests.relay import Relay
 from tests.tapes import tape_lines
+from tests.tls import TLS_FOLDER, credentials
 
 SECOND_NS = 1_000_000_000
 FAST = {"heartbeat_interval_ns": SECOND_NS // 10, "lease_interval_ns": SECOND_NS, "interval": 4, "overlap": 1}
@@ -175,13 +176,13 @@ def small_model() -> tuple[torch.nn.Module, torch.optim.Optimizer]:
 
 
 def test_refusals(start, tmp_path, monkeypatch) -> None:
-    syncer = start("syncer", {"ATOLL_TOKEN": "right"}, settings={**FAST, "steps": 1000, "learners": 2})
+    syncer = start("syncer", credentials("right"), settings={**FAST, "steps": 1000, "learners": 2})
     address = address_of(syncer)
     model, optimizer = small_model()
-    monkeypatch.setenv("ATOLL_TOKEN", "wrong")
+    monkeypatch.setenv("ATOLL_CREDENTIALS", str(TLS_FOLDER / "wrong"))
     with pytest.raises(JoinError, match="token"):
         atoll.join(model, optimizer, address=address, name="a", timeout_s=30.0)
-    monkeypatch.setenv("ATOLL_TOKEN", "right")
+    monkeypatch.setenv("ATOLL_CREDENTIALS", str(TLS_FOLDER / "right"))
     tensors = specs_of(model)
     stranger = Setup(address, "", "old", fingerprint(tensors), tensors, protocol=99)
     with pytest.raises(JoinError, match="protocol 99"):
@@ -222,7 +223,7 @@ def test_join__with_nobody_there__names_the_address(
 
 
 def test_join__checks_the_optimizer(monkeypatch) -> None:
-    monkeypatch.setenv("ATOLL_ADDRESS", "127.0.0.1:9")
+    monkeypatch.setenv("ATOLL_JOIN", "127.0.0.1:9")
     model, _ = small_model()
     with pytest.raises(ConfigError, match=r"'1\.weight' is trainable"):
         atoll.join(model, torch.optim.SGD(model[0].parameters()))

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.end_to_end.conftest import Start
+from tests.tls import credentials
 
 FEW, CROWD = 256, 300
 SETTINGS = {"steps": 100_000, "interval": 4, "fragments": 1, "heartbeat_interval_ns": 100_000_000}
@@ -30,11 +31,11 @@ def crowd() -> Iterator[list[socket.socket]]:
 def test_crowd__of_strangers__stops_no_merge_and_keeps_nobody_out_for_long(
     start: Start, crowd: list[socket.socket], first_words: bytes
 ) -> None:
-    syncer = start("syncer", {"ATOLL_TOKEN": "right"}, settings=SETTINGS)
+    syncer = start("syncer", credentials("right"), settings=SETTINGS)
     where = syncer.expect("listening")
     resource.prlimit(syncer.popen.pid, resource.RLIMIT_NOFILE, (FEW, FEW))
     address = f"127.0.0.1:{where['port']}"
-    inside = start("learner", {"ATOLL_TOKEN": "right"}, address=address, name="inside")
+    inside = start("learner", credentials("right"), address=address, name="inside")
     inside.expect("step", lambda line: line["progress"] > 0)
     for _ in range(2 * CROWD):
         each = socket.socket()
@@ -46,7 +47,7 @@ def test_crowd__of_strangers__stops_no_merge_and_keeps_nobody_out_for_long(
     syncer.expect("notice", lambda line: "too many open files, the disk is not full" in line["text"])
     seen = inside.expect("step")["progress"]
     inside.expect("step", lambda line: line["progress"] > seen + 10 * 4 / SETTINGS["steps"])
-    outside = start("learner", {"ATOLL_TOKEN": "right"}, address=address, name="outside")
+    outside = start("learner", credentials("right"), address=address, name="outside")
     outside.expect("joined")
     seen = inside.expect("step")["progress"]
     inside.expect("step", lambda line: line["progress"] > seen + 10 * 4 / SETTINGS["steps"])

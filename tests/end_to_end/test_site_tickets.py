@@ -156,7 +156,7 @@ def test_command__lists_sites__and_refuses_bad_input(ticket, tmp_path: Path) -> 
     assert "already has a ticket" in ticket("add", "lab", status=2)
     assert "has no ticket" in ticket("revoke", "lba", status=2)
     assert first[:20] not in ticket("revoke", first, status=2)
-    assert "use one of add, list, revoke" in ticket("remove", status=2)
+    assert "No such command 'remove'" in ticket("remove", status=2)
     ticket("revoke", "lab")
     assert ticket("list").splitlines()[-1].split() == ["lab", "read", "revoked", "never"]
     assert ticket("add", "lab") != first

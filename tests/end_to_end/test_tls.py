@@ -9,12 +9,12 @@ import pytest
 
 from atoll.errors import JoinError
 from atoll.monitor.remote_model import NetworkReader
-from atoll.protocol.tls import CERT
+from atoll.protocol.tls import CREDENTIALS
 from atoll.storage.operator_requests import ask_to_stop
 from tests.end_to_end.test_access import join_error
 from tests.end_to_end.test_reconnect import FAST, counts_add_up
 from tests.launcher.looking import pulled
-from tests.tls import paths_of
+from tests.tls import credentials
 
 SETTINGS = {**FAST, "steps": 40, "learners": 2, "fragments": 4}
 
@@ -37,7 +37,7 @@ def answers_in_the_clear(port: int) -> bool:
     ],
 )
 def test_run__with_tls__is_encrypted_everywhere(start, tmp_path, monkeypatch, shards: int) -> None:
-    environ, run = paths_of("run"), tmp_path / "run"
+    environ, run = credentials("run"), tmp_path / "run"
     syncer = start("syncer", environ, settings={**SETTINGS, "shards": shards, "steps": 10**6})
     where = syncer.expect("listening")
     address = f"127.0.0.1:{where['port']}"
@@ -45,10 +45,9 @@ def test_run__with_tls__is_encrypted_everywhere(start, tmp_path, monkeypatch, sh
     ports = [where["port"]]
     ports += [int(shard.expect("listening")["at"].rpartition(":")[2]) for shard in far]
     assert not any(answers_in_the_clear(port) for port in ports)
-    cert = {CERT: environ[CERT]}
-    a = start("learner", cert, address=address, name="a")
-    b = start("learner", cert, address=address, name="b")
-    monkeypatch.setenv(CERT, environ[CERT])
+    a = start("learner", environ, address=address, name="a")
+    b = start("learner", environ, address=address, name="b")
+    monkeypatch.setenv(CREDENTIALS, environ[CREDENTIALS])
     a.expect("step", lambda line: line["n"] > 8)
     b.expect("step", lambda line: line["n"] > 8)
     assert pulled(NetworkReader(address))[0].tensors
@@ -61,13 +60,13 @@ def test_run__with_tls__is_encrypted_everywhere(start, tmp_path, monkeypatch, sh
 @pytest.mark.slow
 def test_sides_that_differ__say_so(start, tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Where it is sure, at once, as with a wrong token; a port that hangs up may be that of a syncer that starts."""
-    secret = start("syncer", paths_of("run"), settings=SETTINGS).expect("listening")["port"]
+    secret = start("syncer", credentials("run"), settings=SETTINGS).expect("listening")["port"]
     clear = start("syncer", run_dir=str(tmp_path / "clear"), settings=SETTINGS).expect("listening")["port"]
     assert "if it uses TLS, set ATOLL_JOIN to its ticket" in join_error(f"127.0.0.1:{secret}", 3.0)
-    monkeypatch.setenv(CERT, paths_of("other")[CERT])
+    monkeypatch.setenv(CREDENTIALS, credentials("other")[CREDENTIALS])
     for port, words in (
-        (secret, "certificate does not match the join ticket or ATOLL_TLS_CERT (self"),
-        (clear, "has no TLS; check the port, or set ATOLL_TLS_CERT"),
+        (secret, "certificate does not match the join ticket or ATOLL_CREDENTIALS (self"),
+        (clear, "has no TLS; check the port, or give the syncer the certificate"),
     ):
         assert words in join_error(f"127.0.0.1:{port}", 10 * 60.0)
         with pytest.raises(JoinError, match=re.escape(words)):

@@ -124,7 +124,7 @@ def test_train__with_a_syncer(
     syncer = start_python("-m", "atoll", "syncer", "--run", "run", *settings, stderr=PIPE)
     address = re.search(r" listens at (\S+)", syncer.stdout.readline())[1]
     words = (str(EXAMPLE / "train.py"), "--data", str(text), *TINY)
-    learner = start_python(*words, stderr=PIPE, ATOLL_ADDRESS=address)
+    learner = start_python(*words, stderr=PIPE, ATOLL_JOIN=address)
     out, errors = learner.communicate(timeout=120)
     assert learner.returncode == 0, errors
     lines = [re.fullmatch(STEP, line) for line in out.splitlines()]

@@ -32,7 +32,7 @@ def run(start: Start, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:  
 
     def begin(**settings: Any) -> None:
         syncer = start("syncer", settings={"interval": 4, "fragments": 2} | settings)
-        monkeypatch.setenv("ATOLL_ADDRESS", address_of(syncer))
+        monkeypatch.setenv("ATOLL_JOIN", address_of(syncer))
         monkeypatch.setenv("ATOLL_NAME", "a")
 
     return begin

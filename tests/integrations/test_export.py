@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -15,10 +16,12 @@ from transformers import (
     ViTForImageClassification,
 )
 
+from atoll.cli.export import Reading
 from atoll.cli.main import main
 from atoll.errors import RunError
 from atoll.learner.pytorch.names import ModelTensors, specs_of
 from atoll.storage.initial_model import check_fits
+from atoll.storage.merged_model import MergedModel
 from atoll.tensors.layout import make_layout
 from tests.scripts.tiny_gpt2 import tiny_gpt2
 
@@ -46,8 +49,8 @@ def export(model: torch.nn.Module, folder: Path, to: str = "out") -> int:
     return main(["export", str(folder / "run.safetensors"), "--like", str(folder / "like"), "--to", str(folder / to)])
 
 
-def assert_exported(model: PreTrainedModel, folder: Path) -> None:
-    found = type(model).from_pretrained(folder / "out").state_dict()
+def assert_exported(model: PreTrainedModel, folder: Path, to: str = "out") -> None:
+    found = type(model).from_pretrained(folder / to).state_dict()
     assert found.keys() == model.state_dict().keys()
     assert all(torch.equal(found[name], tensor) for name, tensor in model.state_dict().items())
 
@@ -89,6 +92,22 @@ def test_what_cannot_be_exported(tmp_path: Path, capsys) -> None:
     (tmp_path / "like" / "old").mkdir()
     assert export(tiny_gpt2(), tmp_path, "like/old/new") == 2
     assert "give a folder outside it" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("options", "folder"), [([], "out"), (["--every", "1s", "--keep", "1"], "out/model-00000002")])
+def test_a_run_in_progress(tmp_path: Path, monkeypatch, options: list[str], folder: str) -> None:
+    def reading(slot: int) -> Reading:
+        model = tiny_gpt2(slot)
+        tensors = {spec.name: ModelTensors(model)[spec.name].detach().numpy() for spec in specs_of(model)}
+        return Reading(MergedModel("r", slot, (), str(slot), "", tensors, {}), over=slot == 2)
+
+    readings = [reading(1), reading(2)] if options else [reading(2)]
+    monkeypatch.setattr("atoll.cli.export.source_of", lambda where: Mock(next=Mock(side_effect=readings)))
+    monkeypatch.chdir(tmp_path)
+    tiny_gpt2(0).save_pretrained("like")
+    assert main(["export", "--like", "like", "--to", "out", *options]) == 0
+    assert list(tmp_path.glob("out/**/config.json")) == [tmp_path / folder / "config.json"]
+    assert_exported(tiny_gpt2(2), tmp_path, folder)
 
 
 def test_init__a_model_whose_tensors_were_renamed(tmp_path: Path) -> None:

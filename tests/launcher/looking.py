@@ -35,7 +35,7 @@ def pid_of(run: Path, name: str) -> int:
 
 
 def pulled(reader: NetworkReader, wait_s: float = 0.0) -> tuple[Any, bool]:
-    """Read the model, and try again if merges overtake the reader, as `atoll pull --every` does."""
+    """Read the model, and try again if merges overtake the reader, as `atoll export --every` does."""
     found = []
 
     def read() -> bool:

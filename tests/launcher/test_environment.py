@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from atoll.cli.run import split_command
 from atoll.launcher.child import Backoff, Child
 from atoll.launcher.environment import gpus_of, learner_environment, share_of, sharing_notice
 
@@ -52,21 +51,6 @@ def test_learners__that_share_gpus_are_warned() -> None:
     own = learner_environment(environ, 2, 3)
     assert (own["CUDA_VISIBLE_DEVICES"], own["OMP_NUM_THREADS"]) == ("4", "7")
     assert own["XLA_PYTHON_CLIENT_PREALLOCATE"] == "false"
-
-
-@pytest.mark.parametrize(
-    ("words", "options", "command"),
-    [
-        ("--learners 2 train.py --lr 3", "--learners 2", "train.py --lr 3"),
-        ("--quiet --steps=5 -- torchrun --x 1 t.py", "--quiet --steps=5", "torchrun --x 1 t.py"),
-        ("--keep-contributions python -m mine", "--keep-contributions", "python -m mine"),
-        ("--no-quiet t.py", "--no-quiet", "t.py"),
-        ("--help", "--help", ""),
-        ("--steps", "--steps", ""),
-    ],
-)
-def test_command_line__our_options_end_where_the_command_begins(words: str, options: str, command: str) -> None:
-    assert split_command(words.split()) == (options.split(), command.split())
 
 
 @pytest.mark.parametrize(

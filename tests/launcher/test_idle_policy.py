@@ -14,6 +14,7 @@ import pynvml
 import pytest
 
 from atoll.cli import reclaim
+from atoll.cli.main import main
 from atoll.common.script_state import TRAINED
 from atoll.errors import ConfigError, SyncerGoneError
 from atoll.launcher.child import Child, Script
@@ -246,7 +247,7 @@ def test_reclaim__names_a_learner_that_stays__whatever_its_xdg_state_home(tmp_pa
         monkeypatch.setattr(reclaim, "time", SimpleNamespace(monotonic=float, sleep=lambda _: learner.kill()))
         try:
             wait_for(borrowing_processes, "the learner", of=learner, deadline_s=10)
-            assert reclaim.main([]) == 0
+            assert main(["reclaim"]) == 0
         finally:
             learner.kill()
     assert f"kill {learner.pid}\n" in capsys.readouterr().out

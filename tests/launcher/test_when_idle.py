@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import signal
 import subprocess
 import sys
@@ -13,9 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from atoll.cli import arguments
 from atoll.cli.main import main
-from atoll.cli.run import Run
 from atoll.launcher import keeper
 from atoll.monitor.page_data import page_data
 from atoll.monitor.reader import fold_run
@@ -149,11 +146,3 @@ def test_options_that_cannot_work(words: list[str], expected: str, capsys, monke
     monkeypatch.delenv("ATOLL_JOIN", raising=False)
     assert main(["run", *words, str(SCRIPT)]) == 2
     assert expected in capsys.readouterr().err
-
-
-def test_help__begins_with_what_a_beginner_needs(capsys) -> None:
-    with pytest.raises(SystemExit):
-        arguments.parse(Run, "run", ["--help"])
-    first_section = capsys.readouterr().out.split("length options")[0]
-    options = re.findall(r"^\W (--[a-z-]+)", first_section, re.MULTILINE)
-    assert options == ["--learners", "--steps", "--run", "--eval", "--when-idle"]

@@ -269,7 +269,7 @@ def test_status__of_a_run_whose_syncer_was_killed__says_so_and_does_not_wait(
     for follow in ([], ["--follow"]):
         assert main(["status", str(run_dir), *follow]) == 0
         said = " ".join(capsys.readouterr().out.split())
-        assert "the run is interrupted: its syncer was killed, or its machine failed; `atoll pull RUN" in said
+        assert "the run is interrupted: its syncer was killed, or its machine failed; `atoll export RUN" in said
     assert saved(run_dir)[0]["verdict"] == "The run was interrupted. All 3 learners took part."
 
 

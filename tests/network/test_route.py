@@ -23,9 +23,9 @@ from atoll.protocol.tls import load_tls
 from atoll.syncer import gateway
 from tests.ports import free_port, free_port_pair
 from tests.relay import Relay
-from tests.tls import paths_of
+from tests.tls import credentials
 
-TLS = load_tls(paths_of("run"), listens=True)
+TLS = load_tls(credentials("run"), listens=True)
 LOGIN, QUOTED = "ada:s3cret@/x", "ada:s3cret%40%2Fx"
 MESSAGE = b"the model's bytes " * 50_000
 OK = b"HTTP/1.1 200 OK\r\nVia: test\r\n\r\n"

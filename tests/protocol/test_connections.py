@@ -28,28 +28,10 @@ def test_address__that_is_none__is_refused(text: str) -> None:
         channel.parse_address(text, "listen")
 
 
-def test_token__comes_from_environment_or_file(tmp_path) -> None:
-    (tmp_path / "token").write_text("from-file\n")
-    path = str(tmp_path / "token")
-    assert channel.load_token({}) == ""
-    assert channel.load_token({"ATOLL_TOKEN": "a"}) == "a"
-    assert channel.load_token({"ATOLL_TOKEN_FILE": path}) == "from-file"
-    assert channel.load_token({"ATOLL_TOKEN": "", "ATOLL_TOKEN_FILE": path}) == "from-file"
-    with pytest.raises(ConfigError, match="both set"):
-        channel.load_token({"ATOLL_TOKEN": "a", "ATOLL_TOKEN_FILE": path})
-    (tmp_path / "blank").write_text(" \n")
-    with pytest.raises(ConfigError, match="is empty"):
-        channel.load_token({"ATOLL_TOKEN_FILE": str(tmp_path / "blank")})
-    with pytest.raises(ConfigError, match="ATOLL_TOKEN_FILE"):
-        channel.load_token({"ATOLL_TOKEN_FILE": path + "x"})
-    with pytest.raises(ConfigError, match="one line"):
-        channel.load_token({"ATOLL_TOKEN": "a\nb"})
-
-
 def test_listening__for_others_without_a_token__is_refused() -> None:
     channel.check_listening("127.0.0.1", "")
     channel.check_listening("0.0.0.0", "secret")
-    with pytest.raises(ConfigError, match="ATOLL_TOKEN"):
+    with pytest.raises(ConfigError, match="needs a token"):
         channel.check_listening("0.0.0.0", "")
 
 

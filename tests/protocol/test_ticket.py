@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from atoll.errors import ConfigError, JoinError
 from atoll.protocol.ticket import PREFIX, TICKET_FILE, Access, Ticket, access_to, read_ticket, source_of
+from tests.tls import credentials
 
 TICKET = Ticket("10.0.0.7:7700", "run-1a2b3c4d", "secret-token", b"\x30\x03abc")
 
@@ -41,8 +42,7 @@ def test_a_damaged_ticket_is_refused_without_being_shown(index: int, other: str)
 
 def test_the_environment_has_a_ticket_or_an_address() -> None:
     assert source_of("a:1", {"ATOLL_JOIN": "b"}) == "a:1"
-    assert source_of(None, {"ATOLL_JOIN": "b", "ATOLL_ADDRESS": "c:1"}) == "b"
-    assert source_of(None, {"ATOLL_ADDRESS": "c:1"}) == "c:1"
+    assert source_of(None, {"ATOLL_JOIN": "b"}) == "b"
     with pytest.raises(ConfigError, match="no run to join; start this script with `atoll run SCRIPT`"):
         source_of(None, {})
 
@@ -77,13 +77,13 @@ def test_a_run_directory_leads_to_where_its_syncer_is_now(tmp_path, monkeypatch)
 
 
 def test_host_and_port_take_the_token_from_the_environment() -> None:
-    assert access_to("a:1", {"ATOLL_TOKEN": "t"}) == Access("a:1", "t")
+    assert access_to("a:1", credentials("right")) == Access("a:1", "right")
     ticket = str(Ticket("b:2", "run-1", "t"))
     assert access_to("a:1", {"ATOLL_JOIN": ticket}) == Access("a:1", "t", run_id="run-1")
     with pytest.raises(ConfigError, match="HOST:PORT"):
         access_to("grpc://a", {})
     with pytest.raises(ConfigError, match="not enough to join"):
-        access_to("https://a", {"ATOLL_TOKEN": "t"})
+        access_to("https://a", credentials("right"))
 
 
 def test_no_secret_is_in_what_a_log_would_show() -> None:

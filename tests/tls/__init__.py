@@ -1,13 +1,16 @@
-"""Two certificates with their keys, made by the command of docs/guide/training-loop.md. They protect nothing: the keys
-are public."""
+"""Folders for ATOLL_CREDENTIALS. They protect nothing, because their secrets are public.
+
+`run` and `other` have a certificate and its key, made as in docs/guide/training-loop.md. `right` and `wrong` have a
+token.
+"""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-HERE = Path(__file__).parent
+TLS_FOLDER = Path(__file__).parent
 
 
-def paths_of(name: str) -> dict[str, str]:
-    """Environment of who listens with `run` or `other`."""
-    return {"ATOLL_TLS_CERT": str(HERE / f"{name}.crt"), "ATOLL_TLS_KEY": str(HERE / f"{name}.key")}
+def credentials(name: str) -> dict[str, str]:
+    """Return the environment that selects one of the folders."""
+    return {"ATOLL_CREDENTIALS": str(TLS_FOLDER / name)}

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from atoll.cli.tables import as_json, table, tracked
+from atoll.common.options import option
 from atoll.common.units import format_quantity, quantity
 from atoll.errors import ConfigError
 from atoll.protocol.config import LEARNERS_MAX, between, choice
@@ -39,45 +40,31 @@ class Goodput:
     how it compares with the published figures: docs/internals/paper.md.
     """
 
-    chips: str = "1.2M"
-    """Chips of all learners together."""
-    learners: int = 8
-    """M: they share the chips evenly."""
-    quorum: int = 0
-    """K: learners that a merge needs; 0: half of those that are ready."""
-    slow: int = 0
-    """So many of the learners are slower, by --slow-by."""
-    slow_by: float = 0.18
-    """How much longer a step of theirs takes, as a share."""
-    variance: float = 0.1
-    """Standard deviation of a step's time, as a share of it. It counts in --sweep quorum, which goes slot by slot."""
-    step: str = "1 s"
-    """Length of a training step."""
-    mtbi: str = "1 year"
-    """Mean time between two interruptions of one chip."""
-    law: str = "poisson"
-    """How failures follow each other: poisson, clustered or regular."""
-    down: str = "18 s"
-    """An elastic learner stands still so long to go on without a slice that failed."""
-    up: str = "13 s"
-    """And so long to take repaired slices back."""
-    repair: str = "2 min"
-    """So often repaired slices come back, all together."""
-    slice: int = 64
-    """Chips that leave and come back together."""
-    restart: str = "78 s"
-    """A job that is not elastic: until it has caught up with where it was."""
-    days: int = 8
-    """Days to simulate at least; more follow until goodput is known to 0.3 points."""
+    chips: str = option("Chips of all learners together.", "1.2M")
+    learners: int = option("M: they share the chips evenly.", 8)
+    quorum: int = option("K: learners that a merge needs; 0: half of those that are ready.", 0)
+    slow: int = option("So many of the learners are slower, by --slow-by.", 0)
+    slow_by: float = option("How much longer a step of theirs takes, as a share.", 0.18)
+    variance: float = option(
+        "Standard deviation of a step's time, as a share of it. It counts in --sweep quorum, which goes slot by slot.",
+        0.1,
+    )
+    step: str = option("Length of a training step.", "1 s")
+    mtbi: str = option("Mean time between two interruptions of one chip.", "1 year")
+    law: str = option("How failures follow each other: poisson, clustered or regular.", "poisson")
+    down: str = option("An elastic learner stands still so long to go on without a slice that failed.", "18 s")
+    up: str = option("And so long to take repaired slices back.", "13 s")
+    repair: str = option("So often repaired slices come back, all together.", "2 min")
+    slice: int = option("Chips that leave and come back together.", 64)
+    restart: str = option("A job that is not elastic: until it has caught up with where it was.", "78 s")
+    days: int = option("Days to simulate at least; more follow until goodput is known to 0.3 points.", 8)
     seed: int = 0
-    table: bool = False
-    """The published tables beside ours. It needs nothing of the above but failures and their cost."""
-    sweep: str = ""
-    """One run for each of several values: quorum (K = 1 to M), learners or chips."""
-    picture: Path | None = None
-    """With --table: goodput over chips, with the published points, as .svg or .png."""
-    json: bool = False
-    """One JSON object."""
+    table: bool = option(
+        "The published tables beside ours. It needs nothing of the above but failures and their cost.", False
+    )
+    sweep: str = option("One run for each of several values: quorum (K = 1 to M), learners or chips.", "")
+    picture: Path | None = option("With --table: goodput over chips, with the published points, as .svg or .png.")
+    json: bool = option("One JSON object.", False)
 
 
 def goodput(options: Goodput) -> int:

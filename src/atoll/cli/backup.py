@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-import tyro
-
-from atoll.cli.arguments import parse
+from atoll.cli.arguments import command
+from atoll.common.options import argument, required
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -18,15 +16,13 @@ class Backup:
     Step logs, process logs, and contributions kept for an audit are not copied.
     """
 
-    run: tyro.conf.Positional[Path]
-    """Directory of the run, on this machine or a shared disk."""
-    to: Path
-    """New directory for the copy; it appears once the copy is complete."""
+    run: Path = argument("Directory of the run, on this machine or a shared disk.")
+    to: Path = required("New directory for the copy; it appears once the copy is complete.")
 
 
-def main(argv: Sequence[str]) -> int:
+@command(Backup)
+def main(options: Backup) -> int:
     """Return 0 if the copy is complete."""
-    options = parse(Backup, "backup", argv)
     from atoll.storage.backup import backup_run
 
     rows = backup_run(options.run, options.to)

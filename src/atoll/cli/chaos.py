@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import tyro
-
-from atoll.cli.arguments import parse
+from atoll.cli.arguments import command
+from atoll.common.options import argument, option
 from atoll.common.units import count as counted
 from atoll.common.units import interval_s
 from atoll.errors import ConfigError, RunError
@@ -36,17 +35,14 @@ class Chaos:
     the faults, not the run. Exit status 1 means that training or merging stopped for too long.
     """
 
-    run: tyro.conf.Positional[Path]
-    """Directory of the run."""
-    rate: str = "120/h"
-    """Faults per hour (120/h) or per minute (2/min)."""
-    last: str = "10m"
-    """Duration, such as 30m."""
+    run: Path = argument("Directory of the run.")
+    rate: str = option("Faults per hour (120/h) or per minute (2/min).", "120/h")
+    last: str = option("Duration, such as 30m.", "10m")
 
 
-def main(argv: Sequence[str]) -> int:
+@command(Chaos)
+def main(options: Chaos) -> int:
     """Strike until the time is over, then print the figures."""
-    options = parse(Chaos, "chaos", argv)
     per_hour, last_s = rate_of(options.rate), interval_s("last", options.last)
     launcher = registered(options.run).get(LAUNCHER)
     follower, view = Follower(options.run), RunView(live=True)

@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from atoll.common.options import advanced, option
 from atoll.monitor.console_lines import ConsoleLines
 from atoll.monitor.run_view import RunView
 from atoll.storage.records import HeadLine, NoticeLine, Record
@@ -22,12 +23,9 @@ from atoll.storage.tape import printable, read_past
 class Shown:
     """Output options of commands that show a run. The default in a terminal is a live view."""
 
-    plain: bool = False
-    """Print lines instead of a live view."""
-    quiet: bool = False
-    """Print only warnings and the final summary."""
-    json: bool = False
-    """Print one JSON object per round of slots, and a summary at the end."""
+    plain: bool = advanced("Print lines instead of a live view.", False)
+    quiet: bool = option("Print only warnings and the final summary.", False)
+    json: bool = advanced("Print one JSON object per round of slots, and a summary at the end.", False)
 
 
 def warn(text: str) -> None:

@@ -7,9 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-import tyro
-
-from atoll.cli.arguments import parse
+from atoll.cli.arguments import command
+from atoll.common.options import argument, option
 from atoll.errors import ConfigError, RunError
 
 LISTEN = "127.0.0.1:7780"
@@ -19,17 +18,16 @@ LISTEN = "127.0.0.1:7780"
 class Dashboard:
     """Show runs in a browser, live or afterwards: whether every learner takes part, the loss, and what to change."""
 
-    runs: tyro.conf.Positional[tuple[Path, ...]]
-    """Directories of the runs. The losses of several runs are drawn in one chart."""
-    listen: str = LISTEN
-    """HOST:PORT of the page. Anyone who can reach it can read the figures, but not change anything."""
-    save: Path | None = None
-    """Save the page as a file that works offline, and serve nothing."""
+    runs: tuple[Path, ...] = argument("Directories of the runs. The losses of several runs are drawn in one chart.", ())
+    listen: str = option(
+        "HOST:PORT of the page. Anyone who can reach it can read the figures, but not change anything.", LISTEN
+    )
+    save: Path | None = option("Save the page as a file that works offline, and serve nothing.")
 
 
-def main(argv: Sequence[str]) -> int:
+@command(Dashboard)
+def main(options: Dashboard) -> int:
     """Serve the page until Ctrl-C, or write it."""
-    options = parse(Dashboard, "dashboard", argv)
     if not options.runs:
         raise ConfigError("the run is missing; give its directory, such as runs/first")
     from atoll.monitor import dashboard

@@ -8,18 +8,17 @@ import platform
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
 
-import tyro
-
-from atoll.cli.arguments import parse
+from atoll.cli import arguments
 from atoll.common.cores import usable_cores
 from atoll.common.memory_limits import GIB, free_memory, gib
+from atoll.common.options import argument
 from atoll.common.version import __version__
 from atoll.errors import AtollError, JoinError, is_installed
 from atoll.launcher.environment import NO_PREALLOCATION, THREADS, gpus_of
@@ -50,8 +49,7 @@ class Doctor:
     The output contains no ticket or token, so you can paste it into a bug report.
     """
 
-    where: tyro.conf.Positional[str] = ""
-    """Directory of a run, or HOST:PORT of its syncer. Default: the ticket in ATOLL_JOIN."""
+    where: str = argument("Directory of a run, or HOST:PORT of its syncer. Default: the ticket in ATOLL_JOIN.", "")
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,10 +62,10 @@ class Check:
     ok: bool = True
 
 
-def main(argv: Sequence[str]) -> int:
+@arguments.command(Doctor)
+def main(options: Doctor) -> int:
     """Print each result as soon as it is known. Return 1 if there is a problem."""
-    options = parse(Doctor, "doctor", argv)
-    given = options.where or os.environ.get(JOIN) or os.environ.get("ATOLL_ADDRESS")
+    given = options.where or os.environ.get(JOIN)
     source = source_of(given) if given else ""
     with suppress(JoinError):  # that is for the list; a wrong argument is reported before anything is measured
         if source:

@@ -1,97 +1,297 @@
-"""`atoll export`."""
+"""`atoll export`.
+
+Writes one file per slot, `model-<slot>.safetensors`, instead of replacing a single one: readers are not interrupted and
+can refer to the exact model they used, and a bad model does not replace a good one. `--keep N` limits the disk space.
+"""
 
 from __future__ import annotations
 
+import contextlib
+import json
+import os
 import re
 import shutil
-from collections.abc import Sequence
+import time
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Protocol
 
-import tyro
-from safetensors import SafetensorError
+from atoll.cli.arguments import command
+from atoll.cli.console import warn
+from atoll.cli.pretrained import Pretrained
+from atoll.common.atomic_files import remove_asides
+from atoll.common.options import argument, option, required
+from atoll.common.units import interval_s, quantity
+from atoll.errors import ConfigError, NothingMergedError, OvertakenError, RunError, SyncerGoneError
+from atoll.protocol import ticket
+from atoll.storage.final_model import FILE, saved_versions
+from atoll.storage.merged_model import MergedModel, MergedReader, merged_path, newest_written, write_merged
+from atoll.storage.run_directory import TAPE_FOLDER
 
-from atoll.cli.arguments import parse
-from atoll.errors import ConfigError, LayoutError, RunError, require
-from atoll.storage.final_model import FILE
-
-WEIGHTS = ("*.safetensors", "*.bin", "*.pt", "*.pth", "*.h5", "*.msgpack", "*.onnx", "*.index.json", ".*")
-"""Files of a model folder that are not copied."""
-OTHERS = ("*.json", "*.txt", "*.model", "*.jinja")
-"""Files of a model on the hub that are copied."""
+POLL_S = 0.5
+GONE_S = 30.0
+ADDRESS = re.compile(r"[^/]+:[0-9]{1,5}|https?://.+")
+SOON_S = 5.0
+"""Delay before retrying while there is no model."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Export:
-    """Write a run's model as a folder that Hugging Face's `from_pretrained` loads, with the configuration and the
-    tokenizer of the model that you started from.
+    """Save the merged model of a run, in progress or finished, to model-<slot>.safetensors or a Hugging Face folder.
+
+    \b
+        atoll export runs/first --to models --every 10m --keep 3
+        atoll export runs/first --to my-model --like distilgpt2
+
+    During a run, the values are those that learners receive, in bf16 by default. Exporting does not slow down the run.
     """
 
-    run: tyro.conf.Positional[Path]
-    """Directory of the run, or a model file of `atoll pull`."""
-    like: str
-    """The model that you started from: a folder, or a name on the Hugging Face hub. If your script has added layers,
-    such as a classifier, a folder that its model.save_pretrained wrote. Its weights fill in what was not trained."""
-    to: Path
-    """New folder to write."""
-    shard_size: str = "5GB"
-    """Largest size of a weight file."""
+    source: str = argument(
+        "Directory of the run, or address of its syncer; with --like, also a model file. Default: the ticket in "
+        "ATOLL_JOIN.",
+        "",
+    )
+    to: Path = required("Output directory; created if missing. With --like, it must be new.")
+    every: str | None = option("Export at this interval, such as 30s, 10m or 2h, until the run is over.")
+    keep: int | None = option("With --every: keep only this many of the models that this command saves.")
+    like: str | None = option(
+        "Write a folder for from_pretrained, with the configuration, tokenizer and frozen weights of this model: a "
+        "folder, or a name on the Hugging Face hub. With --every, each model gets a subfolder."
+    )
+    shard_size: str = option("With --like: largest size of a weight file.", "5GB")
 
 
-def main(argv: Sequence[str]) -> int:
-    options = parse(Export, "export", argv)
-    file = options.run / "model" / FILE if options.run.is_dir() else options.run
-    if not file.is_file():
-        raise RunError(f"{options.run} has no model yet; save one with: atoll pull {options.run} --to DIR")
-    if options.to.exists():
-        raise ConfigError(f"to={str(options.to)!r} exists; give a new folder")
-    require("transformers", "atoll export")
-    require("torch", "atoll export")
-    folder = folder_of(options.like)
-    if options.to.resolve().is_relative_to(folder.resolve()):
-        raise ConfigError(f"to={str(options.to)!r} is inside like={options.like!r}; give a folder outside it")
-    model = merged_model(file, options.like)
-    shutil.copytree(folder, options.to, ignore=shutil.ignore_patterns(*WEIGHTS))
-    try:
-        model.save_pretrained(options.to, max_shard_size=options.shard_size)
-    except ValueError as error:
-        shutil.rmtree(options.to)
-        raise ConfigError(f"shard_size={options.shard_size!r} is no size ({error}); give one such as 5GB") from error
-    print(f"the model is in {options.to}; load it with from_pretrained({str(options.to)!r})")
+@dataclass(frozen=True, slots=True)
+class Reading:
+    """Result of one read. model: None if it has not changed."""
+
+    model: MergedModel | None
+    over: bool
+    """Whether there will be no newer model."""
+    broken_off: bool = False
+    """Whether that is because the syncer has stopped without ending the run."""
+
+
+ModelId = tuple[str, str]
+"""(run id, versions as JSON), identifies the newest saved model."""
+
+
+class Source(Protocol):
+    """Provides the merged models of a run."""
+
+    def next(self, saved_id: ModelId | None, wait_s: float) -> Reading:
+        """Return the model in `wait_s` seconds, or as soon as the run is over."""
+
+
+class DirectorySource:
+    """Reads from the directory of a run."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._reader = MergedReader(path)
+
+    def next(self, saved_id: ModelId | None, wait_s: float) -> Reading:
+        """Return the next model, see Source."""
+        deadline = time.monotonic() + wait_s
+        while not self._reader.over and (remaining_s := deadline - time.monotonic()) > 0:
+            time.sleep(min(POLL_S, remaining_s))
+        # Checked before reading, so that the last model is not missed.
+        over = self._reader.over
+        broken_off = over and not self._reader.ended
+        try:
+            versions = json.dumps(self._reader.versions())
+        except NothingMergedError:
+            if over:
+                raise RunError(f"the run in {self._path} ended before anything was merged; there is no model") from None
+            raise
+        if saved_id == (self._reader.run_id, versions):
+            return Reading(None, over, broken_off)
+        return Reading(self._reader.read(), over, broken_off)
+
+
+class NetworkSource:
+    """Reads from a syncer."""
+
+    def __init__(self, source: str) -> None:
+        from atoll.monitor.remote_model import NetworkReader
+
+        self._reader = NetworkReader(source)
+        self._address = self._reader.syncer.address
+        self._run_id = ""
+
+    def next(self, saved_id: ModelId | None, wait_s: float) -> Reading:
+        """Return the next model, see Source. Retries for GONE_S if the syncer has become unreachable."""
+        deadline, warned = time.monotonic() + wait_s + GONE_S, False
+        while True:
+            try:
+                model, over = self._reader.read(wait_s, lambda run, versions: saved_id == (run, json.dumps(versions)))
+            except NothingMergedError:
+                self._check_run()
+                raise
+            except SyncerGoneError as error:
+                if not self._run_id:
+                    raise
+                if not warned:
+                    warn(f"{error}. Retrying for {GONE_S:g} s")
+                warned = True
+                if time.monotonic() > deadline:
+                    raise SyncerGoneError(
+                        f"{error}. It was reachable before: if the run is over, its model is in model/ of its directory"
+                    ) from error
+                wait_s = 0.0
+                time.sleep(POLL_S)
+                continue
+            self._check_run()
+            return Reading(model, over)
+
+    def _check_run(self) -> None:
+        """Raise RunError if the address now serves another run."""
+        if self._run_id not in ("", self._reader.run_id):
+            raise RunError(
+                f"{self._address} now serves run {self._reader.run_id!r} instead of {self._run_id!r}; if that is over, "
+                "its model is in model/ of its directory; export the new run to another --to"
+            )
+        self._run_id = self._reader.run_id
+
+
+@command(Export)
+def main(options: Export) -> int:
+    """Return 0 for a model, or at the end of the run. Raises SyncerGoneError if the run was interrupted."""
+    every_s = None if options.every is None else interval_s("every", options.every)
+    if options.keep is not None and (options.keep < 1 or every_s is None):
+        raise ConfigError(f"keep={options.keep} must be at least 1, and needs --every")
+    if options.like is not None:
+        return export_pretrained(options, options.like, every_s)
+    if options.shard_size != Export.shard_size:
+        raise ConfigError("--shard-size does nothing without --like; add that option")
+    return follow(options, every_s, partial(write_merged, options.to))
+
+
+def export_pretrained(options: Export, like: str, every_s: float | None) -> int:
+    """Write `--to` as a folder for `from_pretrained`, or with --every one subfolder per model."""
+    pretrained = Pretrained(like, options.to, int(quantity(options.shard_size, "size", "shard_size")))
+
+    def write(model: MergedModel) -> Path:
+        folder = options.to if every_s is None else merged_path(options.to, model.slot).with_suffix("")
+        return pretrained.write(model, folder)
+
+    if every_s is None and options.source and (file := saved_model(options.source)):
+        pretrained.write(file, options.to)
+    else:
+        follow(options, every_s, write)
+    if every_s is None:
+        print(f"the model is in {options.to}; load it with from_pretrained({str(options.to)!r})")
     return 0
 
 
-def folder_of(like: str) -> Path:
-    """Return a folder with the configuration and the tokenizer of a model, downloaded if `like` is on the hub."""
-    from huggingface_hub import snapshot_download
+def saved_model(source: str) -> Path | None:
+    """Return `source` if it is a file, or the fp32 model that a run saved at its end or pause, unless it is stale."""
+    if os.path.isfile(source):
+        return Path(source)
+    run = Path(source)
+    file = run / "model" / FILE
+    if not os.path.isfile(file):
+        return None
+    is_stale = (run / TAPE_FOLDER).exists() and saved_versions(file.parent) != MergedReader(run).versions()
+    return None if is_stale else file
 
-    if Path(like).is_dir():
-        return Path(like)
+
+def follow(options: Export, every_s: float | None, write: Callable[[MergedModel], Path]) -> int:
+    """Read models from the run and pass them to `write`. Leaves no empty directory if there is none."""
+    source = source_of(options.source)
+    existed = options.to.exists()
     try:
-        return Path(snapshot_download(like, allow_patterns=OTHERS))
-    except (OSError, ValueError) as error:
-        raise ConfigError(f"like={like!r} is neither a folder nor a model on the hub ({_reason(error)})") from error
-
-
-def merged_model(file: Path, like: str) -> Any:
-    """Return the model `like` with the values of `file`. Tensors that the file lacks keep theirs."""
-    import transformers
-
-    from atoll.learner.pytorch.load import load
-
+        options.to.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise RunError(f"to={str(options.to)!r} cannot be a directory ({error.strerror}); choose another") from error
     try:
-        classes = transformers.AutoConfig.from_pretrained(like, trust_remote_code=False).architectures or ["None"]
-        model = getattr(transformers, classes[0]).from_pretrained(like).float()
-        load(model, file)
-    except (AttributeError, ImportError, LayoutError, OSError, RuntimeError, ValueError, SafetensorError) as error:
-        raise ConfigError(
-            f"like={like!r} is not the model that the run trained ({_reason(error)}); build that one in Python as your "
-            f"script does, with any adapters, then call atoll.load(model, {str(file)!r}) and model.save_pretrained(DIR)"
-        ) from error
-    return model
+        return Follower(source, options.to, options.keep, write).run(every_s)
+    finally:
+        if not existed:
+            with contextlib.suppress(OSError):
+                options.to.rmdir()  # this fails if the directory has any files
 
 
-def _reason(error: Exception) -> str:
-    """Return the first line of an error, without a remedy."""
-    return re.split("\n|; ", str(error).strip())[0]
+def source_of(where: str) -> Source:
+    """Return a source for a ticket, a syncer's address or a directory."""
+    if not where and not os.environ.get(ticket.JOIN):
+        raise ConfigError(f"give the directory of a run, or set {ticket.JOIN} to its ticket")
+    if not where or ticket.is_ticket(where):
+        return NetworkSource(ticket.source_of(where or None))
+    if os.path.isfile(where):
+        raise ConfigError(f"{where!r} is a file; give a run's directory, or convert it with --like and no --every")
+    if ADDRESS.fullmatch(where) and not Path(where).exists():
+        return NetworkSource(where)
+    return DirectorySource(Path(where))
+
+
+class Follower:
+    """Saves models from a source to a directory. write: saves one model and returns its path."""
+
+    def __init__(self, source: Source, to: Path, keep: int | None, write: Callable[[MergedModel], Path]) -> None:
+        self._source = source
+        self._to = to
+        self._write = write
+        self._keep = keep
+        self._written: list[Path] = []
+        self._saved_id: ModelId | None = None
+        self._hash = ""
+        remove_asides(to)
+        found = newest_written(to)
+        if found is not None:
+            self._saved_id, self._hash = (found[1]["run_id"], found[1]["versions"]), found[1]["hash"]
+
+    def run(self, every_s: float | None) -> int:
+        """Save one model, or continue until the run is over."""
+        wait_s, warned = 0.0, False
+        while True:
+            over = broken_off = False
+            try:
+                reading = self._source.next(self._saved_id, wait_s)
+                over, broken_off = reading.over, reading.broken_off
+                self._save(reading.model, quiet=every_s is not None)
+                wait_s = every_s or 0.0
+            except (NothingMergedError, OvertakenError) as error:
+                if every_s is None:
+                    raise RunError(f"{error}, or use --every") from error
+                wait_s = min(every_s, SOON_S)
+                if not warned:
+                    warn(f"{error}; waiting")
+                warned = True
+            except OSError as error:
+                reason = f"the model cannot be written to {self._to}: {error.strerror or error}; free some disk space"
+                if every_s is None or over:
+                    raise RunError(f"{reason}, or give another --to") from error
+                wait_s = every_s
+                warn(f"{reason}; trying again in {every_s:g} s")
+            if every_s is None:
+                return 0
+            if broken_off:
+                raise SyncerGoneError(f"the run was interrupted: its syncer stopped; {self._to} has its newest model")
+            if over:
+                print("the run is over", flush=True)
+                return 0
+
+    def _save(self, model: MergedModel | None, *, quiet: bool) -> None:
+        if model is not None and self._saved_id is not None and model.run_id != self._saved_id[0]:
+            raise RunError(
+                f"{self._to} holds models of run {self._saved_id[0]!r}, not {model.run_id!r}; choose another --to"
+            )
+        if model is None or model.hash == self._hash:
+            if not quiet:
+                print(f"no change: {self._to} already has the newest model", flush=True)
+            return
+        for text in model.damage:
+            warn(text)
+        path = self._write(model)
+        self._saved_id, self._hash = (model.run_id, json.dumps(model.versions)), model.hash
+        print(f"slot {model.slot}: {path}", flush=True)
+        if path not in self._written:
+            self._written.append(path)
+        while self._keep is not None and len(self._written) > self._keep:
+            oldest = self._written.pop(0)
+            if oldest.is_dir():
+                shutil.rmtree(oldest)
+            oldest.unlink(missing_ok=True)

@@ -8,59 +8,82 @@ from __future__ import annotations
 import importlib
 import os
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
+
+import click
 
 from atoll.common.stdio import settle, silence
 from atoll.common.version import __version__
-from atoll.errors import AtollError, DivergedError, RunError, check_assertions
+from atoll.errors import AtollError, ConfigError, DivergedError, RunError, check_assertions
 
-COMMANDS = {
-    "run": ("atoll.cli.run", "train a script with learners on this machine, and let others join"),
-    "syncer": ("atoll.cli.syncer", "start only a syncer, for learners in other terminals or on other machines"),
-    "shard": ("atoll.cli.shard", "store and merge a part of a large model for a syncer"),
-    "ticket": ("atoll.cli.ticket", "add, list or revoke the join tickets of other sites"),
-    "stop": ("atoll.cli.stop", "end or pause a run from another terminal"),
-    "reclaim": ("atoll.cli.reclaim", "take this machine back from `atoll run --when-idle`, or lend it again"),
-    "set": ("atoll.cli.set", "change settings of a run in progress: length, outer rates, quorum, grace"),
-    "status": ("atoll.cli.status", "show learners, the current slot and warnings"),
-    "dashboard": ("atoll.cli.dashboard", "show runs in a browser, live or afterwards, or save the page as a file"),
-    "track": ("atoll.cli.track", "log the metrics of a run to Weights & Biases or TensorBoard"),
-    "pull": ("atoll.cli.pull", "save the merged model of a run in progress, once or regularly"),
-    "export": ("atoll.cli.export", "write the model as a folder for Hugging Face's from_pretrained"),
-    "doctor": ("atoll.cli.doctor", "check whether this machine and its network are ready for a run"),
-    "chaos": ("atoll.cli.chaos", "kill and disconnect parts of your own run, and show what that costs"),
-    "backup": ("atoll.cli.backup", "copy a run in progress, so that it can be resumed from the copy"),
-    "rollback": ("atoll.cli.rollback", "list the checkpoints of a run, or return a paused run to one"),
-    "plan": ("atoll.cli.plan", "predict speed, time and cost for your sites, and recommend settings"),
+EVERYDAY = {
+    "run": "Train a script with learners on this machine, and let others join.",
+    "status": "Show learners, the current slot and warnings.",
+    "dashboard": "Show runs in a browser, or save the page as a file.",
+    "export": "Save the merged model as safetensors or for Hugging Face.",
+    "stop": "End or pause a run from another terminal.",
+    "ticket": "Add, list or revoke the join tickets of other sites.",
+    "reclaim": "Take this machine back from `atoll run --when-idle`.",
+    "doctor": "Check whether this machine and its network are ready.",
 }
-LASTING = frozenset({"run", "syncer", "shard", "pull", "track"})
+OTHERS = {
+    "syncer": "Start only a syncer, for learners that you start elsewhere.",
+    "set": "Change the length or other settings of a run in progress.",
+    "rollback": "List the checkpoints of a run, or return to one.",
+    "backup": "Copy a run in progress, so that it can resume from the copy.",
+    "track": "Log the metrics of a run to Weights & Biases or TensorBoard.",
+    "plan": "Predict speed, time and cost, and recommend settings.",
+    "chaos": "Inject faults into your own run, and show what they cost.",
+    "shard": "Store and merge a part of a large model for a syncer.",
+}
+COMMANDS = EVERYDAY | OTHERS
+"""Summary of each command. The command NAME is `main` in cli/NAME.py."""
+LASTING = frozenset({"run", "syncer", "shard", "export", "track"})
 """Commands that continue even if their output can no longer be written."""
+SETTINGS = {"help_option_names": ["-h", "--help"], "max_content_width": 120}
 EXIT_BAD_INPUT = 2
 EXIT_DIVERGED = 3
 EXIT_INTERRUPTED = 130
 
 
-def usage() -> str:
-    """Return the text of `atoll --help`."""
-    about = "Train one model on machines that are far apart, unequal and unreliable.\n\n"
-    return usage_of("atoll", {name: text for name, (_, text) in COMMANDS.items()}, about)
+class LazyGroup(click.Group):
+    """Lists placeholders and imports only the chosen command, so that help and completion start fast."""
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        if args[0] == "pull" and not ctx.resilient_parsing:
+            raise ConfigError("`atoll pull` is now `atoll export`, with the same options")
+        name, _, rest = super().resolve_command(ctx, args)
+        if name != "run":  # the scripts of `atoll run` may want gRPC's log
+            os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # strangers could fill the disk with it
+        return name, importlib.import_module(f"atoll.cli.{name}").main if name else None, rest
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        for title, commands in (("Everyday commands", EVERYDAY), ("Other commands", OTHERS)):
+            with formatter.section(title):
+                formatter.write_dl(list(commands.items()))
 
 
-def usage_of(program: str, commands: Mapping[str, str], about: str = "") -> str:
-    """Return the `--help` of a program with several commands, given as name -> description."""
-    rows = "\n".join(f"  {name:<10}{text}" for name, text in commands.items())
-    return (
-        f"usage: {program} COMMAND [OPTIONS]\n\n{about}commands:\n{rows}\n\n"
-        f"`{program} COMMAND --help` lists the options of a command.\n"
-    )
+@click.group(
+    cls=LazyGroup,
+    commands=[click.Command(name, short_help=text) for name, text in COMMANDS.items()],
+    context_settings=SETTINGS,
+)
+@click.version_option(__version__, "-V", "--version", message="atoll %(version)s")
+def atoll() -> None:
+    """Train one model on machines that are far apart, unequal and unreliable."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command and return its exit status."""
+    if os.environ.get("_ATOLL_COMPLETE"):
+        atoll.main(prog_name="atoll")  # click answers the shell and exits
     words = list(sys.argv[1:] if argv is None else argv)
     if argv is None:
         settle(lasting=bool(words) and words[0] in LASTING)
-    return run_command(command, words)
+    # `atoll.main` would exit with status 1 for a closed pipe, which here means that the run failed.
+    return run_command(lambda words: atoll.invoke(atoll.make_context("atoll", list(words))), words)
 
 
 def run_command(command: Callable[[Sequence[str]], int], words: Sequence[str]) -> int:
@@ -69,6 +92,11 @@ def run_command(command: Callable[[Sequence[str]], int], words: Sequence[str]) -
         check_assertions()
         code = command(words)
         sys.stdout.flush()
+    except click.exceptions.Exit as end:  # --help or --version
+        return end.exit_code
+    except click.UsageError as error:
+        _print_usage_error(error)
+        return EXIT_BAD_INPUT
     except DivergedError as error:
         _print_error(error)
         return EXIT_DIVERGED
@@ -94,22 +122,12 @@ def _print_error(error: AtollError) -> None:
     print("atoll:", " ".join(str(error).splitlines()), file=sys.stderr)
 
 
-def command(words: Sequence[str]) -> int:
-    """Run a command by name and return its exit status."""
-    if not words or words[0] in ("-h", "--help", "help"):
-        print(usage(), end="")
-        return 0 if words else EXIT_BAD_INPUT
-    if words[0] in ("--version", "-V"):
-        print(f"atoll {__version__}")
-        return 0
-    name, *rest = words
-    if name not in COMMANDS:
-        print(f"atoll: command {name!r} is unknown; use one of {', '.join(COMMANDS)}", file=sys.stderr)
-        return EXIT_BAD_INPUT
-    if name != "run":  # its scripts may want this log
-        os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # errors arrive as statuses, and strangers could fill the disk
-    code: int = importlib.import_module(COMMANDS[name][0]).main(rest)
-    return code
+def _print_usage_error(error: click.UsageError) -> None:
+    if isinstance(error, click.exceptions.NoArgsIsHelpError):
+        error.show()
+        return
+    remedy = f" See `{error.ctx.command_path} --help`." if error.ctx else ""
+    _print_error(ConfigError(error.format_message() + remedy))
 
 
 if __name__ == "__main__":

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import importlib.util
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-import tyro
-
-from atoll.cli.arguments import parse
+from atoll.cli.arguments import command
 from atoll.cli.tables import as_json, table, tracked
+from atoll.common.options import argument, option
 from atoll.common.units import format_quantity
 from atoll.errors import ConfigError, require
 from atoll.plan.predict import Change, Impossible, Prediction, predict, worse
@@ -29,26 +28,24 @@ TRAFFIC_SHARE_MAX = 0.2
 
 
 @dataclass(frozen=True, kw_only=True)
-class Options:
+class Plan:
     """Recommend settings for training on your sites, and predict speed, time, cost, traffic and memory.
 
     A small file describes the sites; docs/guide/planning.md lists its keys. Included examples: two-gpus, three-labs,
     spot-regions, million-chips. Exit status 1 means that the plan cannot finish; a message has the reason.
     """
 
-    sites: tyro.conf.Positional[str]
-    """A file, or the name of an included example."""
-    what_if: tyro.conf.UseAppendAction[tuple[str, ...]] = ()
-    """Change a key of the file and compare both plans: sites.berlin.link=1Gbit/s. Can be repeated."""
-    json: bool = False
-    """Print one JSON object."""
-    show: bool = False
-    """Print the file, as a starting point for your own."""
+    sites: str = argument("A file, or the name of an included example.")
+    what_if: tuple[str, ...] = option(
+        "Change a key of the file and compare both plans: sites.berlin.link=1Gbit/s. Can be repeated.", ()
+    )
+    json: bool = option("Print one JSON object.", False)
+    show: bool = option("Print the file, as a starting point for your own.", False)
 
 
-def main(argv: Sequence[str]) -> int:
+@command(Plan)
+def main(options: Plan) -> int:
     """Return 0 for a plan, 1 if it cannot finish."""
-    options = parse(Options, "plan", argv)
     name, text = read(options.sites)
     if options.show:
         print(text, end="")

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Sequence
 from dataclasses import dataclass
 
-from atoll.cli.arguments import parse
+from atoll.cli.arguments import command
+from atoll.common.options import option
 from atoll.launcher.idle.reclaim import borrowing_processes, reclaim_file
 
 POLL_S = 0.1
@@ -20,17 +20,18 @@ class Reclaim:
 
     The command returns when the learners have exited, so this gives your job all the memory of the GPUs:
 
+    \b
         atoll reclaim && python my_job.py; atoll reclaim --undo
     """
 
-    undo: bool = False
-    """Lend the machine again."""
+    undo: bool = option("Lend the machine again.", False)
 
 
-def main(argv: Sequence[str]) -> int:
+@command(Reclaim)
+def main(options: Reclaim) -> int:
     """Return 0."""
     file = reclaim_file()
-    if parse(Reclaim, "reclaim", argv).undo:
+    if options.undo:
         file.unlink(missing_ok=True)
         print("`atoll run --when-idle` may use this machine again whenever it is idle")
         return 0

@@ -8,11 +8,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-import tyro
-
-from atoll.cli.arguments import parse
+from atoll.cli.arguments import command
 from atoll.cli.run_end import mark_paused
 from atoll.cli.tables import table
+from atoll.common.options import argument, option
 from atoll.errors import ConfigError, RunError
 from atoll.launcher.preflight import claim_run
 from atoll.storage.checkpoints import KINDS, TIMED, UNDO, Saved, read_checkpoints
@@ -29,16 +28,16 @@ class Rollback:
     drop their work when they reconnect. Settings, tickets and revocations stay as they are.
     """
 
-    run: tyro.conf.Positional[Path]
-    """Directory of the run, on this machine or a shared disk."""
-    to: str | None = None
-    """A slot from the list, "best" for the lowest --eval result, or "undo" for the state before the last rollback.
-    Default: only list the checkpoints."""
+    run: Path = argument("Directory of the run, on this machine or a shared disk.")
+    to: str | None = option(
+        'A slot from the list, "best" for the lowest --eval result, or "undo" for the state before the last rollback.'
+        " Default: only list the checkpoints."
+    )
 
 
-def main(argv: Sequence[str]) -> int:
+@command(Rollback)
+def main(options: Rollback) -> int:
     """Return 0 once the list is printed or the rollback is on disk."""
-    options = parse(Rollback, "rollback", argv)
     run = options.run
     opened, found = resumed_run(run), read_checkpoints(run, *KINDS)
     if opened is None or not found:

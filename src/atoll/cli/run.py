@@ -10,25 +10,24 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import get_type_hints
 
-from atoll.cli.arguments import parse
+from atoll.cli import arguments
 from atoll.cli.console import Console, Shown, console_for, remember, warn
 from atoll.cli.syncer import access_of, extend_run, greater_length, how_to_join, over_text
+from atoll.common.options import advanced, argument, option
 from atoll.common.units import count
 from atoll.errors import ConfigError, is_installed
 from atoll.integrations.trackers import check_tracker
 from atoll.launcher.environment import gpus_of, sharing_notice
 from atoll.launcher.idle.lender import IdleOptions, Lender, borrowed_environment, check_idle_options, probe_for
 from atoll.launcher.local_run import EXIT_OVER, LocalRun
-from atoll.launcher.options import RunOptions
+from atoll.launcher.options import USUAL, RunOptions
 from atoll.launcher.preflight import check_run_dir, claim_run, is_over, wait_for_last_syncer, where_to_listen
 from atoll.launcher.processes import Processes, forwarded
 from atoll.learner.process.default_name import hold_default_name
 from atoll.monitor.diagnostics import evaluation_rise
-from atoll.monitor.run_watch import RunWatch
 from atoll.protocol.channel import format_address, is_url, parse_address
 from atoll.protocol.config import LEARNERS_MAX, SHARDS_MAX, between, settings_of
 from atoll.protocol.ticket import JOIN, Ticket, source_of
@@ -43,11 +42,12 @@ NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9._-]+")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Run(Shown, IdleOptions, RunOptions):
+class Run(RunOptions, IdleOptions, Shown):
     """Run a training script as one or more learners, and print how other machines can join.
 
     The script must call atoll.join (see the README). Give it last, with its own options:
 
+    \b
         atoll run --learners 2 train.py --lr 3e-4
         atoll run --learners 2 -- torchrun --nproc-per-node 4 train.py
 
@@ -55,25 +55,28 @@ class Run(Shown, IdleOptions, RunOptions):
     the run is over. If ATOLL_JOIN is set, the learners join that run instead of starting a new one.
     """
 
-    learners: int | None = None
-    """Number of learners on this machine. Each runs the whole command. With --when-idle, the default is one per GPU."""
-    run: Path | None = None
-    """Directory of the run: new or empty, or with a run to continue. Default: runs/<time>-<script>."""
-    eval: str | None = None
-    """Command that evaluates the merged model during the run, such as "python evaluate.py". It receives the path of a
-    model file as its last argument, and must end its output with a number. The model with the lowest number is kept as
-    model/best.safetensors."""
-    track: str | None = None
-    """Log the metrics of the run to wandb or tensorboard, as `atoll track` does."""
-    shutdown_timeout: float = SHUTDOWN_TIMEOUT_S
-    """Seconds that learners have to exit when the run is paused or the owner needs the machine."""
+    script: tuple[str, ...] = argument("A Python script or any other command, with its own options.", ())
+    learners: int | None = option(
+        "Number of learners on this machine. Each runs the whole command. With --when-idle, the default is one per GPU."
+    )
+    run: Path | None = option(
+        "Directory of the run: new or empty, or with a run to continue. Default: runs/<time>-<script>."
+    )
+    eval: str | None = option(
+        'Command that evaluates the merged model during the run, such as "python evaluate.py". It receives the path '
+        "of a model file as its last argument, and must end its output with a number. The model with the lowest "
+        "number is kept as model/best.safetensors."
+    )
+    track: str | None = option("Log the metrics of the run to wandb or tensorboard, as `atoll track` does.")
+    shutdown_timeout: float = advanced(
+        "Seconds that learners have to exit when the run is paused or the owner needs the machine.", SHUTDOWN_TIMEOUT_S
+    )
 
 
-def main(argv: Sequence[str]) -> int:
+@arguments.command(Run, usual=USUAL, allow_interspersed_args=False)
+def main(options: Run) -> int:
     """Return 0 when the run is over, and 128 plus the signal's number if one paused it."""
-    words, command = split_command(argv)
-    options = parse(Run, "run", words)
-    if not command:
+    if not options.script:
         raise ConfigError("the script is missing; give it last, such as: atoll run --learners 2 train.py")
     check_idle_options(options)
     if options.when_idle and not os.environ.get(JOIN):
@@ -86,7 +89,7 @@ def main(argv: Sequence[str]) -> int:
     options.length()
     if not 0 <= options.shutdown_timeout <= 3600:
         raise ConfigError(f"shutdown_timeout={options.shutdown_timeout} must be between 0 and 3600 seconds")
-    command = runnable(command)
+    command = runnable(list(options.script))
     if note := sharing_notice(os.environ, learners):
         warn(note)
     run_dir = options.run or default_run_dir(command)
@@ -96,21 +99,6 @@ def main(argv: Sequence[str]) -> int:
 
 
 # ------------------------------------------------------------ the command line
-
-
-def split_command(argv: Sequence[str]) -> tuple[list[str], list[str]]:
-    """Split the words into the options of `atoll run` and the user's command, which may have options of its own."""
-    hints = get_type_hints(Run)
-    flags = {field.name for field in fields(Run) if hints[field.name] is bool}
-    words = list(argv)
-    at = 0
-    while at < len(words) and words[at].startswith("-"):
-        if words[at] == "--":
-            return words[:at], words[at + 1 :]
-        name = words[at].lstrip("-").removeprefix("no-").replace("-", "_")
-        has_value = "=" not in words[at] and name not in flags and name not in ("help", "h")
-        at += 1 + has_value
-    return words[:at], words[at:]
 
 
 def runnable(command: list[str]) -> list[str]:
@@ -152,6 +140,8 @@ def join_run(options: Run, learners: int, run_dir: Path, command: Sequence[str])
     plan = "joining"
     if options.when_idle:
         os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+        from atoll.monitor.run_watch import RunWatch
+
         probe, condition = probe_for(options, environ, learners)
         run.lender = Lender(options, scripts, probe, RunWatch(source_of(None)), options.shutdown_timeout, console.show)
         plan = f"will train whenever {condition} for {options.idle_after:g} s"

@@ -6,11 +6,9 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated
 
-import tyro
-
-from atoll.cli.arguments import parse
+from atoll.cli.arguments import command
+from atoll.common.options import argument
 from atoll.common.units import quantity
 from atoll.errors import ConfigError, RunError
 from atoll.storage.operator_requests import answered, ask
@@ -37,15 +35,13 @@ class Set:
     and survives a restart of the syncer; run.toml keeps the initial settings.
     """
 
-    run: tyro.conf.Positional[Path]
-    """Directory of the run, on this machine or a shared disk."""
-    changes: tyro.conf.Positional[Annotated[tuple[str, ...], tyro.conf.arg(metavar="NAME=VALUE ...")]]
-    """Settings, such as outer-lr=0.5."""
+    run: Path = argument("Directory of the run, on this machine or a shared disk.")
+    changes: tuple[str, ...] = argument("Settings as NAME=VALUE, such as outer-lr=0.5.", ())
 
 
-def main(argv: Sequence[str]) -> int:
+@command(Set)
+def main(options: Set) -> int:
     """Return 0 once the change is in effect."""
-    options = parse(Set, "set", argv)
     run, tape, changes = options.run, options.run / TAPE_FOLDER, changes_of(options.changes)
     opened = resumed_run(run)
     if opened is None:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from atoll.cli.arguments import parse
+from atoll.cli.arguments import command
 from atoll.cli.console import warn
 from atoll.common.allocator import tune_allocator
+from atoll.common.options import option, required
 from atoll.common.units import quantity
 from atoll.errors import ConfigError
 from atoll.launcher.process_registry import read_listening
@@ -20,30 +20,29 @@ from atoll.syncer.credentials import credentials_of, local_host
 class ShardCommand:
     """Store and merge a part of a run's model, for a syncer that was started with --shards. Needs no GPU.
 
-    With the run's own directory as --run it finds the syncer by itself. Elsewhere give --address, and set the same
-    ATOLL_TOKEN, ATOLL_TLS_CERT and ATOLL_TLS_KEY as for the syncer (docs/guide/training-loop.md). The shard ends with
-    the run. If it dies, merges wait while learners keep training; the same command continues.
+    With the run's own directory as --run it finds the syncer by itself. Elsewhere give --address, and set
+    ATOLL_CREDENTIALS here and for the syncer (docs/guide/training-loop.md). The shard ends with the run. If it dies,
+    merges wait while learners keep training; the same command continues.
     """
 
-    run: Path
-    """Directory for its files: the run's directory if this machine can access it, otherwise one of its own."""
-    address: str | None = None
-    """HOST:PORT of the syncer. Default: that of the run in --run."""
-    number: int | None = None
-    """Number of the shard, from 0. Default: the one that has files there, or a missing one."""
-    listen: str | None = None
-    """HOST:PORT at which learners can reach it. Default: any free port, reachable like the syncer."""
-    advertise: str | None = None
-    """HOST:PORT that learners use instead, if it differs: a forwarded port, or a host name."""
-    rate_limit: str | None = None
-    """Largest rate of its transfers, both directions combined, such as "1 Gbit/s"."""
-    shard_threads: int | None = None
-    """Threads that check and merge. Default: one per core."""
+    run: Path = required(
+        "Directory for its files: the run's directory if this machine can access it, otherwise one of its own."
+    )
+    address: str | None = option("HOST:PORT of the syncer. Default: that of the run in --run.")
+    number: int | None = option("Number of the shard, from 0. Default: the one that has files there, or a missing one.")
+    listen: str | None = option(
+        "HOST:PORT at which learners can reach it. Default: any free port, reachable like the syncer."
+    )
+    advertise: str | None = option(
+        "HOST:PORT that learners use instead, if it differs: a forwarded port, or a host name."
+    )
+    rate_limit: str | None = option('Largest rate of its transfers, both directions combined, such as "1 Gbit/s".')
+    shard_threads: int | None = option("Threads that check and merge. Default: one per core.")
 
 
-def main(argv: Sequence[str]) -> int:
+@command(ShardCommand)
+def main(options: ShardCommand) -> int:
     """Return 0 when the run is over, 130 if a signal ended the shard earlier."""
-    options = parse(ShardCommand, "shard", argv)
     if options.number is not None and options.number < 0:
         raise ConfigError(f"number={options.number} must be at least 0")
     syncer = read_listening(options.run)

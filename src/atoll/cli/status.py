@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
 import msgspec
-import tyro
 
-from atoll.cli.arguments import parse
+from atoll.cli.arguments import command
+from atoll.common.options import argument, option
 
 POLL_S = 0.5
 
@@ -19,16 +18,13 @@ POLL_S = 0.5
 class Status:
     """Show the learners of a run, what it is waiting for, and warnings."""
 
-    run: tyro.conf.Positional[Path]
-    """Directory of the run."""
-    follow: bool = False
-    """Keep updating until the run is over. Ctrl-C ends the display, not the run."""
-    json: bool = False
-    """Print all figures as one JSON object."""
+    run: Path = argument("Directory of the run.")
+    follow: bool = option("Keep updating until the run is over. Ctrl-C ends the display, not the run.", False)
+    json: bool = option("Print all figures as one JSON object.", False)
 
 
-def main(argv: Sequence[str]) -> int:
-    options = parse(Status, "status", argv)
+@command(Status)
+def main(options: Status) -> int:
     from rich.console import Console
 
     from atoll.monitor.live_view import LiveView, draw

@@ -8,13 +8,11 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-import tyro
-
-from atoll.cli.arguments import parse
+from atoll.cli import arguments
+from atoll.common.options import argument, option
 from atoll.errors import RunError
 from atoll.launcher.preflight import is_over
 from atoll.launcher.process_registry import LAUNCHER, SYNCER, registered
@@ -35,15 +33,15 @@ class Stop:
     Ctrl-C ends only the waiting.
     """
 
-    run: tyro.conf.Positional[Path]
-    """Directory of the run, on this machine or a shared disk."""
-    pause: bool = False
-    """Pause the run instead, like Ctrl-C in its terminal. Its syncer must be on this machine."""
+    run: Path = argument("Directory of the run, on this machine or a shared disk.")
+    pause: bool = option(
+        "Pause the run instead, like Ctrl-C in its terminal. Its syncer must be on this machine.", False
+    )
 
 
-def main(argv: Sequence[str]) -> int:
+@arguments.command(Stop)
+def main(options: Stop) -> int:
     """Return 0 if the run is over or paused, 1 if it ended without a model."""
-    options = parse(Stop, "stop", argv)
     run = options.run
     shards = read_settings(run).get("shards", 1)
     if is_over(run):

@@ -4,60 +4,63 @@ from __future__ import annotations
 
 import shlex
 import sys
-from collections.abc import Sequence
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
 
-from atoll.cli.arguments import parse
+from atoll.cli.arguments import command
 from atoll.cli.console import Console, Shown, allow_data_loss, console_for, remember, warn
 from atoll.common.allocator import tune_allocator
 from atoll.common.atomic_files import write_atomic
 from atoll.common.limits import COUNT_MAX
+from atoll.common.options import advanced, option, required
 from atoll.common.priority import yield_to_training
 from atoll.common.units import quantity
 from atoll.errors import ConfigError
-from atoll.launcher.options import RunOptions
+from atoll.launcher.options import USUAL, RunOptions
 from atoll.launcher.preflight import check_port, check_run_dir, is_over, wait_for_last_syncer, where_to_listen
 from atoll.launcher.process_registry import read_listening, register_syncer, report_listening
 from atoll.protocol.channel import format_address, is_loopback, is_url, parse_address, websocket_port
 from atoll.protocol.config import Length, Method, settings_of
 from atoll.protocol.ticket import JOIN, TICKET_FILE, Ticket
 from atoll.protocol.ticket import OVER as TICKET_OVER
-from atoll.protocol.tls import CERT, KEY
+from atoll.protocol.tls import CREDENTIALS
 from atoll.storage.records import NoticeLine, Record
 from atoll.storage.run_directory import TAPE_FOLDER, keeps_contributions, owner_of, read_settings
 from atoll.storage.tape import past_of
 from atoll.syncer.bootstrap import resumed_run
 from atoll.syncer.credentials import Credentials, credentials_of, local_host, reachable_address, write_ticket
 from atoll.syncer.machine.tuning import RESCALED, in_force, tuned
-from atoll.syncer.memory_budget import parse_size
 from atoll.syncer.options import Listening, SyncerOptions
+
+ADD_CERTIFICATE = f"add a certificate and its key to {CREDENTIALS}, or unset that (docs/guide/training-loop.md)"
 
 
 @dataclass(frozen=True, kw_only=True)
-class SyncerCommand(Shown, RunOptions):
+class SyncerCommand(RunOptions, Shown):
     """Start a syncer without learners, or continue the run in --run. Needs no GPU.
 
     Prints how learners on any machine can join. Ctrl-C saves the model and pauses the run; the same command continues
     it. Exit status 0 means that the run is over.
     """
 
-    run: Path
-    """Directory of the run: new or empty, or with a run to continue."""
-    allow_data_loss: bool = False
-    """Continue although files of the run are damaged or lost, from the newest intact ones."""
-    from_learners: bool = False
-    """Continue although all model files are lost, with the parameters of a learner that is still training. The tape
-    must be intact."""
-    rate_limit: str | None = None
-    """Bandwidth limit of uploads and downloads together, such as "1 Gbit/s". With --shards, each shard has its own."""
-    min_ready: int = 1
-    """Merging begins when this many learners are ready, or two minutes after the first one."""
+    run: Path = required("Directory of the run: new or empty, or with a run to continue.")
+    allow_data_loss: bool = option(
+        "Continue although files of the run are damaged or lost, from the newest intact ones.", False
+    )
+    from_learners: bool = advanced(
+        "Continue although all model files are lost, with the parameters of a learner that is still training. The "
+        "tape must be intact.",
+        False,
+    )
+    rate_limit: str | None = advanced(
+        'Bandwidth limit of uploads and downloads together, such as "1 Gbit/s". With --shards, each shard has its own.'
+    )
+    min_ready: int = option("Merging begins when this many learners are ready, or two minutes after the first one.", 1)
 
 
-def main(argv: Sequence[str]) -> int:
+@command(SyncerCommand, usual=USUAL)
+def main(options: SyncerCommand) -> int:
     """Return 0 when the run is over, and 128 plus the signal's number if one paused it."""
-    options = parse(SyncerCommand, "syncer", argv)
     if options.min_ready < 1:
         raise ConfigError(f"min_ready={options.min_ready} must be at least 1")
     begun = owner_of(options.run) is not None
@@ -92,10 +95,10 @@ def check_settings(options: SyncerCommand) -> None:
     """Raise ConfigError if an option contradicts the settings with which the run began."""
     began = read_settings(options.run)
     names = {field.name: field.name for field in fields(Method)} | {"shards": "shards", "min_ready": "learners"}
-    for option, name in names.items():
-        value = getattr(options, option)
-        if name in began and value not in (getattr(SyncerCommand, option), began[name]):
-            raise ConfigError(f"{option}={value} differs from {began[name]} in {options.run}/run.toml; omit it")
+    for given, name in names.items():
+        value = getattr(options, given)
+        if name in began and value not in (getattr(SyncerCommand, given), began[name]):
+            raise ConfigError(f"{given}={value} differs from {began[name]} in {options.run}/run.toml; omit it")
 
 
 def over_text(run: Path) -> str:
@@ -169,7 +172,7 @@ def syncer_options_of(options: SyncerCommand, console: Console, *, resume: bool)
         websocket=is_url(address),
         init=options.init,
         keep_contributions=options.keep_contributions or keeps_contributions(options.run),
-        memory_bytes=None if options.memory is None else parse_size("memory", options.memory),
+        memory_bytes=None if options.memory is None else int(quantity(options.memory, "size", "memory")),
         shard_threads=options.shard_threads,
         bytes_s=None if options.rate_limit is None else quantity(options.rate_limit, "rate", "rate_limit"),
         on_listening=on_listening,
@@ -212,19 +215,16 @@ def access_of(options: RunOptions, run: Path, host: str, port: int) -> tuple[Cre
     if last is not None and last.address not in (None, given):
         warn(f"existing tickets still lead to {last.address}; if that no longer works, send every site a new one")
     if forwarded and not credentials.token:
-        raise ConfigError(f"address={address} needs a token; set ATOLL_TOKEN too, or unset {CERT} and {KEY}")
+        raise ConfigError(f"address={address} needs a token; add one to the folder in {CREDENTIALS}, or unset that")
     if is_url(address):
         if not credentials.tls:
-            raise ConfigError(f"the server at {address} could read ATOLL_TOKEN; unset it, or set {CERT} and {KEY} too")
+            raise ConfigError(f"the server at {address} could read the token; {ADD_CERTIFICATE}")
         began = {} if owner_of(run) is None else read_settings(run)
         if (options.shards or began.get("shards", 1)) != 1:
             raise ConfigError(f"address={address} cannot lead to several shards, which each need a port; use HOST:PORT")
         check_port("WebSocket port", host, websocket_port(port))
     if not credentials.tls and (forwarded or not is_loopback(host)):
-        warn(
-            "neither traffic nor the token is encrypted, because ATOLL_TOKEN is set without a certificate; unset it, "
-            f"or set {CERT} and {KEY} too (docs/guide/training-loop.md)"
-        )
+        warn(f"neither traffic nor the token is encrypted; {ADD_CERTIFICATE}")
     return credentials, address
 
 

@@ -5,16 +5,15 @@ from __future__ import annotations
 import re
 import sys
 import time
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-import tyro
+import click
 
-from atoll.cli.arguments import parse
-from atoll.cli.main import EXIT_BAD_INPUT, usage_of
+from atoll.cli.arguments import command
 from atoll.common.atomic_files import write_atomic
 from atoll.common.limits import SITE_PATTERN, SITE_RULE
+from atoll.common.options import argument, option
 from atoll.common.units import interval_s
 from atoll.errors import ConfigError, RunError
 from atoll.protocol.sites import OWNER, site_token
@@ -32,27 +31,19 @@ from atoll.storage.site_tickets import (
 from atoll.storage.tape import is_written
 from atoll.syncer.credentials import new_token
 
-ACTIONS = {
-    "add": "create a ticket for a site, and print it",
-    "list": "show all sites and the state of their tickets",
-    "revoke": "lock a site out, and drop its unmerged work",
-}
-
 
 @dataclass(frozen=True, kw_only=True)
 class List:
     """Show all sites and the state of their tickets."""
 
-    run: tyro.conf.Positional[Path]
-    """Directory of the run."""
+    run: Path = argument("Directory of the run.")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Revoke(List):
     """Lock a site out within seconds, and drop its unmerged work. The other sites keep training."""
 
-    site: tyro.conf.Positional[str]
-    """Name of the site, such as berlin."""
+    site: str = argument("Name of the site, such as berlin.")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,29 +53,17 @@ class Add(Revoke):
     All machines of the site may use it. Their learners appear as NAME@SITE.
     """
 
-    expires: str | None = None
-    """Lifetime, such as 12h or 7d. Default: until it is revoked."""
-    read_only: bool = False
-    """Allow `atoll pull` and `atoll doctor`, but no training."""
+    expires: str | None = option("Lifetime, such as 12h or 7d. Default: until it is revoked.")
+    read_only: bool = option("Allow `atoll export` and `atoll doctor`, but no training.", False)
 
 
-def main(argv: Sequence[str]) -> int:
-    """Return 0 once the change is on disk, where a running or later syncer finds it."""
-    if any(WITH_TICKET.search(word) for word in argv):
-        raise ConfigError("give the run's directory and the name of a site, not a ticket")
-    match list(argv):
-        case ["add", *words]:
-            add(parse(Add, "ticket add", words))
-        case ["list", *words]:
-            show(parse(List, "ticket list", words).run)
-        case ["revoke", *words]:
-            revoke(parse(Revoke, "ticket revoke", words))
-        case [] | ["-h" | "--help"]:
-            print(usage_of("atoll ticket", ACTIONS), end="")
-            return 0 if argv else EXIT_BAD_INPUT
-        case _:
-            raise ConfigError(f"`atoll ticket {argv[0]}` is unknown; use one of {', '.join(ACTIONS)}")
-    return 0
+class TicketGroup(click.Group):
+    """Refuses a ticket among its arguments, because an error message would quote the secret."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if any(WITH_TICKET.search(word) for word in args) and not ctx.resilient_parsing:
+            raise ConfigError("give the run's directory and the name of a site, not a ticket")
+        return super().parse_args(ctx, args)
 
 
 def tickets_of(run: Path) -> dict[str, SiteTicket]:
@@ -94,7 +73,8 @@ def tickets_of(run: Path) -> dict[str, SiteTicket]:
     return {ticket.site: ticket for ticket in read_site_tickets(run, time.time())}
 
 
-def add(options: Add) -> None:
+@command(Add)
+def add(options: Add) -> int:
     """Print only the ticket to stdout, so that scripts can capture it."""
     run, site, tickets = options.run, options.site, tickets_of(options.run)
     if not re.fullmatch(SITE_PATTERN, site) or site == OWNER:
@@ -115,20 +95,24 @@ def add(options: Add) -> None:
         f"send this ticket to {site} privately; on each machine there, set {JOIN} to it:", file=sys.stderr, flush=True
     )
     print(replace(first, token=token))
+    return 0
 
 
-def show(run: Path) -> None:
+@command(List)
+def show(options: List) -> int:
     """Print one line per site."""
     rows = [("site", "access", "state", "expires"), (OWNER, "full", VALID, "never")]
-    for each in tickets_of(run).values():
+    for each in tickets_of(options.run).values():
         expires = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(each.expires_s)) if each.expires_s else "never"
         rows.append((each.site, "read" if each.read_only else "train", each.state, expires))
     width = max(len(row[0]) for row in rows)
     for site, access, state, expires in rows:
         print(f"{site:<{width}}  {access:<6}  {state:<7}  {expires}")
+    return 0
 
 
-def revoke(options: Revoke) -> None:
+@command(Revoke)
+def revoke(options: Revoke) -> int:
     """Mark a site's ticket as revoked, or replace the owner's."""
     run, site, tickets = options.run, options.site, tickets_of(options.run)
     if site == OWNER:
@@ -138,6 +122,7 @@ def revoke(options: Revoke) -> None:
         print(f"the ticket of site {site} is revoked")
     else:
         raise ConfigError(f"site={site[:40]!r} has no ticket; `atoll ticket list {run}` shows the sites")
+    return 0
 
 
 def replace_first_ticket(run: Path) -> None:
@@ -148,4 +133,7 @@ def replace_first_ticket(run: Path) -> None:
             f"the run's own learners and shards use the owner's ticket; first pause the run: atoll stop {run} --pause"
         )
     write_atomic(run / TICKET_FILE, f"{replace(first, token=first.token and new_token())}\n".encode(), private=True)
-    print(f"the owner's new ticket is in {run / TICKET_FILE}; if you start the run with ATOLL_TOKEN, change that too")
+    print(f"the owner's new ticket is in {run / TICKET_FILE}; if you use ATOLL_CREDENTIALS, change its token too")
+
+
+main = TicketGroup("ticket", [add, show, revoke], help="Add, list or revoke the join tickets of other sites.")

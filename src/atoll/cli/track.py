@@ -5,14 +5,12 @@ from __future__ import annotations
 import signal
 import threading
 from collections import defaultdict
-from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
-import tyro
-
-from atoll.cli.arguments import parse
+from atoll.cli.arguments import command
+from atoll.common.options import argument, required
 from atoll.common.priority import yield_to_training
 from atoll.errors import RunError
 from atoll.integrations.trackers import TRACKERS, Tracker, check_tracker
@@ -33,18 +31,16 @@ MERGED = "merged"
 class Track:
     """Log the metrics of a run to Weights & Biases or TensorBoard, during the run or afterwards."""
 
-    run: tyro.conf.Positional[Path]
-    """Directory of the run."""
-    to: str
-    """wandb or tensorboard. Without an API key, wandb writes files that `wandb sync` uploads."""
+    run: Path = argument("Directory of the run.")
+    to: str = required("wandb or tensorboard. Without an API key, wandb writes files that `wandb sync` uploads.")
 
 
-def main(argv: Sequence[str]) -> int:
+@command(Track)
+def main(options: Track) -> int:
     """Follow the run until it is over, paused or interrupted. Ctrl-C ends only the tracking.
 
     After SIGTERM it sends what is on the tape, and ends.
     """
-    options = parse(Track, "track", argv)
     check_tracker("to", options.to)
     yield_to_training()
     follower, stop = Follower(options.run), threading.Event()

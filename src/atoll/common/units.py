@@ -12,11 +12,13 @@ from atoll.errors import ConfigError, nearest, shown
 COUNTS = {"": 1.0, "k": 1e3, "M": 1e6, "B": 1e9, "G": 1e9, "T": 1e12}
 PREFIXES = {"": 1.0, "k": 1e3, "M": 1e6, "G": 1e9, "T": 1e12}
 BINARY = {"Ki": 2.0**10, "Mi": 2.0**20, "Gi": 2.0**30, "Ti": 2.0**40}
+SIZES = {f"{p}B": k for p, k in (PREFIXES | BINARY | {"K": 1e3}).items()} | {p[0]: k for p, k in BINARY.items()}
+"""GB is 1e9 bytes and GiB is 2**30. A bare G is 2**30 too, as in Slurm, Docker and systemd."""
 RATES = {"bit/s": 1 / 8, "bps": 1 / 8, "B/s": 1.0}
 UNITS: dict[str, dict[str, float]] = {
     "count": COUNTS,
     "rate": {f"{p}{unit}": k * factor for p, k in PREFIXES.items() for unit, factor in RATES.items()},
-    "size": {f"{p}B": k for p, k in (PREFIXES | BINARY).items()},
+    "size": SIZES,
     "time": {"ms": 1e-3, "s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86_400.0, "day": 86_400.0,
              "days": 86_400.0, "years": 365 * 86_400.0, "year": 365 * 86_400.0},
 }  # fmt: skip

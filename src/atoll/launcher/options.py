@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import MISSING, dataclass, fields
 from pathlib import Path
 
+from atoll.common.options import advanced, option
 from atoll.common.units import quantity
 from atoll.protocol.config import AUTO_RATE, Length, Method, RunConfig, length_of
 
@@ -14,37 +15,44 @@ USUAL = {field.name: field.default for field in fields(RunConfig) if field.defau
 
 @dataclass(frozen=True, kw_only=True)
 class RunOptions(Method):
-    """Options of a run, no matter who starts its learners. The field docs are the help texts of commands."""
+    """Options of a run, no matter who starts its learners."""
 
-    init: Path | None = None
-    """Safetensors file to start from, such as another run's final model. Default: the first learner's weights."""
-    keep_contributions: bool = False
-    """Keep every merged contribution, for `make audit`."""
-    memory: str | None = None
-    """Memory limit for contributions in the syncer, such as 8G. Uploads beyond it wait. Default: a quarter of the
-    free memory."""
-    shards: int | None = None
-    """Number of processes that store and merge the model. Use several if one machine or link is too slow.
-    `atoll run` starts them itself; otherwise start each with `atoll shard`."""
-    shard_threads: int | None = None
-    """Threads in the syncer for checking and merging. Default: one per core."""
-    epochs: float | None = None
-    """Length of the run in passes of all learners together over the data. More learners finish sooner. Default: the
-    length that the script passes to atoll.join, or that of its Trainer."""
-    steps: int | None = None
-    """Length of the run in steps. The fastest learner sets the pace, so more learners train a better model in the same
-    time."""
-    tokens: str | None = None
-    """Length of the run in tokens of all learners together, such as 2B. More learners finish sooner."""
-    listen: str | None = None
-    """HOST:PORT at which the syncer listens. Default: port 7700 on all interfaces, or any free port if that is in use.
-    Connections are encrypted and need the join ticket, unless HOST is 127.0.0.1 and there is no --address."""
-    address: str | None = None
-    """Where learners reach the syncer: HOST or HOST:PORT for a public address or a forwarded port, or
-    https://HOST/PATH for a web tunnel or ingress, which must forward to the --listen port plus one (7701)."""
-    metrics: str | None = None
-    """HOST:PORT at which the syncer serves /metrics for Prometheus, /healthz and /readyz. Anyone who can reach it
-    can read the figures, but not change anything."""
+    steps: int | None = option(
+        "Length of the run in steps. The fastest learner sets the pace, so more learners train a better model in the "
+        "same time."
+    )
+    epochs: float | None = option(
+        "Length of the run in passes of all learners together over the data. More learners finish sooner. Default: "
+        "the length that the script passes to atoll.join, or that of its Trainer."
+    )
+    tokens: str | None = option(
+        "Length of the run in tokens of all learners together, such as 2B. More learners finish sooner."
+    )
+    init: Path | None = option(
+        "Safetensors file to start from, such as another run's final model. Default: the first learner's weights."
+    )
+    keep_contributions: bool = advanced("Keep every merged contribution, for `make audit`.", False)
+    memory: str | None = advanced(
+        "Memory limit for contributions in the syncer, such as 8GiB. Uploads beyond it wait. Default: a quarter of "
+        "the free memory."
+    )
+    shards: int | None = advanced(
+        "Number of processes that store and merge the model. Use several if one machine or link is too slow. `atoll "
+        "run` starts them itself; otherwise start each with `atoll shard`."
+    )
+    shard_threads: int | None = advanced("Threads in the syncer for checking and merging. Default: one per core.")
+    listen: str | None = option(
+        "HOST:PORT at which the syncer listens. Default: port 7700 on all interfaces, or any free port if that is in "
+        "use. Connections are encrypted and need the join ticket, unless HOST is 127.0.0.1 and there is no --address."
+    )
+    address: str | None = option(
+        "Where learners reach the syncer: HOST or HOST:PORT for a public address or a forwarded port, or "
+        "https://HOST/PATH for a web tunnel or ingress, which must forward to the --listen port plus one (7701)."
+    )
+    metrics: str | None = advanced(
+        "HOST:PORT at which the syncer serves /metrics for Prometheus, /healthz and /readyz. Anyone who can reach it "
+        "can read the figures, but not change anything."
+    )
 
     def length(self) -> Length:
         """Return the length on the command line; NO_LENGTH leaves it to the script. Raises ConfigError."""

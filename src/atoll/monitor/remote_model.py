@@ -106,7 +106,7 @@ class NetworkReader:
 
     def _explain(self, error: HopError) -> JoinError:
         if error.hop == "syncer":
-            return JoinError(f"the syncer at {self._address} refused: {error.text}; pull from its directory")
+            return JoinError(f"the syncer at {self._address} refused: {error.text}; export from its directory")
         if error.final:
             return JoinError(f"cannot read the run at {self._address}. {error}")
         self._layout = None  # restarted shards may use other ports

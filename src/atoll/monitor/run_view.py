@@ -189,7 +189,7 @@ class RunView:
         elif self.phase != "over":
             self.phase = BROKEN_OFF
             self.end_reason = (
-                "its syncer was killed, or its machine failed; `atoll pull RUN --to DIR` saves the merged model, and "
+                "its syncer was killed, or its machine failed; `atoll export RUN --to DIR` saves the merged model, and "
                 "the command that started it, with --run RUN, continues the run"
             )
 

@@ -23,7 +23,7 @@ from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
 from atoll.errors import SyncerGoneError
 from atoll.network.tunnel import WEBSOCKET_OPTIONS, Stream, TcpStream, WebStream, forward
 from atoll.protocol.channel import format_address, is_loopback, is_url, parse_target
-from atoll.protocol.tls import CERT, KEY, NAME, Tls
+from atoll.protocol.tls import CREDENTIALS, NAME, Tls
 
 HOP_S = 8.0
 """Timeout of one hop. A full queue in a home router stretches a round trip to seconds."""
@@ -267,11 +267,13 @@ async def _check_certificate(stream: Stream, tls: Tls) -> None:
             if not incoming.write(await stream.read()):
                 raise ConnectionResetError from None
         except ssl.SSLCertVerificationError as error:
-            problem = f"the server's certificate does not match the join ticket or {CERT} ({error.verify_message})"
+            problem = (
+                f"the server's certificate does not match the join ticket or {CREDENTIALS} ({error.verify_message})"
+            )
             remedy = "check whether another run uses this port, or a proxy inspects TLS (docs/guide/networks.md)"
             raise HopError("TLS", f"{problem}; {remedy}", final=True) from None
         except ssl.SSLError:
-            remedy = f"check the port, or set {CERT} and {KEY} for the syncer too"
+            remedy = f"check the port, or give the syncer the certificate in {CREDENTIALS} too"
             raise HopError("TLS", f"the server there has no TLS; {remedy}", final=True) from None
 
 

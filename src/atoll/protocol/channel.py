@@ -7,10 +7,10 @@ import ipaddress
 import os
 import re
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from urllib.parse import urlsplit
 
 from atoll.errors import ConfigError
+from atoll.protocol.tls import CREDENTIALS, read_credential
 
 KIB = 1024
 MIB = 1024 * KIB
@@ -133,23 +133,8 @@ def is_loopback(host: str) -> bool:
 
 
 def load_token(environ: Mapping[str, str] = os.environ) -> str:
-    """Return the shared token from ATOLL_TOKEN, or from the file that ATOLL_TOKEN_FILE names; empty if neither is
-    set."""
-    token = environ.get("ATOLL_TOKEN", "")
-    path = environ.get("ATOLL_TOKEN_FILE", "")
-    if token.strip() and path:
-        raise ConfigError(f"ATOLL_TOKEN and ATOLL_TOKEN_FILE={path!r} are both set; unset one of them")
-    if path:
-        try:
-            if Path(path).exists() and not Path(path).is_file():
-                raise ConfigError(f"ATOLL_TOKEN_FILE={path!r} is not a regular file; put the token into one")
-            with open(path, encoding="utf-8") as file:
-                token = file.read(2 * TOKEN_LENGTH_MAX)
-        except (OSError, UnicodeDecodeError) as error:
-            raise ConfigError(f"ATOLL_TOKEN_FILE={path!r} cannot be read: {error}; give a readable file") from error
-        if not token.strip():
-            raise ConfigError(f"ATOLL_TOKEN_FILE={path!r} is empty; put the token into it, or unset it")
-    token = token.strip()
+    """Return the user's own token, or an empty one. Raises ConfigError if it cannot be sent."""
+    token = read_credential("token", environ).decode(errors="replace").strip()
     if len(token) > TOKEN_LENGTH_MAX or not token.isascii() or not (token.isprintable() or not token):
         raise ConfigError(f"the token must be one line of at most {TOKEN_LENGTH_MAX} printable ASCII characters")
     return token
@@ -158,9 +143,7 @@ def load_token(environ: Mapping[str, str] = os.environ) -> str:
 def check_listening(host: str, token: str) -> None:
     """Raise ConfigError if other machines could connect and no token is set."""
     if not token and not is_loopback(host):
-        raise ConfigError(
-            f"listening on {host} needs a token; set ATOLL_TOKEN or ATOLL_TOKEN_FILE for syncer and learners"
-        )
+        raise ConfigError(f"listening on {host} needs a token; set {CREDENTIALS} to a folder with one")
 
 
 def credentials_of(token: str) -> tuple[tuple[str, str], ...]:

@@ -8,6 +8,7 @@ from math import ceil
 from typing import Any, NamedTuple
 
 from atoll.common.limits import COUNT_MAX
+from atoll.common.options import advanced, option
 from atoll.errors import ConfigError
 from atoll.tensors.bits import BITS, PLAIN, UPDATE_BITS_MIN
 from atoll.tensors.layout import Layout
@@ -111,41 +112,51 @@ def length_of(steps: Any = None, tokens: Any = None, epochs: Any = None) -> Leng
 
 @dataclass(frozen=True, kw_only=True)
 class Method:
-    """How work is merged. The texts below are the help of the commands.
+    """How work is merged. Each field is an option of `atoll run` and `atoll syncer`.
 
     None means that Atoll decides: `RunConfig` has the defaults, and run.toml the result.
     """
 
-    mode: str = "decoupled"
-    """decoupled waits for nobody; streaming and diloco wait for all learners."""
-    quorum: int | None = None
-    """K: number of learners that a merge needs. Default: half of those that keep up with the fastest."""
-    batch_tokens: int | None = None
-    """Tokens in one step of the run. Smaller batches count as part of a step. Default: the batch of the strongest
-    learner at the start."""
-    fragments: int | None = None
-    """P: parts of the model, merged in turn. Default: 1 for diloco, otherwise a number that splits
-    the model evenly."""
-    interval: int | None = None
-    """H: learner steps between two merges of the same fragment. A multiple of P. Default: 24, and longer while the
-    links need it."""
-    overlap: int | None = None
-    """tau: steps that a transfer may take. Always 0 for diloco."""
-    merge: str | None = None
-    """Merge rule. rda averages directions and lengths separately; average takes the weighted mean."""
-    weighting: str | None = None
-    """auto weights learners by their throughput, or by their data if it is private; paper uses tokens times tokens
-    per step."""
-    apply: str | None = None
-    """rebase keeps work that was done while an update was on its way, at half the length if the update is late;
-    overwrite drops it, as in the paper."""
-    bits: int | None = None
-    """Bits per parameter on the wire: 16, 4, 3, 2 or 1. Use 2 where traffic costs money. Default: as many as the
-    links can carry."""
-    outer_lr: float | None = None
-    """Learning rate of the outer Nesterov step. Default: 0.8 at first, then 0.6."""
-    outer_momentum: float | None = None
-    """Momentum of the outer Nesterov step. Default: 0 at first, then 0.55 to 0.8, more with more learners."""
+    mode: str = advanced(
+        "decoupled waits for nobody; streaming and diloco wait for all learners.", "decoupled", choices=MODES
+    )
+    quorum: int | None = advanced(
+        "K: number of learners that a merge needs. Default: half of those that keep up with the fastest."
+    )
+    batch_tokens: int | None = advanced(
+        "Tokens in one step of the run. Smaller batches count as part of a step. Default: the batch of the strongest "
+        "learner at the start."
+    )
+    fragments: int | None = advanced(
+        "P: parts of the model, merged in turn. Default: 1 for diloco, otherwise a number that splits the model evenly."
+    )
+    interval: int | None = advanced(
+        "H: learner steps between two merges of the same fragment. A multiple of P. Default: 24, and longer while "
+        "the links need it."
+    )
+    overlap: int | None = advanced("tau: steps that a transfer may take. Always 0 for diloco.")
+    merge: str | None = advanced(
+        "Merge rule. rda averages directions and lengths separately; average takes the weighted mean.",
+        choices=CHOICES["merge"],
+    )
+    weighting: str | None = advanced(
+        "auto weights learners by their throughput, or by their data if it is private; paper uses tokens times "
+        "tokens per step.",
+        choices=WEIGHTINGS,
+    )
+    apply: str | None = advanced(
+        "rebase keeps work that was done while an update was on its way, at half the length if the update is late; "
+        "overwrite drops it, as in the paper.",
+        choices=APPLY_MODES,
+    )
+    bits: int | None = option(
+        "Bits per parameter on the wire: 16, 4, 3, 2 or 1. Use 2 where traffic costs money. Default: as many as the "
+        "links can carry."
+    )
+    outer_lr: float | None = advanced("Learning rate of the outer Nesterov step. Default: 0.8 at first, then 0.6.")
+    outer_momentum: float | None = advanced(
+        "Momentum of the outer Nesterov step. Default: 0 at first, then 0.55 to 0.8, more with more learners."
+    )
 
 
 def check_given_rates(given: Mapping[str, Any]) -> None:

@@ -118,13 +118,13 @@ def _damaged(text: str) -> ConfigError:
 
 
 def source_of(address: str | None, environ: Mapping[str, str] = os.environ) -> str:
-    """Return where to join: `address`, or ATOLL_JOIN, or ATOLL_ADDRESS.
+    """Return where to join: `address`, or else ATOLL_JOIN.
 
     Raises ConfigError if none is given, or a damaged ticket.
     """
     if address is not None:
         check_text("address", address)
-    source = (address or environ.get(JOIN) or environ.get("ATOLL_ADDRESS") or "").strip()
+    source = (address or environ.get(JOIN) or "").strip()
     if not source:
         raise ConfigError(
             f"there is no run to join; start this script with `atoll run SCRIPT`, or set {JOIN} to the line that "
@@ -143,7 +143,7 @@ def access_to(source: str, environ: Mapping[str, str] = os.environ) -> Access:
     """Return how to reach the syncer at `source`: a ticket, the directory of a run, or HOST:PORT.
 
     Call it again for each connection, because the syncer in a directory may have moved to another host. For HOST:PORT,
-    token and certificate come from the ticket in ATOLL_JOIN, or from their own variables. Raises ConfigError for a
+    token and certificate come from the ticket in ATOLL_JOIN, or from ATOLL_CREDENTIALS. Raises ConfigError for a
     source that cannot work, and JoinError for a directory without a ticket.
     """
     if is_ticket(source):

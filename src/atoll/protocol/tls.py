@@ -14,8 +14,8 @@ from pathlib import Path
 
 from atoll.errors import ConfigError
 
-CERT, KEY = "ATOLL_TLS_CERT", "ATOLL_TLS_KEY"
-"""Environment variables with the paths of PEM files."""
+CREDENTIALS = "ATOLL_CREDENTIALS"
+"""Environment variable with a folder of the user's own credentials: the files token, certificate and key."""
 NAME = "atoll"
 """Name in the certificate. It stays valid when the run moves to another host."""
 BYTES_MAX = 1 << 20
@@ -35,43 +35,47 @@ class Tls:
 
 
 def load_tls(environ: Mapping[str, str] = os.environ, *, listens: bool = False) -> Tls:
-    """Load the files that ATOLL_TLS_CERT and ATOLL_TLS_KEY name. listens: a key is required. Raises ConfigError if it
-    cannot work."""
-    cert, key = environ.get(CERT, ""), environ.get(KEY, "")
-    if not cert:
-        if key:
-            raise ConfigError(f"{KEY}={key!r} is set and {CERT} is not; set both, or neither")
+    """Load the user's own certificate, if there is one. listens: load its key too. Raises ConfigError."""
+    folder, certificate = Path(environ.get(CREDENTIALS, "")), read_credential("certificate", environ)
+    key = read_credential("key", environ) if listens else b""
+    if listens and bool(key) != bool(certificate):
+        raise ConfigError(f"{CREDENTIALS}={str(folder)!r} needs both a certificate and its key; add the missing file")
+    if not certificate:
         return Tls()
-    certificate = _read(CERT, cert)
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=certificate.decode("ascii"))
+        if listens:
+            server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            server.load_cert_chain(folder / "certificate", folder / "key", password=_no_password)
     except (ssl.SSLError, ValueError) as error:
+        wanted = "certificate and matching key" if listens else "certificate"
         raise ConfigError(
-            f"{CERT}={cert!r} has no certificate in PEM: {error}; docs/guide/training-loop.md makes one"
+            f"{CREDENTIALS}={str(folder)!r} has no {wanted} in PEM: {error}; see docs/guide/training-loop.md"
         ) from error
-    if not listens:
-        return Tls(certificate)
-    if not key:
-        raise ConfigError(f"{CERT} is set and {KEY} is not; a server needs the certificate's key too")
-    secret = _read(KEY, key)
-    try:
-        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(cert, key, password=_no_password)
-    except (ssl.SSLError, ValueError) as error:
-        raise ConfigError(
-            f"{KEY}={key!r} is not the key of {CERT}={cert!r}: {error}; docs/guide/training-loop.md makes both"
-        ) from error
-    return Tls(certificate, secret)
+    return Tls(certificate, key)
 
 
 def _no_password() -> str:
     raise ValueError("it has a password, and nobody is there to type it")
 
 
-def _read(name: str, path: str) -> bytes:
+def read_credential(name: str, environ: Mapping[str, str]) -> bytes:
+    """Return a file from the folder in ATOLL_CREDENTIALS; empty if either is absent. Raises ConfigError."""
+    folder = environ.get(CREDENTIALS)
+    if not folder:
+        return b""
+    if not any(os.path.lexists(Path(folder, each)) for each in ("token", "certificate")):
+        raise ConfigError(f"{CREDENTIALS}={folder!r} has no file named token or certificate; give a folder with them")
+    path = Path(folder, name)
+    if not os.path.lexists(path):
+        return b""
     try:
-        if Path(path).exists() and not Path(path).is_file():
-            raise ConfigError(f"{name}={path!r} is not a regular file; give one in PEM")
-        with open(path, "rb") as file:
-            return file.read(BYTES_MAX)
+        if not path.is_file():
+            raise ConfigError(f"{path} in {CREDENTIALS} is not a regular file; replace it with one")
+        with path.open("rb") as file:
+            content = file.read(BYTES_MAX)
     except OSError as error:
-        raise ConfigError(f"{name}={path!r} cannot be read: {error}; give a readable file") from error
+        raise ConfigError(f"{path} in {CREDENTIALS} cannot be read: {error.strerror}; make it readable") from error
+    if not content.strip():  # an empty file must not turn off authentication or encryption
+        raise ConfigError(f"{path} in {CREDENTIALS} is empty; put the {name} into it")
+    return content

@@ -51,6 +51,15 @@ def export_model(directory: Path, run_id: str, layout: Layout, fragments: Iterab
     return path
 
 
+def saved_versions(directory: Path) -> tuple[Version, ...]:
+    """Return the version of each fragment that `export_model` wrote; empty if its manifest is missing or damaged."""
+    try:
+        rows = msgspec.json.decode((directory / "manifest.json").read_bytes())["fragments"]
+        return tuple(Version(*row["version"]) for row in rows)
+    except (OSError, msgspec.DecodeError, KeyError, TypeError):
+        return ()
+
+
 def _entry(spec: TensorSpec) -> Entry:
     return Entry(spec.dtype, spec.shape, len(spec.value)) if spec.value else Entry("float32", spec.shape, 4 * spec.size)
 

@@ -4,7 +4,7 @@ The tape names the committed files (R11), so the model is that of one instant of
 writes nothing. The files that the newest line names are overwritten only after a newer line; a slow reader reads again.
 
 The values are those that learners receive: encoded as on the wire (often bf16), decoded, and converted to the model's
-dtype. A model read here and one pulled from the syncer therefore have the same bits and the same hash.
+dtype. A model read here and one downloaded from the syncer therefore have the same bits and the same hash.
 """
 
 from __future__ import annotations
@@ -156,7 +156,7 @@ class MergedReader:
                 return replace(model, damage=tuple(self._damage.values()))
         raise OvertakenError(
             f"the commits of {self._path} were replaced {TRIES} times during reading; "
-            "try again from a faster disk, or pull over the network"
+            "try again from a faster disk, or export over the network"
         )
 
     def state(self) -> State:
@@ -207,7 +207,7 @@ class MergedReader:
         if not rows:
             raise NothingMergedError(f"nothing is merged yet in {self._path}: it has no version 0; try again later")
         if len(rows) != len(layout.fragments):
-            raise RunError(f"{self._path} holds files of two layouts; pull from the directory of one run")
+            raise RunError(f"{self._path} holds files of two layouts; export from the directory of one run")
         return rows
 
     def _try_read(self, layout: Layout) -> list[MergedFragment] | None:

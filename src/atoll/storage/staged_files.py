@@ -176,7 +176,7 @@ def read_staged(folder: Path, staged: StagedFile, tensor: str, grid: Grid) -> np
     if tensor != SHADOW and found.nbytes != grid.cuts[-1]:
         raise RunError(
             f"{path} has {len(found)} values, the layout {grid.cuts[-1] // VALUE_BYTES}: the directory holds files "
-            "of two layouts; pull from the directory of one run"
+            "of two layouts; export from the directory of one run"
         )
     if payload_identity(found.data.cast("B"), _cuts(grid.ranges, tensor)) != staged.hashes.get(tensor):
         return f"{path.name}: the hash of {tensor} does not match"

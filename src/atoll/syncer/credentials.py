@@ -36,7 +36,7 @@ class Credentials(NamedTuple):
 
 
 def environment_credentials(environ: Mapping[str, str] = os.environ) -> Credentials:
-    """Return the user's own credentials, from the variables that `load_token` and `load_tls` read."""
+    """Return the user's own credentials, from the folder in ATOLL_CREDENTIALS."""
     return Credentials(load_token(environ), load_tls(environ, listens=True))
 
 

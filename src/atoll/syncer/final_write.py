@@ -21,7 +21,7 @@ async def write_at_last(what: str, work: Callable[[], Awaitable[T]], run_dir: Pa
             return await work()
         except OSError as error:
             if not patience.again(error):
-                rescue = f"`atoll pull {run_dir} --to DIR` writes the model from the merged fragments"
+                rescue = f"`atoll export {run_dir} --to DIR` writes the model from the merged fragments"
                 raise RunError(f"{_failed(what, error)}; {rescue}") from error
         await asyncio.sleep(RETRY_S)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 from pathlib import Path
 
 from atoll.common.memory_limits import free_memory, gib
@@ -12,8 +11,6 @@ from atoll.protocol.config import RunConfig
 from atoll.syncer.machine.admission import memory_bytes_min
 from atoll.tensors.layout import Layout
 
-UNITS = {"": 1, "K": 2**10, "M": 2**20, "G": 2**30, "T": 2**40}
-SIZE = re.compile(r"(\d{1,15}(?:\.\d{1,3})?)\s*([KMGT]?)(?:i?B)?", re.IGNORECASE)
 SHARE = 4
 """Contributions may use one part in this many of the free memory."""
 STATE_BYTES = 16
@@ -22,15 +19,6 @@ PAYLOADS = 4
 """Copies in the payload format: the update, its chain of differences, and the shadows of two versions."""
 MODEL_BYTES = 4
 """Bytes per value of the final model."""
-
-
-def parse_size(name: str, text: str) -> int:
-    """Parse a size such as 2G, 512M or a number of bytes. Raises ConfigError for anything else."""
-    found = SIZE.fullmatch(text.strip())
-    size_bytes = int(float(found[1]) * UNITS[found[2].upper()]) if found else 0
-    if not size_bytes:
-        raise ConfigError(f"{name}={text!r} is not a size; write it like 8G or 512M")
-    return size_bytes
 
 
 def memory_for_contributions(memory_bytes: int | None, config: RunConfig, layout: Layout) -> int:

@@ -1,4 +1,4 @@
-"""Serves the merged model to observers such as `atoll pull`.
+"""Serves the merged model to observers such as `atoll export`.
 
 An observer has a ticket but no name, no session and no part in any slot; the state machine is not involved. It
 requests the model's layout (Observe) and downloads all fragments as published at one instant (Fetch). A

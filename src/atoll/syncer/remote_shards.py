@@ -161,7 +161,7 @@ class RemoteShards:
             folder = self._files.path
             self._notice(
                 f"{error}; copy the folders in staged/ of all shards to {self._files.staged}, and write the model with "
-                f"`atoll pull {folder} --to DIR`"
+                f"`atoll export {folder} --to DIR`"
             )
             return None
 

@@ -32,9 +32,7 @@ spec:
             - name: INDEX
               valueFrom: {fieldRef: {fieldPath: "metadata.annotations['batch.kubernetes.io/job-completion-index']"}}
             - {name: ATOLL_NAME, value: l$(INDEX)}
-            - name: ATOLL_TOKEN
-              valueFrom: {secretKeyRef: {name: {{ $access }}, key: token}}
-            - {name: ATOLL_TLS_CERT, value: /access/certificate}
+            - {name: ATOLL_CREDENTIALS, value: /access}
             - {name: HOME, value: /tmp}
           securityContext: {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false}
           resources: {{ toJson .Values.learnerResources }}
@@ -42,5 +40,8 @@ spec:
             - {name: access, mountPath: /access, readOnly: true}
             - {name: tmp, mountPath: /tmp}
       volumes:
-        - {name: access, secret: {secretName: {{ $access }}, items: [{key: certificate, path: certificate}]}}
+        - name: access
+          secret:
+            secretName: {{ $access }}
+            items: [{key: token, path: token}, {key: certificate, path: certificate}]  # the key stays with the syncer
         - {name: tmp, emptyDir: {}}

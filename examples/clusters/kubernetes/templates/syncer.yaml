@@ -73,10 +73,7 @@ spec:
             - {{ . | quote }}
             {{- end }}
           env:
-            - name: ATOLL_TOKEN
-              valueFrom: {secretKeyRef: {name: {{ $access }}, key: token}}
-            - {name: ATOLL_TLS_CERT, value: /access/certificate}
-            - {name: ATOLL_TLS_KEY, value: /access/key}
+            - {name: ATOLL_CREDENTIALS, value: /access}
           ports:
             - containerPort: 7700
             - containerPort: 7701

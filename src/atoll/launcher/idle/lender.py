@@ -7,7 +7,9 @@ import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
+from atoll.common.options import advanced, option
 from atoll.common.script_state import LENDER, OVER, TRAINED
 from atoll.errors import ConfigError, SyncerGoneError
 from atoll.launcher.child import Script
@@ -15,8 +17,10 @@ from atoll.launcher.environment import CUDA, gpus_of, share_of
 from atoll.launcher.idle.policy import IdlePolicy, Seen, hours_of
 from atoll.launcher.idle.probes import CommandProbe, GpuProbe, LoadProbe, Probe, ProbeError
 from atoll.launcher.idle.reclaim import RECLAIM_FILE, reclaim_file
-from atoll.monitor.run_watch import RunWatch
 from atoll.protocol.config import SECOND_NS, SYNCER_WAIT_NS
+
+if TYPE_CHECKING:  # the module imports gRPC, which `atoll run --help` does not need
+    from atoll.monitor.run_watch import RunWatch
 
 IDLE_AFTER_S = 60.0
 PROBE_EVERY_S = 0.5
@@ -27,16 +31,18 @@ RECLAIMED = "the owner has reclaimed the machine (`atoll reclaim --undo` lends i
 
 @dataclass(frozen=True, kw_only=True)
 class IdleOptions:
-    """Options for lending a machine. The field docs are the help texts."""
+    """Options for lending a machine."""
 
-    when_idle: bool = False
-    """Join the run in ATOLL_JOIN, but train only while this machine is idle. `atoll reclaim` takes the machine back."""
-    idle_after: float = IDLE_AFTER_S
-    """Seconds for which the machine must be idle before training starts."""
-    idle_hours: str | None = None
-    """Train only within these hours of local time, such as 19:00-07:00."""
-    idle_test: str | None = None
-    """Shell command that replaces the check of GPUs or CPU load. Exit status 0 means idle; 1 means busy."""
+    when_idle: bool = option(
+        "Join the run in ATOLL_JOIN, but train only while this machine is idle. `atoll reclaim` takes the machine "
+        "back.",
+        False,
+    )
+    idle_after: float = option("Seconds for which the machine must be idle before training starts.", IDLE_AFTER_S)
+    idle_hours: str | None = option("Train only within these hours of local time, such as 19:00-07:00.")
+    idle_test: str | None = advanced(
+        "Shell command that replaces the check of GPUs or CPU load. Exit status 0 means idle; 1 means busy."
+    )
 
 
 def check_idle_options(options: IdleOptions) -> None:

@@ -105,7 +105,7 @@ def load(params: Params, file: str | os.PathLike[str]) -> Params:
 
     Args:
         params: A pytree like the one that was trained.
-        file: `model/model.safetensors` of a run, or a file that `atoll pull` wrote.
+        file: `model/model.safetensors` of a run, or a file that `atoll export` wrote.
 
     Returns:
         The file's values, with the structure, dtypes and shardings of `params`. Leaves that it lacks are unchanged.

@@ -80,9 +80,8 @@ def join(
         model: The model to train. Parameters with `requires_grad` are exchanged.
         optimizer: Your optimizer, or a list of several. Atoll does not change it.
         address: A join ticket, HOST:PORT of the syncer, or the run's directory on a shared disk. Default: `ATOLL_JOIN`,
-            which `atoll run` sets and prints; then `ATOLL_ADDRESS`. A ticket contains the token and the syncer's
-            certificate. For HOST:PORT they come from `ATOLL_TOKEN` or `ATOLL_TOKEN_FILE`, and
-            `ATOLL_TLS_CERT`.
+            which `atoll run` sets and prints. A ticket contains the token and the syncer's certificate. For HOST:PORT
+            they come from the folder in `ATOLL_CREDENTIALS`.
         epochs: Length of the run in passes of all learners together over the data. Each loop over `learner.batches`
             then ends with the run's epoch. A length on the command line wins, and then that of the first learner.
         steps: Length of the run in optimizer steps of the fastest learner, instead of `epochs`.

@@ -23,7 +23,7 @@ def load(model: nn.Module, file: str | os.PathLike[str]) -> None:
 
     Args:
         model: A model like the one that was trained.
-        file: `model/model.safetensors` of a run, or a file that `atoll pull` wrote.
+        file: `model/model.safetensors` of a run, or a file that `atoll export` wrote.
 
     Raises:
         RunError: The file cannot be read.

@@ -272,7 +272,7 @@ class _Stay:
     async def _end_of(self, call: Any) -> str:
         code, details = await call.code(), await call.details()
         if code is grpc.StatusCode.UNAUTHENTICATED:
-            raise RunError("the token is missing or wrong; set ATOLL_TOKEN or ATOLL_TOKEN_FILE as for the syncer")
+            raise RunError("the token is missing or wrong; set ATOLL_CREDENTIALS as for the syncer")
         if code is grpc.StatusCode.UNIMPLEMENTED:
             raise RunError(f"the server at {self._options.syncer} accepts no shards; start the syncer with --shards")
         return self._unless_final(self._syncer.failure(code, details))

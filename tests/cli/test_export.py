@@ -1,4 +1,4 @@
-"""`atoll pull`: the merged model of a run that goes on, into files."""
+"""`atoll export`: the merged model of a run that goes on, into files."""
 
 from __future__ import annotations
 
@@ -6,18 +6,22 @@ import json
 import os
 import threading
 from pathlib import Path
+from unittest.mock import Mock
 
+import numpy as np
 import pytest
 from safetensors import safe_open
 from safetensors.torch import load_file
 
-from atoll.cli import pull
+from atoll.cli import export
 from atoll.cli.main import main
 from atoll.common.units import interval_s
 from atoll.errors import ConfigError
 from atoll.protocol.reasons import NO_REASON
-from atoll.storage import merged_model
+from atoll.storage.final_model import FinalFragment, export_model
+from atoll.storage.merged_model import MergedReader
 from atoll.storage.records import PhaseLine
+from atoll.storage.run_directory import read_layout
 from tests.storage.fake_run import FakeRun
 from tests.tapes import tape_path
 from tests.waiting import DEADLINE_S, wait_for
@@ -34,7 +38,7 @@ def names(to: Path) -> list[str]:
 
 
 def refused(capsys, *argv: str) -> str:
-    assert main(["pull", *argv]) == 2
+    assert main(["export", *argv]) == 2
     lines = capsys.readouterr().err.splitlines()
     assert len(lines) == 1
     assert lines[0].startswith("atoll: ")
@@ -67,31 +71,31 @@ def end(run: FakeRun) -> None:
     os.utime(tape_path(run.path), (1, 1))
 
 
-def test_pull__once__writes_the_model_and_then_nothing_new(run, capsys) -> None:
+def test_export__once__writes_the_model_and_then_nothing_new(run, capsys) -> None:
     run.begin(5)
-    assert main(["pull", "run", "--to", "new/to"]) == 0
+    assert main(["export", "run", "--to", "new/to"]) == 0
     assert capsys.readouterr().out == "slot 5: new/to/model-00000005.safetensors\n"
     written = load_file("new/to/model-00000005.safetensors")
     assert written.keys() == {"a", "b", "c"}
-    assert main(["pull", "run", "--to", "new/to"]) == 0
+    assert main(["export", "run", "--to", "new/to"]) == 0
     assert capsys.readouterr().out == "no change: new/to already has the newest model\n"
     run.commit(6)
-    assert main(["pull", "run", "--to", "new/to"]) == 0
+    assert main(["export", "run", "--to", "new/to"]) == 0
     assert names(Path("new/to")) == ["model-00000005.safetensors", "model-00000006.safetensors"]
 
 
-def test_pull__a_lower_slot_came_late__the_file_of_the_slot_is_replaced(run, capsys) -> None:
+def test_export__a_lower_slot_came_late__the_file_of_the_slot_is_replaced(run, capsys) -> None:
     run.begin(3)
     run.commit(5)
-    assert main(["pull", "run", "--to", "to"]) == 0
+    assert main(["export", "run", "--to", "to"]) == 0
     run.commit(4)
-    assert main(["pull", "run", "--to", "to"]) == 0
+    assert main(["export", "run", "--to", "to"]) == 0
     assert names(Path("to")) == ["model-00000005.safetensors"]
     with safe_open("to/model-00000005.safetensors", framework="pt") as file:
         assert json.loads(file.metadata()["versions"]) == [[1, 3], [1, 4], [1, 5]]
 
 
-def test_pull__bad_input_is_one_line(run, capsys) -> None:
+def test_export__bad_input_is_one_line(run, capsys) -> None:
     assert "nothing is merged yet in run: it has no version 0; try" in refused(capsys, "run", "--to", "t")
     assert not Path("t").exists(), "nothing came, and nothing is left"
     run.begin(1)
@@ -99,18 +103,20 @@ def test_pull__bad_input_is_one_line(run, capsys) -> None:
     assert 'every="soon" must be a number with a unit' in refused(capsys, "run", "--to", "t", "--every", "soon")
     assert "keep=0 must be at least 1" in refused(capsys, "run", "--to", "t", "--every", "1s", "--keep", "0")
     assert "keep=3 must be at least 1, and needs --every" in refused(capsys, "run", "--to", "t", "--keep", "3")
-    assert "--to is missing" in refused(capsys, "run")
+    assert "Missing option '--to'" in refused(capsys, "run")
+    assert "does nothing without --like" in refused(capsys, "run", "--to", "t", "--shard-size", "1GB")
     Path("file").write_text("")
+    assert "convert it with --like" in refused(capsys, "file", "--to", "t")
     assert "to='file' cannot be a directory" in refused(capsys, "run", "--to", "file")
-    assert main(["pull", "run", "--to", "t"]) == 0
+    assert main(["export", "run", "--to", "t"]) == 0
     capsys.readouterr()
     run.path.joinpath("run.toml").write_text(run.path.joinpath("run.toml").read_text().replace('"r"', '"other"'))
     assert "t holds models of run 'r', not 'other'; choose another --to" in refused(capsys, "run", "--to", "t")
 
 
-def test_pull__every__follows_the_run_keeps_the_newest_and_ends_with_it(run, capsys) -> None:
+def test_export__every__follows_the_run_keeps_the_newest_and_ends_with_it(run, capsys) -> None:
     codes: list[int] = []
-    command = ["pull", "run", "--to", "to", "--every", "1s", "--keep", "2"]
+    command = ["export", "run", "--to", "to", "--every", "1s", "--keep", "2"]
     follower = threading.Thread(target=lambda: codes.append(main(command)))
     follower.start()
     to, warned = Path("to"), []
@@ -137,29 +143,30 @@ def test_pull__every__follows_the_run_keeps_the_newest_and_ends_with_it(run, cap
     assert said.err == ""
 
 
-def test_pull__a_full_disk__is_told_and_tried_again(run, capsys, monkeypatch) -> None:
+def test_export__a_full_disk__is_one_line(run, capsys, monkeypatch) -> None:
     run.begin(2)
-    whole, failures = merged_model.write_merged, [OSError(28, "No space left on device")]
-
-    def write(directory, model):
-        if failures:
-            raise failures.pop()
-        return whole(directory, model)
-
-    monkeypatch.setattr(merged_model, "write_merged", write)
-    source = pull.DirectorySource(run.path)
-    follower = pull.Follower(source, run.path.parent, None)
-    with pytest.raises(pull.RunError, match=r"cannot be written to .*: No space left on device; free some disk space"):
-        follower.run(None)
-    assert follower.run(None) == 0
+    monkeypatch.setattr(export, "write_merged", Mock(side_effect=OSError(28, "No space left on device")))
+    assert "No space left on device; free some disk space" in refused(capsys, "run", "--to", "to")
 
 
-def test_pull__every__of_a_run_that_ended_without_a_model_ends_too(run, capsys) -> None:
+def test_export__like__prefers_the_saved_model_unless_it_is_stale(run) -> None:
+    run.begin(5)
+    assert export.saved_model("run") is None
+    reader, layout = MergedReader(run.path), read_layout(run.path)
+    pairs = zip(reader.versions(), layout.fragments, strict=True)
+    finals = [FinalFragment(version, np.zeros(fragment.size, np.float32), "") for version, fragment in pairs]
+    file = export_model(run.path / "model", "r", layout, finals)
+    assert export.saved_model(str(run.path)) == file
+    run.commit(6)
+    assert export.saved_model("run") is None
+
+
+def test_export__every__of_a_run_that_ended_without_a_model_ends_too(run, capsys) -> None:
     end(run)
     assert "ended before anything was merged" in refused(capsys, "run", "--to", "to", "--every", "1s")
 
 
-def test_pull__every__of_a_run_whose_syncer_was_killed_takes_what_there_is_and_ends(run, capsys) -> None:
+def test_export__every__of_a_run_whose_syncer_was_killed_takes_what_there_is_and_ends(run, capsys) -> None:
     run.begin(5)
     run.tape.close()
     os.utime(tape_path(run.path), (1, 1))
