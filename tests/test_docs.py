@@ -8,12 +8,11 @@ import importlib.util
 import re
 import shlex
 from pathlib import Path
-from typing import Any
 
+import click
 import pytest
 
-from atoll.cli.arguments import parse
-from atoll.cli.main import COMMANDS
+from atoll.cli.main import main
 
 ROOT = Path(__file__).parent.parent
 PROTOCOL = (ROOT / "docs/internals/protocol.md").read_text()
@@ -98,6 +97,14 @@ def test_benchmarks__the_index_lists_every_command__and_pages_show_no_others() -
     assert {name for page in PAGES for name in re.findall(r"-m (benchmarks[\w.]+)", page.read_text())} <= commands
 
 
+def test_users_meet_only_the_listed_variables() -> None:
+    listed = set(re.findall(r"^\| `(ATOLL_\w+)`", (ROOT / "docs/reference/command-line.md").read_text(), re.MULTILINE))
+    examples = [path for path in (ROOT / "examples").rglob("*.*") if path.suffix != ".pyc"]
+    texts = [path.read_text() for path in (*PAGES, *examples) if "internals" not in path.parts]
+    assert {name for text in texts for name in re.findall(r"\bATOLL_\w+", text)} == listed
+    assert len(listed) <= 5
+
+
 COMMANDS_SHOWN = [
     (page.name, re.split("  #| > ", line)[0])
     for page in PAGES
@@ -109,15 +116,5 @@ COMMANDS_SHOWN = [
 
 @pytest.mark.parametrize(("page", "line"), COMMANDS_SHOWN)
 def test_commands_that_a_page_shows__have_these_options(page: str, line: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    class Parsed(Exception):
-        """The command line is good; nothing is started."""
-
-    def parsed(*arguments: Any) -> None:
-        parse(*arguments)
-        raise Parsed
-
-    name, *words = shlex.split(line)[1:]
-    module = importlib.import_module(COMMANDS[name][0])
-    monkeypatch.setattr(module, "parse", parsed)
-    with pytest.raises(Parsed):
-        module.main(words)
+    monkeypatch.setattr(click.Command, "invoke", lambda command, ctx: 0)  # parses, but starts nothing
+    assert main(shlex.split(line)[1:]) == 0
