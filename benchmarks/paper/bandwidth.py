@@ -41,8 +41,8 @@ class Bandwidth:
     layers: int = 48
     step: str = option("Length of a training step at a site, without any exchange.", "0.8 s")
     interval: int = option("H of decoupled: steps in which the whole model is sent once.", 24)
-    bits: float = option("Of a value on the wire, for decoupled.", 16)
-    link: str = option("A rate: say what each method makes of it.", "")
+    bits: float = option("Bits per value on the wire, for decoupled.", 16)
+    link: str = option("Compare the methods on a link of this rate.", "")
     table: bool = option("The published table beside ours.", False)
     picture: Path | None = option(
         "With --table: share of the time that computes over the link's rate, for 10B parameters, as .svg or .png."

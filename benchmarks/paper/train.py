@@ -30,9 +30,9 @@ class Train:
 
     model: str = option("micro, mini or tiny: 0.04M, 0.13M or 0.9M parameters.", "tiny")
     learners: int = 4
-    steps: int = option("Of each learner, without failures.", 200)
+    steps: int = option("Steps of each learner, without failures.", 200)
     every: float = option("Mean steps between two failures of one learner.", 100)
-    away: int = option("Steps until it is back.", 20)
+    away: int = option("Steps until a failed learner is back.", 20)
     quorum: int = option("K: learners that a merge needs; 0: the default.", 0)
     no_grace: bool = option("Slots close at once when they have their quorum.", False)
     sweep: bool = option("Every K, with and without grace, in place of the comparison with data-parallel.", False)

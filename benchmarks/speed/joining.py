@@ -25,7 +25,7 @@ from tests.wan.links import HUB, LINKS, Machine, network
 PORT = 7711
 PATIENCE_S = 120.0
 PLUG_OUT_S = 8.0
-"""Longer than a timeout, so that the syncer counts the learner as away."""
+"""Longer than the liveness timeout, so that the syncer counts the learner as away."""
 
 
 def seconds_until(condition: Callable[[], object], what: str) -> float:

@@ -60,7 +60,7 @@ def layout_of(megabytes: int) -> Any:
 
 
 async def serve(megabytes: int, uploads: int, pipe: Any) -> None:
-    """A shard that accepts so many uploads, and the bare stream."""
+    """A shard that accepts this many uploads, and the bare stream."""
 
     async def sink(_: Any, context: Any) -> bytes:
         while await context.read() is not grpc.aio.EOF:

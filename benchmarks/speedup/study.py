@@ -40,7 +40,7 @@ class Options:
     """Print the speedup of each fleet. Runs the trials that are not stored yet."""
 
     recipes: tuple[str, ...] = option(
-        "Repeat the option for several. Also: gpt-long, fine-tune, lora, gpu.", ("gpt", "muon", "cnn")
+        "Recipe to train; can be repeated. Others: gpt-long, fine-tune, lora, gpu.", ("gpt", "muon", "cnn")
     )
     fleets: tuple[str, ...] = option("Names in FLEETS. Default: those of each recipe.", ())
     seeds: int = 3

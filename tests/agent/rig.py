@@ -36,7 +36,7 @@ SESSION = SessionId("a", 1)
 
 
 class Rig:
-    """Also stands in for the agent's shared memory: `data` is both the upload and the inbox."""
+    """Also stands in for the agent's shared memory: `data` is both the upload buffer and the inbox."""
 
     def __init__(self, threads: ThreadPool, connections: int) -> None:
         self.complete: list[tuple[Arrival, Sequence[InspectedRange]]] = []

@@ -159,7 +159,7 @@ def test_a_outcome_stops_the_upload_and_drops_it_from_the_queue() -> None:
 
 
 def test_reconnect__what_has_no_outcome_is_announced_again_in_order_then_the_newest_report() -> None:
-    """Nothing hangs on a message that was lost."""
+    """A lost message blocks nothing."""
     agent = started()
     for seq, fragment in ((1, 3), (2, 1), (3, 2)):
         agent.handle(FromLearner(announce(seq, fragment)), now_ns=2)

@@ -72,7 +72,7 @@ def test_two_syncers_resume_at_once__one_has_the_run(attacked: Attacked) -> None
 
 
 def test_a_copy_goes_on_elsewhere__then_the_run_itself_again(start: Start, tmp_path: Path) -> None:
-    """Both have the same term, and learners have followed the copy: it takes them 10 s to believe the other."""
+    """Both have the same term, and learners have followed the copy: they wait 10 s before they follow the other."""
     attacked, copy = Attacked(start, tmp_path, steps=3000), tmp_path / "copy"
     attacked.syncer.kill()
     shutil.copytree(attacked.run, copy)

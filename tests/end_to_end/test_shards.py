@@ -27,7 +27,7 @@ WIDE = 1200
 
 @pytest.mark.slow
 def test_two_shards__have_a_part_of_every_fragment__and_the_syncer_has_none(start, tmp_path) -> None:
-    """The long timeout makes the final round wait for late bytes. Only its merges are published in fp32."""
+    """The long liveness timeout makes the final round wait for late bytes. Only its merges are published in fp32."""
     run, settings = tmp_path / "run", {**FAST, "liveness_timeout_ns": 30 * SECOND_NS}
     syncer = start("syncer", settings={**settings, "steps": 40, "learners": 2, "fragments": 2, "shards": 2})
     where = syncer.expect("listening")

@@ -153,7 +153,7 @@ def test_take__what_is_not_newer_is_freed_and_updates_coalesce() -> None:
 
 
 def test_unsettled__a_fragment_is_not_captured_again_until_the_update_that_contains_it_is_taken() -> None:
-    """Ending "unsettled" earlier merged 24,491 of 28,800 token-fragments twice."""
+    """An earlier capture would merge the same work twice."""
     hand = Hand()
     hand.step()
     hand.step()
@@ -336,7 +336,7 @@ def test_refusal_ends_it_with_the_syncers_words() -> None:
 
 
 def test_progress_is_global() -> None:
-    """A late learner trained at warm-up rates, or a whole interval at rate 0."""
+    """Otherwise a late learner would train at warm-up rates, or for a whole interval at rate 0."""
     hand = Hand(adopt=False)
     hand.receive(Welcome(7, 1, True, (), 10, 0, "running", (Merged(), Merged())))
     for fragment in range(P):

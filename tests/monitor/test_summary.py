@@ -164,7 +164,7 @@ def test_training_uptime__a_long_pause_is_not_stepping():
     lines += [report(111, "a", A, 11, 1100, 0.0)]
     for line in lines:
         view.feed(line)
-    assert view.stepping.length == (10 + 5) * SECOND  # a timeout is 5 s, 4 steps are 4
+    assert view.stepping.length == (10 + 5) * SECOND  # the liveness timeout is 5 s, and 4 steps take 4 s
     assert summarise(view)["training_uptime"] == 15 / 110
 
 

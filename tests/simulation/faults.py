@@ -140,7 +140,7 @@ class FaultWorld(World):
         if not struck:
             return
         who = "" if fault.kind in SYNCER_FAULTS else fault.learner
-        if fault.kind in ("syncer dies", "files lost"):  # slots may wait for a timeout after that
+        if fault.kind in ("syncer dies", "files lost"):  # slots may wait for a liveness timeout after that
             until_ns += self.config.liveness_timeout_ns
         self.disturbed[who] = max(self.disturbed.get(who, 0), until_ns)
         self.struck.append(fault)

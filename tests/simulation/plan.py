@@ -113,7 +113,7 @@ class Plan:
     bad_share: float = 0.0
     """Share of contributions that arrive damaged, not finite or huge."""
     norms_rise: float = 0.0
-    """In the second half of the run all norms are so many times as large; 0: they stay."""
+    """Factor applied to all norms in the second half of the run; 0: none."""
     merge_ns: int = 2 * MS
     commit_ns: int = 1 * MS
     learners_max: int = 0

@@ -426,7 +426,7 @@ def test_streaming__updates_that_are_held_back_leave_a_place_for_the_one_that_is
 
 
 def test_finish__far_learners_whose_uploads_take_a_round_trip_each_lose_nothing() -> None:
-    """8 uploads one after the other, 600 ms each: longer than a timeout, and no average transfer shows it."""
+    """8 uploads one after the other, 600 ms each: longer than the liveness timeout, which no average transfer shows."""
     world = World(seed=30, learners=[*equal(1), LearnerSpec(name="far", latency_ns=300 * MS)], steps=60, interval=8)
     world.run()
     assert sum(sum(e.lost) for e in ends(world)) == 0

@@ -34,7 +34,7 @@ def test_norms__one_far_above_the_median_is_refused_small_ones_never() -> None:
 
 
 def test_norms__more_than_half_means_the_history_is_wrong() -> None:
-    """A history of accepted norms refused every honest learner once the warm-up had raised them."""
+    """A history of only accepted norms would refuse every honest learner once the warm-up raises the norms."""
     history = NormHistory()
     for _ in range(64):
         judge(history, [contribution(1.0)])

@@ -85,7 +85,7 @@ def test_version_0__whose_line_the_disk_does_not_take__is_said_and_written_again
 
 
 def test_slot__empty_is_recorded_and_makes_no_version() -> None:
-    """A counter advanced on empty merges."""
+    """An empty slot must not advance the version."""
     bench = Bench()
     bench.join("a")
     bench.report("a", 2)
@@ -254,7 +254,7 @@ def test_liveness__one_that_was_silent_on_an_open_stream_is_told_what_it_missed(
 
 
 def test_liveness__one_that_was_silent_on_a_stream_that_holds_is_told_what_it_missed() -> None:
-    """Packets were lost for a timeout: nothing closes, and nobody says Welcome."""
+    """Packets are lost for a liveness timeout: no stream closes, and no new Welcome is sent."""
     bench = Bench(auto=False, learners=2)
     bench.join("a")
     bench.join("b")

@@ -87,7 +87,7 @@ def test_hello__a_name_in_use_is_refused_and_a_closed_one_replaced() -> None:
 
 
 def test_hello__a_name_past_its_timeout_is_replaced_and_the_old_session_is_told_when_it_wakes() -> None:
-    """Liveness belongs to a session; two sessions of a name never throw each other out for ever."""
+    """Liveness belongs to a session; two sessions of a name never keep evicting each other."""
     bench = Bench()
     bench.join("a")
     old = bench.sessions["a"]
@@ -175,7 +175,7 @@ def test_contribution__damaged_or_not_finite_is_refused_and_the_others_go_on(
 
 @pytest.mark.parametrize(("c_steps", "c_tokens"), [(0, 100), (2, 0), (2, -5), (-1, 10), (3, 10**9)])
 def test_contribution__weight_must_be_finite_positive_and_earned(c_steps: int, c_tokens: int) -> None:
-    """One negative, NaN or huge token count spoilt the mean."""
+    """One negative, NaN or huge token count would spoil the mean."""
     bench = Bench()
     bench.join("a")
     bench.announce("a", 1, 1, steps=2, c_steps=c_steps, c_tokens=c_tokens)

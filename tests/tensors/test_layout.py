@@ -84,7 +84,7 @@ def test_uneven_fragments_are_warned_of_with_the_largest_even_number() -> None:
     ],
 )
 def test_fingerprint_sees_shape_dtype_merge_kind_ties_and_name(changed: TensorSpec) -> None:
-    """Same-sized layouts of different tensors were accepted."""
+    """Layouts of equal size but with different tensors must not match."""
     ours = [TensorSpec("a", (2, 3), "float32"), TensorSpec("b", (4,), "float32")]
     theirs = [changed, ours[1]]
     assert fingerprint(ours) != fingerprint(theirs)

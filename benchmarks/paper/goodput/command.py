@@ -43,7 +43,7 @@ class Goodput:
     chips: str = option("Chips of all learners together.", "1.2M")
     learners: int = option("M: they share the chips evenly.", 8)
     quorum: int = option("K: learners that a merge needs; 0: half of those that are ready.", 0)
-    slow: int = option("So many of the learners are slower, by --slow-by.", 0)
+    slow: int = option("Number of learners that are slower by --slow-by.", 0)
     slow_by: float = option("How much longer a step of theirs takes, as a share.", 0.18)
     variance: float = option(
         "Standard deviation of a step's time, as a share of it. It counts in --sweep quorum, which goes slot by slot.",
@@ -52,11 +52,11 @@ class Goodput:
     step: str = option("Length of a training step.", "1 s")
     mtbi: str = option("Mean time between two interruptions of one chip.", "1 year")
     law: str = option("How failures follow each other: poisson, clustered or regular.", "poisson")
-    down: str = option("An elastic learner stands still so long to go on without a slice that failed.", "18 s")
-    up: str = option("And so long to take repaired slices back.", "13 s")
-    repair: str = option("So often repaired slices come back, all together.", "2 min")
+    down: str = option("Time that an elastic learner needs to continue without a failed slice.", "18 s")
+    up: str = option("Time that it needs to take repaired slices back.", "13 s")
+    repair: str = option("Interval at which all repaired slices come back.", "2 min")
     slice: int = option("Chips that leave and come back together.", 64)
-    restart: str = option("A job that is not elastic: until it has caught up with where it was.", "78 s")
+    restart: str = option("Time that a job that is not elastic needs to restart and catch up.", "78 s")
     days: int = option("Days to simulate at least; more follow until goodput is known to 0.3 points.", 8)
     seed: int = 0
     table: bool = option(

@@ -198,7 +198,7 @@ class Slots:
         return kth
 
     def _known(self, runs: Array, kth: Array) -> Array:
-        """That step in whole ns; a timeout where nobody's is known."""
+        """Return the K-th step time in whole ns, or the liveness timeout where it is unknown."""
         return np.where(np.isinf(kth), self._timeout_ns[runs], np.floor(np.where(np.isinf(kth), 0, kth)))
 
     def _grace_ns(self, runs: Array, kth: Array) -> Array:

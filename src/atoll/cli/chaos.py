@@ -42,7 +42,7 @@ class Chaos:
 
 @command(Chaos)
 def main(options: Chaos) -> int:
-    """Strike until the time is over, then print the figures."""
+    """Inject faults until the time is over, then print the results."""
     per_hour, last_s = rate_of(options.rate), interval_s("last", options.last)
     launcher = registered(options.run).get(LAUNCHER)
     follower, view = Follower(options.run), RunView(live=True)

@@ -27,7 +27,7 @@ class Dashboard:
 
 @command(Dashboard)
 def main(options: Dashboard) -> int:
-    """Serve the page until Ctrl-C, or write it."""
+    """Serve the page until Ctrl-C, or save it to a file."""
     if not options.runs:
         raise ConfigError("the run is missing; give its directory, such as runs/first")
     from atoll.monitor import dashboard
@@ -39,7 +39,7 @@ def main(options: Dashboard) -> int:
     from atoll.monitor.web import WebServer
     from atoll.protocol.channel import format_address
 
-    shown.data()  # so that a damaged run is reported here
+    shown.data()  # this call reports a damaged run before the server starts
     server = WebServer(options.listen, shown.routes)
     print(f"http://{format_address(server.host, server.port)}  (Ctrl-C ends the page, not the run)", flush=True)
     signal.sigwait({signal.SIGINT, signal.SIGTERM})
@@ -62,7 +62,7 @@ def write(path: Path, page: bytes) -> Path:
 
     try:
         write_atomic(path, page)
-    except (OSError, ValueError) as error:  # ValueError: an empty name, or a NUL in it
+    except (OSError, ValueError) as error:  # an empty name, or a NUL in it, raises ValueError
         reason = error.strerror if isinstance(error, OSError) else str(error)
         raise RunError(f"{str(path)!r} cannot be written: {reason}; give another file with --save") from error
     return path

@@ -67,7 +67,7 @@ def main(options: Doctor) -> int:
     """Print each result as soon as it is known. Return 1 if there is a problem."""
     given = options.where or os.environ.get(JOIN)
     source = source_of(given) if given else ""
-    with suppress(JoinError):  # that is for the list; a wrong argument is reported before anything is measured
+    with suppress(JoinError):  # the checks below report a JoinError; a wrong argument fails before they start
         if source:
             access_to(source)
     problems = 0

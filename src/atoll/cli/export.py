@@ -71,18 +71,18 @@ class Reading:
     over: bool
     """Whether there will be no newer model."""
     broken_off: bool = False
-    """Whether that is because the syncer has stopped without ending the run."""
+    """Whether the syncer has stopped without ending the run."""
 
 
 ModelId = tuple[str, str]
-"""(run id, versions as JSON), identifies the newest saved model."""
+"""Identity of the newest saved model: (run id, versions as JSON)."""
 
 
 class Source(Protocol):
     """Provides the merged models of a run."""
 
     def next(self, saved_id: ModelId | None, wait_s: float) -> Reading:
-        """Return the model in `wait_s` seconds, or as soon as the run is over."""
+        """Return the model after `wait_s` seconds, or as soon as the run is over."""
 
 
 class DirectorySource:
@@ -97,7 +97,7 @@ class DirectorySource:
         deadline = time.monotonic() + wait_s
         while not self._reader.over and (remaining_s := deadline - time.monotonic()) > 0:
             time.sleep(min(POLL_S, remaining_s))
-        # Checked before reading, so that the last model is not missed.
+        # This check comes before the read, so that the last model is not missed.
         over = self._reader.over
         broken_off = over and not self._reader.ended
         try:

@@ -92,7 +92,7 @@ def run_command(command: Callable[[Sequence[str]], int], words: Sequence[str]) -
         check_assertions()
         code = command(words)
         sys.stdout.flush()
-    except click.exceptions.Exit as end:  # --help or --version
+    except click.exceptions.Exit as end:  # --help and --version end here
         return end.exit_code
     except click.UsageError as error:
         _print_usage_error(error)
@@ -109,7 +109,7 @@ def run_command(command: Callable[[Sequence[str]], int], words: Sequence[str]) -
     except BrokenPipeError:
         silence(sys.stdout)
         return EXIT_INTERRUPTED
-    except OSError as error:  # an unusable path that no command checks: too long, unreadable, a circular link
+    except OSError as error:  # a path is too long, unreadable or circular, and no command has checked it
         if error.filename is None:
             raise
         _print_error(RunError(f"{error.filename}: {error.strerror}; fix the path, or give another one"))

@@ -32,7 +32,7 @@ class Pretrained:
             raise ConfigError(f"to={str(to)!r} is inside like={like!r}; give a folder outside it")
 
     def write(self, values: Path | MergedModel, folder: Path) -> Path:
-        """Write a model file or a merged model to `folder`, which appears once it is complete, and return that."""
+        """Write a model file or a merged model to `folder`, which appears once it is complete. Return its path."""
         folder.parent.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(prefix=".export-", dir=folder.parent) as scratch:
             file = values if isinstance(values, Path) else write_merged(Path(scratch), values)

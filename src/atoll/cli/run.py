@@ -207,7 +207,7 @@ def start_run(options: Run, learners: int, run_dir: Path, command: Sequence[str]
             remove_run(run_dir, keep=existed)
         elif run_id is None and not existed:
             with suppress(OSError):
-                run_dir.rmdir()  # if it is empty
+                run_dir.rmdir()  # this fails unless it is empty
         raise
     finally:
         os.close(claim)

@@ -45,7 +45,7 @@ def closing_lines(run_dir: Path, summary: Mapping[str, Any], view: RunView) -> l
         return ["no learner joined; nothing was trained"]
     returns = sum(summary["sessions"].values()) - len(summary["sessions"])
     again = f", which came back {count(returns, 'time')}" if returns else ""
-    rate = summary["tokens_per_s"] if summary["training_uptime"] else None  # none before the first round of reports
+    rate = summary["tokens_per_s"] if summary["training_uptime"] else None  # the first reports give no rate yet
     loss = summary["train_loss"]
     problems = [*evaluation_rise(view, str(run_dir)), *other_data(view), *(each.text for each in bottlenecks(view))]
     model = run_dir / "model" / "model.safetensors"

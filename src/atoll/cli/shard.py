@@ -29,7 +29,7 @@ class ShardCommand:
         "Directory for its files: the run's directory if this machine can access it, otherwise one of its own."
     )
     address: str | None = option("HOST:PORT of the syncer. Default: that of the run in --run.")
-    number: int | None = option("Number of the shard, from 0. Default: the one that has files there, or a missing one.")
+    number: int | None = option("Number of the shard, from 0. Default: the one with files in --run, or a free one.")
     listen: str | None = option(
         "HOST:PORT at which learners can reach it. Default: any free port, reachable like the syncer."
     )

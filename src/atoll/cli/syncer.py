@@ -32,7 +32,7 @@ from atoll.syncer.credentials import Credentials, credentials_of, local_host, re
 from atoll.syncer.machine.tuning import RESCALED, in_force, tuned
 from atoll.syncer.options import Listening, SyncerOptions
 
-ADD_CERTIFICATE = f"add a certificate and its key to {CREDENTIALS}, or unset that (docs/guide/training-loop.md)"
+ADD_CERTIFICATE = f"add a certificate and its key to {CREDENTIALS}, or unset it (docs/guide/training-loop.md)"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,10 +45,10 @@ class SyncerCommand(RunOptions, Shown):
 
     run: Path = required("Directory of the run: new or empty, or with a run to continue.")
     allow_data_loss: bool = option(
-        "Continue although files of the run are damaged or lost, from the newest intact ones.", False
+        "If files of the run are damaged or lost, continue from the newest intact ones.", False
     )
     from_learners: bool = advanced(
-        "Continue although all model files are lost, with the parameters of a learner that is still training. The "
+        "If all model files are lost, continue with the parameters of a learner that is still training. The "
         "tape must be intact.",
         False,
     )
@@ -154,7 +154,7 @@ def syncer_options_of(options: SyncerCommand, console: Console, *, resume: bool)
             console.announce(f"waiting for {options.shards} shards; start each in another terminal:  {how}")
 
     def on_record(record: Record) -> None:
-        if isinstance(record, NoticeLine):  # printed by on_notice
+        if isinstance(record, NoticeLine):  # on_notice prints it
             console.view.feed(record)
         else:
             console.record(record)
@@ -188,7 +188,7 @@ def with_metrics(options: SyncerOptions, listen: str, console: Console) -> Synce
 
     check_port("metrics port", *parse_address(listen, "metrics"))
     pages = MetricsPages(options.run_dir)
-    yield_to_training()  # inherited by the server's threads
+    yield_to_training()  # the server's threads inherit this priority
     server = WebServer(listen, pages.routes)
     console.show(f"metrics: http://{format_address(server.host, server.port)}/metrics")
 
@@ -215,7 +215,7 @@ def access_of(options: RunOptions, run: Path, host: str, port: int) -> tuple[Cre
     if last is not None and last.address not in (None, given):
         warn(f"existing tickets still lead to {last.address}; if that no longer works, send every site a new one")
     if forwarded and not credentials.token:
-        raise ConfigError(f"address={address} needs a token; add one to the folder in {CREDENTIALS}, or unset that")
+        raise ConfigError(f"address={address} needs a token; add one to {CREDENTIALS}, or unset that variable")
     if is_url(address):
         if not credentials.tls:
             raise ConfigError(f"the server at {address} could read the token; {ADD_CERTIFICATE}")

@@ -57,7 +57,7 @@ def follow(run_dir: Path, follower: Follower, tracker: Tracker, stop: threading.
     """Send the figures of a run until it and all its processes on this machine have ended, or until `stop` is set."""
     figures, ended = Figures(tracker), False
     while not ended:
-        ended = stop.is_set()  # checked before reading, so that nothing is missed
+        ended = stop.is_set()  # this check comes before the read, so that nothing is missed
         running = {name for name, process in registered(run_dir).items() if process.alive}
         figures.evals = read_evals(run_dir)
         follower.follow_into(figures.feed, figures.view)
@@ -89,7 +89,7 @@ class Figures:
         self.view.feed(record)
         if isinstance(record, MetricsLine):
             self._metrics[record.session.name].update(
-                {f"metrics/{name}": value for name, value in record.values.items()}  # ours have no slash
+                {f"metrics/{name}": value for name, value in record.values.items()}  # Atoll's own names have no slash
             )
         if self.view.fragments and self.view.settled_slots >= self._sent_slots + self.view.fragments:
             self._sent_slots = self.view.settled_slots

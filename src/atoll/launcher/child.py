@@ -28,7 +28,7 @@ WRONG_SCRIPT = re.compile(
 LOCKED_OUT = re.compile(r"atoll\.errors\.(DataKindError: |(Evicted|Join)Error: .*ticket: the ticket of site )")
 """Last line of a traceback if the run refuses this learner for good, even after it has trained."""
 REFUSED = re.compile(r"atoll\.errors\.JoinError: (cannot join the run|.* refused: )")
-"""Last line of a traceback if the run does not take this learner, which waiting may change."""
+"""Last line of a traceback if the run refuses this learner now, but may accept it later."""
 
 
 @dataclass(slots=True)

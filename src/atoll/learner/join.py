@@ -42,7 +42,7 @@ _log = logging.getLogger("atoll")
 RESTARTS = "TORCHELASTIC_RESTART_COUNT"
 """Environment variable that torchrun sets."""
 NAME_WAIT_S = 60.0
-"""Seconds that a process which torchrun restarted waits for its name: the timeout of its last session must expire."""
+"""Seconds that a process restarted by torchrun waits for its name, until its last session times out."""
 RESOLUTION = {"bfloat16": 256, "float16": 2048}
 """Inverse of the smallest relative change of a value in this format."""
 

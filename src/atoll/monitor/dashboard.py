@@ -86,7 +86,7 @@ def page(data: bytes) -> bytes:
     parts = {
         b"style": (folder / "uplot.css").read_bytes() + (folder / "page.css").read_bytes(),
         b"library": (folder / "uplot.js").read_bytes(),
-        b"data": data.replace(b"<", b"\\u003c"),  # a text could end the script
+        b"data": data.replace(b"<", b"\\u003c"),  # a string could otherwise close the script tag
         b"script": (folder / "page.js").read_bytes(),
     }
     return re.sub(rb"\{\{(\w+)\}\}", lambda found: parts[found[1]], (folder / "page.html").read_bytes())

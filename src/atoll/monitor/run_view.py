@@ -48,7 +48,7 @@ PAUSED, BROKEN_OFF = "paused", "interrupted"
 ENDED = ("over", PAUSED, BROKEN_OFF)
 KINDS: dict[str, type] = {kind.__name__.lower(): kind for kind in get_args(Record)}
 STEPPING_LIMIT = 4
-"""Pauses longer than this many average steps, and longer than a timeout, do not count as training."""
+"""Pauses longer than this many average steps, and than the liveness timeout, do not count as training."""
 
 
 LIVE_SLOTS = 1024

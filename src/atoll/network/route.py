@@ -92,7 +92,7 @@ async def find_route(address: str, tls: Tls, environ: Mapping[str, str] = os.env
     assert isinstance(proxied, HopError)
     assert isinstance(direct, HopError)
     if direct.hop not in ("DNS", "TCP") and proxied.hop == "proxy":
-        raise direct  # the direct attempt came further
+        raise direct  # the direct attempt got further
     raise HopError(proxied.hop, f"{proxied.text} (a direct connection fails at {direct.hop})", final=proxied.final)
 
 

@@ -199,7 +199,7 @@ class RunConfig(Method):
     """M: slots begin when this many are ready, or `start_wait_ns` after the first one."""
     seed: int = 0
     """Not used by Atoll; recorded for experiments."""
-    # Defaults of Method's fields.
+    # These are the defaults of Method's fields.
     fragments: int = field()
     interval: int = field()
     quorum: int = 0
@@ -211,7 +211,7 @@ class RunConfig(Method):
     bits: int = 0
     outer_lr: float = AUTO_RATE
     outer_momentum: float = AUTO_RATE
-    # Settings that no command offers.
+    # The remaining settings are not part of Method.
     shards: int = 1
     """Processes that hold the run's bytes (R21). With 1 it is the syncer itself."""
     payload: str = "bf16"
@@ -329,8 +329,8 @@ class RunConfig(Method):
     def inboxes(self) -> int:
         """Number of updates that an agent may hold in shared memory at once.
 
-        The lock modes hold updates back until their step and may receive them in any order, so they need one buffer per
-        fragment and one more. With fewer, all learners could wait for an update that has no buffer to arrive in.
+        The lock modes hold updates back until their step and may receive them in any order, so they need one inbox per
+        fragment and one more. With fewer, all learners could wait for an update that has no inbox to arrive in.
         """
         return self.fragments + 1 if self.locked else self.downloads_max
 

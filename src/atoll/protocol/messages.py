@@ -167,7 +167,7 @@ class Timings:
     """Longest time between the ends of two consecutive calls of step()."""
 
 
-# learner -> syncer
+# A learner sends these messages to the syncer.
 
 
 @dataclass(frozen=True, slots=True)
@@ -284,7 +284,7 @@ class RowsRequest:
 LearnerMessage = Hello | Report | Heartbeat | Announce | Declare | Leave | RowsRequest
 
 
-# syncer -> learner
+# The syncer sends these messages to a learner.
 
 
 @dataclass(frozen=True, slots=True)

@@ -84,8 +84,8 @@ def create_file() -> int:
 def _no_memory(plan: MemoryLayout, why: str) -> str:
     uploads, buffers = sum(plan.upload_bytes), len(plan.inbox_offsets)
     return (
-        f"this learner needs {gib(plan.total_bytes)} of shared memory ({gib(uploads)} for what it sends, "
-        f"{buffers} inboxes of {gib(plan.inbox_bytes)} for what it gets), and {why}; give it more, or train "
+        f"this learner needs {gib(plan.total_bytes)} of shared memory ({gib(uploads)} for uploads, "
+        f"{buffers} inboxes of {gib(plan.inbox_bytes)} for updates), and {why}; give it more, or train "
         "a smaller part of the model"
     )
 

@@ -3,7 +3,7 @@
 run.toml             resolved settings
 layout.json          the tensors of the model: names, shapes, dtypes (the split into fragments follows from them)
 tape/                every decision (storage/tape.py)
-terms/0000000001    one per session of the syncer, created exclusively, holding a random name (R13)
+terms/0000000001    one per term of a syncer, created exclusively, holding a random name (R13)
 staged/              Theta and momentum (storage/staged_files.py)
 checkpoints/         earlier states, for `atoll rollback` (storage/checkpoints.py)
 contributions/       merged contributions, if they are kept (storage/kept_contributions.py)

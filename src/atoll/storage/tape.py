@@ -58,7 +58,7 @@ _HEAD = re.compile(rb'\{"i":(\d{1,18}),"kind":"([a-z0-9]+)",')
 NEWEST_BYTES = 2 * 1024 * 1024
 """Bytes at the end of a long tape that its fastest readers read in full."""
 REPORTED_SLOTS = 16
-"""`TapeReader(thin=True)` reads the reports of two in this many old slots. Every learner reports within two."""
+"""`TapeReader(thin=True)` reads the reports of two old slots out of this many. Each learner reports that often."""
 
 
 class Entry(NamedTuple):

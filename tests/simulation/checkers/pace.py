@@ -376,10 +376,10 @@ class Pace:
         assert self._votes(number) < self._shadow.needed(), f"slot {number} has its quorum and does not open (R2)"
 
     def _somebody_returns(self) -> bool:
-        """After a restart no slot begins while one that was ready has a timeout to come back (R5)."""
+        """After a restart, slots wait up to the liveness timeout for learners that were ready (R5)."""
         return any(member.stream == -1 for member in self._shadow.ready())
 
     @property
     def warnings_due(self) -> int:
-        """How often people had to be told that one learner alone fills the slots."""
+        """Number of warnings due because one learner fills the slots by itself."""
         return self._warnings

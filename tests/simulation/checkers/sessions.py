@@ -35,7 +35,7 @@ class Sessions:
             self._away_since_ns.pop(learner.session, None)
 
     def ends(self, learner: SimLearner, end: End) -> None:
-        """R28: without a syncer it waits a timeout at the end of the run, and longer before it."""
+        """An offline learner waits a liveness timeout at the end of the run, and longer before it (R28)."""
         if end.kind == "syncer lost":
             since_ns = self._away_since_ns.get(learner.session)
             assert since_ns is not None, f"{learner.session} gives up, and has a syncer"

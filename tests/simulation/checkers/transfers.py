@@ -80,7 +80,7 @@ class Transfers:
         seen.wanted[message.fragment] = (since, max(newest, message.version))
 
     def download_begins(self, agent: SimAgent, fragment: int) -> None:
-        """Who waits longest goes first."""
+        """The fragment that has waited longest goes first."""
         seen = self._of(agent)
         wanted = {each: row for each, row in seen.wanted.items() if each not in seen.fetching}
         assert fragment in wanted, f"{agent.name} fetches fragment {fragment}, and nothing of it is new"
@@ -100,7 +100,7 @@ class Transfers:
             seen.wanted[event.fragment] = (seen.turns, found[1])
 
     def inboxes(self, agent: SimAgent) -> None:
-        """Every inbox is free, being filled, or holds what its learner has not taken."""
+        """Every inbox is free, being filled, or holds an update that is not applied yet."""
         learner = agent.learner
         if learner is None or not learner.alive or not agent.alive or agent.asleep:
             return

@@ -74,7 +74,7 @@ REFUSED_LAST_NS = 30_000_000_000
 """Longest delay between two attempts after a refusal."""
 NAME_RETRY_NS = 500_000_000
 HOLDER_WAIT_NS = 10_000_000_000
-"""Another syncer with the same term is obeyed after this time: the run may have been restarted after a lost disk."""
+"""Wait before following another syncer with the same term: the run may have been restarted after a lost disk."""
 FAREWELL_NS = 2_000_000_000
 FINAL_REFUSALS = ("finished", "replaced", "data", "ticket")
 """Refusals that end a granted session: its run is over, its name has a newer session, its data does not fit, or its
@@ -112,7 +112,7 @@ class Agent:
         self._now_ns = 0
         self._generation = 0
         self._term = 0
-        """Highest term that was obeyed."""
+        """Highest term that this agent has followed."""
         self._holder = ""
         """Holder of that term."""
         self._lost_ns = 0

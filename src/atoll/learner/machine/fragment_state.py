@@ -92,7 +92,7 @@ class LearnerFragment:
             self.newest = message
 
     def arrive(self, event: UpdateArrived) -> int | None:
-        """Keep an update. Returns the inbox that becomes free: its own if a newer update is already waiting."""
+        """Keep an update. Returns the inbox that becomes free: this update's, if a newer one is already waiting."""
         older = self.arrived
         if older is not None and older.version >= event.version:
             return event.inbox

@@ -86,8 +86,10 @@ class OfflineProgress:
         return self._lost_at_ns is not None and now_ns >= self._lost_at_ns + span_ns
 
     def gave_up(self, now_ns: int) -> str:
-        """Return why the learner stops waiting for the syncer; empty if it trains on. At the end of the run it waits a
-        timeout longer."""
+        """Return why the learner stops waiting for the syncer; empty if it trains on.
+
+        At the end of the run it waits one more liveness timeout.
+        """
         if self._lost_for(now_ns, self._wait_ns):
             return f"the syncer has been away for {self._wait_ns / 1e9:.0f} s (offline_timeout_s)"
         ended_ns = self._at_end_since_ns

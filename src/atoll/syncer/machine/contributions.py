@@ -116,7 +116,7 @@ class NormCheck(NamedTuple):
 class NormHistory:
     """The last 64 norms *seen* for a fragment, including refused ones.
 
-    A history of accepted norms alone would lock up: after honest norms rise, it refuses them for ever.
+    A history of accepted norms alone would lock up: after honest norms rise, it would refuse them forever.
     """
 
     def __init__(self, norms: Iterable[float] = (), usual_max: float = 0.0) -> None:

@@ -232,8 +232,8 @@ class Finish:
     def _hurry(self) -> None:
         """Limit the wait for the others, because a strong learner has uploaded its last work (R22).
 
-        The timeout is the longest of the final round's duration so far, a timeout, the worth of the missing work, and
-        some round trips of the farthest learner.
+        The wait is the longest of the final round's duration so far, the liveness timeout, the time to train the
+        missing work, and some round trips of the farthest learner.
         """
         assert self._deadline_ns is not None
         now_ns = self._ctx.now_ns
@@ -308,9 +308,9 @@ class Finish:
             self._ctx.send(member.stream, Finished(self._fragments.versions()))
 
     def moved(self) -> None:
-        """Extend the finish by a timeout from now, because bulk bytes moved.
+        """Extend the finish to a liveness timeout from now, because bulk bytes moved.
 
-        The average upload time alone is no good limit if downloads or round trips dominate, or if no upload has
+        The average upload time alone is a poor limit if downloads or round trips dominate, or if no upload has
         completed yet.
         """
         if self.phase not in ("final", "finished") or self._deadline_ns is None:

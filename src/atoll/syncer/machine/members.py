@@ -5,7 +5,7 @@
     any --left/replaced/over--> ended
 
 Liveness belongs to a session (name, generation), never to a name. A closed stream counts as a disconnect at
-once; silence counts only after a timeout.
+once; silence counts only after the liveness timeout.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ GENERATION_SHIFT = 32
 NAMES_MAX = 2 * LEARNERS_MAX
 """Number of names whose newest session is remembered, so that an older one that reconnects can be refused."""
 IDLE_STEPS = 4
-"""A learner is idle after this many of its own steps, and at least a timeout, without a new one (R10)."""
+"""A learner is idle after this many of its own steps, and at least the liveness timeout, without a new one (R10)."""
 KEEPING_UP = 1.04
 """Largest ratio of a learner's step time to the fastest one's at which slots wait for it by default (R3)."""
 MEAN_REPORTS = 100
@@ -135,7 +135,7 @@ class Member:
 
     @property
     def present(self) -> bool:
-        """Whether it is connected and within its timeout."""
+        """Whether it is connected and within its liveness timeout."""
         return self.state in ("joining", "ready", "idle")
 
     @property
@@ -241,12 +241,12 @@ class Roster:
         return [m for m in self.uploaders() if self._ctx.now_ns >= m.upload_deadline_ns]
 
     def within_timeout(self, member: Member) -> bool:
-        """Return whether it is connected, or its stream closed and it may still return within its timeout."""
+        """Return whether it is connected, or its stream closed and it may still return within the liveness timeout."""
         alive_until_ns = member.last_sign_ns + self._config.liveness_timeout_ns
         return member.present or (member.state == "away" and self._ctx.now_ns < alive_until_ns)
 
     def returning(self) -> list[Member]:
-        """Return connected members, and those within their timeout: a broken connection is not a dead learner (R22)."""
+        """Return members that are connected or not timed out yet: a broken connection is not a dead learner (R22)."""
         return [m for m in self._ordered if self.within_timeout(m)]
 
     def ready(self) -> list[Member]:
@@ -349,7 +349,7 @@ class Roster:
     def restore(
         self, previous: KnownSession, merged: Mapping[int, int], outcomes: dict[int, Outcome], clock: int
     ) -> None:
-        """Restore a session from before the syncer's restart. It has a timeout in which to return.
+        """Restore a session from before the syncer's restart. It must return within the liveness timeout.
 
         Both mappings go by fragment. merged: the newest seq that was merged. outcomes: the newest that was not.
         """
@@ -506,13 +506,13 @@ class Roster:
     def idle_after_ns(self, member: Member) -> int:
         """Return the time without a step after which a member is idle.
 
-        It is 4 of its own steps, but at least a timeout, because on a busy machine a short pause does not mean that it
-        hangs.
+        It is 4 of its own steps, but at least the liveness timeout, because on a busy machine a short pause does not
+        mean that it hangs.
         """
         return max(int(IDLE_STEPS * member.step_ns.get()), self._config.liveness_timeout_ns)
 
     def clock_jumped(self, gap_ns: int) -> None:
-        """Extend all timeouts after the syncer was suspended. Steps made in that time are surplus (R2)."""
+        """Extend all liveness timeouts after the syncer was suspended. Steps made in that time are surplus (R2)."""
         for member in self:
             member.last_sign_ns += gap_ns
             member.last_advance_ns += gap_ns

@@ -2,9 +2,9 @@
 
 A run whose files are lost uses the same path (R12): a learner that has trained in it uploads its values.
 
-The learner that is asked, the *seeder*, has a timeout in which bytes must move, and twice as long after each failed
-attempt. Copying a large model may take longer than a timeout, and without the increase two learners that are asked in
-turn could keep each other from finishing.
+The learner that is asked, the *seeder*, must move bytes within the liveness timeout. This limit doubles after each
+failed attempt: copying a large model may take longer, and without the increase two learners that are asked in turn
+could keep each other from finishing.
 """
 
 from __future__ import annotations

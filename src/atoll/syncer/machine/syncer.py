@@ -82,7 +82,7 @@ from atoll.tensors.layout import Layout
 
 UPLOADERS_PER_NAME = 2
 PASSES_PER_TOKEN_MAX = 1000
-"""No script reads its data this often per token that it trains on. Such a claim would end a run of epochs."""
+"""Limit on reported passes over the data per token. A higher claim is false, and would end a run of epochs early."""
 
 
 class Syncer:
@@ -282,7 +282,7 @@ class Syncer:
             self._admit(event)
 
     def _admit(self, event: StreamOpened) -> None:
-        """Start a new session. It replaces an older one of this name that is disconnected or past its timeout."""
+        """Start a new session. It replaces an older one of this name that is disconnected or has timed out."""
         name = event.hello.name
         old = self.roster.by_name(name)
         if old is not None:
@@ -394,7 +394,7 @@ class Syncer:
     def _record_sign(self, member: Member) -> None:
         """Record a sign of life.
 
-        If the member was silent for a timeout on an open stream, send the messages that it missed.
+        If the member was silent for the liveness timeout on an open stream, send the messages that it missed.
         """
         silent = member.state == "away"
         self.roster.record_sign(member)

@@ -141,7 +141,7 @@ class ShardServer:
                 return _Stay(self._options, self._files, self._token, self._tls, self._port, self._show)
             except _PortTakenError:
                 await asyncio.sleep(RETRY_FIRST_S)
-        # The syncer sends them another port too.
+        # Any port works, because the syncer sends the new one to the learners.
         return _Stay(self._options, self._files, self._token, self._tls, self._options.port, self._show)
 
     async def _serve(self) -> None:

@@ -24,7 +24,7 @@ class BlockMemory(Protocol):
         """Fetch this rank's part of an update into `own`. Returns an event after which it is complete; None: it is
         complete.
 
-        inbox None: fetch what was sent. Calls are carried out in order.
+        If `inbox` is None, fetch the sent contribution instead. Calls are carried out in order.
         """
 
 

@@ -97,7 +97,7 @@ class Blocks:
                 theirs.copy_(ours)
 
     def read(self, fragment: int, inbox: int | None, payload: str, own: np.ndarray) -> None:
-        """Read this rank's part of an update into `own`. inbox None: of what was sent."""
+        """Read this rank's part of an update into `own`, or of the sent contribution if `inbox` is None."""
         if inbox is None:
             whole = upload_of(self._buffers, fragment)
         else:

@@ -143,7 +143,7 @@ class PutBlocks(RankMessage, frozen=True):
 
 
 class GetBlocks(RankMessage, frozen=True):
-    """Request for the rank's blocks of an update. inbox None: of what was sent."""
+    """Request for the rank's blocks of an update, or of the sent contribution if `inbox` is None."""
 
     fragment: int
     inbox: int | None
