@@ -11,6 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from atoll.storage.operator_requests import ask_to_stop
 from atoll.storage.repair import repair_run
 from atoll.storage.tape import newest_file
 from tests.end_to_end.conftest import Process, Start
@@ -21,30 +22,31 @@ from tests.tapes import audit
 from tests.waiting import wait_for
 
 pytestmark = pytest.mark.slow
-SETTINGS = {**FAST, "learners": 2, "fragments": 4}
+SETTINGS = {**FAST, "learners": 2, "fragments": 4, "steps": 1_000_000}
 
 
 class Attacked:
     """A run of two learners; `go_on` starts its next syncer, at the port that they know."""
 
-    def __init__(self, start: Start, folder: Path, steps: int = 900) -> None:
-        self._start, self.run, self.port, self._steps = start, folder / "run", free_port(), steps
+    def __init__(self, start: Start, folder: Path) -> None:
+        self._start, self.run, self.port = start, folder / "run", free_port()
         self.syncer = self.go_on(self.run, resume=False)
         self.learners = [start("learner", address=f"127.0.0.1:{self.port}", name=name) for name in "ab"]
         self.await_slots(12)
 
     def go_on(self, run: Path, *, resume: bool = True, port: int | None = None) -> Process:
-        settings = {**SETTINGS, "steps": self._steps}
-        return self._start("syncer", settings=settings, port=port or self.port, resume=resume, run_dir=str(run))
+        return self._start("syncer", settings=SETTINGS, port=port or self.port, resume=resume, run_dir=str(run))
 
     def await_slots(self, more: int, run: Path | None = None) -> None:
         at = run or self.run
         before = len(merged_slots(at)) if (at / "tape").exists() else 0
         wait_for(lambda: (at / "tape").exists() and len(merged_slots(at)) >= before + more, f"{more} more slots")
 
-    def ends_well(self, syncer: Process, run: Path | None = None, *, whole: bool = True) -> None:
-        """All learners end with the same bits, counts add up, and, with a whole tape, the audit passes."""
-        run = run or self.run
+    def ends_well(self, syncer: Process, *, whole: bool = True) -> None:
+        """Stop the run once both learners take part again, and check it. The audit needs a whole tape."""
+        run, before = self.run, len(merged_slots(self.run))
+        wait_for(lambda: any(len(line.merged) == 2 for line in merged_slots(run)[before:]), "both", of=syncer.popen)
+        ask_to_stop(run)
         done = [learner.expect("done") for learner in self.learners]
         assert [each.wait() for each in (*self.learners, syncer)] == [0, 0, 0]
         assert done[0]["hash"] == done[1]["hash"]
@@ -71,9 +73,9 @@ def test_two_syncers_resume_at_once__one_has_the_run(attacked: Attacked) -> None
     attacked.ends_well(won)
 
 
-def test_a_copy_goes_on_elsewhere__then_the_run_itself_again(start: Start, tmp_path: Path) -> None:
+def test_a_copy_goes_on_elsewhere__then_the_run_itself_again(attacked: Attacked, tmp_path: Path) -> None:
     """Both have the same term, and learners have followed the copy: they wait 10 s before they follow the other."""
-    attacked, copy = Attacked(start, tmp_path, steps=3000), tmp_path / "copy"
+    copy = tmp_path / "copy"
     attacked.syncer.kill()
     shutil.copytree(attacked.run, copy)
     of_copy = attacked.go_on(copy)
@@ -94,8 +96,7 @@ def test_the_last_lines_of_the_tape_are_lost_with_power(attacked: Attacked) -> N
     attacked.ends_well(attacked.go_on(attacked.run), whole=False)
 
 
-def test_everything_but_the_training_processes_is_killed_again_and_again(start: Start, tmp_path: Path) -> None:
-    attacked = Attacked(start, tmp_path, steps=2400)  # offline, learners must not reach the end by themselves (R28)
+def test_everything_but_the_training_processes_is_killed_again_and_again(attacked: Attacked) -> None:
     syncer = attacked.syncer
     for _ in range(4):
         agents = [line["agent"] for learner in attacked.learners for line in learner.lines[-1:] if "agent" in line]

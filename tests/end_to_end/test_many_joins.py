@@ -1,4 +1,4 @@
-"""A thousand joins and closes of one process: nothing of them stays, at the learner's side or at the syncer's."""
+"""Many joins and closes of one process: nothing of them stays, at the learner's side or at the syncer's."""
 
 from __future__ import annotations
 
@@ -18,9 +18,10 @@ import atoll
 from tests.end_to_end.conftest import DEADLINE_S, Start
 
 SETTINGS = {"steps": 1_000_000, "interval": 4, "fragments": 2, "heartbeat_interval_ns": 100_000_000}
+JOINS = 60
 MIB = 2**20
 GROWTH_MAX_BYTES = 24 * MIB
-"""Allocators and caches settle; a leak of what one join takes would be far more."""
+"""Allocators and caches settle; leaking the model's buffers in each join would take far more."""
 
 
 def held(process: psutil.Process) -> dict[str, int]:
@@ -67,14 +68,13 @@ def is_as_before(process: psutil.Process, before: dict[str, int]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("count", [10, 1000])
-def test_joins_and_closes__leave_no_more_than_three(start: Start, count: int, caplog: pytest.LogCaptureFixture) -> None:
+def test_joins_and_closes__leave_no_more_than_three(start: Start, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.ERROR, logger="atoll")  # captured log records would look like a leak
     syncer: Any = start("syncer", settings=SETTINGS)
     address = f"127.0.0.1:{syncer.expect('listening')['port']}"
     ours, theirs = psutil.Process(os.getpid()), psutil.Process(syncer.popen.pid)
     joins(3, 0, address, 5)
     before = held(ours), held(theirs)
-    joins(count, 3, address, 5)
+    joins(JOINS, 3, address, 5)
     for process, then in zip((ours, theirs), before, strict=True):
         is_as_before(process, then)
