@@ -31,11 +31,14 @@ mount --make-rprivate /
 mount -t proc proc /proc
 mount -t tmpfs -o size=64m tmpfs /dev/shm
 for name in access runs; do mount --bind "$FOLDER/$name" /$name; done
-cd /
+cd "$PYTHONPATH"
 mount -t tmpfs -o mode=1777 tmpfs /tmp
+case "$PYTHONPATH" in /tmp/*) mkdir -p "$PYTHONPATH"; mount --no-canonicalize --bind . "$PYTHONPATH";; esac
+cd /
 mount -o remount,bind,ro /
 exec setpriv --reuid=1000 --regid=1000 --clear-groups "$@"
 """
+"""Sets up a container. Its empty /tmp would hide a clone that lies there, so that clone is mounted again."""
 
 
 def tool(*words: str) -> str:

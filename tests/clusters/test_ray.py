@@ -21,12 +21,13 @@ EXAMPLE = Path(__file__).parent.parent.parent / "examples" / "clusters" / "ray_l
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
-def test_a_lost_node__its_learner_comes_back_on_another(start_python, tmp_path: Path) -> None:
+def test_a_lost_node__its_learner_comes_back_on_another(start_python, tmp_path: Path, monkeypatch) -> None:
     ray = pytest.importorskip("ray")
     from ray.cluster_utils import Cluster
 
     run, path = tmp_path / "run", f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    os.environ["PATH"], os.environ["PYTHONPATH"] = path, os.pathsep.join(filter(None, sys.path))
+    monkeypatch.setenv("PATH", path)
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(filter(None, sys.path)))
     cluster = Cluster(initialize_head=True, head_node_args={"num_cpus": 3})
     try:
         lost = cluster.add_node(num_cpus=2)
