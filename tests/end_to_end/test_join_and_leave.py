@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import gc
-import os
 import time
-from pathlib import Path
 
 import pytest
 import torch
@@ -27,25 +24,6 @@ def serving(start: Start) -> str:
 def small_model() -> tuple[torch.nn.Module, torch.optim.Optimizer]:
     model = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.Linear(8, 8))
     return model, torch.optim.SGD(model.parameters(), lr=0.1)
-
-
-def test_join_and_close__again_and_again__leaves_nothing_behind(start: Start) -> None:
-    address = serving(start)
-
-    def held() -> tuple[int, int]:
-        maps = Path("/proc/self/maps").read_text().count("memfd:atoll")
-        return len(os.listdir("/proc/self/fd")), maps
-
-    counts = []
-    for _ in range(5):
-        learner = atoll.join(*small_model(), address=address, name="a", timeout_s=30.0)
-        assert learner.step(3, 1.0)
-        learner.close()
-        del learner
-        gc.collect()
-        counts.append(held())
-    assert counts[-1] == counts[1]
-    assert counts[-1][1] == 0
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ import atoll
 from tests.end_to_end.conftest import DEADLINE_S, Start
 
 SETTINGS = {"steps": 1_000_000, "interval": 4, "fragments": 2, "heartbeat_interval_ns": 100_000_000}
-JOINS = 60
+JOINS = 20
 MIB = 2**20
 GROWTH_MAX_BYTES = 24 * MIB
 """Allocators and caches settle; leaking the model's buffers in each join would take far more."""

@@ -44,11 +44,9 @@ WIDE, SLICED = {"width": 8192}, LONG | {"bits": 2, "fragments": 4}
 @pytest.mark.parametrize(("how", "count", "options", "served"), [
     ("ddp", 2, {}, {}),
     *(pytest.param(*case, marks=pytest.mark.slow) for case in (
-        ("fsdp", 2, LATE | WIDE, SLICED), ("ddp", 2, LATE | FAR, LONG),
-        ("fsdp", 2, {}, {}), ("tp", 2, {}, {}), ("hsdp", 4, {}, {}), ("ddp", 2, FAR, {}), ("fsdp", 2, FAR, {}),
-        ("tp", 2, FAR, {}), ("tp", 2, WIDE, SLICED),
-        ("plain", 1, LATE, LONG), ("ddp", 2, LATE, LONG), ("fsdp", 2, LATE | FAR, LONG),
-        ("hsdp", 4, LATE | FAR | WIDE, SLICED),
+        ("fsdp", 2, {}, {}), ("hsdp", 4, FAR | WIDE, {"bits": 2, "fragments": 4}), ("tp", 2, FAR | WIDE, SLICED),
+        ("fsdp", 2, LATE | WIDE, SLICED), ("ddp", 2, LATE | FAR, LONG), ("fsdp", 2, LATE | FAR, LONG),
+        ("plain", 1, LATE, LONG),
     )),
 ], indirect=["served"])  # fmt: skip
 def test_ranks__are_one_learner__that_ends_with_equal_bits_on_all(

@@ -55,7 +55,7 @@ def counts_add_up(run: Path) -> None:
 
 @pytest.mark.slow
 def test_agent__killed_three_times__costs_neither_session_nor_finish(start, tmp_path) -> None:
-    syncer = start("syncer", settings={**FAST, "steps": 600, "learners": 2})
+    syncer = start("syncer", settings={**FAST, "steps": ENDLESS, "learners": 2})
     address = f"127.0.0.1:{syncer.expect('listening')['port']}"
     a, b = (start("learner", address=address, name=name) for name in ("a", "b"))
     agent = a.expect("joined")["agent"]
@@ -63,6 +63,8 @@ def test_agent__killed_three_times__costs_neither_session_nor_finish(start, tmp_
     for _ in range(3):
         os.kill(agent, signal.SIGKILL)
         agent = agents_step(a, agent, 20)["agent"]
+    wait_for(lambda: is_back(tmp_path / "run", "a"), "the last agent to be ready")
+    ask_to_stop(tmp_path / "run")
     done = [learner.expect("done") for learner in (a, b)]
     assert [a.wait(), b.wait(), syncer.wait()] == [0, 0, 0]
     assert done[0]["hash"] == done[1]["hash"]

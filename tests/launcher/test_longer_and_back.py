@@ -104,13 +104,14 @@ def test_spike__is_reported__and_the_run_continues_from_the_best_model(start_ato
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("shards", [1, 2])
-def test_rollback__while_a_learner_trains_on__and_after_the_end(start_atoll, atoll, tmp_path: Path, shards) -> None:
-    run, words = tmp_path / "run", ("syncer", *RUN, "--shards", str(shards), "--bits", "4", "--steps", "600")
+def test_rollback__with_shards__while_a_learner_trains_on__and_after_the_end(
+    start_atoll, atoll, tmp_path: Path
+) -> None:
+    run, words = tmp_path / "run", ("syncer", *RUN, "--shards", "2", "--bits", "4", "--steps", "600")
     address = f"127.0.0.1:{free_port()}"
     syncer = start_atoll(*words, "--listen", address)
     wait_for((run / "ticket").exists, "the syncer listens", of=syncer)
-    for _ in range(shards if shards > 1 else 0):
+    for _ in range(2):
         start_atoll("shard", "--run", "run", "--address", address, *LISTEN)
     learner = start_atoll("run", str(SCRIPT), "--step-s", "0.03", ATOLL_JOIN=str(run))
     wait_for(lambda: len(read_checkpoints(run, TIMED)) >= 2, "two checkpoints", of=syncer)

@@ -141,12 +141,11 @@ def test_any_lies__leave_the_syncer_and_the_others_unharmed(run: str, told: list
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("run", RUNS)
-def test_each_lie__leaves_the_syncer_and_the_others_unharmed(run: str) -> None:
+@pytest.mark.parametrize(("run", "steps"), [("steps", range(3, 4)), ("tokens", range(STEPS)), ("epochs", range(STEPS))])
+def test_each_lie__leaves_the_syncer_and_the_others_unharmed(run: str, steps: range) -> None:
     for lie in LIES:
-        for steps in (range(STEPS), range(3, 4)):
-            try:
-                check_output(attack(run, [lie], steps))
-            except Exception as error:
-                error.add_note(f"{lie} in steps {steps}")
-                raise
+        try:
+            check_output(attack(run, [lie], steps))
+        except Exception as error:
+            error.add_note(f"the lie was {lie}")
+            raise

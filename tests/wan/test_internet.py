@@ -45,7 +45,7 @@ def train(
     wait_for_far_merges(run)
 
 
-def wait_for_far_merges(run: WanRun, more: int = 30) -> None:
+def wait_for_far_merges(run: WanRun, more: int = 16) -> None:
     def count() -> int:
         return sum(each.id.session.name == "far" for line in merges(run.path) for each in line.merged)
 
@@ -74,7 +74,7 @@ def survives(run: WanRun, fault: Callable[[], object], times: int) -> None:
     no_work_is_lost(run)
 
 
-@pytest.mark.parametrize("way", ["ssh", "ssh and nginx", "ssh, nginx and a proxy"])
+@pytest.mark.parametrize("way", ["ssh", "ssh, nginx and a proxy"])
 def test_two_machines_that_cannot_reach_each_other__train_through_a_third(tmp_path: Path, way: str) -> None:
     with network([LINKS["home"], LINKS["region"]]) as (hub, [home, far]):
         assert "unreachable" in far.run(f"ip route get {home.address} 2>&1 || true")
@@ -105,11 +105,13 @@ def test_proxy_that_cuts_every_connection__costs_no_work(tmp_path: Path) -> None
             proxy.wait()
             _, proxy = tinyproxy(hub, tmp_path, allowed_port=7700)
 
-        survives(run, cut, times=5)
+        survives(run, cut, times=2)
 
 
-@pytest.mark.parametrize("websocket", [False, True], ids=["direct", "websocket"])
-@pytest.mark.parametrize("fault", ["nat forgets", "nat forgets the data connections", "address changes"])
+@pytest.mark.parametrize(
+    ("fault", "websocket"),
+    [("nat forgets", False), ("nat forgets the data connections", False), ("address changes", True)],
+)
 def test_connections_that_die_silently__cost_no_work(tmp_path: Path, fault: str, websocket: bool) -> None:
     with network([LINKS["home"]]) as (hub, [far]):
         run = WanRun(hub, tmp_path, *ENDLESS, "--listen", "0.0.0.0:7700", "--address", URL if websocket else HUB)

@@ -85,6 +85,7 @@ def test_links_drop_to_a_tenth_and_recover__the_run_follows__survives_its_syncer
         assert "all equal" in audit(run.path)
 
 
+@pytest.mark.alone  # its join has only 8 s
 def test_join__outlasts_its_timeout_while_bytes_arrive__and_skips_what_it_holds(tmp_path: Path) -> None:
     with network([LINKS["thin"]._replace(down_mbit=1.0)] * 3) as (hub, sites):
         run = WanRun(hub, tmp_path, "--listen", f"{HUB}:7700", "--min-ready", 4, "--steps", 300)

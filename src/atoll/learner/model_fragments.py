@@ -10,6 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol, assert_never
 
+import ml_dtypes  # noqa: F401  (the codec would import it during the join, while the syncer waits)
 import numpy as np
 
 from atoll.errors import ConfigError, RunError

@@ -8,7 +8,6 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-import ml_dtypes  # noqa: F401  (adds bfloat16 to numpy)
 from safetensors import safe_open
 
 
@@ -31,6 +30,8 @@ class WeightFiles:
 @contextmanager
 def open_weights(path: Path) -> Iterator[WeightFiles]:
     """Open a file, or all `*.safetensors` of a folder. Raises OSError or SafetensorError if that is impossible."""
+    import ml_dtypes  # noqa: F401  (it adds bfloat16 to numpy, and is too slow to import in every process)
+
     paths = sorted(path.glob("*.safetensors")) if path.is_dir() else [path]
     with ExitStack() as stack:
         yield WeightFiles([stack.enter_context(safe_open(os.fspath(each), framework="numpy")) for each in paths])

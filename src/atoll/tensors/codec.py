@@ -7,18 +7,21 @@ fp32 (R29). It is little-endian and has no header. bf16 rounds to nearest, ties 
 from __future__ import annotations
 
 import numpy as np
-from ml_dtypes import bfloat16
 
 from atoll.tensors.layout import Fragment
 
-PAYLOAD_DTYPES = {"bf16": np.dtype(bfloat16), "fp32": np.dtype("<f4")}
+
+def _dtype(payload: str) -> np.dtype:
+    from ml_dtypes import bfloat16  # this import can take a second, and agents and syncers rarely need it
+
+    return np.dtype(bfloat16 if payload == "bf16" else "<f4")
 
 
 def split_payload(raw: np.ndarray, fragment: Fragment, payload: str) -> tuple[np.ndarray, np.ndarray]:
     """Return views of the parameters and the buffers in `raw`, uint8 [fragment.payload_bytes(payload)]."""
     assert len(raw) == fragment.payload_bytes(payload)
     cut = fragment.parameters.payload_bytes(payload)
-    return raw[:cut].view(PAYLOAD_DTYPES[payload]), raw[cut:].view(np.float32)
+    return raw[:cut].view(_dtype(payload)), raw[cut:].view(np.float32)
 
 
 def encode_fragment(values: np.ndarray, fragment: Fragment, payload: str, out: np.ndarray | None = None) -> np.ndarray:
