@@ -32,6 +32,7 @@ demo: install
 
 # Each file starts runs of several processes, so there is one worker per core, and at most four.
 PYTEST := $(BIN)/python -m pytest -q -n logical --maxprocesses 4 --dist loadfile --no-loadscope-reorder
+OLDEST_TORCH = $(shell sed -n 's/^torch = \["torch>=\(.*\)"\]/\1/p' pyproject.toml)
 
 test: dev
 	$(MAKE) --no-print-directory --jobs 2 --output-sync lint docs
@@ -41,8 +42,9 @@ $(VENV)/.slow: $(VENV)/.dev
 	$(PIP) -e ".[torch,jax,dev,slow]"
 	touch $@
 
+# Slow tests spend a third of their time waiting, so three workers fit on two cores.
 slow: $(VENV)/.slow
-	$(PYTEST) -m "slow and not alone" --timeout=900
+	$(PYTEST) -m "slow and not alone" --timeout=900 -n 3
 	$(PYTEST) -m "slow and alone" --timeout=900 -n 0
 
 # The time of day gives every search new seeds. A failure prints the line that repeats it.
@@ -52,6 +54,12 @@ fuzz: dev
 
 mutants: dev
 	$(BIN)/python tools/mutants.py
+
+# The newest Transformers and Lightning need a newer PyTorch, so this runs only the tests of Atoll's own use of it.
+oldest-torch:
+	$(PYTHON) -m venv build/oldest
+	build/oldest/bin/pip install --quiet $(PIP_ARGS) "torch==$(OLDEST_TORCH).*" -e . pytest pytest-timeout hypothesis
+	build/oldest/bin/python -m pytest -q -m "not slow" tests/learner tests/tensors tests/end_to_end
 
 # The wheel is built from the source package, and tested with a PATH that has no compiler.
 wheel: dev

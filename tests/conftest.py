@@ -18,19 +18,22 @@ settings.register_profile("nightly", settings.get_profile("atoll"), max_examples
 settings.load_profile("atoll")
 
 LONG = (
-    "launcher/test_run.py",
-    "simulation/test_scenarios.py",
-    "launcher/test_when_idle.py",
-    "devices/test_training.py",
-    "launcher/test_ways_to_die.py",
-    "audit/test_audit.py",
-    "simulation/test_found_by_search.py",
-    "monitor/test_run_view.py",
-    "plan/test_plan.py",
-    "end_to_end/test_real_run.py",
-    "end_to_end/test_join_and_leave.py",
+    "wan/test_internet.py",
+    "end_to_end/test_ranks.py",
+    "integrations/test_transformers.py",
+    "launcher/test_longer_and_back.py",
+    "integrations/test_libraries.py",
     "end_to_end/test_restart.py",
-    "benchmarks/test_trial.py",
+    "end_to_end/test_attacks.py",
+    "end_to_end/test_shards.py",
+    "launcher/test_damage.py",
+    "clusters/test_slurm.py",
+    "clusters/test_ray.py",
+    "benchmarks/test_goodput_slots.py",
+    "simulation/test_scenarios.py",
+    "simulation/test_found_by_search.py",
+    "audit/test_audit.py",
+    "devices/test_without_torch.py",
 )
 """The files that take longest. Started first, they leave no worker alone at the end."""
 

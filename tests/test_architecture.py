@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import ast
 import graphlib
-import subprocess
-import sys
 from functools import cache
 from pathlib import Path
 
@@ -107,12 +105,6 @@ def test_nothing_is_unpickled() -> None:
         text = path.read_text()
         assert "torch.load(" not in text, path
         assert "_object_list(" not in text, path
-
-
-@pytest.mark.parametrize("module", ["atoll", "atoll.simulator.world", "atoll.agent.driver", "atoll.syncer.driver"])
-def test_no_torch_on_this_path(module: str) -> None:
-    code = f"import sys, {module}; sys.exit('torch' in sys.modules)"
-    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
 @pytest.mark.parametrize(("package", "folder"), [("torch", "pytorch"), ("jax", "jax")])

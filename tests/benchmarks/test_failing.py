@@ -63,6 +63,7 @@ def test_laws_that_cannot_be(every: float, away: int) -> None:
         Law(every=every, away=away)
 
 
+@pytest.mark.slow
 def test_all_ways_train() -> None:
     """Few steps: that each way runs, counts its tokens and learns something."""
     task = Halves()
@@ -79,6 +80,7 @@ def test_all_ways_train() -> None:
     assert calm.loss < 0.6, "guessing gives 0.69"
 
 
+@pytest.mark.slow
 def test_every_quorum_is_tried__with_and_without_grace__under_the_same_failures() -> None:
     trial = Trial(machines=(Machine(),) * 2, steps=48, lr=0.05, settings={"interval": 8, "fragments": 2})
     rows = list(quorums(trial, Law(every=20, away=4), Halves()))

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 from atoll.simulator.specs import MS, LearnerSpec
+from atoll.simulator.world import World
 from atoll.storage.records import ClosedLine
 from benchmarks.paper.goodput import compare, failures
 from benchmarks.paper.goodput.command import main
@@ -17,7 +18,6 @@ from benchmarks.paper.goodput.crowd import Crowd, locked_goodput, run, with_quor
 from benchmarks.paper.goodput.failures import LAWS, YEAR_S, Failures, stalls
 from benchmarks.paper.goodput.interval import means, student95
 from benchmarks.paper.goodput.years import figures
-from tests.simulation.world import World
 
 UNEQUAL = (1.0,) * 4 + (1 / 1.18,) * 4
 Said = pytest.CaptureFixture[str]
@@ -93,6 +93,7 @@ def test_a_lock_waits_for_the_slowest() -> None:
     assert (goodput, pace) == (0.75, 0.5)
 
 
+@pytest.mark.slow
 def test_the_closed_form_goes_as_slot_by_slot() -> None:
     """Pace under failures, for K = 2, 5 and 6 of 8 learners."""
     config = replace(compare.Job(chips=1, learners=8).config(), steps=400)

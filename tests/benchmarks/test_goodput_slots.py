@@ -210,10 +210,6 @@ def compare(seeds: Sequence[int]) -> int:
     return count
 
 
-def test_slots_are_those_of_the_core() -> None:
-    assert compare(range(3)) > 200
-
-
 @pytest.mark.slow
 def test_slots_are_those_of_the_core__in_100_worlds() -> None:
     assert sum(compare(range(n, n + SIDE_BY_SIDE)) for n in range(0, 100, SIDE_BY_SIDE)) > 8000

@@ -1,4 +1,4 @@
-"""Each case is a script of its own, as a user would start it; 77 says that this machine cannot show it."""
+"""Each case is a script of its own, as a user would start it."""
 
 from __future__ import annotations
 
@@ -18,6 +18,4 @@ SOURCE = HERE.parent.parent / "src"
 def test_case(script: str) -> None:
     env = {**os.environ, "PYTHONPATH": str(SOURCE)}
     done = subprocess.run([sys.executable, script], cwd=HERE, env=env, capture_output=True, text=True, timeout=200)
-    if done.returncode == 77:
-        pytest.skip(done.stdout.strip())
     assert done.returncode == 0, done.stdout + done.stderr

@@ -126,13 +126,8 @@ def test_values_of_several_lines__are_told_in_one(here, capsys, argv) -> None:
     refused(capsys, *argv)
 
 
-@pytest.mark.parametrize(
-    ("flags", "optimize"),
-    [
-        (["-O"], ""),
-        pytest.param([], "2", marks=pytest.mark.slow),
-    ],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize(("flags", "optimize"), [(["-O"], ""), ([], "2")])
 def test_without_assertions__nothing_runs(flags, optimize) -> None:
     joins = (
         "import atoll, atoll.errors\ntry: atoll.join(None, None)\nexcept atoll.errors.ConfigError as error: exit(error)"

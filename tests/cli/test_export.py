@@ -114,6 +114,7 @@ def test_export__bad_input_is_one_line(run, capsys) -> None:
     assert "t holds models of run 'r', not 'other'; choose another --to" in refused(capsys, "run", "--to", "t")
 
 
+@pytest.mark.slow
 def test_export__every__follows_the_run_keeps_the_newest_and_ends_with_it(run, capsys) -> None:
     codes: list[int] = []
     command = ["export", "run", "--to", "to", "--every", "1s", "--keep", "2"]

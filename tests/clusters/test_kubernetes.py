@@ -65,6 +65,7 @@ def test_chart__is_what_kubernetes_takes(tmp_path: Path) -> None:
     assert "riority" not in plain
 
 
+@pytest.mark.slow
 def test_chart__another_image_makes_another_job() -> None:
     """Kubernetes refuses to change the pods of a job, but not their number."""
 

@@ -157,6 +157,7 @@ def on_cuda(case: Callable[[], None]) -> int:
     return 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", WARNINGS)
 def test_on_cuda(case: Callable[[], None]) -> None:
     assert WARNINGS[case] in run_forked(on_cuda, case)

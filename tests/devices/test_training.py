@@ -34,6 +34,7 @@ def check_run(output: str, run: Path) -> dict:
     return result
 
 
+@pytest.mark.slow
 def test_cuda__under_atoll_run__never_waits__and_passes_the_audit(start_atoll, tmp_path: Path) -> None:
     options = (f"--{name}={value}" for name, value in SETTINGS.items())
     launcher = start_atoll("run", "--run", "run", "--keep-contributions", *options, train.__file__, "cuda")
@@ -60,6 +61,7 @@ def test_cuda__stays_within_its_budget__from_join_to_finish_or_sigterm(
     assert 0 < json.loads(output.splitlines()[-1])["extra_bytes"] <= budget_kib * 1024
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["lazy", "sim"])
 def test_other_devices__train_with_plain_copies(start, tmp_path: Path, kind: str) -> None:  # noqa: F811
     syncer = start("syncer", settings=SETTINGS)

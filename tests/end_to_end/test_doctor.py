@@ -111,6 +111,7 @@ def test_doctor__many_at_once__and_a_thin_link__are_measured(monkeypatch: pytest
     assert all(rate > 0 for rate in rates)
 
 
+@pytest.mark.slow
 def test_machine_checks__name_each_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()
     monkeypatch.setenv(doctor.THREADS, "4096")

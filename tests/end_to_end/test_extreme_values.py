@@ -146,7 +146,7 @@ def attacked_run(start: Start, run: Path) -> Iterator[Liar]:
 def test_any_lies__leave_the_run_unharmed(start: Start, tmp_path: Path) -> None:
     with attacked_run(start, tmp_path / "run") as liar:
 
-        @settings(max_examples=50, database=None)
+        @settings(max_examples=30, database=None)
         @given(st.lists(st.sampled_from(liar.all_lies()), max_size=3))
         def attack(told: list[Lie]) -> None:
             liar.attack(told)

@@ -254,7 +254,8 @@ def test_serve__where_it_cannot__says_so(start, tmp_path) -> None:
 @pytest.mark.parametrize(
     ("modules", "absent"),
     [
-        ("atoll.agent.main, atoll.agent.driver", "torch"),
+        ("atoll.agent.main, atoll.agent.driver, atoll.syncer.driver, atoll.simulator.world", "torch"),
+        ("atoll.agent.driver, atoll.cli.syncer", "ml_dtypes"),
         ("atoll.learner.driver", "grpc"),
     ],
 )

@@ -15,6 +15,7 @@ EXIT_TERMINATED = 143
 SETTINGS = {"steps": 100_000, "learners": 2, "interval": 24, "fragments": 4, "heartbeat_interval_ns": 100_000_000}
 
 
+@pytest.mark.slow
 def test_sigterm__the_last_work_is_merged__and_the_exit_status_is_143(start: Start, tmp_path: Path) -> None:
     address = f"127.0.0.1:{start('syncer', settings=SETTINGS).expect('listening')['port']}"
     learner, other = (start("learner", address=address, name=name) for name in ("a", "b"))

@@ -117,6 +117,7 @@ def test_evaluate_and_sample__read_a_model_file(
     assert out.startswith("def read_")
 
 
+@pytest.mark.slow
 def test_train__with_a_syncer(
     start_python, text: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -104,9 +104,7 @@ def test_spike__is_reported__and_the_run_continues_from_the_best_model(start_ato
 
 
 @pytest.mark.slow
-def test_rollback__with_shards__while_a_learner_trains_on__and_after_the_end(
-    start_atoll, atoll, tmp_path: Path
-) -> None:
+def test_rollback__of_shards__while_a_learner_trains__and_after_the_end(start_atoll, atoll, tmp_path: Path) -> None:
     run, words = tmp_path / "run", ("syncer", *RUN, "--shards", "2", "--bits", "4", "--steps", "600")
     address = f"127.0.0.1:{free_port()}"
     syncer = start_atoll(*words, "--listen", address)

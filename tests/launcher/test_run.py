@@ -46,6 +46,7 @@ def figures(run: Path) -> list[Any]:
     return [json.loads(line) for line in (run / "merged.figures").read_text().splitlines()]
 
 
+@pytest.mark.slow
 def test_a_run_survives_its_learner_and_its_syncer__pauses__and_ends(start_atoll, tmp_path: Path, monkeypatch) -> None:
     (tmp_path / "lib").mkdir()
     (tmp_path / "lib/wandb.py").write_text(STAND_IN)
@@ -157,6 +158,7 @@ def test_a_script_that_keeps_failing__is_given_up_with_its_last_line(start_atoll
     assert "no data in /mnt" in out
 
 
+@pytest.mark.slow
 def test_a_script_with_a_mistake__is_not_started_again(start_atoll, tmp_path: Path) -> None:
     """As is one whose arguments for Atoll are wrong."""
     (tmp_path / "mistaken.py").write_text("import torch, atoll\natoll.join(torch.nn.Linear(1, 1), 'sgd')\n")

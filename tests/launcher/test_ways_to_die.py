@@ -108,7 +108,14 @@ def start(tmp_path: Path) -> Iterator[Callable[..., Started]]:
         run.launcher.wait()
 
 
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGHUP], ids=lambda n: n.name)
+@pytest.mark.parametrize(
+    "number",
+    [
+        signal.SIGKILL,
+        *(pytest.param(n, marks=pytest.mark.slow) for n in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)),
+    ],
+    ids=lambda n: n.name,
+)
 def test_nothing_outlives_the_launcher(start, number: signal.Signals) -> None:
     run = start()
     run.launcher.send_signal(number)
@@ -117,6 +124,7 @@ def test_nothing_outlives_the_launcher(start, number: signal.Signals) -> None:
     wait_for(lambda: not processes(run.mark), f"no process is left: {processes(run.mark)}", deadline_s=30)
 
 
+@pytest.mark.slow
 def test_nothing_outlives_a_closed_terminal(start) -> None:
     here, there = pty.openpty()
     run = start(there)

@@ -64,6 +64,7 @@ def lent(start_atoll, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Lent:
     return Lent(start_atoll, tmp_path)
 
 
+@pytest.mark.slow
 def test_machine__is_lent__reclaimed__lent_again__and_learns_of_the_end(lent: Lent) -> None:
     launcher = lent.start("--shutdown-timeout", "60")
     lent.wait_for_merges()

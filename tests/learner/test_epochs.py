@@ -50,6 +50,7 @@ class Script:
         return {epoch: self.epoch() for epoch in epochs}
 
 
+@pytest.mark.slow
 def test_one_learner__makes_the_steps_of_the_unchanged_script(start, tmp_path: Path, caplog) -> None:  # noqa: F811
     syncer = start("syncer", settings=SETTINGS)
     with pytest.raises(ConfigError, match="the run has no length; pass epochs=, steps= or tokens="):
@@ -85,6 +86,7 @@ def test_late_learner__starts_in_the_current_epoch__and_its_surplus_passes_chang
     assert torch.equal(late.model.weight, final.weight)
 
 
+@pytest.mark.slow
 def test_peeks_and_validations__keep_the_epochs(start) -> None:  # noqa: F811
     script = Script(address_of(start("syncer", settings={"interval": 240, "fragments": 1})), epochs=3)
     learner, batches = script.learner, ROWS // BATCH
@@ -96,6 +98,7 @@ def test_peeks_and_validations__keep_the_epochs(start) -> None:  # noqa: F811
     assert next(peek, None) is None
 
 
+@pytest.mark.slow
 def test_scripts_that_contradict_the_length(start, caplog) -> None:  # noqa: F811
     address = address_of(start("syncer", settings=SETTINGS | {"epochs": 2.0}))
     with Script(address, name="own").learner as learner:

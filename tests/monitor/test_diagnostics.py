@@ -18,6 +18,7 @@ from atoll.protocol.config import Method, RunConfig, settings_of
 from atoll.protocol.messages import PROTOCOL_VERSION, Heartbeat, Hello
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.simulator.specs import S
+from atoll.simulator.world import World
 from atoll.storage.records import (
     GrantLine,
     NoticeLine,
@@ -32,7 +33,6 @@ from atoll.syncer.machine.events import Received, Started, StreamOpened, Write
 from atoll.syncer.machine.syncer import Syncer
 from atoll.tensors.layout import TensorSpec, make_layout
 from tests.monitor.worlds import equal, tape_of, work, world
-from tests.simulation.world import World
 
 FAR = Reason(ReasonCode.NORM_TOO_LARGE, "31")
 

@@ -21,13 +21,13 @@ from atoll.monitor import run_view
 from atoll.monitor.metrics import MetricsPages, RunCollector
 from atoll.monitor.run_view import RunView
 from atoll.simulator.specs import S
+from atoll.simulator.world import World
 from atoll.storage.evaluations import EvalLine
 from atoll.storage.records import Record
 from tests.launcher.looking import FAST, SCRIPT
 from tests.monitor.test_page import crashed
 from tests.monitor.worlds import equal, tape_of, world, write_tape
 from tests.ports import free_port
-from tests.simulation.world import World
 from tests.tapes import tape_path
 from tests.waiting import wait_for
 

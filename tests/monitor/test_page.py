@@ -29,11 +29,11 @@ from atoll.monitor.web import Answer, WebServer
 from atoll.protocol.messages import Announce, SessionId
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.simulator.specs import LearnerSpec, S
+from atoll.simulator.world import World
 from atoll.storage import tape, tape_skim
 from atoll.storage.evaluations import EvalLine, append_eval, read_evals
 from atoll.storage.records import WASTED, GrantLine, MemberLine, NoticeLine, SlotLine
 from tests.monitor.worlds import equal, tape_of, world, write_tape
-from tests.simulation.world import World
 from tests.tapes import tape_path
 
 
@@ -141,6 +141,7 @@ def test_names__cannot_end_the_script() -> None:
     assert b"</script>x" not in page(json.dumps(names).encode())
 
 
+@pytest.mark.slow
 def test_long_run__its_first_figures_are_of_some_slots__and_the_last_ones_of_all(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

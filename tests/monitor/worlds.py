@@ -7,9 +7,9 @@ from typing import Any
 
 from atoll.protocol.messages import ContributionId, SessionId
 from atoll.simulator.specs import LearnerSpec
+from atoll.simulator.world import World
 from atoll.storage.records import Record, RunLine
 from tests import tapes
-from tests.simulation.world import World
 
 
 def equal(count: int, **spec: Any) -> list[LearnerSpec]:

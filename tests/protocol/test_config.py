@@ -40,7 +40,7 @@ def config(**kw: object) -> RunConfig:
         ({"stale_max": -1}, "stale_max=-1"),
         ({"liveness_timeout_ns": 1}, "heartbeat_interval_ns"),
         ({"interval": 8 * 10**18}, "interval=8000000000000000000 must be between 1 and 1000000000000"),
-        ({"interval": 10**30, "fragments": 10**30}, "must be between 1 and 1048576"),
+        ({"interval": 10**30, "fragments": 10**30}, "must be between 1 and 100000"),
         ({"overlap": 10**20}, "overlap=100000000000000000000"),
         ({"stale_max": 10**20}, "stale_max=100000000000000000000"),
         ({"liveness_timeout_ns": 10**20}, "liveness_timeout_ns=100000000000000000000"),

@@ -59,7 +59,6 @@ CONTENT = zstandard.decompress(CODE[4:])
 
 
 @given(st.lists(st.integers(1, 70_000), min_size=1, max_size=4), st.sampled_from(list(LEVELS)), st.booleans())
-@settings(max_examples=40, deadline=None)
 def test_sender_and_receiver__hold_the_same_bits(sizes: list[int], bits: int, based: bool) -> None:
     grid, base = grid_of(*sizes), bf16(NOISE[-sum(sizes) :]) if based else None
     code, values = encoded(bf16(NOISE[: sum(sizes)] ** 3), base, grid, bits)

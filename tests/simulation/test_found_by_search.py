@@ -55,6 +55,7 @@ def test_lock_mode__one_whose_contribution_was_refused_before_its_slot_closed_na
     assert any(f.outcome == "refused" for f in world.records(OutcomeLine))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fragments", [1, 2])
 def test_full_disk__slots_of_a_fragment_do_not_pile_up(fragments: int) -> None:
     world = World(seed=2, learners=equal(2), fragments=fragments, interval=2 * fragments, steps=400)
@@ -90,6 +91,7 @@ def outcomes(world: World, name: str, reason: ReasonCode) -> int:
     return sum(f.reason.code == reason for f in world.records(OutcomeLine) if f.id.session.name == name)
 
 
+@pytest.mark.slow
 def test_far_away__a_slot_that_is_about_to_close_is_left_for_the_next() -> None:
     """105 ms one way, rounds of 400 ms: a slot whose time was past by the way and 4 ms was taken for late, and open."""
     near = equal(2, step_ns=100 * MS, jitter=0.2)

@@ -63,6 +63,7 @@ def test_speeds_1_to_7__everyone_takes_part_in_every_fragment(seed: int) -> None
     assert yield_of(world) > 0.999
 
 
+@pytest.mark.slow
 def test_a_step_that_spans_many_slots__its_learner_still_reaches_every_fragment() -> None:
     """One step of the slow learner spans 8 slots: a cap on queued transfers would starve it (capture.py)."""
     slow = LearnerSpec(name="slow", step_ns=2400 * MS)

@@ -11,7 +11,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from atoll.common import atomic_files
@@ -258,7 +258,6 @@ def test_a_file_whose_writer_died_while_it_began__is_none(tmp_path) -> None:
     assert records_of(folder) == [GRANT]
 
 
-@settings(max_examples=40, deadline=None)
 @given(st.lists(st.sampled_from(["append", "sync", "fail", "read"]), max_size=40))
 def test_any_order_of_lines_syncs_and_failures__reads_as_it_was_written(tmp_path_factory, steps: list[str]) -> None:
     folder = tmp_path_factory.mktemp("tape") / "t"

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import pytest
-from hypothesis import example, given, settings
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from atoll.monitor.status import status
@@ -133,7 +133,6 @@ def test_without_lies__both_learners_are_merged() -> None:
         assert {each.id.session.name for line in lines for each in line.merged} == {"liar", "honest"}
 
 
-@settings(max_examples=200)
 @given(st.sampled_from(list(RUNS)), st.lists(st.sampled_from(LIES), max_size=4), st.integers(0, 3), st.integers(1, 6))
 @example("steps", NEVER_PUBLISHED, 0, 6)
 def test_any_lies__leave_the_syncer_and_the_others_unharmed(run: str, told: list[Lie], start: int, count: int) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -131,6 +132,7 @@ def test_restart__counters_that_came_with_a_merge_are_known() -> None:
     assert bench.core.roster.by_name("a").account.received.steps == 5  # type: ignore[union-attr]
 
 
+@pytest.mark.slow
 @given(st.integers(0, 10**6))
 @settings(max_examples=6, deadline=None)
 def test_standing__of_a_head_is_that_of_all_lines_before_it(seed: int) -> None:

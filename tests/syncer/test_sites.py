@@ -109,6 +109,7 @@ def test_directory_that_cannot_be_read__locks_out_nobody__but_tickets_still_expi
     assert locked_out == ["the ticket of site guest has expired; ask the run's owner for a new one"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, 2])
 def test_lock_out__at_any_moment_of_a_simulated_run__keeps_every_rule(shards: int) -> None:
     """From the upload of version 0, which this site begins, to the final round."""

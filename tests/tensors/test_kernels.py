@@ -7,7 +7,7 @@ import math
 import numpy as np
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from atoll.learner.pytorch.gpu.arithmetic import rebase
@@ -55,7 +55,6 @@ def test_without_the_library__numpy_works_and_the_remedy_is_named(monkeypatch: p
 
 
 @given(st.integers(0, 2**32), SIZES, KINDS)
-@settings(max_examples=60, deadline=None)
 def test_squares__are_those_of_plain_torch(seed: int, size: int, kind: str) -> None:
     sent = payload(seed, size, kind)
     sums = kernels.squares(sent)
@@ -78,7 +77,6 @@ def test_squares__are_finite_exactly_where_all_values_are(kind: str, value: floa
 
 
 @given(st.integers(0, 2**32), SIZES, KINDS, st.integers(1, 5))
-@settings(max_examples=60, deadline=None)
 def test_directions__are_those_of_numpy(seed: int, size: int, kind: str, inputs: int) -> None:
     sent = [payload(seed + i, size, kind) for i in range(inputs)]
     factors = [0.1 + i / 7 for i in range(inputs)]
@@ -92,7 +90,6 @@ def stepped(work, sent: list[np.ndarray], factors: list[float], scale: float, se
 
 
 @given(st.integers(0, 2**32), SIZES, KINDS, st.integers(1, 5))
-@settings(max_examples=60, deadline=None)
 def test_outer__is_that_of_numpy_and_of_plain_torch(seed: int, size: int, kind: str, inputs: int) -> None:
     sent = [payload(seed + i, size, kind) for i in range(inputs)]
     weights = [1.0 + i for i in range(inputs)]
@@ -126,7 +123,6 @@ def test_outer__with_nothing_to_merge__is_momentum_alone_and_says_what_is_not_fi
 
 
 @given(st.integers(0, 2**32), SIZES, KINDS)
-@settings(max_examples=40, deadline=None)
 def test_capture_and_rebase__are_those_of_plain_torch(seed: int, size: int, kind: str) -> None:
     theta, anchor, update = values(seed, size), payload(seed + 1, size, kind), payload(seed + 2, size, kind)
     sent, old = np.empty(size, DTYPES[kind]), anchor.copy()
@@ -143,7 +139,6 @@ def test_capture_and_rebase__are_those_of_plain_torch(seed: int, size: int, kind
 
 
 @given(st.integers(0, 2**32), SIZES)
-@settings(max_examples=60, deadline=None)
 def test_quantization__has_the_bits_of_numpy(seed: int, size: int) -> None:
     sent, base = payload(seed, size, "bf16"), payload(seed + 1, size, "bf16") if seed % 2 else None
     found = []
