@@ -55,11 +55,12 @@ fuzz: dev
 mutants: dev
 	$(BIN)/python tools/mutants.py
 
-# The newest Transformers and Lightning need a newer PyTorch, so this runs only the tests of Atoll's own use of it.
+# This tests Atoll's own use of PyTorch, without trainers. The two warnings are about PyTorch's own deprecations.
 oldest-torch:
 	$(PYTHON) -m venv build/oldest
 	build/oldest/bin/pip install --quiet $(PIP_ARGS) "torch==$(OLDEST_TORCH).*" -e . pytest pytest-timeout hypothesis
-	build/oldest/bin/python -m pytest -q -m "not slow" tests/learner tests/tensors tests/end_to_end
+	build/oldest/bin/python -m pytest -q -m "not slow" tests/learner tests/tensors tests/end_to_end \
+		-W "ignore:The epoch parameter" -W "ignore:You are using:FutureWarning"
 
 # The wheel is built from the source package, and tested with a PATH that has no compiler.
 wheel: dev

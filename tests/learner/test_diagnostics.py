@@ -52,7 +52,7 @@ def test_frozen_weights_of_a_quantizing_library__are_not_sampled() -> None:
 def test_join__reads_the_first_parameters_back__and_needs_no_calls_of_linux(start, monkeypatch) -> None:  # noqa: F811
     address = address_of(start("syncer", settings={"steps": 8, "interval": 4, "fragments": 1}))
     for name in ("posix_fallocate", "memfd_create", "sched_getaffinity", "pidfd_open"):
-        monkeypatch.delattr(os, name)
+        monkeypatch.delattr(os, name, raising=False)
     model, broken = nn.Linear(4, 4), nn.Linear(4, 4)
     learner = atoll.join(model, torch.optim.SGD(model.parameters()), address, name="a")
     with mock.patch.object(TorchBackend, "write"), pytest.raises(RunError, match="does not hold the run's values"):
