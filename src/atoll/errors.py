@@ -16,6 +16,8 @@ BITS_MAX = 63
 SHOWN_MAX = 60
 FROM_LEARNERS = "atoll syncer --run RUN --from-learners"
 """For a model whose files are gone: learners that still train hold its values."""
+CANNOT_START = "the run cannot start: "
+"""Start of the refusal of a first learner whose model does not fit the run's options. A restart would not help."""
 
 
 class AtollError(Exception):

@@ -115,7 +115,11 @@ def test_syncer__a_continued_run_keeps_its_settings(here, capsys):
 def test_unknown_commands(capsys):
     assert "'status'" in refused(capsys, "statos")
     assert "is now `atoll export`" in refused(capsys, "pull", "run", "--to", "models")
-    assert "secret" not in refused(capsys, "ticket", "atoll1:secret")
+
+
+@pytest.mark.parametrize("words", ["", "ticket", "stop", "rollback", "run", "status x"])
+def test_misplaced_ticket__is_not_printed(here, capsys, words: str) -> None:
+    assert "secret" not in refused(capsys, *words.split(), "atoll1:secret")
 
 
 @pytest.mark.parametrize("argv", [

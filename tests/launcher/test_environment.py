@@ -56,6 +56,7 @@ def test_learners__that_share_gpus_are_warned() -> None:
 @pytest.mark.parametrize(
     ("error", "has_worked", "restarts"),
     [
+        ("atoll.errors.JoinError: the syncer at a:1 refused: the run cannot start: memory=1 MiB", False, 0),
         ("TypeError: no", True, 10),  # a single bad batch may cause this
         ("TypeError: no", False, 0),
         ("[rank1]: NameError: no", False, 0),

@@ -1,4 +1,4 @@
-"""Whatever values a learner puts into well-formed messages, the worst outcome is its own eviction."""
+"""Extreme values in well-formed messages harm only their sender. Plausible lies are beyond this (SECURITY.md)."""
 
 from __future__ import annotations
 

@@ -100,3 +100,10 @@ def test_a_learner_that_leaves_may_count_as_lost_what_was_merged_meanwhile() -> 
     account.merged[0] = 100
     assert not account.receive(Counters(1, 100, 0.0, (0,), (100,)), leaving=True)
     assert account.receive(Counters(1, 100, 0.0, (100,), (100,)), leaving=True)
+
+
+def test_tokens_claimed_as_overwritten_and_then_merged__count_once() -> None:
+    account = SessionAccount.empty(1)
+    assert not account.receive(Counters(2, 200, overwritten=(200,), lost=(0,)), leaving=True)
+    account.merged[0] += 150
+    assert (account.overwritten_at_end(), account.lost_at_end()) == ((50,), (0,))

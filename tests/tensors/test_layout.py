@@ -121,3 +121,8 @@ def test_embedding_like_names() -> None:
     assert is_embedding_like("model.embed_tokens.weight")
     assert is_embedding_like("lm_head.weight")
     assert not is_embedding_like("blocks.0.attention.query.weight")
+
+
+def test_more_aliases_than_the_wire_carries__are_refused_before_the_join() -> None:
+    with pytest.raises(LayoutError, match="has 65 other names"):
+        make_layout([TensorSpec("w", (4,), "float32", aliases=tuple(f"w{i}" for i in range(65)))], 1)

@@ -118,8 +118,10 @@ def run_command(command: Callable[[Sequence[str]], int], words: Sequence[str]) -
 
 
 def _print_error(error: AtollError) -> None:
-    """Print an error in one line, even if it quotes a path or value with several."""
-    print("atoll:", " ".join(str(error).splitlines()), file=sys.stderr)
+    """Print an error in one line, even if it quotes a value with several. A misplaced ticket stays secret."""
+    from atoll.protocol.ticket import WITH_TICKET  # a late import keeps the help fast
+
+    print("atoll:", WITH_TICKET.sub("TICKET", " ".join(str(error).splitlines())), file=sys.stderr)
 
 
 def _print_usage_error(error: click.UsageError) -> None:

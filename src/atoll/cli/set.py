@@ -52,7 +52,8 @@ def main(options: Set) -> int:
     if standing.phase == "over" or not is_written(tape):
         remedy = "settings can only change while it is running"
         if any(length := length_in(changes)):
-            remedy = f"to continue it for {length} in total, give that length to `atoll run --run {run}`"
+            given = " ".join(f"--{unit} {value}" for unit, value in length._asdict().items() if value)
+            remedy = f"to continue it for {length} in total, use `atoll run --run {run} {given} SCRIPT`"
         raise RunError(f"the run in {run} has no running syncer; {remedy}")
     tuned(in_force(opened.config, standing.changes), changes)
     reader = TapeReader(tape, whole=False)

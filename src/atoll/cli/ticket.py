@@ -17,7 +17,7 @@ from atoll.common.options import argument, option
 from atoll.common.units import interval_s
 from atoll.errors import ConfigError, RunError
 from atoll.protocol.sites import OWNER, site_token
-from atoll.protocol.ticket import JOIN, TICKET_FILE, WITH_TICKET, ticket_in
+from atoll.protocol.ticket import JOIN, TICKET_FILE, ticket_in
 from atoll.storage.run_directory import TAPE_FOLDER, owner_of
 from atoll.storage.site_tickets import (
     REVOKED,
@@ -55,15 +55,6 @@ class Add(Revoke):
 
     expires: str | None = option("Lifetime, such as 12h or 7d. Default: until it is revoked.")
     read_only: bool = option("Allow `atoll export` and `atoll doctor`, but no training.", False)
-
-
-class TicketGroup(click.Group):
-    """Refuses a ticket among its arguments, because an error message would quote the secret."""
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        if any(WITH_TICKET.search(word) for word in args) and not ctx.resilient_parsing:
-            raise ConfigError("give the run's directory and the name of a site, not a ticket")
-        return super().parse_args(ctx, args)
 
 
 def tickets_of(run: Path) -> dict[str, SiteTicket]:
@@ -136,4 +127,4 @@ def replace_first_ticket(run: Path) -> None:
     print(f"the owner's new ticket is in {run / TICKET_FILE}; if you use ATOLL_CREDENTIALS, change its token too")
 
 
-main = TicketGroup("ticket", [add, show, revoke], help="Add, list or revoke the join tickets of other sites.")
+main = click.Group("ticket", [add, show, revoke], help="Add, list or revoke the join tickets of other sites.")

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import IO
 
 from atoll.common.script_state import read_state
+from atoll.errors import CANNOT_START
 from atoll.launcher import keeper
 
 LOG_TAIL_BYTES = 16_384
@@ -25,7 +26,9 @@ WRONG_SCRIPT = re.compile(
     r"(atoll\.errors\.Config|Syntax|Indentation|Name|Attribute|Type|Import|ModuleNotFound)Error: "
 )
 """How the last line of a traceback begins if the script is wrong, so that it would fail again."""
-LOCKED_OUT = re.compile(r"atoll\.errors\.(DataKindError: |(Evicted|Join)Error: .*ticket: the ticket of site )")
+LOCKED_OUT = re.compile(
+    rf"atoll\.errors\.(DataKindError: |(Evicted|Join)Error: .*(ticket: the ticket of site |{CANNOT_START}))"
+)
 """Last line of a traceback if the run refuses this learner for good, even after it has trained."""
 REFUSED = re.compile(r"atoll\.errors\.JoinError: (cannot join the run|.* refused: )")
 """Last line of a traceback if the run refuses this learner now, but may accept it later."""

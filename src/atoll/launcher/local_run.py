@@ -20,7 +20,7 @@ from typing import Any
 
 from atoll.common.script_state import OVER, TRAINED
 from atoll.common.stdio import EndRequests, ending_signals
-from atoll.errors import RunError
+from atoll.errors import CANNOT_START, RunError
 from atoll.launcher import keeper
 from atoll.launcher.child import Child, Script
 from atoll.launcher.idle.lender import Lender
@@ -257,7 +257,8 @@ class LocalRun:
         over = any(script.state == OVER for script in self.scripts)
         if not over and any(script.child.code != EXIT_OVER for script in self.scripts):
             self.show("no learner is left")
-            return self._pause(EXIT_FAILED)
+            cannot_start = any(CANNOT_START in script.child.last_error() for script in self.scripts)
+            return self._pause(EXIT_WRONG if cannot_start else EXIT_FAILED)
         if self.syncer is not None:  # the syncer ends the run, unless other learners join
             self._tell_of_waiting()
             return None
@@ -276,11 +277,9 @@ class LocalRun:
     def _pause(self, code: int) -> int:
         """End the processes in order: learners upload their last work, then the syncer writes the model."""
         if self.syncer is not None:
-            self.show(
-                "pausing: learners upload their work, then the syncer writes the model; press Ctrl-C again to skip this"
-            )
+            self.show("pausing: learners upload their work, then the syncer writes the model; Ctrl-C skips this")
         elif self.signals.count:
-            self.show("leaving: learners upload their work; press Ctrl-C again to skip this")
+            self.show("leaving: learners upload their work; Ctrl-C skips this")
         for script in self.scripts:
             script.child.signal(signal.SIGTERM)
         until_s = time.monotonic() + self.shutdown_timeout_s

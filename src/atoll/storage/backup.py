@@ -28,7 +28,7 @@ from atoll.storage.run_directory import (
     read_settings,
 )
 from atoll.storage.staged_fragments import StagedFragments
-from atoll.storage.tape import check_schema, past_of
+from atoll.storage.tape import check_schema, past_of, tape_files
 from atoll.tensors.layout import Layout
 
 TRIES = 8
@@ -62,6 +62,7 @@ def _check(run_dir: Path, to: Path) -> Layout:
     """Return the run's layout; raise RunError if there is nothing to copy or `to` is not empty."""
     check_schema(run_dir)
     read_settings(run_dir)
+    tape_files(run_dir / TAPE_FOLDER)  # this refuses a run of another version
     if to.exists() and not (to.is_dir() and is_vacant(to)):
         raise RunError(f"{to} is not empty; give each copy a new directory")
     layout = read_layout(run_dir)

@@ -15,7 +15,7 @@ from pathlib import Path
 from atoll.common.atomic_files import is_claimed
 from atoll.common.limits import NAME_PATTERN, NAME_RULE
 from atoll.common.version import __version__
-from atoll.errors import AtollError, ConfigError, RunError
+from atoll.errors import CANNOT_START, AtollError, ConfigError, RunError
 from atoll.protocol.config import Length, RunConfig, downloads_max_of
 from atoll.protocol.messages import Hello, Refuse, protocol_fault
 from atoll.storage.filesystem_check import look_at
@@ -158,7 +158,7 @@ class Bootstrap:
             self.rundir.write_settings(config.to_dict())
             self.rundir.write_layout(layout)
         except (AtollError, OSError) as error:
-            return Refuse("layout", str(error))
+            return Refuse("layout", f"{CANNOT_START}{error}")
         return Opened(config, layout, self._warnings(config, layout, length))
 
     def _refusal(self, hello: Hello) -> Refuse | None:

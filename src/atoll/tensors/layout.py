@@ -276,6 +276,11 @@ def _check_tensor(tensor: TensorSpec) -> None:
         raise LayoutError(f"tensor {tensor.describe()} is of an unknown kind; known: {', '.join(KINDS)}")
     if len(tensor.shape) > DIMENSIONS_MAX or any(n <= 0 for n in tensor.shape):
         raise LayoutError(f"tensor {tensor.describe()} must have at most {DIMENSIONS_MAX} dimensions, each above 0")
+    if len(tensor.aliases) > ALIASES_MAX:
+        raise LayoutError(
+            f"tensor {tensor.name!r} has {len(tensor.aliases)} other names; at most {ALIASES_MAX} are supported, so "
+            "register a shared layer once and call it in a loop"
+        )
     known = CONSTANT_BYTES if tensor.kind == CONSTANT else DTYPES
     if tensor.dtype not in known:
         raise LayoutError(f"tensor {tensor.describe()} has an unknown dtype; known: {', '.join(known)}")

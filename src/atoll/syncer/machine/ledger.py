@@ -66,6 +66,11 @@ class SessionAccount:
         received = self.received
         return received.tokens - self.merged[fragment] - received.overwritten[fragment] - received.lost[fragment]
 
+    def overwritten_at_end(self) -> tuple[int, ...]:
+        """Return the overwritten tokens per fragment, without any that were merged after the learner claimed them."""
+        pairs = zip(self.merged, self.received.overwritten, strict=True)
+        return tuple(min(overwritten, self.received.tokens - merged) for merged, overwritten in pairs)
+
     def lost_at_end(self) -> tuple[int, ...]:
         """Return the tokens per fragment that the end of this session loses: computed - merged - overwritten.
 
@@ -73,5 +78,5 @@ class SessionAccount:
         """
         return tuple(
             self.received.tokens - merged - overwritten
-            for merged, overwritten in zip(self.merged, self.received.overwritten, strict=True)
+            for merged, overwritten in zip(self.merged, self.overwritten_at_end(), strict=True)
         )

@@ -445,7 +445,7 @@ class Roster:
                 received.tokens,
                 received.loss_sum,
                 tuple(member.account.merged),
-                received.overwritten,
+                member.account.overwritten_at_end(),
                 member.account.lost_at_end(),
                 timings.blocked_ns,
                 timings.step_ns,

@@ -41,7 +41,7 @@ class ShardHello:
 
     version: Word
     """Version of Atoll."""
-    run_id: Word
+    run_id: Annotated[str, Meta(max_length=64)]
     """ID of the run whose files it stores; empty if it has none."""
     shard: Annotated[int, Meta(le=SHARDS_MAX)] | None
     """Number of the shard; None for any missing one."""
