@@ -110,6 +110,7 @@ def test_call_that_holds_the_interpreter__for_three_timeouts__is_no_silence(star
 
 
 @pytest.mark.slow
+@pytest.mark.alone  # on a busy machine, more uploads are late
 def test_links_that_carry_half_of_the_need__what_is_sent_comes_in_time__and_nothing_is_lost(start, tmp_path) -> None:
     """Buffers take megabytes at once. Who sends by that fills them, and then all comes too late, for the whole run."""
     settings = {"interval": 8, "overlap": 2, "fragments": 4, "steps": 240, "learners": 2, "bits": 16}
