@@ -35,7 +35,7 @@ ALLOWED = {
 """Besides, every folder may import `atoll.errors`. `agent.machine`: only that part of it."""
 PURE = {
     "__future__", "abc", "bisect", "collections", "dataclasses", "enum", "functools", "hashlib", "heapq", "itertools",
-    "math", "msgspec", "operator", "re", "statistics", "types", "typing",
+    "math", "msgspec", "numpy", "operator", "re", "statistics", "types", "typing",
 }  # fmt: skip
 IMPURE_CALLS = {"open", "print", "input", "exec", "eval", "__import__"}
 IMPURE_HELPERS = {"errors.py"}
@@ -79,7 +79,7 @@ def test_imports_follow_the_table() -> None:
 
 
 def test_state_machines_are_pure() -> None:
-    """Neither they nor anything that they import touches a clock, a file, a socket, a thread or a tensor."""
+    """Neither they nor their imports touch a clock, a file, a socket, a thread or a tensor; only sketches."""
     reached, left = set[Path](), sorted(SOURCE.glob("*/machine/*.py"))
     assert len(left) > 30
     while left:

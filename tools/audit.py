@@ -1,14 +1,17 @@
 """Redo a run from what it left behind, with plain torch and nothing of atoll: from version 0, the kept contributions,
 the tape and the step logs every merge and outer step up to the hash of model/, every clock and quorum, every book and
-every figure of summary.json (docs/internals/numerics.md, docs/reference/summary-json.md). What lacks a step log is
-named, the rest is checked. Exit: 0 equal, 1 not equal, 2 it cannot be read."""
+every figure of summary.json (docs/internals/numerics.md, docs/reference/summary-json.md). BLAS is not bit-stable, so a
+flattened delta must match the kept one within TOLERANCE, and the audit continues from the kept one. What lacks a step
+log is named, the rest is checked. Exit: 0 equal, 1 not equal, 2 it cannot be read."""
 
 import json
 import math
+import re
 import sys
 import tomllib
 from collections import defaultdict
 from pathlib import Path
+from statistics import median_high
 
 import torch
 from blake3 import blake3
@@ -16,6 +19,8 @@ from safetensors import SafetensorError, safe_open
 
 BLOCK, RANGE, CANCELLED = 65536, 1048576, 2.0**-20
 SPACINGS = {4: 0.25, 3: 0.5, 2: 0.95}
+TOLERANCE = 1e-3
+"""Largest error of a flattened band, as a share of its norm."""
 
 
 class Differs(Exception): ...
@@ -46,7 +51,7 @@ def whole(paths, key, trained, size):
         head = json.loads(meta.get(key, "{}"))
         tensors.pop("shadow", None)  # the shadow's hash is checked with each merge
         for name, tensor in tensors.items():
-            low, high = {"sent": (0, trained), "buffers": (trained, size)}.get(name, (0, size))
+            low, high = {"sent": (0, trained), "delta": (0, trained), "buffers": (trained, size)}.get(name, (0, size))
             into, at = found.setdefault(name, torch.zeros(high - low, dtype=tensor.dtype)), 0
             for a, b in head.get("values") or [(0, size)]:
                 a, b = max(a, low), max(a, low, min(b, high))
@@ -126,25 +131,78 @@ def weighted_sum(deltas, coefficients):
     return sum(rest, start=first)
 
 
-def rda(deltas, shares, scale):
-    norms = [norm(d) for d in deltas]
-    d = weighted_sum(deltas, [s / n if n else 0.0 for s, n in zip(shares, norms)])
+def rda(deltas, shares, shrinks, scale):
+    norms = [norm(d) * k for d, k in zip(deltas, shrinks)]
+    d = weighted_sum(deltas, [s / n * k if n else 0.0 for s, n, k in zip(shares, norms, shrinks)])
     m, length = add(share * n for share, n in zip(shares, norms)), norm(d)
     return torch.zeros(len(d)) if length < CANCELLED else (d * (m / length * scale)).float()
 
 
-def merge(deltas, weights, layout, method, scale=1.0, gain=1.0):
+def average(deltas, factors, method, scale, gain):
+    mean = weighted_sum(deltas, factors)
+    if method == "flatten" and gain > 1:
+        gain = min(gain, math.fsum(c * norm(d) for c, d in zip(factors, deltas)) / norm(mean)) if norm(mean) else 1.0
+    return (mean * ((1.0 if method == "average" else gain) * scale)).float()
+
+
+def merge(deltas, weights, layout, method, shrinks, scale=1.0, gain=1.0):
     """Of the tensors of a layout that the deltas have: those after them are buffers."""
     shares, parts, start = [w / add(weights) for w in weights], [], 0
     for _, size, averaged in layout:
         cut = [d[start : start + size] for d in deltas]
         if start == len(deltas[0]):
             break
-        must(method in ("average", "rda"), f"this audit lacks the merge rule {method}: add it to `merge`")
-        mean = weighted_sum(cut, shares) * ((gain if method == "rda" else 1.0) * scale)
-        parts.append(mean.float() if averaged or method == "average" else rda(cut, shares, scale))
+        must(method in ("average", "rda", "flatten"), f"this audit lacks the merge rule {method}: add it to `merge`")
+        if averaged or method == "average":
+            factors = [s * k for s, k in zip(shares, shrinks)]
+            parts += [average(piece, factors, method, scale, gain) for piece in zip(*(d.split(RANGE) for d in cut))]
+        else:
+            parts.append(rda(cut, shares, shrinks, scale))
         start += size
     return torch.cat(parts)
+
+
+def bands(layout, matrices, most):
+    """Yield (start, rows, columns) of every band of a fragment (section 6)."""
+    start = 0
+    for (_, size, _), (rows, columns, offset) in zip(layout, matrices):
+        for cut in range(offset, offset + size, RANGE) if rows else ():
+            low, end = -(-cut // columns), min(cut + RANGE, offset + size) // columns
+            while low < end:
+                high = min(end, (low // rows + 1) * rows)
+                for band in torch.arange(low, high).tensor_split(1 if columns <= most else -((low - high) // most)):
+                    yield start + int(band[0]) * columns - offset, len(band), columns
+                low = high
+        start += size
+
+
+def flattened(band, before, power):
+    cosine = torch.nan_to_num((band.double() * before).sum() / band.double().norm() / before.double().norm())
+    power *= 1 - float(cosine.clamp(0, 1)) ** 2
+    u, s, v = torch.linalg.svd(band.double(), full_matrices=False)
+    r = (s / s[0]).clamp(min=1e-15)
+    flat = s * (1 + (r**-power - 1) * r**4 / (r**4 + 0.01**4))
+    return (u * flat) @ v * (s.norm() / flat.norm())
+
+
+def check_flattened(run, line, plain, momentum):
+    """Return the kept delta of a merge, if it is `plain` with every band flattened."""
+    p, folder = line["fragment"], run.dir / f"contributions/slot-{line['slot']:08d}"
+    kept = whole(sorted(folder.glob("flattened.*")), "flattened", run.trained[p], run.cuts[p][-1])[0]["delta"]
+    for start, rows, columns in bands(run.run["layout"][p], run.run["matrices"][p], run.set["band_rows"]):
+        ours, theirs, before = (x[start : start + rows * columns].view(rows, columns) for x in (plain, kept, momentum))
+        if not ours.any():
+            continue
+        error = (flattened(ours, before, run.set["flatten_power"]) - theirs).norm() / ours.double().norm()
+        if error <= TOLERANCE:
+            ours.copy_(theirs)
+        else:  # the syncer leaves a band as it is if its decomposition fails
+            must(
+                torch.equal(ours, theirs), f"slot {line['slot']}: the band at {start} is off by {error:.2g} of its norm"
+            )
+            run.unflattened += 1
+    must(torch.equal(plain, kept), f"slot {line['slot']}: the merge does not give the kept delta")
+    return kept
 
 
 def payload_digest(theta, trained, payload, ends):
@@ -188,6 +246,9 @@ class Run:
         if self.last is None and (self.kind("reopenedline") or not (self.dir / "summary.json").exists()):
             raise OSError("the run broke off, or goes on: only one that came to its finish can be audited")
         must(self.last is not None, "the run did not come to its finish")
+        shard_lost = any(not x["there"] for x in self.kind("shardline"))
+        self.incomplete = {x["slot"] for x in self.kind("outcomeline") if shard_lost}
+        self.unflattened = 0
         self.tuned = [x for x in self.kind("settingsline") if not x["refused"]]
         self.ends = {tuple(x["session"]): x for x in self.kind("sessionendline")}
 
@@ -220,22 +281,28 @@ class Run:
         return [x for x in self.lines if x["kind"] == name]
 
 
-def weigh(works, absent, batch, run_rounds):
-    """(weights, scale, gain, lr, momentum) by section 4. A work is (steps, tokens, rounds, data weight)."""
+def weigh(works, absent, batch, run_rounds, first):
+    """(weights, scale, gain, lr, momentum) by section 4. A work is (steps, tokens, rounds, data weight, norm)."""
     count, private, everyone = len(works), works[0][3], works + [work for work, _ in absent]
-    pace, weights = max(min(n, t / (batch or 1.0)) / a for n, t, a, _ in everyone), []
-    for n, t, a, data in everyone:
+    weights = []
+    for n, t, a, data, _ in everyone:
         worth, fresh = batch / (t / n) if t / n > 100 * batch > 0 else 1.0, min(1.0, 6 / a)
-        weights.append((data or worth * (t / a) * math.sqrt(min(1.0, n / a / pace))) * (fresh * fresh))
+        weights.append((data or worth * (t / a)) * (fresh * fresh))
     spans = [work[2] for work in works] + [max(work[2], waited) for work, waited in absent]
     influences = weights if private else [(w / a) * (w / a) for w, a in zip(weights, spans)]
     weights, scale = weights[:count], math.fsum(influences[:count]) / math.fsum(influences)
     if not private:
-        n, _, a, _ = works[weights.index(max(weights))]
-        mean_steps = math.fsum(w * work[0] for w, work in zip(weights, works)) / math.fsum(weights)
-        scale *= math.sqrt(max(1.0, n / a / mean_steps))
+        n, _, a, _, length = works[weights.index(max(weights))]
+        steps, usual = (math.fsum(w * work[i] for w, work in zip(weights, works)) / math.fsum(weights) for i in (0, 4))
+        scale *= max(1.0, min(n / a / steps, length / usual)) if usual else 1.0
     root, warm = math.fsum(weights) / math.sqrt(math.fsum(w * w for w in weights)), min(1.0, run_rounds / 8)
-    return weights, scale, min(1.5, root), 0.8 + warm * (0.6 - 0.8), warm * min(0.8, 1 - (1 - 0.55) / math.sqrt(root))
+    return (
+        weights,
+        scale,
+        min(1.5, root),
+        first + warm * (0.6 - first),
+        warm * min(0.8, 1 - (1 - 0.55) / math.sqrt(root)),
+    )
 
 
 def redo_weights(run):
@@ -270,18 +337,42 @@ def check_weights(run, line, ready, first, last):
     for m in line["merged"]:
         k = tuple(m["id"][0])
         remainder = line["exact"] and rounds(k) == 1 and k in last and not paper
-        works[k] = last[k][1] if remainder else (m["c_steps"], m["c_tokens"], rounds(k), m["data_weight"])
+        work = m["c_steps"], m["c_tokens"], rounds(k), m["data_weight"], m["norm"] * m["shrink"]
+        works[k] = last[k][1] if remainder else work
     absent = [(last[k][1], rounds(k) + 1) for k in ready if k in last and k not in works]
-    weights, scale, gain, lr, mu = weigh([*works.values()], absent, line["batch_tokens"], slot / run.P)
+    first_lr = 1.1 if run.set["merge"] == "flatten" else 0.8
+    weights, scale, gain, lr, mu = weigh([*works.values()], absent, line["batch_tokens"], slot / run.P, first_lr)
     if paper:
-        weights = [t * (t / n) for n, t, _, _ in works.values()]
+        weights = [t * (t / n) for n, t, *_ in works.values()]
         scale, gain, lr, mu = len(works) / (len(works) + len(absent)), 1.0, 0.7, 0.5
+    weights = [w * m["shrink"] * m["shrink"] for w, m in zip(weights, line["merged"])]
     given = run.at(slot)["outer_lr"], run.at(slot)["outer_momentum"]
     rates = [scale, *(auto if value == -1 else value for auto, value in zip((lr, mu), given))]
     must(weights == [m["weight"] for m in line["merged"]], f"slot {slot}: a weight is wrong, they must be {weights}")
     must(rates == [line["scale"], line["lr"], line["momentum"]], f"slot {slot}: scale and rates must be {rates}")
     last |= {k: (slot, work) for k, work in works.items()}
     return gain
+
+
+def grown(m, a, b):
+    return m["c_steps"] ** a * m["c_tokens"] ** b
+
+
+def redo_shrinks(run, line):
+    """Check and return the factors of deltas that are too long (section 4)."""
+    sites, told = defaultdict(list), [m["shrink"] for m in line["merged"]]
+    for m in line["merged"]:
+        sites[re.sub(".*@", "@", m["id"][0][0])].append(m)
+    bounded = len(sites) >= 3 and (run.set["mode"], run.set["weighting"]) == ("decoupled", "auto")
+    for site, m in ((site, m) for site, own in sites.items() for m in own):
+        others, expected = [own for other, own in sites.items() if other != site], 0.0
+        for a, b in ((0.5, 0), (2, 0), (1, -0.5)) if bounded else ():
+            usual = median_high(median_high(x["norm"] / grown(x, a, b) for x in own) for own in others)
+            expected = max(expected, usual * grown(m, a, b))
+        shrink = expected / m["norm"] if m["norm"] > 1.5 * expected > 0 else 1.0
+        # After the loss of a shard, a merge may lack a contribution that counted when the lengths were compared.
+        close(m["shrink"] if line["slot"] in run.incomplete else shrink, m["shrink"], f"slot {line['slot']}: shrink")
+    return told
 
 
 def read_seed(run, kept, line, payload):
@@ -343,7 +434,8 @@ def redo_merges(run):
         for m in line["merged"]:
             merged[(*m["id"][0], p)] += m["c_tokens"]
         deltas, layout = [-flat for flat, _ in sent], run.run["layout"][p]
-        delta = merge(deltas, weights, layout, run.set["merge"], line["scale"], gains[slot])
+        delta = merge(deltas, weights, layout, run.set["merge"], redo_shrinks(run, line), line["scale"], gains[slot])
+        delta = check_flattened(run, line, delta, momentum[p]) if run.set["merge"] == "flatten" else delta
         lr, mu, old = line["lr"], line["momentum"], momentum[p]
         stepped, buf = nesterov(theta[p][:n], old[:n], delta, lr, mu)
         buffers = weighted_sum([held for _, held in sent], [w / add(weights) for w in weights]).float()
@@ -621,6 +713,10 @@ def main(directory):
     known = "equal as far as it was logged" if unlogged else "all equal"
     print(f"audit: {known}: {merges} merges redone to the hash of model/, {slots} quorums, {len(run.ends)} sessions,")
     print(f"audit: yield {summary['yield']:.4f} and all other figures as in summary.json")
+    if run.set["merge"] == "flatten":
+        print(
+            f"audit: flattened deltas are right within {TOLERANCE:.1%}; {run.unflattened} bands were left unflattened"
+        )
     if untold:
         sessions = ", ".join(f"{steps} of {session}" for session, steps in sorted(untold.items()))
         print(f"audit: steps after the last report of a session that was cut off, which are in no figure: {sessions}")

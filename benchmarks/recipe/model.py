@@ -56,6 +56,7 @@ MODELS = {
     "mini": ModelConfig(layers=2, width=64, heads=2, hidden=168, context=256),
     "tiny": ModelConfig(layers=4, width=128, heads=4, hidden=336, context=256),
     "tiny-moe": ModelConfig(layers=4, width=128, heads=4, hidden=168, context=256, experts=4, active=2),
+    "wide": ModelConfig(layers=2, width=256, heads=4, hidden=680, context=256),
     "small": ModelConfig(layers=6, width=384, heads=6, hidden=1024, context=512),
 }
 

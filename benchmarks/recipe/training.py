@@ -39,6 +39,7 @@ class Preset:
 PRESETS = {
     "micro": Preset(batch=8, length=32, lr=1.6e-2),
     "mini": Preset(batch=8, length=64, lr=4e-3),
+    "wide": Preset(batch=8, length=32, lr=2e-3),
     "tiny": Preset(batch=8, length=128, lr=4e-3),
     "tiny-moe": Preset(batch=8, length=128, lr=4e-3),
     "small": Preset(batch=4, length=256, lr=1e-3),

@@ -1,10 +1,10 @@
 """What merging costs the syncer, per value of a fragment: bytes checked, merged, outer step, update, digests.
 
     python -m benchmarks.speed.merge
-    python -m benchmarks.speed.merge --values 16000000 --repeat 5
+    python -m benchmarks.speed.merge --values 16777216 --repeat 5 --merge rda
 
-RDA, bf16, figures for people included, contributions that are in no cache. Writing is not part of it: the files lie in
-memory. Beside it, in the same run: what copying as many fp32 values takes.
+Contributions are in bf16 and in no cache. Writing is not included, because the files are in memory. For comparison, the
+same run measures a copy of as many fp32 values.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from threadpoolctl import threadpool_limits
 
 from atoll.common.thread_pool import ThreadPool
 from atoll.protocol.config import RunConfig
@@ -29,10 +30,12 @@ from atoll.syncer.shard.arrivals import inspect_range, tensor_norms
 from atoll.syncer.shard.merger import Merger, Sent
 from atoll.tensors import kernels, kernels_numpy
 from atoll.tensors.layout import TensorSpec, make_layout
+from atoll.tensors.merge_rules import MERGE_RULES
 from benchmarks.common import circumstances, write
 
-GOAL_WALL_NS, GOAL_CPU_NS = 7.0, 12.0
+GOAL_WALL_NS, GOAL_CPU_NS = 14.0, 25.0
 """Per value, with 4 contributions, on two cores."""
+WIDTH = 4096
 MEMORY = Path("/dev/shm")
 
 
@@ -48,12 +51,14 @@ def timed(work: Callable[[], Any], values: int, repeat: int) -> dict[str, float]
 
 
 class Bench:
-    """One fragment of `values` parameters, in matrices of 4M values and one embedding."""
+    """One fragment of `values` parameters, in matrices of 1,024 x 4,096 and one embedding."""
 
-    def __init__(self, values: int, threads: int, folder: Path) -> None:
+    def __init__(self, values: int, threads: int, folder: Path, rule: str) -> None:
         sizes = [min(4_194_304, values - start) for start in range(0, values, 4_194_304)]
-        specs = [TensorSpec(f"t{i:03}", (size,), "float32", averaged=i == 0) for i, size in enumerate(sizes)]
-        settings = {"run_id": "bench", "steps": 1, "fragments": 1, "interval": 1}
+        specs = [
+            TensorSpec(f"t{i:03}", (size // WIDTH, WIDTH), "float32", averaged=i == 0) for i, size in enumerate(sizes)
+        ]
+        settings = {"run_id": "bench", "steps": 1, "fragments": 1, "interval": 1, "merge": rule}
         self.pool, self.values = ThreadPool(threads), values
         self.merger = Merger(RunConfig.from_dict(settings), make_layout(specs, 1), folder, self.pool)
         self.grid = self.merger.grids[0]
@@ -80,23 +85,28 @@ class Bench:
     def merge(self, sent: list[Sent]) -> None:
         """To the bytes of a new version, which is then forgotten."""
         inputs = tuple(Input(ContributionId(SessionId(f"l{i}", 1), 0, 1), each.weight) for i, each in enumerate(sent))
-        done = self.merger.merge(Merge(1, 0, Version(1, 0), Version(1, 1), inputs, "b", OuterRates(0.7, 0.5)), sent)
+        done = self.merger.merge(
+            Merge(1, 0, Version(1, 0), Version(1, 1), inputs, "b", OuterRates(0.7, 0.5, 1.0, 1.5)), sent
+        )
         assert done.finite
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--values", type=int, default=16_000_000)
+    parser.add_argument("--values", type=int, default=16_777_216)
     parser.add_argument("--threads", type=int, default=os.cpu_count() or 1)
     parser.add_argument("--repeat", type=int, default=5)
+    parser.add_argument("--merge", choices=list(MERGE_RULES), default="flatten")
     args = parser.parse_args()
+    args.values = -(-args.values // WIDTH) * WIDTH
+    threadpool_limits(1, "blas")  # as in the syncer
     assert not kernels.missing(), kernels.missing()
     results: dict[str, Any] = {}
     source = np.ones(args.values, np.float32)
     target = np.empty_like(source)
     results["copy_fp32"] = timed(lambda: np.copyto(target, source), args.values, args.repeat)
     with tempfile.TemporaryDirectory(dir=MEMORY if MEMORY.exists() else None) as folder:
-        bench = Bench(args.values, args.threads, Path(folder))
+        bench = Bench(args.values, args.threads, Path(folder), args.merge)
         for learners in (2, 4, 8):
             payloads = [bench.payload(seed) for seed in range(learners)]
             sent = bench.check(payloads)

@@ -18,7 +18,8 @@ import torch
 from atoll.protocol.config import Method, choice
 from benchmarks.common import ROOT, circumstances
 from benchmarks.recipe.data import load_corpus
-from benchmarks.speedup.tasks import Example, GpuText, Images, Intents, Task, Text
+from benchmarks.speedup.faults import FAULTS
+from benchmarks.speedup.tasks import Example, GpuText, Images, Intents, PretrainedText, Task, Text
 from benchmarks.speedup.trial import Machine, Outcome, Trial, data_parallel, decoupled
 
 RESULTS = ROOT / "benchmarks" / "speedup" / "results.jsonl"
@@ -35,6 +36,8 @@ FLEETS: dict[str, tuple[str, tuple[Machine, ...]]] = {
     "thin": ("1 + 3 on thin links", (ONE, *[THIN] * 3)),
     "slow-thin": ("1 + 3 slow, on thin links", (ONE, *[replace(SLOW, thin=True)] * 3)),
     "16": ("16 equal", (ONE,) * 16),
+    "3": ("3 equal", (ONE,) * 3),
+    **{fault: (text, (ONE, ONE, ONE, Machine(fault=fault))) for fault, text in FAULTS.items()},
     "all-thin": ("4 equal, all on thin links", (THIN,) * 4),
     "strong-thin": ("1 on a thin link + 1 slow", (THIN, SLOW)),
     **{f"4-{n}": (f"4, and {n} by day", (ONE,) * 4 + (BORROWED,) * (n - 4)) for n in (5, 6, 8, 16)},
@@ -57,6 +60,8 @@ class Recipe(NamedTuple):
     steps: int
     lr: float
     fleets: tuple[str, ...] = FEW
+    by_speedup: bool = True
+    """Whether it is compared by speedup, which takes many solo trials. If not, it keeps `lr`, and compares losses."""
 
 
 def _gpt(_: Path) -> Task:
@@ -69,9 +74,14 @@ RECIPES = {
     "muon": Recipe("Example GPT, Muon", lambda _: Example(load_corpus("stdlib")), 768, 0.02),
     "cnn": Recipe("CNN, SGD", lambda _: Images(), 768, 0.02, FEW + PRIVATE),
     "gpt-long": Recipe("GPT, five times as long", _gpt, 3840, 0.008),
+    "faults": Recipe("GPT, with one faulty site of four", _gpt, 768, 0.016, tuple(FAULTS), False),
+    "gpt-wide": Recipe("GPT of width 256", lambda _: Text("wide", load_corpus("stdlib")), 512, 0.002, ("4",), False),
     "gpu": Recipe("GPT, 11M parameters", lambda _: GpuText("small", load_corpus("stdlib"), rows=16), 768, 1e-3, ("4",)),
-    "fine-tune": Recipe("Full fine-tuning", functools.partial(Intents, lora=False), 288, 8e-4),
-    "lora": Recipe("LoRA", functools.partial(Intents, lora=True), 288, 0.008),
+    "fine-tune": Recipe("Full fine-tuning", functools.partial(Intents, lora=False), 288, 8e-4, ("2",), False),
+    "lora": Recipe("LoRA", functools.partial(Intents, lora=True), 288, 0.008, ("2",), False),
+    "distilgpt2": Recipe(
+        "distilgpt2", lambda folder: PretrainedText(load_corpus("stdlib"), folder), 192, 5e-5, ("2",), by_speedup=False
+    ),
 }
 
 
@@ -111,7 +121,7 @@ def train(job: Job, data: Path) -> Outcome:
 def setting_of(word: str) -> tuple[str, Any]:
     """Parse NAME=VALUE. Raises ConfigError."""
     name, _, value = word.partition("=")
-    choice("setting", name, (*(field.name for field in fields(Method)), "grace_factor"))
+    choice("setting", name, (*(field.name for field in fields(Method)), "grace_factor", "band_rows", "flatten_power"))
     try:
         return name, json.loads(value)
     except ValueError:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import gzip
+import re
 import runpy
 import urllib.request
 from abc import ABC, abstractmethod
@@ -27,6 +28,7 @@ FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 BANKING77 = "https://raw.githubusercontent.com/PolyAI-LDN/task-specific-datasets/master/banking_data/{}.csv"
 """Casanueva et al. 2020, CC BY 4.0."""
 ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
+DECODER = "distilbert/distilgpt2"
 
 Batch = tuple[Tensor, Tensor]
 """(inputs, targets). Each target is one token."""
@@ -64,6 +66,10 @@ class Task(ABC):
     def accuracies(self, model: nn.Module) -> list[float]:
         """Return the held-out accuracy on each site's classes, if the task has classes."""
         return []
+
+    def other_loss(self, model: nn.Module) -> float | None:
+        """Return the loss on data of another kind, which shows how much a pretrained model forgets."""
+        return None
 
 
 class Text(Task):
@@ -237,9 +243,70 @@ class _Pooled(nn.Module):
         return self.classifier((hidden_BTC * mask_BT[..., None]).sum(1) / mask_BT.sum(1, keepdim=True))
 
 
-def _intents(folder: Path, split: str) -> Batch:
-    from transformers import AutoTokenizer
+class PretrainedText(Task):
+    """Fine-tunes all of distilgpt2 on Python sources. Its other data are the questions of Banking77 in `folder`."""
 
+    rows, row_tokens, clip = 4, 32, CLIP
+    TRAIN_BYTES, HELDOUT_BYTES, PIECE_BYTES = 400_000, 20_000, 500
+
+    def __init__(self, corpus: data.Corpus, folder: Path) -> None:
+        from transformers import AutoTokenizer
+
+        questions = np.frombuffer(" ".join(_banking77(folder, "test")[0]).encode(), np.uint8)
+        texts = [self._sample(corpus.train, self.TRAIN_BYTES)]
+        texts += [self._sample(text, self.HELDOUT_BYTES) for text in (corpus.heldout, questions)]
+        ids = AutoTokenizer.from_pretrained(DECODER)(texts, verbose=False).input_ids
+        # Words that never occur would take half of the time.
+        self._words, renumbered = np.unique(np.concatenate(ids), return_inverse=True)
+        self._train, self._heldout, self._other = np.split(renumbered, np.cumsum([len(each) for each in ids[:2]]))
+
+    def _sample(self, text: np.ndarray, size_bytes: int) -> str:
+        """Return evenly spaced pieces of a text, without indentation, for which GPT-2 has no tokens."""
+        starts = np.linspace(0, len(text) - self.PIECE_BYTES, size_bytes // self.PIECE_BYTES).astype(int)
+        pieces = b"\n".join(text[start : start + self.PIECE_BYTES].tobytes() for start in starts)
+        return re.sub(" +", " ", pieces.decode(errors="ignore"))
+
+    def build(self, seed: int) -> nn.Module:
+        from transformers import AutoModel
+
+        torch.manual_seed(seed)
+        decoder = AutoModel.from_pretrained(DECODER)
+        words = decoder.get_input_embeddings().weight[self._words].detach()
+        decoder.set_input_embeddings(nn.Embedding.from_pretrained(words, freeze=False))
+        return _Tied(decoder).train()
+
+    def row_ids(self, site: int | None) -> range:
+        return range(len(self._train) - self.row_tokens)
+
+    def batch(self, row_ids: np.ndarray) -> Batch:
+        return data.windows(self._train, row_ids, self.row_tokens)
+
+    def _loss(self, model: nn.Module, ids: np.ndarray) -> float:
+        corpus = data.Corpus(name=DECODER, train=self._train, heldout=ids)
+        batches = len(ids) // (EVAL_ROWS * self.row_tokens)
+        return evaluate.evaluate(model, corpus, batches=batches, batch=EVAL_ROWS, length=self.row_tokens)
+
+    def loss(self, model: nn.Module) -> float:
+        return self._loss(model, self._heldout)
+
+    def other_loss(self, model: nn.Module) -> float:
+        return round(self._loss(model, self._other), 5)
+
+
+class _Tied(nn.Module):
+    """A decoder whose embedding is also its output layer."""
+
+    def __init__(self, decoder: nn.Module) -> None:
+        super().__init__()
+        self.decoder = decoder
+
+    def forward(self, ids_BT: Tensor) -> Tensor:
+        hidden_BTC = self.decoder(ids_BT, use_cache=False).last_hidden_state
+        return F.linear(hidden_BTC, self.decoder.get_input_embeddings().weight)
+
+
+def _banking77(folder: Path, split: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return texts and labels."""
     path = folder / f"banking77-{split}.csv"
     if not path.exists():
         try:
@@ -250,6 +317,13 @@ def _intents(folder: Path, split: str) -> Batch:
             raise DataError(f"{path} is missing, and its download failed ({error}); give --data FOLDER") from error
     with path.open(encoding="utf-8", newline="") as file:
         texts, labels = zip(*list(csv.reader(file))[1:], strict=True)
+    return texts, labels
+
+
+def _intents(folder: Path, split: str) -> Batch:
+    from transformers import AutoTokenizer
+
+    texts, labels = _banking77(folder, split)
     tokenizer = AutoTokenizer.from_pretrained(ENCODER)
     ids = tokenizer(list(texts), padding="max_length", truncation=True, max_length=16, return_tensors="pt").input_ids
     return ids, torch.from_numpy(np.unique(labels, return_inverse=True)[1])

@@ -19,13 +19,14 @@ from torch import nn
 
 from atoll.learner.pytorch.names import specs_of
 from atoll.protocol.config import INTERVAL, STRETCH_MAX
-from atoll.protocol.messages import SessionId
+from atoll.protocol.messages import Announce, SessionId
 from atoll.simulator.specs import MS, LearnerSpec, S
 from atoll.simulator.world import World
-from atoll.storage.records import SessionEndLine, SlotLine
+from atoll.storage.records import AgreementLine, FleetLine, QuorumLine, SessionEndLine, SlotLine
 from atoll.tensors.layout import Layout, fragments_of, make_layout
 from benchmarks.recipe.schedule import rate_factor
 from benchmarks.recipe.training import WARMUP, set_rate, train_step
+from benchmarks.speedup.faults import Fault
 from benchmarks.speedup.tasks import Batch, Task
 from tests.reference.tensor_models import ModelBody, TensorMerger
 
@@ -55,6 +56,8 @@ class Machine:
     """The site, 0 or 1, whose private data it has; None: all data is shared."""
     every_row: int = 1
     """It has only every n-th row of its data."""
+    fault: str = ""
+    """One of faults.FAULTS."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -90,6 +93,12 @@ class Outcome:
     """Coded bits per parameter: of the last machine's uploads, and of quantized updates (0: there were none)."""
     steps: int = 0
     """Steps of all learners together."""
+    other_loss: float | None = None
+    """Loss on data of another kind, if the task has some."""
+    named: dict[str, float] = field(default_factory=dict)
+    """Round in which the syncer first reported a fault, by learner."""
+    excluded: list[str] = field(default_factory=list)
+    """Learners that were ever excluded."""
 
 
 class Trainee:
@@ -127,15 +136,25 @@ class TraineeBody(ModelBody):
     """A simulated learner that trains a real model. After a restart, its optimizer is new."""
 
     def __init__(self, trial: Trial, task: Task, world: World, session: SessionId) -> None:
-        self.trainee = Trainee(trial, task)
+        index = int(session.name[1:])
+        self._fault = Fault(trial.machines[index].fault, trial.seed)
+        self.trainee = Trainee(replace(trial, lr=trial.lr * self._fault.rate_factor), task)
         super().__init__(self.trainee.model, world.layout, world.config.payload)
         restarts = sum(earlier.session.name == session.name for earlier in world.sessions)
-        self._reader = Reader(trial, task, int(session.name[1:]), restarts)
+        self._reader = Reader(trial, task, index, restarts)
         self._world, self._session, self._row_tokens = world, session, task.row_tokens
+        self._progress = 0.0
+        self.trainee.optimizer.register_step_pre_hook(
+            lambda *_: self._fault.spoil_gradients(self.model, self._progress)
+        )
 
     def step(self, tokens: int) -> None:
         core = next(learner.machine for learner in self._world.sessions if learner.session == self._session)
-        self.trainee.train(core.progress, self._reader.draw(tokens // self._row_tokens))
+        self._progress = core.progress
+        self.trainee.train(core.progress, self._fault.batch(*self._reader.draw(tokens // self._row_tokens)))
+
+    def capture(self, announce: Announce) -> torch.Tensor:
+        return self._fault.upload(super().capture(announce))
 
 
 def decoupled(trial: Trial, task: Task, disturb: Callable[[World], None] = lambda world: None) -> Outcome:
@@ -169,7 +188,20 @@ def decoupled(trial: Trial, task: Task, disturb: Callable[[World], None] = lambd
     time = world.records(SlotLine)[-1].now_ns / STEP_NS
     outcome = _outcome(trial, task, bodies[finished].model, bodies[min(bodies)].trainee.losses, tokens, time)
     steps = sum(line.steps for line in world.records(SessionEndLine))
-    return replace(outcome, bits=[bodies[max(bodies)].wire.bits, merger(world).wire.bits], steps=steps)
+    bits = [bodies[max(bodies)].wire.bits, merger(world).wire.bits]
+    excluded = sorted({name for line in world.records(FleetLine) for name in line.excluded})
+    return replace(outcome, bits=bits, steps=steps, named=_named(world), excluded=excluded)
+
+
+def _named(world: World) -> dict[str, float]:
+    """Return the round in which each learner's fault was first reported."""
+    named, slot = dict[str, float](), 0
+    for line in world.syncer.tape:
+        if isinstance(line, QuorumLine):
+            slot = line.slot
+        elif isinstance(line, AgreementLine) and line.fault:
+            named.setdefault(line.session.name, round(slot / world.config.fragments, 1))
+    return named
 
 
 def is_day(progress: float) -> bool:
@@ -238,6 +270,7 @@ def _outcome(trial: Trial, task: Task, model: nn.Module, losses: list[float], to
     return Outcome(
         loss=round(task.loss(model), 5),
         accuracies=[round(value, 4) for value in task.accuracies(model)] if private else [],
+        other_loss=task.other_loss(model),
         tokens=tokens,
         time=round(time, 1),
         curve=[round(fmean(part), 3) for part in np.array_split(losses, CURVE_POINTS) if len(part)],

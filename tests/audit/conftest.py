@@ -29,9 +29,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def train(directory: Path) -> None:
-    options = (
-        "--learners 2 --steps 64 --interval 8 --fragments 2 --apply overwrite --keep-contributions --quiet --merge rda"
-    )
+    options = "--learners 2 --steps 64 --interval 8 --fragments 2 --apply overwrite --keep-contributions --quiet"
     script = [str(SCRIPT), "--slow", "l2", "--step-s", "0.03"]
     command = [sys.executable, "-m", "atoll", "run", "--run", str(directory), *options.split(), *script]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=240)

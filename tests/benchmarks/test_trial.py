@@ -76,7 +76,7 @@ def test_gpu_trials__without_a_gpu__name_the_recipe_for_the_cpu(corpus: Corpus, 
 
 def test_one_learner_with_a_plain_outer_step__is_that_machine_alone() -> None:
     """The outer step has the right sign and size, also for BatchNorm's statistics."""
-    plain = {"outer_lr": 1.0, "outer_momentum": 0.0, "payload": "fp32"}
+    plain = {"outer_lr": 1.0, "outer_momentum": 0.0, "payload": "fp32", "merge": "rda"}
     trial, task = Trial(machines=(ONE,), steps=96, settings=plain), Points(batch_norm=True)
     assert decoupled(trial, task).loss == pytest.approx(data_parallel(trial, task).loss, rel=0.01)
 
@@ -86,6 +86,20 @@ def test_trials_repeat_exactly__and_four_bits_change_little() -> None:
     first, packed = decoupled(trial, Points()), decoupled(replace(trial, settings={"bits": 4}), Points())
     assert first == decoupled(trial, Points())
     assert 0 < abs(packed.loss / first.loss - 1) < 0.01
+
+
+def test_a_run_that_its_learning_rate_limits__loses_little_by_flattening() -> None:
+    trial = Trial(machines=(ONE, ONE), steps=192)
+    flattened, plain = (decoupled(replace(trial, settings={"merge": rule}), Points()) for rule in ("flatten", "rda"))
+    assert flattened.loss < 1.08 * plain.loss
+
+
+@pytest.mark.parametrize("fault", ["noise", "reversed", "labels", "rate", "device"])
+def test_a_faulty_site__is_named__and_does_little_harm(fault: str) -> None:
+    sound = Trial(machines=(ONE,) * 3, steps=144, lr=3e-4, settings={"interval": 8})
+    faulty = decoupled(replace(sound, machines=(*sound.machines, Machine(fault=fault))), Points())
+    assert (list(faulty.named), faulty.excluded) == (["l3"], [] if fault == "rate" else ["l3"])
+    assert faulty.loss < 1.06 * decoupled(sound, Points()).loss
 
 
 def test_slow_machines__do_no_harm__as_they_do_with_the_papers_weights() -> None:

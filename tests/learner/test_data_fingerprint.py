@@ -32,6 +32,14 @@ def test_augmentation__floats_and_folders__do_not_count() -> None:
     assert fingerprint(lambda _: torch.randint(100, (4,))) == ()
 
 
+def test_augmentation_that_follows_the_process_seed__does_not_count() -> None:
+    assert fingerprint(lambda index: np.random.default_rng([torch.initial_seed(), index]).integers(100, size=4)) == ()
+
+
+def test_a_data_set_that_only_reads_batches__has_no_fingerprint() -> None:
+    assert fingerprint(lambda indices: list(map(str, indices))) == ()
+
+
 def test_random_state__is_unchanged() -> None:
     def draw(_: int = 0) -> tuple[float, ...]:
         return random.random(), np.random.rand(), torch.rand(()).item()

@@ -176,8 +176,46 @@ def test_learners_that_use_other_parameters__are_not_compared() -> None:
     assert not other_weights(checksums_of(0, 5), checksums_of(1, 6))
 
 
+def test_a_frozen_parameter_in_an_unknown_format__does_not_hide_the_others() -> None:
+    def checksums_of(seed: int, *, packed: bool) -> tuple[float, ...]:
+        model = frozen_model(seed)
+        model[0].extra = nn.Parameter(torch.ones(4, dtype=torch.uint8 if packed else None), requires_grad=False)
+        return frozen_marks(model)
+
+    assert not other_weights(checksums_of(0, packed=True), checksums_of(0, packed=False))
+    assert other_weights(checksums_of(1, packed=True), checksums_of(0, packed=False))
+
+
+def quantized_base(seed: int, kind: str) -> nn.Module:
+    torch.manual_seed(seed)
+    layers = [nn.Linear(64, 64, bias=False).requires_grad_(False) for _ in range(40)]
+    model = nn.Sequential(nn.Linear(48, 64), *layers)
+    if kind == "torchao":
+        quantization = pytest.importorskip("torchao.quantization")
+        quantization.quantize_(model[1:], quantization.Int8WeightOnlyConfig())
+    elif kind != "plain":
+        bnb = pytest.importorskip("bitsandbytes").nn
+        for index, layer in enumerate(layers, 1):
+            if kind == "int8":
+                model[index] = bnb.Linear8bitLt(64, 64, bias=False, has_fp16_weights=False)
+            else:
+                model[index] = bnb.Linear4bit(64, 64, bias=False, quant_type=kind)
+            model[index].load_state_dict(layer.state_dict())
+    return model.to("cpu")
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("kind", ["nf4", "fp4", "int8", "torchao"])
+def test_quantized_parameters__are_like_their_original__and_unlike_another_model(kind: str) -> None:
+    ours = frozen_marks(quantized_base(0, kind))
+    for other in ("plain", kind):
+        assert not other_weights(ours, frozen_marks(quantized_base(0, other)))
+        assert other_weights(ours, frozen_marks(quantized_base(1, other)))
+
+
 def test_nothing_is_compared__without_frozen_values() -> None:
-    quantized = frozen_model()
+    quantized = nn.Linear(2, 2)
     quantized.register_parameter("packed", nn.Parameter(torch.zeros(4, dtype=torch.uint8), requires_grad=False))
     assert frozen_marks(quantized) == frozen_marks(nn.Linear(2, 2)) == ()
     assert not other_weights((), frozen_marks(frozen_model()))

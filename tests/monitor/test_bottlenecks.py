@@ -46,7 +46,7 @@ def test_steps_that_outrun_the_syncer__are_not_blamed_on_the_link() -> None:
 def test_a_slow_learner_on_a_fast_link__is_no_problem__but_counts_less() -> None:
     view = fold(tape_of(world([*equal(1), LearnerSpec(name="slow", step_ns=400 * MS)], interval=24, steps=480)))
     _, slow = status(view).learners
-    assert (slow.token_share, slow.weight_share, slow.merge_steps) == pytest.approx((1 / 5, 1 / 9, 6), rel=0.1)
+    assert (slow.token_share, slow.weight_share, slow.merge_steps) == pytest.approx((1 / 5, 1 / 5, 6), rel=0.1)
     assert page_data(view)["level"] == "good"
 
 

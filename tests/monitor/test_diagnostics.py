@@ -15,11 +15,12 @@ from atoll.monitor.page_data import page_data
 from atoll.monitor.status import status
 from atoll.monitor.summary import fold
 from atoll.protocol.config import Method, RunConfig, settings_of
-from atoll.protocol.messages import PROTOCOL_VERSION, Heartbeat, Hello
+from atoll.protocol.messages import PROTOCOL_VERSION, Heartbeat, Hello, SessionId
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.simulator.specs import S
 from atoll.simulator.world import World
 from atoll.storage.records import (
+    AgreementLine,
     GrantLine,
     NoticeLine,
     OutcomeLine,
@@ -72,14 +73,16 @@ def other_units(tape: list[Record]) -> list[Record]:
     return [more(line) for line in tape]
 
 
-def astray(tape: list[Record]) -> list[Record]:
-    def turned(line: Record) -> Record:
-        if not isinstance(line, SlotLine):
-            return line
-        cosines = {"l0": 0.7, "l1": -0.3, "l2": 0.7}
-        return replace(line, merged=tuple(replace(each, cosine=cosines[each.id.session.name]) for each in line.merged))
+def _with_fault(tape: list[Record], fault: str) -> list[Record]:
+    return [*tape, AgreementLine(tape[-1].now_ns, SessionId("l1", generation_of(tape, "l1")), -0.3, 0.2, 4.2, fault)]
 
-    return [turned(line) for line in tape]
+
+def disagrees(tape: list[Record]) -> list[Record]:
+    return _with_fault(tape, "direction")
+
+
+def too_long(tape: list[Record]) -> list[Record]:
+    return _with_fault(tape, "length")
 
 
 def left(tape: list[Record]) -> list[Record]:
@@ -99,7 +102,8 @@ TOLD = {
     missed_round: r"l1 missed a whole round, with no fragment merged in between; the last: its slot "
     r"had closed \(slot 9\); its round trip is too long",
     other_units: r"l1 reports 128,000 tokens per step, but the run's batch is 1,000, so each of its steps counts as",
-    astray: r"the work of l1 points away from the others' \(cosine with the merged work -0\.30, the others 0\.70\)",
+    disagrees: r"learner l1 disagrees with the other sites' .agreement -0.30, expected 0.20., and may harm the model",
+    too_long: r"learner l1 changes the model 4.2 times as much as the other sites do; check that it has their learning",
     left: r"l1 ended before the run \(its script ended before the run\) with 50\.0% of its work not merged: [\d,]+ ",
 }
 
@@ -118,7 +122,7 @@ def test_trouble__of_a_good_run_there_is_none(tape: list[Record]) -> None:
     assert {found.kind for found in findings(fold(tape))} & {
         "refused",
         "units",
-        "astray",
+        "faulty",
         "missed round",
         "left",
     } == set()

@@ -35,6 +35,7 @@ from atoll.protocol.config import choice
 from atoll.tensors.kernels_numpy import BLOCK_VALUES, CANCELLED_BELOW
 from atoll.tensors.layout import Fragment
 from atoll.tensors.merge_weights import normalised
+from atoll.tensors.ranges import RANGE_VALUES
 
 # Work goes in bands of whole blocks: all of it is elementwise or within a block, so bands bound memory, not
 # bits.
@@ -121,6 +122,13 @@ def rda(
     return (direction * (magnitude / length * scale)).to(torch.float32)
 
 
+def _restored_average(deltas: Sequence[Tensor], shares: Sequence[float], scale: float, gain_max: float) -> Tensor:
+    """The average, lengthened to the mean norm of the deltas, but at most by `gain_max`."""
+    length = fragment_norm(_weighted_sum(deltas, shares))
+    mean = math.fsum(share * fragment_norm(delta) for share, delta in zip(shares, deltas, strict=True))
+    return average(deltas, shares, (min(gain_max, mean / length) if length else 1.0) * scale)
+
+
 def tensor_norms(flat: Tensor, fragment: Fragment) -> list[float]:
     """`fragment_norm` of each tensor of a flat fragment [P], in order."""
     return [fragment_norm(flat[start:stop]) for _, start, stop in fragment.offsets()]
@@ -150,16 +158,20 @@ def merge_fragment(
     """The merged delta of a fragment: fp32 [P] each, one weight > 0 each, in learner id order -> fp32 [P].
 
     Under "rda" tensors merge by `rda`, embedding-like ones by `average`; under "average" all by `average`.
+    Under "flatten" this is the delta before its bands are flattened.
     Finite input is the caller's duty (`is_finite`, protocol R25). norms: `tensor_norms` of each delta, where known.
     scale, embedding_gain: factors of the result, as in `OuterRates`.
     """
-    choice("merge", method, ("rda", "average"))
+    choice("merge", method, ("flatten", "rda", "average"))
     _check_deltas(deltas, weights, fragment)
     shares = normalised(weights)
     merged = torch.empty(fragment.size, dtype=torch.float32, device="cpu")
     for index, (spec, start, stop) in enumerate(fragment.offsets()):
         parts = [delta[start:stop] for delta in deltas]
-        if method == "average" or spec.averaged:
+        if method == "flatten" and spec.averaged and embedding_gain > 1:
+            pieces = zip(*(part.split(RANGE_VALUES) for part in parts), strict=True)
+            merged[start:stop] = torch.cat([_restored_average(each, shares, scale, embedding_gain) for each in pieces])
+        elif method == "average" or spec.averaged:
             merged[start:stop] = average(parts, shares, (embedding_gain if method == "rda" else 1.0) * scale)
         else:
             known = None if norms is None else [row[index] for row in norms]

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from dataclasses import replace
+from math import hypot
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -12,12 +15,14 @@ from atoll.learner.pytorch.backend import TorchBackend
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Announce
 from atoll.protocol.quantized import encode_range
-from atoll.syncer.machine.events import OuterRates
+from atoll.syncer.machine.events import ContributionArrived, Merge
+from atoll.syncer.shard.arrivals import inspect_range, sketch_of, tensor_norms
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.codec import refill
+from atoll.tensors.flatten import flatten_values
 from atoll.tensors.layout import Layout
 from atoll.tensors.merge_weights import normalised
-from atoll.tensors.ranges import Grid
+from atoll.tensors.ranges import Grid, grids
 from tests.reference.codec import decode, encode
 from tests.reference.merge import average, merge_fragment
 from tests.reference.outer import nesterov
@@ -122,6 +127,7 @@ class TensorMerger:
     def __init__(self, config: RunConfig, layout: Layout) -> None:
         self._config = config
         self._layout = layout
+        self._grids = grids(layout.fragments, config.payload)
         self.theta: dict[int, Tensor] = {}
         self._momentum: dict[int, Tensor] = {}
         self._shadows: dict[int, Tensor] = {}
@@ -140,14 +146,23 @@ class TensorMerger:
         parameters = decode(data[:cut], self._config.payload, whole.parameters.size)
         return torch.cat([parameters, data[cut:].clone().view(torch.float32)])
 
-    def merge(self, fragment: int, payloads: list[Tensor], weights: list[float], rates: OuterRates, bits: int) -> None:
+    def measured(self, found: ContributionArrived, payload: Tensor) -> ContributionArrived:
+        """Return the check of a contribution with its real norm and sketch."""
+        grid, values = self._grids[found.id.fragment], payload.numpy()
+        inspected = [inspect_range(values, grid, index, self._config.payload) for index in range(len(grid))]
+        return replace(found, norm=hypot(*tensor_norms(grid.ranges, inspected)), sketch=sketch_of(inspected))
+
+    def merge(self, action: Merge, payloads: list[Tensor]) -> None:
         """Merge the parameters and take the outer step; average the buffers."""
-        parameters = self._layout.fragments[fragment].parameters
+        config, fragment, rates, bits = self._config, action.fragment, action.rates, action.bits
+        parameters, weights = self._layout.fragments[fragment].parameters, [each.weight for each in action.inputs]
         size, sent = parameters.size, [self._decode(payload, fragment) for payload in payloads]
-        deltas, rule = [-each[:size] for each in sent], self._config.merge
+        deltas = [values[:size] * -each.shrink for values, each in zip(sent, action.inputs, strict=True)]
         delta = merge_fragment(
-            deltas, weights, parameters, rule, scale=rates.scale, embedding_gain=rates.embedding_gain
+            deltas, weights, parameters, config.merge, scale=rates.scale, embedding_gain=rates.embedding_gain
         )
+        if config.merge == "flatten":
+            self._flatten(fragment, delta.numpy())
         theta, self._momentum[fragment] = nesterov(
             self.theta[fragment][:size], self._momentum[fragment][:size], delta, lr=rates.lr, mu=rates.momentum
         )
@@ -156,6 +171,14 @@ class TensorMerger:
         if bits != PLAIN:
             self.wire.send(fragment, update.numpy().data, self._shadows[fragment].numpy().data, bits)
         self._shadows[fragment] = update
+
+    def _flatten(self, fragment: int, delta: np.ndarray) -> None:
+        offsets, config = self._layout.fragments[fragment].offsets(), self._config
+        for found in self._grids[fragment].ranges:
+            for index, start, stop in found.segments:
+                tensor, first, _ = offsets[index]
+                before = self._momentum[fragment].numpy()[start:stop]
+                flatten_values(delta[start:stop], before, tensor, start - first, config.band_rows, config.flatten_power)
 
     def published(self, fragment: int) -> Tensor:
         """Return the payload of the newest version."""

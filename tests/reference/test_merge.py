@@ -231,7 +231,7 @@ def test_merge__wrong_shapes_and_counts_are_refused(deltas, weights):
 
 
 def test_merge__unknown_rule_is_refused():
-    with pytest.raises(ConfigError, match="merge='median' is unknown; choose one of rda, average"):
+    with pytest.raises(ConfigError, match="merge='median' is unknown; choose one of flatten, rda, average"):
         merge_fragment([torch.zeros(4)], [1.0], fragment_of(4), "median")
 
 

@@ -36,6 +36,7 @@ OUTCOMES = (
     ReasonCode.DAMAGED,
     ReasonCode.NOT_FINITE,
     ReasonCode.INVALID_WEIGHT,
+    ReasonCode.DISAGREES,
     ReasonCode.RUN_ENDING,
     ReasonCode.SLOT_CLOSED,
     ReasonCode.NOT_READY,

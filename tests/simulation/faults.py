@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import functools
 import random
+import zlib
 from collections.abc import Callable
 from dataclasses import replace
 from math import sqrt
 
-from atoll.protocol.messages import Announce
+import numpy as np
+
+from atoll.protocol.messages import Announce, ContributionId
 from atoll.simulator.agent import SimAgent
 from atoll.simulator.links import Bulk, Line, Rate
 from atoll.simulator.specs import MS, S
 from atoll.syncer.machine.events import SettingsRequested, StopRequested, SyncerEvent
+from atoll.tensors.kernels_numpy import SKETCH_VALUES
 from tests.simulation.coverage import Coverage
 from tests.simulation.plan import CHANGES, SYNCER_FAULTS, Fault, Plan
 from tests.simulation.rogue_peers import LIES, STRANGERS, Rogue, Stranger
@@ -23,6 +28,15 @@ KEEP_ALIVE_NS = 5 * S
 BUSY_SLOTS = ("grace", "final")
 BURSTS = 0.1
 """Share of norms that are as large as all were once, after they have fallen (R25)."""
+
+
+@functools.cache
+def sketch(name: str, *, sound: bool) -> bytes:
+    """Return a learner's own noise, plus as much of a common signal if it is sound."""
+    signal, noise = (
+        np.random.default_rng(seed).standard_normal(SKETCH_VALUES) for seed in (0, zlib.crc32(name.encode()))
+    )
+    return (sound * signal + noise).astype(np.float32).tobytes()
 
 
 class NoProgress(Exception):
@@ -46,6 +60,8 @@ class FaultWorld(World):
         self._undo: dict[int, Callable[[], None]] = {}
         self._undone = 0
         self._asked = 0
+        self._disagreeing: list[str] = []
+        self._has_sketches = any(fault.kind == "disagrees" for fault in plan.faults)
         settings = dict(plan.settings)
         super().__init__(
             seed=plan.seed,
@@ -83,7 +99,8 @@ class FaultWorld(World):
 
     def fault_of(self, announce: Announce) -> tuple[bool, bool, float]:
         steps, long = announce.c_steps, self.config.norm_steps_max
-        usual = self._chance.uniform(0.5, 2.0) * (sqrt(steps) if steps <= long else steps / sqrt(long))
+        spread = (0.9, 1.1) if self._has_sketches else (0.5, 2.0)  # a learner recovers only with a normal length
+        usual = self._chance.uniform(*spread) * (sqrt(steps) if steps <= long else steps / sqrt(long))
         rise = self.plan.norms_rise
         late = bool(rise) and self.syncer.core.slots.progress.done > 0.5
         if late and (rise > 1 or self._chance.random() >= BURSTS):
@@ -93,6 +110,10 @@ class FaultWorld(World):
         return self._chance.choice(
             ((False, False, 0.0), (False, True, usual), (True, False, 0.0), (True, True, 1e6 * usual))
         )
+
+    def sketch_of(self, key: ContributionId) -> bytes:
+        name = key.session.name
+        return sketch(name, sound=name not in self._disagreeing) if self._has_sketches else b""
 
     def merge_is_finite(self) -> bool:
         return self._chance.random() >= self.plan.bad_share / 4
@@ -200,6 +221,11 @@ class FaultWorld(World):
         if fault.kind == "join":
             self._join_new(fault.learner)
             return True
+        if fault.kind == "disagrees":
+            self.faulty |= {fault.learner}
+            self._disagreeing.append(fault.learner)
+            self._for(fault, lambda: self._disagreeing.remove(fault.learner))
+            return True
         if agent is None or not agent.alive:
             return False
         if self.syncer.lost and fault.kind in ("crash", "terminate"):
@@ -304,7 +330,7 @@ class FaultWorld(World):
         """As a launcher does: somebody is there to finish the run."""
         if self.syncer.over:
             return
-        if not any(agent.alive for agent in self.processes):
+        if not any(agent.alive and agent.name not in self.checkers.exclusion.names for agent in self.processes):
             self._join_new(self.plan.learners[0].name)
         self.clock.call_after(KEEP_ALIVE_NS, self._keep_alive)
 

@@ -29,6 +29,7 @@ FAULTS = {
     "sleep": "learner and agent are suspended for for_ms",
     "straggle": "steps take `factor` times as long for for_ms",
     "thin link": "the learner's link carries 1/factor of its bytes for for_ms",
+    "disagrees": "the learner's work points elsewhere for for_ms, also in new sessions",
     "join": "a new learner like `learner`; its name is n1, that of the next n2",
     "same name": "a second process under the name of `learner`",
     "stranger": "a Hello that does not fit",
@@ -64,6 +65,8 @@ CHANGES: dict[str, tuple[tuple[str, int | float], ...]] = {
     "the quorum": (("quorum", 1),),
     "the grace": (("grace_factor", 0.25), ("outer_momentum", 0.9)),
     "what is refused": (("outer_lr", 1e6),),
+    "no exclusion": (("exclusion", 0),),
+    "exclusion": (("exclusion", 1),),
 }
 """What an operator may ask for, by the factor of a `set`."""
 

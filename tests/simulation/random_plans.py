@@ -18,8 +18,14 @@ CHANGING_LINKS = 0.3
 """Share of the plans whose links slow down and recover, in runs that are long enough to adapt their interval."""
 CHANGING_LINKS_FROM = 1_000_000
 """From this seed on, all plans are of that kind."""
+FAULTY_SEEDS = range(500_000, 600_000)
+"""Seeds whose plans all have learners that disagree with the others (R42)."""
+FAULTY, FAULTY_FROM = 0.3, 2_000_000
+"""Share of such plans from this seed on. Earlier seeds keep their plans, because tests name them."""
+USUAL_CHANGES = 4
+"""Entries of CHANGES that are not about exclusion."""
 LIMIT_FACTOR = 12
-ANYWHERE = tuple(kind for kind in FAULTS if kind not in ("shard dies", "syncer dies", "files lost", "set"))
+ANYWHERE = tuple(kind for kind in FAULTS if kind not in ("shard dies", "syncer dies", "files lost", "set", "disagrees"))
 """Faults that can happen in every run."""
 AIMED = 0.85
 """Share of faults that wait for a state of a slot."""
@@ -52,9 +58,10 @@ def draw(seed: int) -> Plan:
     chance = random.Random(seed)
     changing = seed >= CHANGING_LINKS_FROM
     # A separate generator keeps other seeds the same.
-    if random.Random(f"outage/{seed}").random() < OUTAGE and not changing:
+    faulty = seed in FAULTY_SEEDS or (seed >= FAULTY_FROM and random.Random(f"faulty/{seed}").random() < FAULTY)
+    if random.Random(f"outage/{seed}").random() < OUTAGE and not changing and not faulty:
         return _outage(chance, seed)
-    if chance.random() < THIN and not changing:
+    if chance.random() < THIN and not changing and not faulty:
         return _thin(chance, seed)
     settings = _settings(chance)
     links = random.Random(f"links/{seed}")
@@ -62,16 +69,26 @@ def draw(seed: int) -> Plan:
     if changing:
         settings |= {"mode": "decoupled", "apply": "rebase", "stretch_max": 16, "bits": links.choice((0, 0, 0, 2))}
         settings |= {"stale_max": links.choice((1, 6, 6)), "steps": links.randint(16, 32) * settings["interval"]}
+    if faulty:
+        settings |= _for_comparisons(chance, settings)
     slot_steps = settings["interval"] // settings["fragments"]
-    base_ns = chance.choice((20, 50, 100, 250)) * MS
+    base_ns = chance.choice((250, 500) if faulty else (20, 50, 100, 250)) * MS
     sites = tuple(_site(chance, slot_steps, base_ns)) if chance.random() < 0.2 else ()
-    count = chance.choice((1, 2, 2, 3, 3, 4, 5))
+    count = chance.choice((3, 4, 4, 5) if faulty else (1, 2, 2, 3, 3, 4, 5))
     learners = tuple(_learner(chance, f"l{i}", slot_steps, base_ns, sites) for i in range(count))
+    if faulty:  # three learners must share slots
+        learners = (*(LearnerSpec(name=f"l{i}", step_ns=base_ns) for i in range(3)), *learners[3:])
     settings["learners"] = count
     settings["quorum"] = chance.choice((0, 0, 1, count))
     expected_ns = _expected_ns(settings, learners)
     calm = chance.random() < CALM
-    faults = _faults(chance, learners, expected_ns, settings, chance.randint(0, 2) if calm else None)
+    faults = _faults(
+        chance,
+        learners,
+        expected_ns,
+        settings,
+        chance.randint(0, 2) if calm else chance.randint(4, 10) if faulty else None,
+    )
     learners_max = count + chance.choice((0, 1)) if not calm and chance.random() < 0.25 else 0
     if learners_max:
         faults += [_at(chance, "join", learners, expected_ns) for _ in range(2)]
@@ -83,10 +100,13 @@ def draw(seed: int) -> Plan:
         faults += _changes(random.Random(f"set/{seed}"), settings, expected_ns)
     if changing:
         faults += _link_changes(links, learners, expected_ns)
-    faults.sort(key=lambda fault: fault.at_ns)
     if random.Random(f"copies/{seed}").random() < COPIES:
         learners = tuple(replace(spec, copy_ns=int(spec.step_ns * chance.uniform(0.1, 2.5))) for spec in learners)
     learners = _unequal(random.Random(f"fleet/{seed}"), settings, learners, expected_ns)
+    if faulty:
+        learners = tuple(replace(spec, private=False, data_weight=0.0) for spec in learners)
+        faults += _disagreements(random.Random(f"disagree/{seed}"), settings, learners, expected_ns)
+    faults.sort(key=lambda fault: fault.at_ns)
     narrow = random.Random(f"room/{seed}")  # a separate generator keeps the seed's other draws the same
     return Plan(
         seed=seed,
@@ -149,6 +169,31 @@ def _link_changes(chance: random.Random, learners: tuple[LearnerSpec, ...], expe
         )
         for spec in learners
     ]
+
+
+def _for_comparisons(chance: random.Random, settings: dict[str, Any]) -> dict[str, Any]:
+    """Return settings with many short rounds, in which learners are often merged together."""
+    fragments, slot_steps = chance.choice((1, 2, 3)), chance.choice((2, 3))
+    shape = {"fragments": fragments, "interval": fragments * slot_steps, "steps": chance.randint(50, 80) * slot_steps}
+    return shape | {"mode": "decoupled", "stale_max": 6, "overlap": max(2, settings["overlap"]), "grace_factor": 0.8}
+
+
+def _disagreements(
+    chance: random.Random, settings: dict[str, Any], learners: tuple[LearnerSpec, ...], expected_ns: int
+) -> list[Fault]:
+    """Make one or two learners faulty for a while, and sometimes let an operator turn exclusion off and on."""
+
+    def at(kind: str, latest: float, **more: Any) -> Fault:
+        when = chance.choice((*_states(settings), "open")) if chance.random() < 0.3 else ""
+        return Fault(kind=kind, at_ns=int(chance.uniform(0, latest) * expected_ns), when=when, **more)
+
+    weakest = min(learners[:3], key=lambda spec: spec.tokens)
+    faults = [
+        at("disagrees", latest, learner=spec.name, for_ns=int(chance.uniform(0.2, 0.6) * expected_ns))
+        for spec, latest in zip((weakest, *learners[3:]), (0.02, 0.4), strict=False)
+    ]
+    factors = range(USUAL_CHANGES + 1, len(CHANGES) + 1) if chance.random() < TUNED else ()
+    return faults + [at("set", HEAL_AT, factor=float(factor)) for factor in factors]
 
 
 def _outage(chance: random.Random, seed: int) -> Plan:
@@ -262,7 +307,7 @@ def _changes(chance: random.Random, settings: dict[str, Any], expected_ns: int) 
         Fault(
             kind="set",
             at_ns=int(chance.uniform(0, HEAL_AT) * expected_ns),
-            factor=float(chance.randint(1, len(CHANGES))),
+            factor=float(chance.randint(1, USUAL_CHANGES)),
             when=chance.choice((*_states(settings), "open")) if chance.random() < AIMED else "",
         )
         for _ in range(chance.randint(1, 4))

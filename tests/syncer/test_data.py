@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from atoll.protocol.messages import Leave, Refuse, Report, RowRange, RowsGranted, RowsRead, RowsRequest, Timings
+from atoll.protocol.messages import Advice, Leave, Refuse, Report, RowRange, RowsGranted, RowsRead, RowsRequest, Timings
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.data_ledger import DataLedger
 from atoll.storage.records import DataLine, DataReturnLine, NoticeLine
@@ -139,10 +139,20 @@ def test_data_set__with_other_rows__is_refused__unless_only_a_few_differ() -> No
     fingerprints = {"a": (1, 2, 3, 4), "b": (1, 2, 0, 0), "c": (1, 2, 3, 0), "d": ()}
     for name, fingerprint in fingerprints.items():
         bench.join(name)
-        bench.say(name, RowsRequest(1, ROWS, 5, 1, fingerprint))
+        bench.say(name, RowsRequest(1, ROWS, 5, 1, fingerprint, strict=True))
     faults = {name: bench.told(name, RowsGranted)[-1].fault for name in fingerprints}
     assert faults.pop("b").startswith("learner b has other data than learner a in 2 of 4 rows; give all learners")
     assert set(faults.values()) == {""}
+
+
+def test_data_set__with_other_rows__is_named_to_the_operator_and_its_site__if_it_is_not_strict() -> None:
+    bench = two()
+    for name, fingerprint in {"a": (1, 2, 3, 4), "b": (1, 2, 0, 0)}.items():
+        bench.say(name, RowsRequest(1, ROWS, 5, 1, fingerprint))
+    [advice] = bench.told("b", Advice)
+    assert advice.text.startswith("learner b has other data than learner a in 2 of 4 rows")
+    assert advice.text in [line.text for line in bench.written(NoticeLine)]
+    assert bench.told("b", RowsGranted)[-1].ranges
 
 
 def test_data_set__with_fewer_rows_than_learners__goes_round() -> None:

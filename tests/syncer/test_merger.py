@@ -24,7 +24,6 @@ from atoll.syncer.shard.arrivals import inspect_range, tensor_norms
 from atoll.syncer.shard.merger import Merger, Sent
 from atoll.tensors.hashing import payload_identity
 from atoll.tensors.layout import BUFFER, Layout, TensorSpec, make_layout
-from atoll.tensors.merge_rules import MERGE_RULES
 from atoll.tensors.merge_weights import normalised
 from atoll.tensors.ranges import RANGE_VALUES, Grid
 from tests.protocol.test_quantized import decoded
@@ -96,7 +95,7 @@ def by_torch(layout: Layout, settings: RunConfig, theta, momentum, sent: list[Se
 
 
 @pytest.mark.parametrize("payload", ["bf16", "fp32"])
-@pytest.mark.parametrize("merge", MERGE_RULES)
+@pytest.mark.parametrize("merge", ["rda", "average"])
 def test_two_merges__have_the_bits_of_plain_torch__whatever_the_threads(tmp_path, payload: str, merge: str) -> None:
     found = []
     for threads in (1, 3):
@@ -117,6 +116,43 @@ def test_two_merges__have_the_bits_of_plain_torch__whatever_the_threads(tmp_path
             assert np.array_equal(read_staged(bench.folder, staged, "momentum", grid), state.momentum)
             found.append((threads, n, done, staged.hashes))
     assert [row[1:] for row in found[:2]] == [row[1:] for row in found[2:]]
+
+
+def test_flattened_merges__match_the_audit__whatever_the_threads(tmp_path) -> None:
+    """The first matrix spans two ranges, whose border cuts a row."""
+    audit = runpy.run_path(str(Path(__file__).parents[2] / "tools" / "audit.py"))
+    specs = (TensorSpec("a", (1100, 1000), "float32"), TensorSpec("conv", (16, 8, 3, 3), "float32"), *SPECS[1::2])
+    found = []
+    for threads in (1, 3):
+        bench = Bench(tmp_path / str(threads), threads, specs, band_rows=32)
+        columns = torch.logspace(0, -1, 50).repeat(len(bench.theta) // 50 + 1)[: len(bench.theta)]
+        sent = [bench.sent(0, weight, bench.flat(i) * columns) for i, weight in enumerate(WEIGHTS)]
+        bench.merge(sent)
+        bench.merger.stage(0)
+        found.append(torch.tensor(bench.merger.adopt(0).momentum))
+    assert torch.equal(*found)
+    _, expected = by_torch(bench.layout, bench.config, bench.theta, torch.zeros_like(bench.theta), sent)
+    layout, matrices = [(spec.name, spec.size, False) for spec in specs[:2]], [(1100, 1000, 0), (16, 72, 0)]
+    for start, rows, width in audit["bands"](layout, matrices, 32):
+        ours, plain = (each[start : start + rows * width].view(rows, width) for each in (found[0], expected))
+        assert (ours - plain).norm() > 0.05 * plain.norm()
+        assert (ours - audit["flattened"](plain, torch.zeros(1), 1.0)).norm() < 1e-5 * plain.norm()
+        plain.copy_(ours)
+    assert torch.equal(found[0], expected), "everything else has the same bits"
+
+
+@pytest.mark.parametrize("merge", ["rda", "average"])
+def test_a_shrunk_contribution__counts_as_a_shorter_one(tmp_path, merge: str) -> None:
+    bench = Bench(tmp_path, specs=SPECS[:2], merge=merge)
+    short, long = bench.sent(0, 1.0, bench.flat(2)), bench.sent(0, 1.0, 4 * bench.flat(2))._replace(shrink=0.25)
+    assert bench.merge([bench.sent(1, 1.0), long]) == bench.merge([bench.sent(1, 1.0), short])
+
+
+@pytest.mark.parametrize(("other", "length"), [(2, 1.0), (3, 1.3 / 2**0.5)])
+def test_embeddings__are_lengthened_only_as_far_as_their_learners_disagree(tmp_path, other: int, length: float) -> None:
+    bench = Bench(tmp_path, specs=SPECS[1:2])
+    done = bench.merge([bench.sent(2, 1.0), bench.sent(other, 1.0)])
+    assert done.delta_norm == pytest.approx(length * RATES.scale * float(bench.flat(2).norm()), rel=0.01)
 
 
 def test_quantized_updates__follow_theta__and_a_restarted_syncer_continues_from_the_same_shadow(tmp_path) -> None:
@@ -142,11 +178,10 @@ def test_quantized_updates__follow_theta__and_a_restarted_syncer_continues_from_
     assert "hash of shadow does not match" in StagedFragments(tmp_path, bench.layout, 1).fault(0, (staged,))
 
 
-def test_figures__of_equal_contributions__say_that_they_agree(tmp_path) -> None:
-    bench = Bench(tmp_path, specs=SPECS[:3], payload="fp32")
+def test_figures__of_equal_contributions__are_those_of_one(tmp_path) -> None:
+    bench = Bench(tmp_path, specs=SPECS[:3], payload="fp32", merge="rda")
     flat = bench.flat(5)
     done = bench.merge([bench.sent(0, weight, flat) for weight in (1.0, 1.0)], rates=OuterRates(0.7, 0.5))
-    assert done.cosines == pytest.approx((1.0, 1.0), abs=1e-9)
     assert done.follows is None, "there was no momentum"
     assert done.delta_norm == pytest.approx(float(flat.double().norm()), rel=1e-6)
     assert done.step_norm == pytest.approx(0.7 * 1.5 * done.delta_norm, rel=1e-4)
@@ -157,7 +192,7 @@ def test_directions_that_cancel__merge_to_zero_with_a_plus(tmp_path) -> None:
     flat = bench.flat(5)
     sent = [bench.sent(0, 1.0, flat), bench.sent(0, 1.0, -flat)]
     done = bench.merge(sent)
-    assert (done.delta_norm, done.cosines) == (0.0, (None, None))
+    assert done.delta_norm == 0.0
     bench.merger.stage(0)
     assert bench.merger.adopt(0).momentum.tobytes() == bytes(4 * len(flat))
 

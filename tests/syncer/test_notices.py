@@ -47,9 +47,10 @@ def test_units__one_of_three_that_is_wrong_does_not_accuse_the_others(order) -> 
         ({"batches": (tuple(range(8)), tuple(range(8)))}, "read the same batches in the same order"),
         ({"batches": (tuple(range(8)), tuple(range(1, 9)))}, None),
         ({"batches": ((), ())}, None),
-        ({"frozen": ((0.5, 1.0), (0.5, -1.0))}, "differ in their frozen parameters"),
-        ({"frozen": ((0.5, 1.0), (0.5, 1.02))}, None),
-        ({"frozen": ((0.5, 1.0), ())}, None),
+        ({"frozen": ((0.5, 1.0, 0.0), (0.5, -1.0, 0.6))}, "differ in their frozen parameters"),
+        ({"frozen": ((0.5, 1.0, 0.0), (0.5, 1.02, 0.0))}, None),
+        ({"frozen": ((0.5, 1.0, 0.0), (0.5, 1.5, 0.6))}, None),
+        ({"frozen": ((0.5, 1.0, 0.0), ())}, None),
     ],
 )
 def test_wasted_work__is_told_to_both_learners_once(marks: dict[str, Any], words: str | None) -> None:

@@ -24,7 +24,7 @@ from tests.reference.codec import encode_fragment
 from tests.syncer.test_merger import WEIGHTS, Bench, config
 
 SPECS = (
-    TensorSpec("a", (RANGE_VALUES + 70_003,), "float32"),
+    TensorSpec("a", (1119, 1000), "float32"),
     TensorSpec("b", (RANGE_VALUES - 9,), "float32"),
     TensorSpec("embed", (2 * RANGE_VALUES + 5,), "float32", averaged=True),
     TensorSpec("statistic", (7,), "float32", kind=BUFFER),

@@ -96,8 +96,8 @@ def test_slot__commits_when_all_have_merged_and_staged__and_one_full_disk_stops_
     bench = bench_of()
     merging(bench)
     answers = {
-        0: merge_answer(1, cosines=(1.0, 0.0), step_norm=3.0),
-        1: merge_answer(1, cosines=(0.0, 1.0), step_norm=4.0),
+        0: merge_answer(1, step_norm=3.0),
+        1: merge_answer(1, step_norm=4.0),
     }
     bench.feed(FromShard(1, answers[1]))
     assert not [a for a in bench.actions if isinstance(a, Stage)]
@@ -116,7 +116,6 @@ def test_slot__commits_when_all_have_merged_and_staged__and_one_full_disk_stops_
     assert (line.update_hash, line.step_norm) == ("1:u+u", 5.0)
     assert line.delta_norm == sqrt(2)
     # Contribution a agrees with the merged delta on shard 0 alone, where it has the length 1 of sqrt(2).
-    assert [each.cosine for each in line.merged] == [0.5, 0.5]
 
 
 def test_shard_dies__while_it_merges__its_bytes_are_asked_for_again_and_the_same_is_merged() -> None:

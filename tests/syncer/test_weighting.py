@@ -21,7 +21,7 @@ STRONG = Work(24, 2400, 1.0)
     ("other", "ratio"),
     [
         pytest.param(Work(24, 600, 1.0), 1 / 4, id="a quarter of the batch"),
-        pytest.param(Work(6, 600, 1.0), 1 / 8, id="a quarter of the speed"),
+        pytest.param(Work(6, 600, 1.0), 1 / 4, id="a quarter of the speed"),
         pytest.param(Work(96, 600, 1.0), 1 / 4, id="tiny, quick steps"),
         pytest.param(Work(96, 9600, 4.0), 1, id="merged every fourth round"),
         pytest.param(Work(1440, 144_000, 60.0), 1 / 100, id="back after 60 rounds"),
@@ -39,8 +39,18 @@ def test_private_data__has_its_own_weight_on_any_machine() -> None:
 
 def test_weak_learners__neither_shorten_the_step_when_absent__nor_take_one_alone() -> None:
     weak = Work(24, 2400, 4.0)
-    assert weigh([STRONG], [Absent(weak, 2.0)] * 3, BATCH, LATE).rates.scale > 0.99
-    assert weigh([weak], [Absent(STRONG, 2.0)], BATCH, LATE).rates.scale < 0.01
+    assert weigh([STRONG], [Absent(weak, 2.0)] * 3, BATCH, LATE).rates.scale > 0.98
+    assert weigh([weak], [Absent(STRONG, 2.0)], BATCH, LATE).rates.scale < 0.02
+
+
+@pytest.mark.parametrize("norm", [0.25, 0.5, 1.0])
+def test_slow_learners__do_not_shorten_the_step(norm: float) -> None:
+    weights, rates = weigh([STRONG, *[Work(6, 600, 1.0, norm=norm)] * 3], [], BATCH, LATE)
+    assert rates.scale * (weights[0] + 3 * weights[1] * norm) / sum(weights) == pytest.approx(STRONG.norm)
+
+
+def test_a_long_delta__stretches_no_merge_of_equal_steps() -> None:
+    assert weigh([STRONG._replace(norm=1.4), STRONG], [], BATCH, LATE).rates.scale == 1
 
 
 @given(st.integers(1, 32))
@@ -58,7 +68,7 @@ def test_momentum__warms_up__grows_with_the_fleet__and_yields_to_a_setting() -> 
 
 
 COUNTS, ROUNDS = st.integers(1, COUNT_MAX), st.floats(1, 1e12)
-WORKS = st.builds(Work, COUNTS, COUNTS, ROUNDS, st.just(0.0))
+WORKS = st.builds(Work, COUNTS, COUNTS, ROUNDS, st.just(0.0), st.floats(0, 1e38))
 
 
 @given(
@@ -71,4 +81,4 @@ def test_any_counts_that_the_wire_allows__give_a_bounded_step(
 ) -> None:
     weights, rates = weigh(present, absent, batch, LATE)
     assert all(0 < weight < math.inf for weight in weights)
-    assert 0 <= rates.scale <= 2.001
+    assert 0 <= rates.scale <= 4.001

@@ -83,10 +83,23 @@ def test_directions__are_those_of_numpy(seed: int, size: int, kind: str, inputs:
     assert np.array_equal(kernels.directions(sent, factors), kernels_numpy.directions(sent, factors))
 
 
-def stepped(work, sent: list[np.ndarray], factors: list[float], scale: float, seed: int, size: int):
-    made = [np.empty(size, np.float32), np.empty(size, np.float32), np.empty(size, sent[0].dtype)]
+@given(st.integers(0, 2**32), SIZES, KINDS)
+def test_sketch__is_that_of_numpy(seed: int, size: int, kind: str) -> None:
+    assert np.array_equal(kernels.sketch(payload(seed, size, kind)), kernels_numpy.sketch(payload(seed, size, kind)))
+
+
+@pytest.mark.parametrize("shared", ["noise", "one row, repeated"])
+def test_sketches__keep_the_cosine_of_a_whole_range(shared: str) -> None:
+    common, one, other = np.random.default_rng(0).standard_normal((3, 256, 4096), dtype=np.float32)
+    common = {"noise": common, "one row, repeated": common[0]}[shared]
+    a, b = (kernels.sketch((common + each).ravel()) for each in (one, other))
+    assert a @ b / np.linalg.norm(a) / np.linalg.norm(b) == pytest.approx(0.5, abs=0.07)
+
+
+def stepped(work, delta: np.ndarray, kind: str, seed: int, size: int):
+    made = [np.empty(size, np.float32), np.empty(size, np.float32), np.empty(size, DTYPES[kind])]
     state = kernels_numpy.State(values(seed + 50, size).numpy(), values(seed + 51, size).numpy(), *made, lr=0.7, mu=0.5)
-    return work(sent, factors, scale, state), made
+    return work(delta, state), made
 
 
 @given(st.integers(0, 2**32), SIZES, KINDS, st.integers(1, 5))
@@ -94,8 +107,11 @@ def test_outer__is_that_of_numpy_and_of_plain_torch(seed: int, size: int, kind: 
     sent = [payload(seed + i, size, kind) for i in range(inputs)]
     weights = [1.0 + i for i in range(inputs)]
     shares = normalised(weights)
-    ours, made = stepped(kernels.outer, sent, shares, 1.0, seed, size)
-    theirs, others = stepped(kernels_numpy.outer, sent, shares, 1.0, seed, size)
+    merged = np.empty(size, np.float32)
+    kernels.delta(sent, shares, 1.0, merged)
+    assert merged.tobytes() == kernels_numpy.delta(sent, shares, 1.0).tobytes()
+    ours, made = stepped(kernels.outer, merged, kind, seed, size)
+    theirs, others = stepped(kernels_numpy.outer, merged, kind, seed, size)
     assert ours.finite == theirs.finite
     assert np.allclose(ours.figures, theirs.figures, rtol=1e-5)
     assert all(a.tobytes() == b.tobytes() for a, b in zip(made, others, strict=True))
@@ -113,11 +129,12 @@ def test_outer__is_that_of_numpy_and_of_plain_torch(seed: int, size: int, kind: 
 def test_outer__with_nothing_to_merge__is_momentum_alone_and_says_what_is_not_finite(work) -> None:
     theta, momentum = np.float32([1, 2]), np.float32([0.5, 3e38])
     made = [np.empty(2, np.float32), np.empty(2, np.float32), np.empty(2, np.uint16)]
-    fine = work([], [], 0.0, kernels_numpy.State(theta, momentum, *made, lr=0.7, mu=0.5))
+    fine = work(np.zeros(2, np.float32), kernels_numpy.State(theta, momentum, *made, lr=0.7, mu=0.5))
     assert fine.finite
     assert made[1].tolist() == [0.25, float(np.float32(1.5e38))]
     wild = work(
-        [], [], 0.0, kernels_numpy.State(np.float32([1, 3.4e38]), np.float32([0.0, 0.0]), *made, lr=0.7, mu=0.5)
+        np.zeros(2, np.float32),
+        kernels_numpy.State(np.float32([1, 3.4e38]), np.float32([0.0, 0.0]), *made, lr=0.7, mu=0.5),
     )
     assert not wild.finite, "bf16 rounds it up to infinity"
 

@@ -11,18 +11,19 @@ from atoll.cli.arguments import command
 from atoll.common.options import argument
 from atoll.common.units import quantity
 from atoll.errors import ConfigError, RunError
+from atoll.protocol.config import choice
 from atoll.storage.operator_requests import answered, ask
 from atoll.storage.records import SettingsLine
 from atoll.storage.run_directory import TAPE_FOLDER
 from atoll.storage.tape import TapeReader, is_written, past_of
 from atoll.syncer.bootstrap import resumed_run
-from atoll.syncer.machine.tuning import RESCALED, TUNABLE, in_force, length_in, tuned
+from atoll.syncer.machine.tuning import RESCALED, SWITCH, TUNABLE, described, in_force, length_in, tuned
 
 POLL_S = 0.1
 ANSWER_S = 30.0
 NAMES = {"grace": "grace_factor"}
 """Names on the command line that differ from those of the settings."""
-WHOLE = ("quorum", "batch_tokens", "steps", "tokens")
+WHOLE = ("quorum", "batch_tokens", "steps", "tokens", "exclusion")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -31,8 +32,9 @@ class Set:
 
     outer-lr and outer-momentum: the outer Nesterov step. quorum: learners needed for a merge; 0: the default.
     grace: share of the spare time for which a slot waits for slower learners; 0: none. batch-tokens: tokens in one
-    step of the run. steps, tokens or epochs: a greater length, in the run's unit. The change is recorded on the tape
-    and survives a restart of the syncer; run.toml keeps the initial settings.
+    step of the run. steps, tokens or epochs: a greater length, in the run's unit. exclusion: off also merges
+    learners whose work disagrees with the other sites'; on is the default. The change is recorded on the tape and
+    survives a restart of the syncer; run.toml keeps the initial settings.
     """
 
     run: Path = argument("Directory of the run, on this machine or a shared disk.")
@@ -76,6 +78,8 @@ def changes_of(words: Sequence[str]) -> dict[str, int | float]:
         name = NAMES.get(given, given.replace("-", "_"))
         if name == "tokens":
             text = str(round(quantity(text, "count", name)))
+        if name == "exclusion":
+            text = str(SWITCH.index(choice(name, text, SWITCH)))
         try:
             changes[name] = int(text) if name in WHOLE else float(text)
         except ValueError:
@@ -91,8 +95,7 @@ def report(line: SettingsLine) -> int:
     """Print the syncer's answer. Raises ConfigError if it refused the change."""
     if line.refused:
         raise ConfigError(line.refused)
-    changes = ", ".join(f"{name}={value}" for name, value in line.changes)
-    print(f"from slot {line.slot} on: {changes}")
+    print(f"from slot {line.slot} on: {described(line.changes)}")
     if line.progress is not None:
         print(RESCALED.format(line.progress))
     return 0

@@ -125,7 +125,7 @@ class ConsoleLines:
             return [f"learner {name} went offline ({record.reason})"]
         if record.state == "idle" and record.before == "ready":
             return [f"learner {name} is idle: {record.reason}"]
-        if record.state == "ready":
+        if record.state == "ready" and record.before != "excluded":
             return [f"learner {name} is back ({record.reason})"]
         if record.reason.code == ReasonCode.YIELDED:
             return [f"learner {name} yielded to the machine's owner"]

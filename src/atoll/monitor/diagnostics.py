@@ -104,12 +104,12 @@ def _silent(view: RunView) -> Iterator[Finding]:
 def _learner_problems(view: RunView) -> Iterator[Finding]:
     """Report problems of single learners."""
     for kind, problems_of in (
+        ("faulty", learner_problems.faulty),
         ("refused", learner_problems.refused),
         ("refused", learner_problems.other_data),
         ("wasted", lambda view: view.wasted),
         ("units", learner_problems.other_units),
         ("pace", learner_problems.off_pace),
-        ("astray", learner_problems.astray),
         ("missed round", learner_problems.missed),
         (PAST, learner_problems.left),
     ):
@@ -166,7 +166,7 @@ def _starved(view: RunView) -> Iterator[Finding]:
 
 def _waste(view: RunView, recent: Window) -> Iterator[Finding]:
     """Detect unmerged work."""
-    if recent.kept is not None and recent.kept < KEPT_LEAST:
+    if recent.kept is not None and recent.kept < KEPT_LEAST and not view.fleet.excluded:
         yield Finding(
             "yield",
             f"only {recent.kept:.0%} of what was computed in the last {len(recent.rows)} slots was merged; "

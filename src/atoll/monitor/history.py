@@ -26,7 +26,7 @@ NOTICES_MAX = 1000
 YIELDED = "yielded"
 """State of a learner whose session has ended because the owner needs the machine."""
 GONE = ("ended", YIELDED)
-PRESENT = ("joining", "ready", "idle")
+PRESENT = ("joining", "ready", "excluded", "idle")
 
 
 class Part(NamedTuple):
@@ -35,7 +35,6 @@ class Part(NamedTuple):
     name: str
     c_tokens: int
     upload_ns: int
-    cosine: float | None
 
 
 @dataclass(slots=True)
@@ -199,4 +198,4 @@ class History:
 
 
 def _part(merge: MergedContribution) -> Part:
-    return Part(merge.id.session.name, merge.c_tokens, merge.upload_ns, merge.cosine)
+    return Part(merge.id.session.name, merge.c_tokens, merge.upload_ns)

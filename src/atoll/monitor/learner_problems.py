@@ -6,18 +6,14 @@ The syncer logs each of these once, when it happens; here they remain visible in
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from statistics import median
 
 from atoll.monitor.counters import SessionView
-from atoll.monitor.recent import newest
 from atoll.monitor.run_view import RunView
 from atoll.monitor.summary import weighted
-from atoll.protocol.notice_rules import LOST_SHARE_MIN
+from atoll.protocol.notice_rules import LOST_SHARE_MIN, fault_text
 from atoll.protocol.reasons import GOOD_ENDS, Reason, ReasonCode
 from atoll.protocol.token_units import SIMILAR_FACTOR, batch_remedy, stride_of, units_problem
 
-ASTRAY_LEARNERS, ASTRAY_MERGES, ASTRAY_OTHERS = 3, 8, 0.2
-"""Learners in a merge, merges of a learner, and cosine of the others from which a direction is judged."""
 LISTED_MAX = 3
 """Number of learners that are listed individually for each kind of problem."""
 
@@ -73,21 +69,11 @@ def off_pace(view: RunView) -> Iterator[str]:
         )
 
 
-def astray(view: RunView) -> Iterator[str]:
-    """Report learners whose work points away from the others' in most merges. It is merged all the same."""
-    cosines: dict[str, list[float]] = {}
-    for row in newest(view, 4 * ASTRAY_MERGES):
-        if len(row.merged) >= ASTRAY_LEARNERS:  # two learners are too few to identify an outlier
-            for part in row.merged:
-                cosines.setdefault(part.name, []).append(part.cosine or 0.0)
-    usual = {name: median(found) for name, found in cosines.items() if len(found) >= ASTRAY_MERGES}
-    for name, cosine in sorted(usual.items()):
-        others = [each for other, each in usual.items() if other != name]
-        if cosine < 0 and others and median(others) > ASTRAY_OTHERS:
-            yield (
-                f"the work of {name} points away from the others' (cosine with the merged work {cosine:.2f}, the "
-                f"others {median(others):.2f}); check its data, labels and learning rate. It is still merged"
-            )
+def faulty(view: RunView) -> Iterator[str]:
+    """Report learners whose work persistently differs from the other sites' (R42)."""
+    for name, line in sorted(view.agreements.items()):
+        if line.fault:
+            yield fault_text(name, line.fault, line.agreement, line.expected, line.length, name in view.fleet.excluded)
 
 
 def left(view: RunView) -> Iterator[str]:

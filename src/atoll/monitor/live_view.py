@@ -20,7 +20,15 @@ from atoll.storage.records import Record
 REDRAW_S = 0.25
 NARROW = 120
 """Width in columns below which the table has only its main columns."""
-COLOURS = {"ready": "green", "idle": "yellow", "joining": "cyan", "away": "red", "ended": "dim", "yielded": "dim"}
+COLOURS = {
+    "ready": "green",
+    "idle": "yellow",
+    "joining": "cyan",
+    "away": "red",
+    "excluded": "red",
+    "ended": "dim",
+    "yielded": "dim",
+}
 DASH = "-"
 
 
@@ -82,7 +90,7 @@ def _bar(now: Status, width: int) -> RenderableType:
 def _learners(rows: list[LearnerStatus], width: int) -> Table:
     wide = width >= NARROW
     table = Table(box=None, pad_edge=False, header_style="dim", expand=False)
-    for name in ("learner", "state", "step", "tokens/s", "took part", "tokens", "weight", "steps/merge"):
+    for name in ("learner", "state", "step", "tokens/s", "took part", "tokens", "weight", "agrees", "steps/merge"):
         table.add_column(name, justify="left" if name in ("learner", "state") else "right", no_wrap=True)
     if wide:
         for name in ("for", "lag", "sessions"):
@@ -97,6 +105,7 @@ def _learners(rows: list[LearnerStatus], width: int) -> Table:
             share(row.merged),
             share(row.token_share),
             share(row.weight_share),
+            figure(row.agreement, ".2f"),
             figure(row.merge_steps, ",.0f"),
         ]
         if wide:

@@ -24,9 +24,9 @@ BINS_MAX = 160
 POINTS_MAX = 600
 EVENTS_MAX = 300
 NAMED_MAX = 3
-ABSENT, OFFLINE, IDLE, JOINING, TRAINING, OWNER = -1, -2, -3, -4, -5, -6
+ABSENT, OFFLINE, IDLE, JOINING, TRAINING, OWNER, EXCLUDED = -1, -2, -3, -4, -5, -6, -7
 """Cells of a learner's row that are no share of merges."""
-CELLS = {"away": OFFLINE, "idle": IDLE, "joining": JOINING, "ready": TRAINING, YIELDED: OWNER}
+CELLS = {"away": OFFLINE, "idle": IDLE, "joining": JOINING, "ready": TRAINING, YIELDED: OWNER, "excluded": EXCLUDED}
 
 
 def page_data(view: RunView, evals: Sequence[EvalLine] = ()) -> dict[str, Any]:
@@ -99,6 +99,8 @@ def _qualified(view: RunView, level: str, sentence: str) -> tuple[str, str]:
     if limited := bottlenecks(view):
         names = [each.name for each in limited if each.cause == limited[0].cause]
         problem = f"{_named(names)} missed many merges because of {limited[0].cause}"
+    elif faulty := sorted(name for name, line in view.agreements.items() if line.fault):
+        problem = f"the work of {_named(faulty)} differs from the other sites'"
     elif view.wasted:
         problem = "some work is wasted"
     elif any(other_units(view)):
@@ -144,6 +146,7 @@ def _why(learner: LearnerStatus) -> str:
         "away": f"has been offline for {since}",
         "ended": f"left {since} ago ({learner.reason.partition(' (')[0]})",
         "idle": f"is connected, but has not trained for {since}",
+        "excluded": f"has been excluded for {since}, because its work disagrees with the other sites'",
         "joining": f"has been joining for {since}",
     }
     return states.get(learner.state, f"trains, but was not merged in the last {learner.lag_slots} slots")
@@ -253,6 +256,7 @@ def _learner(view: RunView, learner: LearnerStatus, bins: Bins) -> dict[str, Any
         "merged": learner.merged,
         "token_share": learner.token_share,
         "weight_share": learner.weight_share,
+        "agreement": learner.agreement,
         "merge_steps": learner.merge_steps,
         "steps": learner.steps,
         "tokens_s": learner.tokens_per_s,

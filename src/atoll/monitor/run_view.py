@@ -20,6 +20,7 @@ from atoll.storage.records import (
     NO_FLEET,
     SEEDING,
     WASTED,
+    AgreementLine,
     ClosedLine,
     FleetLine,
     GrantLine,
@@ -102,6 +103,8 @@ class RunView:
         """Number of usual slots that rollbacks have undone (R40)."""
         self.weights: defaultdict[str, float] = defaultdict(float)
         """Each learner's share of the weight, summed over all merges."""
+        self.agreements: dict[str, AgreementLine] = {}
+        """Newest comparison of each learner with the other sites (R42)."""
         self.sessions: dict[SessionId, SessionView] = {}
         self.merged_ns = array("q")
         self.versions: dict[int, Version] = {}
@@ -155,6 +158,8 @@ class RunView:
                 self._on_quorum(record)
             case OutcomeLine():
                 self._on_outcome(record)
+            case AgreementLine():
+                self.agreements[record.session.name] = record
             case MemberLine():
                 self._on_member(record)
             case NoticeLine():
@@ -273,6 +278,7 @@ class RunView:
         over = [key for key, session in self.sessions.items() if session.end is not None]
         for key in over[:-LIVE_SESSIONS]:
             del self.sessions[key]
+        self.agreements = {name: line for name, line in self.agreements.items() if name in self.history.spans}
 
     # ------------------------------------------------------------ lines
 
@@ -425,7 +431,8 @@ class RunView:
 
     def _on_outcome(self, line: OutcomeLine) -> None:
         self.history.missed(line)
-        self._session(line.id.session).outcome(line.outcome, line.id.fragment, line.c_tokens, line.reason)
+        if line.id.session.name not in self.fleet.excluded:  # the exclusion is a finding of its own
+            self._session(line.id.session).outcome(line.outcome, line.id.fragment, line.c_tokens, line.reason)
         self.outcomes[line.outcome] = self.outcomes.get(line.outcome, 0) + 1
         self.totals[line.outcome, line.id.session.name] += 1
 

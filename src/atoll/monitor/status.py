@@ -41,6 +41,8 @@ class LearnerStatus:
     """Its share of the weight of all merges."""
     merge_steps: float | None
     """Mean number of its own steps between two merges of a fragment."""
+    agreement: float | None
+    """Mean cosine between its work and the other sites' in the newest round."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,6 +191,7 @@ def _learner(view: RunView, name: str, all_weight: float) -> LearnerStatus:
         ratio(view.totals["tokens", name], view.tokens),
         ratio(view.weights.get(name, 0.0), all_weight),
         ratio(view.totals["merged steps", name], view.totals["merged contributions", name]),
+        view.agreements[name].agreement if name in view.agreements else None,
     )
 
 

@@ -27,6 +27,7 @@ CHOICES = {
 INTERVAL = 24
 """Default of H."""
 STRETCH_MAX = 16
+BAND_ROWS_MAX = 1024
 LEARNERS_MAX = 4096
 SHARDS_MAX = 1024
 STEPS_MAX = 10**12
@@ -135,7 +136,8 @@ class Method:
     )
     overlap: int | None = advanced("tau: steps that a transfer may take. Always 0 for diloco.")
     merge: str | None = advanced(
-        "Merge rule. rda averages directions and lengths separately; average takes the weighted mean.",
+        "Merge rule. average takes the weighted mean; rda averages directions and lengths separately, as in the paper; "
+        "flatten also evens out the singular values of each matrix. Default: flatten, or rda if learners wait.",
         choices=CHOICES["merge"],
     )
     weighting: str | None = advanced(
@@ -152,7 +154,9 @@ class Method:
         "Bits per parameter on the wire: 16, 4, 3, 2 or 1. Use 2 where traffic costs money. Default: as many as the "
         "links can carry."
     )
-    outer_lr: float | None = advanced("Learning rate of the outer Nesterov step. Default: 0.8 at first, then 0.6.")
+    outer_lr: float | None = advanced(
+        "Learning rate of the outer Nesterov step. Default: 1.1 at first (0.8 without flattening), then 0.6."
+    )
     outer_momentum: float | None = advanced(
         "Momentum of the outer Nesterov step. Default: 0 at first, then 0.55 to 0.8, more with more learners."
     )
@@ -205,7 +209,7 @@ class RunConfig(Method):
     quorum: int = 0
     batch_tokens: int = 0
     overlap: int = 2
-    merge: str = "rda"
+    merge: str = ""
     weighting: str = "auto"
     apply: str = "rebase"
     bits: int = 0
@@ -218,6 +222,12 @@ class RunConfig(Method):
     """Format of contributions and updates on the wire."""
     downloads_max: int = INBOXES
     """Updates that a learner may download or hold at once. The syncer allows more if fragments are small."""
+    band_rows: int = 128
+    """Rows of a matrix that are flattened together. More rows take more time per value."""
+    flatten_power: float = 1.0
+    """Flattening raises singular values to 1 minus this power, at most."""
+    exclusion: int = 1
+    """1: a learner that persistently disagrees with the others is not merged (R42); 0: it only causes a warning."""
     stretch_max: int = 1
     """Largest factor by which the syncer may lengthen the interval (R36)."""
     stale_max: int = 6
@@ -235,6 +245,7 @@ class RunConfig(Method):
 
     def __post_init__(self) -> None:
         choice("mode", self.mode, MODES)
+        object.__setattr__(self, "merge", self.merge or ("rda" if self.locked else "flatten"))
         for name, known in CHOICES.items():
             choice(name, getattr(self, name), known)
         self._check_bits()
@@ -271,6 +282,8 @@ class RunConfig(Method):
             raise ConfigError(f"quorum={self.quorum} must be between 1 and learners={self.learners}")
         between("downloads_max", self.downloads_max, 1, FRAGMENTS_MAX)
         between("stretch_max", self.stretch_max, 1, 1 if self.locked else STRETCH_MAX)
+        between("band_rows", self.band_rows, 2, BAND_ROWS_MAX)
+        between("exclusion", self.exclusion, 0, 1)
         between("stale_max", self.stale_max, 0, STEPS_MAX)
         if self.mode == "diloco" and (self.fragments != 1 or self.overlap != 0):
             raise ConfigError(
@@ -292,6 +305,8 @@ class RunConfig(Method):
             raise ConfigError(f"outer_lr={self.outer_lr} must be above 0 and at most {OUTER_LR_MAX:g}")
         if not 0 <= self.outer_momentum < 1 and self.outer_momentum != AUTO_RATE:
             raise ConfigError(f"outer_momentum={self.outer_momentum} must be at least 0 and below 1")
+        if not 0 <= self.flatten_power <= 1:
+            raise ConfigError(f"flatten_power={self.flatten_power} must be between 0 and 1")
         if not 0 <= self.grace_factor < 1:
             raise ConfigError(f"grace_factor={self.grace_factor} must be at least 0 and below 1")
         if not 0 < self.average_rate <= 1:

@@ -207,7 +207,7 @@ class Report:
     batches: Annotated[tuple[Count, ...], Meta(max_length=64)] = ()
     """Checksums of the session's first batches; empty while unknown. Equal ones show that learners read alike."""
     frozen: Annotated[tuple[float, ...], Meta(max_length=64)] = ()
-    """Which frozen parameters the model uses, then figures of them, nearly equal for equal weights. Empty: none."""
+    """Which frozen parameters the model uses, then pairs of a signature and its tolerance. Empty: none."""
     metrics: Metrics = ()
     """Newest values of the script's own metrics since the previous report, by name."""
     loss_jump: float = 0.0
@@ -279,6 +279,8 @@ class RowsRequest:
     least: Count
     fingerprint: Annotated[tuple[Count, ...], Meta(max_length=FINGERPRINT_ROWS)] = ()
     """Checksums of a few rows; empty if the learner's data is not compared."""
+    strict: bool = False
+    """Whether the learner wants no rows if its checksums differ from another's. Otherwise both are warned."""
 
 
 LearnerMessage = Hello | Report | Heartbeat | Announce | Declare | Leave | RowsRequest

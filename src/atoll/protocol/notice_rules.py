@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from statistics import median_low
 
+from atoll.protocol.reasons import ReasonCode
+
 LOST_SHARE_MIN = 0.01
 """Share of a session's work whose loss is worth a notice: the end of any run leaves a little."""
 FROZEN_DISTANCE = 0.1
@@ -23,9 +25,11 @@ def is_power_of_two(count: int) -> bool:
 def other_weights(one: Sequence[float], other: Sequence[float]) -> bool:
     """Whether the frozen parameters of two learners differ by more than their precision, given figures of both.
 
-    The first figure says which parameters they use: figures of others cannot be compared.
+    The first figure says which parameters they use: figures of others cannot be compared. Pairs of a
+    signature and its tolerance for quantization follow.
     """
-    return one[:1] == other[:1] and any(abs(a - b) > FROZEN_DISTANCE for a, b in zip(one, other, strict=False))
+    pairs = zip(one[1::2], one[2::2], other[1::2], other[2::2], strict=False)
+    return one[:1] == other[:1] and any(abs(a - b) > FROZEN_DISTANCE + u + v for a, u, b, v in pairs)
 
 
 def same_order(one: Sequence[int], other: Sequence[int]) -> bool:
@@ -35,6 +39,21 @@ def same_order(one: Sequence[int], other: Sequence[int]) -> bool:
     """
     equal = {a for a, b in zip(one, other, strict=False) if a == b}
     return len(equal) > len(one) // 2
+
+
+def fault_text(name: str, fault: str, agreement: float, expected: float | None, length: float, excluded: bool) -> str:
+    """Describe a learner's persistent fault (R42), with its likely causes and what the syncer does about it."""
+    if fault == "length":
+        return (
+            f"learner {name} changes the model {length:.1f} times as much as the other sites do; check that it "
+            "has their learning rate, schedule, optimizer and batch size"
+        )
+    figures = f"agreement {agreement:.2f}" + ("" if expected is None else f", expected {expected:.2f}")
+    action = "is not merged until it agrees again (`atoll set RUN exclusion=off` merges it anyway)"
+    return (
+        f"the work of learner {name} disagrees with the other sites' ({figures}), and "
+        f"{action if excluded else 'may harm the model'}; {ReasonCode.DISAGREES.remedy}"
+    )
 
 
 def is_idle(norm: float, others: Sequence[float]) -> bool:

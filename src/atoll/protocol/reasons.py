@@ -73,6 +73,11 @@ class ReasonCode(StrEnum):
         "its weight is not valid",
         "it counts steps or tokens wrongly",
     )
+    DISAGREES = (
+        "disagrees",
+        "its work disagrees with the other sites'",
+        "check its data, labels, tokenizer, learning rate and hardware",
+    )
 
     # a session changed its state
     FIRST_PARAMETERS = "first_parameters", "it has its first parameters"
@@ -81,6 +86,7 @@ class ReasonCode(StrEnum):
     BACK = "back", "connected again"
     STALLED = "stalled", "no new step"
     STEPPING = "stepping", "training again"
+    READMITTED = "readmitted", "its work is merged again"
     WAITING = "waiting", "waiting for the run"
 
     # a session ended
@@ -131,6 +137,7 @@ REFUSALS = frozenset(
         ReasonCode.MERGE_NOT_FINITE,
         ReasonCode.NORM_TOO_LARGE,
         ReasonCode.INVALID_WEIGHT,
+        ReasonCode.DISAGREES,
     }
 )
 """The contribution itself is at fault. All others could not be merged in time: they are missed."""

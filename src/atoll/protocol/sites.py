@@ -31,6 +31,11 @@ def name_at(name: str, site: str) -> str:
     return name if site == OWNER else f"{name}@{site}"
 
 
+def voter_of(name: str) -> str:
+    """Return whose vote a learner shares when work is compared (R42). The owner's learners have one vote each."""
+    return name[name.find("@") :] if "@" in name else name
+
+
 def site_of_name(name: str) -> str:
     """Return the site of a learner."""
     return name.partition("@")[2] or OWNER

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from math import sqrt
 from typing import Any
 
 from atoll.protocol.agent_messages import AgentHistory
 from atoll.protocol.config import RunConfig
-from atoll.protocol.messages import Announce, SessionId
+from atoll.protocol.messages import Announce, ContributionId, SessionId
 from atoll.simulator.clock import Clock
 from atoll.simulator.links import Rate
 from atoll.simulator.specs import LearnerSpec, Site
@@ -74,7 +75,11 @@ class Environment:
 
     def fault_of(self, announce: Announce) -> tuple[bool, bool, float]:
         """Return (hash ok, finite, norm) of an arriving contribution."""
-        return True, True, 1.0
+        return True, True, sqrt(announce.c_steps)
+
+    def sketch_of(self, key: ContributionId) -> bytes:
+        """Return the sketch of a contribution without tensors; empty: its direction is unknown."""
+        return b""
 
     def merge_is_finite(self) -> bool:
         """Whether a merge of finite inputs is finite."""

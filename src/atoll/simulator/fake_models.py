@@ -8,11 +8,12 @@ work that is merged twice and parameters that were never committed.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any, Protocol
 
 from atoll.protocol.messages import Announce, SessionId
 from atoll.simulator.environment import Environment
-from atoll.syncer.machine.events import OuterRates
+from atoll.syncer.machine.events import ContributionArrived, Merge
 
 OWN_WEIGHTS = 10**15
 
@@ -51,8 +52,11 @@ class Merger(Protocol):
     def seed(self, fragment: int, payload: Any) -> None:
         """Set version 0 of a fragment."""
 
-    def merge(self, fragment: int, payloads: list[Any], weights: list[float], rates: OuterRates, bits: int) -> None:
-        """Merge contributions and stage the result, with an update of these bits."""
+    def measured(self, found: ContributionArrived, payload: Any) -> ContributionArrived:
+        """Return the result of a contribution's check, with what its values add to it."""
+
+    def merge(self, action: Merge, payloads: list[Any]) -> None:
+        """Merge contributions and stage the result."""
 
     def published(self, fragment: int) -> Any:
         """Publish the staged version and return its payload."""
@@ -116,6 +120,7 @@ class FakeMerger:
     """Represents Theta of a fragment as the number of tokens merged into it."""
 
     def __init__(self, world: Environment) -> None:
+        self._world = world
         self._theta = [0] * world.config.fragments
         self._staged = [0] * world.config.fragments
 
@@ -123,9 +128,12 @@ class FakeMerger:
         assert payload == 0 or self._theta[fragment], "version 0 already contains work"
         self._staged[fragment] = payload
 
-    def merge(self, fragment: int, payloads: list[Any], weights: list[float], rates: OuterRates, bits: int) -> None:
-        assert all(weight > 0 for weight in weights)
-        self._staged[fragment] = self._theta[fragment] + sum(payloads)
+    def measured(self, found: ContributionArrived, payload: Any) -> ContributionArrived:
+        return replace(found, sketch=self._world.sketch_of(found.id))
+
+    def merge(self, action: Merge, payloads: list[Any]) -> None:
+        assert all(each.weight > 0 and 0 < each.shrink <= 1 for each in action.inputs)
+        self._staged[action.fragment] = self._theta[action.fragment] + sum(payloads)
 
     def published(self, fragment: int) -> int:
         self._theta[fragment] = self._staged[fragment]

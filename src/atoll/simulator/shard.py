@@ -238,9 +238,7 @@ class SimShard:
             self._later(self._merge_ns, lambda: self._answer(DiskFailed(action.slot, NO_SPACE)))
             return
         payloads = [self._arrived[each.id] for each in action.inputs]
-        self._merger.merge(
-            action.fragment, payloads, [each.weight for each in action.inputs], action.rates, action.bits
-        )
+        self._merger.merge(action, payloads)
         coded_bytes = 0 if action.bits == PLAIN else world.wire_bytes(action.fragment, action.bits)
         chain = (*self.published[action.fragment].chain, (action.base, coded_bytes)) if coded_bytes else ()
         self._chains[action.fragment] = action.version, chain[-CHAIN_MAX:]
@@ -419,6 +417,7 @@ class SimShard:
             hash_ok, finite, norm = self._part_of(key, expected.announce)
             wire_bytes = self.part_bytes(self._world.wire_bytes(key.fragment, expected.announce.bits))
             found = ContributionArrived(key, str(key), hash_ok, finite, norm, wire_bytes=wire_bytes)
+            found = self._merger.measured(found, payload)
             check = self._checks[key] = object()
             self._later(self._merge_ns // 2, lambda: self.awake(lambda: self._checked(found, check)))
         answer("ok")

@@ -1,6 +1,7 @@
 """Contributions that are kept for an audit.
 
 contributions/slot-00000007/<name>-<generation>-<seq>.safetensors   "sent": [n] in its wire dtype; "buffers": fp32 [k]
+contributions/slot-00000007/flattened.safetensors                   "delta": fp32 [n]
 contributions/version-0/fragment-0003.safetensors                      "theta": fp32 [n]
 contributions/version-3-42/...                                         the same, for values that a learner uploaded
 """
@@ -68,6 +69,14 @@ def keep_contribution(
     header = {"id": key, "announce": announce, "payload": kind, "hash": payload_hash, "values": _values(share)}
     _write(path, tensors, {"contribution": msgspec.json.encode(header).decode()}, sync=False)
     return path
+
+
+def keep_delta(directory: Path, slot: int, delta: np.ndarray, share: Share | None = None) -> None:
+    """Write the flattened delta of a merge, fp32. Atomic but not synced."""
+    path = directory / f"slot-{slot:08d}" / _file("flattened", share)
+    path.parent.mkdir(exist_ok=True)
+    metadata = {"flattened": msgspec.json.encode({"values": _values(share)}).decode()}
+    _write(path, {"delta": ("fp32", delta.view(np.uint8).data)}, metadata, sync=False)
 
 
 def _values(share: Share | None) -> tuple[tuple[int, int], ...]:

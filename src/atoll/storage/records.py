@@ -103,7 +103,7 @@ class SeenNorms(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class FleetLine:
-    """The run's batch (R32) or its kind of data (R34) was set. Values are empty until a learner has trained."""
+    """The run's batch (R32), its kind of data (R34) or its excluded learners (R42) changed. Empty at first."""
 
     now_ns: int
     lead: str = ""
@@ -112,6 +112,8 @@ class FleetLine:
     """Mean tokens per step of the lead. The setting of this name overrides it."""
     data: str = ""
     """shared | private | weighted (private, with data weights)"""
+    excluded: tuple[str, ...] = ()
+    """Names of the learners whose work is not merged, whether they are online or not."""
 
     @property
     def private(self) -> bool:
@@ -200,6 +202,8 @@ class RunLine:
     """Number of buffer values at the end of each fragment (R29); empty: no buffers."""
     shard_shares: tuple[float, ...] = ()
     """Share of the model's values that each of several shards holds (R21)."""
+    matrices: tuple[tuple[tuple[int, int, int], ...], ...] = ()
+    """For each tensor of `layout`: rows and columns of its matrices (0: not flattened), and where a slice begins."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -392,8 +396,8 @@ class MergedContribution:
     weight: float
     hash: str
     norm: float
-    cosine: float | None = None
-    """Cosine between this delta and the merged one."""
+    shrink: float = 1.0
+    """Factor of this delta, below 1 if it was far longer than the others' (R42)."""
     computed: Computed = NOTHING
     """The learner's totals at the announcement, since its next report may never arrive."""
     data_weight: float = 0.0
@@ -453,6 +457,22 @@ class OutcomeLine:
     c_tokens: int
     outcome: str
     reason: Reason
+
+
+@dataclass(frozen=True, slots=True)
+class AgreementLine:
+    """A learner's work of about one round was compared with that of the other sites (R42)."""
+
+    now_ns: int
+    session: SessionId
+    agreement: float
+    """Mean cosine between its deltas and those of the other sites."""
+    expected: float | None = None
+    """Mean cosine of the other sites with each other, reduced if its tokens differ; None without two of them."""
+    length: float = 1.0
+    """Norm of its deltas over the norm that the other sites suggest."""
+    fault: str = ""
+    """direction | length: its persistent fault; empty if there is none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -577,6 +597,7 @@ Record = (
     | ClosedLine
     | SlotLine
     | OutcomeLine
+    | AgreementLine
     | PhaseLine
     | StopLine
     | SettingsLine

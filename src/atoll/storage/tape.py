@@ -296,7 +296,7 @@ def is_closed(folder: Path) -> bool:
 def outage_ns(folder: Path, standing: RunState) -> int:
     """Return for how long a run has had no syncer. Time in which it was paused and nobody trained does not count."""
     newest = newest_file(folder)
-    trains_on = any(session.state == "ready" for session in standing.sessions)
+    trains_on = any(session.state in ("ready", "excluded") for session in standing.sessions)
     if newest is None or (is_closed(folder) and not trains_on):
         return 0
     return max(0, time.time_ns() - newest.stat().st_mtime_ns)

@@ -33,7 +33,7 @@ def skim_tape(folder: Path) -> Iterator[Record]:
     for path, before in zip(files, accumulate(sizes, initial=0), strict=False):
         with path.open("rb", buffering=MIB) as file:
             for line in file:
-                if not near and line.find(b'"report', 0, 40) > 0:
+                if not near and (line.find(b'"report', 0, 40) > 0 or line.find(b'"agreement', 0, 40) > 0):
                     continue
                 found = _SLOT.match(line)
                 if found is not None:

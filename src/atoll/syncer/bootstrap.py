@@ -34,6 +34,7 @@ from atoll.storage.run_directory import (
 from atoll.storage.tape import Past, check_schema, newest_file, outage_ns, past_of
 from atoll.syncer.memory_budget import check_disk, memory_for_contributions
 from atoll.syncer.options import SyncerOptions
+from atoll.tensors.flatten import matrix_shape
 from atoll.tensors.layout import Layout, balance_warning, check_tensors, fragments_of, make_layout
 from atoll.tensors.shard_parts import parts_of, shares_of
 
@@ -194,4 +195,8 @@ class Bootstrap:
             ),
             buffer_sizes=opened.layout.buffer_sizes,
             shard_shares=shares_of(parts_of(opened.layout, self.shards)) if self.shards > 1 else (),
+            matrices=tuple(
+                tuple((*(matrix_shape(tensor) or (0, 0)), tensor.start) for tensor in fragment.tensors)
+                for fragment in opened.layout.fragments
+            ),
         )

@@ -207,28 +207,45 @@ EXPORT int atoll_directions(int count, const void *const *sent, const double *co
     return 0;
 }
 
-/* Figures for people, summed by lanes: |delta|^2, delta.momentum, |momentum|^2, |step|^2, then sent.delta of each. */
+INLINE void delta(int count, const void *const *sent, const double *coefficients, double scale, int wide, i64 n,
+                  float *restrict out) {
+    double mixed[PART];
+    for (i64 from = 0; from < n; from += PART) {
+        int size = (int)(n - from < PART ? n - from : PART);
+        mix(count, sent, coefficients, wide, from, size, mixed);
+        for (int i = 0; i < size; i++)
+            out[from + i] = (float)(mixed[i] * scale);
+    }
+}
+
+/* The merged delta: the mixed direction times scale. count: at least 1. */
+EXPORT void atoll_delta(int count, const void *const *sent, const double *coefficients, double scale, int wide, i64 n,
+                        float *out) {
+    if (wide)
+        delta(count, sent, coefficients, scale, 1, n, out);
+    else
+        delta(count, sent, coefficients, scale, 0, n, out);
+}
+
+/* Figures for people, summed by lanes: |delta|^2, delta.momentum, |momentum|^2, |step|^2. */
 #define FIGURES 4
 
-/* Up to LANES values of the outer step. mixed: the merged delta before it is scaled. */
-INLINE uint32_t outer_row(int size, double scale, int wide, const double *restrict mixed, const float *restrict theta,
+/* Up to LANES values of the outer step. */
+INLINE uint32_t outer_row(int size, int wide, const float *restrict delta, const float *restrict theta,
                           const float *restrict momentum, float lr, float mu, float *restrict theta_new,
-                          float *restrict momentum_new, void *restrict update, float *restrict delta,
-                          double *restrict sums) {
+                          float *restrict momentum_new, void *restrict update, double *restrict sums) {
     uint32_t bad = 0;
     for (int i = 0; i < size; i++) {
-        float merged = (float)(mixed[i] * scale);
         float kept = momentum[i] * mu;
-        float buffer = kept + merged;
+        float buffer = kept + delta[i];
         float ahead = buffer * mu;
-        float both = merged + ahead;
+        float both = delta[i] + ahead;
         float step = both * lr;
         float moved = theta[i] - step;
         theta_new[i] = moved;
         momentum_new[i] = buffer;
         store(update, i, moved, wide);
         bad |= endless(load(update, i, wide)) | endless(buffer);
-        delta[i] = merged;
     }
     for (int i = 0; i < size; i++) {
         double d = delta[i], m = momentum[i], s = (double)(theta_new[i] - theta[i]);
@@ -240,59 +257,43 @@ INLINE uint32_t outer_row(int size, double scale, int wide, const double *restri
     return bad;
 }
 
-INLINE void dots_row(int size, const void *restrict sent, i64 from, int wide, const float *restrict delta,
-                     double *restrict sums) {
-    for (int i = 0; i < size; i++)
-        sums[i] += (double)(-load(sent, from + i, wide) * delta[i]);
-}
-
-INLINE int outer(int count, const void *const *sent, const double *coefficients, double scale, int wide, i64 n,
-                 const float *theta, const float *momentum, float lr, float mu, float *theta_new, float *momentum_new,
-                 char *update, double *figures, double *room) {
+INLINE int outer(const float *delta, int wide, i64 n, const float *theta, const float *momentum, float lr, float mu,
+                 float *theta_new, float *momentum_new, char *update, double *figures) {
     uint32_t bad = 0;
-    double mixed[LANES] = {0};
-    float delta[LANES];
+    double sums[FIGURES * LANES] = {0};
     i64 from = 0, width = wide ? 4 : 2;
-    memset(room, 0, (size_t)(FIGURES + count) * LANES * sizeof(double));
-    for (; from + LANES <= n; from += LANES) {
-        mix(count, sent, coefficients, wide, from, LANES, mixed);
-        bad |= outer_row(LANES, scale, wide, mixed, theta + from, momentum + from, lr, mu, theta_new + from,
-                         momentum_new + from, update + from * width, delta, room);
-        for (int l = 0; l < count; l++)
-            dots_row(LANES, sent[l], from, wide, delta, room + (FIGURES + l) * LANES);
-    }
-    if (from < n) {
-        int size = (int)(n - from);
-        mix(count, sent, coefficients, wide, from, size, mixed);
-        bad |= outer_row(size, scale, wide, mixed, theta + from, momentum + from, lr, mu, theta_new + from,
-                         momentum_new + from, update + from * width, delta, room);
-        for (int l = 0; l < count; l++)
-            dots_row(size, sent[l], from, wide, delta, room + (FIGURES + l) * LANES);
-    }
-    for (int f = 0; f < FIGURES + count; f++) {
-        double *lanes = room + f * LANES;
-        for (int half = LANES / 2; half; half /= 2)
-            for (int i = 0; i < half; i++)
-                lanes[i] += lanes[i + half];
-        figures[f] = lanes[0];
-    }
+    for (; from + LANES <= n; from += LANES)
+        bad |= outer_row(LANES, wide, delta + from, theta + from, momentum + from, lr, mu, theta_new + from,
+                         momentum_new + from, update + from * width, sums);
+    bad |= outer_row((int)(n - from), wide, delta + from, theta + from, momentum + from, lr, mu, theta_new + from,
+                     momentum_new + from, update + from * width, sums);
+    for (int f = 0; f < FIGURES; f++)
+        figures[f] = halved(sums + f * LANES, LANES);
     return bad != 0;
 }
 
-/* Merged delta, outer step, and the update as it travels: 0, 1 where a value is not finite, -1 without memory.
-   scale: of the mixed direction; count 0: the merged delta is zero. */
-EXPORT int atoll_outer(int count, const void *const *sent, const double *coefficients, double scale, int wide, i64 n,
-                       const float *theta, const float *momentum, float lr, float mu, float *theta_new,
-                       float *momentum_new, void *update, double *figures) {
-    double *room = malloc((size_t)(FIGURES + count) * LANES * sizeof(double));
-    if (!room)
-        return -1;
-    int bad = wide ? outer(count, sent, coefficients, scale, 1, n, theta, momentum, lr, mu, theta_new, momentum_new,
-                           update, figures, room)
-                   : outer(count, sent, coefficients, scale, 0, n, theta, momentum, lr, mu, theta_new, momentum_new,
-                           update, figures, room);
-    free(room);
-    return bad;
+/* The outer step, and the update as it travels. Returns 1 if a value is not finite. */
+EXPORT int atoll_outer(const float *delta, int wide, i64 n, const float *theta, const float *momentum, float lr,
+                       float mu, float *theta_new, float *momentum_new, void *update, double *figures) {
+    return wide ? outer(delta, 1, n, theta, momentum, lr, mu, theta_new, momentum_new, update, figures)
+                : outer(delta, 0, n, theta, momentum, lr, mu, theta_new, momentum_new, update, figures);
+}
+
+INLINE void sketch(const void *payload, int wide, i64 n, const float *signs, i64 width, float *restrict sums) {
+    for (i64 from = 0; from < n; from += width) {
+        float sign = *signs++;
+        i64 size = n - from < width ? n - from : width;
+        for (i64 i = 0; i < size; i++)
+            sums[i] += sign * load(payload, from + i, wide);
+    }
+}
+
+/* Cuts a payload into rows of `width` values, and adds each to `sums` with its sign. */
+EXPORT void atoll_sketch(const void *payload, int wide, i64 n, const float *signs, i64 width, float *sums) {
+    if (wide)
+        sketch(payload, 1, n, signs, width, sums);
+    else
+        sketch(payload, 0, n, signs, width, sums);
 }
 
 /* ---------------------------------------------------------------- at the learner */

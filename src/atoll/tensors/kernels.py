@@ -28,10 +28,9 @@ _DOUBLE, _FLOAT = ctypes.c_double, ctypes.c_float
 _SIGNATURES: dict[str, tuple[list[Any], Any]] = {
     "atoll_squares": ([_POINTER, _INT, _LONG, _POINTER], _INT),
     "atoll_directions": ([_INT, _POINTER, _POINTER, _INT, _LONG, _POINTER], _INT),
-    "atoll_outer": (
-        [_INT, _POINTER, _POINTER, _DOUBLE, _INT, _LONG, _POINTER, _POINTER, _FLOAT, _FLOAT, *[_POINTER] * 4],
-        _INT,
-    ),
+    "atoll_delta": ([_INT, _POINTER, _POINTER, _DOUBLE, _INT, _LONG, _POINTER], None),
+    "atoll_outer": ([_POINTER, _INT, _LONG, _POINTER, _POINTER, _FLOAT, _FLOAT, *[_POINTER] * 4], _INT),
+    "atoll_sketch": ([_POINTER, _INT, _LONG, _POINTER, _LONG, _POINTER], None),
     "atoll_capture": ([_POINTER, _POINTER, _INT, _LONG, _POINTER], None),
     "atoll_rebase": ([_POINTER, _POINTER, _POINTER, _POINTER, _INT, _LONG, _FLOAT], None),
     "atoll_quantize": ([_POINTER, _POINTER, _LONG, _DOUBLE, _POINTER, _POINTER], _INT),
@@ -115,32 +114,41 @@ def directions(sent: Sequence[Payload], coefficients: Sequence[float]) -> np.nda
     return sums
 
 
-def outer(
-    sent: Sequence[Payload], coefficients: Sequence[float], scale: float, state: kernels_numpy.State
-) -> kernels_numpy.Stepped:
-    """Delta = fp32(scale * sum_l c_l * -sent_l), the outer step, and the update encoded; into `state`'s arrays.
+def delta(sent: Sequence[Payload], coefficients: Sequence[float], scale: float, out: np.ndarray) -> None:
+    """out = fp32(scale * sum_l c_l * -sent_l); zero if there are no coefficients."""
+    library = _load()
+    if not coefficients:
+        out[:] = 0.0
+    elif isinstance(library, str):
+        out[:] = kernels_numpy.delta(sent, coefficients, scale)
+    else:
+        factors = np.array(coefficients, dtype=np.float64)
+        library.atoll_delta(
+            len(sent), _addresses(sent), address(factors), scale, _wide(sent[0]), len(out), address(out)
+        )
 
-    sent empty: Delta is zero.
-    """
+
+def outer(merged: np.ndarray, state: kernels_numpy.State) -> kernels_numpy.Stepped:
+    """Take the outer step with a merged delta (fp32), and encode the update; into `state`'s arrays."""
     library = _load()
     if isinstance(library, str):
-        return kernels_numpy.outer(sent, coefficients, scale, state)
-    factors, figures = np.array([*coefficients, 0.0], dtype=np.float64), np.empty(4 + len(sent), dtype=np.float64)
-    ours = (state.theta_new, state.momentum_new, state.update, figures)
-    bad = library.atoll_outer(
-        len(sent),
-        _addresses(sent),
-        address(factors),
-        scale,
-        _wide(state.update),
-        len(state.theta),
-        address(state.theta),
-        address(state.momentum),
-        state.lr,
-        state.mu,
-        *map(address, ours),
-    )
-    return kernels_numpy.Stepped(not _checked(bad), figures)
+        return kernels_numpy.outer(merged, state)
+    figures = np.empty(4, dtype=np.float64)
+    old = map(address, (state.theta, state.momentum))
+    new = map(address, (state.theta_new, state.momentum_new, state.update, figures))
+    bad = library.atoll_outer(address(merged), _wide(state.update), len(merged), *old, state.lr, state.mu, *new)
+    return kernels_numpy.Stepped(not bad, figures)
+
+
+def sketch(payload: Payload) -> np.ndarray:
+    """Return a random projection of up to a range of values, fp32 [SKETCH_VALUES]. It nearly preserves cosines."""
+    library = _load()
+    if isinstance(library, str):
+        return kernels_numpy.sketch(payload)
+    sums, signs = np.zeros(kernels_numpy.SKETCH_VALUES, dtype=np.float32), kernels_numpy.SIGNS
+    assert len(payload) <= len(signs) * len(sums)
+    library.atoll_sketch(address(payload), _wide(payload), len(payload), address(signs), len(sums), address(sums))
+    return sums
 
 
 def capture(theta: np.ndarray, anchor: Payload, sent: Payload) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from hashlib import shake_128
 from typing import NamedTuple
 
 import numpy as np
@@ -11,6 +12,11 @@ import numpy as np
 BLOCK_VALUES = 65_536
 CANCELLED_BELOW = 2.0**-20
 """Unit vectors that cancel leave the rounding of fp32 deltas, about 2**-24; phi would blow it up to full length."""
+
+SKETCH_VALUES = 2039
+"""A prime, so that the columns of a matrix spread over the whole sketch."""
+SIGNS = np.where(np.frombuffer(shake_128(b"atoll").digest(1024), dtype=np.uint8) & 1, 1, -1).astype(np.float32)
+"""Signs of the rows that a sketch adds up; enough for a range."""
 
 LEVEL_MAX = 127
 FINE = 64
@@ -38,7 +44,7 @@ class Stepped(NamedTuple):
 
     finite: bool
     figures: np.ndarray
-    """For people: |Delta|^2, Delta.momentum, |momentum|^2, |Theta' - Theta|^2, then -sent_l.Delta of each."""
+    """For people: |Delta|^2, Delta.momentum, |momentum|^2, |Theta' - Theta|^2."""
 
 
 def widened(payload: np.ndarray) -> np.ndarray:
@@ -95,24 +101,37 @@ def directions(sent: Sequence[np.ndarray], coefficients: Sequence[float]) -> np.
     return block_sums(values * values)
 
 
-def outer(sent: Sequence[np.ndarray], coefficients: Sequence[float], scale: float, state: State) -> Stepped:
+def delta(sent: Sequence[np.ndarray], coefficients: Sequence[float], scale: float) -> np.ndarray:
+    """Return `mixed` times scale, fp32."""
+    with np.errstate(over="ignore", invalid="ignore"):
+        return (mixed(sent, coefficients) * scale).astype(np.float32)
+
+
+def outer(delta: np.ndarray, state: State) -> Stepped:
     """Six fp32 operations, each rounded, in the order of docs/internals/numerics.md, section 7."""
     lr, mu = np.float32(state.lr), np.float32(state.mu)
-    zero = np.zeros(len(state.theta), dtype=np.float32)
     with np.errstate(over="ignore", invalid="ignore"):
-        delta = (mixed(sent, coefficients) * scale).astype(np.float32) if sent else zero
         before = state.momentum.copy()
         momentum = before * mu + delta
         theta = state.theta - (delta + momentum * mu) * lr
         step = theta - state.theta
-        dots = [(-widened(payload)).astype(np.float64) @ delta.astype(np.float64) for payload in sent]
         wide, old = delta.astype(np.float64), before.astype(np.float64)
         moved = step.astype(np.float64)
-        figures = np.array([wide @ wide, wide @ old, old @ old, moved @ moved, *dots])
+        figures = np.array([wide @ wide, wide @ old, old @ old, moved @ moved])
     state.theta_new[:], state.momentum_new[:] = theta, momentum
     state.update[:] = narrowed(theta, state.update.dtype)
     finite = bool(np.isfinite(widened(state.update)).all() and np.isfinite(momentum).all())
     return Stepped(finite, figures)
+
+
+def sketch(payload: np.ndarray) -> np.ndarray:
+    """Cut a payload into rows of SKETCH_VALUES, and return their sum with random signs (a count sketch)."""
+    sums = np.zeros(SKETCH_VALUES, dtype=np.float32)
+    with np.errstate(over="ignore", invalid="ignore"):
+        for sign, start in zip(SIGNS, range(0, len(payload), SKETCH_VALUES), strict=False):
+            row = widened(payload[start : start + SKETCH_VALUES])
+            sums[: len(row)] += sign * row
+    return sums
 
 
 def quantize(values: np.ndarray, base: np.ndarray | None, spacing: float) -> tuple[np.ndarray, np.ndarray]:

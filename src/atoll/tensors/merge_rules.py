@@ -20,6 +20,8 @@ class MergeRule(NamedTuple):
     """(shares, norms) -> one factor per contribution."""
     scale: Callable[[Sequence[float], Sequence[float], float], float] | None = None
     """(shares, norms, norm of the weighted sum) -> factor of the sum. None: 1, which saves a pass over the bytes."""
+    flattens: bool = False
+    """Whether the singular values of the sum are flattened afterward (tensors/flatten.py)."""
 
 
 def _average(shares: Sequence[float], norms: Sequence[float]) -> tuple[float, ...]:
@@ -41,6 +43,7 @@ def _mean_norm(shares: Sequence[float], norms: Sequence[float], length: float) -
 
 
 MERGE_RULES = {
+    "flatten": MergeRule(_directions, _mean_norm, flattens=True),
     "rda": MergeRule(_directions, _mean_norm),
     "average": MergeRule(_average),
 }

@@ -10,6 +10,7 @@
 * `transfers.py` what agents move, in which order
 * `waits.py`     what learners do: captures, waits, first parameters
 * `budget.py`    progress, the token budget and the kind of data
+* `exclusion.py` what an excluded learner may and may not do
 * `rows.py`       every row of the shared data has one outcome
 * `progress.py`  R4's bound, and what must hold when the run is over
 
@@ -35,6 +36,7 @@ from atoll.syncer.machine.events import (
     SyncerEvent,
 )
 from tests.simulation.checkers.budget import Budget
+from tests.simulation.checkers.exclusion import Exclusion
 from tests.simulation.checkers.memory import Room
 from tests.simulation.checkers.pace import Pace
 from tests.simulation.checkers.progress import Progress
@@ -72,6 +74,7 @@ class Checkers:
         self.memory = Room(world)
         self.budget = Budget(world)
         self.rows = Rows(world)
+        self.exclusion = Exclusion(world)
         self.traffic = Traffic(world)
 
     def _read_tape(self) -> None:
@@ -81,6 +84,7 @@ class Checkers:
             record = tape[self._read]
             self._read += 1
             self.settings.read(record)
+            self.exclusion.read(record)
             self.tape.read(record)
             self.sessions.read(record)
             self.budget.read(record)
@@ -107,6 +111,7 @@ class Checkers:
         self.shadow.after(event)
         self.pace.after()
         self.rows.check()
+        self.exclusion.check()
         self.ledgers.check()
 
     def staged(self, fragment: int) -> None:
@@ -135,6 +140,8 @@ class Checkers:
             case Discard():
                 self.memory.freed(action.id)
             case Merge():
+                self._read_tape()
+                self.exclusion.merges(action)
                 self.tape.judged(action)
                 self.settings.merges(action)
 

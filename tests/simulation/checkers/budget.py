@@ -49,7 +49,9 @@ class Budget:
             case SessionEndLine():
                 worth = self._worth(record.tokens / max(1, record.steps))
                 trained = self._merged.pop(record.session, 0) + sum(record.overwritten)
-                self._ended += worth * trained / self._world.config.fragments
+                tokens = worth * trained / self._world.config.fragments
+                was_excluded = record.session.name in self._world.checkers.exclusion.ever
+                self._ended += min(tokens, record.budget_tokens) if was_excluded else tokens
             case SettingsLine() if record.progress is not None:
                 old, self._config = self._config, in_force(self._config, record.changes)
                 assert isclose(record.progress * sum(self._config.length), self._progress * sum(old.length))

@@ -255,8 +255,9 @@ class Pace:
         start_ns = slot.closed_ns + max((c.kept_back_ns for c in slot.participants), default=0)
         if now_ns >= start_ns + max(config.interval * step_ns // 2, 1):
             return True
-        complete = sum(c.complete and not c.settled for c in slot.participants)
-        enough = complete >= min(self._shadow.needed(uploads=True), len(slot.participants))
+        counted = [c for c in slot.participants if c.session.name not in self._world.checkers.exclusion.names]
+        complete = sum(c.complete and not c.settled for c in counted)
+        enough = complete >= min(self._shadow.needed(uploads=True), len(counted))
         return enough and now_ns >= start_ns + config.overlap * step_ns
 
     def _outcome(self, record: OutcomeLine) -> None:
@@ -271,7 +272,7 @@ class Pace:
         elif reason == ReasonCode.SLOT_CLOSED:
             assert record.slot in self._closed, f"slot {record.slot} had not closed"
         elif reason == ReasonCode.NOT_READY:
-            assert member.state != "ready", f"{session} was ready"
+            assert member.state not in ("ready", "excluded"), f"{session} was {member.state}"
         elif reason == ReasonCode.RUN_ENDING:
             assert self._phase != "running" or record.slot > self._last, f"{session} was refused and the run goes on"
         elif reason == ReasonCode.STALE:

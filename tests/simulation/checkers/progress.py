@@ -75,7 +75,7 @@ class Progress:
         found = []
         for process in world.processes:
             session = process.session
-            mine_ns = world.calm_from(process.name)
+            mine_ns = None if process.name in world.checkers.exclusion.ever else world.calm_from(process.name)
             if session is not None and session in ends and session in ready and mine_ns is not None:
                 found.append(Calm(session, process.spec, max(since_ns, mine_ns, ready[session])))
         return found

@@ -76,13 +76,17 @@ class Settings:
         rates = self._rates[line.slot]
         assert rates[:3] == (line.lr, line.momentum, line.scale), f"slot {line.slot} was merged with {rates}"
         for name, value in (("outer_lr", rates.lr), ("outer_momentum", rates.momentum)):
-            fits = 0 <= value <= 0.8 if wanted[name] == AUTO_RATE else value == wanted[name]
+            fits = (
+                0 <= value <= (1.1 if name == "outer_lr" else 0.8)
+                if wanted[name] == AUTO_RATE
+                else value == wanted[name]
+            )
             assert fits, f"slot {line.slot} was merged with {name}={value}, not {wanted[name]}"
         if self._world.config.weighting == "paper":
             assert rates.scale == len(now) / len(active), f"slot {line.slot} has the scale {rates.scale}"
             assert all(m.weight == m.c_tokens * (m.c_tokens / m.c_steps) for m in line.merged), "the paper's weights"
         else:
-            assert 0 < rates.scale <= len(now) ** 0.5 + 1e-9, f"slot {line.slot} has the scale {rates.scale}"
+            assert 0 < rates.scale <= len(now) + 1e-9, f"slot {line.slot} has the scale {rates.scale}"
             assert rates.scale >= 1 or active != now, f"slot {line.slot} merges all learners, and is scaled down"
         self._merged |= {(session, line.fragment) for session in now}
 

@@ -52,7 +52,8 @@ from atoll.syncer.machine.events import (
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
-PRESENT = ("joining", "ready", "idle")
+PRESENT = ("joining", "ready", "excluded", "idle")
+TRAINING = ("ready", "excluded")
 AVERAGE_YOUNG = 8
 IDLE_STEPS = 4
 LATE = (ReasonCode.SLOT_CLOSED, ReasonCode.BYTES_LATE)
@@ -344,7 +345,7 @@ class Shadow:
             return
         last = announce.slot > self._world.syncer.core.slots.last
         assert announce.final or not last, f"{session} named slot {announce.slot} as a regular one (R22)"
-        assert last or member.state == "ready" or member.uploading, f"{session} takes part and is {member.state} (R3)"
+        assert last or member.state in TRAINING or member.uploading, f"{session} takes part and is {member.state} (R3)"
         published = self._world.syncer.published[announce.fragment].version
         newest = self._world.syncer.core.fragments[announce.fragment].version
         assert announce.anchor <= max(published, newest), f"{session} is ahead of what exists"
@@ -403,7 +404,7 @@ class Shadow:
         elif record.state == "away":
             assert now_ns >= member.last_sign_ns + timeout_ns, f"{member.session} was heard within its timeout (R10)"
             self._check_silence(member, now_ns - timeout_ns)
-        elif record.state == "idle" and record.before == "ready":
+        elif record.state == "idle" and record.before in TRAINING:
             assert not member.waiting, f"{member.session} waits by R9 and is called idle"
             assert now_ns >= member.last_advance_ns + self.idle_after_ns(member), f"{member.session} steps (R10)"
         elif record.before == "idle" and record.state == "ready":
@@ -513,7 +514,7 @@ class Shadow:
             assert now_ns < member.last_sign_ns + timeout_ns, (
                 f"{member.session} is {member.state} and silent for a timeout"
             )
-            if member.state == "ready" and not member.waiting:
+            if member.state in TRAINING and not member.waiting:
                 assert now_ns < member.last_advance_ns + self.idle_after_ns(member), (
                     f"{member.session} stalls and counts"
                 )

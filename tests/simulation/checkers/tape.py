@@ -35,6 +35,7 @@ NORM_FACTOR = 10.0
 ROGUE = "rogue"
 """Names of learners that break the protocol on purpose begin so."""
 SPOILT = (ReasonCode.NOT_FINITE, ReasonCode.DAMAGED)
+NO_FAULT_OF_THE_BYTES = (ReasonCode.MERGE_NOT_FINITE, ReasonCode.INVALID_WEIGHT, ReasonCode.DISAGREES)
 
 
 class Tape:
@@ -107,7 +108,7 @@ class Tape:
         if record.reason.code in SPOILT:
             assert record.outcome == "refused", f"{key} is spoilt, and {record.outcome}: it would come again for ever"
         far = record.reason.code == ReasonCode.NORM_TOO_LARGE
-        own_fault = record.reason.code not in (ReasonCode.MERGE_NOT_FINITE, ReasonCode.INVALID_WEIGHT)
+        own_fault = record.reason.code not in NO_FAULT_OF_THE_BYTES
         if record.outcome == "refused" and not far and own_fault:
             assert not ok, f"{key} was whole and finite, and refused: {record.reason}"
         if far or record.id in self._inputs.get(record.slot, ()):

@@ -128,10 +128,13 @@ class LearnerFragment:
         self.unsettled = Unsettled(announce, probe)
         self.last_named = announce.slot
 
-    def not_merged(self, slot: int) -> None:
-        """Settle the unsettled contribution: its slot is over without it."""
+    def not_merged(self, slot: int, *, missed: bool = True) -> None:
+        """Settle the unsettled contribution: its slot is over without it.
+
+        Missed work is overdue. After a refusal the fragment waits for its turn, or it would send a single step.
+        """
         self.unsettled = None
-        self.last_named = 0
+        self.last_named = 0 if missed else self.last_named
         self.passed = max(self.passed, slot)
 
     def view(self, size_bytes: int) -> FragmentView:

@@ -74,7 +74,7 @@ class IncomingUpdates:
         unsettled = own.unsettled
         if unsettled is None or unsettled.seq != outcome.seq:
             return
-        own.not_merged(outcome.slot)
+        own.not_merged(outcome.slot, missed=outcome.outcome == "missed")
         self.idle_since = self._forecast.closed
         if outcome.outcome == "missed":
             own.ledger.missed()

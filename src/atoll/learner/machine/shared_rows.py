@@ -31,6 +31,8 @@ class SharedRows:
         """Length of the data set; 0: this learner does not share data."""
         self.fingerprint: tuple[int, ...] | None = None
         """Checksums of a few rows, which the syncer compares with those of other learners; None: not computed."""
+        self.strict = False
+        """Whether a difference in these rows is an error instead of a warning."""
         self.first_rows = 1
         """Size of the first request, before the learner's speed is known."""
         self.received = 0
@@ -142,7 +144,8 @@ class SharedRows:
             left = sum(each.stop - each.start for each, again in self._ranges if not again)
             if left - (self._drawn - self.received) >= max(self._granted_rows // 2, least) and self._newest.stop:
                 return None
-            request = RowsRequest(self._number + 1, self.dataset_rows, wanted, least, self.fingerprint or ())
+            fingerprint = self.fingerprint or ()
+            request = RowsRequest(self._number + 1, self.dataset_rows, wanted, least, fingerprint, self.strict)
             self._asked = request, now_ns
         elif now_ns < self._asked[1] + REPEAT_NS:
             return None

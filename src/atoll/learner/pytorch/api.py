@@ -125,7 +125,7 @@ class Learner(BaseLearner):
             loader: A `DataLoader`, or anything else that yields batches.
             shared: Set this to False if each learner has its own data. Before the first step, this has the same
                 effect as `shared=False` in `atoll.join`.
-            verify: Compare a few rows with those of the other learners, not only the number of rows.
+            verify: Raise an error instead of a warning if a sample of rows differs from that of another learner.
 
         Raises:
             ConfigError: The other learners share a different data set.

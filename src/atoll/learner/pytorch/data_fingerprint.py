@@ -1,7 +1,7 @@
-"""Fingerprints a data set, so that the syncer can refuse a learner whose rows differ (R16).
+"""Fingerprints a data set, so that the syncer notices a learner whose rows differ (R16).
 
-Only integers and text count, because floats depend on the machine. Fields that differ between two reads of a row are
-augmented at random, and do not count either.
+Only integers and text count, because floats depend on the machine. Fields that differ between two reads of a row with
+different seeds are augmented at random, and do not count either.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from atoll.protocol.messages import FINGERPRINT_ROWS
 
 
 def data_fingerprint(loader: Any) -> tuple[int, ...]:
-    """Return checksums of a few rows of the loader's data set, or none if no field is stable."""
+    """Return checksums of a few rows of the loader's data set, or none if no field is stable or readable."""
     count = min(FINGERPRINT_ROWS, rows := len(loader.dataset))
     indices = [index * rows // count for index in range(count)]
     # A data set that opens files on first use must not be read in this process if the script leaves that to workers.
@@ -29,10 +29,18 @@ def data_fingerprint(loader: Any) -> tuple[int, ...]:
         {"num_workers": 1, "multiprocessing_context": loader.multiprocessing_context} if loader.num_workers else {}
     )
     reader = DataLoader(
-        loader.dataset, None, sampler=2 * indices, collate_fn=_fields, worker_init_fn=loader.worker_init_fn, **workers
+        loader.dataset,
+        None,
+        sampler=2 * indices,
+        collate_fn=_checksums,
+        worker_init_fn=loader.worker_init_fn,
+        **workers,
     )
-    with _random_state_kept():
-        reads = list(reader)
+    try:
+        with _random_state_kept():
+            reads = list(reader)
+    except Exception:  # it may only accept batches of indices; a real fault shows when the script reads it
+        return ()
     first, second = reads[:count], reads[count:]
     pairs = list(zip(first, second, strict=True))
     stable = sorted(name for name in first[0] if all(one.get(name) == other.get(name) for one, other in pairs))
@@ -46,6 +54,12 @@ def _random_state_kept() -> Iterator[None]:
         yield
     random.setstate(python_state)
     np.random.set_state(numpy_state)
+
+
+def _checksums(row: Any) -> dict[str, int]:
+    """Return the fields of a row, and change torch's seed, from which some data sets derive their augmentation."""
+    torch.default_generator.manual_seed(random.getrandbits(32))
+    return _fields(row)
 
 
 def _fields(row: Any) -> dict[str, int]:

@@ -77,8 +77,8 @@ class DataOrder:
             stream = self._stream(loader, may_share=may_share)
         elif may_share:
             restore = share(loader, self._reader)
-        if restore and verify and self._reader.rows.fingerprint is None:
-            self._reader.rows.fingerprint = data_fingerprint(loader)
+        if restore and self._reader.rows.fingerprint is None:
+            self._reader.rows.fingerprint, self._reader.rows.strict = data_fingerprint(loader), verify
         source = self._shared(loader, restore) if restore else self._in_own_order(loader)
         self._open_loops += 1
         try:

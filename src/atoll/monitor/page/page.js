@@ -4,9 +4,9 @@
 const byId = (id) => document.getElementById(id);
 const colour = (name) => getComputedStyle(document.documentElement).getPropertyValue("--" + name).trim();
 const LINES = ["#1f7fd1", "#e07b1a", "#149a8c", "#a85fd0", "#d8434f", "#7f8b99", "#c9a227", "#3aa655"];
-const CELLS = { "-2": "offline", "-3": "idle", "-4": "joining", "-5": "training", "-6": "owner" };
+const CELLS = { "-2": "offline", "-3": "idle", "-4": "joining", "-5": "training", "-6": "owner", "-7": "excluded" };
 const LEGEND = [["merged", "merged"], ["half", "partly merged"], ["few", "hardly merged"], ["training", "training"],
-  ["joining", "joining"], ["idle", "idle"], ["offline", "offline"], ["owner", "used by its owner"]];
+  ["joining", "joining"], ["idle", "idle"], ["excluded", "excluded"], ["offline", "offline"], ["owner", "used by its owner"]];
 const OVER = { tokens: "by tokens", t: "by time" };
 const STATES = { ready: "training", away: "offline", ended: "ended", yielded: "used by its owner" };
 const REFRESH_MS = 2000;
@@ -75,7 +75,7 @@ function drawLoss(runs) {
 function drawLearners(run) {
   const table = byId("learners"), head = element("tr"), body = element("tbody");
   for (const [text, kind] of [["", ""], ["from start to now", "strip"], ["took part", "number"], ["tokens", "number"], ["weight", "number"],
-    ["steps/merge", "number wide"], ["tokens/s", "number wide"], ["steps", "number wide"], ["now", "wide"]]) {
+    ["agrees", "number"], ["steps/merge", "number wide"], ["tokens/s", "number wide"], ["steps", "number wide"], ["now", "wide"]]) {
     head.append(element("th", text, kind));
   }
   for (const one of run.learners) {
@@ -87,7 +87,8 @@ function drawLearners(run) {
     strip.append(canvas);
     const now = (STATES[one.state] || one.state) + (one.sessions > 1 ? `, back ${one.sessions - 1}×` : "");
     row.append(element("td", one.name), strip, element("td", percent(one.merged), "number"), element("td", percent(one.token_share), "number"),
-      element("td", percent(one.weight_share), "number"), element("td", short(one.merge_steps && Math.round(one.merge_steps)), "number wide"), element("td", short(one.tokens_s), "number wide"),
+      element("td", percent(one.weight_share), "number"), element("td", one.agreement == null ? "–" : one.agreement.toFixed(2), "number"),
+      element("td", short(one.merge_steps && Math.round(one.merge_steps)), "number wide"), element("td", short(one.tokens_s), "number wide"),
       element("td", one.steps.toLocaleString("en"), "number wide"), element("td", now, "wide"));
     body.append(row);
     const pen = canvas.getContext("2d");

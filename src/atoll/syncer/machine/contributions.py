@@ -57,6 +57,8 @@ class Contribution:
     hash: str = ""
     norm: float = 0.0
     """|Delta|, set when the contribution is complete."""
+    shrink: float = 1.0
+    """Factor of its delta in the merge (R42)."""
     upload_ns: int = 0
     """Time from the request for its bytes to their arrival."""
     merging: bool = False

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from atoll.protocol.messages import RowsGranted, RowsRequest
+from atoll.protocol.messages import Advice, RowsGranted, RowsRequest
 from atoll.storage.data_ledger import DataLedger
 from atoll.storage.data_state import DataState
-from atoll.storage.records import DataLine, DataReturnLine
+from atoll.storage.records import WASTED, DataLine, DataReturnLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.members import Member, Roster
 
@@ -17,6 +17,12 @@ DIFFERENT_MAX = 0.25
 """Share of a fingerprint's rows that may differ, because a learner can overlook a rare random augmentation."""
 UNREAD_MAX = 2**14
 """Ranges that a learner may hold without having reported that it read them."""
+
+
+def free_rows(ctx: Context, member: Member) -> None:
+    """Free an excluded learner's unread rows for the others. It still reads them, so that it can recover (R42)."""
+    if ctx.data.has_unread(member.session, ctx.data.next):
+        ctx.write(DataReturnLine(ctx.now_ns, member.session, ctx.data.next), sync=True)
 
 
 class SharedData:
@@ -56,14 +62,19 @@ class SharedData:
                 f"{difference}; give all learners the same data set, with a fixed seed for any random split, or start "
                 "a new run with shared=False on all of them"
             )
-            self._ctx.notice(fault)
-            self._ctx.send(member.stream, RowsGranted(message.number, fault=fault))
-            return ""
+            if message.strict or message.dataset_rows != self.ledger.rows:
+                self._ctx.notice(fault)
+                self._ctx.send(member.stream, RowsGranted(message.number, fault=fault))
+                return ""
+            self._ctx.notice(fault, WASTED)
+            self._ctx.send(member.stream, Advice(fault))
         member.data_fingerprint = message.fingerprint
         self.ledger.use(message.dataset_rows, member.session.name)
         ranges = self.ledger.offer(message.wanted, min(message.least, LEAST_MAX), len(self._roster.ready()))
         now_ns = self._ctx.now_ns
         self._ctx.write(DataLine(now_ns, member.session, message.number, message.dataset_rows, ranges), sync=True)
+        if self._roster.is_excluded(member):
+            free_rows(self._ctx, member)
         self._ctx.send(member.stream, RowsGranted(message.number, ranges))
         self._note_end()
         return ""

@@ -14,6 +14,7 @@ from atoll.protocol.messages import Announce, ContributionId, SessionId, SyncerM
 from atoll.protocol.messages import Hello as HelloMessage
 from atoll.storage.records import CommittedFragment, Record, RunState, StagedFile
 from atoll.tensors.bits import PLAIN
+from atoll.tensors.sketches import SKETCH_BYTES
 
 SESSIONS_MAX = 65_536
 StagedFiles = Annotated[tuple[StagedFile, ...], Meta(max_length=SHARDS_MAX)]
@@ -83,6 +84,8 @@ class ContributionArrived:
     admission: int = 0
     """Copied from its Accept. An older number means that the bytes have been dropped since."""
     wire_bytes: int = 0
+    sketch: Annotated[bytes, Meta(max_length=SKETCH_BYTES)] = b""
+    """Random projection of the delta (tensors/sketches.py); empty if this shard stores no part of it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,10 +110,8 @@ class MergeDone:
     """Hash of the encoded update."""
     update_bytes: int
     delta_norm: float
-    cosines: Annotated[tuple[float | None, ...], Meta(max_length=SESSIONS_MAX)] = ()
-    """Cosine between each input and the merged delta, in input order. Shown to people, like the fields below."""
     follows: float | None = None
-    """Cosine between the merged delta and the momentum before it; None without momentum."""
+    """Cosine between the merged delta and the momentum before it; None without momentum. For people, as below."""
     step_norm: float = 0.0
     """Norm of the change of the parameters."""
     momentum_norm: float = 0.0
@@ -272,6 +273,8 @@ class Input:
 
     id: ContributionId
     weight: float
+    shrink: float = 1.0
+    """Factor of its delta, below 1 if it is far longer than the others' (R42)."""
 
 
 class OuterRates(NamedTuple):

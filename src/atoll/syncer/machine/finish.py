@@ -21,7 +21,7 @@ from atoll.syncer.machine.members import Member, Roster
 from atoll.syncer.machine.outcomes import Outcomes
 from atoll.syncer.machine.shards import Shards
 from atoll.syncer.machine.slots import SlotEngine
-from atoll.syncer.machine.tuning import ENDED, ENDING, length_in
+from atoll.syncer.machine.tuning import ENDED, ENDING, described, length_in
 from atoll.syncer.machine.weighting import FRESH_ROUNDS
 
 FINISH_TRANSFERS = 4
@@ -149,7 +149,7 @@ class Finish:
     def change(self, event: SettingsRequested) -> None:
         """Apply other settings from the next slot on. Slots that have their quorum keep the old ones."""
         slot, refused, length = self._slots.reached + 1, "", self._ctx.tuned.length
-        changes = ", ".join(f"{name}={value}" for name, value in event.changes)
+        changes = described(event.changes)
         try:
             if any(length_in(dict(event.changes))) and (self.stopping or self._slots.progress.done >= 1):
                 raise ConfigError(ENDING)

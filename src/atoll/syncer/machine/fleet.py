@@ -14,7 +14,8 @@ from atoll.protocol.messages import Advice, Counters
 from atoll.protocol.token_units import UNITS_FACTOR, units_problem
 from atoll.storage.records import FleetLine
 from atoll.syncer.machine.context import Context
-from atoll.syncer.machine.members import Member, Roster
+from atoll.syncer.machine.data import free_rows
+from atoll.syncer.machine.members import NAMES_MAX, Member, Roster
 
 STRONG_SHARE = 2 / 3
 """Share of the highest throughput that a learner needs to become the lead."""
@@ -38,7 +39,7 @@ def elect(candidates: Sequence[Member]) -> Member:
 
 
 class Fleet:
-    """Decides the lead, the run's batch and its kind of data. Each change is a line on the tape."""
+    """Decides the lead, the run's batch and its kind of data, and lists excluded learners on the tape."""
 
     def __init__(self, ctx: Context, roster: Roster) -> None:
         self._ctx = ctx
@@ -60,19 +61,29 @@ class Fleet:
 
     def reported(self, member: Member, new_steps: int) -> None:
         """Update the lead and the run's batch after a report."""
-        if not new_steps or not member.tokens_per_ns:
+        if not new_steps or not member.tokens_per_ns or self._roster.is_excluded(member):
             return
         lead, before = self._ctx.fleet.lead, member.reported_steps - new_steps
         # First steps include compilation and warm-up, so each founder is compared once more after an interval.
         due = before == 0 or before < self._ctx.config.interval <= member.reported_steps
         if not lead or (member.founder and due):
-            self._elect([m for m in self._roster if m.tokens_per_ns and (m.founder or not lead)])
+            timed = [m for m in self._roster if m.tokens_per_ns and not self._roster.is_excluded(m)]
+            self._elect([m for m in timed if m.founder or not lead])
         self._warn_of_units(member)
 
     def evicted(self, member: Member) -> None:
         """Elect another lead at the next report if this one broke the protocol: its batch cannot be trusted."""
         if member.session.name == self._ctx.fleet.lead:
             self._change(replace(self._ctx.fleet, lead=""))
+
+    def exclude(self, names: Sequence[str]) -> None:
+        """Replace the list of excluded learners. They count toward no quorum, lead, budget or epoch (R42)."""
+        fleet = self._ctx.fleet
+        self._change(replace(fleet, excluded=tuple(names[-NAMES_MAX:]), lead="" if fleet.lead in names else fleet.lead))
+        for member in self._roster:
+            self._roster.follow_exclusion(member)
+            if self._roster.is_excluded(member):
+                free_rows(self._ctx, member)
 
     def _elect(self, candidates: Sequence[Member]) -> None:
         """Elect the lead, unless the present one is away and so cannot be compared."""

@@ -110,7 +110,7 @@ class IncomingContributions:
             return Reason(ReasonCode.SLOT_CLOSED, f"slot {message.slot}")
         if self._finish.phase not in ("waiting", "running"):
             return Reason(ReasonCode.RUN_ENDING)
-        if not member.ready and not member.uploading:
+        if not member.training and not member.uploading:
             return Reason(ReasonCode.NOT_READY, member.state)
         return None
 

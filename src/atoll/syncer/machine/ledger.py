@@ -19,6 +19,9 @@ class SessionAccount:
 
     received: Counters
     merged: list[int] = field(default_factory=list)
+    excluded: bool = False
+    counted_overwritten: int = 0
+    """Overwritten tokens of all fragments, without those of times in which the learner was `excluded` (R42)."""
 
     @classmethod
     def empty(cls, fragments: int) -> SessionAccount:
@@ -58,6 +61,7 @@ class SessionAccount:
                     f"it reported {counters.tokens} tokens for fragment {fragment}, but {overwritten} overwritten, "
                     f"{lost} lost and {merged} merged"
                 )
+        self.counted_overwritten += 0 if self.excluded else sum(counters.overwritten) - sum(old.overwritten)
         self.received = counters
         return ""
 

@@ -1,6 +1,7 @@
 """The learners that are online, idle, away or gone.
 
     joining --reported--> ready <--stalled/stepped--> idle
+    ready <--disagreed/readmitted--> excluded --stalled--> idle
     any of them --closed/silent--> away --returned--> idle (or joining)
     any --left/replaced/over--> ended
 
@@ -47,6 +48,12 @@ MEMBER = Table(
         ("joining", "reported"): "ready",
         ("ready", "stalled"): "idle",
         ("idle", "stepped"): "ready",
+        ("ready", "disagreed"): "excluded",
+        ("excluded", "readmitted"): "ready",
+        ("excluded", "stalled"): "idle",
+        ("excluded", "closed"): "away",
+        ("excluded", "silent"): "away",
+        ("excluded", "gone"): "ended",
         ("joining", "closed"): "away",
         ("ready", "closed"): "away",
         ("idle", "closed"): "away",
@@ -136,7 +143,7 @@ class Member:
     @property
     def present(self) -> bool:
         """Whether it is connected and within its liveness timeout."""
-        return self.state in ("joining", "ready", "idle")
+        return self.state in ("joining", "ready", "excluded", "idle")
 
     @property
     def reachable(self) -> bool:
@@ -151,6 +158,11 @@ class Member:
     @property
     def ready(self) -> bool:
         return self.state == "ready"
+
+    @property
+    def training(self) -> bool:
+        """Whether it is ready, or would be if it were not excluded (R42)."""
+        return self.state in ("ready", "excluded")
 
     @property
     def founder(self) -> bool:
@@ -312,7 +324,7 @@ class Roster:
 
     def budget_tokens(self, member: Member) -> float:
         """Return a member's merged and overwritten tokens as a budget counts them, averaged over fragments (R33)."""
-        settled = sum(member.account.merged) + sum(member.account.received.overwritten)
+        settled = sum(member.account.merged) + member.account.counted_overwritten
         return self.token_worth(member) * settled / self._config.fragments
 
     # ------------------------------------------------------------ session cycle
@@ -353,13 +365,13 @@ class Roster:
 
         Both mappings go by fragment. merged: the newest seq that was merged. outcomes: the newest that was not.
         """
-        zeros = (0,) * self._config.fragments
+        zeros, excluded = (0,) * self._config.fragments, self._ctx.fleet.excluded
         received = Counters(*previous.computed, zeros, zeros, self._ctx.data.seen(previous.session))
         newest = {fragment: max(outcomes[fragment].seq, merged.get(fragment, 0)) for fragment in outcomes}
         member = Member(
             previous.session,
             None,
-            SessionAccount(received, list(previous.merged or zeros)),
+            SessionAccount(received, list(previous.merged or zeros), excluded=previous.session.name in excluded),
             Average(self._config.average_rate),
             Average(self._config.average_rate),
             last_sign_ns=self._ctx.now_ns,
@@ -461,6 +473,19 @@ class Roster:
         member.state = MEMBER.move(before, cause)
         self._ready = None
         self._ctx.write(MemberLine(self._ctx.now_ns, member.session, before, member.state, reason))
+        self.follow_exclusion(member)
+
+    def is_excluded(self, member: Member) -> bool:
+        """Return whether its work is refused. An exclusion belongs to the name, so a restart does not end it (R42)."""
+        return member.session.name in self._ctx.fleet.excluded
+
+    def follow_exclusion(self, member: Member) -> None:
+        """Move a member between ready and excluded if its name has entered or left the run's list."""
+        member.account.excluded = self.is_excluded(member)
+        if member.state == "ready" and self.is_excluded(member):
+            self.move(member, "disagreed", Reason(ReasonCode.DISAGREES))
+        elif member.state == "excluded" and not self.is_excluded(member):
+            self.move(member, "readmitted", Reason(ReasonCode.READMITTED))
 
     # ------------------------------------------------------------ liveness
 
@@ -526,7 +551,7 @@ class Roster:
     def _deadline_ns(self, member: Member) -> int:
         """Return when it becomes silent or stalled if nothing more arrives from it."""
         deadline_ns = member.last_sign_ns + self._config.liveness_timeout_ns
-        if member.ready and not member.waiting:
+        if member.training and not member.waiting:
             return min(deadline_ns, member.last_advance_ns + self.idle_after_ns(member))
         return deadline_ns
 

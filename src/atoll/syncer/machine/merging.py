@@ -17,9 +17,11 @@ from atoll.syncer.machine.fragments import CommittedFragments, staged_name
 from atoll.syncer.machine.members import Member, Roster
 from atoll.syncer.machine.notices import warn_of_idle
 from atoll.syncer.machine.outcomes import Outcomes
+from atoll.syncer.machine.screening import Screening
 from atoll.syncer.machine.shards import Shards, merged
 from atoll.syncer.machine.slot import Slot, slot_line
 from atoll.syncer.machine.weighting import Absent, Weighted, Work, weigh, weigh_as_paper
+from atoll.tensors.merge_rules import MERGE_RULES
 
 DISK_RETRY_NS = 2_000_000_000
 
@@ -35,6 +37,7 @@ class Merging:
         fragments: CommittedFragments,
         outcomes: Outcomes,
         shards: Shards,
+        screening: Screening,
     ) -> None:
         self._ctx = ctx
         self._config = ctx.config
@@ -43,6 +46,7 @@ class Merging:
         self._fragments = fragments
         self._outcomes = outcomes
         self._shards = shards
+        self._screening = screening
         self._failures = 0
         """Failed writes since the last successful one."""
 
@@ -70,8 +74,11 @@ class Merging:
         for contribution in slot.inputs:
             contribution.merging = True
         assert slot.rates is not None
-        weights, rates = slot.weighted = self._weigh(slot).with_settings(slot.rates)
-        inputs = tuple(Input(c.id, weight) for c, weight in zip(slot.inputs, weights, strict=True))
+        weights, rates = self._weigh(slot).with_settings(slot.rates)
+        # A delta that is too long is also mostly noise.
+        weights = [weight * c.shrink * c.shrink for c, weight in zip(slot.inputs, weights, strict=True)]
+        slot.weighted = Weighted(weights, rates)
+        inputs = tuple(Input(c.id, weight, c.shrink) for c, weight in zip(slot.inputs, weights, strict=True))
         version = self._fragments.next_version(fragment)
         file = staged_name(fragment, version)
         self._ctx.act(Merge(slot.number, fragment, base, version, inputs, file, rates, slot.exact, slot.bits))
@@ -87,7 +94,8 @@ class Merging:
         ]
         if self._config.weighting == "paper":
             return weigh_as_paper(slot.works, absent)
-        return weigh(slot.works, absent, slot.batch_tokens, slot.number / self._config.fragments)
+        rounds, flattened = slot.number / self._config.fragments, MERGE_RULES[self._config.merge].flattens
+        return weigh(slot.works, absent, slot.batch_tokens, rounds, flattened=flattened)
 
     def _work(self, contribution: Contribution, slot: Slot) -> Work:
         announce, member = contribution.announce, self._member(contribution)
@@ -96,7 +104,7 @@ class Merging:
             # Only a few steps are left in the final round. By their size, old work of others would outweigh them.
             return member.last_work[slot.fragment][1]
         data_weight = (announce.counters.data_weight or 1.0) if self._ctx.fleet.private else 0.0
-        return Work(announce.c_steps, announce.c_tokens, rounds, data_weight)
+        return Work(announce.c_steps, announce.c_tokens, rounds, data_weight, contribution.norm * contribution.shrink)
 
     def _rounds(self, member: Member, slot: Slot) -> float:
         since, _ = member.last_work.get(slot.fragment, (member.first_slot, None))
@@ -121,7 +129,7 @@ class Merging:
                 self._outcomes.settle(contribution, Reason(ReasonCode.STALE, f"{age} versions"))
             else:
                 fresh.append(contribution)
-        steps_max = self._config.norm_steps_max
+        fresh, steps_max = self._without_excluded(fresh), self._config.norm_steps_max
         check = fragment.history.check(fresh, steps_max=steps_max, stretch=slot.stretch)
         slot.usual_norm = check.usual
         if check.overruled:
@@ -134,7 +142,17 @@ class Merging:
         for contribution in check.refused:
             times = contribution.step_norm(steps_max) / check.usual
             self._outcomes.settle(contribution, Reason(ReasonCode.NORM_TOO_LARGE, f"{times:.3g} times"))
-        return [c for c in fresh if c not in check.refused]
+        inputs = [c for c in fresh if c not in check.refused]
+        self._screening.bound(inputs)
+        return inputs
+
+    def _without_excluded(self, contributions: Sequence[Contribution]) -> list[Contribution]:
+        """Compare the directions of a slot's contributions, and refuse those of excluded learners (R42)."""
+        self._screening.compare(contributions)
+        for contribution in contributions:
+            if contribution.session.name in self._ctx.fleet.excluded:
+                self._outcomes.settle(contribution, Reason(ReasonCode.DISAGREES))
+        return [c for c in contributions if c.complete]
 
     def answered(self, event: MergeDone | StageDone | DiskFailed, shard: int = 0) -> None:
         """Handle the answer of one shard. The slot moves on once all shards have answered."""
@@ -158,7 +176,7 @@ class Merging:
         elif failed:
             self._failed(slot, failed[0])
         elif merges:
-            self._merged(slot, merged(slot.fragment, merges, slot.inputs, self._shards.join))
+            self._merged(slot, merged(slot.fragment, merges, self._shards.join))
         else:
             slot.staged = tuple(file for each in stages for file in each.staged)
             slot.move("staged")

@@ -52,7 +52,7 @@ class RunProgress:
     def count_passes(self, member: Member, passes: float) -> None:
         """Count a learner's passes over the data. Those over shared data add up; private data needs every site's."""
         new, member.passes = max(0.0, passes - member.passes), max(passes, member.passes)
-        epochs = self.epochs + new
+        epochs = self.epochs + (0.0 if self._roster.is_excluded(member) else new)
         if self._ctx.fleet.private:
             member.epochs = max(member.epochs, self.epochs) + new
             epochs = min((m.epochs for m in self._roster.ready()), default=0.0)

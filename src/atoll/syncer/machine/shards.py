@@ -62,22 +62,14 @@ def arrived(contribution: Contribution, join: Join) -> None:
     contribution.move("arrived")
 
 
-def merged(fragment: int, answers: Mapping[int, MergeDone], inputs: Sequence[Contribution], join: Join) -> MergeDone:
-    """Combine the merges of all parts into one. Norms and cosines for people are computed from those of the parts."""
+def merged(fragment: int, answers: Mapping[int, MergeDone], join: Join) -> MergeDone:
+    """Combine the merges of all parts into one. Statistics for people are computed from those of the parts."""
     if len(answers) == 1:
         return next(iter(answers.values()))
     shards = sorted(answers)
     parts = [answers[shard] for shard in shards]
     length = hypot(*(part.delta_norm for part in parts))
     before = hypot(*(part.momentum_norm for part in parts))
-    cosines = []
-    for index, contribution in enumerate(inputs):
-        dots = [
-            (part.cosines[index] or 0.0) * part.delta_norm * contribution.parts[shard].norm
-            for shard, part in zip(shards, parts, strict=True)
-            if part.cosines
-        ]
-        cosines.append(_cosine(sum(dots), length * contribution.norm))
     along = sum((part.follows or 0.0) * part.delta_norm * part.momentum_norm for part in parts)
     return MergeDone(
         parts[0].slot,
@@ -85,16 +77,11 @@ def merged(fragment: int, answers: Mapping[int, MergeDone], inputs: Sequence[Con
         join(fragment, [part.update_hash for part in parts]),
         sum(part.update_bytes for part in parts),
         length,
-        tuple(cosines),
-        _cosine(along, length * before),
+        along / (length * before) if length * before else None,
         hypot(*(part.step_norm for part in parts)),
         before,
         sum(part.coded_bytes for part in parts),
     )
-
-
-def _cosine(dot: float, lengths: float) -> float | None:
-    return dot / lengths if lengths else None
 
 
 def seeded(answers: Mapping[int, SeedStaged], join: Join) -> SeedStaged:

@@ -23,7 +23,7 @@ from atoll.syncer.machine.weighting import Weighted, Work
 from atoll.tensors.bits import PLAIN
 
 COSINE_DECIMALS = 4
-"""Precision of cosines on the tape."""
+"""Precision of a cosine on the tape."""
 
 SLOT = Table(
     name="slot",
@@ -130,14 +130,13 @@ def slot_line(slot: Slot, before: Version, version: Version, now_ns: int) -> Slo
         )
     assert slot.weighted is not None
     weights, rates = slot.weighted
-    cosines = [_rounded(each) for each in done.cosines] or [None] * len(slot.inputs)
     return SlotLine(
         now_ns,
         slot.number,
         slot.fragment,
         before,
         version,
-        tuple(_merged(*each) for each in zip(slot.inputs, slot.works, weights, cosines, strict=True)),
+        tuple(_merged(*each) for each in zip(slot.inputs, slot.works, weights, strict=True)),
         slot.staged,
         done.update_hash,
         done.delta_norm,
@@ -161,7 +160,7 @@ def _rounded(cosine: float | None) -> float | None:
     return None if cosine is None else round(cosine, COSINE_DECIMALS)
 
 
-def _merged(c: Contribution, work: Work, weight: float, cosine: float | None) -> MergedContribution:
+def _merged(c: Contribution, work: Work, weight: float) -> MergedContribution:
     return MergedContribution(
         c.id,
         c.announce.anchor,
@@ -171,7 +170,7 @@ def _merged(c: Contribution, work: Work, weight: float, cosine: float | None) ->
         weight,
         c.hash,
         c.norm,
-        cosine,
+        c.shrink,
         Computed(c.announce.counters.steps, c.announce.counters.tokens, c.announce.counters.loss_sum),
         work.data_weight,
         c.upload_ns,

@@ -23,6 +23,7 @@ from atoll.syncer.machine.members import Member, Roster
 from atoll.syncer.machine.merging import Merging
 from atoll.syncer.machine.outcomes import Outcomes
 from atoll.syncer.machine.progress import RunProgress
+from atoll.syncer.machine.screening import Screening
 from atoll.syncer.machine.shards import Shards
 from atoll.syncer.machine.slot import Slot, closed_line, slot_line
 from atoll.syncer.machine.traffic import TrafficControl
@@ -37,7 +38,13 @@ class SlotEngine:
     """Decides when slots reach their quorum, close and stop collecting."""
 
     def __init__(
-        self, ctx: Context, roster: Roster, fragments: CommittedFragments, outcomes: Outcomes, shards: Shards
+        self,
+        ctx: Context,
+        roster: Roster,
+        fragments: CommittedFragments,
+        outcomes: Outcomes,
+        shards: Shards,
+        screening: Screening,
     ) -> None:
         config = ctx.config
         self._ctx = ctx
@@ -60,7 +67,7 @@ class SlotEngine:
         self._closed_progress = 0.0
         self.live: dict[int, Slot] = {}
         """Unsettled slots by number."""
-        self.merging = Merging(ctx, self.live, roster, fragments, outcomes, shards)
+        self.merging = Merging(ctx, self.live, roster, fragments, outcomes, shards, screening)
         self.pausing = False
         """Whether no new slot may open, because the syncer is about to exit."""
         self.final_deadline_ns: int | None = None
@@ -388,9 +395,10 @@ class SlotEngine:
             if held or (self._config.locked and slot.number <= self.last):
                 return False
             enough_ns, end_ns = self._collect_deadlines(slot)
-            complete = sum(c.complete for c in slot.participants)
+            counted = [c for c in slot.participants if c.session.name not in self._ctx.fleet.excluded]
+            complete = sum(c.complete for c in counted)
             # Slow learners count here: they do not delay the pace, but their uploads get the usual time.
-            enough = complete >= min(self._ctx.tuned.quorum_of(len(self._roster.ready())), len(slot.participants))
+            enough = complete >= min(self._ctx.tuned.quorum_of(len(self._roster.ready())), len(counted))
             now_ns = self._ctx.now_ns
             if now_ns < end_ns and not (enough and now_ns >= enough_ns):
                 return False

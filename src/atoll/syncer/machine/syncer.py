@@ -2,8 +2,8 @@
 
 The parts are members (members.py), contributions and their outcomes (incoming.py, outcomes.py), fragments
 (fragments.py), version 0 (seeding.py), slots (slots.py, merging.py) and the phases of the run (finish.py). handshake.py
-decides who may join, and fleet.py compares unequal learners. This file handles sessions and the remaining messages of
-learners, and has the loop that advances every part until nothing changes.
+decides who may join, fleet.py compares unequal learners, and screening.py finds faulty ones. This file handles sessions
+and the remaining messages of learners, and has the loop that advances every part until nothing changes.
 """
 
 from __future__ import annotations
@@ -75,6 +75,7 @@ from atoll.syncer.machine.incoming import IncomingContributions
 from atoll.syncer.machine.members import Member, Roster
 from atoll.syncer.machine.notices import warn_of_another_base, warn_of_loss_jumps, warn_of_same_data
 from atoll.syncer.machine.outcomes import Outcomes
+from atoll.syncer.machine.screening import Screening
 from atoll.syncer.machine.seeding import Seeding
 from atoll.syncer.machine.shards import Join, Shards, only
 from atoll.syncer.machine.slots import SlotEngine
@@ -112,7 +113,8 @@ class Syncer:
         self._admission = Admission(self._ctx, self.roster, memory_bytes)
         outcomes = Outcomes(self._ctx, self.roster, self._admission)
         self.shards = Shards(self._ctx, shards, join)
-        self.slots = SlotEngine(self._ctx, self.roster, self.fragments, outcomes, self.shards)
+        self._screening = Screening(self._ctx, self.roster, self._fleet)
+        self.slots = SlotEngine(self._ctx, self.roster, self.fragments, outcomes, self.shards, self._screening)
         self.finish = Finish(self._ctx, self.roster, self.fragments, outcomes, self.slots, self.shards)
         self._early_end = EarlyEnd(self._ctx, self.roster, self.slots, self.finish)
         self._handshake = Handshake(config, layout, self.roster, self.finish, learners_max)
@@ -166,6 +168,7 @@ class Syncer:
                 self._on_shard_back(event)
             case SettingsRequested():
                 self.finish.change(event)
+                self._screening.follow_settings()
             case SiteLockedOut():
                 self._lock_out(event)
             case StopRequested():
@@ -267,6 +270,7 @@ class Syncer:
             }
             self.roster.restore(session, merged, outcomes, reached * self._config.slot_steps)
         self.finish.restore(standing)
+        self._screening.follow_settings()
 
     # ------------------------------------------------------------ joining (R13, R14)
 

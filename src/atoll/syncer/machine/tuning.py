@@ -12,12 +12,18 @@ from atoll.errors import ConfigError
 from atoll.protocol.config import Length, RunConfig, check_given_rates, length_of
 
 RATES = ("outer_lr", "outer_momentum")
-PACE = ("quorum", "grace_factor")
+DECOUPLED = ("quorum", "grace_factor", "exclusion")
 """Settings without a meaning in the modes that wait for all learners."""
-TUNABLE = (*RATES, *PACE, "batch_tokens", *Length._fields)
+TUNABLE = (*RATES, *DECOUPLED, "batch_tokens", *Length._fields)
+SWITCH = ("off", "on")
 ENDED = "the run is ending and its last merges have begun, so settings can no longer change"
 ENDING = "the run has reached its last slot; when it is over, continue it with `atoll run --run RUN` and the new length"
 RESCALED = "progress is now {:.0%}, so learning rate schedules that follow the run move back to that point"
+
+
+def described(changes: Iterable[tuple[str, int | float]]) -> str:
+    """Return changes as NAME=VALUE."""
+    return ", ".join(f"{name}={SWITCH[bool(value)] if name == 'exclusion' else value}" for name, value in changes)
 
 
 def tuned(config: RunConfig, changes: Mapping[str, int | float]) -> RunConfig:
@@ -25,7 +31,7 @@ def tuned(config: RunConfig, changes: Mapping[str, int | float]) -> RunConfig:
     for name, value in changes.items():
         if name not in TUNABLE:
             raise ConfigError(f"{name}={value} cannot change during a run; choose from {', '.join(TUNABLE)}")
-        if name in PACE and config.locked:
+        if name in DECOUPLED and config.locked:
             raise ConfigError(f"{name}={value} does nothing in mode={config.mode}, which waits for all; omit it")
     check_given_rates(changes)
     if any(length := length_in(changes)):
@@ -34,8 +40,7 @@ def tuned(config: RunConfig, changes: Mapping[str, int | float]) -> RunConfig:
     if changed == config:
         if not changes:
             raise ConfigError(f"no setting was given; choose from {', '.join(TUNABLE)}")
-        given = ", ".join(f"{name}={value}" for name, value in changes.items())
-        raise ConfigError(f"{given} is already in effect; give another value")
+        raise ConfigError(f"{described(changes.items())} is already in effect; give another value")
     return changed
 
 

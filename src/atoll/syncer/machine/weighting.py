@@ -20,6 +20,8 @@ WARMUP_ROUNDS = 8
 """Rounds in which the outer momentum grows from 0. The first deltas are large, and momentum would overshoot."""
 LR_FIRST, LR = 0.8, 0.6
 """Outer rate before and after the warm-up. It starts higher, or short runs would fall behind a single machine."""
+LR_FIRST_FLATTENED = 1.1
+"""Flattened deltas overshoot less, and short fine-tuning needs the longer first steps."""
 MOMENTUM_ONE, MOMENTUM_MAX = 0.55, 0.8
 """Outer momentum after the warm-up for one learner, and its limit for many."""
 PAPER_LR, PAPER_MOMENTUM = 0.7, 0.5
@@ -36,6 +38,8 @@ class Work(NamedTuple):
     """Rounds since its learner was last merged into this fragment, or joined; at least 1."""
     data_weight: float = 0.0
     """Weight of its private data; 0: shared data."""
+    norm: float = 1.0
+    """Norm of its delta, after any shrinking (R42)."""
 
     @property
     def freshness(self) -> float:
@@ -66,7 +70,14 @@ class Weighted(NamedTuple):
         return self._replace(rates=self.rates._replace(lr=lr, momentum=momentum))
 
 
-def weigh(present: Sequence[Work], absent: Sequence[Absent], batch_tokens: float, run_rounds: float) -> Weighted:
+def weigh(
+    present: Sequence[Work],
+    absent: Sequence[Absent],
+    batch_tokens: float,
+    run_rounds: float,
+    *,
+    flattened: bool = False,
+) -> Weighted:
     """Return the default weights and rates. batch_tokens: the run's batch, or 0. run_rounds: rounds so far.
 
     Learners that take turns each bring the steps of several rounds, and their sum would overshoot. So the merged delta
@@ -77,7 +88,7 @@ def weigh(present: Sequence[Work], absent: Sequence[Absent], batch_tokens: float
     if present[0].data_weight:
         weights = influences = [work.data_weight * work.freshness for work in works]
     else:
-        weights = _machine_weights(works, batch_tokens)
+        weights = [_throughput(work, batch_tokens) * work.freshness for work in works]
         rounds = [work.rounds for work in present] + [max(each.last.rounds, each.rounds) for each in absent]
         influences = [(weight / span) * (weight / span) for weight, span in zip(weights, rounds, strict=True)]
     weights = weights[: len(present)]
@@ -85,33 +96,25 @@ def weigh(present: Sequence[Work], absent: Sequence[Absent], batch_tokens: float
     # The mean of n independent deltas has 1/sqrt(n) of their noise, which leaves room for longer steps.
     root_n = fsum(weights) / sqrt(fsum(weight * weight for weight in weights))
     warm = min(1.0, run_rounds / WARMUP_ROUNDS)
-    lr = LR_FIRST + warm * (LR - LR_FIRST)
+    first = LR_FIRST_FLATTENED if flattened else LR_FIRST
+    lr = first + warm * (LR - first)
     momentum = warm * min(MOMENTUM_MAX, 1 - (1 - MOMENTUM_ONE) / sqrt(root_n))
     scale = share if present[0].data_weight else share * _stretch(present, weights)
     return Weighted(weights, OuterRates(lr, momentum, scale, min(EMBEDDING_GAIN_MAX, root_n)))
 
 
 def _stretch(present: Sequence[Work], weights: Sequence[float]) -> float:
-    """Return the factor that restores the length of the heaviest delta after averaging it with shorter ones."""
+    """Return the factor that restores the length of the heaviest delta after averaging it with those of fewer steps."""
     mean_steps = fsum(weight * work.steps for weight, work in zip(weights, present, strict=True)) / fsum(weights)
+    mean_norm = fsum(weight * work.norm for weight, work in zip(weights, present, strict=True)) / fsum(weights)
     heaviest = present[weights.index(max(weights))]
-    return sqrt(max(1.0, heaviest.steps / heaviest.rounds / mean_steps))
+    most = heaviest.steps / heaviest.rounds / mean_steps
+    return max(1.0, min(most, heaviest.norm / mean_norm)) if mean_norm else 1.0
 
 
-def _machine_weights(works: Sequence[Work], batch_tokens: float) -> list[float]:
-    """Return tokens per round, reduced for old work and for learners that make fewer steps than the fastest.
-
-    A slow learner's delta is short. With a weight that only followed its tokens, it would shorten the merged delta by
-    more than it improves the direction.
-    """
-    pace = max(min(work.steps, work.tokens / (batch_tokens or 1.0)) / work.rounds for work in works)
-    return [
-        token_worth(work.tokens / work.steps, batch_tokens)
-        * (work.tokens / work.rounds)
-        * sqrt(min(1.0, work.steps / work.rounds / pace))
-        * work.freshness
-        for work in works
-    ]
+def _throughput(work: Work, batch_tokens: float) -> float:
+    """Return tokens per round, in the run's unit."""
+    return token_worth(work.tokens / work.steps, batch_tokens) * (work.tokens / work.rounds)
 
 
 def weigh_as_paper(present: Sequence[Work], absent: Sequence[Absent]) -> Weighted:

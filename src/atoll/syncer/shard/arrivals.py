@@ -30,6 +30,7 @@ from atoll.storage.tensor_file import reserve
 from atoll.tensors import kernels
 from atoll.tensors.hashing import DIGEST_BYTES, digest, identity
 from atoll.tensors.ranges import Grid, Range
+from atoll.tensors.sketches import combined
 
 DAMAGED_MAX = 3
 """Number of damaged uploads of one contribution after which the sender is at fault, not the network."""
@@ -83,13 +84,21 @@ class InspectedRange(NamedTuple):
     digest: bytes
     sums: tuple[tuple[float, ...], ...]
     """Sums of squares per segment and block. All of them are finite exactly if all values are."""
+    sketch: np.ndarray | None
+    """Random projection of parameters; None for buffers."""
 
 
 def inspect_range(payload: np.ndarray, grid: Grid, index: int, kind: str) -> InspectedRange:
-    """Compute the digest and the sums of squares of a range."""
+    """Compute the digest, the sums of squares and the sketch of a range."""
     found, values = grid.ranges[index], values_of(payload, grid, index, kind)
     sums = [kernels.squares(values[s.start - found.start : s.stop - found.start]) for s in found.segments]
-    return InspectedRange(digest(payload[grid.bytes_of(index)].data), tuple(tuple(each.tolist()) for each in sums))
+    hashed, sketch = digest(payload[grid.bytes_of(index)].data), kernels.sketch(values) if found.trained else None
+    return InspectedRange(hashed, tuple(tuple(each.tolist()) for each in sums), sketch)
+
+
+def sketch_of(inspected: Sequence[InspectedRange]) -> bytes:
+    """Return the sketch of a whole upload, by which the state machine compares its direction with others (R42)."""
+    return combined(each.sketch for each in inspected if each.sketch is not None).tobytes()
 
 
 def norm(sums: Iterable[float]) -> float:

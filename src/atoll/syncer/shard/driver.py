@@ -18,7 +18,7 @@ from atoll.common.thread_pool import ThreadPool
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import ContributionId, SessionId
 from atoll.storage.final_model import FinalFragment, export_model
-from atoll.storage.kept_contributions import Share, keep_contribution, keep_seed
+from atoll.storage.kept_contributions import Share, keep_contribution, keep_delta, keep_seed
 from atoll.storage.records import StagedFile
 from atoll.storage.run_directory import RunDir
 from atoll.syncer.machine.events import (
@@ -41,13 +41,14 @@ from atoll.syncer.machine.events import (
     SyncerEvent,
 )
 from atoll.syncer.open_files import DescriptorReserve, reason_of
-from atoll.syncer.shard.arrivals import Arrival, InspectedRange, norm, tensor_norms
+from atoll.syncer.shard.arrivals import Arrival, InspectedRange, norm, sketch_of, tensor_norms
 from atoll.syncer.shard.bulk_service import BulkService, Published
 from atoll.syncer.shard.merge_thread import MergeThread
 from atoll.syncer.shard.merger import Merger, Sent
 from atoll.syncer.shard.versions import NOTHING, CommittedVersion, Update
 from atoll.tensors.hashing import digest_text
 from atoll.tensors.layout import Layout
+from atoll.tensors.merge_rules import MERGE_RULES
 from atoll.tensors.ranges import values_of
 
 RETRY_S = 2.0
@@ -225,9 +226,8 @@ class Shard:
             arrival.norms = tensor_norms(arrival.grid.ranges, inspected) if sound and finite else ()
             length = norm(each * each for each in arrival.norms)
             hashed = self._hash_text(b"".join(each.digest for each in inspected))
-            self._dispatch(
-                ContributionArrived(key, hashed, sound, finite, length, arrival.admission, arrival.size_bytes)
-            )
+            found = ContributionArrived(key, hashed, sound, finite, length, arrival.admission, arrival.size_bytes)
+            self._dispatch(replace(found, sketch=sketch_of(inspected)))
             return
         payload, arrival.payload = arrival.payload, None
         seed = self._seed
@@ -255,9 +255,15 @@ class Shard:
         sent = []
         for arrival, each in zip(arrivals, action.inputs, strict=True):
             assert arrival.payload is not None
-            sent.append(Sent(arrival.payload, arrival.norms, each.weight))
+            sent.append(Sent(arrival.payload, arrival.norms, each.weight, each.shrink))
+
+        # BLAS is not bit-stable, so an audit can only continue from the very delta that was applied.
+        keeps_delta = self._kept is not None and MERGE_RULES[self._config.merge].flattens
+        delta = np.empty(self._layout.fragments[action.fragment].parameters.size, np.float32) if keeps_delta else None
 
         def merged(result: MergeDone | OSError) -> None:
+            if self._kept is not None:
+                self._writing.write(lambda: self._keep(action, arrivals, delta), self._kept)
             failed = DiskFailed(action.slot, reason_of(result)) if isinstance(result, OSError) else None
             self._dispatch(failed or result)  # type: ignore[arg-type]
 
@@ -266,14 +272,14 @@ class Shard:
         def merge() -> MergeDone:
             if before is not None:
                 self._merger.restore(before)
-            return self._merger.merge(action, sent)
+            return self._merger.merge(action, sent, delta)
 
         self._merging.write(merge, merged)
-        if self._kept is not None:
-            self._writing.write(lambda: self._keep(arrivals), self._kept)
 
-    def _keep(self, arrivals: Sequence[Arrival]) -> None:
-        """Keep the contributions of a merge for an audit."""
+    def _keep(self, action: Merge, arrivals: Sequence[Arrival], delta: np.ndarray | None) -> None:
+        """Keep the contributions of a merge for an audit, and its flattened delta if there is one."""
+        if delta is not None:
+            keep_delta(self._rundir.contributions, action.slot, delta, self._share(action.fragment))
         for arrival in arrivals:
             assert arrival.announce is not None
             assert arrival.payload is not None

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import grpc
 import numpy as np
+from threadpoolctl import threadpool_limits
 
 from atoll.common.thread_pool import ThreadPool, default_threads
 from atoll.protocol.messages import SessionId
@@ -48,6 +49,7 @@ class ShardHost:
     ) -> None:
         self._reserve, self._dispatch, self._fail, self._notice = reserve, dispatch, fail, notice
         self._log_once = LogOnce(notice)
+        threadpool_limits(1, "blas")  # the pool uses all cores, and threads of BLAS would change its rounding
         self._pool = ThreadPool(threads or default_threads())
         self._bulk = BulkService(run_id, self._pool, self._uploaded, lambda session: dispatch(BulkProgress(session)))
         self._bulk.caps.whole = None if bytes_s is None else RateLimit(bytes_s)

@@ -2,7 +2,7 @@
 
 A merge begins when all its contributions are complete and checked. The RDA rule needs the norm of a tensor's merged
 direction before it can scale any of its values. The file is staged after all ranges are written. `tensors/kernels.py`
-does the arithmetic, and the number of threads changes no bit (R17).
+and `tensors/flatten.py` do the arithmetic, and the number of threads changes no bit (R17).
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from itertools import accumulate
+from operator import mul
 from pathlib import Path
 from typing import NamedTuple
 
@@ -29,6 +30,7 @@ from atoll.syncer.shard.arrivals import norm, values_of
 from atoll.syncer.shard.versions import NOTHING, CommittedVersion, TemporaryFile, Update
 from atoll.tensors import kernels, kernels_numpy
 from atoll.tensors.bits import PLAIN
+from atoll.tensors.flatten import flatten_values
 from atoll.tensors.hashing import digest, digest_text, identity
 from atoll.tensors.layout import Layout
 from atoll.tensors.merge_rules import MERGE_RULES
@@ -44,6 +46,8 @@ class Sent(NamedTuple):
     norms: tuple[float, ...]
     """Norm of each parameter, computed when the bytes arrived."""
     weight: float
+    shrink: float = 1.0
+    """Factor of its delta (R42)."""
 
 
 class Mix(NamedTuple):
@@ -51,6 +55,8 @@ class Mix(NamedTuple):
 
     coefficients: tuple[float, ...]
     scale: float
+    gain: float = 1.0
+    """Further factor of an average, which shrinks with the number of learners."""
 
 
 class _Values(NamedTuple):
@@ -60,8 +66,8 @@ class _Values(NamedTuple):
     momentum: np.ndarray
     update: np.ndarray
     finite: bool = True
-    figures: tuple[np.ndarray, ...] = ()
-    """Statistics of each segment (tensors/kernels_numpy.py: Stepped)."""
+    figures: np.ndarray | None = None
+    """Statistics of the outer step (tensors/kernels_numpy.py: Stepped)."""
     code: bytes = b""
     """The quantized difference that leads to `update` (R19)."""
 
@@ -73,7 +79,7 @@ class _Row(NamedTuple):
     momentum: bytes
     update: bytes
     finite: bool
-    figures: tuple[np.ndarray, ...]
+    figures: np.ndarray | None
     code: bytes
 
 
@@ -116,6 +122,7 @@ class _Scratch(threading.local):
     """Buffers for one range, per thread."""
 
     def __init__(self) -> None:
+        self.delta = np.empty(RANGE_VALUES, dtype=np.float32)
         self.theta = np.empty(RANGE_VALUES, dtype=np.float32)
         self.momentum = np.empty(RANGE_VALUES, dtype=np.float32)
         self.update = np.empty(RANGE_VALUES, dtype=np.float32)
@@ -171,22 +178,25 @@ class Merger:
 
     # ------------------------------------------------------------ merging
 
-    def merge(self, action: Merge, sent: Sequence[Sent]) -> MergeDone:
+    def merge(self, action: Merge, sent: Sequence[Sent], kept: np.ndarray | None = None) -> MergeDone:
         """Merge, take the outer step, and write the result to the action's file without syncing it.
 
         Buffers are averaged with the same weights, without an outer step (R29). Raises OSError if the disk is full.
+        kept: receives the merged delta of the parameters, for an audit.
         """
         state, grid, kind = self.states[action.fragment], self.grids[action.fragment], self._config.payload
         assert state.version == action.base, f"fragment {action.fragment} is at {state.version}, not {action.base}"
         shares = normalised([each.weight for each in sent])
         mixes = self._mixes(action.fragment, sent, shares, action.rates)
-        rates = action.rates.lr, action.rates.momentum
 
         def step(index: int) -> _Values:
             found = grid.ranges[index]
             payloads = [values_of(each.payload, grid, index, kind) for each in sent]
             if found.trained:
-                made = self._step(found, state, payloads, mixes, rates)
+                delta = self._delta(action.fragment, found, payloads, mixes)
+                if kept is not None:
+                    kept[found.start : found.stop] = delta
+                made = self._step(found, state, delta, action.rates)
             else:
                 made = self._mean(found, payloads, shares)
             if action.bits != PLAIN:
@@ -207,21 +217,24 @@ class Merger:
             return MergeDone(action.slot, False, update_hash, len(update.data), 0.0)
         coded_bytes = min(sum(len(row.code) for row in rows), len(update.data))
         done = MergeDone(action.slot, True, update_hash, len(update.data), 0.0, coded_bytes=coded_bytes)
-        return _figures(done, rows, sent)
+        return _figures(done, rows)
 
     def _mixes(self, fragment: int, sent: Sequence[Sent], shares: Sequence[float], rates: OuterRates) -> list[Mix]:
         """Apply the merge rule to every parameter of the fragment (docs/internals/numerics.md, section 6)."""
         tensors = self._layout.fragments[fragment].parameters.tensors
-        norms = [tuple(each.norms[index] for each in sent) for index in range(len(tensors))]
+        norms = [tuple(each.norms[index] * each.shrink for each in sent) for index in range(len(tensors))]
         rules = [MERGE_RULES["average" if tensor.averaged else self._config.merge] for tensor in tensors]
-        factors = [rule.coefficients(shares, own) for rule, own in zip(rules, norms, strict=True)]
+        shrinks = [each.shrink for each in sent]
+        factors = [
+            tuple(map(mul, rule.coefficients(shares, own), shrinks)) for rule, own in zip(rules, norms, strict=True)
+        ]
         scaled = {index: factors[index] for index, rule in enumerate(rules) if rule.scale is not None}
         lengths = self._lengths(fragment, sent, scaled)
         gain = rates.embedding_gain if MERGE_RULES[self._config.merge].scale else 1.0
         mixes = []
         for index, rule in enumerate(rules):
             if rule.scale is None:
-                mixes.append(Mix(factors[index], gain * rates.scale))
+                mixes.append(Mix(factors[index], rates.scale, gain))
             elif lengths[index] < kernels_numpy.CANCELLED_BELOW:
                 mixes.append(Mix((), 0.0))
             else:
@@ -255,26 +268,26 @@ class Merger:
         update = scratch.update.view(np.uint16) if narrow else scratch.update
         return _Values(scratch.theta[:size], scratch.momentum[:size], update[:size])
 
-    def _step(
-        self,
-        found: Range,
-        state: CommittedVersion,
-        payloads: Sequence[np.ndarray],
-        mixes: Sequence[Mix],
-        rates: tuple[float, float],
-    ) -> _Values:
-        """Compute the merged delta and the outer step for a range of parameters."""
-        made, finite, figures = self._empty(found), True, []
+    def _delta(self, fragment: int, found: Range, payloads: Sequence[np.ndarray], mixes: Sequence[Mix]) -> np.ndarray:
+        """Return the merged delta for a range of parameters, in memory that the thread reuses."""
+        config, offsets = self._config, self._layout.fragments[fragment].offsets()
+        delta, flattens = self._scratch.delta[: found.stop - found.start], MERGE_RULES[config.merge].flattens
         for segment in found.segments:
-            mix, before = mixes[segment.tensor], slice(segment.start, segment.stop)
-            here = slice(segment.start - found.start, segment.stop - found.start)
-            old = state.theta[before], state.momentum[before]
-            inputs = _cut(payloads, found, segment) if mix.coefficients else []
-            step = kernels_numpy.State(*old, made.theta[here], made.momentum[here], made.update[here], *rates)
-            stepped = kernels.outer(inputs, mix.coefficients, mix.scale, step)
-            finite = finite and stepped.finite
-            figures.append(np.concatenate((stepped.figures, np.zeros(len(payloads) - len(inputs)))))
-        return made._replace(finite=finite, figures=tuple(figures))
+            (tensor, start, _), mix = offsets[segment.tensor], mixes[segment.tensor]
+            values, *inputs = _cut([delta, *payloads], found, segment)
+            gain = _gain_needed(inputs, mix) if flattens and mix.gain > 1 else mix.gain
+            kernels.delta(inputs, mix.coefficients, gain * mix.scale, values)
+            if flattens:
+                before = self.states[fragment].momentum[segment.start : segment.stop]
+                flatten_values(values, before, tensor, segment.start - start, config.band_rows, config.flatten_power)
+        return delta
+
+    def _step(self, found: Range, state: CommittedVersion, delta: np.ndarray, rates: OuterRates) -> _Values:
+        """Take the outer step for a range of parameters."""
+        made, here = self._empty(found), slice(found.start, found.stop)
+        old, new = (state.theta[here], state.momentum[here]), (made.theta, made.momentum, made.update)
+        finite, figures = kernels.outer(delta, kernels_numpy.State(*old, *new, rates.lr, rates.momentum))
+        return made._replace(finite=finite, figures=figures)
 
     def _mean(self, found: Range, payloads: Sequence[np.ndarray], shares: Sequence[float]) -> _Values:
         """Compute the average for a range of buffers."""
@@ -408,6 +421,16 @@ class Merger:
             made.staging.close()
 
 
+def _gain_needed(inputs: Sequence[np.ndarray], mix: Mix) -> float:
+    """Return as much of the gain as restores the inputs' mean length.
+
+    Learners nearly agree on the rare words of an output embedding, and the whole gain would overshoot there.
+    """
+    mean = math.fsum(share * norm(kernels.squares(each)) for share, each in zip(mix.coefficients, inputs, strict=True))
+    length = norm(kernels.directions(inputs, mix.coefficients))
+    return min(mix.gain, mean / length) if length else 1.0
+
+
 def _quantized(made: _Values, shadow: memoryview, found: Range, bits: int) -> _Values:
     """Replace the update with the old shadow plus a quantized step toward it. The rest follows in later updates."""
     coded = encode_range(made.update.data.cast("B"), shadow, found, bits)
@@ -420,22 +443,9 @@ def _cut(payloads: Sequence[np.ndarray], found: Range, segment: Segment) -> list
     return [each[segment.start - found.start : segment.stop - found.start] for each in payloads]
 
 
-def _figures(done: MergeDone, rows: Sequence[_Row], sent: Sequence[Sent]) -> MergeDone:
+def _figures(done: MergeDone, rows: Sequence[_Row]) -> MergeDone:
     """Return the answer with its statistics for people."""
-    total = np.zeros(4 + len(sent))
-    for row in rows:
-        for figures in row.figures:
-            total = total + figures
+    total = sum((row.figures for row in rows if row.figures is not None), np.zeros(4))
     length, before, step = (math.sqrt(total[index]) for index in (0, 2, 3))
-    lengths = [norm(each * each for each in own.norms) for own in sent]
-    cosines = tuple(_cosine(total[4 + index], own, length) for index, own in enumerate(lengths))
-    along = _cosine(total[1], before, length)
-    return replace(done, delta_norm=length, cosines=cosines, follows=along, step_norm=step, momentum_norm=before)
-
-
-def _cosine(dot: float, norm_a: float, norm_b: float) -> float | None:
-    """Return the cosine, or None if one of the vectors is zero."""
-    length = norm_a * norm_b
-    if not length or not math.isfinite(length):
-        return None
-    return float(dot) / length
+    along = float(total[1]) / (length * before) if length * before else None
+    return replace(done, delta_norm=length, follows=along, step_norm=step, momentum_norm=before)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import importlib
 import math
 import zlib
 from collections.abc import Iterator, Mapping
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -19,6 +20,10 @@ BATCHES = 8
 TENSORS, VALUES, SUMMED = 1024, 64, 2**20
 """At most so many tensors, and values of each, are sampled; a batch's sum has more values."""
 FROZEN_SUMS = 16
+QUANTIZED_TOLERANCE = 0.6
+"""Five times the typical change of a signature by quantization to 4 bits."""
+UNREADABLE_TOLERANCE = math.sqrt(VALUES)
+"""The largest possible signature."""
 PARTS = 64
 """At most so many parts of a model are watched if it is not called as a whole."""
 
@@ -143,28 +148,29 @@ class FrozenChecksums:
         self._uses: dict[nn.Module, _Use] = {}
         self._steps = 0
         self.checksums: tuple[float, ...] = ()
-        """A checksum that says which parameters are used, then the signatures. Empty while unknown, or if the model
-        is compiled or has no plain frozen tensors."""
+        """A checksum that says which parameters are used, then pairs of a sum of signatures and its tolerance. Empty
+        while unknown, or if the model is compiled or has no frozen tensors."""
 
     def stepped(self, *, compiled: bool) -> None:
         """Watch which modules are called, from the second step on: then it is known whether the model is compiled."""
         if not self._signatures:
             return
         self._steps += 1
-        if compiled or any(_is_compiled(module) for module, _ in self._signatures):
+        if compiled or any(_is_compiled(each.module) for each in self._signatures):
             self.close()
         elif self._steps == 1:
-            self._uses = {module: _Use(module) for module in dict.fromkeys(module for module, _ in self._signatures)}
+            self._uses = {module: _Use(module) for module in dict.fromkeys(each.module for each in self._signatures)}
         elif self._steps > BATCHES:
             self.checksums = self._sum_up()
             self.close()
 
     def _sum_up(self) -> tuple[float, ...]:
-        used = [index for index, (module, _) in enumerate(self._signatures) if self._uses[module].seen]
-        sums = [0.0] * FROZEN_SUMS
-        for index in used:
-            sums[index % FROZEN_SUMS] += self._signatures[index][1]
-        return (float(zlib.crc32(repr(used).encode())), *sums) if used else ()
+        used = [index for index, each in enumerate(self._signatures) if self._uses[each.module].seen]
+        figures = [float(zlib.crc32(repr(used).encode()))]
+        for bucket in range(FROZEN_SUMS):
+            members = [self._signatures[index] for index in used if index % FROZEN_SUMS == bucket]
+            figures += sum(each.value for each in members), math.hypot(*(each.tolerance for each in members))
+        return tuple(figures) if used else ()
 
     def close(self) -> None:
         """Remove the hooks."""
@@ -178,17 +184,54 @@ def _is_compiled(module: nn.Module) -> bool:
     return is_script or getattr(module, "_compiled_call_impl", None) is not None
 
 
-def _frozen_signatures(model: nn.Module) -> list[tuple[nn.Module, float]]:
-    """Return a signature for each of up to TENSORS frozen parameters, and the module that has it."""
-    named = [(name, p) for name, p in model.named_parameters() if not p.requires_grad]
-    frozen = [p for _, p in sorted(named, key=lambda one: one[0])]
-    if not frozen or any(type(p.data) is not Tensor or p.is_meta or not p.is_floating_point() for p in frozen):
+class _Signature(NamedTuple):
+    """A number that depends on the values of a frozen parameter; about 1 apart for unrelated values."""
+
+    module: nn.Module
+    value: float = 0.0
+    tolerance: float = 0.0
+    """How far quantization may have moved it."""
+
+
+def _frozen_signatures(model: nn.Module) -> list[_Signature]:
+    """Return a signature for each of up to TENSORS frozen parameters."""
+    frozen = [p for _, p in sorted(model.named_parameters(), key=lambda one: one[0]) if not p.requires_grad]
+    if not frozen:
         return []
     owners = {id(p): module for module in model.modules() for p in module.parameters(recurse=False)}
-    return [(owners[id(p)], _signature(p)) for p in frozen[:: max(1, len(frozen) // TENSORS)]]
+    signatures = [_signature(owners[id(p)], p) for p in frozen[:: max(1, len(frozen) // TENSORS)]]
+    return signatures if any(each.tolerance < UNREADABLE_TOLERANCE for each in signatures) else []
 
 
-def _signature(parameter: Tensor) -> float:
-    values = sample(parameter, VALUES).cpu()
+def _signature(module: nn.Module, parameter: Tensor) -> _Signature:
+    try:
+        whole = _dequantized(module, parameter)
+    except Exception:  # a comparison must not end a run, whatever another library does
+        whole = None
+    if whole is None:
+        return _Signature(module, tolerance=UNREADABLE_TOLERANCE)
+    values = sample(whole, VALUES).cpu()
     norm = float(values.norm())
-    return float(values[::2].sum() - values[1::2].sum()) / norm if 0 < norm < math.inf else 0.0
+    value = float(values[::2].sum() - values[1::2].sum()) / norm if 0 < norm < math.inf else 0.0
+    return _Signature(module, value, 0.0 if whole is parameter else QUANTIZED_TOLERANCE)
+
+
+def _dequantized(module: nn.Module, parameter: Tensor) -> Tensor | None:
+    """Return a parameter itself if it is plain, its values if a known library has quantized it, or else None."""
+    if parameter.is_meta:
+        return None
+    if getattr(parameter, "quant_state", None) is not None:  # bitsandbytes, 4 bits
+        functional = importlib.import_module("bitsandbytes.functional")
+        values: Tensor = functional.dequantize_4bit(parameter.data, parameter.quant_state)
+        return values
+    if type(parameter.data).__module__.startswith("torchao."):
+        return parameter.dequantize()
+    if type(parameter.data) is Tensor and parameter.is_floating_point() and parameter.element_size() > 1:
+        return parameter
+    scales = [getattr(owner, "SCB", None) for owner in (parameter, getattr(module, "state", None))]
+    if (
+        parameter.dtype == torch.int8
+        and (scale := next((each for each in scales if each is not None), None)) is not None
+    ):
+        return parameter.data * scale[:, None]  # bitsandbytes, 8 bits; the signature ignores a common factor
+    return None

@@ -1,0 +1,116 @@
+"""Compares the contributions to one slot with each other, in direction and in length (R42).
+
+Sound learners agree less as models grow and training goes on, so a learner is compared with its peers, never with a
+constant. All learners of a site share one vote, and none of them is compared with its own site.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from math import sqrt
+from statistics import fmean, median_high
+from typing import NamedTuple
+
+import numpy as np
+
+SITES_MIN = 3
+"""Of two sites that differ, either may be the faulty one."""
+LENGTH_MAX = 1.5
+"""A delta that is longer than this many times its expected length is shortened to that length."""
+
+
+class Direction(NamedTuple):
+    """The direction of one contribution."""
+
+    voter: str
+    unit: np.ndarray
+    tokens: float
+    votes: bool = True
+    """Whether the others are compared with it."""
+
+
+class Agreement(NamedTuple):
+    """Mean cosines of one contribution."""
+
+    own: float
+    """With the other sites."""
+    expected: float | None
+    """Of the other sites with each other, reduced if its tokens differ from theirs; None without two of them."""
+
+
+def agreements(directions: Sequence[Direction]) -> list[Agreement | None]:
+    """Return the agreement of each contribution; None if no other site votes. The work is linear in their number."""
+    by_voter = defaultdict(list)
+    for each in directions:
+        if each.votes:
+            by_voter[each.voter].append(each)
+    votes = {voter: np.mean([each.unit for each in own], axis=0) for voter, own in by_voter.items()}
+    squares = {voter: _dot(vote, vote) for voter, vote in votes.items()}
+    # Few tokens make a delta noisy, and many steps take it beyond the others'. Both lower its cosines with them.
+    strengths = {voter: fmean(sqrt(each.tokens) for each in own) for voter, own in by_voter.items()}
+    total = np.sum([*votes.values()], axis=0)
+    all_squares, all_strengths = sum(squares.values()), sum(strengths.values())
+
+    def agreement(each: Direction) -> Agreement | None:
+        count, others = len(votes) - (each.voter in votes), total - votes.get(each.voter, 0.0)
+        if count < SITES_MIN - 1:
+            return Agreement(_dot(each.unit, others), None) if count else None
+        among = (_dot(others, others) - all_squares + squares.get(each.voter, 0.0)) / (count * (count - 1))
+        own, strength = sqrt(each.tokens), (all_strengths - strengths.get(each.voter, 0.0)) / count
+        return Agreement(_dot(each.unit, others) / count, among * min(own, strength) / max(own, strength))
+
+    return list(map(agreement, directions))
+
+
+def _dot(a: np.ndarray, b: np.ndarray) -> float:
+    return float((a * b).sum())
+
+
+class Length(NamedTuple):
+    """The length of one contribution."""
+
+    voter: str
+    norm: float
+    steps: int
+    tokens: int
+
+
+GROWTHS: tuple[Callable[[Length], float], ...] = (
+    lambda each: sqrt(each.steps),  # steps that are mostly noise
+    lambda each: each.steps * each.steps,  # aligned steps that speed up, as in a warm-up or with momentum
+    lambda each: each.steps / sqrt(each.tokens),  # noise that grows as the batch shrinks, as with SGD
+)
+"""Ways in which the norm of a sound delta can depend on its size."""
+
+
+def length_ratios(lengths: Sequence[Length]) -> list[float]:
+    """Return each norm over the one that the other sites suggest for its steps; 1 with fewer than three sites.
+
+    Each contribution gets the largest estimate of GROWTHS, so that a strong learner among slow ones is not cut, and
+    neither is one with a small batch.
+    """
+    by_voter = defaultdict(list)
+    for each in lengths:
+        by_voter[each.voter].append(each)
+    if len(by_voter) < SITES_MIN:
+        return [1.0] * len(lengths)
+    estimates = []
+    for growth in GROWTHS:
+        rates = {voter: median_high(x.norm / growth(x) for x in own) for voter, own in by_voter.items()}
+        usual = _medians_of_others(rates)
+        estimates.append([usual[each.voter] * growth(each) for each in lengths])
+    expected = map(max, *estimates)
+    return [each.norm / norm if norm else 1.0 for each, norm in zip(lengths, expected, strict=True)]
+
+
+def _medians_of_others(values: dict[str, float]) -> dict[str, float]:
+    """Return for each key the high median of all other values, so that one idle site cannot shorten a sound one."""
+    ordered = sorted(values, key=values.__getitem__)
+    middle = (len(ordered) - 1) // 2
+    return {key: values[ordered[middle + (rank <= middle)]] for rank, key in enumerate(ordered)}
+
+
+def shrink_of(ratio: float) -> float:
+    """Return the factor of a delta that has `ratio` times its expected length."""
+    return 1 / ratio if ratio > LENGTH_MAX else 1.0

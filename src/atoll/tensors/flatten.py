@@ -1,0 +1,102 @@
+"""Flattens the singular values of a merged delta, so that a few sharp directions no longer limit the outer step.
+
+    X = U S V^T        X' = U S^(1 - power) V^T, scaled to the Frobenius norm of X
+
+With a power of 1 this is close to IsoLoCo (arXiv 2607.03011). Decomposing a large matrix would take too long, so X is a
+*band* of its rows. docs/internals/numerics.md, section 6, has the exact rule.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import pairwise
+from math import prod
+
+import numpy as np
+
+from atoll.tensors.layout import PARAMETER, PYTORCH, TensorSpec
+
+NOISE_FLOOR = 0.01
+"""Singular values far below this share of the largest are not amplified. Rounding to bf16 stays below 0.002."""
+VECTOR_NAMES = ("bias", "scale")
+"""Flax gives these vectors a dimension for heads or stacked layers."""
+
+
+def matrix_shape(tensor: TensorSpec) -> tuple[int, int] | None:
+    """Return (rows, columns) of the matrices that a tensor holds end to end; None if it is not flattened.
+
+    A shape does not say whether it is a convolution, a set of attention heads, or a stack of layers or experts. The
+    split with the largest possible rank is right for the layouts of PyTorch and Flax. In Flax, a short first dimension
+    never counts rows, so that stacked adapters of low rank stay apart too.
+    """
+    shape, is_flax = tensor.whole.shape, tensor.framework != PYTORCH
+    if tensor.averaged or tensor.kind != PARAMETER or (is_flax and tensor.name.endswith(VECTOR_NAMES)):
+        return None
+    first = 2 if is_flax and len(shape) > 2 and shape[0] < shape[1] else 1
+    splits = [(shape[at - 1], prod(shape[at:])) for at in range(first, len(shape))]
+    return max((split for split in splits if min(split) > 1), key=min, default=None)
+
+
+def bands(values: np.ndarray, start: int, shape: tuple[int, int], band_rows: int) -> Iterator[np.ndarray]:
+    """Yield views [rows, columns] of the whole rows in `values`, which begin at position `start` of their tensor.
+
+    No band spans two matrices of a stack. The work per value follows a band's shorter side, so a narrow matrix is not
+    divided.
+    """
+    rows, columns = shape
+    first, last = -(-start // columns), (start + len(values)) // columns
+    if last <= first:
+        return
+    whole = values[first * columns - start : last * columns - start].reshape(-1, columns)
+    borders = [first, *range((first // rows + 1) * rows, last, rows), last]
+    for low, high in pairwise(borders):
+        count = 1 if columns <= band_rows else -(-(high - low) // band_rows)
+        yield from np.array_split(whole[low - first : high - first], count)
+
+
+def flatten(band: np.ndarray, power: float) -> None:
+    """Flatten an fp32 matrix in place. It stays as it is if it is zero, or if its decomposition fails."""
+    wide = band if band.shape[0] <= band.shape[1] else band.T
+    with np.errstate(all="ignore"):
+        gram = wide @ wide.T
+        try:
+            squares, vectors = np.linalg.eigh(gram)
+        except np.linalg.LinAlgError:
+            return
+        mixer = (vectors * _gains(squares, power)) @ vectors.T
+    if np.isfinite(mixer).all():
+        mixer[gram.diagonal() == 0] = 0  # otherwise rounding would move a row that nobody trained
+        wide[:] = mixer @ wide
+
+
+def _gains(squares: np.ndarray, power: float) -> np.ndarray:
+    """Return the factor of each singular value, given their squares in ascending order.
+
+    The floor is smooth, so that rounding errors cannot flip the result.
+    """
+    relative = np.maximum(squares.astype(np.float64) / squares[-1], 1e-30)
+    is_signal = relative**2 / (relative**2 + NOISE_FLOOR**4)
+    gains = 1 + (relative ** (-power / 2) - 1) * is_signal
+    kept: np.ndarray = gains * np.sqrt(relative.sum() / (relative * gains**2).sum())
+    return kept.astype(np.float32)
+
+
+def _persistence(band: np.ndarray, momentum: np.ndarray) -> float:
+    """Return the share of a band's squared norm that continues the momentum, from 0 to 1."""
+    with np.errstate(all="ignore"):
+        cosine = np.vdot(band, momentum) / np.linalg.norm(band) / np.linalg.norm(momentum)
+    return float(np.clip(cosine, 0, 1)) ** 2 if np.isfinite(cosine) else 0.0
+
+
+def flatten_values(
+    values: np.ndarray, momentum: np.ndarray, tensor: TensorSpec, start: int, band_rows: int, power: float
+) -> None:
+    """Flatten fp32 `values` in place, which begin at position `start` of `tensor`. momentum: that of these values.
+
+    A band that keeps its direction from round to round is limited by the learning rate, not by sharp directions.
+    Flattening would slow it down, so its power is lower.
+    """
+    if (shape := matrix_shape(tensor)) is not None:
+        both = (bands(each, tensor.start + start, shape, band_rows) for each in (values, momentum))
+        for band, before in zip(*both, strict=True):
+            flatten(band, power * (1 - _persistence(band, before)))

@@ -1,0 +1,136 @@
+"""A learner that disagrees is named, excluded where that is safe, and taken back (R42)."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from atoll.monitor.page_data import page_data
+from atoll.monitor.status import status
+from atoll.monitor.summary import fold
+from atoll.simulator.specs import MS, LearnerSpec, S
+from atoll.storage.records import AgreementLine, FleetLine, MemberLine, SessionEndLine, SlotLine
+from tests.monitor.worlds import tape_of
+from tests.simulation.faults import FaultWorld
+from tests.simulation.helpers import equal
+from tests.simulation.plan import CHANGES, Fault, Plan
+from tests.simulation.random_plans import FAULTY_SEEDS, draw
+from tests.simulation.search import run_plan
+
+ROUND_NS = 800 * MS
+SETTINGS = {"fragments": 2, "interval": 8, "steps": 160}
+
+
+def disagrees(name: str = "l3", rounds: int = 1000) -> Fault:
+    return Fault(kind="disagrees", learner=name, at_ns=0, for_ns=rounds * ROUND_NS)
+
+
+def run(learners: list[LearnerSpec], *faults: Fault, dataset_rows: int = 0, **settings: Any) -> FaultWorld:
+    plan = Plan(seed=1, settings=SETTINGS | settings, learners=tuple(learners), faults=faults)
+    return run_plan(replace(plan, dataset_rows=dataset_rows))
+
+
+def merged_rounds(world: FaultWorld, name: str) -> set[int]:
+    slots = [line for line in world.records(SlotLine) if any(each.id.session.name == name for each in line.merged)]
+    return {line.slot // 2 for line in slots}
+
+
+def named(world: FaultWorld) -> set[str]:
+    return {line.session.name for line in world.records(AgreementLine) if line.fault == "direction"}
+
+
+def test_it_is_excluded_after_three_rounds__and_taken_back_when_it_recovers() -> None:
+    world = run(equal(4), disagrees(rounds=8))
+    assert set(range(1, 20)) - merged_rounds(world, "l3") == set(range(3, 10))
+    bad, good = [text for text in world.syncer.notices if "the work of learner l3" in text]
+    assert "is not merged until it agrees again" in bad
+    assert "check its data, labels, tokenizer" in bad
+    assert "in line with the other sites' again" in good
+
+
+def test_after_a_relapse__it_must_agree_twice_as_long() -> None:
+    world = run(equal(4), disagrees(rounds=5), replace(disagrees(rounds=5), at_ns=10 * ROUND_NS), steps=240)
+    states = [line for line in world.records(MemberLine) if "excluded" in (line.before, line.state)]
+    _, first, _, second = (round(line.now_ns / ROUND_NS) for line in states)
+    assert second - first > 11, "10 rounds between the faults, and up to 3 more"
+
+
+def test_it_shows_in_status_and_dashboard() -> None:
+    tape = tape_of(run(equal(4), disagrees()))
+    view = fold(tape[: len(tape) // 2])
+    now, page = status(view), page_data(view)
+    assert [row.state for row in now.learners] == ["ready"] * 3 + ["excluded"]
+    assert [round(row.agreement, 1) for row in now.learners] == [0.5, 0.5, 0.5, 0.0]
+    [warning] = now.warnings
+    assert warning.startswith("the work of learner l3 disagrees with the other sites'")
+    assert page["verdict"].startswith("3 of 4 learners take part: l3 has been excluded")
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        Fault(kind="crash", learner="l3", at_ns=6 * S, for_ns=S),
+        Fault(kind="cut control", learner="l3", at_ns=6 * S, for_ns=S),
+        Fault(kind="syncer dies", at_ns=6 * S, for_ns=S),
+    ],
+    ids=lambda fault: fault.kind,
+)
+def test_no_restart_ends_an_exclusion(fault: Fault) -> None:
+    assert max(merged_rounds(run(equal(4), disagrees(), fault), "l3")) <= 3
+
+
+def test_an_operator_turns_exclusion_off() -> None:
+    off = Fault(kind="set", at_ns=10 * ROUND_NS, factor=list(CHANGES).index("no exclusion") + 1)
+    world = run(equal(4), disagrees(), off)
+    assert merged_rounds(world, "l3") >= set(range(11, 20))
+    assert "may harm the model" in [text for text in world.syncer.notices if "l3 disagrees" in text][-1]
+
+
+@pytest.mark.parametrize(
+    ("learners", "settings"),
+    [
+        pytest.param(equal(4, private=True), {}, id="private data"),
+        pytest.param(equal(4), {"mode": "streaming"}, id="a lock mode"),
+        pytest.param([*equal(3), LearnerSpec(name="l3", tokens=4000)], {"quorum": 4}, id="most of the tokens"),
+    ],
+)
+def test_it_is_only_named__with(learners: list[LearnerSpec], settings: dict[str, Any]) -> None:
+    world = run(learners, disagrees(), **settings)
+    assert named(world) == {"l3"}
+    assert not world.checkers.exclusion.ever
+
+
+def test_nobody_is_judged__if_the_others_do_not_agree_or_are_one_site() -> None:
+    assert not named(run(equal(4), *(disagrees(f"l{i}") for i in range(3))))
+    crowd = [LearnerSpec(name=f"l{i}@crowd") for i in range(5)]
+    assert not named(run([*crowd, LearnerSpec(name="l3")], disagrees()))
+
+
+def test_the_lead_is_replaced() -> None:
+    world = run([LearnerSpec(name="l3", step_ns=90 * MS), *equal(3)], disagrees())
+    leads = [line.lead for line in world.records(FleetLine)]
+    assert "l3" in leads
+    assert leads[-1] in ("l0", "l1", "l2")
+
+
+@pytest.mark.parametrize("apply", ["rebase", "overwrite"])
+def test_the_others_train_the_whole_budget(apply: str) -> None:
+    world = run(equal(4), disagrees(), steps=0, tokens=600_000, apply=apply)
+    spent = {line.session.name: line.budget_tokens for line in world.records(SessionEndLine)}
+    assert spent.pop("l3") <= 32_000
+    assert sum(spent.values()) >= 568_000
+
+
+def test_the_others_read_every_row_of_an_epoch() -> None:
+    world = run(equal(4, batches=600), disagrees(), dataset_rows=2400, steps=0, epochs=1)
+    steps = {line.session.name: line.steps for line in world.records(SessionEndLine)}
+    [excluded] = [line for line in world.records(MemberLine) if line.state == "excluded"]
+    assert sum(steps.values()) - steps["l3"] >= 600 - excluded.now_ns // (100 * MS)
+    assert world.syncer.core.data.ledger.read_once <= 4 * (sum(steps.values()) - steps["l3"] + 32)
+
+
+def test_random_runs_with_faulty_learners() -> None:
+    worlds = [run_plan(draw(seed)) for seed in FAULTY_SEEDS[:3]]
+    assert any(world.checkers.exclusion.ever for world in worlds)

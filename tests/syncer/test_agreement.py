@@ -1,0 +1,77 @@
+"""Directions and lengths of contributions are compared with those of the other sites (R42)."""
+
+from __future__ import annotations
+
+from itertools import combinations
+from statistics import fmean
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from atoll.protocol.sites import voter_of
+from atoll.syncer.machine.agreement import Direction, Length, agreements, length_ratios, shrink_of
+from atoll.tensors.kernels_numpy import SKETCH_VALUES
+from atoll.tensors.sketches import direction
+
+X, Y = np.eye(2)
+
+
+@given(st.lists(st.sampled_from("abcde"), min_size=1, max_size=8), st.integers(0, 2**32))
+def test_agreements__are_mean_cosines_with_one_vote_per_site(voters: list[str], seed: int) -> None:
+    units = [each / np.linalg.norm(each) for each in np.random.default_rng(seed).standard_normal((len(voters), 5))]
+    directions = [Direction(voter, unit, 100) for voter, unit in zip(voters, units, strict=True)]
+    votes = {voter: np.mean([each.unit for each in directions if each.voter == voter], axis=0) for voter in voters}
+    for each, found in zip(directions, agreements(directions), strict=True):
+        others = [vote for voter, vote in votes.items() if voter != each.voter]
+        among = fmean(a @ b for a, b in combinations(others, 2)) if len(others) > 1 else None
+        assert found == (pytest.approx((fmean(each.unit @ vote for vote in others), among)) if others else None)
+
+
+def test_an_excluded_learner__is_measured__but_has_no_vote() -> None:
+    found = agreements([Direction("a", X, 1), Direction("b", X, 1), Direction("c", -X, 1, votes=False)])
+    assert found == [(1, None), (1, None), (-1, 1)]
+
+
+@pytest.mark.parametrize("tokens", [100, 25_600])
+def test_a_learner_with_other_tokens__is_expected_to_agree_less(tokens: int) -> None:
+    found = agreements([Direction("a", X, 1600), Direction("b", X, 1600), Direction("c", Y, tokens)])
+    assert found[2] == (0, 0.25)
+
+
+def test_learners_of_a_site__share_a_vote__but_those_of_the_owner_do_not() -> None:
+    assert len({voter_of(name) for name in ("l1@lab", "l2@lab", "l1", "lab", "l1@home")}) == 4
+
+
+def shrinks(*lengths: tuple[str, float, int], batches: tuple[int, ...] = (64,) * 11) -> list[float]:
+    sized = [Length(*each, each[2] * batch) for each, batch in zip(lengths, batches, strict=False)]
+    return list(map(shrink_of, length_ratios(sized)))
+
+
+def test_a_delta_that_is_too_long__gets_the_length_of_the_others() -> None:
+    assert shrinks(("a", 1, 24), ("b", 1, 24), ("c", 5, 24)) == pytest.approx([1, 1, 0.2])
+    assert shrinks(("a", 2, 24), ("b", 2, 24), ("slow", 5, 6)) == pytest.approx([1, 1, 0.2])
+    assert shrinks(("a", 1, 24), ("b", 1, 24), *[("c", 5, 24)] * 9) == pytest.approx([1, 1, *[0.2] * 9])
+
+
+@pytest.mark.parametrize("growth", [0.5, 1.0, 2.0])
+@pytest.mark.parametrize("steps", [(24, 1, 1, 1), (24, 24, 24, 1), (24, 6, 6), (24, 24, 2400)])
+def test_learners_of_any_speed__are_not_cut(growth: float, steps: tuple[int, ...]) -> None:
+    assert set(shrinks(*((str(i), count**growth, count) for i, count in enumerate(steps)))) == {1}
+
+
+def test_a_small_batch__may_have_the_noise_of_sgd() -> None:
+    assert set(shrinks(("a", 1, 24), ("b", 1, 24), ("small", 4, 24), batches=(64, 64, 4))) == {1}
+
+
+def test_nobody_is_cut__by_one_other_site__or_by_idle_ones() -> None:
+    assert set(shrinks(("a", 1, 24), ("a", 1, 24), ("b", 5, 24))) == {1}
+    assert set(shrinks(("a", 1, 24), ("b", 1, 24), ("idle", 1e-9, 24))) == {1}
+    assert set(shrinks(("a", 1, 24), ("b", 0, 24), ("c", 0, 24))) == {1}
+
+
+@pytest.mark.parametrize("value", [0.0, np.inf, np.nan, 3e38])
+def test_a_sketch_that_is_zero_or_overflows__has_no_direction(value: float) -> None:
+    part = np.full(SKETCH_VALUES, value, dtype=np.float32).tobytes()
+    assert direction([part, part, b"", b"odd"]) is None

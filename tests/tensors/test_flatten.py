@@ -1,0 +1,142 @@
+"""Flattening evens out singular values, keeps the norm, and makes no step of rounding noise."""
+
+from __future__ import annotations
+
+import runpy
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+
+from atoll.tensors.flatten import bands, flatten, flatten_values, matrix_shape
+from atoll.tensors.kernels_numpy import narrowed, widened
+from atoll.tensors.layout import BUFFER, TensorSpec
+from atoll.tensors.ranges import RANGE_VALUES
+
+AUDIT = runpy.run_path(str(Path(__file__).parents[2] / "tools" / "audit.py"))
+POWER = 1.0
+SIDES = st.integers(2, 70)
+
+
+def matrix(rows: int, columns: int, singular_values: np.ndarray, seed: int = 0) -> np.ndarray:
+    chance, rank = np.random.default_rng(seed), len(singular_values)
+    left, right = (np.linalg.qr(chance.standard_normal((side, rank)))[0] for side in (rows, columns))
+    return ((left * singular_values) @ right.T).astype(np.float32)
+
+
+def flattened(values: np.ndarray, power: float = POWER) -> np.ndarray:
+    flatten(result := values.copy(), power)
+    return result
+
+
+@pytest.mark.parametrize("shape", [(3, 50), (50, 3)])
+def test_singular_values__are_raised_to_one_minus_the_power(shape: tuple[int, int]) -> None:
+    found = np.linalg.svd(flattened(matrix(*shape, np.array([16.0, 4.0, 1.0])), 0.5), compute_uv=False)
+    assert found == pytest.approx(np.array([4, 2, 1]) * np.sqrt(273 / 21), rel=1e-3)
+
+
+@given(SIDES, SIDES, st.floats(0, 6), st.floats(0, 1), st.integers(-12, 12), st.integers(0, 2**32))
+def test_any_spectrum__keeps_its_norm__and_is_within_the_audit_tolerance(
+    rows: int, columns: int, decades: float, power: float, exponent: int, seed: int
+) -> None:
+    values = matrix(rows, columns, np.logspace(exponent, exponent - decades, min(rows, columns)), seed)
+    found, norm = flattened(values, power), np.linalg.norm(values.astype(np.float64))
+    assert np.linalg.norm(found.astype(np.float64)) == pytest.approx(norm, rel=1e-3)
+    assert (
+        np.linalg.norm(AUDIT["flattened"](torch.from_numpy(values), torch.zeros(1), power).numpy() - found)
+        < AUDIT["TOLERANCE"] * norm
+    )
+
+
+@pytest.mark.parametrize("shape", [(128, 4096), (128, 128), (4096, 8), (8, 16)])
+@pytest.mark.parametrize("rank", [1, 4])
+def test_low_rank__does_not_turn_the_rounding_of_bf16_into_a_step(shape: tuple[int, int], rank: int) -> None:
+    exact = matrix(*shape, np.ones(rank))
+    found = flattened(widened(narrowed(exact, np.dtype(np.uint16))))
+    assert np.linalg.norm(found - exact) < 0.003 * np.linalg.norm(exact)
+
+
+@pytest.mark.parametrize("shape", [(20, 50), (50, 20)])
+def test_rows_and_columns_that_nobody_trained__stay_zero(shape: tuple[int, int]) -> None:
+    values = matrix(*shape, np.logspace(0, -1, 20))
+    values[3], values[:, 5] = 0, 0
+    found = flattened(values)
+    assert not found[3].any()
+    assert not found[:, 5].any()
+    assert not np.allclose(found, values)
+
+
+@pytest.mark.parametrize("value", [0.0, 1e-40, 1e30, np.inf, np.nan])
+def test_a_band_without_a_decomposition__stays_as_it_is(value: float) -> None:
+    values = np.triu(np.full((4, 6), value, dtype=np.float32))
+    assert flattened(values).tobytes() == values.tobytes()
+
+
+def test_a_decomposition_that_fails__leaves_the_band(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(_: np.ndarray) -> None:
+        raise np.linalg.LinAlgError
+
+    monkeypatch.setattr(np.linalg, "eigh", fail)
+    values = matrix(4, 6, np.array([4.0, 1.0]))
+    assert np.array_equal(flattened(values), values)
+
+
+@pytest.mark.parametrize(
+    ("framework", "name", "shape", "expected"),
+    [
+        ("pytorch", "linear.weight", (512, 64), (512, 64)),
+        ("pytorch", "conv1d.weight", (64, 32, 5), (64, 160)),
+        ("pytorch", "conv2d.weight", (64, 32, 3, 3), (64, 288)),
+        ("pytorch", "depthwise.weight", (64, 1, 3, 3), (64, 9)),
+        ("pytorch", "experts.up_proj", (8, 512, 64), (512, 64)),
+        ("pytorch", "norm.weight", (64,), None),
+        ("pytorch", "cls_token", (1, 1, 64), None),
+        ("jax", "conv.kernel", (3, 3, 32, 64), (32, 64)),
+        ("jax", "query.kernel", (512, 8, 64), (512, 512)),
+        ("jax", "query.bias", (8, 64), None),
+        ("jax", "out.kernel", (8, 64, 512), (64, 512)),
+        ("jax", "stacked.dense.kernel", (12, 512, 2048), (512, 2048)),
+        ("jax", "stacked.query.kernel", (12, 512, 8, 64), (512, 512)),
+        ("jax", "stacked.lora_a", (12, 512, 4), (512, 4)),
+        ("jax", "stacked.norm.scale", (12, 512), None),
+    ],
+)
+def test_matrices_of_a_tensor(framework: str, name: str, shape: tuple[int, ...], expected: tuple[int, int]) -> None:
+    assert matrix_shape(TensorSpec(name, shape, "float32", framework=framework)) == expected
+
+
+def test_embeddings_and_buffers__are_not_flattened() -> None:
+    assert matrix_shape(TensorSpec("wte", (100, 64), "float32", averaged=True)) is None
+    assert matrix_shape(TensorSpec("table", (100, 64), "float32", kind=BUFFER)) is None
+
+
+@pytest.mark.parametrize(("cosine", "power"), [(1.0, 0.0), (0.6, 0.64), (0.0, 1.0), (-0.9, 1.0)])
+def test_a_band_that_continues_the_momentum__is_flattened_less(cosine: float, power: float) -> None:
+    band, sideways = np.float32([[4, 0], [0, 3]]), np.float32([[0, 5], [0, 0]])
+    momentum, values = cosine * band + (1 - cosine**2) ** 0.5 * sideways, band.flatten()
+    flatten_values(values, momentum.ravel(), TensorSpec("w", (2, 2), "float32"), 0, 128, 1.0)
+    assert values == pytest.approx(flattened(band, power).ravel())
+
+
+@pytest.mark.parametrize("framework", ["pytorch", "jax"])
+def test_an_idle_expert__is_not_mixed_with_a_busy_one__also_in_a_slice(framework: str) -> None:
+    whole = TensorSpec("experts", (4, 12, 20), "float32", framework=framework)
+    busy, idle = matrix(12, 20, np.logspace(0, -1, 12)), 0.05 * matrix(12, 20, np.logspace(0, -1, 12), seed=1)
+    values = np.concatenate([busy, idle]).ravel()
+    flatten_values(values, 0 * values, whole.slice_rows(1, 2), 0, 128, POWER)
+    assert np.array_equal(values.reshape(2, 12, 20), [flattened(busy), flattened(idle)])
+
+
+@given(st.integers(1, 3), st.integers(2, 400), st.integers(2, 3000), st.integers(2, 200), st.integers(0, 5))
+def test_bands__are_those_of_the_audit(stack: int, rows: int, columns: int, band_rows: int, skipped: int) -> None:
+    positions, offset = np.arange(stack * rows * columns), skipped * columns
+    ours = [
+        (band[0, 0], *band.shape)
+        for cut in range(0, len(positions), RANGE_VALUES)
+        for band in bands(positions[cut : cut + RANGE_VALUES], offset + cut, (rows, columns), band_rows)
+    ]
+    assert ours == list(AUDIT["bands"]([("w", len(positions), False)], [(rows, columns, offset)], band_rows))
+    assert all(min(band[1:]) <= band_rows for band in ours)
