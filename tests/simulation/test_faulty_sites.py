@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+import numpy as np
 import pytest
 
 from atoll.monitor.page_data import page_data
@@ -12,6 +13,7 @@ from atoll.monitor.status import status
 from atoll.monitor.summary import fold
 from atoll.simulator.specs import MS, LearnerSpec, S
 from atoll.storage.records import AgreementLine, FleetLine, MemberLine, SessionEndLine, SlotLine
+from atoll.tensors.kernels_numpy import SKETCH_VALUES
 from tests.monitor.worlds import tape_of
 from tests.simulation.faults import FaultWorld
 from tests.simulation.helpers import equal
@@ -108,6 +110,24 @@ def test_nobody_is_judged__if_the_others_do_not_agree_or_are_one_site() -> None:
     assert not named(run([*crowd, LearnerSpec(name="l3")], disagrees()))
 
 
+def test_a_site_with_most_of_the_tokens__loses_none_of_its_learners() -> None:
+    crowd = [LearnerSpec(name=f"l{i}@crowd") for i in range(5)]
+    world = run([*crowd, *equal(2)], *(disagrees(spec.name) for spec in crowd))
+    assert named(world) == {spec.name for spec in crowd}
+    assert not world.checkers.exclusion.ever
+
+
+@pytest.mark.parametrize(("private", "expected"), [(False, {"l0", "l1"}), (True, set())])
+def test_two_sites_that_work_against_each_other__are_both_named(monkeypatch, private: bool, expected: set[str]) -> None:
+    directions = {name: np.full(SKETCH_VALUES, sign, np.float32).tobytes() for name, sign in (("l0", 1), ("l1", -1))}
+    monkeypatch.setattr(FaultWorld, "sketch_of", lambda _, key: directions[key.session.name])
+    world = run(
+        [LearnerSpec(name="l0", tokens=3000, private=private), LearnerSpec(name="l1", private=private)], quorum=2
+    )
+    assert named(world) == expected
+    assert not world.checkers.exclusion.ever
+
+
 def test_the_lead_is_replaced() -> None:
     world = run([LearnerSpec(name="l3", step_ns=90 * MS), *equal(3)], disagrees())
     leads = [line.lead for line in world.records(FleetLine)]
@@ -132,5 +152,5 @@ def test_the_others_read_every_row_of_an_epoch() -> None:
 
 
 def test_random_runs_with_faulty_learners() -> None:
-    worlds = [run_plan(draw(seed)) for seed in FAULTY_SEEDS[:3]]
+    worlds = [run_plan(draw(seed)) for seed in FAULTY_SEEDS[:6]]
     assert any(world.checkers.exclusion.ever for world in worlds)

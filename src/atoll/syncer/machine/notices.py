@@ -18,6 +18,8 @@ def warn_of_loss_jumps(ctx: Context, roster: Roster, member: Member, ratio: floa
     """Warn once per session if updates raise a learner's loss by `ratio`, although the data is declared as shared."""
     if ratio < LOSS_JUMP_MIN or member.jumps_warned or ctx.fleet.data != "shared" or len(roster.ready()) < 2:
         return
+    if ctx.fleet.excluded:  # the cause is known
+        return
     member.jumps_warned = True
     text = (
         f"the loss of learner {member.session.name} jumps by {ratio - 1:.0%} after each update, so its data probably "

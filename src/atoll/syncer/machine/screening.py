@@ -18,6 +18,7 @@ from atoll.protocol.sites import voter_of
 from atoll.storage.records import AgreementLine
 from atoll.syncer.machine.agreement import (
     LENGTH_MAX,
+    SITES_MIN,
     Agreement,
     Direction,
     Length,
@@ -35,10 +36,13 @@ from atoll.tensors.sketches import direction
 ROUNDS = 3
 """Rounds of evidence in a row that begin or end a fault."""
 DOUBLINGS_MAX = 4
+"""A recovery takes at most 48 rounds."""
 DISAGREES_BELOW, AGREES_ABOVE = 0.25, 0.6
 """Shares of the expected agreement."""
 NOISE_FACTOR = 4
 """The others must agree this many times as much as random deltas typically do."""
+OPPOSED = 0.1
+"""Two sites with an agreement below minus this work against each other."""
 DECIMALS = 4
 
 
@@ -51,6 +55,11 @@ class Verdict:
     """Rounds in a row whose evidence contradicts `faulty`."""
     recoveries: int = 0
     """Each one doubles the rounds that the next takes: a faulty learner can look sound while it is not merged."""
+
+    @property
+    def suspect(self) -> bool:
+        """Whether it has the fault, or its newest round suggests so."""
+        return self.faulty or self.against > 0
 
     def add(self, contradicts: bool) -> None:
         """Count the evidence of one round."""
@@ -143,19 +152,26 @@ class Screening:
             evidence.direction.add(agrees and ratio <= LENGTH_MAX)
         elif expected is not None:
             evidence.direction.add(expected > clear and own < DISAGREES_BELOW * expected)
+        elif self._is_shared_by_two_sites():
+            evidence.direction.add(own < -max(clear, OPPOSED))
         if expected is not None:
             evidence.length.add((ratio > LENGTH_MAX) != evidence.length.faulty)
-        self._decide(member, evidence.direction.faulty)
+        self._decide(member, evidence.direction.faulty, others_agree=(expected or 0.0) > clear)
         figures = round(own, DECIMALS), expected and round(expected, DECIMALS), round(ratio, DECIMALS)
         line = AgreementLine(self._ctx.now_ns, member.session, *figures, evidence.fault)
         self._ctx.write(line)
         self._announce(member, evidence, line)
 
-    def _decide(self, member: Member, disagrees: bool) -> None:
+    def _is_shared_by_two_sites(self) -> bool:
+        """Return whether opposed work would have to be a fault of one of two sites. Both then get a warning."""
+        sites = {voter_of(m.session.name) for m in self._roster if m.training}
+        return len(sites) == SITES_MIN - 1 and not self._ctx.fleet.private
+
+    def _decide(self, member: Member, disagrees: bool, *, others_agree: bool) -> None:
         name, excluded = member.session.name, self._ctx.fleet.excluded
         if name in excluded and not disagrees:
             self._fleet.exclude([each for each in excluded if each != name])
-        elif disagrees and name not in excluded and self._may_exclude():
+        elif disagrees and others_agree and name not in excluded and self._may_exclude():
             self._fleet.exclude([*excluded, name])
 
     def _may_exclude(self) -> bool:
@@ -163,7 +179,7 @@ class Screening:
         if self._ctx.config.locked or self._ctx.fleet.private or not self._ctx.tuned.exclusion:
             return False
         training = [m for m in self._roster if m.training]
-        sound = [m for m in training if not self._evidence_of(m.session.name).direction.faulty]
+        sound = [m for m in training if not self._evidence_of(m.session.name).direction.suspect]
         return 2 * sum(map(self._roster.throughput, sound)) > sum(map(self._roster.throughput, training))
 
     def _announce(self, member: Member, evidence: Evidence, line: AgreementLine) -> None:
