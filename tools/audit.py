@@ -21,6 +21,8 @@ BLOCK, RANGE, CANCELLED = 65536, 1048576, 2.0**-20
 SPACINGS = {4: 0.25, 3: 0.5, 2: 0.95}
 TOLERANCE = 1e-3
 """Largest error of a flattened band, as a share of its norm."""
+TINY = 1e-12
+"""Smaller norms count as this one, because the syncer's Gram matrix underflows in fp32."""
 
 
 class Differs(Exception): ...
@@ -193,7 +195,10 @@ def check_flattened(run, line, plain, momentum):
         ours, theirs, before = (x[start : start + rows * columns].view(rows, columns) for x in (plain, kept, momentum))
         if not ours.any():
             continue
-        error = (flattened(ours, before, run.set["flatten_power"]) - theirs).norm() / ours.double().norm()
+        run.bands += 1
+        error = (flattened(ours, before, run.set["flatten_power"]) - theirs).norm() / max(
+            float(ours.double().norm()), TINY
+        )
         if error <= TOLERANCE:
             ours.copy_(theirs)
         else:  # the syncer leaves a band as it is if its decomposition fails
@@ -248,7 +253,7 @@ class Run:
         must(self.last is not None, "the run did not come to its finish")
         shard_lost = any(not x["there"] for x in self.kind("shardline"))
         self.incomplete = {x["slot"] for x in self.kind("outcomeline") if shard_lost}
-        self.unflattened = 0
+        self.bands = self.unflattened = 0
         self.tuned = [x for x in self.kind("settingsline") if not x["refused"]]
         self.ends = {tuple(x["session"]): x for x in self.kind("sessionendline")}
 
@@ -366,7 +371,7 @@ def redo_shrinks(run, line):
     bounded = len(sites) >= 3 and (run.set["mode"], run.set["weighting"]) == ("decoupled", "auto")
     for site, m in ((site, m) for site, own in sites.items() for m in own):
         others, expected = [own for other, own in sites.items() if other != site], 0.0
-        for a, b in ((0.5, 0), (2, 0), (1, -0.5)) if bounded else ():
+        for a, b in ((0.5, 0), (2, 0), (0, 0.5), (1, -0.5)) if bounded else ():
             usual = median_high(median_high(x["norm"] / grown(x, a, b) for x in own) for own in others)
             expected = max(expected, usual * grown(m, a, b))
         shrink = expected / m["norm"] if m["norm"] > 1.5 * expected > 0 else 1.0
@@ -452,6 +457,7 @@ def redo_merges(run):
         states[p] = dict([*states[p].items()][-1:]) | {version[p]: (theta[p], momentum[p], shadow[p])}
     outcomes = [(*x["id"][0], x["id"][2]) for x in run.kind("outcomeline")]
     must(len(seen) + len(outcomes) == len(seen.union(outcomes)), "a contribution has two outcomes")
+    must(run.unflattened <= run.bands / 100, f"{run.unflattened} of {run.bands} bands are not flattened")
     check_model(run, theta, version, newest, spans)
     return merged, made
 

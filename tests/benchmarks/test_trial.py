@@ -102,6 +102,18 @@ def test_a_faulty_site__is_named__and_does_little_harm(fault: str) -> None:
     assert faulty.loss < 1.06 * decoupled(sound, Points()).loss
 
 
+@pytest.mark.parametrize(
+    "trial",
+    [
+        Trial(machines=(*[Machine(batch=1 / 16)] * 3, ONE), steps=120, lr=3e-4),
+        Trial(machines=(*[ONE] * 3, Machine(speed=0.25)), steps=400, lr=1e-2, settings={"interval": 8}),
+    ],
+    ids=["a large batch among small ones", "a slow learner near convergence"],
+)
+def test_a_sound_learner_that_differs__is_not_named(trial: Trial) -> None:
+    assert not decoupled(trial, Points()).named
+
+
 def test_slow_machines__do_no_harm__as_they_do_with_the_papers_weights() -> None:
     trial = Trial(machines=(ONE, *[Machine(speed=0.25)] * 3), steps=288)
     paper = decoupled(replace(trial, settings={"weighting": "paper"}), Points())

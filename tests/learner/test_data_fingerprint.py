@@ -28,7 +28,7 @@ def test_augmentation__floats_and_folders__do_not_count() -> None:
         flipped = [0, 1][:: random.SystemRandom().choice((1, -1))]
         return {"label": index, "flipped": flipped, "score": 0.1 * len(folder), "file": f"{folder}/{index}.png"}
 
-    assert fingerprint(lambda n: row(n, "/a")) == fingerprint(lambda n: row(n, "/b/c")) != ()
+    assert fingerprint(lambda n: row(n, "/a")) == fingerprint(lambda n: row(n, "../c")) != ()
     assert fingerprint(lambda _: torch.randint(100, (4,))) == ()
 
 
@@ -50,4 +50,4 @@ def test_random_state__is_unchanged() -> None:
         action()
         return draw()
 
-    assert after(lambda: fingerprint(draw)) == after(lambda: None)
+    assert after(lambda: fingerprint(draw)) == after(lambda: fingerprint(lambda _: draw()[3])) == after(lambda: None)

@@ -102,7 +102,7 @@ TOLD = {
     missed_round: r"l1 missed a whole round, with no fragment merged in between; the last: its slot "
     r"had closed \(slot 9\); its round trip is too long",
     other_units: r"l1 reports 128,000 tokens per step, but the run's batch is 1,000, so each of its steps counts as",
-    disagrees: r"learner l1 disagrees with the other sites' .agreement -0.30, expected 0.20., and may harm the model",
+    disagrees: r"learner l1 disagrees with the other sites .agreement -0.30, expected 0.20., and its work may harm",
     too_long: r"learner l1 changes the model 4.2 times as much as the other sites do; check that it has their learning",
     left: r"l1 ended before the run \(its script ended before the run\) with 50\.0% of its work not merged: [\d,]+ ",
 }

@@ -46,10 +46,10 @@ def named(world: FaultWorld) -> set[str]:
 def test_it_is_excluded_after_three_rounds__and_taken_back_when_it_recovers() -> None:
     world = run(equal(4), disagrees(rounds=8))
     assert set(range(1, 20)) - merged_rounds(world, "l3") == set(range(3, 10))
-    bad, good = [text for text in world.syncer.notices if "the work of learner l3" in text]
+    bad, good = [text for text in world.syncer.notices if "learner l3" in text and "other sites" in text]
     assert "is not merged until it agrees again" in bad
     assert "check its data, labels, tokenizer" in bad
-    assert "in line with the other sites' again" in good
+    assert "in line with the other sites again" in good
 
 
 def test_after_a_relapse__it_must_agree_twice_as_long() -> None:
@@ -66,7 +66,7 @@ def test_it_shows_in_status_and_dashboard() -> None:
     assert [row.state for row in now.learners] == ["ready"] * 3 + ["excluded"]
     assert [round(row.agreement, 1) for row in now.learners] == [0.5, 0.5, 0.5, 0.0]
     [warning] = now.warnings
-    assert warning.startswith("the work of learner l3 disagrees with the other sites'")
+    assert warning.startswith("learner l3 disagrees with the other sites")
     assert page["verdict"].startswith("3 of 4 learners take part: l3 has been excluded")
 
 

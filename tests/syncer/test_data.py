@@ -145,11 +145,12 @@ def test_data_set__with_other_rows__is_refused__unless_only_a_few_differ() -> No
     assert set(faults.values()) == {""}
 
 
-def test_data_set__with_other_rows__is_named_to_the_operator_and_its_site__if_it_is_not_strict() -> None:
+def test_data_set__with_other_rows__is_named_to_the_operator_and_both_sites__if_it_is_not_strict() -> None:
     bench = two()
     for name, fingerprint in {"a": (1, 2, 3, 4), "b": (1, 2, 0, 0)}.items():
         bench.say(name, RowsRequest(1, ROWS, 5, 1, fingerprint))
     [advice] = bench.told("b", Advice)
+    assert bench.told("a", Advice) == [advice]
     assert advice.text.startswith("learner b has other data than learner a in 2 of 4 rows")
     assert advice.text in [line.text for line in bench.written(NoticeLine)]
     assert bench.told("b", RowsGranted)[-1].ranges

@@ -101,11 +101,13 @@ def test_a_decomposition_that_fails__leaves_the_band(monkeypatch: pytest.MonkeyP
         ("jax", "stacked.dense.kernel", (12, 512, 2048), (512, 2048)),
         ("jax", "stacked.query.kernel", (12, 512, 8, 64), (512, 512)),
         ("jax", "stacked.lora_a", (12, 512, 4), (512, 4)),
+        ("jax", "stacked.lora_b", (12, 4, 512), (4, 512)),
         ("jax", "stacked.norm.scale", (12, 512), None),
     ],
 )
 def test_matrices_of_a_tensor(framework: str, name: str, shape: tuple[int, ...], expected: tuple[int, int]) -> None:
-    assert matrix_shape(TensorSpec(name, shape, "float32", framework=framework)) == expected
+    tensor = TensorSpec(name, shape, "float32", framework=framework)
+    assert matrix_shape(tensor) == matrix_shape(tensor.slice_rows(0, 1)) == expected
 
 
 def test_embeddings_and_buffers__are_not_flattened() -> None:

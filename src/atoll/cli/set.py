@@ -32,9 +32,9 @@ class Set:
 
     outer-lr and outer-momentum: the outer Nesterov step. quorum: learners needed for a merge; 0: the default.
     grace: share of the spare time for which a slot waits for slower learners; 0: none. batch-tokens: tokens in one
-    step of the run. steps, tokens or epochs: a greater length, in the run's unit. exclusion: off also merges
-    learners whose work disagrees with the other sites'; on is the default. The change is recorded on the tape and
-    survives a restart of the syncer; run.toml keeps the initial settings.
+    step of the run. steps, tokens or epochs: a greater length, in the run's unit. exclusion: on (the default) or
+    off; whether to drop the work of learners that disagree with other sites. The change is recorded on the tape
+    and survives a restart of the syncer; run.toml keeps the initial settings.
     """
 
     run: Path = argument("Directory of the run, on this machine or a shared disk.")

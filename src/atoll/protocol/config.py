@@ -137,7 +137,7 @@ class Method:
     overlap: int | None = advanced("tau: steps that a transfer may take. Always 0 for diloco.")
     merge: str | None = advanced(
         "Merge rule. average takes the weighted mean; rda averages directions and lengths separately, as in the paper; "
-        "flatten also evens out the singular values of each matrix. Default: flatten, or rda if learners wait.",
+        "flatten also evens out the singular values of each matrix. Default: flatten (streaming, diloco: rda).",
         choices=CHOICES["merge"],
     )
     weighting: str | None = advanced(
@@ -225,7 +225,7 @@ class RunConfig(Method):
     band_rows: int = 128
     """Rows of a matrix that are flattened together. More rows take more time per value."""
     flatten_power: float = 1.0
-    """Flattening raises singular values to 1 minus this power, at most."""
+    """Largest power p in flattening, which replaces each singular value s with s ** (1 - p). 0: no flattening."""
     exclusion: int = 1
     """1: a learner that persistently disagrees with the others is not merged (R42); 0: it only causes a warning."""
     stretch_max: int = 1

@@ -280,7 +280,7 @@ class RowsRequest:
     fingerprint: Annotated[tuple[Count, ...], Meta(max_length=FINGERPRINT_ROWS)] = ()
     """Checksums of a few rows; empty if the learner's data is not compared."""
     strict: bool = False
-    """Whether the learner wants no rows if its checksums differ from another's. Otherwise both are warned."""
+    """Whether to refuse the request if its checksums differ from another learner's. Otherwise the syncer warns."""
 
 
 LearnerMessage = Hello | Report | Heartbeat | Announce | Declare | Leave | RowsRequest

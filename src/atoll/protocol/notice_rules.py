@@ -51,7 +51,7 @@ def fault_text(name: str, fault: str, agreement: float, expected: float | None, 
     figures = f"agreement {agreement:.2f}" + ("" if expected is None else f", expected {expected:.2f}")
     action = "is not merged until it agrees again (`atoll set RUN exclusion=off` merges it anyway)"
     return (
-        f"the work of learner {name} disagrees with the other sites' ({figures}), and "
+        f"learner {name} disagrees with the other sites ({figures}), and its work "
         f"{action if excluded else 'may harm the model'}; {ReasonCode.DISAGREES.remedy}"
     )
 

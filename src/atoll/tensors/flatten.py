@@ -26,13 +26,13 @@ def matrix_shape(tensor: TensorSpec) -> tuple[int, int] | None:
     """Return (rows, columns) of the matrices that a tensor holds end to end; None if it is not flattened.
 
     A shape does not say whether it is a convolution, a set of attention heads, or a stack of layers or experts. The
-    split with the largest possible rank is right for the layouts of PyTorch and Flax. In Flax, a short first dimension
-    never counts rows, so that stacked adapters of low rank stay apart too.
+    split with the largest possible rank is right for the layouts of PyTorch and Flax. In Flax, the first dimension
+    counts rows only if it is the largest, so that stacked adapters of low rank stay apart too.
     """
-    shape, is_flax = tensor.whole.shape, tensor.framework != PYTORCH
+    shape, is_flax = tensor.whole.shape, tensor.whole.framework != PYTORCH
     if tensor.averaged or tensor.kind != PARAMETER or (is_flax and tensor.name.endswith(VECTOR_NAMES)):
         return None
-    first = 2 if is_flax and len(shape) > 2 and shape[0] < shape[1] else 1
+    first = 2 if is_flax and len(shape) > 2 and shape[0] < max(shape) else 1
     splits = [(shape[at - 1], prod(shape[at:])) for at in range(first, len(shape))]
     return max((split for split in splits if min(split) > 1), key=min, default=None)
 

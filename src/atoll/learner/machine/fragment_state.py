@@ -131,7 +131,8 @@ class LearnerFragment:
     def not_merged(self, slot: int, *, missed: bool = True) -> None:
         """Settle the unsettled contribution: its slot is over without it.
 
-        Missed work is overdue. After a refusal the fragment waits for its turn, or it would send a single step.
+        After a missed slot, the fragment is due again at once. After a refusal, it waits for its next turn, because
+        the next contribution would otherwise contain only one step.
         """
         self.unsettled = None
         self.last_named = 0 if missed else self.last_named

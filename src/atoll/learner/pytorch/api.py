@@ -112,7 +112,7 @@ class Learner(BaseLearner):
         """
         self._schedules.follow(scheduler, total)
 
-    def batches(self, loader: Iterable[Batch], *, shared: bool = True, verify: bool = False) -> Iterator[Batch]:
+    def batches(self, loader: Iterable[Batch], *, shared: bool = True, verify: bool | None = None) -> Iterator[Batch]:
         """Yield batches of the loader until the run's epoch ends or, in a script without epochs, until the run is over.
 
         A script has epochs if it passes `epochs=` to `join` or calls `learner.epochs()`. After the end of the run, each
@@ -125,7 +125,8 @@ class Learner(BaseLearner):
             loader: A `DataLoader`, or anything else that yields batches.
             shared: Set this to False if each learner has its own data. Before the first step, this has the same
                 effect as `shared=False` in `atoll.join`.
-            verify: Raise an error instead of a warning if a sample of rows differs from that of another learner.
+            verify: By default, Atoll reads a few rows and warns if they differ from another learner's. With True it
+                raises an error instead, and with False it reads none.
 
         Raises:
             ConfigError: The other learners share a different data set.

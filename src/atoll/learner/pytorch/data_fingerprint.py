@@ -19,6 +19,9 @@ from torch.utils.data import DataLoader
 
 from atoll.protocol.messages import FINGERPRINT_ROWS
 
+VALUES_MAX = 4096
+"""About this many values of a large array are sampled."""
+
 
 def data_fingerprint(loader: Any) -> tuple[int, ...]:
     """Return checksums of a few rows of the loader's data set, or none if no field is stable or readable."""
@@ -50,10 +53,12 @@ def data_fingerprint(loader: Any) -> tuple[int, ...]:
 @contextlib.contextmanager
 def _random_state_kept() -> Iterator[None]:
     python_state, numpy_state = random.getstate(), np.random.get_state()
-    with torch.random.fork_rng(devices=[]):
-        yield
-    random.setstate(python_state)
-    np.random.set_state(numpy_state)
+    try:
+        with torch.random.fork_rng(devices=[]):
+            yield
+    finally:
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)
 
 
 def _checksums(row: Any) -> dict[str, int]:
@@ -71,11 +76,13 @@ def _fields(row: Any) -> dict[str, int]:
 
 def _exact_values(value: Any) -> Iterator[Any]:
     if isinstance(value, str):
-        yield os.path.basename(value) if os.path.isabs(value) else value  # machines keep files in different places
+        is_path = os.path.isabs(value) or " " not in value
+        yield os.path.basename(value) if is_path else value  # machines keep files in different places
     elif isinstance(value, int):
         yield value
     elif isinstance(value, Mapping | list | tuple):
         for each in [value[key] for key in sorted(value, key=str)] if isinstance(value, Mapping) else value:
             yield from _exact_values(each)
     elif str(getattr(value, "dtype", "")).endswith(("int32", "int64")):  # narrower integers are decoded images or sound
-        yield from value.reshape(-1).tolist()
+        flat = value.reshape(-1)
+        yield from flat[:: len(flat) // VALUES_MAX | 1].tolist()

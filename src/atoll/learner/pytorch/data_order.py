@@ -54,7 +54,7 @@ class DataOrder:
         return self._by_epoch and not self._open_loops
 
     def batches(
-        self, loader: Any, *, shared: bool = True, by_epoch: bool = False, verify: bool = False
+        self, loader: Any, *, shared: bool = True, by_epoch: bool = False, verify: bool | None = None
     ) -> Generator[Any, None, None]:
         """Yield batches without end. Of several loaders at the same time, only the first is shared and counted.
 
@@ -67,7 +67,7 @@ class DataOrder:
         if self._loops.get(id(loader)) is not loop:
             yield from self._loop(loader, shared, by_epoch, verify)
 
-    def _loop(self, loader: Any, shared: bool, by_epoch: bool, verify: bool) -> Generator[Any, None, None]:
+    def _loop(self, loader: Any, shared: bool, by_epoch: bool, verify: bool | None) -> Generator[Any, None, None]:
         self._reader.has_private_loader |= not shared
         self._by_epoch, counts = by_epoch, not self._open_loops
         may_share = shared and self._reader.choice.shared and not self._sharing
@@ -77,8 +77,8 @@ class DataOrder:
             stream = self._stream(loader, may_share=may_share)
         elif may_share:
             restore = share(loader, self._reader)
-        if restore and self._reader.rows.fingerprint is None:
-            self._reader.rows.fingerprint, self._reader.rows.strict = data_fingerprint(loader), verify
+        if restore and verify is not False and self._reader.rows.fingerprint is None:
+            self._reader.rows.fingerprint, self._reader.rows.strict = data_fingerprint(loader), bool(verify)
         source = self._shared(loader, restore) if restore else self._in_own_order(loader)
         self._open_loops += 1
         try:

@@ -79,6 +79,7 @@ class Length(NamedTuple):
 GROWTHS: tuple[Callable[[Length], float], ...] = (
     lambda each: sqrt(each.steps),  # steps that are mostly noise
     lambda each: each.steps * each.steps,  # aligned steps that speed up, as in a warm-up or with momentum
+    lambda each: sqrt(each.tokens),  # steps that straighten as the batch grows, as with Adam
     lambda each: each.steps / sqrt(each.tokens),  # noise that grows as the batch shrinks, as with SGD
 )
 """Ways in which the norm of a sound delta can depend on its size."""
@@ -88,7 +89,7 @@ def length_ratios(lengths: Sequence[Length]) -> list[float]:
     """Return each norm over the one that the other sites suggest for its steps; 1 with fewer than three sites.
 
     Each contribution gets the largest estimate of GROWTHS, so that a strong learner among slow ones is not cut, and
-    neither is one with a small batch.
+    neither is one with another batch size.
     """
     by_voter = defaultdict(list)
     for each in lengths:

@@ -67,7 +67,8 @@ class SharedData:
                 self._ctx.send(member.stream, RowsGranted(message.number, fault=fault))
                 return ""
             self._ctx.notice(fault, WASTED)
-            self._ctx.send(member.stream, Advice(fault))
+            for each in filter(None, (member, self._reader())):  # either may be the wrong one
+                self._ctx.send(each.stream, Advice(fault))
         member.data_fingerprint = message.fingerprint
         self.ledger.use(message.dataset_rows, member.session.name)
         ranges = self.ledger.offer(message.wanted, min(message.least, LEAST_MAX), len(self._roster.ready()))

@@ -35,6 +35,8 @@ from atoll.tensors.sketches import direction
 
 ROUNDS = 3
 """Rounds of evidence in a row that begin or end a fault."""
+EVIDENCE_MIN = 0.6
+"""Sum of the expected agreement in the rounds that begin a fault. Weak agreement is noisy, and takes more rounds."""
 DOUBLINGS_MAX = 4
 """A recovery takes at most 48 rounds."""
 DISAGREES_BELOW, AGREES_ABOVE = 0.25, 0.6
@@ -42,7 +44,7 @@ DISAGREES_BELOW, AGREES_ABOVE = 0.25, 0.6
 NOISE_FACTOR = 4
 """The others must agree this many times as much as random deltas typically do."""
 OPPOSED = 0.1
-"""Two sites with an agreement below minus this work against each other."""
+"""Two sites work against each other if their agreement is below -OPPOSED."""
 DECIMALS = 4
 
 
@@ -53,20 +55,23 @@ class Verdict:
     faulty: bool = False
     against: int = 0
     """Rounds in a row whose evidence contradicts `faulty`."""
+    weight: float = 0.0
+    """Sum of the weights of these rounds."""
     recoveries: int = 0
-    """Each one doubles the rounds that the next takes: a faulty learner can look sound while it is not merged."""
+    """Number of recoveries. Each doubles the rounds for the next: a faulty learner can look sound while excluded."""
 
     @property
     def suspect(self) -> bool:
         """Whether it has the fault, or its newest round suggests so."""
         return self.faulty or self.against > 0
 
-    def add(self, contradicts: bool) -> None:
+    def add(self, contradicts: bool, weight: float = EVIDENCE_MIN) -> None:
         """Count the evidence of one round."""
-        self.against = self.against + 1 if contradicts else 0
-        if self.against == ROUNDS << (min(self.recoveries, DOUBLINGS_MAX) if self.faulty else 0):
+        self.against, self.weight = (self.against + 1, self.weight + weight) if contradicts else (0, 0.0)
+        rounds = ROUNDS << (min(self.recoveries, DOUBLINGS_MAX) if self.faulty else 0)
+        if self.against >= rounds and self.weight >= EVIDENCE_MIN:
             self.recoveries += self.faulty
-            self.faulty, self.against = not self.faulty, 0
+            self.faulty, self.against, self.weight = not self.faulty, 0, 0.0
 
 
 @dataclass(slots=True)
@@ -122,7 +127,7 @@ class Screening:
                     self._judge(member, evidence)
 
     def bound(self, inputs: Sequence[Contribution]) -> None:
-        """Shorten the inputs of a merge that are far longer than the others. Runs that follow a paper do not."""
+        """Shorten the inputs of a merge that are far longer than the others, unless the run uses a paper's method."""
         if not self._ctx.config.locked and self._ctx.config.weighting != "paper":
             for contribution, ratio in zip(inputs, _length_ratios(inputs), strict=True):
                 contribution.shrink = shrink_of(ratio)
@@ -147,31 +152,33 @@ class Screening:
         own, ratio = fmean(each.own for each, _ in counted), median(ratio for _, ratio in counted)
         expected = None if counted[0][0].expected is None else fmean(each.expected or 0.0 for each, _ in counted)
         clear = NOISE_FACTOR * self._noise * sqrt(len(found) / len(counted))
+        disagrees = expected is not None and expected > clear and own < DISAGREES_BELOW * expected
         if evidence.direction.faulty:
-            agrees = own > (clear if expected is None else AGREES_ABOVE * max(0.0, expected))
+            agrees = own > (clear if expected is None else max(clear / 2, AGREES_ABOVE * expected))
             evidence.direction.add(agrees and ratio <= LENGTH_MAX)
         elif expected is not None:
-            evidence.direction.add(expected > clear and own < DISAGREES_BELOW * expected)
+            evidence.direction.add(disagrees, expected)
         elif self._is_shared_by_two_sites():
-            evidence.direction.add(own < -max(clear, OPPOSED))
+            evidence.direction.add(own < -max(clear, OPPOSED), -own)
         if expected is not None:
             evidence.length.add((ratio > LENGTH_MAX) != evidence.length.faulty)
-        self._decide(member, evidence.direction.faulty, others_agree=(expected or 0.0) > clear)
+        self._decide(member, faulty=evidence.direction.faulty, disagrees=disagrees)
         figures = round(own, DECIMALS), expected and round(expected, DECIMALS), round(ratio, DECIMALS)
         line = AgreementLine(self._ctx.now_ns, member.session, *figures, evidence.fault)
         self._ctx.write(line)
         self._announce(member, evidence, line)
 
     def _is_shared_by_two_sites(self) -> bool:
-        """Return whether opposed work would have to be a fault of one of two sites. Both then get a warning."""
+        """Return whether exactly two sites train on shared data. If their work is opposed, both get a warning."""
         sites = {voter_of(m.session.name) for m in self._roster if m.training}
         return len(sites) == SITES_MIN - 1 and not self._ctx.fleet.private
 
-    def _decide(self, member: Member, disagrees: bool, *, others_agree: bool) -> None:
+    def _decide(self, member: Member, *, faulty: bool, disagrees: bool) -> None:
+        """Exclude or readmit a learner. faulty: the verdict. disagrees: this round's evidence."""
         name, excluded = member.session.name, self._ctx.fleet.excluded
-        if name in excluded and not disagrees:
+        if name in excluded and not faulty:
             self._fleet.exclude([each for each in excluded if each != name])
-        elif disagrees and others_agree and name not in excluded and self._may_exclude():
+        elif faulty and disagrees and name not in excluded and self._may_exclude():
             self._fleet.exclude([*excluded, name])
 
     def _may_exclude(self) -> bool:
@@ -188,7 +195,7 @@ class Screening:
         if evidence.announced == (line.fault, excluded):
             return
         evidence.announced = line.fault, excluded
-        text = f"the work of learner {name} is in line with the other sites' again"
+        text = f"learner {name} is in line with the other sites again"
         if line.fault:
             text = fault_text(name, line.fault, line.agreement, line.expected, line.length, excluded)
         self._ctx.notice(text)
