@@ -18,7 +18,8 @@ import multiprocessing
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, replace
-from itertools import pairwise
+from itertools import groupby, pairwise
+from operator import truediv
 from pathlib import Path
 from statistics import fmean
 
@@ -26,13 +27,18 @@ from atoll.common.options import option
 from atoll.protocol.config import between, choice
 from benchmarks.common import OUT, ROOT
 from benchmarks.speedup import paper
+from benchmarks.speedup.faults import FAULTS
 from benchmarks.speedup.results import FLEETS, PRIVATE, RECIPES, RESULTS, Job, Results, spread
 from benchmarks.speedup.trial import Machine, Outcome
 
-TUNED_FLEET = "4"
-"""Data-parallel is also reported at its own best rate for this fleet."""
+TUNED_RECIPE, TUNED_FLEET = "gpt", "4"
+"""Data-parallel is also reported at its own best rate for this recipe, and for this fleet in the default recipes."""
 LENGTHS = (1, 2, 4)
 """Solo lengths, as multiples of the recipe's steps. Longer ones are trained only if a fleet needs them."""
+SPEEDUP_HEAD = "Fleet | Speedup | Over 1 machine with Atoll | Data-parallel | At its best rate | Loss vs. alone | Time"
+LOSS_HEAD = "Fleet | Loss | Data-parallel | Share of its gain"
+ACCURACY_HEAD = "Accuracy in % | Site A | Site B | Synchronous, A | Synchronous, B"
+FAULT_HEAD = "The fourth site | Loss vs. the three sound ones | Named in round | Excluded"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,7 +46,8 @@ class Options:
     """Print the speedup of each fleet. Runs the trials that are not stored yet."""
 
     recipes: tuple[str, ...] = option(
-        "Recipe to train; can be repeated. Others: gpt-long, fine-tune, lora, gpu.", ("gpt", "muon", "cnn")
+        "Recipe to train; can be repeated. Others: gpt-long, gpt-wide, fine-tune, lora, distilgpt2, faults, gpu.",
+        ("gpt", "muon", "cnn"),
     )
     fleets: tuple[str, ...] = option("Names in FLEETS. Default: those of each recipe.", ())
     seeds: int = 3
@@ -71,9 +78,10 @@ class Study:
         self.recipe = RECIPES[name]
         self.fleets = options.fleets or self.recipe.fleets
         self._options, self._results = options, results
-        self.solo = results.tuned(Job(name, self.recipe.steps, self.recipe.lr))
-        jobs = [self.solo, *map(self.atoll, self.fleets), *map(self.parallel, self.fleets)]
-        results.of_seeds(jobs, options.seeds)
+        solo = Job(name, self.recipe.steps, self.recipe.lr)
+        self.solo = results.tuned(solo) if self.recipe.by_speedup else solo
+        sound = [fleet for fleet in self.fleets if fleet not in FAULTS]
+        results.of_seeds([self.solo, *map(self.atoll, self.fleets), *map(self.parallel, sound)], options.seeds)
 
     def atoll(self, fleet: str) -> Job:
         """Return the job of a fleet with Atoll."""
@@ -91,7 +99,7 @@ class Study:
         """Return the outcome for each seed."""
         return self._results.of_seeds([job], self._options.seeds)[0]
 
-    def _speedups(self, job: Job) -> str:
+    def _speedups(self, job: Job) -> list[float]:
         losses = [outcome.loss for outcome in self.outcomes(job)]
         solos: list[dict[int, float]] = [{} for _ in losses]
         for length in LENGTHS:
@@ -100,39 +108,69 @@ class Study:
                 solo[length] = outcome.loss
             if length > 1 and all(loss >= solo[length] for loss, solo in zip(losses, solos, strict=True)):
                 break
-        speedups = list(map(speedup, losses, solos))
-        return f"over {LENGTHS[-1]}" if fmean(speedups) > LENGTHS[-1] else spread(speedups)
-
-    def _is_by_site(self, fleet: str) -> bool:
-        return bool(self.outcomes(self.atoll(fleet))[0].accuracies)
+        return list(map(speedup, losses, solos))
 
     def table(self) -> Iterator[str]:
         """Yield the lines of the results in Markdown."""
-        solo, title = self.outcomes(self.solo), self.recipe.title
-        loss = spread([outcome.loss for outcome in solo], ".3f")
-        yield f"{title}: {self.solo.steps} steps at rate {self.solo.lr:g}. Alone, the loss is {loss}.\n"
-        if by_loss := [fleet for fleet in self.fleets if not self._is_by_site(fleet)]:
-            yield "| Fleet | Speedup | Data-parallel | Loss vs. alone | Time |\n|---|---|---|---|---|"
-            yield from map(self._speedup_row, by_loss)
-            yield ""
-        if by_site := [fleet for fleet in self.fleets if self._is_by_site(fleet)]:
-            yield "| Accuracy in % | Site A | Site B | Synchronous, A | Synchronous, B |\n|---|---|---|---|---|"
-            yield from map(self._accuracy_row, by_site)
+        loss = _losses(self.outcomes(self.solo))
+        yield f"{self.recipe.title}: {self.solo.steps} steps at rate {self.solo.lr:g}. Alone, the loss is {loss}.\n"
+        for head, group in groupby(self.fleets, self._head):
+            yield f"| {head} |\n" + "|---" * (head.count("|") + 1) + "|"
+            yield from (f"| {' | '.join((FLEETS[fleet][0], *self._cells(fleet)))} |" for fleet in group)
             yield ""
 
-    def _speedup_row(self, fleet: str) -> str:
-        ours, parallel = self.outcomes(self.atoll(fleet)), self._speedups(self.parallel(fleet))
-        if fleet == TUNED_FLEET and self.solo.recipe in Options.recipes:
-            parallel += f" (tuned: {self._speedups(self._results.tuned(self.parallel(fleet)))})"
-        gaps = [one.loss / alone.loss - 1 for one, alone in zip(ours, self.outcomes(self.solo), strict=True)]
-        time = fmean(one.time for one in ours) / self.solo.steps
-        cells = FLEETS[fleet][0], self._speedups(self.atoll(fleet)), parallel, spread(gaps, "+.1%"), f"{time:.2f}"
-        return f"| {' | '.join(cells)} |"
+    def _head(self, fleet: str) -> str:
+        if fleet in FAULTS:
+            return FAULT_HEAD
+        if self.outcomes(self.atoll(fleet))[0].accuracies:
+            return ACCURACY_HEAD
+        return SPEEDUP_HEAD if self.recipe.by_speedup else LOSS_HEAD
 
-    def _accuracy_row(self, fleet: str) -> str:
+    def _cells(self, fleet: str) -> Sequence[str]:
+        return {
+            SPEEDUP_HEAD: self._speedup_cells,
+            LOSS_HEAD: self._loss_cells,
+            ACCURACY_HEAD: self._accuracy_cells,
+            FAULT_HEAD: self._fault_cells,
+        }[self._head(fleet)](fleet)
+
+    def _speedup_cells(self, fleet: str) -> Sequence[str]:
+        runs, ours, parallel = self.outcomes(self.atoll(fleet)), self._speedups(self.atoll(fleet)), self.parallel(fleet)
+        over_one = spread(list(map(truediv, ours, self._speedups(self.atoll("1"))))) if "1" in self.fleets else ""
+        tunes = self.solo.recipe == TUNED_RECIPE or (fleet == TUNED_FLEET and self.solo.recipe in Options.recipes)
+        tuned = _capped(self._speedups(self._results.tuned(parallel))) if tunes else ""
+        time = f"{fmean(one.time for one in runs) / self.solo.steps:.2f}"
+        change = _changes(runs, self.outcomes(self.solo))
+        return _capped(ours), over_one, _capped(self._speedups(parallel)), tuned, change, time
+
+    def _loss_cells(self, fleet: str) -> Sequence[str]:
+        alone, ours, parallel = map(self.outcomes, (self.solo, self.atoll(fleet), self.parallel(fleet)))
+        gains = [fmean(a.loss - b.loss for a, b in zip(alone, runs, strict=True)) for runs in (ours, parallel)]
+        return _losses(ours), _losses(parallel), f"{gains[0] / gains[1]:.0%}" if gains[1] > 0 else ""
+
+    def _fault_cells(self, fleet: str) -> Sequence[str]:
+        runs = self.outcomes(self.atoll(fleet))
+        named = ", ".join(f"{one.named['l3']:.0f}" if "l3" in one.named else "never" for one in runs)
+        excluded = f"{sum('l3' in one.excluded for one in runs)} of {len(runs)}"
+        return _changes(runs, self.outcomes(self.atoll("3"))), named, excluded
+
+    def _accuracy_cells(self, fleet: str) -> Sequence[str]:
         both = self.outcomes(self.atoll(fleet)), self.outcomes(self.parallel(fleet))
-        cells = [spread([100 * one.accuracies[site] for one in runs], ".0f") for runs in both for site in (0, 1)]
-        return f"| {FLEETS[fleet][0]} | {' | '.join(cells)} |"
+        return [spread([100 * one.accuracies[site] for one in runs], ".0f") for runs in both for site in (0, 1)]
+
+
+def _capped(speedups: Sequence[float]) -> str:
+    """Format speedups, unless they lie beyond the longest solo run."""
+    return f"over {LENGTHS[-1]}" if fmean(speedups) > LENGTHS[-1] else spread(speedups)
+
+
+def _losses(runs: Sequence[Outcome]) -> str:
+    others = [one.other_loss for one in runs if one.other_loss is not None]
+    return spread([one.loss for one in runs], ".3f") + (f" (other text: {spread(others)})" if others else "")
+
+
+def _changes(runs: Sequence[Outcome], base: Sequence[Outcome]) -> str:
+    return spread([one.loss / other.loss - 1 for one, other in zip(runs, base, strict=True)], "+.1%")
 
 
 def draw(studies: Sequence[Study], path: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -39,7 +40,7 @@ def test_a_table__tunes_the_rate__and_continues_from_stored_trials(tmp_path: Pat
                 study.Study("gpt", options, study.Results(options.results, options.data, pool, again=False)).table()
             )
     assert "at rate 0.004" in table
-    assert "| 2 equal | 1.50 ± 0.00 | 1.00 ± 0.00 |" in table
+    assert "| 2 equal | 1.50 ± 0.00 |  | 1.00 ± 0.00 | 1.00 ± 0.00 |" in table
     assert len(jobs) == len(set(jobs))
 
 
@@ -47,12 +48,20 @@ def test_pages__show_the_stored_results() -> None:
     options = study.Options()
     results = study.Results(options.results, options.data, pool=None, again=False)  # nothing may be left to train
     tables = {name: list(study.Study(name, options, results).table()) for name in options.recipes}
+    for name, seeds in (("fine-tune", 3), ("lora", 3), ("distilgpt2", 1), ("faults", 1)):
+        tables[name] = list(study.Study(name, study.Options(seeds=seeds), results).table())
     page, readme = (ROOT / "docs/reference/quality.md").read_text(), (ROOT / "README.md").read_text()
     assert [line for table in tables.values() for line in table if line not in page] == []
     experiments = "\n".join([*paper.scavenging(results, 3), *paper.unequal(results, 3)]).splitlines()
     assert [line for line in experiments if line not in page] == []
-    rows = ["|".join(line.split("|")[:3]) for line in tables["gpt"][1:]]
+    rows = ["|".join(line.split("|")[:6]) for line in tables["gpt"][2:]]
     assert [row for row in rows if row not in readme] == []
+
+
+def test_stored_trials__name_and_exclude_only_faulty_learners() -> None:
+    for line in map(json.loads, study.RESULTS.read_text().splitlines()):
+        faulty = {"l3"} if line["job"]["fleet"] in study.FAULTS else set()
+        assert set(line["outcome"].get("named", ())) == faulty >= set(line["outcome"].get("excluded", ())), line["job"]
 
 
 def test_page__the_published_table_is_that_of_its_command() -> None:

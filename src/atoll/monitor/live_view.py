@@ -89,13 +89,13 @@ def _bar(now: Status, width: int) -> RenderableType:
 
 def _learners(rows: list[LearnerStatus], width: int) -> Table:
     wide = width >= NARROW
-    table = Table(box=None, pad_edge=False, header_style="dim", expand=False)
-    for name in ("learner", "state", "step", "tokens/s", "took part", "tokens", "weight", "agrees", "steps/merge"):
+    table = Table(box=None, pad_edge=False, header_style="dim", expand=wide)
+    for name in ("learner", "state", "step", "tokens/s", "took part", "tokens", "weight", "agrees"):
         table.add_column(name, justify="left" if name in ("learner", "state") else "right", no_wrap=True)
     if wide:
-        for name in ("for", "lag", "sessions"):
+        for name in ("steps/merge", "for", "lag", "sessions"):
             table.add_column(name, justify="right", no_wrap=True)
-        table.add_column("last contribution", no_wrap=True, overflow="ellipsis")
+        table.add_column("last contribution", no_wrap=True, overflow="ellipsis", ratio=1)
     for row in rows:
         cells: list[RenderableType] = [
             row.name,
@@ -106,10 +106,10 @@ def _learners(rows: list[LearnerStatus], width: int) -> Table:
             share(row.token_share),
             share(row.weight_share),
             figure(row.agreement, ".2f"),
-            figure(row.merge_steps, ",.0f"),
         ]
         if wide:
             last = row.last_outcome if row.state == "ready" else row.reason
+            cells.append(figure(row.merge_steps, ",.0f"))
             cells += [duration(row.since_s), figure(row.lag_slots, "d"), str(row.sessions), last]
         table.add_row(*cells)
     return table

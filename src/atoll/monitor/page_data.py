@@ -100,7 +100,7 @@ def _qualified(view: RunView, level: str, sentence: str) -> tuple[str, str]:
         names = [each.name for each in limited if each.cause == limited[0].cause]
         problem = f"{_named(names)} missed many merges because of {limited[0].cause}"
     elif faulty := sorted(name for name, line in view.agreements.items() if line.fault):
-        problem = f"the work of {_named(faulty)} differs from the other sites'"
+        problem = f"the work of {_named(faulty)} differs from that of the other sites"
     elif view.wasted:
         problem = "some work is wasted"
     elif any(other_units(view)):
@@ -146,7 +146,7 @@ def _why(learner: LearnerStatus) -> str:
         "away": f"has been offline for {since}",
         "ended": f"left {since} ago ({learner.reason.partition(' (')[0]})",
         "idle": f"is connected, but has not trained for {since}",
-        "excluded": f"has been excluded for {since}, because its work disagrees with the other sites'",
+        "excluded": f"has been excluded for {since}, because it disagrees with the other sites",
         "joining": f"has been joining for {since}",
     }
     return states.get(learner.state, f"trains, but was not merged in the last {learner.lag_slots} slots")

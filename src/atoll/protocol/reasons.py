@@ -75,7 +75,7 @@ class ReasonCode(StrEnum):
     )
     DISAGREES = (
         "disagrees",
-        "its work disagrees with the other sites'",
+        "it disagrees with the other sites",
         "check its data, labels, tokenizer, learning rate and hardware",
     )
 
