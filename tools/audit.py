@@ -668,8 +668,11 @@ def participation(run):
 
 
 def train_loss_and_uptime(run, span_s):
-    last, rows, pace, spans = {}, [], {}, []
-    for x in (x for x in run.lines if x["kind"] in ("reportline", "sessionendline")):
+    last, rows, pace, spans, excluded = {}, [], {}, [], ()
+    for x in (x for x in run.lines if x["kind"] in ("reportline", "sessionendline", "fleetline")):
+        if x["kind"] == "fleetline":
+            excluded = x["excluded"]
+            continue
         session = tuple(x["session"])
         steps, tokens, loss, at = last.get(session, (0, 0, 0.0, None))
         if x["kind"] == "reportline" and x["steps"] > steps and at is not None:
@@ -677,7 +680,7 @@ def train_loss_and_uptime(run, span_s):
             ns = min(ns, max(run.set["liveness_timeout_ns"], 4 * new * t // n)) if n else ns
             pace[session] = (t + ns, n + new)
             spans.append((x["now_ns"] - ns, x["now_ns"]))
-        rows.append((x["tokens"] - tokens, x["loss_sum"] - loss))
+        rows += [] if session[0] in excluded else [(x["tokens"] - tokens, x["loss_sum"] - loss)]
         newer = x["kind"] == "reportline" and (at is None or x["steps"] > steps)
         last[session] = (x["steps"], x["tokens"], x["loss_sum"], x["now_ns"] if newer else at)
     total, wanted = 0.0, 0.1 * sum(t for t, _ in rows)

@@ -12,7 +12,7 @@ from atoll.monitor.page_data import page_data
 from atoll.monitor.status import status
 from atoll.monitor.summary import fold
 from atoll.simulator.specs import MS, LearnerSpec, S
-from atoll.storage.records import AgreementLine, FleetLine, MemberLine, SessionEndLine, SlotLine
+from atoll.storage.records import AgreementLine, FleetLine, MemberLine, Record, ReportLine, SessionEndLine, SlotLine
 from atoll.tensors.kernels_numpy import SKETCH_VALUES
 from tests.monitor.worlds import tape_of
 from tests.simulation.faults import FaultWorld
@@ -81,6 +81,16 @@ def test_it_shows_in_status_and_dashboard() -> None:
 )
 def test_no_restart_ends_an_exclusion(fault: Fault) -> None:
     assert max(merged_rounds(run(equal(4), disagrees(), fault), "l3")) <= 3
+
+
+def test_its_loss__is_not_part_of_the_runs() -> None:
+    def wrong(line: Record) -> Record:
+        mine = isinstance(line, ReportLine | SessionEndLine) and line.session.name == "l3"
+        return replace(line, loss_sum=9 * line.loss_sum) if mine else line
+
+    world = run(equal(4), disagrees())
+    assert status(fold(list(map(wrong, tape_of(world))))).loss == pytest.approx(1)
+    assert "are lost; it was excluded, because" in world.syncer.notices[-1]
 
 
 def test_an_operator_turns_exclusion_off() -> None:

@@ -152,7 +152,8 @@ class ConsoleLines:
             parts.append(f"loss {(view.loss_sum - mark.loss_sum) / known:.3f}")
         if mark and (new := view.tokens - mark.tokens):
             parts.append(f"{new / max(1, now_ns - mark.now_ns) * 1e9:,.0f} tokens/s")
-        parts.append(f"{len(view.ready())} of {count(view.learners, 'learner')} training")
+        excluded = f", {len(view.fleet.excluded)} excluded" if view.fleet.excluded else ""
+        parts.append(f"{len(view.ready())} of {count(view.learners, 'learner')} training{excluded}")
         if shares := [slot.share for slot in slots if slot.share is not None]:
             parts.append(f"{fmean(shares):.0%} of them in each merge")
         if view.progress < 1 and (remaining_s := left_s(view)) is not None:

@@ -355,9 +355,10 @@ class RunView:
     def _receive(self, session: SessionView, line: ReportLine | SessionEndLine) -> None:
         name, steps, tokens = line.session.name, line.steps - session.steps, line.tokens - session.tokens
         loss_sum = line.loss_sum - session.loss_sum
-        known = tokens if line.loss_sum else 0
-        self.recent.add(known, loss_sum)
         self.history.curves[name].add(line.now_ns, tokens, loss_sum)
+        # The loss of an excluded learner says nothing about the model, and would make a good run look diverged.
+        known, loss_sum = (tokens, loss_sum) if line.loss_sum and name not in self.fleet.excluded else (0, 0.0)
+        self.recent.add(known, loss_sum)
         self.steps += steps
         self.tokens += tokens
         self.totals["steps", name] += steps

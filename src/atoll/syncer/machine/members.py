@@ -594,7 +594,8 @@ def warn_of_unmerged_work(ctx: Context, member: Member) -> None:
     lost = sum(size * missing for size, missing in zip(sizes, member.account.lost_at_end(), strict=True))
     whole = received.tokens * sum(sizes)
     if lost > LOST_SHARE_MIN * whole:
+        why = f"; it was excluded, because {ReasonCode.DISAGREES.sentence}" if member.account.excluded else ""
         ctx.notice(
             f"learner {member.session.name} ended ({member.end_reason}) with {100 * lost / whole:.1f}% of its work not "
-            f"merged: {lost / sum(sizes):,.0f} of {received.tokens:,} tokens are lost{_refused(member.refusals)}"
+            f"merged: {lost / sum(sizes):,.0f} of {received.tokens:,} tokens are lost{why or _refused(member.refusals)}"
         )
