@@ -180,7 +180,7 @@ def bands(layout, matrices, most):
 
 def flattened(band, before, power):
     cosine = torch.nan_to_num((band.double() * before).sum() / band.double().norm() / before.double().norm())
-    power *= 1 - float(cosine.clamp(0, 1)) ** 2
+    power *= 1 - float(cosine.clamp(0, 1)) ** 2 * bool(before.norm() > TINY)
     u, s, v = torch.linalg.svd(band.double(), full_matrices=False)
     r = (s / s[0]).clamp(min=1e-15)
     flat = s * (1 + (r**-power - 1) * r**4 / (r**4 + 0.01**4))

@@ -18,6 +18,8 @@ from atoll.tensors.layout import PARAMETER, PYTORCH, TensorSpec
 
 NOISE_FLOOR = 0.01
 """Singular values far below this share of the largest are not amplified. Rounding to bf16 stays below 0.002."""
+MOMENTUM_MIN = 1e-12
+"""Norm below which momentum counts as zero. That of an idle expert decays until its squares underflow."""
 VECTOR_NAMES = ("bias", "scale")
 """Flax gives these vectors a dimension for heads or stacked layers."""
 
@@ -84,8 +86,9 @@ def _gains(squares: np.ndarray, power: float) -> np.ndarray:
 def _persistence(band: np.ndarray, momentum: np.ndarray) -> float:
     """Return the share of a band's squared norm that continues the momentum, from 0 to 1."""
     with np.errstate(all="ignore"):
-        cosine = np.vdot(band, momentum) / np.linalg.norm(band) / np.linalg.norm(momentum)
-    return float(np.clip(cosine, 0, 1)) ** 2 if np.isfinite(cosine) else 0.0
+        before = np.linalg.norm(momentum)
+        cosine = np.vdot(band, momentum) / np.linalg.norm(band) / before
+    return float(np.clip(cosine, 0, 1)) ** 2 if before > MOMENTUM_MIN and np.isfinite(cosine) else 0.0
 
 
 def flatten_values(

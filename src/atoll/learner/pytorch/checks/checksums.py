@@ -228,10 +228,7 @@ def _dequantized(module: nn.Module, parameter: Tensor) -> Tensor | None:
         return parameter.dequantize()
     if type(parameter.data) is Tensor and parameter.is_floating_point() and parameter.element_size() > 1:
         return parameter
-    scales = [getattr(owner, "SCB", None) for owner in (parameter, getattr(module, "state", None))]
-    if (
-        parameter.dtype == torch.int8
-        and (scale := next((each for each in scales if each is not None), None)) is not None
-    ):
-        return parameter.data * scale[:, None]  # bitsandbytes, 8 bits; the signature ignores a common factor
+    for owner in (parameter, getattr(module, "state", None)):  # bitsandbytes, 8 bits, before and after the first call
+        if (scale := getattr(owner, "SCB", None)) is not None and parameter.dtype == torch.int8:
+            return parameter.data * scale[:, None]  # a signature ignores the missing factor of 127
     return None
