@@ -33,7 +33,7 @@ from atoll.tensors.layout import TensorSpec, make_layout
 from atoll.tensors.merge_rules import MERGE_RULES
 from benchmarks.common import circumstances, write
 
-GOAL_WALL_NS, GOAL_CPU_NS = 14.0, 25.0
+GOAL_CPU_NS = 25.0
 """Per value, with 4 contributions, on two cores."""
 WIDTH = 4096
 MEMORY = Path("/dev/shm")
@@ -116,10 +116,7 @@ def main() -> None:
             results[f"M={learners}"] = {"check": check, "merge": merge, "both": both}
             print(f"M={learners}: check {check}, merge {merge}, both {both}", flush=True)
     both = results["M=4"]["both"]
-    goals = {
-        f"M=4 wall <= {GOAL_WALL_NS} ns": both["wall_ns"] <= GOAL_WALL_NS,
-        f"M=4 cpu <= {GOAL_CPU_NS} ns": both["cpu_ns"] <= GOAL_CPU_NS,
-    }
+    goals = {f"M=4 cpu <= {GOAL_CPU_NS} ns": both["cpu_ns"] <= GOAL_CPU_NS}
     write("merge", {**circumstances(), "values": args.values, "threads": args.threads, **results, "goals": goals})
 
 

@@ -330,7 +330,8 @@ class FaultWorld(World):
         """As a launcher does: somebody is there to finish the run."""
         if self.syncer.over:
             return
-        if not any(agent.alive and agent.name not in self.checkers.exclusion.names for agent in self.processes):
+        excluded = self.checkers.exclusion.names if self.faulty else ()
+        if not any(agent.alive and agent.name not in excluded for agent in self.processes):
             self._join_new(self.plan.learners[0].name)
         self.clock.call_after(KEEP_ALIVE_NS, self._keep_alive)
 

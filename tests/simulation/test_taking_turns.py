@@ -21,7 +21,7 @@ class Bowl(ModelBody):
         self.model.weight.data.mul_(0.7)
 
 
-def distance(count: int) -> float:
+def distance(count: int, merge: str) -> float:
     """Return the distance from the minimum after a run. At the start, it is about 1."""
     torch.manual_seed(0)
     layout = make_layout(specs_of(nn.Linear(4, 4, bias=False)), 1)
@@ -31,6 +31,7 @@ def distance(count: int) -> float:
         expected=1,
         steps=2400,
         fragments=1,
+        merge=merge,
         merge_ns=20 * MS,
         layout=layout,
         make_body=lambda world, _: Bowl(nn.Linear(4, 4, bias=False), layout, "bf16"),
@@ -43,6 +44,7 @@ def distance(count: int) -> float:
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 4])
 def test_the_run_converges__because_absent_learners_scale_the_step(count: int, monkeypatch) -> None:
-    assert distance(count) < 1e-5
-    monkeypatch.setattr(merging, "weigh", lambda present, absent, *rest: weighting.weigh(present, [], *rest))
-    assert distance(count) > 1e-3
+    assert distance(count, "rda") < 1e-5
+    assert distance(count, "flatten") < 1e-3, "all directions of a bowl are equally sharp, so flattening only slows it"
+    monkeypatch.setattr(merging, "weigh", lambda present, _, *rest, **more: weighting.weigh(present, [], *rest, **more))
+    assert distance(count, "rda") > 1e-3
