@@ -7,6 +7,7 @@ with status 2, without a traceback.
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterable
 from difflib import get_close_matches
 from importlib.util import find_spec
@@ -14,6 +15,7 @@ from typing import Any
 
 BITS_MAX = 63
 SHOWN_MAX = 60
+SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://")
 FROM_LEARNERS = "atoll syncer --run RUN --from-learners"
 """For a model whose files are gone: learners that still train hold its values."""
 CANNOT_START = "the run cannot start: "
@@ -51,7 +53,7 @@ class RunOverError(JoinError, SystemExit):
 class SyncerLostError(AtollError):
     """Raised by `step` after `offline_timeout_s` without a syncer, or when its own steps reach the end of the run.
 
-    The model contains unmerged work of this learner. Save it in `finally`.
+    The model, with this learner's unmerged work, was saved to the file that the message names.
     """
 
 
@@ -134,6 +136,12 @@ def shown(value: Any) -> str:
     else:
         text = str(value)
     return text if len(text) <= SHOWN_MAX else f"{text[: SHOWN_MAX - 3]}..."
+
+
+def check_local(name: str, path: object) -> None:
+    """Raise ConfigError if a path is a URL. The rest of the URL is not quoted, because it may hold a password."""
+    if isinstance(path, str) and (url := SCHEME.match(path)):
+        raise ConfigError(f"{name}={url[0]}... is a URL, which is not supported here; give a path on this machine")
 
 
 def check_assertions() -> None:

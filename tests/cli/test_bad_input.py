@@ -142,3 +142,22 @@ def test_without_assertions__nothing_runs(flags, optimize) -> None:
         environ = os.environ | {"PYTHONOPTIMIZE": optimize}
         ended = subprocess.run(command, capture_output=True, text=True, check=False, env=environ)
         assert (ended.returncode, ended.stderr) == expected
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "syncer --run ftp://user:secret@host/run",
+        "syncer --run run --init s3://bucket/secret",
+        "export run --to gs://bucket/secret",
+        "export ftp://host/secret --to models",
+        "dashboard run --save s3://bucket/secret",
+        "status hdfs://host/secret",
+    ],
+)
+def test_url__that_an_option_cannot_serve__is_refused_and_not_quoted(here, capsys, words: str) -> None:
+    before = set(here.iterdir())
+    line = refused(capsys, *words.split())
+    assert "is a URL" in line
+    assert "secret" not in line
+    assert set(here.iterdir()) == before

@@ -215,7 +215,7 @@ def rank(
     import torch.distributed as dist
 
     import atoll
-    from atoll.errors import AtollError
+    from atoll.errors import AtollError, SyncerLostError
     from atoll.tensors.hashing import digest_text
 
     os.environ |= {"ATOLL_MACHINE": str(number * machines // count), "MASTER_ADDR": "127.0.0.1"}
@@ -263,6 +263,9 @@ def rank(
             say("step", n=learner.steps, progress=learner.progress)
     except AtollError as error:
         say("failed", error=type(error).__name__, text=str(error))
+        if isinstance(error, SyncerLostError):
+            whole = [getattr(p.detach(), "full_tensor", p.detach)() for p in model.parameters()]
+            say("held", values=sorted(torch.cat([each.reshape(-1) for each in whole]).tolist()))
         return 1
     whole = {name: getattr(p.detach(), "full_tensor", p.detach)() for name, p in model.named_parameters()}
     flat = torch.cat([whole[name].reshape(-1) for name in sorted(whole)])

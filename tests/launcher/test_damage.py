@@ -79,3 +79,21 @@ def test_shards__killed_with_their_launcher__continue(start_atoll, tmp_path: Pat
     assert again.returncode == 0, out
     nothing_is_undone(run)
     audit(run)
+
+
+@pytest.mark.slow
+def test_store_vanishes__the_site_shows_the_outage_and_a_command_that_continues(start_atoll, tmp_path: Path) -> None:
+    run = tmp_path / "run"
+    syncer = start_atoll("syncer", "--run", "run", "--listen", "127.0.0.1:0", "--steps", "400", *FAST)
+    wait_for((run / "ticket").exists, "the syncer listens", of=syncer)
+    ticket = (run / "ticket").read_text()
+    site = start_atoll("run", "--run", "site", str(SCRIPT), "--step-s", "0.02", ATOLL_JOIN=ticket)
+    wait_for(lambda: len(merges(run)) >= 4, "four merges", of=syncer)
+    syncer.kill()
+    shutil.rmtree(run)
+    assert any("does not answer" in line for line in site.stdout)
+    line = next(line for line in site.stdout if "SyncerLostError" in line)
+    site.kill()
+    again = start_atoll(*line.partition("continue with: atoll ")[2].split()[:3], "--steps", "16", *FAST, str(SCRIPT))
+    assert "the model starts with the weights of file" in again.communicate(timeout=120)[0]
+    assert again.returncode == 0

@@ -14,7 +14,6 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import atoll
-from atoll.errors import SyncerLostError
 from atoll.learner.data.permutation import rows_at
 from atoll.learner.step_values import StepMetrics
 from tests.end_to_end.conftest import ROOT, Start, start  # noqa: F401  (a fixture)
@@ -131,19 +130,6 @@ def test_saved_state__goes_on_after_another_join(start: Start, tmp_path: Path, m
     moments = [optimizer.state_dict()["state"][0]["exp_avg"] for optimizer in (space["optimizer"], again["optimizer"])]
     assert moments[0].abs().sum() > 0
     assert torch.equal(*moments)
-
-
-def test_syncer_lost__the_model_is_saved(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    space = names()
-
-    def step(**given: Any) -> bool:
-        raise SyncerLostError("away")
-
-    space["learner"] = SimpleNamespace(step=step)
-    with pytest.raises(SyncerLostError):
-        exec(snippet("SyncerLostError"), space)
-    assert set(torch.load("alone.pt")) == set(space["model"].state_dict())
 
 
 def test_sampler__shares_the_rows() -> None:

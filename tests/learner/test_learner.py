@@ -202,12 +202,12 @@ def test_without_a_syncer__it_trains_on_and_captures_nothing() -> None:
 def test_without_a_syncer__the_end_of_the_run_is_an_error_that_says_so() -> None:
     hand = Hand(steps=6)
     hand.feed(StreamLost("reset"))
-    actions = [a for _ in range(55) for a in hand.step()]
-    assert only(actions, End) == [], "a short cut is no reason"
+    actions = [a for _ in range(599) for a in hand.step()]
+    assert only(actions, End) == [], "a standby may still take over, and would need this learner's values"
     [end] = only(hand.step(), End)
     assert not end.ok
     assert end.kind == "syncer lost"
-    assert "the end of the run; 56 steps that this learner trained meanwhile are not merged" in end.reason
+    assert "the end of the run; 600 steps that this learner trained meanwhile are not merged" in end.reason
 
 
 def test_without_a_syncer__nobody_waits_longer_than_its_timeout() -> None:

@@ -11,6 +11,7 @@ from typing import Any, TypeVar, cast, get_args, get_origin, get_type_hints
 import click
 
 from atoll.cli.main import SETTINGS
+from atoll.errors import check_local
 
 Options = TypeVar("Options")
 SHOW_ALL = "atoll.help_all"
@@ -22,6 +23,15 @@ class AdvancedOption(click.Option):
 
     def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
         return super().get_help_record(ctx) if SHOW_ALL in ctx.meta else None
+
+
+class LocalPath(click.Path):
+    """A path on this machine, which the shell completes. `Path` would turn a URL into a folder named `s3:`."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if param is not None and self.type is Path:
+            check_local(param.name or "path", value)
+        return super().convert(value, param, ctx)
 
 
 def command(
@@ -70,8 +80,7 @@ def _parameter(field: Field[Any], hint: Any, usual: Any) -> click.Parameter:
     about, repeated = field.metadata, get_origin(hint) is tuple
     item = (get_args(hint) or (hint,))[0]
     given: dict[str, Any] = {"required": True} if field.default is MISSING else {"default": field.default}
-    # With click.Path, the shell completes file names.
-    path = click.Path(path_type=item, readable=False)
+    path = LocalPath(path_type=item, readable=False)
     if about.get("positional"):
         return click.Argument([field.name], type=path, nargs=-1 if repeated else 1, help=about["help"], **given)
     text, shown = about.get("help", ""), usual if field.default is None else field.default

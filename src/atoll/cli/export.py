@@ -24,7 +24,7 @@ from atoll.cli.pretrained import Pretrained
 from atoll.common.atomic_files import remove_asides
 from atoll.common.options import argument, option, required
 from atoll.common.units import interval_s, quantity
-from atoll.errors import ConfigError, NothingMergedError, OvertakenError, RunError, SyncerGoneError
+from atoll.errors import ConfigError, NothingMergedError, OvertakenError, RunError, SyncerGoneError, check_local
 from atoll.protocol import ticket
 from atoll.storage.final_model import FILE, saved_versions
 from atoll.storage.merged_model import MergedModel, MergedReader, merged_path, newest_written, write_merged
@@ -224,6 +224,7 @@ def source_of(where: str) -> Source:
         raise ConfigError(f"{where!r} is a file; give a run's directory, or convert it with --like and no --every")
     if ADDRESS.fullmatch(where) and not Path(where).exists():
         return NetworkSource(where)
+    check_local("source", where)
     return DirectorySource(Path(where))
 
 

@@ -1,8 +1,9 @@
-"""What a script and `atoll run` share: how far the script has come, and whether its machine is borrowed."""
+"""What a script and `atoll run` share: the script's state and warnings, and whether its machine is borrowed."""
 
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 from pathlib import Path
 
@@ -26,6 +27,20 @@ def report_state(state: str) -> None:
     if path:
         with contextlib.suppress(OSError):
             Path(path).write_text(state)
+
+
+def warnings_file(state_file: Path) -> Path:
+    """Return the file with a script's warnings, one per line."""
+    return state_file.with_suffix(".warnings")
+
+
+def report_warning(record: logging.LogRecord) -> bool:
+    """Pass a warning on to the launcher, if there is one. As a log filter, this leaves the user's handlers alone."""
+    path = os.environ.get(STATE_FILE)
+    if path and record.levelno >= logging.WARNING:
+        with contextlib.suppress(OSError), warnings_file(Path(path)).open("a", errors="replace") as file:
+            print(*record.getMessage().split(), file=file)
+    return True
 
 
 def read_state(path: Path) -> str:

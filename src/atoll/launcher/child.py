@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO
 
-from atoll.common.script_state import read_state
+from atoll.common.script_state import read_state, warnings_file
 from atoll.errors import CANNOT_START
 from atoll.launcher import keeper
 
@@ -188,10 +188,22 @@ class Script:
     warned: bool = False
     trained: bool = False
     """Whether it has made a step since the launcher started it."""
+    _warnings_bytes: int = 0
 
     @property
     def state(self) -> str:
         return read_state(self.state_file)
+
+    def new_warnings(self) -> list[str]:
+        """Return the warnings of Atoll in this script since the last call."""
+        try:
+            with warnings_file(self.state_file).open("rb") as file:
+                file.seek(self._warnings_bytes)
+                lines = [line for line in file.readlines(LOG_TAIL_BYTES) if line.endswith(b"\n")]
+        except OSError:
+            return []
+        self._warnings_bytes += sum(map(len, lines))
+        return [line.decode(errors="replace").rstrip() for line in lines]
 
 
 def signal_name(number: int) -> str:

@@ -120,6 +120,7 @@ class LocalRun:
             finally:
                 self._end_all()
                 self.follow()
+                self._show_warnings()
 
     def _await_syncer(self, syncer: Child, before_ns: int) -> None:
         """Wait until the syncer listens. Raises RunError if it cannot. before_ns: when the run's last one did."""
@@ -138,6 +139,7 @@ class LocalRun:
     def _look(self) -> int | None:
         """Look after all processes once. Returns the exit status when there is nothing more to do."""
         self.follow()
+        self._show_warnings()
         self._register()
         if self.signals.count:
             return self._pause(EXIT_SIGNAL + self.signals.first)
@@ -152,6 +154,12 @@ class LocalRun:
         for script in self.scripts if self.lender is None else self.lender.look():
             self._look_after_script(script)
         return self._verdict()
+
+    def _show_warnings(self) -> None:
+        """Show the learners' warnings at a site that has no tape to follow: outages, and work that is dropped."""
+        for script in self.scripts if self.syncer is None else ():
+            for text in script.new_warnings():
+                self.show(f"{script.child.name}: {text}")
 
     def _register(self) -> None:
         """Write processes.json, for `atoll stop` and for people."""

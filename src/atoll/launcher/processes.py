@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields
 from pathlib import Path
 
-from atoll.common.script_state import STATE_FILE
+from atoll.common.script_state import STATE_FILE, warnings_file
 from atoll.launcher.child import Backoff, Child, Script
 from atoll.launcher.environment import learner_environment
 from atoll.launcher.options import RunOptions
@@ -70,7 +70,8 @@ class Processes:
         logs, scripts = self.run_dir / "logs", []
         for index, name in enumerate(names):
             state_file = logs / f"{name}.state"
-            state_file.unlink(missing_ok=True)
+            for stale in (state_file, warnings_file(state_file)):
+                stale.unlink(missing_ok=True)
             own = {
                 "ATOLL_NAME": name,
                 "ATOLL_SHUTDOWN_TIMEOUT": f"{shutdown_timeout_s:g}",

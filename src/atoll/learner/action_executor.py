@@ -10,7 +10,15 @@ from itertools import takewhile
 from typing import Protocol
 
 from atoll.errors import AtollError
-from atoll.learner.machine.events import ApplyUpdate, Capture, Captured, CaptureSeed, ModelAction, UpdateApplied
+from atoll.learner.machine.events import (
+    ApplyUpdate,
+    Capture,
+    Captured,
+    CaptureSeed,
+    CopyOut,
+    ModelAction,
+    UpdateApplied,
+)
 from atoll.learner.step_timers import Timers
 
 
@@ -66,7 +74,7 @@ class ActionExecutor:
 
     def do(self, action: ModelAction) -> None:
         """Start one action."""
-        with self._timers.timed("capture" if isinstance(action, Capture | CaptureSeed) else "apply"):
+        with self._timers.timed("capture" if isinstance(action, Capture | CaptureSeed | CopyOut) else "apply"):
             copy = self._begin(action)
             if self.async_copies and isinstance(action, Capture):
                 self._copies.append((copy, Captured(action.announce.fragment)))

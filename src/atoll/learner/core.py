@@ -15,6 +15,7 @@ from atoll.learner.machine.events import (
     ApplyUpdate,
     Capture,
     CaptureSeed,
+    CopyOut,
     Divert,
     End,
     Free,
@@ -97,7 +98,7 @@ class LearnerCore:
             self._data.granted(message)
         for action in self.machine.handle(event, now_ns=self.host.now_ns()):
             match action:
-                case Capture() | ApplyUpdate() | Revert():
+                case Capture() | ApplyUpdate() | Revert() | CopyOut():
                     self.executor.do(action)
                 case SendMessage():
                     self.host.send(FromLearner(self._completed(action.message)))
@@ -131,7 +132,7 @@ class LearnerCore:
             self._layout,
             *self.session,
             offline_timeout_ns=self._offline_timeout_ns,
-            in_place=old is not None,
+            in_place=old is not None and old.trained,
             async_copies=self.executor.async_copies,
         )
 

@@ -7,6 +7,7 @@ import logging
 import math
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any, NamedTuple, Protocol
 
 from atoll.common.script_state import OVER, report_state
@@ -20,6 +21,7 @@ from atoll.learner.machine.learner import LearnerMachine
 from atoll.learner.process.connection import Connection, run_over
 from atoll.learner.process.log_lines import ConnectionLog, TransferLog, pending_tokens, warn_at_the_end, warn_of_leaving
 from atoll.learner.process.signals import EXIT_TERMINATED, DeferredInterrupt, Termination
+from atoll.learner.rescue import rescue
 from atoll.learner.step_timers import Timers
 from atoll.protocol.agent_messages import InboxFreed, MessageReceived
 from atoll.protocol.agent_pipe import AgentCost
@@ -84,6 +86,8 @@ class Driver:
     ) -> None:
         self.settings, self.client = connection.settings, connection.client
         self.executor, self.timers = executor, timers
+        self.rescuer: ActionExecutor | None = executor
+        """Copies the model for `rescue`; None if that is impossible."""
         self.interrupt, self.termination = DeferredInterrupt(), Termination()
         self.data = LeasedData(self.settings.run_id, self.client)
         self._connection, self._logs = connection, logs
@@ -140,7 +144,11 @@ class Driver:
             self._wait(math.inf)
             self.client.flush()
         end = self._machine.ended
+        if end is not None and end.kind == "syncer lost":
+            return replace(end, reason="; ".join(filter(None, (end.reason, self._rescue()))))
         if end is not None and end.kind == "terminated":
+            if not self._is_borrowed:
+                self._rescue_and_log()
             # The upload must end before the other ranks are released, because their exit may kill the job.
             self.client.wait_for_end(self.termination.left_s or 0.0)
         return end
@@ -167,6 +175,20 @@ class Driver:
         warn_of_leaving(self._name, self._sizes, self._machine.ledger, self._machine.progress, reason.code)
         with contextlib.suppress(RunError):
             self._core.handle(Interrupted(reason))
+        if reason.code in (ReasonCode.LEFT, ReasonCode.INTERRUPTED):
+            self._rescue_and_log(script_ended=reason.code == ReasonCode.LEFT)
+
+    def _rescue(self, *, script_ended: bool = False) -> str:
+        """Save the model if the run may be lost. Returns a sentence about it; empty if there is no need."""
+        if not self._machine.must_save(self.now_ns(), script_ended=script_ended):
+            return ""
+        if self.rescuer is None:
+            return "its model is spread over ranks that have ended, so only the script can save it"
+        return rescue(self._connection, self.rescuer, self._core.session)
+
+    def _rescue_and_log(self, *, script_ended: bool = False) -> None:
+        if sentence := self._rescue(script_ended=script_ended):
+            _log.warning("learner %s ends while the syncer is offline; %s", self._name, sentence)
 
     # ------------------------------------------------------------ called by the core
 
@@ -183,13 +205,14 @@ class Driver:
         return self.timers.timings()
 
     def session_replaced(self, old: LearnerMachine) -> None:
-        _log.warning(
-            "the syncer at %s no longer has this session of learner %s and granted a new one; unmerged work of %.0f "
-            "tokens is lost, and the parameters are loaded from the run again",
-            self._address,
-            self._name,
-            pending_tokens(self._sizes, old.ledger),
-        )
+        if old.trained:
+            _log.warning(
+                "the syncer at %s no longer has this session of learner %s and granted a new one; unmerged work of "
+                "%.0f tokens is lost, and the parameters are loaded from the run again",
+                self._address,
+                self._name,
+                pending_tokens(self._sizes, old.ledger),
+            )
         self._logs.begin(self._core.session.generation)
         self.timers.restart()
         self.client.memory.steps = 0

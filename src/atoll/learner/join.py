@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from atoll.common.limits import NAME_PATTERN
-from atoll.common.script_state import JOINED, lender_pid, report_state
+from atoll.common.script_state import JOINED, lender_pid, report_state, report_warning
 from atoll.common.stdio import open_missing
 from atoll.common.units import format_quantity
 from atoll.errors import ConfigError, JoinError, check_assertions
@@ -101,6 +101,7 @@ def prepare_process() -> None:
         )
     open_missing()  # a daemon may have closed the standard streams, and the agent's pipe would get their numbers
     report_state(JOINED)
+    _log.addFilter(report_warning)
 
 
 def prepare(tensors: tuple[TensorSpec, ...], arguments: JoinArguments, *, leads: bool = True) -> Prepared:

@@ -16,7 +16,7 @@ import numpy as np
 from atoll.errors import ConfigError, RunError
 from atoll.learner.action_executor import DONE, Event, PendingCopy
 from atoll.learner.backend import ModelBackend
-from atoll.learner.machine.events import KEEP, ApplyUpdate, Capture, CaptureSeed, ModelAction, Revert
+from atoll.learner.machine.events import KEEP, ApplyUpdate, Capture, CaptureSeed, CopyOut, ModelAction, Revert
 from atoll.tensors import kernels
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.codec import decode_fragment, encode_fragment, split_payload
@@ -34,6 +34,9 @@ class Buffers(Protocol):
 
     def inbox(self, inbox: int, size_bytes: int) -> memoryview:
         """Return the first `size_bytes` of an inbox."""
+
+    def copy(self, fragment: int, size_bytes: int) -> memoryview:
+        """Return the first `size_bytes` of a fragment's copy buffer."""
 
 
 class FastCopies(Protocol):
@@ -79,6 +82,9 @@ class LocalBuffers:
             self._inbox[inbox] = host_memory(self._fast, self._inbox_bytes)
         return self._inbox[inbox].data[:size_bytes]
 
+    def copy(self, fragment: int, size_bytes: int) -> memoryview:
+        return host_memory(None, size_bytes).data
+
 
 def upload_of(buffers: Buffers, fragment: int) -> np.ndarray:
     """Return the upload buffer as uint8."""
@@ -88,6 +94,11 @@ def upload_of(buffers: Buffers, fragment: int) -> np.ndarray:
 def inbox_of(buffers: Buffers, fragment: Fragment, inbox: int, payload: str) -> np.ndarray:
     """Return the update in an inbox as uint8."""
     return np.frombuffer(buffers.inbox(inbox, fragment.payload_bytes(payload)), dtype=np.uint8)
+
+
+def copy_of(buffers: Buffers, fragment: Fragment, payload: str) -> np.ndarray:
+    """Return the copy buffer as uint8."""
+    return np.frombuffer(buffers.copy(fragment.index, fragment.payload_bytes(payload)), dtype=np.uint8)
 
 
 class ModelFragments:
@@ -122,6 +133,8 @@ class ModelFragments:
                 self.revert(action.fragment)
             case CaptureSeed():
                 self.capture_seed(anchors=action.anchors, check=action.check)
+            case CopyOut():
+                self.copy_out(action)
             case _:
                 assert_never(action)
         return DONE
@@ -165,6 +178,15 @@ class ModelFragments:
             if check:
                 _check_finite(fragment, values)
             encode_fragment(values, fragment, self._payload, self._upload(fragment.index))
+
+    def copy_out(self, action: CopyOut) -> None:
+        """Write a fragment's anchor or theta into its copy buffer."""
+        self._encode(action)
+
+    def _encode(self, action: CopyOut) -> np.ndarray:
+        whole = self._layout.fragments[action.fragment]
+        values = self.anchor(whole.index) if action.anchor else self.theta(whole.index)
+        return encode_fragment(values, whole, action.payload, copy_of(self._buffers, whole, action.payload))
 
     def apply(self, fragment: int, inbox: int, how: str, *, subtract_sent: bool, exact: bool = False) -> None:
         """Apply the update in an inbox and make it the anchor (R7). The arguments are those of ApplyUpdate."""

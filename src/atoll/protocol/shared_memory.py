@@ -6,6 +6,8 @@
     inboxes           each as large as the largest fragment: updates that arrived and wait for a step boundary
     spare buffers     one per fragment, after one flag per fragment: the last capture of a learner that exits, if the
                       upload buffer is in use (R41). They take no memory until then.
+    copy buffers      one per fragment: its values for a syncer that has lost them (R12), or for a file. They take
+                      memory only while they are in use.
 
 Without torch: both sides see flat memoryviews. An anonymous file (memfd, else an unlinked temporary one) is inherited
 by its descriptor, so that nothing has a name that outlives a crash.
@@ -13,6 +15,7 @@ by its descriptor, so that nothing has a name that outlives a crash.
 
 from __future__ import annotations
 
+import contextlib
 import mmap
 import os
 import tempfile
@@ -41,12 +44,16 @@ class MemoryLayout:
     inbox_bytes: int
     inbox_offsets: tuple[int, ...]
     total_bytes: int
-    """Size without the spare buffers."""
+    """Size without the spare and copy buffers."""
 
     @property
     def spare_shift_bytes(self) -> int:
         """Distance from an upload buffer to its spare buffer."""
         return self.total_bytes + _aligned(len(self.upload_bytes))
+
+    def copy_offset(self, fragment: int) -> int:
+        """Return the position of a copy buffer. Each is as large as an inbox, and they follow the spare buffers."""
+        return self.spare_shift_bytes + self.total_bytes + fragment * _aligned(self.inbox_bytes)
 
 
 def make_plan(upload_bytes: Sequence[int], update_bytes: Sequence[int], inboxes: int) -> MemoryLayout:
@@ -97,6 +104,7 @@ class SharedMemory:
         self.fd = fd
         self._page = mmap.mmap(fd, PAGE_BYTES)
         self._numbers = memoryview(self._page).cast("q")
+        self._mapping: mmap.mmap | None = None
         self._data: memoryview | None = None
         self.plan: MemoryLayout | None = None
 
@@ -105,10 +113,11 @@ class SharedMemory:
         if self.plan == plan:
             return
         assert self.plan is None, "the layout of a session never changes"
-        size_bytes = plan.spare_shift_bytes + plan.upload_offsets[-1] + plan.upload_bytes[-1]
+        size_bytes = plan.copy_offset(len(plan.upload_bytes))
         if os.fstat(self.fd).st_size < size_bytes:
             os.ftruncate(self.fd, size_bytes)
-        self._data = memoryview(mmap.mmap(self.fd, size_bytes))
+        self._mapping = mmap.mmap(self.fd, size_bytes)
+        self._data = memoryview(self._mapping)
         self.plan = plan
 
     def reserve(self, plan: MemoryLayout) -> None:
@@ -132,11 +141,11 @@ class SharedMemory:
         self.fd = -1
         self._numbers.release()
         self._page.close()
-        self._data = None
+        self._data = self._mapping = None
 
     @property
     def everything(self) -> memoryview:
-        """The whole memory, without the spare buffers."""
+        """The whole memory, without the spare and copy buffers."""
         assert self._data is not None
         assert self.plan is not None
         return self._data[: self.plan.total_bytes]
@@ -167,6 +176,20 @@ class SharedMemory:
         assert 0 <= size_bytes <= self.plan.inbox_bytes
         start = self.plan.inbox_offsets[inbox]
         return self._data[start : start + size_bytes]
+
+    def copy(self, fragment: int, size_bytes: int) -> memoryview:
+        """Return the first `size_bytes` of a fragment's copy buffer."""
+        assert self._data is not None
+        assert self.plan is not None
+        start = self.plan.copy_offset(fragment)
+        return self._data[start : start + size_bytes]
+
+    def free_copy(self, fragment: int) -> None:
+        """Return the memory of a copy buffer to the system, if it supports that."""
+        assert self._mapping is not None
+        assert self.plan is not None
+        with contextlib.suppress(OSError, AttributeError):
+            self._mapping.madvise(mmap.MADV_REMOVE, self.plan.copy_offset(fragment), _aligned(self.plan.inbox_bytes))
 
     @property
     def steps(self) -> int:

@@ -15,6 +15,7 @@ from atoll.learner.machine.events import (
     ApplyUpdate,
     Capture,
     CaptureSeed,
+    CopyOut,
     End,
     LearnerEvent,
     ModelAction,
@@ -223,6 +224,8 @@ class SimLearner:
                 self.body.revert(action.fragment)
             case CaptureSeed():
                 self._capture_seed(action)
+            case CopyOut():
+                pass
             case _:
                 assert_never(action)
         return DONE

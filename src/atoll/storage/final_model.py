@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -37,8 +37,14 @@ def export_model(directory: Path, run_id: str, layout: Layout, fragments: Iterab
     """
     directory.mkdir(exist_ok=True)
     path = directory / FILE
-    with replacing(path) as aside:
-        rows = _write(aside, run_id, layout, fragments)
+    rows = list[dict[str, Any]]()
+
+    def values() -> Iterator[np.ndarray]:
+        for index, final in enumerate(fragments):
+            rows.append({"fragment": index, "version": list(final.version), "theta_hash": final.theta_hash})
+            yield final.theta
+
+    write_model(path, run_id, layout, values())
     manifest = {
         "run_id": run_id,
         "fingerprint": layout.fingerprint,
@@ -64,16 +70,13 @@ def _entry(spec: TensorSpec) -> Entry:
     return Entry(spec.dtype, spec.shape, len(spec.value)) if spec.value else Entry("float32", spec.shape, 4 * spec.size)
 
 
-def _write(path: Path, run_id: str, layout: Layout, fragments: Iterable[FinalFragment]) -> list[dict[str, Any]]:
-    """Write the tensors; return one manifest row per fragment."""
-    rows = list[dict[str, Any]]()
-    metadata = {"format": "pt", "run_id": run_id, "fingerprint": layout.fingerprint}
-    with TensorFile(path, {spec.name: _entry(spec) for spec in layout.tensors()}) as file:
-        for fragment, final in zip(layout.fragments, fragments, strict=True):
+def write_model(path: Path, run_id: str, layout: Layout, fragments: Iterable[np.ndarray]) -> None:
+    """Write a model file atomically and sync it. fragments: the values of each, fp32. Raises OSError."""
+    entries = {spec.name: _entry(spec) for spec in layout.tensors()}
+    with replacing(path) as aside, TensorFile(aside, entries) as file:
+        for fragment, values in zip(layout.fragments, fragments, strict=True):
             for spec, start, stop in fragment.offsets():
-                file.write(spec.name, final.theta[start:stop].data, spec.start * final.theta.itemsize)
-            rows.append({"fragment": fragment.index, "version": list(final.version), "theta_hash": final.theta_hash})
+                file.write(spec.name, values[start:stop].data, spec.start * values.itemsize)
         for spec in layout.constants:
             file.write(spec.name, spec.value)
-        file.finish(metadata)
-    return rows
+        file.finish({"format": "pt", "run_id": run_id, "fingerprint": layout.fingerprint})

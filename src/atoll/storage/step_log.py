@@ -20,7 +20,7 @@ from typing import Self
 import msgspec
 
 from atoll.common.atomic_files import PASSING, write_all
-from atoll.errors import ConfigError, RunError
+from atoll.errors import ConfigError, RunError, check_local
 
 ROWS_MAX = 200_000
 """Most rows that wait for disk space: about 25 MB."""
@@ -150,6 +150,7 @@ def check_folder(folder: object) -> Path | None:
         return None
     if not isinstance(folder, str | os.PathLike):
         raise ConfigError(f"step_log_dir={str(folder)[:80]!r} must be a path, such as 'runs/first/steps'")
+    check_local("step_log_dir", folder)
     path = Path(os.path.abspath(os.fspath(folder)))
     existing = next(above for above in (path, *path.parents) if above.exists() or above.is_symlink())
     if not existing.is_dir() or not os.access(existing, os.W_OK | os.X_OK):

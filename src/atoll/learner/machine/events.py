@@ -108,6 +108,15 @@ class CaptureSeed:
 
 
 @dataclass(frozen=True, slots=True)
+class CopyOut:
+    """Encode a fragment's values into its copy buffer. payload: bf16 | fp32. anchor: its anchor instead of theta."""
+
+    fragment: int
+    payload: str
+    anchor: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class ApplyUpdate:
     """Apply a downloaded update to the model, at this boundary or a later one, and make it the anchor (R7). Answered by
     UpdateApplied.
@@ -159,6 +168,6 @@ class End:
     kind: str
 
 
-ModelAction = Capture | CaptureSeed | ApplyUpdate | Revert
+ModelAction = Capture | CaptureSeed | CopyOut | ApplyUpdate | Revert
 """Carried out on the model, by all ranks at once if a learner has several."""
 LearnerAction = ModelAction | Divert | Free | SendMessage | Handover | End

@@ -199,6 +199,18 @@ class LearnerMachine:
         """The length of the run."""
         return self._offline.length
 
+    def must_save(self, now_ns: int, *, script_ended: bool = False) -> bool:
+        """Return whether it must save the model if it ends now, because the run may be lost (R28)."""
+        if self._offline.connected or not self.trained:
+            return False
+        gave_up = self.ended is not None and self.ended.kind == "syncer lost"
+        return gave_up or script_ended or self._offline.is_overdue(now_ns)
+
+    @property
+    def trained(self) -> bool:
+        """Whether the model holds values of the run, from this session or an earlier one."""
+        return self._in_place or all(own.anchor is not None for own in self.fragments)
+
     def past(self) -> AgentHistory:
         """Return the state that a new agent of this session needs (R28). `AgentRestarted` sends it the rest."""
         held = tuple((fragment, own.held) for fragment, own in enumerate(self.fragments) if own.held is not None)
@@ -400,7 +412,7 @@ class LearnerMachine:
         self._offline.look(self.ledger.steps, self._now_ns)
         reason = self._offline.gave_up(self._now_ns)
         if reason:
-            unmerged = f"{self._own_steps} steps that this learner trained meanwhile are not merged: save the model"
+            unmerged = f"{self._own_steps} steps that this learner trained meanwhile are not merged"
             self._end(False, f"{reason}; {unmerged}", "syncer lost")
 
     def _step_uncounted(self) -> None:

@@ -11,6 +11,10 @@ DECIMALS = 14
 """Rounding removes the error of floating-point sums, so that the last step reaches exactly 1."""
 
 
+RETURN_TIMEOUTS = 12
+"""Liveness timeouts in which a syncer is expected back, on any machine. It then needs the learners' values."""
+
+
 class OfflineProgress:
     """Tracks whether the syncer is reachable and how far the run is. Steps are learner steps."""
 
@@ -82,17 +86,21 @@ class OfflineProgress:
         own = max(0.0, self.passes - received.passes) if received.slowest or not self.private else 0.0
         return round(received.epochs + own, EPOCH_DECIMALS)
 
+    def is_overdue(self, now_ns: int) -> bool:
+        """Return whether the syncer has been away for longer than a restart or a takeover takes."""
+        return self._lost_for(now_ns, RETURN_TIMEOUTS * self._config.liveness_timeout_ns)
+
     def _lost_for(self, now_ns: int, span_ns: int) -> bool:
         return self._lost_at_ns is not None and now_ns >= self._lost_at_ns + span_ns
 
     def gave_up(self, now_ns: int) -> str:
         """Return why the learner stops waiting for the syncer; empty if it trains on.
 
-        At the end of the run it waits one more liveness timeout.
+        At the end of the run it waits at least one more liveness timeout, and until the syncer is overdue.
         """
         if self._lost_for(now_ns, self._wait_ns):
             return f"the syncer has been away for {self._wait_ns / 1e9:.0f} s (offline_timeout_s)"
         ended_ns = self._at_end_since_ns
-        if ended_ns is not None and now_ns >= ended_ns + self._config.liveness_timeout_ns:
+        if ended_ns is not None and now_ns >= ended_ns + self._config.liveness_timeout_ns and self.is_overdue(now_ns):
             return "the syncer is offline, and this learner has reached the end of the run"
         return ""

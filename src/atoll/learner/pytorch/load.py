@@ -10,7 +10,7 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import nn
 
-from atoll.errors import ConfigError, LayoutError, RunError
+from atoll.errors import ConfigError, LayoutError, RunError, check_local
 from atoll.learner.pytorch.names import ModelTensors
 
 _log = logging.getLogger("atoll")
@@ -31,6 +31,7 @@ def load(model: nn.Module, file: str | os.PathLike[str]) -> None:
     """
     if not isinstance(model, nn.Module):
         raise ConfigError(f"model={type(model).__name__} must be a torch.nn.Module; for a pytree, use atoll.jax.load")
+    check_local("file", file)
     path, ours = Path(file), ModelTensors(model)
     try:
         with safe_open(os.fspath(path), framework="pt") as source:

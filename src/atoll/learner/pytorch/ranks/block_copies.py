@@ -9,6 +9,7 @@ import numpy as np
 
 from atoll.learner.action_executor import DONE, Event, PendingCopy
 from atoll.learner.backend import ModelBackend
+from atoll.learner.machine.events import CopyOut
 from atoll.learner.model_fragments import Buffers, FastCopies, LocalBuffers, ModelFragments
 from atoll.learner.pytorch.ranks.blocks import Blocks, Share
 from atoll.protocol.config import RunConfig
@@ -17,8 +18,8 @@ from atoll.protocol.config import RunConfig
 class BlockMemory(Protocol):
     """Holds the payloads of whole fragments: `Blocks` on this machine, `RemoteBlocks` on another."""
 
-    def put(self, fragment: int, own: np.ndarray, captured: PendingCopy) -> PendingCopy:
-        """Store what a capture produces."""
+    def put(self, fragment: int, own: np.ndarray, captured: PendingCopy, copy: str = "") -> PendingCopy:
+        """Store what a capture produces in the upload buffer, or in the copy buffer if `copy` names its format."""
 
     def get(self, fragment: int, inbox: int | None, payload: str, own: np.ndarray, after: Event | None) -> Event | None:
         """Fetch this rank's part of an update into `own`. Returns an event after which it is complete; None: it is
@@ -38,6 +39,9 @@ class Replica(ModelFragments):
 
     def capture_seed(self, *, anchors: bool, check: bool = True) -> None:
         """Do nothing: the leader captures."""
+
+    def copy_out(self, action: CopyOut) -> None:
+        """Do nothing: the leader copies."""
 
 
 class BlockFragments(ModelFragments):
@@ -70,6 +74,11 @@ class BlockFragments(ModelFragments):
         super().capture_seed(anchors=anchors, check=check)
         for fragment in filter(self._holds, range(len(self._layout.fragments))):
             self._memory.put(fragment, self._upload(fragment), DONE).finish()
+
+    def copy_out(self, action: CopyOut) -> None:
+        """Write this rank's blocks into the common copy buffer."""
+        if self._holds(action.fragment):
+            self._memory.put(action.fragment, self._encode(action), DONE, action.payload).finish()
 
     def begin_apply(
         self, fragment: int, inbox: int, how: str, *, subtract_sent: bool, exact: bool = False

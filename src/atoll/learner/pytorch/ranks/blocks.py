@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from atoll.learner.action_executor import Event, PendingCopy
-from atoll.learner.model_fragments import Buffers, inbox_of, upload_of
+from atoll.learner.model_fragments import Buffers, copy_of, inbox_of, upload_of
 from atoll.learner.pytorch.local_tensors import Region, region_of
 from atoll.learner.pytorch.names import ModelTensors
 from atoll.tensors.layout import PARAMETER, PAYLOAD_BYTES, Fragment, Layout, RowSlice, TensorSpec
@@ -74,12 +74,12 @@ class Blocks:
         self._payload = payload
         self._buffers = buffers
 
-    def put(self, fragment: int, own: np.ndarray, captured: PendingCopy) -> PendingCopy:
+    def put(self, fragment: int, own: np.ndarray, captured: PendingCopy, copy: str = "") -> PendingCopy:
         """Store what a capture produces."""
 
         def end() -> None:
             captured.end()
-            self.write(fragment, own)
+            self.write(fragment, own, copy)
 
         return PendingCopy(captured.event, end)
 
@@ -90,9 +90,11 @@ class Blocks:
         self.read(fragment, inbox, payload, own)
         return None
 
-    def write(self, fragment: int, own: np.ndarray) -> None:
-        """Write this rank's part of a contribution into the upload buffer."""
-        for region, theirs, ours in self._blocks(fragment, self._payload, upload_of(self._buffers, fragment), own):
+    def write(self, fragment: int, own: np.ndarray, copy: str = "") -> None:
+        """Write this rank's part into the upload buffer, or into the copy buffer if `copy` names its format."""
+        buffers = self._buffers
+        whole = copy_of(buffers, self._share.whole.fragments[fragment], copy) if copy else upload_of(buffers, fragment)
+        for region, theirs, ours in self._blocks(fragment, copy or self._payload, whole, own):
             if region.first:
                 theirs.copy_(ours)
 

@@ -147,7 +147,9 @@ class Leader:
         """Prepare this rank's part of the model, and send the session to the others."""
         welcome, settings, layout = connection.welcome, connection.settings, connection.layout
         local, memory, constants = self._local, connection.client.memory, dict(welcome.constants)
-        local.attach(share_of(local.backend.model, layout, leads=True), settings, memory, constants, leads=True)
+        share = share_of(local.backend.model, layout, leads=True)
+        self._holds_all = share.is_all
+        local.attach(share, settings, memory, constants, leads=True)
         executor, name = GroupExecutor(self._group, local, layout, timers), connection.setup.name
         begin = Begin(name, welcome.generation, dict(welcome.settings), constants, executor.async_copies)
         self._group.send(begin, (memory.fd,))
@@ -169,6 +171,9 @@ class Leader:
         return end
 
     def close(self, error: BaseException | None) -> AgentCost | None:
+        # The other ranks no longer take orders, so this one can save the model only if it holds all of it.
+        alone = ActionExecutor(self._local.begin, self.timers, async_copies=False)
+        self._driver.rescuer = alone if self._holds_all else None
         with contextlib.closing(self._group):
             return self._driver.close(error)
 

@@ -19,7 +19,7 @@ import msgspec
 from atoll import errors
 from atoll.errors import AtollError, RunError
 from atoll.learner.driver import Status
-from atoll.learner.machine.events import ApplyUpdate, Capture, CaptureSeed, Revert
+from atoll.learner.machine.events import ApplyUpdate, Capture, CaptureSeed, CopyOut, Revert
 from atoll.learner.pytorch.local_tensors import Region
 from atoll.protocol.codec import Kinds, Shape, encode
 from atoll.protocol.messages import RowsGranted
@@ -140,6 +140,8 @@ class PutBlocks(RankMessage, frozen=True):
     """The rank's blocks of a contribution follow. Answered with the same message once they are in the upload buffer."""
 
     fragment: int
+    copy: str = ""
+    """Format of the blocks if they are for the copy buffer instead."""
 
 
 class GetBlocks(RankMessage, frozen=True):
@@ -150,7 +152,7 @@ class GetBlocks(RankMessage, frozen=True):
     payload: str
 
 
-ACTIONS = (Capture, CaptureSeed, ApplyUpdate, Revert)
+ACTIONS = (Capture, CaptureSeed, CopyOut, ApplyUpdate, Revert)
 """Actions that every rank carries out on its part of the model."""
 _KINDS = Kinds(
     *ACTIONS,

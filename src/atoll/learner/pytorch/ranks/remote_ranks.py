@@ -51,7 +51,7 @@ class RemoteBlocks:
         self._link.send(HeldBlocks(dict(share.regions)))
         self._worker = ThreadPoolExecutor(1, "atoll-porter")
 
-    def put(self, fragment: int, own: np.ndarray, captured: PendingCopy) -> PendingCopy:
+    def put(self, fragment: int, own: np.ndarray, captured: PendingCopy, copy: str = "") -> PendingCopy:
         """Send what a capture produces as soon as it is complete."""
         if not self._uploads:
             return captured
@@ -59,7 +59,7 @@ class RemoteBlocks:
         def transfer() -> None:
             if captured.event is not None:
                 captured.event.synchronize()
-            self._link.send(PutBlocks(fragment))
+            self._link.send(PutBlocks(fragment, copy))
             self._link.send_bytes(own.data)
             self._link.receive()
 
@@ -103,11 +103,11 @@ def serve(link: Link, layout: Layout, payload: str, buffers: Buffers) -> None:
 
 def _answer(link: Link, share: Share, blocks: Blocks, payload: str) -> None:
     asked = link.receive()
-    code = payload if isinstance(asked, PutBlocks) else asked.payload
+    code = (asked.copy or payload) if isinstance(asked, PutBlocks) else asked.payload
     own = np.empty(share.own.fragments[asked.fragment].payload_bytes(code), dtype=np.uint8)
     if isinstance(asked, PutBlocks):
         link.receive_into(own.data)
-        blocks.write(asked.fragment, own)
+        blocks.write(asked.fragment, own, asked.copy)
         link.send(asked)
     else:
         blocks.read(asked.fragment, asked.inbox, asked.payload, own)

@@ -1,0 +1,58 @@
+"""Saves the model of a learner that ends without a syncer, because it may hold the only copy (R28)."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+import tempfile
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+
+from atoll.common.script_state import STATE_FILE
+from atoll.errors import AtollError
+from atoll.learner.action_executor import ActionExecutor
+from atoll.learner.machine.events import CopyOut
+from atoll.learner.model_fragments import copy_of
+from atoll.learner.process.connection import Connection
+from atoll.protocol.messages import SessionId
+from atoll.storage.final_model import write_model
+
+
+def rescue(connection: Connection, executor: ActionExecutor, session: SessionId) -> str:
+    """Write the model, with this learner's unmerged work, and return a sentence that says how to continue from it."""
+    name = f"{connection.settings.run_id}-{session.name}-{session.generation:x}.safetensors"
+    constants = dict(connection.welcome.constants)
+    specs = tuple(replace(spec, value=constants.get(spec.name, spec.value)) for spec in connection.layout.constants)
+    layout, failure = replace(connection.layout, constants=specs), ""
+    for folder in _folders():
+        try:
+            write_model(folder / name, connection.settings.run_id, layout, _values(connection, executor))
+        except (OSError, AtollError) as error:
+            failure = failure or f"its model could not be saved in {folder}: {error}"
+        else:
+            path, script = shlex.quote(str(folder / name)), sys.argv[0] if sys.argv[0].endswith(".py") else "SCRIPT"
+            return (
+                f"its model is saved; if the run is lost, unset ATOLL_JOIN and continue with: atoll run --init {path} "
+                f"{shlex.quote(script)}"
+            )
+    return failure
+
+
+def _folders() -> Iterator[Path]:
+    """Yield the places to try: the directory of `atoll run`, the working directory, and that for temporary files."""
+    if state_file := os.environ.get(STATE_FILE):
+        yield Path(state_file).parent.parent
+    yield Path(os.path.abspath(os.curdir))
+    yield Path(tempfile.gettempdir())
+
+
+def _values(connection: Connection, executor: ActionExecutor) -> Iterator[np.ndarray]:
+    memory = connection.client.memory
+    for fragment in connection.layout.fragments:
+        executor.do(CopyOut(fragment.index, "fp32"))
+        yield copy_of(memory, fragment, "fp32").view(np.float32)
+        memory.free_copy(fragment.index)

@@ -1,0 +1,34 @@
+"""A learner that ends without its syncer saves the model (R28)."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+
+from tests.end_to_end.conftest import Start
+
+SETTINGS = {"fragments": 2, "interval": 8, "steps": 10**6, "learners": 1}
+
+
+@pytest.mark.parametrize(
+    ("how", "count", "machines"),
+    [("plain", 1, 1), *(pytest.param(*each, marks=pytest.mark.slow) for each in [("ddp", 2, 1), ("fsdp", 2, 2)])],
+)
+def test_learner_that_gives_up__saves_every_bit_of_its_model(
+    start: Start, tmp_path: Path, how: str, count: int, machines: int
+) -> None:
+    syncer = start("syncer", settings=SETTINGS)
+    address, meet = f"127.0.0.1:{syncer.expect('listening')['port']}", str(tmp_path / "meet")
+    options = {"count": count, "meet": meet, "how": how, "machines": machines, "join": {"offline_timeout_s": 0.2}}
+    ranks = [start("rank", address=address, number=number, name="a", **options) for number in range(count)]
+    ranks[0].expect("step", lambda line: line["n"] >= 20)
+    syncer.kill()
+    [text] = {rank.expect("failed")["text"] for rank in ranks}
+    *command, file, _ = shlex.split(text.partition("continue with: ")[2])
+    assert (command, Path(file).parent) == (["atoll", "run", "--init"], tmp_path)
+    saved = np.concatenate([each.reshape(-1) for each in load_file(file).values()])
+    assert sorted(saved.tolist()) == ranks[0].expect("held")["values"]
