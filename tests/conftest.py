@@ -21,6 +21,7 @@ LONG = (
     "wan/test_internet.py",
     "end_to_end/test_ranks.py",
     "integrations/test_transformers.py",
+    "launcher/test_bucket.py",
     "launcher/test_longer_and_back.py",
     "integrations/test_libraries.py",
     "end_to_end/test_restart.py",
@@ -67,6 +68,21 @@ def start_python(tmp_path: Path) -> Iterator[Callable[..., subprocess.Popen[str]
 def start_atoll(start_python: Callable[..., subprocess.Popen[str]]) -> Callable[..., subprocess.Popen[str]]:
     """start_atoll(WORDS, VARIABLE=...): `atoll WORDS` as a process."""
     return lambda *words, **environ: start_python("-m", "atoll", *words, **environ)
+
+
+@pytest.fixture
+def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[subprocess.Popen[bytes]]:
+    """A real S3 server, which this process and those of `start_python` reach. Name it before that fixture."""
+    from atoll.common import bucket
+    from tests.s3 import minio, s3_server
+
+    if minio() is None:
+        pytest.skip("needs minio or micromamba")
+    with s3_server(tmp_path / "s3") as (server, environ):
+        for name, value in (environ | {"XDG_STATE_HOME": str(tmp_path / "state")}).items():
+            monkeypatch.setenv(name, value)
+        bucket._store.cache_clear()
+        yield server
 
 
 @pytest.hookimpl(trylast=True)  # this hook must run after -m and -k

@@ -1,17 +1,21 @@
 """Redo a run from what it left behind, with plain torch and nothing of atoll: from version 0, the kept contributions,
-the tape and the step logs every merge and outer step up to the hash of model/, every clock and quorum, every book and
+the tape and the step logs every merge, recovery and rollback up to the hash of model/, every quorum, every book and
 every figure of summary.json (docs/internals/numerics.md, docs/reference/summary-json.md). BLAS is not bit-stable, so a
 flattened delta must match the kept one within TOLERANCE, and the audit continues from the kept one. What lacks a step
 log is named, the rest is checked. Exit: 0 equal, 1 not equal, 2 it cannot be read."""
 
 import json
 import math
+import os
 import re
 import sys
+import tempfile
 import tomllib
 from collections import defaultdict
+from itertools import pairwise
 from pathlib import Path
 from statistics import median_high
+from typing import NamedTuple
 
 import torch
 from blake3 import blake3
@@ -51,7 +55,6 @@ def whole(paths, key, trained, size):
     for path in paths:
         tensors, meta = read_tensors(path)
         head = json.loads(meta.get(key, "{}"))
-        tensors.pop("shadow", None)  # the shadow's hash is checked with each merge
         for name, tensor in tensors.items():
             low, high = {"sent": (0, trained), "delta": (0, trained), "buffers": (trained, size)}.get(name, (0, size))
             into, at = found.setdefault(name, torch.zeros(high - low, dtype=tensor.dtype)), 0
@@ -84,14 +87,6 @@ def digest(parts, ends):
             found, start = found + blake3(data).digest(length=16), end
         at += len(part)
     return blake3(found).digest(length=16).hex()
-
-
-def share_digest(tensor, spans, ends, narrow=0):
-    """Of the values that one shard has: whole ranges, end to end. The first `narrow` values count as bf16."""
-    own, at, cut = [], 0, sum(max(0, min(b, narrow) - a) for a, b in spans)
-    for a, b in spans:
-        own, at = own + [at + end - a for end in ends if a < end <= b], at + b - a
-    return payload_digest(torch.cat([tensor[a:b] for a, b in spans]), cut, torch.bfloat16, own)
 
 
 def squares(x):
@@ -222,7 +217,7 @@ def nesterov(theta, momentum, delta, lr, mu):
 
 
 def read_tape(folder):
-    """(newest head, lines). The head of the newest file names those before it, and how many bytes of each count."""
+    """(heads, lines). The head of the newest file names those before it, and how many bytes of each count."""
     heads, lines, last = [], [], sorted(folder.glob("*.jsonl"))[-1]
     files = [*json.loads(last.read_text().split("\n")[0])["earlier"], [last.name, None]]
     for name, size in files:
@@ -231,18 +226,22 @@ def read_tape(folder):
         must(head["kind"] == "headline" and head["i"] == len(lines), f"{name} does not begin with its head")
         heads.append(head)
         lines += rest
-    return heads[-1], lines
+    return heads, lines
 
 
 class Run:
     def __init__(self, directory):
         self.dir = Path(directory)
-        head, self.lines = read_tape(self.dir / "tape")
+        self.heads, self.lines = read_tape(self.dir / "tape")
         must([x["i"] for x in self.lines] == list(range(len(self.lines))), "lines of the tape are missing")
         self.run, self.set = self.lines[0], self.lines[0]["settings"]
-        must(self.run["kind"] == "runline" and head["schema"] == 6, "the tape does not begin a run, in schema 6")
+        must(
+            self.run["kind"] == "runline" and self.heads[-1]["schema"] == 7,
+            "the tape does not begin a run, in schema 7",
+        )
         self.P, self.s = self.set["fragments"], self.set["interval"] // self.set["fragments"]
         self.trained = self.run["fragment_sizes"]
+        self.payload = {"bf16": torch.bfloat16, "fp32": torch.float32}[self.set["payload"]]
         self.cuts = [cuts([n for _, n, _ in rows], t) for rows, t in zip(self.run["layout"], self.trained)]
         self.last = next((x["slot"] for x in self.since_reopened() if x.get("phase") == "draining"), None)
         self.regular = {x["slot"] for x in self.kind("quorumline")}  # the slots of a final round have no quorum
@@ -253,6 +252,7 @@ class Run:
         must(self.last is not None, "the run did not come to its finish")
         shard_lost = any(not x["there"] for x in self.kind("shardline"))
         self.incomplete = {x["slot"] for x in self.kind("outcomeline") if shard_lost}
+        self.outcomes = self.kind("outcomeline") + [x for line in self.kind("recoveredline") for x in line["returned"]]
         self.bands = self.unflattened = 0
         self.tuned = [x for x in self.kind("settingsline") if not x["refused"]]
         self.ends = {tuple(x["session"]): x for x in self.kind("sessionendline")}
@@ -260,23 +260,6 @@ class Run:
     def since_reopened(self):
         """Lines since the run was last rolled back, or extended after its end."""
         return self.lines[max((x["i"] for x in self.kind("reopenedline")), default=0) :]
-
-    def commits(self):
-        """Lines that make versions, with one for each fragment of a reopenedline."""
-        for x in self.lines:
-            if x["kind"] == "reopenedline":
-                must([f["fragment"] for f in x["fragments"]] == list(range(self.P)), "a rollback lacks fragments")
-                yield from (f | {"kind": "restoredline", "reopened": True} for f in x["fragments"])
-            elif x["kind"] in ("seedline", "slotline", "restoredline"):
-                yield x
-
-    def spans(self):
-        """Which values of each fragment the files of each shard have."""
-        newest = {}
-        for x in (x for x in self.commits() if x.get("staged")):  # a line commits one merge, or all fragments at once
-            newest |= [(x["fragment"], x["staged"])] if "fragment" in x else enumerate(x["staged"])
-        heads = [[read_tensors(self.dir / "staged" / name)[1]["staged"] for name, _ in newest[p]] for p in newest]
-        return [[json.loads(h)["values"] or [(0, cuts[-1])] for h in row] for row, cuts in zip(heads, self.cuts)]
 
     def at(self, slot):
         """Settings that held when this slot was begun: an operator may have changed some."""
@@ -380,102 +363,171 @@ def redo_shrinks(run, line):
     return told
 
 
-def read_seed(run, kept, line, payload):
-    """Theta of every fragment, as a file or a learner has handed it in, and momentum."""
-    folder = kept / ("version-{}-{}".format(*line["version"]) if line["version"][1] else "version-0")
-    files = [sorted(folder.glob(f"fragment-{p:04d}.*")) for p in range(run.P)]
-    theta = [whole(files[p], "seed", run.trained[p], run.cuts[p][-1])[0]["theta"] for p in range(run.P)]
-    told = [payload_digest(t, n, payload, e) for t, n, e in zip(theta, run.trained, run.cuts)]
-    must(told == line["update_hashes"], f"version {line['version'][1]} differs")
-    return theta, [torch.zeros_like(t) for t in theta]
+class Values(NamedTuple):
+    """A version of a fragment. Without `thetas`, it is version 0, of which only the hash is known."""
+
+    hash: str
+    merges: int = 0
+    thetas: tuple = ()
+    """The parameters that the syncer may hold: a recovery loses what the update has rounded away."""
+    shadow: torch.Tensor | None = None
+    exact: bool = False
+
+
+class Fragment:
+    """One fragment on its way from version 0 to the final model, through all terms."""
+
+    def __init__(self, run, p, row):
+        self.run, self.p, self.trained, self.cuts = run, p, run.trained[p], run.cuts[p]
+        self.version, self.values, self.slot, self.lost = tuple(row[0]), Values(row[2]), 0, False
+        self.momentum = None  # until a kept base shows what was loaded
+        self.momenta = set(self.ranges(torch.zeros(self.cuts[-1])))
+        self.sources = {tuple(x["source"]) for x in run.kind("recoveredline") if x["fragment"] == p}
+        self.sources |= {tuple(x["sources"][p]) for x in run.kind("reopenedline")}
+        self.earlier = {}
+        self.become(self.version, self.values)
+
+    def ranges(self, x):
+        """Shards recover by themselves, so values are compared range by range."""
+        return [(a, blake3(x[a:b].numpy().view("uint8")).digest()) for a, b in pairwise([0, *self.cuts])]
+
+    def hash_of(self, shadow, exact):
+        return payload_digest(shadow, self.trained, torch.float32 if exact else self.run.payload, self.cuts)
+
+    def become(self, version, values):
+        self.version, self.values = tuple(version), values
+        if self.version in self.sources:
+            self.earlier[self.version] = values
+
+    def return_to(self, source, row, where):
+        """A recovery or a rollback: `row` continues with the values of version `source`."""
+        (version, _, told, exact, merges, _), source = row, tuple(source)
+        must(source in self.earlier, f"{where}: fragment {self.p} returns to version {source}, which it never had")
+        same = tuple(version) == source == self.version
+        must(
+            same or (tuple(version) > self.version and version[1] == self.version[1] + 1), f"{where}: a version repeats"
+        )
+        old = self.earlier[source]
+        if old.thetas:
+            n, payload = self.trained, torch.float32 if old.exact else self.run.payload
+            published = torch.cat((old.shadow[:n].to(payload).float(), old.shadow[n:]))
+            old = Values(self.hash_of(old.shadow, exact), old.merges, (*old.thetas[:1], published), old.shadow, exact)
+        must((told, merges) == old[:2], f"{where}: fragment {self.p} does not continue with version {source}")
+        self.become(version, old)
+        self.momentum, self.lost = None, False
+
+    def check_theta(self, theta, where):
+        if not self.values.thetas:
+            must(self.hash_of(theta, False) == self.values.hash, f"{where}: version 0 differs")
+            return
+        allowed = {each for known in self.values.thetas for each in self.ranges(known)}
+        must(allowed.issuperset(self.ranges(theta)), f"{where} differs from the merges in fragment {self.p}")
+
+    def base(self, slot):
+        """Theta, momentum and shadow from which a merge starts."""
+        must(not self.lost, f"slot {slot} is merged before its fragment is recovered")
+        if self.momentum is not None:
+            return self.values.thetas[0], self.momentum, self.values.shadow
+        files = sorted((self.run.dir / f"contributions/slot-{slot:08d}").glob("base.*"))
+        kept = whole(files, "base", self.trained, self.cuts[-1])[0]
+        self.check_theta(kept["theta"], f"the base of slot {slot}")
+        must(self.momenta.issuperset(self.ranges(kept["momentum"])), f"slot {slot}: the run never had this momentum")
+        return kept["theta"], kept["momentum"], self.values.shadow if self.values.thetas else kept["theta"]
+
+    def merge(self, line, gain, seen):
+        run, slot, n, layout = self.run, line["slot"], self.trained, self.run.run["layout"][self.p]
+        ids, weights = [tuple(m["id"][0]) for m in line["merged"]], [m["weight"] for m in line["merged"]]
+        must(ids == sorted(set(ids)), f"slot {slot}: inputs are not in id order")
+        theta, momentum, shadow = self.base(slot)
+        sent = [check_input(run, slot, self.p, m, self.version[1], seen) for m in line["merged"]]
+        deltas = [-flat for flat, _ in sent]
+        delta = merge(deltas, weights, layout, run.set["merge"], redo_shrinks(run, line), line["scale"], gain)
+        delta = check_flattened(run, line, delta, momentum) if run.set["merge"] == "flatten" else delta
+        stepped, buf = nesterov(theta[:n], momentum[:n], delta, line["lr"], line["momentum"])
+        buffers = weighted_sum([held for _, held in sent], [w / add(weights) for w in weights]).float()
+        theta, self.momentum = torch.cat((stepped, buffers)), torch.cat((buf, momentum[n:]))
+        shadow = follow(shadow, theta, layout, n, line["bits"])
+        redone, told = self.hash_of(shadow, line["exact"]), line["update_hash"]
+        must(redone == told, f"slot {slot} fragment {self.p}: the merge gives {redone}, the tape says {told}")
+        self.momenta.update(self.ranges(self.momentum))
+        self.become(line["version"], Values(told, self.values.merges + 1, (theta,), shadow, line["exact"]))
+
+    def check_order(self, line, term):
+        slot, made = line["slot"], (term, self.version[1] + 1) if line["merged"] else self.version
+        must(self.p == slot % self.run.P and slot > self.slot, f"slot {slot} is out of order")
+        must(tuple(line["base"]) == self.version, f"slot {slot} starts from version {line['base']}, not {self.version}")
+        must(tuple(line["version"]) == made, f"slot {slot} makes version {line['version']}, not {made}")
+        self.slot = slot
+
+
+def check_join(head, term, fragments):
+    """A tape file begins where the one before ends. A new term begins without values."""
+    told = [tuple(row["versions"][-1][0]) for row in head["committed"]]
+    same = told == [each.version for each in fragments]
+    must(head["term"] >= term and same, f"line {head['i']}: term {head['term']} does not continue term {term}")
+    for each in fragments:
+        each.lost |= head["term"] > term
+    return head["term"]
+
+
+def redo_recovery(line, fragment, merged, seen):
+    """Contributions that are returned to their learners no longer count as merged."""
+    where, before = f"line {line['i']}", fragment.values.merges
+    fragment.return_to(line["source"], line["continues"], where)
+    must(before - fragment.values.merges == line["undone_merges"] >= 0, f"{where}: undone merges are not reported")
+    for outcome in line["returned"]:
+        key = (*outcome["id"][0], outcome["id"][2])
+        must(key in seen and line["undone_merges"], f"{where}: {key} is returned, but was not undone")
+        merged[(*outcome["id"][0], fragment.p)] -= outcome["c_tokens"]
 
 
 def redo_merges(run):
-    """Every merge from version 0; returns each fragment's final theta, and merged tokens per session and fragment."""
-    kept, payload = run.dir / "contributions", {"bf16": torch.bfloat16, "fp32": torch.float32}[run.set["payload"]]
-    slot_of, seen, made, merged, spans, version = [0] * run.P, set(), 0, defaultdict(int), run.spans(), [(0, -1)]
-    gains, theta, momentum, shadow = redo_weights(run), [], [], []
-    sources, saved = {(x["fragment"], *x["source"]) for x in run.commits() if "reopened" in x}, {}
-    for line in run.commits():
-        for p in range(run.P) if version[0][0] else ():  # a later rollback may return to these values
-            if (p, *version[p]) in sources:
-                saved[p, version[p]] = theta[p], momentum[p], shadow[p]
-        if line["kind"] == "seedline":  # a learner has uploaded version 0, or all values after their files were lost
-            must(tuple(line["version"]) > max(version), "values that a learner uploaded are an older version")
-            version, newest = [tuple(line["version"])] * run.P, [*line["staged"]]
-            theta, momentum = read_seed(run, kept, line, payload)
-            shadow = [*theta]
-            # The disk holds the newest two versions.
-            states = [{version[0]: each} for each in zip(theta, momentum, shadow)]
-            continue
-        p = line["fragment"]
-        if line["kind"] == "restoredline":
-            must(tuple(line["version"]) > version[p], f"fragment {p} is restored to an older version")
-            if "reopened" in line:
-                source = tuple(line["source"])
-                must((p, source) in saved, f"fragment {p} is rolled back to version {source}, which it never had")
-                states[p] = {source: saved[p, source]}
-                check_restored(run, line, saved[p, source], spans[p], payload)
-            if tuple(line["source"]) not in states[p]:
-                raise OSError(f"fragment {p} was restored from version {line['source']}, whose line is lost")
-            theta[p], momentum[p], shadow[p] = states[p][tuple(line["source"])]
-            version[p], newest[p] = tuple(line["version"]), line["staged"]
-            states[p] = {version[p]: (theta[p], momentum[p], shadow[p])}
-            continue
-        slot = line["slot"]
-        must(p == slot % run.P and slot > slot_of[p], f"slot {slot} is out of order")
-        must(tuple(line["base"]) == version[p], f"slot {slot} starts from version {line['base']}, not {version[p]}")
-        if line["merged"]:  # a restarted syncer has a term of its own
-            must(line["version"][0] >= version[p][0], f"slot {slot} is of an older term than the one before")
-            version[p] = (line["version"][0], version[p][1] + 1)
-        slot_of[p] = slot
-        must(tuple(line["version"]) == version[p], f"slot {slot} makes version {line['version']}, not {version[p]}")
-        if not line["merged"]:
-            continue
-        ids = [tuple(m["id"][0]) for m in line["merged"]]
-        must(ids == sorted(set(ids)), f"slot {slot}: inputs are not in id order")
-        n, weights = run.trained[p], [m["weight"] for m in line["merged"]]
-        sent = [check_input(run, kept, slot, p, m, version[p][1] - 1, payload, seen) for m in line["merged"]]
-        for m in line["merged"]:
-            merged[(*m["id"][0], p)] += m["c_tokens"]
-        deltas, layout = [-flat for flat, _ in sent], run.run["layout"][p]
-        delta = merge(deltas, weights, layout, run.set["merge"], redo_shrinks(run, line), line["scale"], gains[slot])
-        delta = check_flattened(run, line, delta, momentum[p]) if run.set["merge"] == "flatten" else delta
-        lr, mu, old = line["lr"], line["momentum"], momentum[p]
-        stepped, buf = nesterov(theta[p][:n], old[:n], delta, lr, mu)
-        buffers = weighted_sum([held for _, held in sent], [w / add(weights) for w in weights]).float()
-        theta[p], momentum[p] = torch.cat((stepped, buffers)), torch.cat((buf, old[n:]))
-        ends, both = run.cuts[p], {"theta": theta[p], "momentum": momentum[p]}
-        redone = [{name: share_digest(each, own, ends) for name, each in both.items()} for own in spans[p]]
-        shadow[p] = follow(shadow[p], theta[p], layout, n, line["bits"])
-        for hashes, own in zip(redone, spans[p]) if line["bits"] != 16 else ():
-            hashes["shadow"] = share_digest(shadow[p], own, ends, n)
-        redone = redone, payload_digest(shadow[p], n, torch.float32 if line["exact"] else payload, ends)
-        told = ([hashes for _, hashes in line["staged"]], line["update_hash"])
-        must(redone == told, f"slot {slot} fragment {p}: the merge gives {redone}, the tape says {told}")
-        newest[p], made = line["staged"], made + 1
-        states[p] = dict([*states[p].items()][-1:]) | {version[p]: (theta[p], momentum[p], shadow[p])}
+    """Every merge from version 0; returns merged tokens per session and fragment, and the number of merges."""
+    gains, fragments, seen, merged, term = redo_weights(run), [], set(), defaultdict(int), 0
+    for line in sorted(run.heads + run.lines, key=lambda x: x["i"]):
+        if line["kind"] == "headline":
+            term = check_join(line, term, fragments)
+        elif line["kind"] == "seedline":
+            must(not fragments, "version 0 is committed twice")
+            fragments = [Fragment(run, p, row) for p, row in enumerate(line["checkpoint"]["fragments"])]
+        elif line["kind"] == "recoveredline":
+            redo_recovery(line, fragments[line["fragment"]], merged, seen)
+        elif line["kind"] == "reopenedline":
+            for each, source, row in zip(fragments, line["sources"], line["fragments"], strict=True):
+                each.return_to(source, row, f"line {line['i']}")
+        elif line["kind"] == "slotline":
+            fragments[line["fragment"]].check_order(line, term)
+            if line["merged"]:
+                fragments[line["fragment"]].merge(line, gains[line["slot"]], seen)
+            for m in line["merged"]:
+                merged[(*m["id"][0], line["fragment"])] += m["c_tokens"]
     outcomes = [(*x["id"][0], x["id"][2]) for x in run.kind("outcomeline")]
     must(len(seen) + len(outcomes) == len(seen.union(outcomes)), "a contribution has two outcomes")
     must(run.unflattened <= run.bands / 100, f"{run.unflattened} of {run.bands} bands are not flattened")
-    check_model(run, theta, version, newest, spans)
-    return merged, made
+    check_model(run, fragments)
+    return merged, len(gains)
 
 
-def check_restored(run, line, state, spans, payload):
-    """The files and the update of a rollback hold the parameters, momentum and published values of its source."""
-    p, (theta, momentum, shadow) = line["fragment"], state
-    for own, (name, hashes) in zip(spans, line["staged"]):
-        redone = [share_digest(each, own, run.cuts[p]) for each in (theta, momentum)]
-        must(redone == [hashes["theta"], hashes["momentum"]], f"{name} does not hold version {line['source']}")
-    must(payload_digest(shadow, run.trained[p], payload, run.cuts[p]) == line["update_hash"], f"rollback of {p}")
+def check_model(run, fragments):
+    tensors, _ = read_tensors(run.dir / "model/model.safetensors")
+    manifest = json.loads((run.dir / "model/manifest.json").read_text())
+    floats = sum(tensor.numel() for tensor in tensors.values() if tensor.is_floating_point())
+    must(floats == sum(ends[-1] for ends in run.cuts), "model/ has other tensors than the layout")
+    for label in {name for rows in run.run["layout"] for name, _, _ in rows} - tensors.keys():
+        name, rows = label.rsplit("[", 1)
+        tensors[label] = tensors[name][slice(*map(int, rows[:-1].split(":")))]
+    for each, rows, row in zip(fragments, run.run["layout"], manifest["fragments"], strict=True):
+        flat = torch.cat([tensors[name].reshape(-1) for name, _, _ in rows])
+        each.check_theta(flat, "model/")
+        same = row["theta_hash"] == digest([flat], each.cuts) and tuple(row["version"]) == each.version
+        must(same, f"manifest of fragment {each.p}")
 
 
-def check_input(run, kept, slot, p, m, base_n, payload, seen):
-    path = kept / f"slot-{slot:08d}" / "{}-{}-{}.*".format(*m["id"][0], m["id"][2])
+def check_input(run, slot, p, m, base_n, seen):
+    path = run.dir / f"contributions/slot-{slot:08d}" / "{}-{}-{}.*".format(*m["id"][0], m["id"][2])
     tensors, head = whole(sorted(path.parent.glob(path.name)), "contribution", run.trained[p], run.cuts[p][-1])
     sent, held, head = tensors["sent"], tensors.get("buffers", torch.zeros(0)), head["announce"]
-    same = sent.dtype == payload and digest((sent, held), run.cuts[p]) == m["hash"]
+    same = sent.dtype == run.payload and digest((sent, held), run.cuts[p]) == m["hash"]
     must(same, f"{path}: bytes do not match the tape")
     told = {"fragment": p, "slot": slot, "seq": m["id"][2], "anchor": m["anchor"], "own_step": m["own_step"]}
     told |= {"c_steps": m["c_steps"], "c_tokens": m["c_tokens"]}
@@ -489,25 +541,6 @@ def check_input(run, kept, slot, p, m, base_n, payload, seen):
     seen.add(key)
     close(norm(flat), m["norm"], f"{path}: norm")
     return flat, held
-
-
-def check_model(run, theta, version, newest, spans):
-    tensors, _ = read_tensors(run.dir / "model/model.safetensors")
-    manifest = json.loads((run.dir / "model/manifest.json").read_text())
-    floats = sum(tensor.numel() for tensor in tensors.values() if tensor.is_floating_point())
-    must(floats == sum(ends[-1] for ends in run.cuts), "model/ has other tensors than the layout")
-    for label in {name for rows in run.run["layout"] for name, _, _ in rows} - tensors.keys():
-        name, rows = label.rsplit("[", 1)
-        tensors[label] = tensors[name][slice(*map(int, rows[:-1].split(":")))]
-    for p, rows in enumerate(run.run["layout"]):
-        flat, ends = torch.cat([tensors[name].reshape(-1) for name, _, _ in rows]), run.cuts[p]
-        told, row = digest([theta[p]], ends), manifest["fragments"][p]
-        must(digest([flat], ends) == told, f"model/ differs from the merges in fragment {p}")
-        must(row["theta_hash"] == told and tuple(row["version"]) == version[p], f"manifest of fragment {p}")
-        held, _ = whole([run.dir / "staged" / name for name, _ in newest[p]], "staged", run.trained[p], ends[-1])
-        for own, (name, hashes) in zip(spans[p], newest[p]):
-            found = {name: share_digest(tensor, own, ends) for name, tensor in held.items()}
-            must(found.items() <= hashes.items() and digest([held["theta"]], ends) == told, f"{name} is outdated")
 
 
 def length(run, settings):
@@ -639,7 +672,7 @@ def recount(run):
     out["tokens_per_s"] = ledgers["computed"][0] / span
     waits = [(cause, ns) for e in ends for cause, ns in e["blocked_ns"]]
     out["blocked_s"] = {c: sum(ns for w, ns in waits if w == c) / 1e9 for c in ("parameters", "lock", "finish")}
-    outcomes = [x["outcome"] for x in run.kind("outcomeline")]
+    outcomes = [x["outcome"] for x in run.outcomes]
     out["contributions"] = {"missed": outcomes.count("missed"), "refused": outcomes.count("refused")}
     out["step_max_s"] = max(e["step_ns_max"] for e in ends) / 1e9
     out["train_loss"], out["training_uptime"] = train_loss_and_uptime(run, span)
@@ -710,7 +743,32 @@ def compare(recounted, recorded, where="summary"):
         (compare if isinstance(value, dict) else close)(value, recorded[name], f"{where}.{name}")
 
 
+def download(url, to):
+    """Copy a run from a bucket. A .jsonl file is stored as objects named <start>-<stop>; step logs stay local."""
+    from obstore.store import from_url
+
+    store = from_url(url)
+    for key in (each["path"] for each in store.list().collect() if not each["path"].startswith("checkpoints/")):
+        name, segment, span = key.partition(".jsonl/")
+        path = to / (name + segment.rstrip("/"))
+        must(path.resolve().is_relative_to(to.resolve()), f"{key} is outside the run")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with path.open("r+b" if path.exists() else "wb") as file:
+            file.seek(int(span.partition("-")[0] or 0))
+            file.write(store.get(key).bytes())
+    state = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state")
+    (to / "steps").symlink_to(state / "atoll" / url.replace("://", "/") / "steps")
+    return to
+
+
 def main(directory):
+    if "://" in str(directory):
+        with tempfile.TemporaryDirectory() as folder:
+            return audit(download(directory, Path(folder)))
+    return audit(directory)
+
+
+def audit(directory):
     if not any((Path(directory) / "contributions").glob("slot-*")):
         raise OSError("no contributions in it: it ran without --keep-contributions")
     run = Run(directory)
@@ -721,6 +779,9 @@ def main(directory):
     compare(recount(run), summary := json.loads((run.dir / "summary.json").read_text()))
     known = "equal as far as it was logged" if unlogged else "all equal"
     print(f"audit: {known}: {merges} merges redone to the hash of model/, {slots} quorums, {len(run.ends)} sessions,")
+    if recovered := run.kind("recoveredline"):
+        terms, undone = len({x["term"] for x in run.heads}), sum(x["undone_merges"] for x in recovered)
+        print(f"audit: {terms} terms join, with {len(recovered)} recovered fragments and {undone} undone merges,")
     print(f"audit: yield {summary['yield']:.4f} and all other figures as in summary.json")
     if run.set["merge"] == "flatten":
         print(

@@ -48,7 +48,7 @@ from atoll.protocol.sites import site_token
 from atoll.protocol.ticket import access_to
 from atoll.storage.operator_requests import ask_to_stop
 from atoll.storage.site_tickets import REVOKED, VALID, SiteTicket, digest_of, write_site_ticket
-from atoll.syncer.credentials import new_token
+from atoll.syncer.serving.credentials import new_token
 from benchmarks.common import circumstances, running_job, write
 from tests.launcher.looking import merges, pid_of
 from tests.ports import free_port_pair

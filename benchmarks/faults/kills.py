@@ -5,7 +5,7 @@
 
 `series`: two learners of a few parameters. Half of the kills are at named points of the code, in turn. The others come
 after a random number of merges, and the time from there to the next merge is taken. Every second run has two shards.
-After each run all books must add up, no version may be undone, and every merge is done again from what was kept.
+After each run all books must add up, nothing may count twice, and every merge is done again from what was kept.
 `long`: `atoll run` with two learners of a few parameters and two shards; three kills of the syncer and three of a
 shard. The learners sleep for most of each step, as on an accelerator: they leave the processor to the others.
 """
@@ -28,7 +28,7 @@ from typing import Any
 from atoll.storage.operator_requests import ask_to_stop
 from benchmarks.common import ROOT, circumstances, write
 from tests.end_to_end.test_reconnect import FAST, counts_add_up
-from tests.end_to_end.test_restart import FAIL_POINTS, SHARD, merged_slots, nothing_is_undone
+from tests.end_to_end.test_restart import FAIL_POINTS, merged_slots, nothing_counts_twice
 from tests.end_to_end.test_shards import FAIL_POINTS as SHARD_POINTS
 from tests.launcher.looking import SCRIPT
 from tests.ports import free_port
@@ -119,7 +119,7 @@ def play(run: Run, shards: int, kills: int, chance: random.Random, points: Any) 
     ask_to_stop(run.folder)
     everyone = [*run.learners, *run.processes.values()]
     assert all(process.wait(PATIENCE_S) in (0, 130) for process in everyone)
-    nothing_is_undone(folder)
+    nothing_counts_twice(folder)
     counts_add_up(folder)
     print(f"{folder.name}: {kills} kills, {shards} shards; {audit(folder)}", flush=True)
     return took
@@ -133,12 +133,10 @@ def _points_of(name: str, shards: int) -> str:
 
 
 def series(runs: int, kills: int) -> None:
-    # The fail points of version 0 and of the first tape lines occur only once in a run.
-    late = [point for point in FAIL_POINTS if point[3] != "seed_staged"]
     points = {
-        "syncer": cycle(late),
-        "syncer of shards": cycle([point for point in late if point[1] != SHARD]),
-        "shard": cycle([point for point in SHARD_POINTS if point[3] != "seed_staged"]),
+        "syncer": cycle(FAIL_POINTS),
+        "syncer of shards": cycle([point for point in FAIL_POINTS if ".shard." not in point[1]]),
+        "shard": cycle(SHARD_POINTS),
     }
     took: list[float] = []
     with tempfile.TemporaryDirectory(prefix="atoll-kills-") as folder:

@@ -61,7 +61,7 @@ def main() -> None:
     layout = make_layout(specs_of(model), min(args.fragments, len(model.layers)))
     heap = LocalBuffers(layout, "bf16")
     fragments = ModelFragments(TorchBackend(model), layout, "bf16", heap)
-    fragments.capture_seed(anchors=False)
+    fragments.capture_seed()
     for fragment, size in enumerate(layout.payload_sizes("bf16")):
         heap.inbox(0, size)[:] = heap.upload(fragment)
         fragments.apply(fragment, 0, "adopt", subtract_sent=False)

@@ -3,8 +3,8 @@
     python -m benchmarks.speed.merge
     python -m benchmarks.speed.merge --values 16777216 --repeat 5 --merge rda
 
-Contributions are in bf16 and in no cache. Writing is not included, because the files are in memory. For comparison, the
-same run measures a copy of as many fp32 values.
+Contributions are in bf16 and in no cache. For comparison, the same run
+measures a copy of as many fp32 values.
 """
 
 from __future__ import annotations
@@ -12,11 +12,9 @@ from __future__ import annotations
 import argparse
 import os
 import statistics
-import tempfile
 import time
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -25,6 +23,7 @@ from threadpoolctl import threadpool_limits
 from atoll.common.thread_pool import ThreadPool
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import ContributionId, SessionId, Version
+from atoll.storage.checkpoint_files import Tensors
 from atoll.syncer.machine.events import Input, Merge, OuterRates
 from atoll.syncer.shard.arrivals import inspect_range, tensor_norms
 from atoll.syncer.shard.merger import Merger, Sent
@@ -36,7 +35,6 @@ from benchmarks.common import circumstances, write
 GOAL_CPU_NS = 25.0
 """Per value, with 4 contributions, on two cores."""
 WIDTH = 4096
-MEMORY = Path("/dev/shm")
 
 
 def timed(work: Callable[[], Any], values: int, repeat: int) -> dict[str, float]:
@@ -53,18 +51,18 @@ def timed(work: Callable[[], Any], values: int, repeat: int) -> dict[str, float]
 class Bench:
     """One fragment of `values` parameters, in matrices of 1,024 x 4,096 and one embedding."""
 
-    def __init__(self, values: int, threads: int, folder: Path, rule: str) -> None:
+    def __init__(self, values: int, threads: int, rule: str) -> None:
         sizes = [min(4_194_304, values - start) for start in range(0, values, 4_194_304)]
         specs = [
             TensorSpec(f"t{i:03}", (size // WIDTH, WIDTH), "float32", averaged=i == 0) for i, size in enumerate(sizes)
         ]
         settings = {"run_id": "bench", "steps": 1, "fragments": 1, "interval": 1, "merge": rule}
         self.pool, self.values = ThreadPool(threads), values
-        self.merger = Merger(RunConfig.from_dict(settings), make_layout(specs, 1), folder, self.pool)
+        self.merger = Merger(RunConfig.from_dict(settings), make_layout(specs, 1), self.pool)
         self.grid = self.merger.grids[0]
-        self.merger.seed(0, Version(1, 0), "a", np.zeros(values, np.float32).view(np.uint8), "fp32")
-        self.merger.seed_staged()
-        self.merger.adopt(0)
+        state = self.merger.restore(0, Tensors(np.zeros(values, np.float32)))
+        assert state is not None
+        self.state = state
 
     def payload(self, seed: int) -> np.ndarray:
         """A contribution."""
@@ -85,10 +83,8 @@ class Bench:
     def merge(self, sent: list[Sent]) -> None:
         """To the bytes of a new version, which is then forgotten."""
         inputs = tuple(Input(ContributionId(SessionId(f"l{i}", 1), 0, 1), each.weight) for i, each in enumerate(sent))
-        done = self.merger.merge(
-            Merge(1, 0, Version(1, 0), Version(1, 1), inputs, "b", OuterRates(0.7, 0.5, 1.0, 1.5)), sent
-        )
-        assert done.finite
+        action = Merge(1, 0, Version(1, 0), Version(1, 1), inputs, OuterRates(0.7, 0.5, 1.0, 1.5))
+        assert self.merger.merge(action, self.state, sent)[0].finite
 
 
 def main() -> None:
@@ -105,16 +101,15 @@ def main() -> None:
     source = np.ones(args.values, np.float32)
     target = np.empty_like(source)
     results["copy_fp32"] = timed(lambda: np.copyto(target, source), args.values, args.repeat)
-    with tempfile.TemporaryDirectory(dir=MEMORY if MEMORY.exists() else None) as folder:
-        bench = Bench(args.values, args.threads, Path(folder), args.merge)
-        for learners in (2, 4, 8):
-            payloads = [bench.payload(seed) for seed in range(learners)]
-            sent = bench.check(payloads)
-            check = timed(partial(bench.check, payloads), args.values, args.repeat)
-            merge = timed(partial(bench.merge, sent), args.values, args.repeat)
-            both = {name: round(check[name] + merge[name], 2) for name in check}
-            results[f"M={learners}"] = {"check": check, "merge": merge, "both": both}
-            print(f"M={learners}: check {check}, merge {merge}, both {both}", flush=True)
+    bench = Bench(args.values, args.threads, args.merge)
+    for learners in (2, 4, 8):
+        payloads = [bench.payload(seed) for seed in range(learners)]
+        sent = bench.check(payloads)
+        check = timed(partial(bench.check, payloads), args.values, args.repeat)
+        merge = timed(partial(bench.merge, sent), args.values, args.repeat)
+        both = {name: round(check[name] + merge[name], 2) for name in check}
+        results[f"M={learners}"] = {"check": check, "merge": merge, "both": both}
+        print(f"M={learners}: check {check}, merge {merge}, both {both}", flush=True)
     both = results["M=4"]["both"]
     goals = {f"M=4 cpu <= {GOAL_CPU_NS} ns": both["cpu_ns"] <= GOAL_CPU_NS}
     write("merge", {**circumstances(), "values": args.values, "threads": args.threads, **results, "goals": goals})

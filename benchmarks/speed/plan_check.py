@@ -58,7 +58,7 @@ ROUNDS = 16
 """Length of a run, in rounds of P slots; the first two and the last are not measured."""
 HEADERS = 0.95
 """What TCP, gRPC and acknowledgements leave of a link for payload."""
-SYNCER_SPEED, DISK = 250e6, 1e9
+SYNCER_SPEED = 250e6
 PORT = 7700
 
 
@@ -107,7 +107,7 @@ def predict(name: str) -> dict[str, float]:
     learner = Learner(site="here", step_s=STEP_S, tokens=tokens, rate=link, delay_s=0.0005)
     exchange = Exchange(
         interval=INTERVAL, fragments=FRAGMENTS, overlap=2, quorum=0, bits=0, fragment_bytes=size,
-        merge_s=size / SYNCER_SPEED, write_s=4 * size / DISK, syncer_rate=0.0,
+        merge_s=size / SYNCER_SPEED, syncer_rate=0.0,
     )  # fmt: skip
     found = simulate([learner] * case["learners"], exchange)
     computed = case["learners"] * tokens / STEP_S

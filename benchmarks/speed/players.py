@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import resource
 import subprocess
 import sys
 import threading
@@ -276,15 +275,11 @@ def play(address: str, names: list[str], layout: Layout, slots: int) -> list[Pla
 
 
 class Watched:
-    """A syncer process, and what it takes: CPU, and anonymous memory at its highest."""
+    """A syncer process, and what it takes: CPU, disk writes, and memory at its highest."""
 
-    def __init__(self, run: Path, words: list[str], data_limit_bytes: int | None = None) -> None:
-        def limit() -> None:
-            if data_limit_bytes is not None:
-                resource.setrlimit(resource.RLIMIT_DATA, (data_limit_bytes, data_limit_bytes))
-
+    def __init__(self, run: Path, words: list[str]) -> None:
         command = [sys.executable, "-m", "atoll", "syncer", "--run", str(run), "--listen", "127.0.0.1:0", *words]
-        self.popen = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, preexec_fn=limit)
+        self.popen = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
         assert self.popen.stdout is not None
         self.address = ""
         for line in self.popen.stdout:
@@ -293,18 +288,21 @@ class Watched:
                 self.address = found[-1]
                 break
         self._process = psutil.Process(self.popen.pid)
-        self.anonymous_bytes = self.data_bytes = 0
-        """In memory, and as RLIMIT_DATA counts: with what is reserved and never touched."""
+        self.anonymous_bytes = self.resident_bytes = 0
+        """The second includes mapped files."""
+        self.written: list[tuple[float, int]] = []
+        """Bytes written to disk so far, by time.perf_counter()."""
         self._over = threading.Event()
         threading.Thread(target=self._watch, daemon=True).start()
 
     def _watch(self) -> None:
         status = Path(f"/proc/{self.popen.pid}/status")
         while not self._over.wait(0.05):
-            with contextlib.suppress(OSError, KeyError):
+            with contextlib.suppress(OSError, KeyError, psutil.Error):
                 rows = dict(line.split(":", 1) for line in status.read_text().splitlines())
                 self.anonymous_bytes = max(self.anonymous_bytes, int(rows["RssAnon"].split()[0]) * 1024)
-                self.data_bytes = max(self.data_bytes, int(rows["VmData"].split()[0]) * 1024)
+                self.resident_bytes = int(rows["VmHWM"].split()[0]) * 1024
+                self.written.append((time.perf_counter(), self._process.io_counters().write_bytes))
 
     @property
     def cpu_s(self) -> float:

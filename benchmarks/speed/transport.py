@@ -110,7 +110,7 @@ async def measure(ports: list[int], megabytes: int, pairs: int, pipe: Any) -> di
     own = grids(layout.fragments, "bf16")
     ways = {}
     for name, port, tls in zip(("checked", "tls"), ports, (Tls(), load_tls()), strict=False):
-        ways[name] = Uploads(ConnectionPool(), Buffers(memory), own, lambda event: None)
+        ways[name] = Uploads(ConnectionPool(), Buffers(memory), own, own, lambda event: None)
         ways[name].pool.set_endpoint(Endpoint(Access(f"127.0.0.1:{port}", "", tls)), encode(OpenTransfer("r", SESSION)))
     channel = grpc.aio.insecure_channel(f"127.0.0.1:{ports[0]}", options=BULK_OPTIONS)
     kinds = ["bare", *ways]

@@ -16,8 +16,6 @@ from typing import Any
 BITS_MAX = 63
 SHOWN_MAX = 60
 SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://")
-FROM_LEARNERS = "atoll syncer --run RUN --from-learners"
-"""For a model whose files are gone: learners that still train hold its values."""
 CANNOT_START = "the run cannot start: "
 """Start of the refusal of a first learner whose model does not fit the run's options. A restart would not help."""
 
@@ -75,7 +73,8 @@ class DamagedError(RunError):
 
     def __init__(self, damage: str) -> None:
         super().__init__(
-            f"{damage}; restore the file from a copy, or continue without it: atoll syncer --run RUN --allow-data-loss"
+            f"{damage}; restore the file from a copy, or save the model with `atoll export RUN --to DIR`, and start a "
+            "new run from it with --init"
         )
         self._damage = damage
 
@@ -94,7 +93,7 @@ class NothingMergedError(RunError):
 
 
 class OvertakenError(RunError):
-    """Merged fragments were replaced again and again while they were read. Try again later."""
+    """A checkpoint was replaced while it was read. Try again later."""
 
 
 class FinishedError(AtollError):

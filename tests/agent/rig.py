@@ -48,7 +48,7 @@ class Rig:
         self.pool, self.address = ConnectionPool(), ""
         self.pool.flow.connections.wanted = connections
         buffers: Any = self
-        self.uploads = Uploads(self.pool, buffers, [GRID], lambda event: None)
+        self.uploads = Uploads(self.pool, buffers, [GRID], [EXACT], lambda event: None)
         self.downloads = Downloads(
             self.pool, buffers, [GRID], [EXACT], RunConfig(run_id="r", steps=1, fragments=1, interval=1)
         )

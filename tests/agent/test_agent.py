@@ -48,6 +48,7 @@ from atoll.protocol.messages import (
     Pace,
     Refuse,
     Report,
+    SeedRequest,
     Timings,
     UpdateReady,
     Version,
@@ -267,6 +268,7 @@ def test_downloads__a_fragment_that_is_newer_again_goes_to_the_end() -> None:
 
 def test_seed__one_that_was_named_and_is_too_late_does_not_send_a_whole_model() -> None:
     agent = started()
+    agent.handle(FromSyncer(SeedRequest()), now_ns=1)
     agent.handle(SeedOffered((10, 10, 10)), now_ns=2)
     stopped = agent.handle(FromSyncer(update(0, 0)), now_ns=3)
     assert only(stopped, StopUpload) == [StopUpload(0, 0)]

@@ -101,7 +101,7 @@ def test_quantized_upload__stopped__leaves_its_buffer_alone() -> None:
     buffers: Any = SimpleNamespace(upload=lambda fragment: values.data.cast("B"), moved=lambda moved: None)
 
     async def run() -> int:
-        uploads = Uploads(ConnectionPool(), buffers, [grid], lambda event: None)
+        uploads = Uploads(ConnectionPool(), buffers, [grid], [grid], lambda event: None)
         begun = 0
         for turn in range(20):
             values[:], values[1::2] = 0x3F81, 0x4100

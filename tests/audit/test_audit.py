@@ -104,7 +104,7 @@ def test_it_passes_on_a_run_with(tmp_path: Path, more: tuple[str, ...]) -> None:
 
 def test_a_run_without_contributions_cannot_be_audited__status_2(copy: Path) -> None:
     for slot in (copy / "contributions").glob("slot-*"):
-        shutil.rmtree(slot)  # version 0 is always kept
+        shutil.rmtree(slot)
     done = command(copy)
     assert done.returncode == 2
     assert "ran without --keep-contributions" in done.stdout
@@ -136,7 +136,7 @@ def test_a_run_that_broke_off_cannot_be_audited__status_2__but_a_tape_without_it
 
 
 @pytest.mark.parametrize("damage", [b"", b"garbage", None])
-@pytest.mark.parametrize("name", ["model/model.safetensors", "contributions/version-0/fragment-0000.safetensors"])
+@pytest.mark.parametrize("name", ["model/model.safetensors", "model/manifest.json"])
 def test_a_file_that_is_none__is_one_line(copy: Path, name: str, damage: bytes | None) -> None:
     path = copy / name
     path.write_bytes(path.read_bytes()[:200] if damage is None else damage)
@@ -226,15 +226,8 @@ def test_it_fails_on_a_changed_contribution_of_the_tape(copy: Path, field: str) 
     assert audit(copy) is not None
 
 
-@pytest.mark.parametrize("field", ["theta", "momentum", "update"])
-def test_it_fails_on_a_changed_hash(copy: Path, field: str) -> None:
-    def change(line: dict[str, Any]) -> None:
-        if field == "update":
-            line["update_hash"] = "f" * 32
-        else:
-            line["staged"][0][1][field] = "f" * 32
-
-    edit_tape(copy, "slotline", change)
+def test_it_fails_on_a_changed_hash(copy: Path) -> None:
+    edit_tape(copy, "slotline", lambda line: line.update(update_hash="f" * 32))
     assert audit(copy) is not None
 
 
@@ -272,19 +265,8 @@ def test_it_fails_on_every_single_contribution_that_is_altered(run: Path, tmp_pa
     assert len(kept) > 20
 
 
-@pytest.mark.parametrize(
-    "file",
-    [
-        "model/model.safetensors",
-        "staged/0000-1a.safetensors",
-        "staged/0001-1b.safetensors",
-        "contributions/version-0/fragment-0000.safetensors",
-    ],
-)
-def test_it_fails_on_a_changed_file(copy: Path, file: str) -> None:
-    flip_byte(copy / file)
-    if file.startswith("staged"):  # one of the two files is the newest
-        flip_byte(copy / file.replace("-1a", "-1c").replace("-1b", "-1a").replace("-1c", "-1b"))
+def test_it_fails_on_a_changed_model(copy: Path) -> None:
+    flip_byte(copy / "model/model.safetensors")
     assert audit(copy) is not None
 
 

@@ -11,12 +11,12 @@ import pytest
 
 from atoll.common.state_machine import Wake
 from atoll.protocol.messages import Report, SessionId
-from atoll.storage.records import ClosedLine, MemberLine, QuorumLine
+from atoll.storage.records import ClosedLine, MemberLine, QuorumLine, SlotLine
 from atoll.syncer.machine.events import ClockJumped, CommitDone, Received, SyncerAction, SyncerEvent, Write
 from atoll.syncer.machine.syncer import Syncer
 from benchmarks.paper.goodput.slots import Slots
 from tests.simulation.faults import FaultWorld, NoProgress
-from tests.simulation.random_plans import draw
+from tests.simulation.random_plans import LOSSES, draw
 
 BUSY = ("waiting", "merging", "staging", "committing", "retrying")
 SIDE_BY_SIDE = 25
@@ -77,8 +77,10 @@ class Schedule:
         settings = plan.settings | {"tokens": 0, "epochs": 0, "batch_tokens": 1, "steps": plan.settings["steps"] or 240}
         settings["quorum"] = settings.get("quorum") or (settings["learners"] + 1) // 2
         settings["stretch_max"] = 1
-        # That simulator has no handovers, no restarts of the syncer, and no `atoll set`.
-        plan = replace(plan, faults=tuple(f for f in plan.faults if f.kind not in ("syncer dies", "files lost", "set")))
+        # That simulator has no handovers, no restarts of syncer or shards, and no `atoll set`.
+        plan = replace(
+            plan, faults=tuple(f for f in plan.faults if f.kind not in ("syncer dies", "shard dies", "set", *LOSSES))
+        )
         faults = tuple(replace(each, kind="crash") if each.kind == "terminate" else each for each in plan.faults)
         self.world = FaultWorld(replace(plan, settings=settings, faults=faults))
         self.moments: list[Moment] = []
@@ -113,8 +115,6 @@ class Schedule:
         """What the syncer does first after it has taken an event in, and again after each change of its own."""
         started = self._try_start()
         busy = [slot.fragment for slot in self._core.slots.live.values() if slot.state in BUSY]
-        if self._core.shards.away:  # a missing shard acts like a merge of every fragment
-            busy = list(range(self.world.config.fragments))
         if not self._seen:
             self.moments.append(self._moment())
         elif busy != self._busy:
@@ -140,8 +140,8 @@ class Schedule:
         for member in core.roster.with_open():
             who = self.sessions[member.session]
             moment.named += [(who, f, c.announce.slot) for f, c in member.open.items()]
-        if isinstance(event, CommitDone) and event.slot <= self.world.config.slots:
-            moment.committed = event.slot
+        if isinstance(event, CommitDone) and isinstance(event.record, SlotLine):
+            moment.committed = event.record.slot * (event.record.slot <= self.world.config.slots)
         if isinstance(event, Received) and isinstance(event.message, Report):
             reporter = core.roster.by_stream(event.stream)
             if reporter is not None:

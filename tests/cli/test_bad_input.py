@@ -92,7 +92,7 @@ def test_syncer__a_port_in_use_is_named(here, capsys):
 def test_syncer__options_that_exclude_each_other(here, capsys):
     assert "min_ready" in refused(capsys, "syncer", "--run", "run", "--min-ready", "0")
     assert "Missing option '--run'" in refused(capsys, "syncer")
-    assert "allow_data_loss needs a run to continue" in refused(capsys, "syncer", "--run", "new", "--allow-data-loss")
+    assert "--run s3://" in refused(capsys, "backup", "run")
 
 
 def test_run__that_joins_another__needs_a_directory_of_its_own(here, capsys, monkeypatch):
@@ -153,11 +153,13 @@ def test_without_assertions__nothing_runs(flags, optimize) -> None:
         "export ftp://host/secret --to models",
         "dashboard run --save s3://bucket/secret",
         "status hdfs://host/secret",
+        "status s3://key:secret@bucket/run",
+        "status s3://bucket/../secret",
     ],
 )
 def test_url__that_an_option_cannot_serve__is_refused_and_not_quoted(here, capsys, words: str) -> None:
     before = set(here.iterdir())
     line = refused(capsys, *words.split())
-    assert "is a URL" in line
+    assert "is a URL" in line or "must be a directory, or s3://" in line
     assert "secret" not in line
     assert set(here.iterdir()) == before

@@ -78,5 +78,5 @@ def test_run__its_options_end_where_the_script_begins(ours: str, script: str) ->
 @pytest.mark.parametrize(("size", "size_bytes"), [("8GB", 8 * 10**9), ("8GiB", 2**33), ("8G", 2**33)])
 def test_a_size__means_the_same_for_syncer_and_learner(tmp_path: Path, size: str, size_bytes: int) -> None:
     words = ["--run", str(tmp_path), "--listen", "127.0.0.1:0", "--memory", size]
-    options = syncer.syncer_options_of(parse(syncer.SyncerCommand, "syncer", words), Console(), resume=False)
+    options = syncer.syncer_options_of(parse(syncer.SyncerCommand, "syncer", words), Console(), None, print)
     assert options.memory_bytes == JoinOptions(gpu_buffer_limit=size).gpu_buffer_bytes == size_bytes

@@ -69,6 +69,8 @@ def end(run: FakeRun) -> None:
     run.tape.append(PhaseLine(1, "over", 0, NO_REASON), sync=True)
     run.tape.close()
     os.utime(tape_path(run.path), (1, 1))
+    for term in (run.path / "terms").iterdir():
+        os.utime(term, (0, 0))
 
 
 def test_export__once__writes_the_model_and_then_nothing_new(run, capsys) -> None:

@@ -19,6 +19,7 @@ import psutil
 import pytest
 import yaml
 
+from atoll.common.bucket import location_of
 from tests.launcher.looking import SCRIPT, merges
 from tests.ports import free_port
 from tests.waiting import wait_for
@@ -66,6 +67,19 @@ def test_chart__is_what_kubernetes_takes(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_chart__with_a_bucket__ties_the_syncer_to_no_node(tmp_path: Path) -> None:
+    rendered = tmp_path / "all.yaml"
+    rendered.write_text(
+        tool("helm", "template", "first", str(CHART), "--set", "bucket.url=s3://b/r,bucket.secret=keys")
+    )
+    tool("kubernetes-validate", "--strict", str(rendered))
+    [syncer] = [each for each in yaml.safe_load_all(rendered.read_text()) if each["kind"] == "Deployment"]
+    pod = syncer["spec"]["template"]["spec"]
+    assert {"name": "runs", "emptyDir": {}} in pod["volumes"]
+    assert pod["containers"][0]["envFrom"] == [{"secretRef": {"name": "keys"}}]
+
+
+@pytest.mark.slow
 def test_chart__another_image_makes_another_job() -> None:
     """Kubernetes refuses to change the pods of a job, but not their number."""
 
@@ -97,6 +111,7 @@ class Pods:
         """Start the container of a StatefulSet or a Job. replaced: texts in its command that this machine lacks."""
         [container] = self._kinds[kind]["spec"]["template"]["spec"]["containers"]
         environ = {"PATH": f"{TOOLS}:{os.environ['PATH']}", "FOLDER": str(self._folder), "PYTHONPATH": str(ROOT)}
+        environ |= {name: value for name, value in os.environ.items() if "envFrom" in container and "AWS_" in name}
         for variable in container["env"]:
             environ[variable["name"]] = self._value(variable, environ)
         words = [*container["command"], *container["args"]]
@@ -126,10 +141,12 @@ class Pods:
 
 
 @pytest.fixture
-def pods(tmp_path: Path) -> Iterator[Pods]:
+def pods(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Pods]:
     if os.getuid() or shutil.which("unshare") is None:
         pytest.skip("needs root")
-    started = Pods(tmp_path, "--set", "steps=60", "--set", "syncerOptions={--interval,8,--fragments,2}")
+    started = Pods(
+        tmp_path, "--set", getattr(request, "param", "steps=60"), "--set", "syncerOptions={--interval,8,--fragments,2}"
+    )
     yield started
     started.close()
 
@@ -144,3 +161,17 @@ def test_containers__of_an_unprivileged_user_train(pods: Pods, tmp_path: Path) -
     assert merges(tmp_path / "runs/main")
     assert (tmp_path / "runs/main/model/model.safetensors").exists()
     assert syncer.poll() is None, "it keeps the model at hand"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pods", ["steps=100000,bucket.url=s3://runs/first,bucket.secret=keys"], indirect=True)
+def test_syncer__of_a_run_in_a_bucket__comes_back_in_an_empty_pod(s3, pods: Pods, tmp_path: Path) -> None:
+    here = {"first-syncer": "127.0.0.1", ":7700": f":{free_port()}", ":7790": f":{free_port()}"}
+    run, syncer = location_of("s3://runs/first"), pods.start("Deployment", **here)
+    learner = pods.start("Job", **here, **{"=8": "=1", "train.py": str(SCRIPT)})
+    wait_for(lambda: merges(run), "a merge", of=syncer)
+    psutil.Process(syncer.pid).children()[0].kill()
+    syncer.wait()
+    shutil.rmtree(tmp_path / "runs/atoll")
+    pods.start("Deployment", **here)
+    wait_for(lambda: merges(run)[-1].version.term == 2, "a merge of the new pod", of=learner)

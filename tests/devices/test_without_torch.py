@@ -69,7 +69,7 @@ def output_of(process: subprocess.Popen[str], status: int = 0) -> str:
 
 
 @pytest.mark.slow
-def test_syncer__starts_from_a_file__is_repaired__resumes__and_is_pulled(install, tmp_path: Path) -> None:
+def test_syncer__starts_from_a_file__resumes__and_is_pulled(install, tmp_path: Path) -> None:
     python, run = install(), tmp_path / "run"
     output_of(python("-c", "from atoll.cli.main import COMMANDS; [__import__(f'atoll.cli.{n}') for n in COMMANDS]"))
     assert "can be a syncer, but no learner" in python("-m", "atoll", "doctor").communicate()[0]
@@ -89,9 +89,9 @@ def test_syncer__starts_from_a_file__is_repaired__resumes__and_is_pulled(install
         syncer.kill()
         syncer.wait()
         before = merges(run)
-        (run / "staged" / before[-1].staged[0].name).write_bytes(b"")
-        syncer = python(*words[:-2], "--allow-data-loss")
-        wait_for(lambda: trained(len(before) + 3), "merges after the repair", of=syncer)
+        syncer = python(*words[:-2])
+        wait_for(lambda: trained(len(before) + 3), "merges after the restart", of=syncer)
+    output_of(python("-m", "atoll", "stop", "run", "--pause"))
     output_of(python("-m", "atoll", "export", "run", "--to", "pulled"))
     assert (load_file(next(tmp_path.glob("pulled/*.safetensors")))["weight"] - initial.weight).mean() > 0.01
 

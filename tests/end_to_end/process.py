@@ -65,7 +65,6 @@ def syncer(
     resume: bool = False,
     dies: list[Any] | None = None,
     ill: list[Any] | None = None,
-    from_learners: bool = False,
 ) -> int:
     from atoll.syncer.driver import serve
     from atoll.syncer.options import SyncerOptions
@@ -79,7 +78,6 @@ def syncer(
         settings=settings,
         port=port,
         resume=resume,
-        from_learners=from_learners,
         on_listening=lambda where: say("listening", port=where.port),
         on_notice=lambda text: say("notice", text=text),
     )
@@ -307,7 +305,7 @@ def contribution(
     share = share_of(model, layout, leads=number == 0)
     config = RunConfig(run_id="r", steps=steps, fragments=1, interval=1, payload=payload)
     fragments = fragments_of(TorchBackend(model), share, config, heap, None, leads=number == 0)
-    fragments.capture_seed(anchors=False)
+    fragments.capture_seed()
     dist.barrier() if count > 1 else None
     for rank in range(count):  # version 0 is what all have uploaded
         mine = torch.frombuffer(heap.upload(0), dtype=torch.uint8)

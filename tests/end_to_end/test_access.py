@@ -12,7 +12,7 @@ from atoll.protocol import bulk_messages
 from atoll.protocol.channel import credentials_of
 from atoll.protocol.codec import encode
 from atoll.protocol.messages import SessionId
-from atoll.syncer.access import LINGER_S, LINGERING_MAX, Sessions
+from atoll.syncer.serving.access import LINGER_S, LINGERING_MAX, Sessions
 from tests.end_to_end.conftest import Start
 from tests.tls import TLS_FOLDER, credentials
 

@@ -12,11 +12,10 @@ import psutil
 import pytest
 
 from atoll.storage.operator_requests import ask_to_stop
-from atoll.storage.repair import repair_run
 from atoll.storage.tape import newest_file
 from tests.end_to_end.conftest import Process, Start
 from tests.end_to_end.test_reconnect import FAST, counts_add_up
-from tests.end_to_end.test_restart import merged_slots, nothing_is_undone
+from tests.end_to_end.test_restart import merged_slots, nothing_counts_twice
 from tests.ports import free_port
 from tests.tapes import audit
 from tests.waiting import wait_for
@@ -50,7 +49,7 @@ class Attacked:
         done = [learner.expect("done") for learner in self.learners]
         assert [each.wait() for each in (*self.learners, syncer)] == [0, 0, 0]
         assert done[0]["hash"] == done[1]["hash"]
-        nothing_is_undone(run)
+        nothing_counts_twice(run)
         counts_add_up(run)
         if whole:
             audit(run)
@@ -90,9 +89,8 @@ def test_the_last_lines_of_the_tape_are_lost_with_power(attacked: Attacked) -> N
     assert tape is not None
     lines = tape.read_bytes().splitlines(keepends=True)
     merges = [n for n, line in enumerate(lines) if b'"slotline"' in line and b'"merged":[]' not in line]
-    # The tape loses two merges of one fragment, so one of its files is newer than any line.
+    # The tape loses two merges of one fragment, so learners hold versions that no line names.
     tape.write_bytes(b"".join(lines[: merges[-SETTINGS["fragments"] - 1]]) + lines[-1][:30])
-    assert "the run has files that are newer" in repair_run(attacked.run)[0]
     attacked.ends_well(attacked.go_on(attacked.run), whole=False)
 
 

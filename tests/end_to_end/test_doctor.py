@@ -15,7 +15,7 @@ from atoll.network import speed_test
 from atoll.network.endpoint import Endpoint
 from atoll.protocol.channel import BULK
 from atoll.protocol.ticket import Access, Ticket
-from atoll.syncer.link_meter import LinkMeter
+from atoll.syncer.serving.link_meter import LinkMeter
 from tests.end_to_end.test_real_run import FAST, address_of
 from tests.relay import Relay
 from tests.tls import TLS_FOLDER

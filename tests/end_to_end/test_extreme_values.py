@@ -35,9 +35,9 @@ from atoll.protocol.messages import (
 )
 from atoll.protocol.validation import WireError
 from atoll.storage import operator_requests
-from atoll.syncer.bootstrap import Bootstrap, Opened
 from atoll.syncer.machine.syncer import Syncer
 from atoll.syncer.options import SyncerOptions
+from atoll.syncer.persistence.bootstrap import Bootstrap, Opened
 from atoll.tensors.layout import TensorSpec
 from tests.end_to_end.conftest import Start
 from tests.protocol import lies

@@ -39,9 +39,9 @@ from atoll.storage import records
 from atoll.storage.merged_model import newest_written
 from atoll.storage.operator_requests import ask_to_stop
 from atoll.storage.tape import read_tape
-from atoll.syncer import observer_service
-from atoll.syncer.bootstrap import Opened
-from atoll.syncer.observer_service import OBSERVERS_MAX
+from atoll.syncer.persistence.bootstrap import Opened
+from atoll.syncer.serving import observer_service
+from atoll.syncer.serving.observer_service import OBSERVERS_MAX
 from atoll.syncer.shard.bulk_service import Published
 from atoll.tensors.layout import TensorSpec, make_layout
 from tests.end_to_end.test_real_run import FAST, address_of

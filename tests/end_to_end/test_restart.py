@@ -10,7 +10,6 @@ import pytest
 
 from atoll.protocol.messages import Version
 from atoll.storage import records
-from atoll.storage.backup import backup_run
 from atoll.storage.operator_requests import ask_to_stop
 from atoll.storage.run_directory import RunDir
 from atoll.storage.run_snapshot import RunSnapshot
@@ -25,17 +24,19 @@ def merged_slots(run: Path) -> list[records.SlotLine]:
     return [line for line in lines_of(run, records.SlotLine) if line.merged]
 
 
-def nothing_is_undone(run: Path) -> None:
+def nothing_counts_twice(run: Path) -> None:
     """Versions of each fragment follow one another, and no contribution is merged twice."""
     newest: dict[int, Version] = {}
     seen = set()
-    for line in lines_of(run, records.SlotLine | records.RestoredLine | records.SeedLine):
-        if isinstance(line, records.SeedLine):
-            assert all(line.version > version for version in newest.values())
-            newest = dict.fromkeys(range(len(line.staged)), line.version)
+    for line in lines_of(run, records.SlotLine | records.RecoveredLine | records.ReopenedLine):
+        if isinstance(line, records.ReopenedLine):
+            newest.clear()
+            continue
+        if isinstance(line, records.RecoveredLine):
+            newest[line.fragment] = line.continues.version
             continue
         base, newest[line.fragment] = newest.get(line.fragment), line.version
-        if isinstance(line, records.RestoredLine) or not line.merged:
+        if not line.merged:
             continue
         assert base in (None, line.base)
         assert line.version.n == line.base.n + 1
@@ -67,24 +68,24 @@ def test_syncer__killed_and_resumed__with_a_learner_that_joins_late(start, tmp_p
     done = [learner.expect("done") for learner in (early, late)]
     assert [early.wait(), late.wait(), syncer.wait()] == [0, 0, 0]
     assert done[0]["hash"] == done[1]["hash"]
-    nothing_is_undone(run)
+    nothing_counts_twice(run)
     counts_add_up(run)
     [end] = [end for end in lines_of(run, records.SessionEndLine) if end.session.name == "late"]
     assert sum(end.merged) > 0
 
 
 DRIVER, SHARD = "atoll.syncer.driver", "atoll.syncer.shard.merger"
+SAVER = "atoll.syncer.shard.checkpointer"
 FAIL_POINTS = [
     ("before", DRIVER, "SyncerServer", "_send", 1),  # a session is granted, and was not told
-    ("before", SHARD, "Merger", "seed_staged", 1),  # version 0 is not staged yet
-    ("after", SHARD, "Merger", "seed_staged", 1),
-    ("after", SHARD, "Merger", "merge", 3),  # the merge is written, and not staged
-    ("after", SHARD, "Merger", "stage", 3),  # the merge is staged, and no line names it
-    ("after", "atoll.syncer.tape_writer", "TapeWriter", "write_now", 3),  # the line is written, and not synced
-    # The merge is committed, and not published.
-    ("after", "atoll.syncer.committer", "Committer", "flush_and_check_term", 3),
-    ("after", SHARD, "Merger", "adopt", 3),  # the shard has adopted the version, and has not announced it
-    ("after", SHARD, "Merger", "restore", 2),  # the process is recovering from the previous kill
+    ("after", SAVER, "Checkpointer", "_write", 2),  # half of version 0 is saved
+    ("after", SAVER, "Checkpointer", "_write", 4),  # no line names its files yet
+    ("after", SHARD, "Merger", "merge", 3),  # the merge has no line
+    ("after", "atoll.syncer.persistence.tape_writer", "TapeWriter", "commit", 7),  # the line is not stored
+    ("before", "atoll.syncer.shard.driver", "Shard", "_publish", 2),  # half of the fragments are recovered
+    ("before", "atoll.syncer.shard.driver", "Shard", "_publish", 7),  # a merge is committed, and nobody has it
+    ("after", SHARD, "Merger", "restore", 2),  # a checkpoint is being loaded
+    ("after", SAVER, "Checkpointer", "_write", 3),
     ("after", DRIVER, "SyncerServer", "_write", 40),
 ]
 """Where a syncer dies, one after the other (R11)."""
@@ -92,7 +93,7 @@ FAIL_POINTS = [
 
 @pytest.mark.slow
 def test_syncer__killed_at_each_fail_point__costs_no_merge_that_anyone_has_seen(start, tmp_path) -> None:
-    settings, run = {**FAST, "steps": 600, "learners": 2, "fragments": 4}, tmp_path / "run"
+    settings, run = {**FAST, "steps": 1500, "learners": 2, "fragments": 4}, tmp_path / "run"
     port = free_port()
     a, b = (start("learner", address=f"127.0.0.1:{port}", name=name, step_s=0.03) for name in ("a", "b"))
     for dies in FAIL_POINTS:
@@ -102,13 +103,15 @@ def test_syncer__killed_at_each_fail_point__costs_no_merge_that_anyone_has_seen(
     done = [learner.expect("done") for learner in (a, b)]
     assert [a.wait(), b.wait(), syncer.wait()] == [0, 0, 0]
     assert done[0]["hash"] == done[1]["hash"]
-    nothing_is_undone(run)
+    nothing_counts_twice(run)
     counts_add_up(run)
     fold = RunSnapshot()
     for entry in read_tape(run / "tape"):
         if entry.record is not None:
             fold.feed(entry.record)
     assert fold.record().phase == "over"
+    assert not lines_of(run, records.ReopenedLine)
+    audit(run)
 
 
 @pytest.mark.slow
@@ -123,38 +126,16 @@ def test_syncer__its_files_lost__goes_on_with_the_values_that_a_learner_holds(st
     wait_for(lambda: (run / "tape").exists() and len(merged_slots(run)) >= 20, "20 slots", of=syncer.popen)
     for each in (syncer, *others):
         each.kill()
-    shutil.rmtree(run / "staged")
-    syncer = start("syncer", settings=settings, port=port, resume=True, from_learners=True)
+    shutil.rmtree(run / "checkpoints")
+    syncer = start("syncer", settings=settings, port=port, resume=True)
     others = [start("shard", syncer=address, run_dir=str(run), number=number) for number in numbers]
     done = [learner.expect("done") for learner in learners]
     assert [each.wait() for each in (*learners, syncer, *others)] == [0] * (3 + len(others))
     assert done[0]["hash"] == done[1]["hash"]
-    first, again = lines_of(run, records.SeedLine)
-    assert (first.version, again.version.term, again.source in "ab") == (Version(1, 0), 2, True)
-    nothing_is_undone(run)
+    assert [line.learner in ("a", "b") for line in lines_of(run, records.RecoveredLine)] == [True] * 4
+    nothing_counts_twice(run)
     counts_add_up(run)
     audit(run)
-
-
-@pytest.mark.slow
-def test_syncer__gone_with_its_disk__goes_on_from_a_backup_with_the_learners_that_live(start, tmp_path) -> None:
-    run, copy, settings = tmp_path / "run", tmp_path / "copy", {**FAST, "steps": 600, "learners": 2, "fragments": 4}
-    syncer = start("syncer", settings=settings)
-    port = syncer.expect("listening")["port"]
-    a, b = (start("learner", address=f"127.0.0.1:{port}", name=name) for name in ("a", "b"))
-    wait_for(lambda: (run / "tape").exists() and len(merged_slots(run)) >= 8, "8 slots", of=syncer.popen)
-    copied = {row.fragment: row.version for row in backup_run(run, copy)}
-    wait_for(lambda: len(merged_slots(run)) >= 30, "30 slots", of=syncer.popen)
-    syncer.kill()
-    shutil.rmtree(run)
-    syncer = start("syncer", settings=settings, port=port, resume=True, run_dir=str(copy))
-    done = [learner.expect("done") for learner in (a, b)]
-    assert [a.wait(), b.wait(), syncer.wait()] == [0, 0, 0]
-    assert done[0]["hash"] == done[1]["hash"]
-    nothing_is_undone(copy)
-    counts_add_up(copy)
-    after = [line for line in merged_slots(copy) if line.version.term == 2]
-    assert {line.fragment for line in after} == set(copied)
 
 
 def test_syncer__that_another_has_replaced__ends_with_both_named__and_what_it_merges_counts_for_nobody(
@@ -168,20 +149,16 @@ def test_syncer__that_another_has_replaced__ends_with_both_named__and_what_it_me
     other = RunDir(run, "").take_term()
     assert syncer.wait() == 1
     syncer.kill()
-    told = f"another syncer has taken over this run: term 2, held by {other.holder}; this one (1, held by "
-    assert told in syncer.errors
+    assert f"another syncer has taken over this run: term 2, held by {other.holder} on " in syncer.errors
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("alive", [True, False])
-def test_syncer__that_is_alive_or_whose_run_is_over__is_not_resumed(start, tmp_path, alive: bool) -> None:
-    settings = {**FAST, "steps": 100_000 if alive else 8, "learners": 1}
+def test_syncer__whose_run_is_over__is_not_resumed(start, tmp_path) -> None:
+    settings = {**FAST, "steps": 8, "learners": 1}
     syncer = start("syncer", settings=settings)
-    learner = start("learner", address=f"127.0.0.1:{syncer.expect('listening')['port']}", name="a")
-    learner.expect("step" if alive else "done")
-    if not alive:
-        assert syncer.wait() == 0
+    start("learner", address=f"127.0.0.1:{syncer.expect('listening')['port']}", name="a").expect("done")
+    assert syncer.wait() == 0
     other = start("syncer", settings=settings, resume=True)
     assert other.wait() == 1
     other.kill()
-    assert ("is alive: its syncer wrote" if alive else "is over; its model is in") in other.errors
+    assert "is over; its model is in" in other.errors

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 import signal
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -15,10 +14,11 @@ from atoll.protocol.config import SECOND_NS
 from atoll.storage.merged_model import MergedReader
 from tests.end_to_end.test_access import join_error
 from tests.end_to_end.test_reconnect import FAST, counts_add_up
-from tests.end_to_end.test_restart import merged_slots, nothing_is_undone
+from tests.end_to_end.test_restart import merged_slots, nothing_counts_twice
 from tests.launcher.looking import pulled
 from tests.ports import free_port
 from tests.relay import Relay
+from tests.tapes import audit
 from tests.waiting import wait_for
 
 WIDE = 1200
@@ -37,24 +37,23 @@ def test_two_shards__have_a_part_of_every_fragment__and_the_syncer_has_none(star
     done = [learner.expect("done") for learner in learners]
     assert [each.wait() for each in (*learners, syncer, *shards)] == [0] * 5
     assert done[0]["hash"] == done[1]["hash"]
-    nothing_is_undone(run)
+    nothing_counts_twice(run)
     counts_add_up(run)
     found = load_file(run / "model" / "model.safetensors")
     merged = MergedReader(run).read()
     assert all(np.array_equal(found[name], tensor) for name, tensor in merged.tensors.items())
-    sizes = [sum(path.stat().st_size for path in (run / "staged" / name).iterdir()) for name in "01"]
+    sizes = [sum(path.stat().st_size for path in run.glob(f"checkpoints/*/*-{n}.safetensors")) for n in "01"]
     assert 0.8 < sizes[0] / sizes[1] < 1.25
-    assert not list(Path(run, "staged").glob("*.safetensors"))
 
 
 SHARD = "atoll.syncer.shard.merger"
+SAVER = "atoll.syncer.shard.checkpointer"
 FAIL_POINTS = [
     ("after", "atoll.syncer.shard.process", "_Stay", "_begin", 1),  # the shard was welcomed, and has no files
-    ("after", SHARD, "Merger", "seed_staged", 1),  # version 0 is staged, and no line names it
+    ("after", SAVER, "Checkpointer", "_write", 1),  # a part of version 0 is saved
     ("after", SHARD, "Merger", "merge", 3),
-    ("before", SHARD, "Merger", "stage", 3),
-    ("after", SHARD, "Merger", "stage", 3),  # the syncer does not hear of it
-    ("before", SHARD, "Merger", "adopt", 3),  # the line is synced
+    ("before", "atoll.syncer.shard.driver", "Shard", "_publish", 2),  # half of the fragments are recovered
+    ("before", "atoll.syncer.shard.driver", "Shard", "_publish", 7),  # only the other shard has this merge
     ("after", SHARD, "Merger", "restore", 1),  # the process is recovering from the previous kill
 ]
 """Where a shard dies, one after the other (R11, R21)."""
@@ -79,8 +78,9 @@ def test_shards_and_syncer__killed_in_turn__cost_no_merge_that_anyone_has_seen(s
     done = [learner.expect("done") for learner in learners]
     assert [each.wait() for each in (*learners, syncer, own, other)] == [0] * 5
     assert done[0]["hash"] == done[1]["hash"]
-    nothing_is_undone(run)
+    nothing_counts_twice(run)
     counts_add_up(run)
+    audit(run)
 
 
 @pytest.mark.slow
@@ -129,8 +129,8 @@ def test_shards_with_disks_of_their_own__leave_a_model_once_their_files_are_toge
     address = f"127.0.0.1:{syncer.expect('listening')['port']}"
     shards = [start("shard", syncer=address, run_dir=str(tmp_path / f"far{n}"), number=n) for n in range(2)]
     learner = start("learner", address=address, name="a")
-    syncer.expect("notice", lambda line: "copy the folders in staged/ of all shards" in line["text"])
+    syncer.expect("notice", lambda line: "copy the checkpoints/ of all shards" in line["text"])
     assert [each.wait() for each in (learner, syncer, *shards)] == [0] * 4
     for number in range(2):
-        shutil.copytree(tmp_path / f"far{number}" / "staged" / str(number), run / "staged" / str(number))
+        shutil.copytree(tmp_path / f"far{number}" / "checkpoints", run / "checkpoints", dirs_exist_ok=True)
     assert not MergedReader(run).read().damage

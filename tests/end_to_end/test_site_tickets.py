@@ -19,10 +19,9 @@ from atoll.protocol.bulk_messages import OpenTransfer
 from atoll.protocol.channel import BULK_OPTIONS
 from atoll.protocol.messages import PROTOCOL_VERSION, Hello, SessionId
 from atoll.protocol.ticket import access_to
-from atoll.storage.backup import backup_run
 from atoll.storage.run_directory import open_rundir
 from atoll.storage.tape import is_written
-from atoll.syncer.credentials import Credentials, write_ticket
+from atoll.syncer.serving.credentials import Credentials, write_ticket
 from tests.launcher.looking import FAST, SCRIPT, merges, pulled, sessions
 from tests.ports import free_port_pair
 from tests.waiting import wait_for
@@ -109,7 +108,7 @@ def test_sites__during_a_run(start, start_atoll, ticket, tmp_path: Path, shards:
 
 
 @pytest.mark.slow
-def test_tickets__survive_kill_9_and_a_backup__and_expire(start_python, start_atoll, ticket, tmp_path: Path) -> None:
+def test_tickets__survive_kill_9__and_expire(start_python, start_atoll, ticket, tmp_path: Path) -> None:
     run, listen = tmp_path / "run", ("--listen", f"127.0.0.1:{(port := free_port_pair())}", "--quiet")
     address = ("--address", f"http://127.0.0.1:{port + 1}")
     syncer = start_atoll("syncer", "--run", "run", "--steps", "1000000", *FAST, *listen, *address)
@@ -123,8 +122,6 @@ def test_tickets__survive_kill_9_and_a_backup__and_expire(start_python, start_at
     ticket("revoke", "evil")
     wait_for(lambda: not is_written(run / "tape"), "the syncer to count as ended")
     ticket("revoke", "owner")
-    backup_run(run, tmp_path / "copy")
-    assert sorted(file.stem for file in (tmp_path / "copy/sites").iterdir()) == ["evil", "good"]
     before = len(merges(run))
     start_atoll("syncer", "--run", "run", "--quiet")
     assert "was revoked" in goes.communicate(timeout=120)[0]

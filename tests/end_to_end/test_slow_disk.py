@@ -7,7 +7,7 @@ import errno
 import pytest
 
 from tests.end_to_end.test_reconnect import FAST, counts_add_up
-from tests.end_to_end.test_restart import merged_slots, nothing_is_undone
+from tests.end_to_end.test_restart import merged_slots, nothing_counts_twice
 from tests.waiting import wait_for
 
 
@@ -34,6 +34,6 @@ def test_disk__ill_for_a_while__learners_train_on_and_merging_recovers_by_itself
     flag.unlink()
     learner.expect("done")
     assert [learner.wait(), syncer.wait()] == [0, 0]
-    nothing_is_undone(run)
+    nothing_counts_twice(run)
     counts_add_up(run)
     assert merged_slots(run)[-1].slot > 100, "the last round of the run"

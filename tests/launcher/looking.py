@@ -7,6 +7,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+from atoll.common.bucket import Location
 from atoll.errors import OvertakenError
 from atoll.monitor.remote_model import NetworkReader
 from atoll.storage.records import GrantLine, SlotLine
@@ -17,7 +18,7 @@ SCRIPT = Path(__file__).parent.parent / "scripts/train.py"
 FAST = ("--interval", "8", "--fragments", "2")
 
 
-def merges(run: Path) -> list[SlotLine]:
+def merges(run: Location) -> list[SlotLine]:
     """The merges so far."""
     lines = (entry.record for entry in read_tape(run / "tape")) if (run / "tape").is_dir() else ()
     return [line for line in lines if isinstance(line, SlotLine) and line.merged]

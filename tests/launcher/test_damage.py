@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
 from pathlib import Path
 
 import pytest
 
-from atoll.storage.operator_requests import ask_to_stop
-from tests.end_to_end.test_restart import nothing_is_undone
+from atoll.cli.rollback import checkpoints_of
+from atoll.storage.checkpoint_files import file_of
+from tests.end_to_end.test_restart import nothing_counts_twice
 from tests.launcher.looking import FAST, SCRIPT, merges, pid_of
 from tests.ports import free_port
 from tests.tapes import audit
@@ -18,45 +20,21 @@ from tests.waiting import wait_for
 
 
 @pytest.mark.slow
-def test_lost_file__the_run_continues_from_the_newest_intact_one(start_atoll, tmp_path: Path) -> None:
+def test_all_lost__the_run_returns_to_the_newest_intact_checkpoint(start_atoll, tmp_path: Path) -> None:
     run = tmp_path / "run"
-    words = ("--run", "run", "--listen", "127.0.0.1:0", "--steps", "200", "--keep-contributions", *FAST)
-    first = start_atoll("run", *words, str(SCRIPT), "--step-s", "0.02")
-    wait_for(lambda: len(merges(run)) >= 6, "six merges", of=first)
-    first.kill()
-    first.wait()
-    before = merges(run)
-    (run / "staged" / before[-1].staged[0].name).write_bytes(b"")
-    refused = start_atoll("run", *words, str(SCRIPT))
-    assert "atoll syncer --run RUN --allow-data-loss" in refused.communicate(timeout=60)[0]
-    syncer = start_atoll("syncer", *words, "--allow-data-loss")
-    wait_for(lambda: "listens at" in syncer.stdout.readline(), "the syncer listens")
-    learner = start_atoll("run", str(SCRIPT), ATOLL_JOIN=str(run))
-    assert (learner.wait(120), syncer.wait(60)) == (0, 0)
-    assert merges(run)[: len(before)] == before
-    nothing_is_undone(run)
-    audit(run)
-
-
-@pytest.mark.slow
-def test_lost_model__the_run_continues_with_what_learners_hold(start_atoll, tmp_path: Path) -> None:
-    run = tmp_path / "run"
-    # Learners that reach the end of the run offline exit (R28), and then nobody holds the model.
-    words = ("syncer", "--run", "run", "--listen", "127.0.0.1:0", "--steps", "100000", "--keep-contributions", *FAST)
-    syncer = start_atoll(*words)
-    wait_for((run / "ticket").exists, "the syncer listens", of=syncer)
-    learners = start_atoll("run", "--learners", "2", str(SCRIPT), "--step-s", "0.02", ATOLL_JOIN=str(run))
-    wait_for(lambda: len(merges(run)) >= 4, "four merges", of=syncer)
-    syncer.kill()
-    syncer.wait()
-    shutil.rmtree(run / "staged")
-    assert "--from-learners" in start_atoll(*words, "--allow-data-loss").communicate(timeout=60)[0]
-    before, again = len(merges(run)), start_atoll(*words, "--from-learners")
-    wait_for(lambda: len(merges(run)) >= before + 4, "four more merges", of=again)
-    ask_to_stop(run)
-    out = again.communicate(timeout=240)[0]
-    assert (again.returncode, learners.wait(60)) == (0, 0), out
-    assert "the model continues with the weights of" in out
+    words = ("run", "--run", "run", "--listen", "127.0.0.1:0", "--steps", "400", "--keep-contributions", *FAST)
+    first = start_atoll(*words, str(SCRIPT), "--step-s", "0.05")
+    wait_for(lambda: len(checkpoints_of(run)) >= 3, "three checkpoints", of=first)
+    for name in ("launcher", "syncer", "l1"):
+        os.kill(pid_of(run, name), signal.SIGKILL)
+    *_, intact, damaged = checkpoints_of(run)
+    file_of(run, damaged.name, 0, 0).write_bytes(b"")
+    again = start_atoll(*words, str(SCRIPT))
+    out = again.communicate(timeout=120)[0]
+    assert again.returncode == 0, out
+    assert f"checkpoint {damaged.name} is skipped" in out
+    assert re.search(rf"returns to the checkpoint of slot {intact.slot}; [\d,]+ merged tokens are lost", out)
+    nothing_counts_twice(run)
     audit(run)
 
 
@@ -77,7 +55,7 @@ def test_shards__killed_with_their_launcher__continue(start_atoll, tmp_path: Pat
     again = start_atoll("run", "--run", "run", "--keep-contributions", str(SCRIPT))  # the run has recorded its shards
     out = again.communicate(timeout=240)[0]
     assert again.returncode == 0, out
-    nothing_is_undone(run)
+    nothing_counts_twice(run)
     audit(run)
 
 

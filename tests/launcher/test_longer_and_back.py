@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from safetensors.numpy import load_file
 
-from atoll.storage.checkpoints import TIMED, read_checkpoints
+from atoll.cli.rollback import checkpoints_of
 from atoll.storage.evaluations import read_evals
 from tests.launcher.looking import FAST, SCRIPT, merges, sessions
 from tests.ports import free_port
@@ -112,10 +112,10 @@ def test_rollback__of_shards__while_a_learner_trains__and_after_the_end(start_at
     for _ in range(2):
         start_atoll("shard", "--run", "run", "--address", address, *LISTEN)
     learner = start_atoll("run", str(SCRIPT), "--step-s", "0.03", ATOLL_JOIN=str(run))
-    wait_for(lambda: len(read_checkpoints(run, TIMED)) >= 2, "two checkpoints", of=syncer)
+    wait_for(lambda: len(checkpoints_of(run)) >= 3, "three checkpoints", of=syncer)
     syncer.kill()
     syncer.wait()
-    slot = str(read_checkpoints(run, TIMED)[0].checkpoint.slot)
+    slot = str(checkpoints_of(run)[1].slot)
     for to in (slot, "undo", slot):
         atoll("rollback", "run", "--to", to)
     before = merges(run)
@@ -126,10 +126,10 @@ def test_rollback__of_shards__while_a_learner_trains__and_after_the_end(start_at
     )
     assert (len(old | new), sessions(run, old.pop().name)) == (2, 2)
     audit(run)
-    atoll("rollback", "run", "--to", str(read_checkpoints(run, TIMED)[-1].checkpoint.slot))
+    atoll("rollback", "run", "--to", str(checkpoints_of(run)[-3].slot))
     atoll("run", *RUN, str(SCRIPT))
     audit(run)
-    for to in (str(read_checkpoints(run, TIMED)[0].checkpoint.slot), "undo"):
+    for to in (str(checkpoints_of(run)[1].slot), "undo"):
         atoll("rollback", "run", "--to", to)
     assert ": over" in atoll("run", *RUN, str(SCRIPT))
     audit(run)

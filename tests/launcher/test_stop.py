@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import json
-import os
 import sys
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from atoll.cli.main import main
-from atoll.launcher.process_registry import REGISTRY_FILE, identify
 from atoll.storage.operator_requests import ask_to_stop, asked
-from tests.end_to_end.test_restart import nothing_is_undone
+from atoll.storage.terms import Term, release
+from tests.end_to_end.test_restart import nothing_counts_twice
 from tests.launcher.looking import FAST, SCRIPT, merges
 from tests.storage.fake_run import FakeRun
 from tests.tapes import tape_lines
@@ -36,7 +34,7 @@ def test_stop__paused_continued_and_ended_from_another_terminal(start_atoll, tmp
         assert each.returncode == 0, out
         assert out.endswith("is over; its model is in run/model/model.safetensors\n")
     assert again.wait(60) == 0
-    nothing_is_undone(run)
+    nothing_counts_twice(run)
     assert len(tape_lines(run, "stopline")) == 1
     assert "is over; its model is in" in refusal(run, capsys)
 
@@ -105,13 +103,8 @@ def test_stop__what_cannot_be_stopped_is_refused_with_what_to_do(tmp_path, capsy
     assert "holds no run: run.toml is missing" in refusal(tmp_path, capsys)
     run = FakeRun(tmp_path / "run")
     run.begin(1)
-    ours = identify(os.getpid())
-    assert ours is not None
-    there = {"syncer": msgspec.structs.replace(ours, host="paris", boot="another")}
-    (run.path / REGISTRY_FILE).write_bytes(msgspec.json.encode(there))
-    assert "is not on this machine; use this command on paris" in refusal(run.path, capsys, "--pause")
     run.tape.close()
-    os.utime(run.path / "tape" / "0000000001-0000.jsonl", (0, 0))
+    release(run.path, Term(1))
     assert "is not running; the command that started it continues it" in refusal(run.path, capsys, "--pause")
 
 

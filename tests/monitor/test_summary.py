@@ -43,7 +43,7 @@ def merged_one(name, generation, c_tokens, fragment=0):
 
 
 def slot_line(now, slot, fragment, n, *merged):
-    return SlotLine(now * SECOND, slot, fragment, (0, n - 1), (0, n), merged, (), "u", 1.0, 0, 0)
+    return SlotLine(now * SECOND, slot, fragment, (0, n - 1), (0, n), merged, "u", 1.0, 0, 0)
 
 
 def quorum(now, slot, progress):
@@ -91,7 +91,7 @@ def tape():
     yield MemberLine(4 * SECOND, SessionId("b", B), "ready", "idle", Reason(ReasonCode.STALLED))
     yield OutcomeLine(4 * SECOND, 3, work("b", B, 1, 2), 100, "missed", Reason(ReasonCode.SLOT_CLOSED))
     yield closed(4, 3, 1, 1)
-    yield SlotLine(4 * SECOND, 3, 1, (0, 1), (0, 1), (), (), "", 0.0, 0, 0)
+    yield SlotLine(4 * SECOND, 3, 1, (0, 1), (0, 1), (), "", 0.0, 0, 0)
     yield report(5, "a", A, 3, 300, 600.0)
     yield quorum(5, 4, 1.0)
     yield closed(5, 4, 0, 1)
@@ -290,7 +290,7 @@ def test_console__learners_that_nobody_expected_count_and_an_empty_interval_has_
         ready(1, "b", B),
         quorum(2, 1, 0.5),
         closed(2, 1, 0, 2),
-        SlotLine(2 * SECOND, 1, 0, (0, 0), (0, 0), (), "", "", "", 0.0, 0, 0),
+        SlotLine(2 * SECOND, 1, 0, (0, 0), (0, 0), (), "", 0.0, 0, 0),
     ]
     said = [line for record in lines for line in console.feed(record)]
     assert "merging begins with 1 learner" in said

@@ -20,7 +20,7 @@ from atoll.network.tunnel import TcpStream, in_background, splice
 from atoll.protocol.channel import BULK_OPTIONS, parse_target
 from atoll.protocol.ticket import Access
 from atoll.protocol.tls import load_tls
-from atoll.syncer import gateway
+from atoll.syncer.serving import gateway
 from tests.ports import free_port, free_port_pair
 from tests.relay import Relay
 from tests.tls import credentials

@@ -127,7 +127,6 @@ def test_many_learners_are_as_few_that_stand_for_them(monkeypatch: pytest.Monkey
         bits=16,
         fragment_bytes=1e7,
         merge_s=0,
-        write_s=0,
         syncer_rate=1e8,
     )
     all_of_them = link_effects.simulate([one] * 8, exchange)

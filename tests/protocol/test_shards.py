@@ -8,8 +8,7 @@ from hypothesis import strategies as st
 
 from atoll.protocol import codec
 from atoll.protocol.validation import WireError
-from atoll.storage.records import StagedFile
-from atoll.syncer.machine.events import MergeDone, StageDone
+from atoll.syncer.machine.events import MergeDone, Saved
 from atoll.syncer.shard.stream_messages import FROM_SHARD, TO_SHARD
 from tests.protocol.strategies import values_of
 
@@ -27,8 +26,8 @@ def test_every_kind__there_and_back__is_the_same(kinds: codec.Kinds, name: str, 
 
 def test_limits__hold_for_names_of_files_and_their_hashes() -> None:
     for event in (
-        StageDone(-1, ()),
-        StageDone(1, (StagedFile("a", {str(index): "" for index in range(9)}),)),
+        Saved("../0000000001-000001", ("",) * 3),
+        Saved("0000000001-000001", ("",) * 4),
         MergeDone(1, True, "xyz", 0, 0.0),
         MergeDone(1, True, "", 0, float("nan")),
     ):

@@ -11,7 +11,7 @@ from atoll.errors import ConfigError
 from atoll.launcher.options import RunOptions
 from atoll.protocol.channel import load_token
 from atoll.protocol.tls import CREDENTIALS, load_tls
-from atoll.syncer.credentials import environment_credentials
+from atoll.syncer.serving.credentials import environment_credentials
 from tests.ports import free_port_pair
 from tests.tls import TLS_FOLDER, credentials
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from dataclasses import replace
 from math import hypot
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -18,8 +19,9 @@ from atoll.protocol.quantized import encode_range
 from atoll.syncer.machine.events import ContributionArrived, Merge
 from atoll.syncer.shard.arrivals import inspect_range, sketch_of, tensor_norms
 from atoll.tensors.bits import PLAIN
-from atoll.tensors.codec import refill
+from atoll.tensors.codec import encode_fragment, refill
 from atoll.tensors.flatten import flatten_values
+from atoll.tensors.hashing import digest_text
 from atoll.tensors.layout import Layout
 from atoll.tensors.merge_weights import normalised
 from atoll.tensors.ranges import Grid, grids
@@ -93,10 +95,15 @@ class ModelBody(ABC):
         refill(rest.numpy(), whole.numpy(), self._layout.fragments[fragment], self._payload, subtract=True)
         return rest
 
-    def capture_seed(self, *, anchors: bool) -> list[Tensor]:
+    def capture_seed(self) -> list[Tensor]:
         """Version 0 of every fragment, encoded."""
-        self._fragments.capture_seed(anchors=anchors)
+        self._fragments.capture_seed()
         return [self._uploaded(fragment.index) for fragment in self._layout.fragments]
+
+    def copy_anchor(self, fragment: int) -> Tensor:
+        """The version that it follows, encoded."""
+        whole = self._layout.fragments[fragment]
+        return torch.from_numpy(encode_fragment(self._fragments.anchor(fragment), whole, self._payload))
 
     def apply(self, fragment: int, payload: Tensor, how: str, *, subtract_sent: bool) -> None:
         """Take an update: adopt | overwrite | rebase | damped."""
@@ -121,6 +128,14 @@ class ModelBody(ABC):
             )
 
 
+class State(NamedTuple):
+    """One version of a fragment."""
+
+    theta: Tensor
+    momentum: Tensor
+    payload: Tensor
+
+
 class TensorMerger:
     """The syncer's tensors (simulator.fake_models.Merger), with the functions that the real syncer uses."""
 
@@ -128,16 +143,13 @@ class TensorMerger:
         self._config = config
         self._layout = layout
         self._grids = grids(layout.fragments, config.payload)
-        self.theta: dict[int, Tensor] = {}
-        self._momentum: dict[int, Tensor] = {}
-        self._shadows: dict[int, Tensor] = {}
         self.wire = Wire(layout)
         """Counts the quantized updates."""
 
-    def seed(self, fragment: int, payload: Tensor) -> None:
-        """Version 0 of a fragment."""
-        self.theta[fragment], self._shadows[fragment] = self._decode(payload, fragment), payload
-        self._momentum[fragment] = torch.zeros_like(self.theta[fragment])
+    def state_of(self, fragment: int, payload: Tensor, loaded: State | None) -> State:
+        """Version 0 of a fragment, or one that was recovered."""
+        theta = self._decode(payload, fragment)
+        return State(theta, torch.zeros_like(theta) if loaded is None else loaded.momentum, payload)
 
     def _decode(self, data: Tensor, fragment: int) -> Tensor:
         """Return parameters and buffers as fp32 [P]. Buffers travel in fp32 (R29)."""
@@ -152,7 +164,7 @@ class TensorMerger:
         inspected = [inspect_range(values, grid, index, self._config.payload) for index in range(len(grid))]
         return replace(found, norm=hypot(*tensor_norms(grid.ranges, inspected)), sketch=sketch_of(inspected))
 
-    def merge(self, action: Merge, payloads: list[Tensor]) -> None:
+    def merge(self, action: Merge, state: State, payloads: list[Tensor]) -> State:
         """Merge the parameters and take the outer step; average the buffers."""
         config, fragment, rates, bits = self._config, action.fragment, action.rates, action.bits
         parameters, weights = self._layout.fragments[fragment].parameters, [each.weight for each in action.inputs]
@@ -162,24 +174,26 @@ class TensorMerger:
             deltas, weights, parameters, config.merge, scale=rates.scale, embedding_gain=rates.embedding_gain
         )
         if config.merge == "flatten":
-            self._flatten(fragment, delta.numpy())
-        theta, self._momentum[fragment] = nesterov(
-            self.theta[fragment][:size], self._momentum[fragment][:size], delta, lr=rates.lr, mu=rates.momentum
-        )
-        self.theta[fragment] = torch.cat([theta, average([each[size:] for each in sent], normalised(weights))])
-        update = torch.cat([encode(theta, self._config.payload), self.theta[fragment][size:].view(torch.uint8)])
+            self._flatten(fragment, delta.numpy(), state.momentum.numpy())
+        theta, momentum = nesterov(state.theta[:size], state.momentum[:size], delta, lr=rates.lr, mu=rates.momentum)
+        buffers = average([each[size:] for each in sent], normalised(weights))
+        update = torch.cat([encode(theta, self._config.payload), buffers.view(torch.uint8)])
         if bits != PLAIN:
-            self.wire.send(fragment, update.numpy().data, self._shadows[fragment].numpy().data, bits)
-        self._shadows[fragment] = update
+            self.wire.send(fragment, update.numpy().data, state.payload.numpy().data, bits)
+        return State(torch.cat([theta, buffers]), momentum, update)
 
-    def _flatten(self, fragment: int, delta: np.ndarray) -> None:
+    def _flatten(self, fragment: int, delta: np.ndarray, momentum: np.ndarray) -> None:
         offsets, config = self._layout.fragments[fragment].offsets(), self._config
         for found in self._grids[fragment].ranges:
             for index, start, stop in found.segments:
                 tensor, first, _ = offsets[index]
-                before = self._momentum[fragment].numpy()[start:stop]
+                before = momentum[start:stop]
                 flatten_values(delta[start:stop], before, tensor, start - first, config.band_rows, config.flatten_power)
 
-    def published(self, fragment: int) -> Tensor:
-        """Return the payload of the newest version."""
-        return self._shadows[fragment]
+    def payload(self, state: State) -> Tensor:
+        """Return the values that learners receive."""
+        return state.payload
+
+    def hash(self, state: State) -> str:
+        """Return the hash of the payload."""
+        return digest_text(state.payload.numpy().data)

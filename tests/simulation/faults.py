@@ -11,14 +11,27 @@ from math import sqrt
 
 import numpy as np
 
-from atoll.protocol.messages import Announce, ContributionId
+from atoll.protocol.agent_messages import AnchorOffered
+from atoll.protocol.messages import (
+    AnchorQuery,
+    AnchorRequest,
+    Anchors,
+    Announce,
+    ContributionId,
+    LearnerMessage,
+    SessionId,
+    SyncerMessage,
+)
+from atoll.protocol.reasons import ReasonCode
 from atoll.simulator.agent import SimAgent
+from atoll.simulator.learner import SimLearner
 from atoll.simulator.links import Bulk, Line, Rate
 from atoll.simulator.specs import MS, S
-from atoll.syncer.machine.events import SettingsRequested, StopRequested, SyncerEvent
+from atoll.syncer.machine.events import PauseRequested, SettingsRequested, StopRequested, SyncerEvent
 from atoll.tensors.kernels_numpy import SKETCH_VALUES
 from tests.simulation.coverage import Coverage
 from tests.simulation.plan import CHANGES, SYNCER_FAULTS, Fault, Plan
+from tests.simulation.random_plans import LOSSES
 from tests.simulation.rogue_peers import LIES, STRANGERS, Rogue, Stranger
 from tests.simulation.world import World
 
@@ -60,6 +73,10 @@ class FaultWorld(World):
         self._undo: dict[int, Callable[[], None]] = {}
         self._undone = 0
         self._asked = 0
+        self._damaged: set[str] = set()
+        self._lying: dict[str, float] = {}
+        self._liars: set[str] = set()
+        self._connected_ns: dict[SessionId, int] = {}
         self._disagreeing: list[str] = []
         self._has_sketches = any(fault.kind == "disagrees" for fault in plan.faults)
         settings = dict(plan.settings)
@@ -88,8 +105,8 @@ class FaultWorld(World):
     def run_plan(self) -> None:
         """To its end. AssertionError: safety. NoProgress: liveness. Anything else: a crash."""
         while not self.syncer.over:
-            if self.syncer.lost and not any(learner.holds for learner in self.sessions):
-                return  # only a backup helps now: the learners that held the model have given up (R28)
+            if self._is_beyond_help():
+                return
             if self.clock.now_ns > self.plan.limit_ns or not self.clock.run_next():
                 raise NoProgress(self.why_pending())
         self.checkers.check_end()
@@ -142,9 +159,13 @@ class FaultWorld(World):
 
     def slot_states(self) -> set[str]:
         """States that slots are in now, or that the run is finished."""
-        if self.syncer.core.finish.phase == "finished":
-            return {"finished"}
-        states = {slot.state for slot in self.syncer.core.slots.live.values()}
+        core = self.syncer.core
+        states = {slot.state for slot in core.slots.live.values()}
+        states |= {"recovering"} if core.fragments.lost else set()
+        states |= {"saving"} if core._checkpoints._saving else set()
+        states |= {"stalled"} if "committing" in states and self.syncer.disk.full else set()
+        if core.finish.phase == "finished":
+            return states | {"finished"}
         return states if states & set(BUSY_SLOTS) else states | {"open"}
 
     def _arm(self, fault: Fault) -> None:
@@ -161,7 +182,7 @@ class FaultWorld(World):
         if not struck:
             return
         who = "" if fault.kind in SYNCER_FAULTS else fault.learner
-        if fault.kind in ("syncer dies", "files lost"):  # slots may wait for a liveness timeout after that
+        if fault.kind in ("syncer dies", "shard dies", *LOSSES):  # slots may wait for a liveness timeout after that
             until_ns += self.config.liveness_timeout_ns
         self.disturbed[who] = max(self.disturbed.get(who, 0), until_ns)
         self.struck.append(fault)
@@ -188,8 +209,6 @@ class FaultWorld(World):
                 self._for(fault, syncer.wake)
             case "syncer dies":
                 return syncer.die(max(fault.for_ns, 1))
-            case "files lost":
-                return self._is_held() and syncer.die(max(fault.for_ns, 1), lost=True)
             case "shard dies":
                 return syncer.shards[(int(fault.factor) - 1) % len(syncer.shards)].die(fault.for_ns)
             case "stop":
@@ -204,12 +223,76 @@ class FaultWorld(World):
                 rogue = Rogue(self, LIES[int(fault.factor) - 1])
                 longest_ns = max(fault.for_ns, 2 * self.config.liveness_timeout_ns)
                 self._for(replace(fault, for_ns=longest_ns), rogue.hang_up)
+            case _:
+                return self._strike_values(fault)
         return True
 
-    def _is_held(self) -> bool:
-        """Somebody has the values of the model, and the run goes on for a while."""
-        goes_on = self.syncer.alive and self.syncer.core.finish.phase in ("waiting", "running")
-        return goes_on and any(learner.holds for learner in self.sessions)
+    def _strike_values(self, fault: Fault) -> bool:
+        syncer, for_ns = self.syncer, max(fault.for_ns, 1)
+        match fault.kind:
+            case "machine lost":
+                return syncer.die(for_ns, machine=True)
+            case "second syncer":
+                if struck := syncer.die(1, machine=True, lingers_ns=for_ns):
+                    self.checkers.keep_only_values()  # learners follow slots that are on no tape
+                return struck
+            case "all lost":
+                for name in [name for name, agent in self.agents.items() if agent.alive and syncer.alive]:
+                    self.crash(name, back_after_ns=for_ns)
+                return syncer.die(for_ns, machine=True)
+            case "pause":
+                syncer.feed(PauseRequested())
+                self.clock.call_after(for_ns, syncer.living(lambda: syncer.die(1)))
+                return True
+        return self._strike_checkpoint(fault)
+
+    def _strike_checkpoint(self, fault: Fault) -> bool:
+        syncer = self.syncer
+        stored = syncer.snapshot().committed.checkpoints
+        intact = [each for each in stored if each.name not in self._damaged]
+        if not intact:
+            return False
+        if fault.kind == "rollback":
+            target = self._chance.choice(intact)
+            target = replace(target, fragments=tuple(row._replace(exact=False) for row in target.fragments))
+            return syncer.roll_back(target, ReasonCode.ROLLED_BACK, fault.for_ns)
+        self._damaged.add(intact[-1].name)
+        syncer.disk.remove(f"{intact[-1].name}/{self._chance.randrange(len(syncer.shards))}")
+        return True
+
+    def _is_beyond_help(self) -> bool:
+        """Whether all checkpoints are damaged, and the syncer has looked in vain for a learner with the model."""
+        if not self._damaged or not self.syncer.core.fragments.lost:
+            return False
+        late = self.clock.now_ns > self.checkers.values.lost_ns + 30 * self.config.liveness_timeout_ns
+        return late and any("only learners can bring" in text for text in self.syncer.notices)
+
+    def is_troubled(self, learner: SimLearner, since_ns: int) -> bool:
+        name, slack_ns = learner.session.name, 2 * S + learner.agent.spec.latency_ns  # its agent backs off so long
+        late = self.clock.now_ns < self._connected_ns.get(learner.session, 0) + 4 * learner.agent.spec.latency_ns + MS
+        return late or name in self._liars or self.disturbed.get(name, -slack_ns) + slack_ns > since_ns
+
+    def as_sent(self, agent: SimAgent, message: LearnerMessage) -> LearnerMessage:
+        if isinstance(message, Anchors) and self._lying.get(agent.name) and self.syncer.core.fragments.seeded:
+            return replace(message, versions=self.syncer.core.fragments.versions())
+        return message
+
+    def after_delivery(self, agent: SimAgent, message: SyncerMessage) -> None:
+        if isinstance(message, AnchorQuery) and agent.session is not None:
+            self._connected_ns[agent.session] = self.clock.now_ns
+        if isinstance(message, AnchorRequest) and self._lying.get(agent.name) == 2:
+            agent.copies[message.fragment] = -1
+            agent.feed(AnchorOffered(message, self.fragment_bytes[message.fragment]))
+
+    def _lie(self, agent: SimAgent, fault: Fault) -> None:
+        def confess() -> None:
+            self._lying.pop(agent.name, None)
+            self.agents[agent.name].cut_control()
+            self.agents[agent.name].mend_control()
+
+        self._liars.add(agent.name)
+        self._lying[agent.name] = fault.factor
+        self._for(fault, confess)
 
     def _known_name(self) -> str:
         """Of a learner that has been granted a session; empty: nobody has."""
@@ -228,8 +311,6 @@ class FaultWorld(World):
             return True
         if agent is None or not agent.alive:
             return False
-        if self.syncer.lost and fault.kind in ("crash", "terminate"):
-            return False  # nobody else may have the values
         match fault.kind:
             case "crash":
                 self.crash(fault.learner, back_after_ns=fault.for_ns or None)
@@ -239,6 +320,8 @@ class FaultWorld(World):
                 agent.die_alone()
             case "terminate":
                 self._terminate(agent, fault.for_ns)
+            case "lies":
+                self._lie(agent, fault)
             case "same name":
                 self.start_process(agent.spec)
             case "hang":
@@ -330,7 +413,7 @@ class FaultWorld(World):
         """As a launcher does: somebody is there to finish the run."""
         if self.syncer.over:
             return
-        excluded = self.checkers.exclusion.names if self.faulty else ()
+        excluded = self.syncer.core._ctx.fleet.excluded
         if not any(agent.alive and agent.name not in excluded for agent in self.processes):
             self._join_new(self.plan.learners[0].name)
         self.clock.call_after(KEEP_ALIVE_NS, self._keep_alive)

@@ -34,11 +34,17 @@ FAULTS = {
     "same name": "a second process under the name of `learner`",
     "stranger": "a Hello that does not fit",
     "rogue": "a learner joins and breaks the protocol, by words of the syncer's answer",
-    "disk full": "the syncer's disk is full for for_ms",
+    "disk full": "the store is full or unreachable for for_ms",
     "disk slow": "its writes take `factor` times as long for for_ms",
     "syncer sleeps": "the syncer is suspended for for_ms",
     "syncer dies": "kill -9 of the syncer and its shards; after for_ms another one continues the run",
-    "files lost": "as `syncer dies`, and the files of the model are lost, but not the tape",
+    "machine lost": "as `syncer dies`, and tape lines that were not stored may be lost",
+    "second syncer": "another syncer takes over, while the first keeps its learners for for_ms",
+    "all lost": "the syncer's machine and all learners die at once, and start again after for_ms",
+    "pause": "SIGTERM of the syncer, which is killed after for_ms if it has not ended",
+    "checkpoint damaged": "a file of the newest checkpoint is lost",
+    "rollback": "an operator returns the run to a checkpoint, and starts the syncer after for_ms",
+    "lies": "for for_ms the learner claims the newest versions; it uploads wrong values if the factor is 2, else none",
     "shard dies": "kill -9 of a shard (its number is the factor); after for_ms another one replaces it",
     "stop": "`atoll stop`",
     "set": "an operator changes settings",
@@ -51,7 +57,12 @@ SYNCER_FAULTS = frozenset(
         "disk slow",
         "syncer sleeps",
         "syncer dies",
-        "files lost",
+        "machine lost",
+        "second syncer",
+        "all lost",
+        "pause",
+        "checkpoint damaged",
+        "rollback",
         "shard dies",
         "stop",
         "set",
@@ -70,8 +81,9 @@ CHANGES: dict[str, tuple[tuple[str, int | float], ...]] = {
 }
 """What an operator may ask for, by the factor of a `set`."""
 
-SLOT_STATES = ("open", "grace", "final", "collecting", "merging", "staging", "committing", "retrying")
-"""States of a slot that last. `open`: no slot is in grace or final.
+SLOT_STATES = ("open", "grace", "final", "collecting", "merging", "saving", "committing", "stalled", "recovering")
+"""States of a slot that last. `open`: no slot is in grace or final. `stalled`: a commit waits for the store.
+`saving`, `recovering`: a checkpoint is being saved, or values are lost.
 
 `waiting` does not: a slot waits only while an earlier one of its fragment is on its way, and the rules hardly let that
 be (one contribution per fragment and learner is unsettled, and no slot opens while the syncer is behind with its

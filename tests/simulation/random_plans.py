@@ -25,7 +25,8 @@ FAULTY, FAULTY_FROM = 0.3, 2_000_000
 USUAL_CHANGES = 4
 """Entries of CHANGES that are not about exclusion."""
 LIMIT_FACTOR = 12
-ANYWHERE = tuple(kind for kind in FAULTS if kind not in ("shard dies", "syncer dies", "files lost", "set", "disagrees"))
+LOSSES = ("machine lost", "second syncer", "all lost", "pause", "checkpoint damaged", "rollback", "lies")
+ANYWHERE = tuple(kind for kind in FAULTS if kind not in ("shard dies", "syncer dies", "set", "disagrees", *LOSSES))
 """Faults that can happen in every run."""
 AIMED = 0.85
 """Share of faults that wait for a state of a slot."""
@@ -41,8 +42,8 @@ NARROW = 0.3
 """Share of plans whose syncer has hardly more memory than a slot needs."""
 MORTAL = 0.3
 """Share of plans whose syncer dies now and then."""
-LOST = 0.2
-"""Share of those whose disk loses the model each time."""
+LOST = 0.4
+"""Share of plans with LOSSES."""
 TUNED = 0.3
 """Share of plans in which an operator changes settings."""
 SPREAD = 0.35
@@ -95,8 +96,7 @@ def draw(seed: int) -> Plan:
     shards, link_ns, deaths = _shards(random.Random(f"shards/{seed}"), settings, expected_ns)
     if not calm:
         faults += deaths + _deaths(random.Random(f"deaths/{seed}"), settings, expected_ns)
-        if random.Random(f"lost/{seed}").random() < LOST:
-            faults = [replace(f, kind="files lost") if f.kind == "syncer dies" else f for f in faults]
+        faults += _losses(random.Random(f"lost/{seed}"), settings, learners, expected_ns)
         faults += _changes(random.Random(f"set/{seed}"), settings, expected_ns)
     if changing:
         faults += _link_changes(links, learners, expected_ns)
@@ -299,6 +299,33 @@ def _deaths(chance: random.Random, settings: dict[str, Any], expected_ns: int) -
     ]
 
 
+def _losses(
+    chance: random.Random, settings: dict[str, Any], learners: tuple[LearnerSpec, ...], expected_ns: int
+) -> list[Fault]:
+    """Of the syncer's values, each with further faults during its recovery; often none."""
+    if chance.random() >= LOST:
+        return []
+    timeout_ns, states, faults = settings["liveness_timeout_ns"], (*_states(settings), "open"), []
+    for _ in range(chance.randint(1, 4)):
+        at_ns, when = int(chance.uniform(0, HEAL_AT) * expected_ns), chance.choice(states)
+        for_ns = chance.choice((1 * MS, 300 * MS, timeout_ns // 2, timeout_ns * 13 // 10, 3 * timeout_ns))
+        first = Fault(
+            kind=chance.choice((*LOSSES[:4], "rollback", "syncer dies")), at_ns=at_ns, for_ns=for_ns, when=when
+        )
+        if chance.random() < 0.3:
+            faults.append(replace(first, kind="checkpoint damaged"))
+        if chance.random() < 0.3:
+            lie = {"learner": chance.choice(learners).name, "factor": chance.choice((1.0, 2.0))}
+            faults.append(replace(first, kind="lies", for_ns=20 * timeout_ns, **lie))  # type: ignore[arg-type]
+        faults.append(first)
+        for _ in range(chance.randint(0, 3)):
+            then = _fault(chance, learners, expected_ns, settings)
+            if chance.random() < 0.4:
+                then = replace(first, kind=chance.choice((*LOSSES[:-1], "syncer dies", "shard dies")))
+            faults.append(replace(then, at_ns=at_ns, when="recovering"))
+    return faults
+
+
 def _changes(chance: random.Random, settings: dict[str, Any], expected_ns: int) -> list[Fault]:
     """By an operator; often none."""
     if chance.random() >= TUNED:
@@ -376,7 +403,7 @@ def _faults(
     for _ in range(chance.choice((6, 10, 14, 18, 22)) if count is None else count):
         fault = _fault(chance, learners, expected_ns, settings)
         faults.append(fault)
-        if fault.when == "retrying":
+        if fault.when == "stalled":
             faults.append(Fault(kind="disk full", at_ns=fault.at_ns, for_ns=chance.randint(500, 4000) * MS))
         if fault.kind == "join" and chance.random() < 0.5:
             faults.append(_on_newcomer(chance, fault))
@@ -416,7 +443,7 @@ def _fault(
 def _states(settings: dict[str, Any]) -> list[str]:
     """What a fault may wait for in such a run. The rarer it is, the more often it is aimed at; `open` is common."""
     graceful = settings["mode"] == "decoupled" and settings["grace_factor"] and settings["overlap"]
-    weights = {"final": 4, "collecting": 2, "merging": 3, "staging": 3, "committing": 3, "retrying": 3, "finished": 2}
+    weights = {"final": 4, "collecting": 2, "merging": 3, "saving": 3, "committing": 3, "stalled": 3, "finished": 2}
     if graceful:
         weights["grace"] = 14
     return [state for state, weight in weights.items() for _ in range(weight)]

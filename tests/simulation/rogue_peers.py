@@ -73,6 +73,8 @@ class Stranger:
         return hello
 
     def receive(self, stream: int, message: SyncerMessage) -> None:
+        if self.answer and self.kind == "replaced" and not isinstance(message, Refuse):
+            return  # these messages were held back together with the Welcome
         if isinstance(message, Welcome) and self.kind == "replaced" and message.term > 1:
             # A syncer that has begun again knows only names that are in use: this session gets another.
             self.answer = self.kind
@@ -135,7 +137,8 @@ class Rogue(Stranger):
         known = min(fragment, config.fragments - 1)
         slot = config.next_slot_of(known, slots.closed)
         counters = self._counters(1, 10)
-        version = self._world.syncer.core.fragments[known].version
+        fragments = self._world.syncer.core.fragments
+        version = fragments.version(known) if fragments.seeded else Version(1, 0)
         return Announce(seq, fragment, slot, version, 1, 1, tokens, counters, self._world.fragment_bytes[known])
 
     def _lies(self, welcome: Welcome) -> list[Callable[[], object]]:

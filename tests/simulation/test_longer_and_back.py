@@ -9,11 +9,8 @@ import pytest
 from atoll.protocol.reasons import ReasonCode
 from atoll.simulator import world as unchecked
 from atoll.simulator.specs import LearnerSpec, S
-from atoll.storage.data_state import NO_DATA
-from atoll.storage.records import QuorumLine, ReopenedLine, SettingsLine, SlotLine
-from atoll.storage.rollback import end_sessions
-from atoll.storage.run_snapshot import RunSnapshot
-from atoll.syncer.machine.checkpoints import KEPT, least_useful, wait_s
+from atoll.storage.records import QuorumLine, SettingsLine, SlotLine
+from atoll.syncer.machine.checkpoints import KEPT, least_useful, wait_ns
 from atoll.syncer.machine.events import SettingsRequested
 from tests.simulation.world import World
 
@@ -71,29 +68,27 @@ def test_length__that_is_shorter_of_another_unit_or_too_late__is_refused() -> No
 def test_rollback__learners_that_kept_training_drop_their_work__and_go_back_too(mode: str) -> None:
     world = unchecked.World(seed=1, learners=TWO, fragments=4, steps=192, mode=mode)
     world.run_until(lambda: world.syncer.core.slots.reached == 24, limit_s=20)
-    world.syncer.die(2 * S)
-    standing, now_ns = RunSnapshot(), world.clock.now_ns
-    for record in world.syncer.disk.read("tape"):
-        standing.feed(record)
-    line = ReopenedLine(now_ns, 24, 8, (), 0.25, 0.96, 0.0, NO_DATA)  # the simulated disk keeps no older model
-    for record in (*end_sessions(standing.record(), now_ns, ReasonCode.ROLLED_BACK), line):
-        world.syncer.disk.append("tape", record)
+    target = min(world.syncer.snapshot().committed.checkpoints, key=lambda each: each.slot)
+    world.syncer.roll_back(target, ReasonCode.ROLLED_BACK, 2 * S)
     assert all(each.machine.epochs > 2 for each in world.sessions)
     world.run_until(lambda: world.syncer.core.slots.closed == 26, limit_s=20)
     for agent in world.agents.values():
         assert agent.learner is not None
-        assert (agent.learner.machine.progress < 0.4, int(agent.learner.machine.epochs)) == (True, 1)
+        assert (agent.learner.machine.progress < target.progress + 0.15, agent.learner.machine.epochs < 2) == (
+            True,
+            True,
+        )
     world.run()
-    assert world.records(QuorumLine)[-1].slot == 24 + 24
+    assert world.records(QuorumLine)[-1].slot == 24 + round(32 * (1 - target.progress))
     later = [each for line in world.records(SlotLine) if line.slot > 24 for each in line.merged]
     assert len(later) > 44
     assert {each.id.session.generation >> 32 for each in later} == {2}
 
 
-@pytest.mark.parametrize("run_s", [60, 3600, 86_400, 21 * 86_400])
+@pytest.mark.parametrize("run_s", [60, 3600, 86_400, 7 * 86_400])
 def test_checkpoints__are_recent_and_old__in_a_run_of_any_length(run_s: int) -> None:
     kept, now_s = list[int](), 0.0
-    while (now_s := now_s + wait_s(now_s)) < run_s:
+    while (now_s := now_s + wait_ns(0, int(now_s * S)) / S) < run_s:
         kept.append(round(10 * now_s))
         if len(kept) > KEPT:
             del kept[least_useful(kept)]

@@ -63,12 +63,6 @@ def shop_of(world: World) -> TensorMerger:
 
 def run(fragments: int, **settings: Any) -> list[Tensor]:
     """(a, b) of the final model, after checking that every learner holds it."""
-    shops: list[TensorMerger] = []
-
-    def make_merger(world: World) -> TensorMerger:
-        shops.append(shop_of(world))
-        return shops[0]
-
     learners = [LearnerSpec(name=f"l{i}", jitter=0.3, tokens=TOKENS) for i in range(LEARNERS)]
     layout = make_layout(specs_of(Model()), fragments)
     world = World(
@@ -79,11 +73,11 @@ def run(fragments: int, **settings: Any) -> list[Tensor]:
         payload="fp32",
         merge="average",
         make_body=QuadraticBody,
-        make_merger=make_merger,
+        make_merger=shop_of,
         **settings,
     )
     world.run()
-    final = torch.cat([shops[0].theta[p] for p in range(fragments)])
+    final = torch.cat([world.syncer.shards[0].states[p].theta for p in range(fragments)])
     for session in world.sessions:
         body = session.body
         assert isinstance(body, QuadraticBody)
@@ -161,12 +155,6 @@ def test_streaming_is_streaming(apply: str, tau: int) -> None:
 def test_one_learner__average_lr_1_mu_0__lands_on_its_own_weights() -> None:
     """An outer step with the wrong sign would move away from them."""
     layout = make_layout(specs_of(Model()), 1)
-    shops: list[TensorMerger] = []
-
-    def make_merger(world: World) -> TensorMerger:
-        shops.append(shop_of(world))
-        return shops[0]
-
     world = World(
         seed=1,
         learners=[LearnerSpec(name="l0", tokens=TOKENS)],
@@ -181,12 +169,12 @@ def test_one_learner__average_lr_1_mu_0__lands_on_its_own_weights() -> None:
         mode="diloco",
         overlap=0,
         make_body=QuadraticBody,
-        make_merger=make_merger,
+        make_merger=shop_of,
     )
     world.run()
     a, b = Model().a.detach(), Model().b.detach()
     for step in range(8):
         a, b = inner_step(a, b, 0, step)
-    got = shops[0].theta[0]
+    got = world.syncer.shards[0].states[0].theta
     ulp = torch.finfo(torch.float32).eps * torch.maximum(got.abs(), torch.cat([a, b]).abs())
     assert bool(((got - torch.cat([a, b])).abs() <= 16 * ulp + 1e-7).all())

@@ -6,7 +6,6 @@ from __future__ import annotations
 import itertools
 from dataclasses import replace
 from math import ceil
-from statistics import mean
 
 import pytest
 
@@ -207,7 +206,7 @@ def test_disk_full__merges_stop_learners_go_on_and_all_is_merged_later() -> None
     world.at(8 * S, lambda: full(True))
     world.at(11 * S, lambda: full(False))
     world.run()
-    assert any("could not be written" in n for n in world.syncer.notices)
+    assert len([line for line in world.records(SlotLine) if 8.1 * S < line.now_ns < 11 * S]) <= world.config.fragments
     assert yield_of(world) > 0.999
     assert min(e.steps for e in ends(world)) >= 235
 
@@ -453,16 +452,3 @@ def test_far__a_round_trip_longer_than_a_slot_costs_no_participation(overlap: in
         world.clock.run_next()
     slots = [line for line in world.syncer.tape if isinstance(line, SlotLine) and line.slot <= 200]
     assert sum(len(line.merged) for line in slots) >= 0.95 * len(slots) * len(learners)
-
-
-@pytest.mark.parametrize("shards", [1, pytest.param(2, marks=pytest.mark.slow)])
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 6))])
-def test_lost_files__the_run_goes_on_with_the_values_that_a_learner_holds(seed: int, shards: int) -> None:
-    world = World(seed=seed, learners=equal(3), steps=480, shards=shards, shard_link_ns=MS)
-    world.at(int((7 + seed / 7) * S), lambda: world.syncer.die(2 * S, lost=True))
-    world.run()
-    first, again = world.records(SeedLine)
-    assert (first.version.n, again.version.term, again.source[0]) == (0, 2, "l")
-    after = [line for line in world.records(SlotLine) if line.merged and line.version.term == 2]
-    assert mean(len(line.merged) for line in after) > 2.8
-    assert yield_of(world) > 0.99

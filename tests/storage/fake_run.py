@@ -1,21 +1,31 @@
-"""A run directory whose commits a test writes."""
+"""A run whose commits and checkpoints a test writes."""
 
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
-import numpy as np
 import torch
 
-from atoll.protocol.config import RunConfig
+from atoll.common.bucket import Location
+from atoll.protocol.config import Length, RunConfig
 from atoll.protocol.messages import ContributionId, SessionId, Version
 from atoll.storage import run_directory
-from atoll.storage.records import MergedContribution, SeedLine, SlotLine, StagedFile
-from atoll.storage.staged_files import Staging
+from atoll.storage.checkpoint_files import Tensors, file_of, write_tensors
+from atoll.storage.data_ledger import DataLedger
+from atoll.storage.data_state import NO_DATA
+from atoll.storage.merged_model import MergedReader
+from atoll.storage.records import (
+    Checkpoint,
+    CheckpointLine,
+    FragmentVersion,
+    MergedContribution,
+    SeedLine,
+    SlotLine,
+    checkpoint_name,
+)
 from atoll.storage.tape import Tape
-from atoll.syncer.machine.fragments import staged_name
-from atoll.tensors.hashing import digest
-from atoll.tensors.layout import Fragment, Layout, TensorSpec, make_layout
+from atoll.tensors.layout import Layout, TensorSpec, make_layout
 
 SPECS = (
     TensorSpec("a", (2, 3), "float32"),
@@ -26,53 +36,66 @@ FRAGMENTS = 3
 WORK = ContributionId(SessionId("a", 1), 0, 1)
 
 
-def stage(folder: Path, name: str, fragment: int, version: Version, slot: int, theta: np.ndarray) -> StagedFile:
-    """Theta in one range, and momentum that is zero."""
-    staging, momentum = Staging(folder, name, len(theta)), np.zeros_like(theta)
-    staging.write("theta", 0, theta)
-    staging.write("momentum", 0, momentum)
-    digests = [[digest(memoryview(each).cast("B"))] for each in (theta, momentum)]
-    try:
-        return staging.finish(Fragment(fragment, ()), version, slot, digests)
-    finally:
-        staging.close()
+def checkpoint_of(name: str, hashes: tuple[tuple[str, ...], ...] = (), **fields: Any) -> Checkpoint:
+    usual = {"now_ns": 0, "slot": 0, "fragments": (), "progress": 0.0, "epochs": 0.0, "tokens": 0.0, "data": NO_DATA}
+    return Checkpoint(name=name, hashes=hashes, length=Length(steps=30), **usual | fields)
+
+
+def spoil(path: Path, at: int = -3) -> None:
+    data = bytearray(path.read_bytes())
+    data[at] ^= 1
+    path.write_bytes(data)
 
 
 class FakeRun:
-    """A run directory whose commits the test writes: in slot t every value of the fragment is t + 1/3."""
+    """In slot t, every value of the fragment becomes t + 1/3."""
 
-    def __init__(self, path: Path, payload: str = "bf16") -> None:
+    def __init__(self, path: Location, payload: str = "bf16", **tape: Any) -> None:
         self.path = path
         self.layout: Layout = make_layout(SPECS, FRAGMENTS)
         directory = run_directory.open_rundir(path, "r")
-        config = RunConfig.from_dict(
+        self.config = RunConfig.from_dict(
             {"run_id": "r", "steps": 30, "interval": FRAGMENTS, "fragments": FRAGMENTS, "payload": payload}
         )
-        directory.write_settings(config.to_dict())
+        directory.write_settings(self.config.to_dict())
         directory.write_layout(self.layout)
-        self.folder = directory.staged
-        self.tape = Tape(directory.tape, directory.take_term().number, "")
+        self.tape = Tape(directory.tape, directory.take_term().number, "", **tape)
 
-    def commit(self, slot: int) -> None:
+    def commit(self, slot: int, *, save: bool = True) -> None:
         """Slot t makes version t of its fragment."""
-        fragment = slot % FRAGMENTS
         version = Version(1, slot)
         merged = (MergedContribution(WORK, version, 1, 1, 1, 1.0, "", 1.0),)
-        staged = self.stage(fragment, slot)
-        self.tape.append(SlotLine(slot, slot, fragment, version, version, merged, (staged,), "", 1.0, 0, 0), sync=True)
+        self.tape.append(SlotLine(slot, slot, slot % FRAGMENTS, version, version, merged, "", 1.0, 0, 0), sync=True)
+        if save:
+            self.save()
 
-    def stage(self, fragment: int, slot: int) -> StagedFile:
-        theta = self.theta(fragment, slot)
-        version = Version(1, slot)
-        # Slots of a fragment are FRAGMENTS apart, an odd number: its files take turns.
-        name = staged_name(fragment, version)
-        return stage(self.folder, name, fragment, version, slot, theta.numpy())
+    def save(self, removed: tuple[str, ...] = ()) -> None:
+        self.tape.append(CheckpointLine(0, self.write_files(), removed, 0), sync=True)
+
+    def write_files(self) -> Checkpoint:
+        rows = self.tape.stored.committed.model() or (FragmentVersion(Version(1, 0), 0, ""),) * FRAGMENTS
+        slot, state = max(row.slot for row in rows), self.tape.stored.record()
+        name = checkpoint_name(1, slot)
+        hashes = tuple(
+            write_tensors(file_of(self.path, name, index, 0), Tensors(self.theta(index, row.slot).numpy()))
+            for index, row in enumerate(rows)
+        )
+        data = DataLedger(state.data).release()
+        return checkpoint_of(name, (hashes,), slot=slot, fragments=rows, progress=state.progress, data=data)
+
+    def file(self, slot: int) -> Location:
+        """Return the first file of a checkpoint."""
+        return file_of(self.path, checkpoint_name(1, slot), 0, 0)
 
     def theta(self, fragment: int, slot: int) -> torch.Tensor:
         return torch.full((self.layout.fragments[fragment].size,), slot + 1 / 3)
 
     def begin(self, last: int) -> None:
-        staged = tuple((self.stage(fragment, 0),) for fragment in range(FRAGMENTS))
-        self.tape.append(SeedLine(0, "file", Version(1, 0), staged, ("",) * FRAGMENTS), sync=True)
+        self.tape.append(SeedLine(0, "file", self.write_files()), sync=True)
         for slot in range(1, last + 1):
             self.commit(slot)
+
+    def slots(self) -> list[int]:
+        """Return the slot whose values each fragment of the run's model has."""
+        tensors = MergedReader(self.path).read().tensors
+        return [int(tensors[fragment.tensors[0].name].flat[0]) for fragment in self.layout.fragments]

@@ -43,8 +43,11 @@ class ForgetfulDisk:
 
     def crash(self, to: Path, chance: random.Random) -> None:
         """What a machine finds that comes back after a power cut, as a copy."""
-        for folder in [self._root, *(path for path in self._root.rglob("*") if path.is_dir())]:
+        for folder in [self._root, *sorted(path for path in self._root.rglob("*") if path.is_dir())]:
             target = to / folder.relative_to(self._root)
+            unsynced = folder != self._root and folder.name not in self._names.get(folder.parent, ())
+            if folder != self._root and (not target.parent.exists() or (unsynced and chance.random() < 0.5)):
+                continue
             target.mkdir(parents=True, exist_ok=True)
             known = self._names.get(folder, set())
             for path in (path for path in folder.iterdir() if path.is_file()):

@@ -14,7 +14,7 @@ from atoll.common.atomic_files import write_atomic
 from atoll.errors import RunError
 from atoll.storage import filesystem_check
 from atoll.storage.filesystem_check import look_at
-from atoll.syncer.bootstrap import check_unclaimed
+from atoll.syncer.persistence.takeover import TermWatch
 from tests.storage.fake_run import FakeRun
 
 
@@ -46,21 +46,20 @@ def test_look__a_usual_file_system_has_all_and_keeps_nothing_of_it(tmp_path) -> 
 def test_look__directories_that_cannot_be_synced__are_said_and_runs_are_kept(tmp_path, no_directory_sync) -> None:
     [text] = look_at(tmp_path)
     assert text.endswith("so a power failure may lose the newest merges")
-    run = FakeRun(tmp_path / "run")  # this writes terms, staged files and the tape
+    run = FakeRun(tmp_path / "run")  # this writes terms, checkpoints and the tape
     run.begin(3)
     write_atomic(tmp_path / "file", b"x")
 
 
-def test_look__without_locks__a_run_sessions_while_it_is_written_and_can_be_resumed_after(tmp_path, no_locks) -> None:
+def test_look__without_locks__a_syncer_is_gone_only_once_it_is_silent(tmp_path, no_locks) -> None:
     [text] = look_at(tmp_path)
     assert "it has no locks" in text
     run = FakeRun(tmp_path / "run")
     run.begin(1)
-    with pytest.raises(RunError, match="is alive"):
-        check_unclaimed(run.path)
+    assert not TermWatch(run.path).look()
     for file in (run.path / "tape").iterdir():
         os.utime(file, (time.time() - 11, time.time() - 11))
-    check_unclaimed(run.path)
+    assert TermWatch(run.path).look()
 
 
 def test_look__what_no_run_can_do_without__is_refused_with_its_reason(tmp_path, monkeypatch) -> None:

@@ -4,26 +4,20 @@ from __future__ import annotations
 
 import json
 import os
-import threading
-from pathlib import Path
 
 import pytest
 import torch
 from safetensors import safe_open
 from safetensors.torch import load_file
 
-from atoll.errors import NothingMergedError, RunError
-from atoll.protocol.messages import Version
+from atoll.errors import NothingMergedError, OvertakenError, RunError
 from atoll.protocol.reasons import NO_REASON
-from atoll.storage import merged_model, run_directory
-from atoll.storage import staged_fragments as whole
-from atoll.storage.records import PhaseLine, StagedFile
+from atoll.storage import checkpoints, merged_model, run_directory
+from atoll.storage.records import PhaseLine
 from atoll.storage.tape import newest_file
-from atoll.syncer.machine.fragments import staged_name
 from atoll.tensors.layout import TensorSpec, make_layout
-from atoll.tensors.ranges import Grid
 from tests.reference.codec import decode, encode
-from tests.storage.fake_run import FRAGMENTS, SPECS, FakeRun
+from tests.storage.fake_run import FRAGMENTS, SPECS, FakeRun, spoil
 
 
 @pytest.fixture
@@ -45,7 +39,6 @@ def test_read__after_each_slot__has_every_fragment_at_its_newest(run) -> None:
         assert (model.slot, model.run_id) == (slot, "r")
         assert slots(model) == [max((t for t in range(1, slot + 1) if t % FRAGMENTS == p), default=0) for p in range(3)]
         assert reader.versions() == model.versions
-        assert reader.newest_slot() == slot
 
 
 def test_read__has_the_models_names_shapes_and_dtypes_and_the_published_bits(run) -> None:
@@ -75,115 +68,44 @@ def test_read__leaves_the_directory_as_it_was(run) -> None:
     assert {path: path.stat().st_mtime_ns for path in run.path.rglob("*")} == before
 
 
-def commit_while_reading(monkeypatch, run: FakeRun, plan: dict[int, list[int]]) -> None:
-    """plan: commits that come just before the n-th file is read (from 0)."""
-    reads, read = [0], whole.read_staged
+def test_read__of_a_checkpoint_that_is_removed_meanwhile__says_so(run, monkeypatch) -> None:
+    def remove(*args):
+        run.commit(7, save=False)
+        run.save(removed=(run.file(6).parent.name,))
+        run.file(6).unlink()
+        monkeypatch.undo()
+        return checkpoints.read_tensors(*args)
 
-    def slow(folder: Path, staged: StagedFile, tensor: str, grid: Grid):
-        for slot in plan.get(reads[0], ()):
-            run.commit(slot)
-        reads[0] += 1
-        return read(folder, staged, tensor, grid)
-
-    monkeypatch.setattr(whole, "read_staged", slow)
-
-
-def test_read__newer_slots_meanwhile__gives_the_older_one_whole(run, monkeypatch) -> None:
     run.begin(6)
-    commit_while_reading(monkeypatch, run, {1: [7, 8], 2: [9]})
-    model = merged_model.MergedReader(run.path).read()
-    assert (model.slot, slots(model)) == (6, [6, 4, 5])
+    monkeypatch.setattr(checkpoints, "read_tensors", remove)
+    with pytest.raises(OvertakenError, match="try again"):
+        run.slots()
+    assert run.slots() == [6, 7, 5]
 
 
-def test_read__a_lower_slot_that_comes_late_meanwhile__is_read_again(run, monkeypatch) -> None:
+def test_read__a_damaged_checkpoint__is_skipped_for_the_one_before(run) -> None:
     run.begin(6)
-    run.commit(8)  # slot 7 is still being collected
-    commit_while_reading(monkeypatch, run, {2: [7]})
-    model = merged_model.MergedReader(run.path).read()
-    assert (model.slot, slots(model)) == (8, [6, 7, 8])
-
-
-def test_read__overtaken_by_two_rounds__is_read_again_and_not_for_ever(run, monkeypatch) -> None:
-    run.begin(6)
-    commit_while_reading(monkeypatch, run, {2: [7, 8, 9, 10, 11, 12]})
-    assert merged_model.MergedReader(run.path).read().slot == 12
-    commit_while_reading(monkeypatch, run, {n: [13 + 6 * n + k for k in range(6)] for n in range(100)})
-    with pytest.raises(RunError, match=r"were replaced 8 times during reading; try again"):
-        merged_model.MergedReader(run.path).read()
-
-
-def test_read__beside_a_writer_at_full_speed__is_always_of_one_slot(run) -> None:
-    run.begin(0)
-    stop = threading.Event()
-
-    def write() -> None:
-        slot = 0
-        while not stop.is_set():
-            slot += 1
-            run.commit(slot)
-
-    writer = threading.Thread(target=write)
-    writer.start()
-    try:
-        reader, seen = merged_model.MergedReader(run.path), 0
-        for _ in range(60):
-            try:
-                model = reader.read()
-            except RunError:
-                continue  # merges overtook the reader, because fsync is fast here
-            seen += 1
-            newest = [
-                max([t for t in range(1, model.slot + 1) if t % FRAGMENTS == p], default=0) for p in range(FRAGMENTS)
-            ]
-            assert slots(model) == newest
-            assert [float(model.tensors[name].flatten()[0]) for name in ("a", "c")] == [
-                float(torch.tensor(newest[_fragment_of(run, name)] + 1 / 3).bfloat16()) for name in ("a", "c")
-            ]
-        assert seen
-    finally:
-        stop.set()
-        writer.join()
-
-
-def _fragment_of(run: FakeRun, name: str) -> int:
-    return next(p.index for p in run.layout.fragments if any(t.name == name for t in p.tensors))
-
-
-def test_read__a_damaged_commit__falls_back_to_the_one_before(run) -> None:
-    run.begin(6)
-    newest = run.folder / staged_name(0, Version(1, 6))
+    newest, reader = run.file(6), merged_model.MergedReader(run.path)
     whole = newest.read_bytes()
-    reader = merged_model.MergedReader(run.path)
-    at = whole.rindex(tensor_bytes(run.theta(0, 6)))
-    for damaged in (whole[: len(whole) // 2], b"", whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :]):
-        newest.write_bytes(damaged)
+    for damaged in (whole[:-1], whole[:100], b"", whole[:-1] + b"?", b"\xff" * len(whole), None):
+        newest.unlink() if damaged is None else newest.write_bytes(damaged)
         model = reader.read()
         assert (model.slot, slots(model)) == (5, [3, 4, 5])
         (damage,) = model.damage
-        assert "a commit of fragment 0 is damaged or missing" in damage
-        assert newest.name in damage
-    newest.unlink()
-    (damage,) = reader.read().damage
-    assert f"{newest.name} is missing" in damage
+        assert f"the checkpoint of slot 6 is skipped: {newest}" in damage
     newest.write_bytes(whole)
-    assert reader.read().damage == ()
-    for path in run.folder.glob("0000-*"):
-        path.write_bytes(b"torn")
-    with pytest.raises(RunError, match=r"fragment 0 of .* has no intact commit: 0000-1a"):
+    assert (reader.read().damage, load_file(newest).keys()) == ((), {"theta"})
+    for slot in range(7):
+        spoil(run.file(slot))
+    with pytest.raises(RunError, match="has no intact checkpoint"):
         reader.read()
 
 
-def test_read__a_staged_file_without_a_line__is_void(run) -> None:
+def test_read__files_without_a_line__are_void(run) -> None:
     run.begin(6)
-    run.stage(0, 9)  # its syncer died before the line was written
-    assert slots(merged_model.MergedReader(run.path).read()) == [6, 4, 5]
-    (run.folder / staged_name(0, Version(1, 6))).unlink()
-    with pytest.raises(RunError, match=r"fragment 0 of .* has no intact commit"):
-        merged_model.MergedReader(run.path).read()
-
-
-def tensor_bytes(flat: torch.Tensor) -> bytes:
-    return flat.numpy().tobytes()
+    run.commit(7, save=False)
+    run.write_files()
+    assert run.slots() == [6, 4, 5]
 
 
 def test_read__of_what_is_no_run_or_has_nothing_yet__says_so(run, tmp_path) -> None:
@@ -191,11 +113,12 @@ def test_read__of_what_is_no_run_or_has_nothing_yet__says_so(run, tmp_path) -> N
         merged_model.MergedReader(tmp_path)
     with pytest.raises(NothingMergedError, match=r"nothing is merged yet .*: it has no version 0"):
         merged_model.MergedReader(run.path).read()
+    run.begin(0)
     (run.path / "layout.json").unlink()
-    with pytest.raises(RunError, match=r"has no layout\.json because an older version"):
+    with pytest.raises(RunError, match=r"layout\.json is missing"):
         merged_model.MergedReader(run.path).read()
     run_directory.open_rundir(tmp_path / "new", "r")
-    with pytest.raises(NothingMergedError, match="no learner has joined"):
+    with pytest.raises(NothingMergedError, match="nothing is merged yet"):
         merged_model.MergedReader(tmp_path / "new").read()
 
 
@@ -203,7 +126,7 @@ def test_read__of_another_layout__says_so(run) -> None:
     run.begin(2)
     other = make_layout((TensorSpec("a", (9,), "float32"), TensorSpec("b", (9,), "float32"), SPECS[2]), FRAGMENTS)
     run_directory.RunDir(run.path, "r").write_layout(other)
-    with pytest.raises(RunError, match="holds files of two layouts"):
+    with pytest.raises(RunError, match="no intact checkpoint"):
         merged_model.MergedReader(run.path).read()
     file = run.path / "layout.json"
     file.write_text(file.read_text().replace('"a"', '"z"'))
@@ -218,7 +141,7 @@ def test_read__of_another_layout__says_so(run) -> None:
 def test_read__of_damaged_settings__says_so(run, damage) -> None:
     run.begin(2)
     run.path.joinpath("run.toml").write_text(damage)
-    with pytest.raises(RunError, match=r"run\.toml is damaged.* in model/"):
+    with pytest.raises(RunError, match=r"run\.toml is damaged.*restore it"):
         merged_model.MergedReader(run.path).read()
 
 
@@ -228,7 +151,8 @@ def test_over__once_its_syncer_has_ended__and_ended_only_if_it_was_not_paused(ru
     run.tape.append(PhaseLine(1, phase, 1, NO_REASON), sync=True)
     assert not reader.over
     run.tape.close()
-    os.utime(newest_file(run.path / "tape"), (0, 0))
+    for path in (newest_file(run.path / "tape"), *(run.path / "terms").iterdir()):
+        os.utime(path, (0, 0))
     assert reader.over
     assert reader.ended == (phase == "over")
 

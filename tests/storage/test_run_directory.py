@@ -14,9 +14,10 @@ from safetensors import safe_open
 from safetensors.torch import load_file
 
 from atoll.common import atomic_files
-from atoll.errors import RunError
+from atoll.errors import FencedError, RunError
 from atoll.protocol.messages import Announce, ContributionId, Counters, SessionId, Version
 from atoll.storage import final_model, initial_model, kept_contributions, run_directory
+from atoll.storage.terms import newest_term
 from atoll.tensors.layout import TensorSpec, make_layout
 
 # ---------------------------------------------------------------- directory
@@ -52,7 +53,9 @@ def test_terms__are_taken_once(tmp_path) -> None:
     first, second = run.take_term(), run.take_term()
     assert (first.number, second.number) == (1, 2)
     assert first.holder != second.holder
-    assert (tmp_path / "terms" / "0000000001").read_text().strip() == first.holder
+    assert newest_term(tmp_path)[0] == second
+    with pytest.raises(FencedError):
+        run.take_term(after=1)
     (tmp_path / "terms" / "0000000001").unlink()
     (tmp_path / "terms" / "0000000002").unlink()
     run.tape.mkdir()
@@ -102,13 +105,6 @@ def test_contribution__with_buffers__keeps_both_parts(tmp_path) -> None:
     found = load_file(path)
     assert torch.equal(found["sent"], sent)
     assert torch.equal(found["buffers"], held)
-
-
-def test_seed__there_and_back(tmp_path) -> None:
-    theta = torch.arange(4.0)
-    assert torch.equal(
-        load_file(kept_contributions.keep_seed(tmp_path, 3, Version(1, 0), theta.numpy()))["theta"], theta
-    )
 
 
 def test_model__exported__starts_another_run(tmp_path) -> None:

@@ -21,6 +21,7 @@ from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage import tape
 from atoll.storage.records import (
     Computed,
+    FragmentVersion,
     GrantLine,
     HeadLine,
     KnownSession,
@@ -31,18 +32,16 @@ from atoll.storage.records import (
     SeedLine,
     SessionEndLine,
     SlotLine,
-    StagedFile,
     TapeFile,
 )
-from atoll.storage.run_directory import SUMMARY_FILE
 from atoll.storage.tape import Tape, past_of
+from tests.storage.fake_run import checkpoint_of
 from tests.tapes import write_tape
 
 SESSION = SessionId("l1", 1 << 32)
 GRANT = GrantLine(now_ns=5, session=SESSION)
 MERGE = MergedContribution(ContributionId(SESSION, 3, 2), Version(1, 1), 3, 4, 5, 0.1 + 0.2, "aa", 1e-30)
-STAGED = StagedFile("0003-1b.safetensors", {"theta": "t", "momentum": "m"})
-SLOT = SlotLine(1, 2, 3, Version(1, 0), Version(1, 1), (MERGE,), (STAGED,), "u", 0.5, 7, 8)
+SLOT = SlotLine(1, 2, 3, Version(1, 0), Version(1, 1), (MERGE,), "u", 0.5, 7, 8)
 
 
 @pytest.mark.parametrize(
@@ -57,10 +56,8 @@ def test_time_without_a_syncer__counts_unless_the_run_was_paused_and_nobody_trai
     age_s = 3600
     for file in folder.iterdir():
         os.utime(file, (0, time.time() - age_s))
-    if end == "paused":
-        (tmp_path / SUMMARY_FILE).touch()
     session = KnownSession(SESSION, state, Reason(ReasonCode.STEPPING), True, 0, Computed(), (), ())
-    outage_s = tape.outage_ns(folder, RunState(sessions=(session,))) / 1e9
+    outage_s = tape.outage_ns(folder, RunState(sessions=(session,)), paused=end == "paused") / 1e9
     assert (outage_s >= age_s) == counts
     assert counts or outage_s == 0
 
@@ -128,8 +125,8 @@ def test_of_a_newer_version__unknown_kinds_and_fields_are_skipped__another_schem
     )
     path.write_bytes(head + novelty)
     assert records_of(tmp_path / "t") == [None, GRANT]
-    path.write_bytes(head.replace(b'"schema":6', b'"schema":5').replace(b'"term"', b'"epoch"'))
-    with pytest.raises(RunError, match="has schema 5, but this version of Atoll reads 6"):
+    path.write_bytes(head.replace(b'"schema":7', b'"schema":5').replace(b'"term"', b'"epoch"'))
+    with pytest.raises(RunError, match="has schema 5, but this version of Atoll reads 7"):
         records_of(tmp_path / "t")
 
 
@@ -220,7 +217,10 @@ def test_after_a_failed_sync__and_no_room_for_another_file__it_is_tried_again(tm
 
 
 def test_a_large_file__is_followed_by_another__whose_head_tells_what_is_committed(tmp_path) -> None:
-    folder, seed = tmp_path / "t", SeedLine(0, "file", Version(1, 0), ((STAGED,),) * 4, ("h",) * 4)
+    folder, seed = (
+        tmp_path / "t",
+        SeedLine(0, "file", checkpoint_of("c", fragments=(FragmentVersion(Version(1, 0), 0, "h"),) * 4)),
+    )
     writer, reader = tape.Tape(folder, 1, "", file_bytes_max=600), tape.TapeReader(folder)
     seen, written = [], [seed, SLOT, GRANT, GRANT, GRANT]
     for record in written:
@@ -230,9 +230,13 @@ def test_a_large_file__is_followed_by_another__whose_head_tells_what_is_committe
     heads = heads_of(folder)
     assert len(heads) > 2
     assert [file.name for file in heads[-1].earlier] == sorted(path.name for path in folder.iterdir())[:-1]
-    rows = {row.fragment: row for row in heads[-1].committed}
-    assert [rows[p].version for p in range(4)] == [(1, 0), (1, 0), (1, 0), (1, 1)]
-    assert (rows[3].slot, rows[3].staged, rows[3].merged) == (2, (STAGED,), ((SESSION, 2),))
+    rows = heads[-1].committed
+    assert [rows[p].versions[-1].version for p in range(4)] == [(1, 0), (1, 0), (1, 0), (1, 1)]
+    assert (rows[3].versions[-1].slot, rows[3].merged[0][:2], heads[-1].checkpoints) == (
+        2,
+        (SESSION, 2),
+        (seed.checkpoint,),
+    )
     writer.append(SessionEndLine(0, SESSION, Reason(ReasonCode.LEFT), 1, 1, 0.0, (), (), (), (), 0, 0, 0), sync=True)
     while len(heads_of(folder)) == len(heads):
         writer.append(GRANT, sync=True)

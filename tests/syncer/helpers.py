@@ -18,25 +18,25 @@ from atoll.protocol.messages import (
     Version,
     Welcome,
 )
-from atoll.storage.records import StagedFile
+from atoll.storage.records import SlotLine
 from atoll.syncer.machine.events import (
     Accept,
     Commit,
     CommitDone,
     ContributionArrived,
-    ExpectSeed,
+    ExpectValues,
     FromShard,
+    Load,
+    Loaded,
     Merge,
     MergeDone,
     Received,
-    SeedArrived,
-    SeedStaged,
+    Save,
+    Saved,
     Send,
-    Stage,
-    StageDone,
-    StageSeed,
     Started,
     StreamOpened,
+    ValuesArrived,
     Write,
 )
 from atoll.syncer.machine.syncer import Syncer
@@ -63,10 +63,7 @@ class Bench:
         self.sessions: dict[str, SessionId] = {}
         self.sent: dict[int, list[Any]] = {}
         self.actions: list[Any] = []
-        self.files: tuple[str, ...] = ()
         self.feed(Started(1, has_init=True))
-        for fragment in range(fragments):
-            self.answer(SeedArrived(None, fragment, True, True))
 
     def answer(self, event: Any) -> None:
         """Every shard says the same."""
@@ -81,16 +78,18 @@ class Bench:
                 self.sent.setdefault(action.stream, []).append(action.message)
             elif self.auto and isinstance(action, Merge):
                 self.answer(MergeDone(action.slot, True, HASH, 20, 1.0))
-            elif self.auto and isinstance(action, Stage):
-                self.answer(StageDone(action.slot, (StagedFile(f"fragment {action.fragment}", {}),)))
-            elif isinstance(action, Commit) and (self.auto or not action.slot):
-                self.feed(CommitDone(action.slot))
-            elif isinstance(action, ExpectSeed):
-                self.files, self.turn = action.files, action.turn
-            elif isinstance(action, StageSeed):
-                count, staged = self.config.fragments, tuple((StagedFile(name, {}),) for name in self.files)
-                self.answer(SeedStaged(staged, (HASH,) * count, (20,) * count, self.turn))
+            elif isinstance(action, Commit) and (self.auto or not isinstance(action.record, SlotLine)):
+                self.feed(CommitDone(action.record))
+            elif isinstance(action, ExpectValues) and action.session is None:
+                self.answer(ValuesArrived(action.fragment, action.turn, True, HASH))
+            elif isinstance(action, Save):
+                self.answer(Saved(action.name, (HASH,) * self.config.fragments))
+            elif isinstance(action, Load):
+                self.answer(Loaded(action.turn))
         return actions
+
+    def commit_done(self, slot: int) -> list[Any]:
+        return self.feed(CommitDone(next(line for line in self.written(SlotLine) if line.slot == slot)))
 
     def pass_ns(self, ns: int) -> None:
         self.now_ns += ns

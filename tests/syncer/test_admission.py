@@ -10,7 +10,7 @@ from atoll.protocol.messages import Admitted, Announce, Outcome
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.records import NoticeLine, SlotLine
 from atoll.syncer.machine.admission import memory_bytes_min
-from atoll.syncer.machine.events import Accept, BulkProgress, CommitDone, Merge, MergeDone, StageDone
+from atoll.syncer.machine.events import Accept, BulkProgress, Merge, MergeDone
 from tests.syncer.helpers import MS, Bench, S
 
 SIZE = 20
@@ -97,8 +97,7 @@ def two_slots(bench: Bench) -> None:
 
 def commit(bench: Bench, slot: int) -> None:
     bench.feed(MergeDone(slot, True, "u", SIZE, 1.0))
-    bench.feed(StageDone(slot, ()))
-    bench.feed(CommitDone(slot))
+    bench.commit_done(slot)
 
 
 def test_held_time_is_no_ones_fault() -> None:

@@ -8,8 +8,8 @@ import pytest
 
 from atoll.errors import RunError
 from atoll.protocol.messages import PROTOCOL_VERSION, Hello
-from atoll.syncer.bootstrap import Bootstrap, Opened
 from atoll.syncer.options import SyncerOptions
+from atoll.syncer.persistence.bootstrap import Bootstrap, Opened
 from atoll.tensors.layout import TensorSpec, fingerprint
 from tests.storage.fake_run import FakeRun
 
@@ -38,7 +38,7 @@ def test_a_run_whose_syncer_died_before_its_first_line__begins_again(tmp_path: P
     assert bootstrap.resumed is not None
     bootstrap.open_directory()
     assert bootstrap.resumed is None
-    run.stage(0, 0)
+    run.write_files()
     with pytest.raises(RunError, match=r"the tape of run .* has lost all its lines"):
         Bootstrap(options).open_directory()
 

@@ -44,7 +44,7 @@ class Learner:
         """Return the messages of the current step. The last one is sent only at the end."""
         core, counted = self._bench.core, lies.counters(self.steps, FRAGMENTS, private=self._private)
         slot = core.slots.closed + 1
-        anchor = core.fragments[slot % FRAGMENTS].version
+        anchor = core.fragments.version(slot % FRAGMENTS)
         return [
             Announce(self.steps, slot % FRAGMENTS, slot, anchor, self.steps, 1, TOKENS, counted, 20),
             RowsRequest(self.steps, 1000, 10, 1, (7,)),

@@ -12,10 +12,10 @@ import pytest
 from atoll.common.thread_pool import ThreadPool
 from atoll.protocol.messages import ContributionId, SessionId
 from atoll.syncer.open_files import reason_of
+from atoll.syncer.serving.throttled_log import INTERVAL_S, SOURCES_MAX, ThrottledLog
 from atoll.syncer.shard import bulk_service as bulk
 from atoll.syncer.shard.arrivals import Arrival
 from atoll.syncer.shard.bulk_service import BulkService
-from atoll.syncer.throttled_log import INTERVAL_S, SOURCES_MAX, ThrottledLog
 from atoll.tensors.layout import TensorSpec, make_layout
 from atoll.tensors.ranges import Grid
 

@@ -4,7 +4,7 @@ import asyncio
 
 import grpc
 
-from atoll.syncer.link_meter import STREAMS_MAX, LinkMeter
+from atoll.syncer.serving.link_meter import STREAMS_MAX, LinkMeter
 
 
 class Refused(Exception):

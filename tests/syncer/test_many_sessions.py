@@ -12,6 +12,7 @@ from atoll.protocol.messages import Leave, Timings
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage import records
 from atoll.syncer.machine import members
+from atoll.syncer.machine.checkpoints import KEPT
 from atoll.syncer.machine.events import StreamClosed
 from tests.syncer.helpers import MS, Bench, S
 
@@ -28,7 +29,9 @@ def sizes(root: Any) -> dict[str, int]:
         if id(thing) in seen or path.count(".") > 12:
             return
         seen.add(id(thing))
-        if isinstance(thing, CONTAINERS):
+        if path.endswith(".committed.checkpoints"):  # they share a varying number of objects
+            found[path] = max(len(thing), KEPT)
+        elif isinstance(thing, CONTAINERS):
             found[path] = found.get(path, 0) + len(thing)
             for inner in [*thing.values(), *thing.keys()] if isinstance(thing, dict) else list(thing):
                 walk(inner, f"{path}[]")
@@ -47,7 +50,7 @@ def one_session(bench: Bench, name: str, how: str) -> None:
     """It joins, something of it is merged, and something is on its way when it ends."""
     bench.join(name)
     slot = bench.core.slots.reached + 1
-    first = bench.announce(name, 1, slot, steps=2, anchor=bench.core.fragments[slot % 2].version)
+    first = bench.announce(name, 1, slot, steps=2, anchor=bench.core.fragments.version(slot % 2))
     bench.arrive(name, first)
     bench.report(name, 2)
     bench.pass_ns(100 * MS)
@@ -85,7 +88,7 @@ def test_thousands_of_slots__leave_nothing_in_the_machine() -> None:
     bench.join("a")
     for slot in range(1, 3001):
         bench.now_ns += 100 * MS
-        seq, version = (slot + 1) // 2, bench.core.fragments[slot % 2].version
+        seq, version = (slot + 1) // 2, bench.core.fragments.version(slot % 2)
         bench.arrive("a", bench.announce("a", seq, slot, steps=2 * slot, anchor=version))
         bench.report("a", 2 * slot)
         bench.actions.clear()

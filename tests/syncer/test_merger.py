@@ -1,9 +1,7 @@
-"""Merging by ranges: the bits of plain torch, whatever the threads; nothing counts before it is adopted."""
+"""Merging by ranges: the bits of plain torch, whatever the threads."""
 
 from __future__ import annotations
 
-import errno
-import os
 import runpy
 from pathlib import Path
 
@@ -12,20 +10,17 @@ import pytest
 import torch
 
 from atoll.common.thread_pool import ThreadPool
-from atoll.errors import RunError
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import ContributionId, SessionId, Version
-from atoll.storage import tensor_file
-from atoll.storage.staged_files import read_staged, remove_older
-from atoll.storage.staged_fragments import StagedFragments
-from atoll.syncer.machine.events import Input, Merge, OuterRates, Publish
-from atoll.syncer.shard import versions as shard_state
+from atoll.storage.checkpoint_files import Tensors, read_tensors, write_tensors
+from atoll.syncer.machine.events import Input, Merge, OuterRates
 from atoll.syncer.shard.arrivals import inspect_range, tensor_norms
 from atoll.syncer.shard.merger import Merger, Sent
+from atoll.syncer.shard.versions import State
 from atoll.tensors.hashing import payload_identity
 from atoll.tensors.layout import BUFFER, Layout, TensorSpec, make_layout
 from atoll.tensors.merge_weights import normalised
-from atoll.tensors.ranges import RANGE_VALUES, Grid
+from atoll.tensors.ranges import RANGE_VALUES
 from tests.protocol.test_quantized import decoded
 from tests.reference.codec import decode_fragment, encode_fragment
 from tests.reference.merge import average, merge_fragment
@@ -48,17 +43,11 @@ def config(**settings: object) -> RunConfig:
 class Bench:
     """One fragment, from version 0 on."""
 
-    def __init__(
-        self, folder: Path, threads: int = 2, specs: tuple[TensorSpec, ...] = SPECS, **settings: object
-    ) -> None:
-        self.config, self.layout, self.folder = config(**settings), make_layout(specs, 1), folder
-        folder.mkdir(exist_ok=True)
-        self.merger = Merger(self.config, self.layout, folder, ThreadPool(threads))
+    def __init__(self, threads: int = 2, specs: tuple[TensorSpec, ...] = SPECS, **settings: object) -> None:
+        self.config, self.layout = config(**settings), make_layout(specs, 1)
+        self.merger = Merger(self.config, self.layout, ThreadPool(threads))
         self.theta = self.flat(0)
-        seed = self.theta.numpy().view(np.uint8)
-        assert self.merger.seed(0, Version(1, 0), "a", seed, "fp32")
-        self.merger.seed_staged()
-        self.merger.adopt(0)
+        self.state = self.merger.restore(0, Tensors(self.theta.numpy()))
 
     def flat(self, seed: int) -> torch.Tensor:
         return torch.randn(self.layout.fragments[0].size, generator=torch.Generator().manual_seed(seed))
@@ -72,8 +61,18 @@ class Bench:
 
     def merge(self, sent: list[Sent], n: int = 1, *, exact: bool = False, rates: OuterRates = RATES, bits: int = 16):
         inputs = tuple(Input(ContributionId(SessionId(f"l{i}", 1), 0, 1), each.weight) for i, each in enumerate(sent))
-        action = Merge(n, 0, Version(1, n - 1), Version(1, n), inputs, "ab"[n % 2], rates, exact, bits)
-        return self.merger.merge(action, sent)
+        action = Merge(n, 0, Version(1, n - 1), Version(1, n), inputs, rates, exact, bits)
+        done, self.made = self.merger.merge(action, self.state, sent)
+        return done
+
+    def adopt(self) -> State:
+        self.state = self.made
+        return self.state
+
+    def reload(self, path: Path, *, full: bool = True, exact: bool = False) -> None:
+        """Replace the state with that of a checkpoint."""
+        hashed = write_tensors(path, self.state.tensors(full=full))
+        self.state = self.merger.restore(0, read_tensors(path, hashed, len(self.theta)), exact=exact)
 
 
 def by_torch(layout: Layout, settings: RunConfig, theta, momentum, sent: list[Sent]):
@@ -96,40 +95,36 @@ def by_torch(layout: Layout, settings: RunConfig, theta, momentum, sent: list[Se
 
 @pytest.mark.parametrize("payload", ["bf16", "fp32"])
 @pytest.mark.parametrize("merge", ["rda", "average"])
-def test_two_merges__have_the_bits_of_plain_torch__whatever_the_threads(tmp_path, payload: str, merge: str) -> None:
+def test_two_merges__have_the_bits_of_plain_torch__whatever_the_threads(payload: str, merge: str) -> None:
     found = []
     for threads in (1, 3):
-        bench = Bench(tmp_path / str(threads), threads, payload=payload, merge=merge)
+        bench = Bench(threads, payload=payload, merge=merge)
         theta, momentum = bench.theta, torch.zeros_like(bench.theta)
         for n in (1, 2):
             sent = [bench.sent(10 * n + i, weight) for i, weight in enumerate(WEIGHTS)]
             done = bench.merge(sent, n)
-            staged = bench.merger.stage(0)
-            state = bench.merger.adopt(0)
+            state = bench.adopt()
             theta, momentum = by_torch(bench.layout, bench.config, theta, momentum, sent)
             assert state.theta.tobytes() == theta.numpy().tobytes()
             assert state.momentum.tobytes() == momentum.numpy().tobytes()
             update = encode_fragment(theta, bench.layout.fragments[0], payload).numpy()
             assert bytes(state.update.data) == update.tobytes()
             assert done.update_hash == payload_identity(update.tobytes(), bench.merger.grids[0].cuts)
-            grid = Grid(bench.layout.fragments[0], "fp32")
-            assert np.array_equal(read_staged(bench.folder, staged, "momentum", grid), state.momentum)
-            found.append((threads, n, done, staged.hashes))
+            found.append((threads, n, done))
     assert [row[1:] for row in found[:2]] == [row[1:] for row in found[2:]]
 
 
-def test_flattened_merges__match_the_audit__whatever_the_threads(tmp_path) -> None:
+def test_flattened_merges__match_the_audit__whatever_the_threads() -> None:
     """The first matrix spans two ranges, whose border cuts a row."""
     audit = runpy.run_path(str(Path(__file__).parents[2] / "tools" / "audit.py"))
     specs = (TensorSpec("a", (1100, 1000), "float32"), TensorSpec("conv", (16, 8, 3, 3), "float32"), *SPECS[1::2])
     found = []
     for threads in (1, 3):
-        bench = Bench(tmp_path / str(threads), threads, specs, band_rows=32)
+        bench = Bench(threads, specs, band_rows=32)
         columns = torch.logspace(0, -1, 50).repeat(len(bench.theta) // 50 + 1)[: len(bench.theta)]
         sent = [bench.sent(0, weight, bench.flat(i) * columns) for i, weight in enumerate(WEIGHTS)]
         bench.merge(sent)
-        bench.merger.stage(0)
-        found.append(torch.tensor(bench.merger.adopt(0).momentum))
+        found.append(torch.tensor(bench.adopt().momentum))
     assert torch.equal(*found)
     _, expected = by_torch(bench.layout, bench.config, bench.theta, torch.zeros_like(bench.theta), sent)
     layout, matrices = [(spec.name, spec.size, False) for spec in specs[:2]], [(1100, 1000, 0), (16, 72, 0)]
@@ -142,44 +137,39 @@ def test_flattened_merges__match_the_audit__whatever_the_threads(tmp_path) -> No
 
 
 @pytest.mark.parametrize("merge", ["rda", "average"])
-def test_a_shrunk_contribution__counts_as_a_shorter_one(tmp_path, merge: str) -> None:
-    bench = Bench(tmp_path, specs=SPECS[:2], merge=merge)
+def test_a_shrunk_contribution__counts_as_a_shorter_one(merge: str) -> None:
+    bench = Bench(specs=SPECS[:2], merge=merge)
     short, long = bench.sent(0, 1.0, bench.flat(2)), bench.sent(0, 1.0, 4 * bench.flat(2))._replace(shrink=0.25)
     assert bench.merge([bench.sent(1, 1.0), long]) == bench.merge([bench.sent(1, 1.0), short])
 
 
 @pytest.mark.parametrize(("other", "length"), [(2, 1.0), (3, 1.3 / 2**0.5)])
-def test_embeddings__are_lengthened_only_as_far_as_their_learners_disagree(tmp_path, other: int, length: float) -> None:
-    bench = Bench(tmp_path, specs=SPECS[1:2])
+def test_embeddings__are_lengthened_only_as_far_as_their_learners_disagree(other: int, length: float) -> None:
+    bench = Bench(specs=SPECS[1:2])
     done = bench.merge([bench.sent(2, 1.0), bench.sent(other, 1.0)])
     assert done.delta_norm == pytest.approx(length * RATES.scale * float(bench.flat(2).norm()), rel=0.01)
 
 
 def test_quantized_updates__follow_theta__and_a_restarted_syncer_continues_from_the_same_shadow(tmp_path) -> None:
-    bench, follow = Bench(tmp_path), runpy.run_path(str(Path(__file__).parents[2] / "tools" / "audit.py"))["follow"]
+    bench, follow = Bench(), runpy.run_path(str(Path(__file__).parents[2] / "tools" / "audit.py"))["follow"]
     [fragment], [grid] = bench.layout.fragments, bench.merger.grids
     rows, shadow = [(spec.name, spec.size, spec.averaged) for spec in fragment.tensors], bench.theta
     for n, bits in enumerate((2, 4, 16, 3), 1):
-        held = bytes(bench.merger.states[0].update.data)
+        held = bytes(bench.state.update.data)
         done = bench.merge([bench.sent(n, 1.0)], n, bits=bits)
-        bench.merger._made[0].suspect = True  # a failed sync sets this flag
-        staged, state = bench.merger.stage(0), bench.merger.adopt(0)
+        state = bench.adopt()
         shadow = follow(shadow, torch.tensor(state.theta), rows, fragment.parameters.size, bits)
         assert bytes(state.update.data) == encode_fragment(shadow, fragment, "bf16").numpy().tobytes()
         assert np.linalg.norm(shadow.numpy() - state.theta) < 0.3 * done.step_norm
         assert len(state.update.chain) == (bits != 16)
         for difference in state.update.chain:
             assert decoded(bytes(difference.code), held, grid) == bytes(state.update.data)
-        bench.merger = Merger(bench.config, bench.layout, tmp_path, ThreadPool(1))
-        assert bench.merger.restore(Publish(0, state.version, n, (), (staged,))).update.hash == done.update_hash
-    with (tmp_path / staged.name).open("r+b") as file:
-        file.seek(-100, 2)
-        file.write(b"damage")
-    assert "hash of shadow does not match" in StagedFragments(tmp_path, bench.layout, 1).fault(0, (staged,))
+        bench.reload(tmp_path / "file")
+        assert (bench.state.update.hash, bench.state.theta.tobytes()) == (done.update_hash, state.theta.tobytes())
 
 
-def test_figures__of_equal_contributions__are_those_of_one(tmp_path) -> None:
-    bench = Bench(tmp_path, specs=SPECS[:3], payload="fp32", merge="rda")
+def test_figures__of_equal_contributions__are_those_of_one() -> None:
+    bench = Bench(specs=SPECS[:3], payload="fp32", merge="rda")
     flat = bench.flat(5)
     done = bench.merge([bench.sent(0, weight, flat) for weight in (1.0, 1.0)], rates=OuterRates(0.7, 0.5))
     assert done.follows is None, "there was no momentum"
@@ -187,127 +177,51 @@ def test_figures__of_equal_contributions__are_those_of_one(tmp_path) -> None:
     assert done.step_norm == pytest.approx(0.7 * 1.5 * done.delta_norm, rel=1e-4)
 
 
-def test_directions_that_cancel__merge_to_zero_with_a_plus(tmp_path) -> None:
-    bench = Bench(tmp_path, specs=SPECS[:1], payload="fp32")
+def test_directions_that_cancel__merge_to_zero_with_a_plus() -> None:
+    bench = Bench(specs=SPECS[:1], payload="fp32")
     flat = bench.flat(5)
     sent = [bench.sent(0, 1.0, flat), bench.sent(0, 1.0, -flat)]
     done = bench.merge(sent)
     assert done.delta_norm == 0.0
-    bench.merger.stage(0)
-    assert bench.merger.adopt(0).momentum.tobytes() == bytes(4 * len(flat))
+    assert bench.adopt().momentum.tobytes() == bytes(4 * len(flat))
 
 
-def test_a_merge_that_is_not_finite__says_so_and_leaves_the_state(tmp_path) -> None:
-    bench = Bench(tmp_path, specs=SPECS[:1], payload="fp32")
+def test_a_merge_that_is_not_finite__says_so_and_leaves_the_state() -> None:
+    bench = Bench(specs=SPECS[:1], payload="fp32")
     flat = torch.full((15,), -3e38)
     first = bench.merge([bench.sent(0, 1.0, flat)])
     assert not first.finite
     assert bench.merge([bench.sent(1, 1.0)]).finite
 
 
-def test_a_full_disk__stops_the_merge_at_any_of_its_writes__and_the_next_try_has_the_same_bits(
-    tmp_path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    bench = Bench(tmp_path, threads=1)
-    sent = [bench.sent(i, weight) for i, weight in enumerate(WEIGHTS)]
-    expected = bench.merge(sent).update_hash
-    write, left = shard_state.write_at, [0]
-
-    def refusing(fd: int, data: memoryview, offset: int) -> None:
-        left[0] -= 1
-        if left[0] < 0:
-            raise OSError(errno.ENOSPC, "No space left on device")
-        write(fd, data, offset)
-
-    monkeypatch.setattr(shard_state, "write_at", refusing)
-    for memory in range(len(bench.merger.grids[0])):
-        left[0] = memory
-        with pytest.raises(OSError, match="No space"):
-            bench.merge(sent)
-    monkeypatch.undo()
-    assert bench.merge(sent).update_hash == expected
-
-
-def test_a_download_outlives_its_version(tmp_path) -> None:
-    """A thin downlink must not start anew at each merge (R27)."""
-    bench = Bench(tmp_path)
-    old = bench.merger.states[0].update.data
-    before = bytes(old)
-    for n in (1, 2, 3):
-        bench.merge([bench.sent(n, 1.0)], n)
-        bench.merger.stage(0)
-        bench.merger.adopt(0)
-    assert bytes(old) == before
-
-
-def test_version_0__of_a_file__is_what_the_file_holds(tmp_path) -> None:
-    """Fragments of several ranges, with buffers; the values come as floats."""
-    bench = Bench(tmp_path)
-    assert len(bench.merger.grids[0]) > 1
-    values = bench.flat(7).numpy()
-    assert bench.merger.seed(0, Version(1, 0), "b", values, "fp32")
-    bench.merger.seed_staged()
-    assert bench.merger.adopt(0).theta.tobytes() == values.tobytes()
-
-
-def test_a_sync_that_failed__is_not_believed_the_next_time(tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The system takes pages that it could not write for written: they are written again, if they are still there."""
-    bench = Bench(tmp_path, threads=1)
-    sync, rows = os.fdatasync, [0]
-
-    def failing(fd: int) -> None:
-        rows[0] += 1
-        if rows[0] <= 2:
-            raise OSError(errno.EIO, "Input/output error")
-        sync(fd)
-
-    def seed() -> None:
-        assert bench.merger.seed(0, Version(1, 0), "b", bench.theta.numpy(), "fp32")
-
-    seed()
-    monkeypatch.setattr(os, "fdatasync", failing)
-    written: list[int] = []
-    write = tensor_file.write_at
-    monkeypatch.setattr(tensor_file, "write_at", lambda fd, data, at: (written.append(len(data)), write(fd, data, at)))
-    for again in (False, True):
-        written.clear()
-        with pytest.raises(OSError, match="Input/output"):
-            bench.merger.seed_staged()
-        assert (sum(written) > 8 * len(bench.theta)) is again
-    with open(tmp_path / "b", "r+b") as file:
-        file.seek(-4, 2)
-        file.write(b"lost")
-    with pytest.raises(OSError, match="has lost a part of b"):
-        bench.merger.seed_staged()
-    seed()
-    bench.merger.seed_staged()
-    assert bench.merger.adopt(0).theta.tobytes() == bench.theta.numpy().tobytes()
-
-
 @pytest.mark.parametrize("exact", [False, True])
-def test_a_version_of_a_syncer_before__is_served_and_merged_on_with_the_same_bits(tmp_path, exact: bool) -> None:
-    """R11: what a line names is all that the next syncer needs."""
-    bench, sent = Bench(tmp_path), []
-    for n in (1, 2):
-        sent = [bench.sent(10 * n + i, weight) for i, weight in enumerate(WEIGHTS)]
-        bench.merge(sent, n, exact=exact and n == 2)
-        staged = bench.merger.stage(0)
-        state = bench.merger.adopt(0)
-    again = Merger(bench.config, bench.layout, tmp_path, ThreadPool(2))
-    publish = Publish(0, Version(1, 2), 2, (), (staged,), exact)
-    found = again.restore(publish)
-    assert (found.update.hash, bytes(found.update.data)) == (state.update.hash, bytes(state.update.data))
-    expected, bench.merger = bench.merge(sent, 3), again
-    assert bench.merge(sent, 3) == expected
-    with open(tmp_path / staged.name, "r+b") as file:
-        file.seek(-4, 2)
-        file.write(b"lost")
-    with pytest.raises(RunError, match="is damaged: the hash of momentum does not match; restore the file"):
-        Merger(bench.config, bench.layout, tmp_path, ThreadPool(2)).restore(publish)
+def test_a_checkpoint__is_served_and_merged_on_with_the_same_bits(tmp_path, exact: bool) -> None:
+    bench = Bench()
+    sent = [bench.sent(i, weight) for i, weight in enumerate(WEIGHTS)]
+    bench.merge(sent, exact=exact)
+    before, expected = bench.adopt(), bench.merge(sent, 2)
+    bench.reload(tmp_path / "file", exact=exact)
+    assert (bench.state.update.hash, bytes(bench.state.update.data)) == (before.update.hash, bytes(before.update.data))
+    assert bench.merge(sent, 2) == expected
 
 
-def test_files_of_syncers_before__go_when_a_newer_line_names_another(tmp_path) -> None:
-    for name in ("0000-1a", "0000-1b", "0000-2a", "0001-1a"):
-        (tmp_path / f"{name}.safetensors").touch()
-    remove_older(tmp_path, 0, 2)
-    assert sorted(path.stem for path in tmp_path.iterdir()) == ["0000-2a", "0001-1a"]
+def test_published_values_alone__give_the_same_update__and_no_momentum(tmp_path) -> None:
+    bench = Bench()
+    done = bench.merge([bench.sent(1, 1.0)])
+    before = bench.adopt()
+    bench.reload(tmp_path / "file", full=False)
+    assert (tmp_path / "file").stat().st_size < 2.01 * len(bench.theta)
+    assert (bench.state.update.hash, bench.state.momentum.any()) == (done.update_hash, False)
+    assert np.allclose(bench.state.theta, before.theta, rtol=2**-8)
+
+
+def test_values_that_are_not_finite__are_no_version() -> None:
+    bench = Bench(specs=SPECS[:1])
+    assert bench.merger.restore(0, Tensors(np.full(15, np.inf, np.float32))) is None
+
+
+def test_scratch_files__give_the_same_bits__and_have_no_names(tmp_path) -> None:
+    bench = Bench()
+    sent = [bench.sent(1, 1.0)]
+    expected, bench.merger = bench.merge(sent), Merger(bench.config, bench.layout, ThreadPool(1), folder=tmp_path)
+    assert (bench.merge(sent), list(tmp_path.iterdir())) == (expected, [])

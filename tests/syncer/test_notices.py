@@ -75,13 +75,13 @@ def test_work_that_hardly_changes_the_model__is_told_to_its_learner_after_two_ro
         bench.join(name)
     for slot in range(1, 5):  # four slots are two rounds
         assert not bench.told("b", Advice)
-        seq, version = (slot + 1) // 2, bench.core.fragments[slot % 2].version
+        seq, version = (slot + 1) // 2, bench.core.fragments.version(slot % 2)
         for name in norms:
             bench.arrive(name, bench.announce(name, seq, slot, steps=2 * slot, anchor=version), norm=norms[name])
         bench.now_ns += 100 * MS
         for name in norms:
             bench.report(name, 2 * slot)
-    assert bench.core.fragments[0].version.n == 2
+    assert bench.core.fragments.version(0).n == 2
     assert ["hardly changes the model" in advice.text for advice in bench.told("b", Advice)] == [True] * told
     assert not bench.told("a", Advice)
 

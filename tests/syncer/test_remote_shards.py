@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from atoll.syncer.remote_shards import _address_for_learners
+from atoll.syncer.serving.remote_shards import _address_for_learners
 
 
 @pytest.mark.parametrize(

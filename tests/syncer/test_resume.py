@@ -8,14 +8,27 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from atoll.protocol.messages import Finishing, Merged, Outcome, Pace, Refuse, Report, Version, Welcome
+from atoll.protocol.messages import (
+    AnchorQuery,
+    AnchorRequest,
+    Anchors,
+    Finishing,
+    Merged,
+    Outcome,
+    Pace,
+    Refuse,
+    Report,
+    UpdateReady,
+    Version,
+    Welcome,
+)
 from atoll.storage.records import HeadLine, QuorumLine, SessionEndLine, SlotLine, StopLine
 from atoll.storage.run_snapshot import RunSnapshot
-from atoll.syncer.machine.events import Commit, Publish, Started, StopRequested, Write
+from atoll.syncer.machine.events import Commit, Publish, Started, StopRequested, ValuesArrived, Write
 from atoll.syncer.machine.syncer import Syncer
 from tests.simulation.faults import FaultWorld, NoProgress
 from tests.simulation.random_plans import draw
-from tests.syncer.helpers import Bench, S
+from tests.syncer.helpers import HASH, Bench, S
 
 
 def restarted(bench: Bench) -> None:
@@ -25,13 +38,18 @@ def restarted(bench: Bench) -> None:
         standing.feed(record)
     bench.core = Syncer(bench.config, bench.layout)
     bench.actions.clear()
-    bench.feed(Started(2, False, standing.record(), standing.committed.rows()))
+    committed = standing.committed
+    bench.feed(Started(2, False, standing.record(), committed.rows(), committed.checkpoints))
 
 
 def back(bench: Bench, name: str) -> Welcome:
-    """The same session on a new stream."""
+    """The same session on a new stream. It holds the newest model."""
     welcome = bench.hello(name, generation=bench.sessions[name].generation)
     assert isinstance(welcome, Welcome)
+    for query in bench.told(name, AnchorQuery):
+        bench.say(name, Anchors(query.turn, bench.core.fragments.versions()))
+    for request in bench.told(name, AnchorRequest):
+        bench.answer(ValuesArrived(request.fragment, request.turn, True, HASH))
     return welcome
 
 
@@ -47,7 +65,7 @@ def running(**kw: Any) -> Bench:
     for name in ("a", "b"):
         bench.announce(name, 2, 2, steps=4)
         bench.report(name, 4)
-    assert (bench.core.fragments[1].version.n, bench.core.slots.live[2].state) == (1, "collecting")
+    assert (bench.core.fragments.version(1).n, bench.core.slots.live[2].state) == (1, "collecting")
     return bench
 
 
@@ -55,12 +73,12 @@ def test_restart__what_is_committed_stays__what_was_begun_is_empty__no_number_is
     bench = running()
     restarted(bench)
     published = [(a.fragment, a.version) for a in bench.actions if isinstance(a, Publish)]
-    assert published == [(0, Version(1, 0)), (1, Version(1, 1))]
+    assert published == [(0, Version(1, 0))], "the checkpoint lacks the merge of the other"
     assert [(line.slot, line.merged) for line in bench.written(SlotLine)] == [(2, ())]
     for name in ("a", "b"):
         welcome = back(bench, name)
         assert (welcome.resumed, welcome.term, welcome.slot) == (True, 2, 2)
-        assert welcome.merged == (Merged(), Merged(bench.sessions[name].generation, 1))
+        assert bench.told(name, UpdateReady)[-1].merged == Merged(bench.sessions[name].generation, 1)
     again = bench.announce("a", 2, 2, steps=4)
     assert [str(each.reason) for each in bench.told("a", Outcome)] == ["its slot had closed (slot 2)"]
     for name, seq in (("a", 3), ("b", 3)):
@@ -118,7 +136,7 @@ def test_restart__a_stop_is_not_forgotten() -> None:
     restarted(bench)
     back(bench, "a")
     assert bench.core.finish.phase == "final"
-    assert bench.told("a", Finishing) == [Finishing(2)]
+    assert set(bench.told("a", Finishing)) == {Finishing(2)}
 
 
 def test_restart__counters_that_came_with_a_merge_are_known() -> None:
@@ -147,7 +165,7 @@ def test_standing__of_a_head_is_that_of_all_lines_before_it(seed: int) -> None:
         whole, rest = RunSnapshot(world.config.norm_steps_max), RunSnapshot(world.config.norm_steps_max)
         for record in tape[:cut]:
             whole.feed(record)
-        rest.feed(HeadLine(2, 0, 1, "", (), whole.committed.rows(), whole.record()))
+        rest.feed(HeadLine(2, 0, 1, "", (), whole.committed.rows(), whole.record(), whole.committed.checkpoints))
         for record in tape[cut:]:
             whole.feed(record)
             rest.feed(record)

@@ -8,21 +8,17 @@ from typing import Any
 
 from atoll.protocol.messages import Admitted, Announce, ContributionId, Leave, SeedRequest, Timings
 from atoll.protocol.reasons import Reason, ReasonCode
-from atoll.storage.records import NoticeLine, OutcomeLine, SlotLine, StagedFile
+from atoll.storage.records import NoticeLine, OutcomeLine, SlotLine
 from atoll.syncer.machine.events import (
-    CommitDone,
     ContributionArrived,
-    DiskFailed,
     FromShard,
     Merge,
     MergeDone,
     Publish,
-    SeedArrived,
     ShardBack,
     ShardLost,
-    Stage,
-    StageDone,
     Started,
+    ValuesArrived,
 )
 from atoll.syncer.machine.syncer import Syncer
 from tests.syncer.helpers import MS, Bench, S
@@ -92,27 +88,13 @@ def test_damage__in_one_part_is_enough() -> None:
     assert [line.outcome for line in bench.written(OutcomeLine)] == ["refused"]
 
 
-def test_slot__commits_when_all_have_merged_and_staged__and_one_full_disk_stops_it() -> None:
+def test_slot__commits_when_all_have_merged() -> None:
     bench = bench_of()
     merging(bench)
-    answers = {
-        0: merge_answer(1, step_norm=3.0),
-        1: merge_answer(1, step_norm=4.0),
-    }
-    bench.feed(FromShard(1, answers[1]))
-    assert not [a for a in bench.actions if isinstance(a, Stage)]
-    bench.feed(FromShard(0, answers[0]))
-    bench.feed(FromShard(0, StageDone(1, (StagedFile("0/x", {}),))))
-    bench.feed(FromShard(1, DiskFailed(1, "full")))
-    assert bench.core.slots.live[1].state == "retrying"
-    bench.pass_ns(2 * S)
-    for shard in (1, 0):
-        bench.feed(FromShard(shard, answers[shard]))
     for shard in (1, 0):
         assert not bench.written(SlotLine)
-        bench.feed(FromShard(shard, StageDone(1, (StagedFile(f"{shard}/x", {}),))))
+        bench.feed(FromShard(shard, merge_answer(1, step_norm=3.0 + shard)))
     [line] = bench.written(SlotLine)
-    assert [file.name for file in line.staged] == ["0/x", "1/x"]
     assert (line.update_hash, line.step_norm) == ("1:u+u", 5.0)
     assert line.delta_norm == sqrt(2)
     # Contribution a agrees with the merged delta on shard 0 alone, where it has the length 1 of sqrt(2).
@@ -142,19 +124,13 @@ def test_shard_dies__while_it_merges__its_bytes_are_asked_for_again_and_the_same
     assert len(bench.core.fragments[1].history._seen) == 2, "its norms are judged once (R25)"
 
 
-def test_shard_dies__when_all_is_staged__the_slot_is_committed_and_the_shard_told_when_it_is_back() -> None:
+def test_shard_dies__during_a_commit__the_line_counts_and_nothing_is_served_before_the_recovery() -> None:
     bench = bench_of()
     merging(bench)
     bench.answer(merge_answer(1))
-    bench.answer(StageDone(1, (StagedFile("x", {}),)))
     bench.feed(ShardLost(0))
-    bench.feed(CommitDone(1))
-    assert bench.core.fragments[1].version.n == 1
-    bench.actions.clear()
-    bench.feed(ShardBack(0))
-    published = {a.fragment: a for a in bench.actions if isinstance(a, Publish)}
-    assert (published[1].version.n, published[1].staged) == (1, (StagedFile("x", {}),) * 2)
-    assert published[0].version.n == 0
+    assert not [a for a in bench.commit_done(1) if isinstance(a, Publish)]
+    assert (bench.core.fragments.version(1).n, bench.core.fragments.lost) == (1, {0, 1})
 
 
 def test_shard_away__no_slot_begins_and_what_is_announced_waits() -> None:
@@ -171,6 +147,7 @@ def test_shard_away__no_slot_begins_and_what_is_announced_waits() -> None:
     assert [line.text for line in bench.written(NoticeLine)] == [
         "shard 0 is offline; merging pauses until it is back, learners keep training",
         "shard 0 is back after 3.0 s",
+        "the model is back after 3.0 s, with 0 of 2 fragments from learners; no merge is lost",
     ]
 
 
@@ -187,20 +164,20 @@ def test_shard_dies__work_of_a_session_that_ended_is_missed__that_of_others_goes
     assert [len(a.inputs) for a in bench.actions if isinstance(a, Merge)] == [2, 1]
 
 
-def test_shard_dies__before_version_0_is_staged__it_is_asked_for_anew() -> None:
+def test_shard_dies__before_version_0_is_saved__it_is_asked_for_anew() -> None:
     bench = Bench(learners=1, shards=2, join=joined)
     bench.core = Syncer(bench.config, bench.layout, shards=2, join=joined)
     bench.feed(Started(1, has_init=False))
     bench.hello("a")
     [first] = bench.told("a", SeedRequest)
-    bench.feed(FromShard(0, SeedArrived(bench.sessions["a"], 0, True, True, first.turn)))
+    bench.feed(FromShard(0, ValuesArrived(0, first.turn, True)))
     bench.feed(ShardLost(1))
     bench.pass_ns(MS)
     bench.feed(ShardBack(1))
     _, second = bench.told("a", SeedRequest)
     assert second.turn > first.turn
     for turn in (first.turn, second.turn):
-        assert not bench.core.seeded
+        assert not bench.core.fragments.seeded
         for fragment in range(2):
-            bench.answer(SeedArrived(bench.sessions["a"], fragment, True, True, turn))
-    assert bench.core.seeded
+            bench.answer(ValuesArrived(fragment, turn, True))
+    assert bench.core.fragments.seeded

@@ -14,9 +14,9 @@ from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.simulator.specs import MS, LearnerSpec
 from atoll.storage.records import OutcomeLine, SessionEndLine, SlotLine
 from atoll.storage.site_tickets import DAMAGED, REVOKED, VALID, SiteTicket, read_site_tickets, write_site_ticket
-from atoll.syncer import ticket_watch
-from atoll.syncer.machine.events import CommitDone, MergeDone, SiteLockedOut, StageDone, StreamClosed
+from atoll.syncer.machine.events import MergeDone, SiteLockedOut, StreamClosed
 from atoll.syncer.open_files import DescriptorReserve
+from atoll.syncer.serving import ticket_watch
 from atoll.syncer.shard.rate_limits import RateLimits
 from tests.simulation.world import World
 from tests.syncer.helpers import Bench, S
@@ -57,8 +57,9 @@ def test_merge_that_has_begun__is_committed() -> None:
     bench.join("a@lab")
     bench.arrive("a@lab", bench.announce("a@lab", 1, 1, steps=2))
     bench.report("a@lab", 2)
-    for event in (SiteLockedOut("lab", ""), MergeDone(1, True, "u", 20, 1.0), StageDone(1, ()), CommitDone(1)):
+    for event in (SiteLockedOut("lab", ""), MergeDone(1, True, "u", 20, 1.0)):
         bench.feed(event)
+    bench.commit_done(1)
     [end] = bench.written(SessionEndLine)
     assert (end.reason.code, end.merged) == (ReasonCode.LOCKED_OUT, (0, 200))
 

@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from atoll.common.state_machine import Average, SetTimer, Wake
+from atoll.common.state_machine import Average
 from atoll.protocol.messages import (
     FinalRound,
     Outcome,
@@ -20,27 +20,15 @@ from atoll.storage.records import (
     MemberLine,
     QuorumLine,
     SlotLine,
-    StagedFile,
 )
 from atoll.syncer.machine.events import (
     BulkProgress,
     ClockJumped,
-    Commit,
-    CommitDone,
-    DiskFailed,
     Merge,
     MergeDone,
     Notice,
-    SeedArrived,
-    SeedStaged,
-    Stage,
-    StageDone,
-    Started,
     StreamClosed,
-    SyncerAction,
-    SyncerEvent,
 )
-from atoll.syncer.machine.syncer import Syncer
 from tests.syncer.helpers import MS, Bench, S
 
 
@@ -59,29 +47,6 @@ def test_learners_that_take_turns__share_the_outer_rate(weighting: str) -> None:
     assert scales[0] == 1, "at first, nobody knows of b"
     assert scales[3:] == [0.5, 0.5, 1]
     assert scales == [action.rates.scale for action in bench.actions if isinstance(action, Merge)]
-
-
-def test_version_0__whose_line_the_disk_does_not_take__is_said_and_written_again() -> None:
-    bench = Bench(auto=False)
-    core = Syncer(bench.config, bench.layout)
-
-    def feed(event: SyncerEvent, now_ns: int = 0) -> list[SyncerAction]:
-        return core.handle(event, now_ns=now_ns)
-
-    feed(Started(1, has_init=True))
-    for fragment in range(2):
-        feed(SeedArrived(None, fragment, True, True))
-    staged = ((StagedFile("a", {}),), (StagedFile("b", {}),))
-    [line] = [a for a in feed(SeedStaged(staged, ("u", "u"), (20, 20))) if isinstance(a, Commit)]
-    said = feed(DiskFailed(0, "no space"))
-    [notice] = [a for a in said if isinstance(a, Notice)]
-    assert notice.text.startswith("version 0 could not be written (no space)")
-    [timer] = [a for a in said if isinstance(a, SetTimer)]
-    assert not core.seeded
-    [again] = [a for a in feed(Wake(), timer.at_ns) if isinstance(a, Commit)]
-    assert again.slot == line.slot == 0
-    feed(CommitDone(0), timer.at_ns)
-    assert core.seeded
 
 
 def test_slot__empty_is_recorded_and_makes_no_version() -> None:
@@ -119,19 +84,6 @@ def test_slot__a_merge_that_is_not_finite_changes_nothing() -> None:
     [slot] = bench.written(SlotLine)
     assert slot.merged == ()
     assert [f.outcome for f in bench.told("a", Outcome)] == ["refused"], "sent again it would be so again, for ever"
-
-
-def test_slot__after_a_failed_sync_everything_is_written_anew() -> None:
-    """R11: a second sync of the same bytes may lie."""
-    bench = Bench(auto=False)
-    bench.join("a")
-    bench.arrive("a", bench.announce("a", 1, 1, steps=2))
-    bench.report("a", 2)
-    bench.feed(MergeDone(1, True, "u", 20, 1.0))
-    bench.feed(DiskFailed(1, "input/output error"))
-    bench.pass_ns(3 * S)
-    asked = [type(a) for a in bench.actions if isinstance(a, Merge | Stage | Commit)]
-    assert asked[1:] == [Merge, Stage, Merge], "the first is version 0"
 
 
 def test_grace__waits_for_late_ones_but_never_a_whole_step_and_is_cut_short() -> None:
@@ -213,7 +165,7 @@ def test_warning__the_same_single_learner_fills_slot_after_slot() -> None:
     bench.join("a")
     bench.join("b")
     for slot in range(1, 8):
-        message = bench.announce("a", slot, slot, steps=2 * slot, anchor=bench.core.fragments[slot % 2].version)
+        message = bench.announce("a", slot, slot, steps=2 * slot, anchor=bench.core.fragments.version(slot % 2))
         bench.arrive("a", message)
         bench.now_ns += 100 * MS
         bench.report("a", 2 * slot)
@@ -264,8 +216,7 @@ def test_liveness__one_that_was_silent_on_a_stream_that_holds_is_told_what_it_mi
     bench.feed(MergeDone(1, True, "u", 20, 1.0))
     bench.pass_ns(9 * S)
     assert not bench.core.roster.present()
-    bench.feed(StageDone(1, (StagedFile("f", {}),)))
-    bench.feed(CommitDone(1))
+    bench.commit_done(1)
     bench.sent.clear()
     bench.beat("a", 2, waiting=True)
     assert Version(1, 1) in {m.version for m in bench.told("a", UpdateReady)}

@@ -29,10 +29,10 @@ from atoll.syncer.machine import members
 from atoll.syncer.machine.events import (
     BulkProgress,
     Notice,
-    SeedArrived,
     Send,
     Started,
     StreamClosed,
+    ValuesArrived,
     Write,
 )
 from atoll.syncer.machine.syncer import Syncer
@@ -264,8 +264,8 @@ def test_version_0__a_seeder_that_only_beats_gives_way_to_another() -> None:
     assert "first parameters are expected from learner a" in notice
     assert "asking b instead" in notice
     for fragment in range(bench.config.fragments):
-        bench.feed(SeedArrived(bench.sessions["b"], fragment, True, True, turn=1))
-    assert bench.core.seeded
+        bench.feed(ValuesArrived(fragment, bench.told("b", SeedRequest)[0].turn, True))
+    assert bench.core.fragments.seeded
 
 
 def test_version_0__bytes_that_move_keep_the_seeder() -> None:

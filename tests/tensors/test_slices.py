@@ -77,7 +77,7 @@ def test_ranks__capture_and_apply_their_part_of_each_slice__even_if_it_is_empty(
         share = Share(LAYOUT, {"w": region})
         assert share.is_all == (kind == "whole")
         ranks.append(BlockFragments(TorchBackend(model), share, config, Blocks(share, "fp32", heap), None))
-        ranks[-1].capture_seed(anchors=False)
+        ranks[-1].capture_seed()
         for index in range(3):
             ranks[-1].begin_apply(index, 0, "adopt", subtract_sent=False).finish()
             ranks[-1].revert(index)

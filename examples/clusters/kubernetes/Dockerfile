@@ -3,7 +3,7 @@
 FROM pytorch/pytorch:2.8.0-cuda12.8-cudnn9-runtime
 COPY . /atoll
 RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev \
-    && pip install --no-cache-dir /atoll && rm -rf /atoll /var/lib/apt/lists/*
+    && pip install --no-cache-dir "/atoll[bucket]" && rm -rf /atoll /var/lib/apt/lists/*
 WORKDIR /work
 COPY examples/language_model /work
 USER 1000

@@ -42,6 +42,10 @@ class Buffers:
         """Return the bytes that go to the shard."""
         return self._memory.outgoing(fragment)
 
+    def anchor(self, fragment: int, size_bytes: int, *, exact: bool) -> Writable:
+        """Return the shard's bytes of the anchor in a copy buffer. size_bytes: size of the whole."""
+        return self._memory.copy(fragment, size_bytes)
+
     def inbox(self, inbox: int, fragment: int, size_bytes: int, *, exact: bool) -> Writable:
         """Return the buffer for an update. exact: an update in fp32."""
         return self._memory.inbox(inbox, size_bytes)
@@ -63,6 +67,9 @@ class PartBuffers(Buffers):
 
     def upload(self, fragment: int) -> Writable:
         return Scattered(self._memory.outgoing(fragment), self._spans[0][fragment])
+
+    def anchor(self, fragment: int, size_bytes: int, *, exact: bool) -> Writable:
+        return Scattered(self._memory.copy(fragment, size_bytes), self._spans[exact][fragment])
 
     def inbox(self, inbox: int, fragment: int, size_bytes: int, *, exact: bool) -> Writable:
         """size_bytes: size of the part. The size alone does not identify the format: buffers have the same length in

@@ -56,10 +56,10 @@ class Bulk:
         self._downloads: list[Downloads] = []
         for row in parts:
             buffers = Buffers(memory) if config.shards == 1 else PartBuffers(memory, row, usual, exact)
-            own = grids(row, config.payload)
+            own = grids(row, config.payload), grids(row, "fp32")
             # Each direction has its own pool, or the answer to an upload would wait behind a download.
-            self._uploads.append(Uploads(ConnectionPool(most=most), buffers, own, send))
-            self._downloads.append(Downloads(ConnectionPool(most=most), buffers, own, grids(row, "fp32"), config))
+            self._uploads.append(Uploads(ConnectionPool(most=most), buffers, *own, send))
+            self._downloads.append(Downloads(ConnectionPool(most=most), buffers, *own, config))
 
     def set_endpoints(self, endpoints: Sequence[Endpoint | None], opening: bytes = b"") -> None:
         """Connect to the shards whose address has changed. None: the shard is away. opening: the OpenTransfer."""

@@ -48,7 +48,11 @@ class _Upload:
     ) -> None:
         self._action, self._pool, self._buffers, self._grid = action, pool, buffers, grid
         self._send, self._codes = send, codes
-        self._values = buffers.upload(action.fragment)
+        self._values = (
+            buffers.anchor(action.fragment, action.size_bytes, exact=action.exact)
+            if action.anchor
+            else buffers.upload(action.fragment)
+        )
         self._code = b""
         self._writing = threading.Lock()
         """Held while a range of the buffer is changed. After a stop, the learner writes there."""
@@ -133,23 +137,25 @@ class _Upload:
 
 
 class Uploads:
-    """Uploads to one shard. grids: of every fragment's payload. send: is called when the next upload may begin."""
+    """Uploads to one shard. grids, exact_grids: as in `Downloads`. send: is called when the next may begin."""
 
     def __init__(
         self,
         pool: ConnectionPool,
         buffers: Buffers,
         grids: Sequence[Grid],
+        exact_grids: Sequence[Grid],
         send: Callable[[UploadSent], None],
     ) -> None:
         self.pool = pool
         self._buffers, self._grids, self._send = buffers, grids, send
+        self._exact_grids = exact_grids
         self._codes: dict[int, _Code] = {}
         self._running: dict[tuple[int, int], _Upload] = {}
 
     async def upload(self, action: StartUpload) -> UploadEnded:
         """Send the shard's part of a fragment's upload buffer."""
-        key, grid = (action.fragment, action.seq), self._grids[action.fragment]
+        key, grid = (action.fragment, action.seq), (self._exact_grids if action.exact else self._grids)[action.fragment]
         upload = self._running[key] = _Upload(action, self.pool, self._buffers, grid, self._send, self._codes)
         with contextlib.suppress(_SettledError, WireError, asyncio.CancelledError):
             await upload.task

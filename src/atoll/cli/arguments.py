@@ -11,6 +11,7 @@ from typing import Any, TypeVar, cast, get_args, get_origin, get_type_hints
 import click
 
 from atoll.cli.main import SETTINGS
+from atoll.common.bucket import BucketPath, Location, location_of
 from atoll.errors import check_local
 
 Options = TypeVar("Options")
@@ -32,6 +33,13 @@ class LocalPath(click.Path):
         if param is not None and self.type is Path:
             check_local(param.name or "path", value)
         return super().convert(value, param, ctx)
+
+
+class Store(click.Path):
+    """A directory or a bucket."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return location_of(value) if isinstance(value, str) and not (ctx and ctx.resilient_parsing) else value
 
 
 def command(
@@ -78,9 +86,11 @@ def _parameters(kind: type[Any], usual: Mapping[str, Any]) -> list[click.Paramet
 def _parameter(field: Field[Any], hint: Any, usual: Any) -> click.Parameter:
     """Return the parameter for a field whose type is T, `T | None` or `tuple[T, ...]`."""
     about, repeated = field.metadata, get_origin(hint) is tuple
-    item = (get_args(hint) or (hint,))[0]
+    kinds = get_args(hint) or (hint,)
+    is_store = BucketPath in kinds or kinds[0] == Location
+    item = Path if is_store else kinds[0]
     given: dict[str, Any] = {"required": True} if field.default is MISSING else {"default": field.default}
-    path = LocalPath(path_type=item, readable=False)
+    path = Store() if is_store else LocalPath(path_type=item, readable=False)
     if about.get("positional"):
         return click.Argument([field.name], type=path, nargs=-1 if repeated else 1, help=about["help"], **given)
     text, shown = about.get("help", ""), usual if field.default is None else field.default

@@ -6,10 +6,10 @@ import re
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 from atoll.cli.arguments import command
+from atoll.common.bucket import Location, local_folder
 from atoll.common.options import argument, option
 from atoll.common.units import count as counted
 from atoll.common.units import interval_s
@@ -35,7 +35,7 @@ class Chaos:
     the faults, not the run. Exit status 1 means that training or merging stopped for too long.
     """
 
-    run: Path = argument("Directory of the run.")
+    run: Location = argument("Directory or bucket of the run.")
     rate: str = option("Faults per hour (120/h) or per minute (2/min).", "120/h")
     last: str = option("Duration, such as 30m.", "10m")
 
@@ -48,7 +48,7 @@ def main(options: Chaos) -> int:
     follower, view = Follower(options.run), RunView(live=True)
     if launcher is None or not launcher.alive:
         raise RunError(f"run {options.run} has no `atoll run` on this machine that would restart what fails; start it")
-    faults, begun_s, count = Faults(options.run), time.monotonic(), 0
+    faults, begun_s, count = Faults(local_folder(options.run)), time.monotonic(), 0
     print(f"{per_hour:g} faults an hour for {options.last}; Ctrl-C ends them, and the run goes on", flush=True)
     try:
         while time.monotonic() < begun_s + last_s and view.phase not in ENDED:

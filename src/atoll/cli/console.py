@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from atoll.common.bucket import Location
 from atoll.common.options import advanced, option
 from atoll.monitor.console_lines import ConsoleLines
 from atoll.monitor.run_view import RunView
@@ -146,17 +147,7 @@ def console_for(options: Shown, shown_notices: Sequence[str] = ()) -> Console:
     return LiveConsole(shown_notices)
 
 
-def allow_data_loss(run_dir: Path) -> None:
-    """Implement `--allow-data-loss`: repair a run and warn about what was lost."""
-    from atoll.storage.repair import repair_run
-    from atoll.syncer.bootstrap import check_unclaimed
-
-    check_unclaimed(run_dir)
-    for text in repair_run(run_dir):
-        warn(text)
-
-
-def remember(run_dir: Path, console: Console, init: Path | None) -> int:
+def remember(run_dir: Location, console: Console, init: Path | None) -> int:
     """Load a resumed run's past into the console's view; return the number of tape lines. init: see `--init`."""
     read_settings(run_dir)
     lines = 0

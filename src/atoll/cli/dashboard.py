@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from atoll.cli.arguments import command
+from atoll.common.bucket import Location
 from atoll.common.options import argument, option
 from atoll.errors import ConfigError, RunError
 
@@ -18,7 +19,7 @@ LISTEN = "127.0.0.1:7780"
 class Dashboard:
     """Show runs in a browser, live or afterwards: whether every learner takes part, the loss, and what to change."""
 
-    runs: tuple[Path, ...] = argument("Directories of the runs. The losses of several runs are drawn in one chart.", ())
+    runs: tuple[Location, ...] = argument("Directories or buckets of runs. Their losses are drawn in one chart.", ())
     listen: str = option(
         "HOST:PORT of the page. Anyone who can reach it can read the figures, but not change anything.", LISTEN
     )
@@ -46,7 +47,7 @@ def main(options: Dashboard) -> int:
     return 0
 
 
-def names_of(runs: Sequence[Path]) -> dict[str, Path]:
+def names_of(runs: Sequence[Location]) -> dict[str, Location]:
     """Return a name for each directory: its last part, or the whole path if two are alike."""
     paths = [run.resolve() for run in runs]
     duplicates = [str(run) for run, path in zip(runs, paths, strict=True) if paths.count(path) > 1]

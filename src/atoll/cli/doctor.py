@@ -16,6 +16,7 @@ from itertools import chain
 from pathlib import Path
 
 from atoll.cli import arguments
+from atoll.common.bucket import is_bucket, location_of
 from atoll.common.cores import usable_cores
 from atoll.common.memory_limits import GIB, free_memory, gib
 from atoll.common.options import argument
@@ -29,7 +30,7 @@ from atoll.protocol.config import RunConfig
 from atoll.protocol.link_fit import LinkFit
 from atoll.protocol.messages import LinkSpeed
 from atoll.protocol.shared_memory import plan_of
-from atoll.protocol.ticket import JOIN, access_to, source_of
+from atoll.protocol.ticket import JOIN, access_to, source_of, ticket_in
 from atoll.tensors import kernels
 from atoll.tensors.bits import PLAIN
 
@@ -49,7 +50,7 @@ class Doctor:
     The output contains no ticket or token, so you can paste it into a bug report.
     """
 
-    where: str = argument("Directory of a run, or HOST:PORT of its syncer. Default: the ticket in ATOLL_JOIN.", "")
+    where: str = argument("Directory or bucket of a run, or HOST:PORT of its syncer. Default: ATOLL_JOIN.", "")
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +67,7 @@ class Check:
 def main(options: Doctor) -> int:
     """Print each result as soon as it is known. Return 1 if there is a problem."""
     given = options.where or os.environ.get(JOIN)
+    given = str(ticket_in(location_of(given))) if given and is_bucket(given) else given
     source = source_of(given) if given else ""
     with suppress(JoinError):  # the checks below report a JoinError; a wrong argument fails before they start
         if source:

@@ -22,9 +22,10 @@ from atoll.cli.arguments import command
 from atoll.cli.console import warn
 from atoll.cli.pretrained import Pretrained
 from atoll.common.atomic_files import remove_asides
+from atoll.common.bucket import Location, is_bucket, location_of, poll_s
 from atoll.common.options import argument, option, required
 from atoll.common.units import interval_s, quantity
-from atoll.errors import ConfigError, NothingMergedError, OvertakenError, RunError, SyncerGoneError, check_local
+from atoll.errors import ConfigError, NothingMergedError, OvertakenError, RunError, SyncerGoneError
 from atoll.protocol import ticket
 from atoll.storage.final_model import FILE, saved_versions
 from atoll.storage.merged_model import MergedModel, MergedReader, merged_path, newest_written, write_merged
@@ -45,12 +46,13 @@ class Export:
         atoll export runs/first --to models --every 10m --keep 3
         atoll export runs/first --to my-model --like distilgpt2
 
-    During a run, the values are those that learners receive, in bf16 by default. Exporting does not slow down the run.
+    During a run, the values are those that learners receive, in bf16 by default. A directory or bucket gives the
+    newest checkpoint, and a syncer the newest merge. Exporting does not slow down the run.
     """
 
     source: str = argument(
-        "Directory of the run, or address of its syncer; with --like, also a model file. Default: the ticket in "
-        "ATOLL_JOIN.",
+        "Directory or bucket of the run, or address of its syncer; with --like, also a model file. Default: the "
+        "ticket in ATOLL_JOIN.",
         "",
     )
     to: Path = required("Output directory; created if missing. With --like, it must be new.")
@@ -86,9 +88,9 @@ class Source(Protocol):
 
 
 class DirectorySource:
-    """Reads from the directory of a run."""
+    """Reads from the directory or bucket of a run."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Location) -> None:
         self._path = path
         self._reader = MergedReader(path)
 
@@ -96,7 +98,7 @@ class DirectorySource:
         """Return the next model, see Source."""
         deadline = time.monotonic() + wait_s
         while not self._reader.over and (remaining_s := deadline - time.monotonic()) > 0:
-            time.sleep(min(POLL_S, remaining_s))
+            time.sleep(min(poll_s(self._path, POLL_S), remaining_s))
         # This check comes before the read, so that the last model is not missed.
         over = self._reader.over
         broken_off = over and not self._reader.ended
@@ -222,10 +224,9 @@ def source_of(where: str) -> Source:
         return NetworkSource(ticket.source_of(where or None))
     if os.path.isfile(where):
         raise ConfigError(f"{where!r} is a file; give a run's directory, or convert it with --like and no --every")
-    if ADDRESS.fullmatch(where) and not Path(where).exists():
+    if ADDRESS.fullmatch(where) and not is_bucket(where) and not Path(where).exists():
         return NetworkSource(where)
-    check_local("source", where)
-    return DirectorySource(Path(where))
+    return DirectorySource(location_of(where, "source"))
 
 
 class Follower:

@@ -5,6 +5,7 @@ Exit status: 0 success, 1 the run failed, 2 bad input (explained in one line), 3
 
 from __future__ import annotations
 
+import errno
 import importlib
 import os
 import sys
@@ -30,7 +31,6 @@ OTHERS = {
     "syncer": "Start only a syncer, for learners that you start elsewhere.",
     "set": "Change the length or other settings of a run in progress.",
     "rollback": "List the checkpoints of a run, or return to one.",
-    "backup": "Copy a run in progress, so that it can resume from the copy.",
     "track": "Log the metrics of a run to Weights & Biases or TensorBoard.",
     "plan": "Predict speed, time and cost, and recommend settings.",
     "chaos": "Inject faults into your own run, and show what they cost.",
@@ -38,6 +38,10 @@ OTHERS = {
 }
 COMMANDS = EVERYDAY | OTHERS
 """Summary of each command. The command NAME is `main` in cli/NAME.py."""
+REMOVED = {
+    "pull": "`atoll pull` is now `atoll export`, with the same options",
+    "backup": "`atoll backup` was removed; keep the run in a bucket instead, with --run s3://BUCKET/PATH",
+}
 LASTING = frozenset({"run", "syncer", "shard", "export", "track"})
 """Commands that continue even if their output can no longer be written."""
 SETTINGS = {"help_option_names": ["-h", "--help"], "max_content_width": 120}
@@ -52,8 +56,8 @@ class LazyGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        if args[0] == "pull" and not ctx.resilient_parsing:
-            raise ConfigError("`atoll pull` is now `atoll export`, with the same options")
+        if args[0] in REMOVED and not ctx.resilient_parsing:
+            raise ConfigError(REMOVED[args[0]])
         name, _, rest = super().resolve_command(ctx, args)
         if name != "run":  # the scripts of `atoll run` may want gRPC's log
             os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # strangers could fill the disk with it
@@ -112,7 +116,8 @@ def run_command(command: Callable[[Sequence[str]], int], words: Sequence[str]) -
     except OSError as error:  # a path is too long, unreadable or circular, and no command has checked it
         if error.filename is None:
             raise
-        _print_error(RunError(f"{error.filename}: {error.strerror}; fix the path, or give another one"))
+        remedy = "try again later" if error.errno == errno.EAGAIN else "fix the path, or give another one"
+        _print_error(RunError(f"{error.filename}: {error.strerror}; {remedy}"))
         return EXIT_BAD_INPUT
     return code
 

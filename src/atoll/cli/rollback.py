@@ -6,18 +6,23 @@ import os
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
 from atoll.cli.arguments import command
-from atoll.cli.run_end import mark_paused
+from atoll.cli.run_end import refresh_summary
 from atoll.cli.tables import table
+from atoll.common.bucket import Location
+from atoll.common.limits import COUNT_MAX
 from atoll.common.options import argument, option
 from atoll.errors import ConfigError, RunError
 from atoll.launcher.preflight import claim_run
-from atoll.storage.checkpoints import KINDS, TIMED, UNDO, Saved, read_checkpoints
+from atoll.storage.checkpoints import read_best
 from atoll.storage.evaluations import EvalLine, read_evals
+from atoll.storage.records import BEST, UNDO, Checkpoint
 from atoll.storage.rollback import IdleRun
-from atoll.syncer.bootstrap import Opened, check_unclaimed, resumed_run
+from atoll.storage.run_directory import TAPE_FOLDER
+from atoll.storage.tape import is_written, past_of
+from atoll.syncer.persistence.bootstrap import Opened, resumed_run
+from atoll.syncer.persistence.takeover import TermWatch
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,7 +33,7 @@ class Rollback:
     drop their work when they reconnect. Settings, tickets and revocations stay as they are.
     """
 
-    run: Path = argument("Directory of the run, on this machine or a shared disk.")
+    run: Location = argument("Directory or bucket of the run.")
     to: str | None = option(
         'A slot from the list, "best" for the lowest --eval result, or "undo" for the state before the last rollback.'
         " Default: only list the checkpoints."
@@ -37,58 +42,58 @@ class Rollback:
 
 @command(Rollback)
 def main(options: Rollback) -> int:
-    """Return 0 once the list is printed or the rollback is on disk."""
+    """Return 0 once the list is printed or the rollback is stored."""
     run = options.run
-    opened, found = resumed_run(run), read_checkpoints(run, *KINDS)
+    opened, found = resumed_run(run), checkpoints_of(run)
     if opened is None or not found:
-        raise RunError(
-            f"the run in {run} has no checkpoint; the first is saved after a round of merges, if the disk has space "
-            "and all shards store their files there"
-        )
+        raise RunError(f"the run in {run} has no checkpoint, because no learner has brought its first model")
     if options.to is None:
         print(listing(found, read_evals(run)))
         print(f"to go back, pause the run and use: atoll rollback {run} --to NAME")
         return 0
     target = choose(found, options.to)
     progress = roll_back(run, opened, target)
-    print(f"the run is back at the model of slot {target.checkpoint.slot}, at {progress:.0%} of its length")
+    print(f"the run is back at the model of slot {target.slot}, at {progress:.0%} of its length")
     print(f"to continue, give --run {run} to the command that started it")
     if target.kind != UNDO:
         print(f"to undo this: atoll rollback {run} --to undo")
     return 0
 
 
-def name_of(saved: Saved) -> str:
+def checkpoints_of(run: Location) -> list[Checkpoint]:
+    """Return the checkpoints of the tape and the best one, by slot."""
+    on_tape = past_of(run / TAPE_FOLDER, COUNT_MAX).standing.committed.checkpoints
+    return sorted([*on_tape, *filter(None, [read_best(run)])], key=lambda each: each.slot)
+
+
+def name_of(saved: Checkpoint) -> str:
     """Return the value of `--to` for a checkpoint."""
-    return str(saved.checkpoint.slot) if saved.kind == TIMED else saved.kind
+    return saved.kind if saved.kind in (BEST, UNDO) else str(saved.slot)
 
 
-def choose(found: Sequence[Saved], to: str) -> Saved:
+def choose(found: Sequence[Checkpoint], to: str) -> Checkpoint:
     """Return the checkpoint with this name, or else with this slot. Raises ConfigError if there is none."""
-    by_name = {str(each.checkpoint.slot): each for each in found} | {name_of(each): each for each in found}
+    by_name = {str(each.slot): each for each in found} | {name_of(each): each for each in found}
     if to not in by_name:
         raise ConfigError(f"to={to!r:.60} is not a checkpoint; choose one of {', '.join(map(name_of, found))}")
     return by_name[to]
 
 
-def listing(found: Sequence[Saved], evals: Sequence[EvalLine]) -> str:
+def listing(found: Sequence[Checkpoint], evals: Sequence[EvalLine]) -> str:
     """Return a table of the checkpoints."""
     rows = [("name", "slot", "saved", "progress", "evaluation")]
-    for saved in found:
-        each = saved.checkpoint
+    for each in found:
         earlier = [f"{line.loss:g} at slot {line.slot}" for line in evals if line.slot <= each.slot]
         evaluation = f"{each.loss:g}" if each.loss is not None else earlier[-1] if earlier else "-"
         when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(each.time_s))
-        rows.append((name_of(saved), str(each.slot), when, f"{each.progress:.0%} of {each.length}", evaluation))
+        rows.append((name_of(each), str(each.slot), when, f"{each.progress:.0%} of {each.length}", evaluation))
     return table(rows)
 
 
-def roll_back(run: Path, opened: Opened, target: Saved) -> float:
+def roll_back(run: Location, opened: Opened, target: Checkpoint) -> float:
     """Roll the run back and return its progress. Raises RunError if it is running or its disk fails."""
-    try:
-        check_unclaimed(run)
-    except RunError:
-        raise RunError(f"the run in {run} is in progress; pause it first: atoll stop {run} --pause") from None
+    if not TermWatch(run).look() and is_written(run / TAPE_FOLDER):
+        raise RunError(f"the run in {run} is in progress; pause it first: atoll stop {run} --pause")
     claim = claim_run(run)
     try:
         progress = IdleRun(run, opened.config, opened.layout).roll_back(target)
@@ -96,5 +101,5 @@ def roll_back(run: Path, opened: Opened, target: Saved) -> float:
         raise RunError(f"the rollback did not complete ({error}); fix that, and repeat the command") from error
     finally:
         os.close(claim)
-    mark_paused(run)
+    refresh_summary(run)
     return progress

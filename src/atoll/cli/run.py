@@ -15,7 +15,8 @@ from pathlib import Path
 
 from atoll.cli import arguments
 from atoll.cli.console import Console, Shown, console_for, remember, warn
-from atoll.cli.syncer import access_of, extend_run, greater_length, how_to_join, over_text
+from atoll.cli.syncer import access_of, extend_run, greater_length, how_to_join, report_over, urls_in
+from atoll.common.bucket import BucketPath, Location, local_folder, poll_s
 from atoll.common.options import advanced, argument, option
 from atoll.common.units import count
 from atoll.errors import ConfigError, is_installed
@@ -24,18 +25,19 @@ from atoll.launcher.environment import gpus_of, sharing_notice
 from atoll.launcher.idle.lender import IdleOptions, Lender, borrowed_environment, check_idle_options, probe_for
 from atoll.launcher.local_run import EXIT_OVER, LocalRun
 from atoll.launcher.options import USUAL, RunOptions
-from atoll.launcher.preflight import check_run_dir, claim_run, is_over, wait_for_last_syncer, where_to_listen
+from atoll.launcher.preflight import check_run_dir, claim_run, is_over, where_to_listen
 from atoll.launcher.processes import Processes, forwarded
 from atoll.learner.process.default_name import hold_default_name
 from atoll.monitor.diagnostics import evaluation_rise
-from atoll.protocol.channel import format_address, is_url, parse_address
+from atoll.protocol.channel import ADDRESSES_MAX, addresses_in, format_address, parse_address
 from atoll.protocol.config import LEARNERS_MAX, SHARDS_MAX, between, settings_of
 from atoll.protocol.ticket import JOIN, Ticket, source_of
 from atoll.storage.evaluations import EvalLine, read_evals
 from atoll.storage.run_directory import TAPE_FOLDER, open_rundir, owner_of, read_settings, remove_run
 from atoll.storage.tape import TapeReader
-from atoll.syncer.credentials import local_host, write_ticket
 from atoll.syncer.options import new_run_id
+from atoll.syncer.persistence.takeover import wait_for_last_syncer
+from atoll.syncer.serving.credentials import local_host, write_ticket
 
 SHUTDOWN_TIMEOUT_S = 8.0
 NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9._-]+")
@@ -59,8 +61,9 @@ class Run(RunOptions, IdleOptions, Shown):
     learners: int | None = option(
         "Number of learners on this machine. Each runs the whole command. With --when-idle, the default is one per GPU."
     )
-    run: Path | None = option(
-        "Directory of the run: new or empty, or with a run to continue. Default: runs/<time>-<script>."
+    run: Location | None = option(
+        "Directory of the run, or a bucket such as s3://BUCKET/PATH: new or empty, or with a run to continue. "
+        "Default: runs/<time>-<script>."
     )
     eval: str | None = option(
         'Command that evaluates the merged model during the run, such as "python evaluate.py". It receives the path '
@@ -124,11 +127,13 @@ def default_run_dir(command: Sequence[str]) -> Path:
     return path
 
 
-def join_run(options: Run, learners: int, run_dir: Path, command: Sequence[str]) -> int:
+def join_run(options: Run, learners: int, run_dir: Location, command: Sequence[str]) -> int:
     """Be the restart loop for learners of a run elsewhere."""
     elsewhere = [*forwarded(options), *(f"--{name}" for name in ("eval", "track") if getattr(options, name))]
     if elsewhere:
         raise ConfigError(f"{elsewhere[0]} applies only on the machine that starts the run; omit it, or unset {JOIN}")
+    if isinstance(run_dir, BucketPath):
+        raise ConfigError(f"run={run_dir} is a bucket, which a site with {JOIN} does not need; omit --run")
     if owner_of(run_dir) is not None:
         raise ConfigError(f"run={str(run_dir)!r} is the directory of a run, and this one needs its own; omit --run")
     name = os.environ.get("ATOLL_NAME") or hold_default_name()
@@ -150,7 +155,7 @@ def join_run(options: Run, learners: int, run_dir: Path, command: Sequence[str])
     return run.run()
 
 
-def start_run(options: Run, learners: int, run_dir: Path, command: Sequence[str]) -> int:
+def start_run(options: Run, learners: int, run_dir: Location, command: Sequence[str]) -> int:
     """Start a run, or continue the one in `run_dir`, with a syncer and learners."""
     settings_of(options, learners=learners)
     evaluation = evaluation_of(options.eval)
@@ -161,8 +166,7 @@ def start_run(options: Run, learners: int, run_dir: Path, command: Sequence[str]
     if run_id is None:
         check_run_dir(run_dir)
     elif is_over(run_dir) and longer is None:
-        print(over_text(run_dir))
-        return 0
+        return report_over(run_dir)
     if options.track and not is_installed(options.track):
         warn(
             f"{options.track} is not installed, so the run goes on without it; to send all figures later: "
@@ -187,7 +191,7 @@ def start_run(options: Run, learners: int, run_dir: Path, command: Sequence[str]
         ticket = write_ticket(run_dir, str(owner_of(run_dir)), address, credentials)
         length = f", {options.length()}" if any(options.length()) else ""
         began = f"continues at {console.view.position}" if known else f"starts{length}"
-        where = ticket.address + (f" (port {port} here)" if options.address and not is_url(address) else "")
+        where = ticket.address + (f" (port {port} here)" if options.address and not urls_in(address) else "")
         console.show(f"run {run_dir} {began}: syncer at {where}, {count(learners, 'learner')}")
         words = ["python" if word == sys.executable else word for word in command]
         if not ticket.token:  # only this machine can join, perhaps from another directory
@@ -195,14 +199,15 @@ def start_run(options: Run, learners: int, run_dir: Path, command: Sequence[str]
         for line in how_to_join(run_dir, ticket, shlex.join(words), host, port):
             console.announce(line)
         # The address for others may not be reachable from the inside.
-        near = replace(ticket, address=format_address(local_host(host), port))
-        console.show(f"output of the learners: {run_dir / 'logs'}")
+        here, others = format_address(local_host(host), port), addresses_in(address)
+        near = replace(ticket, address=",".join([here, *others[: ADDRESSES_MAX - 1]]) if len(others) > 1 else here)
+        console.show(f"output of the learners: {local_folder(run_dir) / 'logs'}")
         options = replace(options, listen=format_address(host, port))
         run = local_run(options, learners, run_dir, command, near, console, TapeReader(tape, skip=known), evaluation)
         with console.shown():
             code = run.run()
     except BaseException:
-        said = any(path.stat().st_size for path in (run_dir / "logs").glob("l[0-9]*.log"))
+        said = any(path.stat().st_size for path in (local_folder(run_dir) / "logs").glob("l[0-9]*.log"))
         if created and console.view.run is None and not said:  # nobody has joined, and no output would be lost
             remove_run(run_dir, keep=existed)
         elif run_id is None and not existed:
@@ -225,7 +230,7 @@ def evaluation_of(command: str | None) -> list[str]:
 def local_run(
     options: Run,
     learners: int,
-    run_dir: Path,
+    run_dir: Location,
     command: Sequence[str],
     ticket: Ticket,
     console: Console,
@@ -238,7 +243,7 @@ def local_run(
     parts = options.shards or (began if isinstance(began, int) else 1)
     shards = processes.shards(parts, ticket.address, parse_address(str(options.listen), "listen")[0])
     names = [f"l{number + 1}" for number in range(learners)]
-    joined = {JOIN: str(ticket), "ATOLL_STEP_LOGS": os.path.abspath(run_dir / "steps")}
+    joined = {JOIN: str(ticket), "ATOLL_STEP_LOGS": os.path.abspath(local_folder(run_dir) / "steps")}
 
     console.view.evals = read_evals(run_dir)
 
@@ -250,7 +255,7 @@ def local_run(
             show_evaluation(run_dir, console, line)
 
     return LocalRun(
-        run_dir=run_dir,
+        run_dir=local_folder(run_dir),
         syncer=processes.syncer(options, 0 if console.view.run else learners),
         scripts=processes.scripts(command, names, options.shutdown_timeout, joined),
         others=shards + ([processes.evaluation(evaluation)] if evaluation else []),
@@ -258,10 +263,11 @@ def local_run(
         shutdown_timeout_s=options.shutdown_timeout,
         show=console.show,
         follow=follow,
+        follow_every_s=poll_s(run_dir, 0.0),
     )
 
 
-def show_evaluation(run_dir: Path, console: Console, line: EvalLine) -> None:
+def show_evaluation(run_dir: Location, console: Console, line: EvalLine) -> None:
     """Print a result of `--eval`, and warn if it is the first that has clearly risen."""
     view, warned = console.view, evaluation_rise(console.view)
     view.evals.append(line)
@@ -272,7 +278,7 @@ def show_evaluation(run_dir: Path, console: Console, line: EvalLine) -> None:
         console.warn(text)
 
 
-def report(run_dir: Path, console: Console, code: int, ended: set[str]) -> int:
+def report(run_dir: Location, console: Console, code: int, ended: set[str]) -> int:
     """Print the summary of the run, and how to continue it if it is not over. ended: learners of this machine."""
     from atoll.cli.run_end import close_run, closing_lines
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
 from atoll.cli.console import warn
+from atoll.common.bucket import Location
 from atoll.common.units import count
 from atoll.monitor.bottlenecks import bottlenecks
 from atoll.monitor.diagnostics import evaluation_rise
@@ -23,7 +23,7 @@ UNMERGED = "not merged"
 """Of learners that have left, this is lost. Others still hand it in."""
 
 
-def close_run(run_dir: Path, view: RunView, *, end: str) -> dict[str, Any]:
+def close_run(run_dir: Location, view: RunView, *, end: str) -> dict[str, Any]:
     """Write summary.json and return it. view: may have dropped old slots. end: finished | paused."""
     whole = view if view.run is None else fold(Follower(run_dir).records())
     view.evals = read_evals(run_dir)
@@ -32,14 +32,14 @@ def close_run(run_dir: Path, view: RunView, *, end: str) -> dict[str, Any]:
     return summary
 
 
-def mark_paused(run_dir: Path) -> None:
-    """Write summary.json after a change to a run without a syncer. Without it, the run counts as interrupted."""
+def refresh_summary(run_dir: Location) -> None:
+    """Write summary.json after a change to a run without a syncer."""
     whole = fold(read.record for read in read_past(run_dir / TAPE_FOLDER, warn) if read.record is not None)
     whole.evals = read_evals(run_dir)
     write_summary(run_dir, summarise(whole, eval_loss=whole.evaluated, extra={"exit": "paused"}), warn)
 
 
-def closing_lines(run_dir: Path, summary: Mapping[str, Any], view: RunView) -> list[str]:
+def closing_lines(run_dir: Location, summary: Mapping[str, Any], view: RunView) -> list[str]:
     """Return what is printed at the end of a run. summary.json and `atoll dashboard` have the rest."""
     if view.config is None:
         return ["no learner joined; nothing was trained"]

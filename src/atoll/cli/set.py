@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
 from atoll.cli.arguments import command
+from atoll.common.bucket import Location, poll_s
 from atoll.common.options import argument
 from atoll.common.units import quantity
 from atoll.errors import ConfigError, RunError
@@ -16,8 +16,8 @@ from atoll.storage.operator_requests import answered, ask
 from atoll.storage.records import SettingsLine
 from atoll.storage.run_directory import TAPE_FOLDER
 from atoll.storage.tape import TapeReader, is_written, past_of
-from atoll.syncer.bootstrap import resumed_run
 from atoll.syncer.machine.tuning import RESCALED, SWITCH, TUNABLE, described, in_force, length_in, tuned
+from atoll.syncer.persistence.bootstrap import resumed_run
 
 POLL_S = 0.1
 ANSWER_S = 30.0
@@ -37,7 +37,7 @@ class Set:
     and survives a restart of the syncer; run.toml keeps the initial settings.
     """
 
-    run: Path = argument("Directory of the run, on this machine or a shared disk.")
+    run: Location = argument("Directory or bucket of the run.")
     changes: tuple[str, ...] = argument("Settings as NAME=VALUE, such as outer-lr=0.5.", ())
 
 
@@ -65,7 +65,7 @@ def main(options: Set) -> int:
         for entry in reader.entries():
             if isinstance(entry.record, SettingsLine) and entry.record.request == request.name:
                 return report(entry.record)
-        time.sleep(POLL_S)
+        time.sleep(poll_s(run, POLL_S))
     answered(run)
     raise RunError(f"the syncer of run {run} did not respond in {ANSWER_S:.0f} s; nothing changed; is it suspended?")
 

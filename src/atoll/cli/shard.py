@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from pathlib import Path
 
 from atoll.cli.arguments import command
 from atoll.cli.console import warn
 from atoll.common.allocator import tune_allocator
+from atoll.common.bucket import Location
 from atoll.common.options import option, required
 from atoll.common.units import quantity
 from atoll.errors import ConfigError
 from atoll.launcher.process_registry import read_listening
-from atoll.protocol.channel import format_address, parse_address
-from atoll.syncer.credentials import credentials_of, local_host
+from atoll.protocol.channel import addresses_in, format_address, parse_address
+from atoll.syncer.serving.credentials import credentials_of, local_host
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -25,10 +25,12 @@ class ShardCommand:
     merges wait while learners keep training; the same command continues.
     """
 
-    run: Path = required(
-        "Directory for its files: the run's directory if this machine can access it, otherwise one of its own."
+    run: Location = required(
+        "Place for its checkpoints: the run's directory or bucket if this machine can access it, or else a directory."
     )
-    address: str | None = option("HOST:PORT of the syncer. Default: that of the run in --run.")
+    address: str | None = option(
+        "HOST:PORT of the syncer, and after commas of its standbys. Default: that of the run in --run."
+    )
     number: int | None = option("Number of the shard, from 0. Default: the one with files in --run, or a free one.")
     listen: str | None = option(
         "HOST:PORT at which learners can reach it. Default: any free port, reachable like the syncer."
@@ -54,8 +56,10 @@ def main(options: ShardCommand) -> int:
         if syncer is None:
             raise ConfigError(f"no syncer has started in {options.run} yet; start it first, or give its --address")
         address = format_address(local_host(syncer.host), syncer.port)
-    for name, value in (("address", address), ("advertise", options.advertise or address)):
-        parse_address(value, name)
+    for each in addresses_in(address):
+        parse_address(each, "address")
+    if options.advertise:
+        parse_address(options.advertise, "advertise")
     tune_allocator()
     from atoll.syncer.shard.process import ShardOptions, serve_shard
 

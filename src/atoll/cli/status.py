@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import time
 from dataclasses import asdict, dataclass
-from pathlib import Path
 
 import msgspec
 
 from atoll.cli.arguments import command
+from atoll.common.bucket import Location, poll_s
 from atoll.common.options import argument, option
 
 POLL_S = 0.5
@@ -18,7 +18,7 @@ POLL_S = 0.5
 class Status:
     """Show the learners of a run, what it is waiting for, and warnings."""
 
-    run: Path = argument("Directory of the run.")
+    run: Location = argument("Directory or bucket of the run.")
     follow: bool = option("Keep updating until the run is over. Ctrl-C ends the display, not the run.", False)
     json: bool = option("Print all figures as one JSON object.", False)
 
@@ -36,7 +36,7 @@ def main(options: Status) -> int:
         follower = Follower(options.run)
         with LiveView() as live:
             while live.view.phase not in ENDED:
-                time.sleep(POLL_S)
+                time.sleep(poll_s(options.run, POLL_S))
                 follower.follow_into(live.feed, live.view)
         return 0
     view = fold_run(options.run)

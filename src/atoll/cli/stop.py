@@ -9,20 +9,20 @@ import subprocess
 import sys
 import time
 from dataclasses import dataclass
-from pathlib import Path
 
 from atoll.cli import arguments
+from atoll.common.bucket import Location, local_folder, poll_s
 from atoll.common.options import argument, option
 from atoll.errors import RunError
 from atoll.launcher.preflight import is_over
-from atoll.launcher.process_registry import LAUNCHER, SYNCER, registered
+from atoll.launcher.process_registry import LAUNCHER, registered
 from atoll.storage.operator_requests import answered, ask_to_stop
 from atoll.storage.run_directory import TAPE_FOLDER, read_settings
-from atoll.storage.tape import is_written
+from atoll.storage.tape import is_closed, is_written
 
 POLL_S = 0.1
 EXIT_FAILED = 1
-MODEL = Path("model/model.safetensors")
+MODEL = "model/model.safetensors"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,10 +33,8 @@ class Stop:
     Ctrl-C ends only the waiting.
     """
 
-    run: Path = argument("Directory of the run, on this machine or a shared disk.")
-    pause: bool = option(
-        "Pause the run instead, like Ctrl-C in its terminal. Its syncer must be on this machine.", False
-    )
+    run: Location = argument("Directory or bucket of the run.")
+    pause: bool = option("Pause the run instead, like Ctrl-C in its terminal.", False)
 
 
 @arguments.command(Stop)
@@ -64,20 +62,20 @@ def main(options: Stop) -> int:
     return report_end(run)
 
 
-def pause(run: Path) -> None:
-    """Send SIGTERM to the launcher of the run, or to its syncer if it has none, and wait until they have ended."""
-    running = {name: each for name, each in registered(run).items() if each.alive}
-    process = running.get(LAUNCHER) or running.get(SYNCER)
-    if process is None:
-        elsewhere = sorted({each.host for each in registered(run).values() if not each.here})
-        where = f"; use this command on {', '.join(elsewhere)}" if elsewhere else ""
-        raise RunError(f"the syncer of the run in {run} is not on this machine{where}")
-    with contextlib.suppress(ProcessLookupError):
-        os.kill(process.pid, signal.SIGTERM)
-    wait_for_end(run)
+def pause(run: Location) -> None:
+    """Pause the run, and wait until its processes have ended. A launcher first lets its learners upload their work."""
+    launcher = registered(run).get(LAUNCHER)
+    if launcher is not None and launcher.alive:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(launcher.pid, signal.SIGTERM)
+        wait_for_end(run)
+    if not is_closed(run / TAPE_FOLDER) and is_written(run / TAPE_FOLDER):
+        ask_to_stop(run, pause=True)
+        wait_for_end(run)
+        answered(run)  # a syncer that has died must not leave the request to the next one
 
 
-def end_without_learners(run: Path) -> None:
+def end_without_learners(run: Location) -> None:
     """Start the syncer of a paused run once more; it finds the request, writes the final model and ends."""
     command = [sys.executable, "-m", "atoll", "syncer", "--run", str(run), "--listen", "127.0.0.1:0", "--quiet"]
     done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
@@ -86,13 +84,13 @@ def end_without_learners(run: Path) -> None:
         raise RunError((done.stdout.splitlines() or [f"the syncer ended with status {done.returncode}"])[-1])
 
 
-def wait_for_end(run: Path) -> None:
+def wait_for_end(run: Location) -> None:
     """Wait until the syncer, and all processes on this machine, have ended."""
     while any(each.alive for each in registered(run).values()) or is_written(run / TAPE_FOLDER):
-        time.sleep(POLL_S)
+        time.sleep(poll_s(run, POLL_S))
 
 
-def report_end(run: Path) -> int:
+def report_end(run: Location) -> int:
     """Print how the run ended, and return the exit status."""
     if not run.exists():
         print(f"the run in {run} had not begun, and left no files")
@@ -100,5 +98,5 @@ def report_end(run: Path) -> int:
     if is_over(run) and (run / MODEL).exists():
         print(f"the run in {run} is over; its model is in {run / MODEL}")
         return 0
-    print(f"the run in {run} ended without a model; see `atoll status {run}` and {run / 'logs'}")
+    print(f"the run in {run} ended without a model; see `atoll status {run}` and {local_folder(run) / 'logs'}")
     return EXIT_FAILED

@@ -6,12 +6,11 @@ import re
 import sys
 import time
 from dataclasses import dataclass, replace
-from pathlib import Path
 
 import click
 
 from atoll.cli.arguments import command
-from atoll.common.atomic_files import write_atomic
+from atoll.common.bucket import Location
 from atoll.common.limits import SITE_PATTERN, SITE_RULE
 from atoll.common.options import argument, option
 from atoll.common.units import interval_s
@@ -29,14 +28,14 @@ from atoll.storage.site_tickets import (
     write_site_ticket,
 )
 from atoll.storage.tape import is_written
-from atoll.syncer.credentials import new_token
+from atoll.syncer.serving.credentials import new_token, store_ticket
 
 
 @dataclass(frozen=True, kw_only=True)
 class List:
     """Show all sites and the state of their tickets."""
 
-    run: Path = argument("Directory of the run.")
+    run: Location = argument("Directory or bucket of the run.")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,7 +56,7 @@ class Add(Revoke):
     read_only: bool = option("Allow `atoll export` and `atoll doctor`, but no training.", False)
 
 
-def tickets_of(run: Path) -> dict[str, SiteTicket]:
+def tickets_of(run: Location) -> dict[str, SiteTicket]:
     """Return the tickets by site. Raises RunError if `run` is not the directory of a run."""
     if owner_of(run) is None:
         raise RunError(f"{run} is not the directory of a run; give the one that `atoll run` printed")
@@ -116,14 +115,14 @@ def revoke(options: Revoke) -> int:
     return 0
 
 
-def replace_first_ticket(run: Path) -> None:
+def replace_first_ticket(run: Location) -> None:
     """Give the owner a new token. The certificate stays, and with it the tickets of all sites."""
     first = ticket_in(run)
     if is_written(run / TAPE_FOLDER):
         raise RunError(
             f"the run's own learners and shards use the owner's ticket; first pause the run: atoll stop {run} --pause"
         )
-    write_atomic(run / TICKET_FILE, f"{replace(first, token=first.token and new_token())}\n".encode(), private=True)
+    store_ticket(run, str(replace(first, token=first.token and new_token())))
     print(f"the owner's new ticket is in {run / TICKET_FILE}; if you use ATOLL_CREDENTIALS, change its token too")
 
 

@@ -7,9 +7,9 @@ import threading
 from collections import defaultdict
 from contextlib import closing
 from dataclasses import dataclass
-from pathlib import Path
 
 from atoll.cli.arguments import command
+from atoll.common.bucket import Location, local_folder
 from atoll.common.options import argument, required
 from atoll.common.priority import yield_to_training
 from atoll.errors import RunError
@@ -31,7 +31,7 @@ MERGED = "merged"
 class Track:
     """Log the metrics of a run to Weights & Biases or TensorBoard, during the run or afterwards."""
 
-    run: Path = argument("Directory of the run.")
+    run: Location = argument("Directory or bucket of the run.")
     to: str = required("wandb or tensorboard. Without an API key, wandb writes files that `wandb sync` uploads.")
 
 
@@ -44,16 +44,19 @@ def main(options: Track) -> int:
     check_tracker("to", options.to)
     yield_to_training()
     follower, stop = Follower(options.run), threading.Event()
+    local_folder(options.run).mkdir(parents=True, exist_ok=True)
     before = signal.signal(signal.SIGTERM, lambda number, frame: stop.set())
     try:
-        with closing(TRACKERS[options.to](options.run, str(read_settings(options.run)["run_id"]))) as tracker:
+        with closing(
+            TRACKERS[options.to](local_folder(options.run), str(read_settings(options.run)["run_id"]))
+        ) as tracker:
             follow(options.run, follower, tracker, stop)
     finally:
         signal.signal(signal.SIGTERM, before)
     return 0
 
 
-def follow(run_dir: Path, follower: Follower, tracker: Tracker, stop: threading.Event) -> None:
+def follow(run_dir: Location, follower: Follower, tracker: Tracker, stop: threading.Event) -> None:
     """Send the figures of a run until it and all its processes on this machine have ended, or until `stop` is set."""
     figures, ended = Figures(tracker), False
     while not ended:

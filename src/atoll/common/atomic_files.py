@@ -1,4 +1,4 @@
-"""Atomic, durable writes."""
+"""Atomic, durable writes, to a directory or a bucket."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ import re
 import secrets
 import shutil
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
+
+from atoll.common.bucket import BucketPath, Location, local_folder
 
 Data = bytes | bytearray | memoryview
 QUIET_S = 10.0
@@ -23,6 +25,8 @@ PASSING = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EAGAIN, errno.
 END_WAIT_S = 300.0
 """How long the last files of a run wait for disk space."""
 RETRY_S = 1.0
+LARGE_BYTES = 16 * 1024 * 1024
+"""`write_large` syncs after each chunk of this size."""
 ASIDE = re.compile(r"\..+\.[0-9a-f]{8}\.aside")
 ASIDE_AGE_S = 600.0
 CANNOT = frozenset(
@@ -65,8 +69,10 @@ def retry_write(work: Callable[[], object], warn: Callable[[OSError], object], *
         time.sleep(RETRY_S)
 
 
-def sync_directory(path: Path) -> bool:
+def sync_directory(path: Location) -> bool:
     """Make new names in `path` durable. Returns False if the file system cannot (see storage/filesystem_check.py)."""
+    if isinstance(path, BucketPath):
+        return True
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(fd)
@@ -86,11 +92,14 @@ def write_all(fd: int, data: Data) -> None:
         view = view[os.write(fd, view) :]
 
 
-def write_atomic(path: Path, data: Data, *, sync: bool = True, private: bool = False) -> None:
+def write_atomic(path: Location, data: Data, *, sync: bool = True, private: bool = False) -> None:
     """Replace `path` with `data`, completely or not at all. Without `sync` it is atomic but not yet durable.
 
-    private: only the owner can read the file.
+    private: only the owner can read the file. In a bucket, its own rules decide that.
     """
+    if isinstance(path, BucketPath):
+        path.put(bytes(data))
+        return
     with _temporary_file(path, data, sync=sync, mode=0o600 if private else 0o644) as aside:
         os.replace(aside, path)
     if sync:
@@ -98,12 +107,17 @@ def write_atomic(path: Path, data: Data, *, sync: bool = True, private: bool = F
 
 
 @contextlib.contextmanager
-def replacing(path: Path, *, sync: bool = True) -> Iterator[Path]:
+def replacing(path: Location, *, sync: bool = True) -> Iterator[Path]:
     """Yield a temporary path that replaces `path` if the block succeeds, and is removed otherwise."""
-    aside = _temporary_name(path)
+    aside = _temporary_name(local_folder(path))
     try:
-        yield aside
-        os.replace(aside, path)
+        if isinstance(path, BucketPath):
+            aside.parent.mkdir(parents=True, exist_ok=True)
+            yield aside
+            path.put(aside)
+        else:
+            yield aside
+            os.replace(aside, path)
     finally:
         with contextlib.suppress(OSError):
             aside.unlink(missing_ok=True)
@@ -115,8 +129,10 @@ def _temporary_name(path: Path) -> Path:
     return path.with_name(f".{path.name}.{secrets.token_hex(4)}.aside")
 
 
-def write_first(path: Path, data: Data) -> bool:
+def write_first(path: Location, data: Data) -> bool:
     """Create `path` with `data`, atomically and durably. Returns False, without changes, if it exists."""
+    if isinstance(path, BucketPath):
+        return path.create(bytes(data))
     with _temporary_file(path, data, sync=True) as aside:
         try:
             os.link(aside, path)
@@ -131,8 +147,37 @@ def write_first(path: Path, data: Data) -> bool:
     return True
 
 
-def link_or_copy(source: Path, to: Path) -> None:
+def write_large(path: Location, chunks: Iterable[Data]) -> None:
+    """Write a file durably, but not atomically, without filling the disk's queue: other syncs would wait behind it."""
+    if isinstance(path, BucketPath):
+        path.put(chunks)
+        return
+    with path.open("wb", buffering=0) as file:
+        for chunk in chunks:
+            write_all(file.fileno(), chunk)
+            if len(chunk) >= LARGE_BYTES:
+                os.fdatasync(file.fileno())
+        os.fdatasync(file.fileno())
+        if hasattr(os, "posix_fadvise"):  # macOS lacks this call
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    sync_directory(path.parent)
+
+
+def remove_tree(path: Location) -> None:
+    """Remove a folder with its files, as far as that is possible."""
+    if isinstance(path, Path):
+        shutil.rmtree(path, ignore_errors=True)
+        return
+    with contextlib.suppress(OSError):
+        path.remove_tree()
+
+
+def link_or_copy(source: Location, to: Location) -> None:
     """Create `to` as a hard link to `source`, or as a synced copy where that is impossible."""
+    if isinstance(to, BucketPath):
+        to.put(source) if isinstance(source, Path) else source.copy_to(to)
+        return
+    assert isinstance(source, Path)
     to.parent.mkdir(parents=True, exist_ok=True)
     to.unlink(missing_ok=True)
     try:
@@ -176,7 +221,7 @@ def _temporary_file(path: Path, data: Data, *, sync: bool, mode: int = 0o644) ->
             aside.unlink(missing_ok=True)
 
 
-def is_vacant(directory: Path) -> bool:
+def is_vacant(directory: Location) -> bool:
     """Whether the directory is empty, apart from temporary files of killed writers."""
     return all(ASIDE.fullmatch(entry.name) for entry in directory.iterdir())
 

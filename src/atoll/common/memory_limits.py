@@ -20,6 +20,8 @@ NAMES = {
 }
 """Limit, usage and reclaimable cache, by version of control groups."""
 GIB = 2**30
+SYNCER_BYTES = 13
+"""Memory of a syncer per value: parameters and momentum in fp32, the update in bf16, and working space."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""`atoll run --eval COMMAND`: evaluates the merged model beside the run with a command of the user's.
+"""`atoll run --eval COMMAND`: evaluates the checkpoints beside the run with a command of the user's.
 
 The command gets the path of a model file as its last argument and prints a number as its last word. Nothing in the run
 waits for it. The model with the lowest number is kept as model/best.safetensors, and as a checkpoint (R39).
@@ -7,6 +7,7 @@ Started as `python -m atoll.launcher.evaluation RUN COMMAND...`.
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import resource
@@ -14,19 +15,19 @@ import shutil
 import subprocess
 import sys
 import time
+from dataclasses import replace
 from pathlib import Path
 
-import msgspec
-
 from atoll.common.atomic_files import link_or_copy, replacing
+from atoll.common.bucket import Location, local_folder, location_of
 from atoll.common.stdio import settle
-from atoll.errors import AtollError, ConfigError, NothingMergedError, OvertakenError
-from atoll.protocol.config import RunConfig
-from atoll.storage.checkpoints import BEST, Saved, draft, keep, read_checkpoints
+from atoll.errors import AtollError, ConfigError, NothingMergedError
+from atoll.storage.checkpoints import candidate, keep_best, read_best
 from atoll.storage.evaluations import EvalLine, append_eval
 from atoll.storage.final_model import BEST_FILE, FILE
 from atoll.storage.merged_model import MergedReader, write_merged
-from atoll.storage.run_directory import EVALUATED_FOLDER, read_settings
+from atoll.storage.records import Checkpoint
+from atoll.storage.run_directory import EVALUATED_FOLDER
 
 NICE = 10
 POLL_S = 1.0
@@ -46,7 +47,10 @@ def value_in(output: str) -> float:
 def evaluate(command: list[str], model: Path) -> tuple[float, float]:
     """Run the command for one model file. Returns its number and its CPU time in seconds."""
     before = resource.getrusage(resource.RUSAGE_CHILDREN)
-    done = subprocess.run([*command, os.fspath(model)], stdout=subprocess.PIPE, text=True, errors="replace")
+    try:
+        done = subprocess.run([*command, os.fspath(model)], stdout=subprocess.PIPE, text=True, errors="replace")
+    except OSError as error:
+        raise ConfigError(f"--eval {' '.join(command)!r} cannot be started: {error.strerror}") from error
     after = resource.getrusage(resource.RUSAGE_CHILDREN)
     if done.returncode:
         raise ConfigError(f"--eval {' '.join(command)!r} ended with status {done.returncode}; its output is above")
@@ -56,50 +60,47 @@ def evaluate(command: list[str], model: Path) -> tuple[float, float]:
     return value, after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
 
-def follow(run_dir: Path, command: list[str]) -> None:
-    """Evaluate the newest merged model again and again, and the final one at the end."""
-    reader, evaluated, due_s = MergedReader(run_dir), -1, 0.0
-    while not (over := reader.over) or evaluated >= 0:
-        if not over and time.monotonic() < due_s:
+def follow(run_dir: Location, command: list[str]) -> None:
+    """Evaluate the newest checkpoint again and again, and the final model at the end."""
+    reader, evaluated, due_s, ended = MergedReader(run_dir), 0, 0.0, False
+    while not ended:
+        ended, started_s = reader.ended, time.monotonic()
+        if not ended and started_s < due_s:
             time.sleep(POLL_S)
             continue
-        started_s = time.monotonic()
-        try:
-            slot = reader.newest_slot()
-            if slot > max(evaluated, 0):
-                evaluated = slot
-                _evaluate_slot(run_dir, reader, command, final=over)
-        except (NothingMergedError, OvertakenError):
-            pass
-        if over:
-            return
+        with contextlib.suppress(NothingMergedError, FileNotFoundError):  # the syncer may remove a checkpoint
+            newest = reader.checkpoints()[-1]
+            if newest.slot > evaluated:
+                _evaluate_checkpoint(run_dir, reader, newest, command, final=ended)
+                evaluated = newest.slot
         due_s = started_s + max(POLL_S, (1 + REST_FACTOR) * (time.monotonic() - started_s))
 
 
-def _evaluate_slot(run_dir: Path, reader: MergedReader, command: list[str], *, final: bool) -> None:
-    final_model = run_dir / "model" / FILE
-    folder = run_dir / EVALUATED_FOLDER
+def _evaluate_checkpoint(
+    run_dir: Location, reader: MergedReader, checkpoint: Checkpoint, command: list[str], *, final: bool
+) -> None:
+    final_model, folder = local_folder(run_dir) / "model" / FILE, local_folder(run_dir) / EVALUATED_FOLDER
     shutil.rmtree(folder, ignore_errors=True)  # a killed evaluation may have left this folder
     folder.mkdir()
     try:
-        with draft(run_dir, BEST, RunConfig.from_dict(read_settings(run_dir)), reader.state) as saved:
+        with candidate(run_dir, checkpoint) as saved:
             model = reader.read_checkpoint(saved)
             path = final_model if final and final_model.exists() else write_merged(folder, model)
             loss, cpu_s = evaluate(command, path)
-            _keep_if_best(run_dir, saved, path, loss)
+            _keep_if_best(run_dir, replace(saved, loss=loss), path)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
     append_eval(run_dir, EvalLine(slot=model.slot, loss=loss, cpu_s=cpu_s, hash=model.hash))
     print(f"slot {model.slot}: {loss:g}", flush=True)
 
 
-def _keep_if_best(run_dir: Path, saved: Saved, model: Path, loss: float) -> None:
+def _keep_if_best(run_dir: Location, saved: Checkpoint, model: Path) -> None:
     """Keep a model and its checkpoint unless an earlier one has a lower number."""
-    earlier = [each.checkpoint.loss for each in read_checkpoints(run_dir, BEST)]
-    if all(other is None or loss <= other for other in earlier):
+    best = read_best(run_dir)
+    if best is None or best.loss is None or saved.loss is None or saved.loss <= best.loss:
         with replacing(run_dir / "model" / BEST_FILE) as aside:
             link_or_copy(model, aside)
-        keep(saved._replace(checkpoint=msgspec.structs.replace(saved.checkpoint, loss=loss)))
+        keep_best(run_dir, saved)
 
 
 def main(argv: list[str]) -> int:
@@ -107,8 +108,8 @@ def main(argv: list[str]) -> int:
     settle(lasting=True)
     os.nice(NICE)
     try:
-        follow(Path(argv[1]), argv[2:])
-    except AtollError as error:
+        follow(location_of(argv[1]), argv[2:])
+    except (AtollError, OSError) as error:
         print(f"atoll: {error}", file=sys.stderr)
         return 1
     return 0

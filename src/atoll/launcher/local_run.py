@@ -74,9 +74,10 @@ class Signals:
 class LocalRun:
     """The processes of one run on this machine.
 
-    syncer: None if the learners join a run elsewhere. others: shards and the evaluation, which are restarted and never
-    given up. tracker: `atoll track`, which starts once the syncer listens. show: prints a line. follow: reads what is
-    new on the tape, for the live view. lender: starts and stops the scripts, if the machine is only borrowed.
+    run_dir: the run's local folder. syncer: None if the learners join a run elsewhere. others: shards and the
+    evaluation, which are restarted and never given up. tracker: `atoll track`, which starts once the syncer listens.
+    show: prints a line. follow: reads what is new on the tape, for the live view. lender: starts and stops the
+    scripts, if the machine is only borrowed.
     """
 
     run_dir: Path
@@ -87,11 +88,13 @@ class LocalRun:
     others: list[Child] = field(default_factory=list)
     tracker: Child | None = None
     follow: Callable[[], object] = lambda: None
+    follow_every_s: float = 0.0
     lender: Lender | None = None
     signals: Signals = field(default_factory=Signals)
     _strangers: frozenset[int] = field(default_factory=lambda: frozenset(keeper.descendants(os.getpid())))
     """Children that this process had before: a shell that started others may have become this process by `exec`."""
     _registered_s: float = -REGISTER_EVERY_S
+    _followed_s: float = -math.inf
     _gone: bool = False
     _all_ended_s: float = 0.0
 
@@ -112,6 +115,8 @@ class LocalRun:
                         child.start()
                 if self.syncer is not None:
                     self._await_syncer(self.syncer, before_ns)
+                    # After a failure, a standby elsewhere may be faster than the restart.
+                    self.syncer.command = [*self.syncer.command, "--standby"]
                 if self.tracker is not None:
                     self.tracker.start()
                 while (code := self._look()) is None:
@@ -138,7 +143,7 @@ class LocalRun:
 
     def _look(self) -> int | None:
         """Look after all processes once. Returns the exit status when there is nothing more to do."""
-        self.follow()
+        self._follow_if_due()
         self._show_warnings()
         self._register()
         if self.signals.count:
@@ -154,6 +159,12 @@ class LocalRun:
         for script in self.scripts if self.lender is None else self.lender.look():
             self._look_after_script(script)
         return self._verdict()
+
+    def _follow_if_due(self) -> None:
+        if time.monotonic() >= self._followed_s + self.follow_every_s:
+            with contextlib.suppress(BlockingIOError):  # the store does not answer
+                self.follow()
+            self._followed_s = time.monotonic()
 
     def _show_warnings(self) -> None:
         """Show the learners' warnings at a site that has no tape to follow: outages, and work that is dropped."""
@@ -303,7 +314,7 @@ class LocalRun:
     def _wait_while(self, condition: Callable[[], bool], until_s: float) -> None:
         asked = self.signals.count
         while condition() and time.monotonic() < until_s and self.signals.count <= asked:
-            self.follow()
+            self._follow_if_due()
             time.sleep(POLL_S)
 
     def _kill(self, children: list[Child]) -> None:

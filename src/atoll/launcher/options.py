@@ -47,7 +47,8 @@ class RunOptions(Method):
     )
     address: str | None = option(
         "Where learners reach the syncer: HOST or HOST:PORT for a public address or a forwarded port, or "
-        "https://HOST/PATH for a web tunnel or ingress, which must forward to the --listen port plus one (7701)."
+        "https://HOST/PATH for a web tunnel or ingress, which must forward to the --listen port plus one (7701). "
+        "Add the addresses of standbys after commas."
     )
     metrics: str | None = advanced(
         "HOST:PORT at which the syncer serves /metrics for Prometheus, /healthz and /readyz. Anyone who can reach it "

@@ -1,4 +1,4 @@
-"""Checks before a run starts or continues: its directory, its port, its last syncer."""
+"""Checks before a run starts or continues: its directory and its port."""
 
 from __future__ import annotations
 
@@ -6,22 +6,19 @@ import fcntl
 import os
 import socket
 import tempfile
-import time
 from collections.abc import Callable
 from pathlib import Path
 
 from atoll.common.atomic_files import is_vacant
+from atoll.common.bucket import BucketPath, Location, local_folder
 from atoll.common.limits import COUNT_MAX
 from atoll.errors import ConfigError, RunError
 from atoll.launcher.process_registry import read_listening
 from atoll.protocol.channel import parse_address
 from atoll.storage.run_directory import TAPE_FOLDER
 from atoll.storage.tape import past_of
-from atoll.syncer.bootstrap import check_unclaimed
-from atoll.syncer.credentials import ANYWHERE
 from atoll.syncer.options import DEFAULT_PORT
-
-LAST_SYNCER_S = 20.0
+from atoll.syncer.serving.credentials import ANYWHERE
 
 
 def check_port(name: str, host: str, port: int) -> None:
@@ -42,11 +39,11 @@ def check_port(name: str, host: str, port: int) -> None:
         ) from error
 
 
-def claim_run(run: Path) -> int:
+def claim_run(run: Location) -> int:
     """Return a descriptor that keeps other launchers away from the directory. Raises RunError if one is there."""
     try:
-        run.mkdir(parents=True, exist_ok=True)
-        fd = os.open(run, os.O_RDONLY | os.O_CLOEXEC)
+        local_folder(run).mkdir(parents=True, exist_ok=True)
+        fd = os.open(local_folder(run), os.O_RDONLY | os.O_CLOEXEC)
     except OSError as error:
         raise RunError(f"run directory {str(run)!r} cannot be used ({error.strerror}); choose another") from error
     try:
@@ -59,7 +56,7 @@ def claim_run(run: Path) -> int:
     return fd
 
 
-def where_to_listen(run: Path, listen: str | None, warn: Callable[[str], None] | None = None) -> tuple[str, int]:
+def where_to_listen(run: Location, listen: str | None, warn: Callable[[str], None] | None = None) -> tuple[str, int]:
     """Return host and port of the run's syncer, from `--listen` if it was given.
 
     A continued run keeps its port, so that its learners find it. If that is in use, it takes another one and says so.
@@ -68,7 +65,7 @@ def where_to_listen(run: Path, listen: str | None, warn: Callable[[str], None] |
     if listen is not None:
         host, port = parse_address(listen, "listen")
     elif (last := read_listening(run)) is not None:
-        host, port = last.host, last.port
+        host, port = last.host if _is_own(last.host) else ANYWHERE[0], last.port
         if warn is not None and not _is_free(host, port):
             warn(f"port {port} is in use, so this run listens at another one; other machines need the new line below")
             port = 0
@@ -100,6 +97,13 @@ def _is_free(host: str, port: int) -> bool:
     return True
 
 
+def _is_own(host: str) -> bool:
+    try:
+        return bool(_free_port(host))
+    except OSError:  # the run has moved here from another machine
+        return False
+
+
 def _free_port(host: str) -> int:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as probe:
@@ -107,32 +111,17 @@ def _free_port(host: str) -> int:
         return int(probe.getsockname()[1])
 
 
-def is_over(run: Path) -> bool:
+def is_over(run: Location) -> bool:
     """Whether the run has ended, so that it cannot be continued."""
     return past_of(run / TAPE_FOLDER, COUNT_MAX).standing.record().phase == "over"
 
 
-def wait_for_last_syncer(run: Path, warn: Callable[[str], None]) -> None:
-    """Wait until the run's last syncer has ended, which takes seconds if its launcher was killed.
-
-    Raises RunError if it goes on.
-    """
-    give_up_s, warned = time.monotonic() + LAST_SYNCER_S, False
-    while True:
-        try:
-            check_unclaimed(run)
-            return
-        except RunError:
-            if time.monotonic() >= give_up_s:
-                raise
-        if not warned:
-            warn(f"the last syncer of {run} is still running; waiting up to {LAST_SYNCER_S:.0f} s until it ends")
-        warned = True
-        time.sleep(0.1)
-
-
-def check_run_dir(path: Path) -> None:
+def check_run_dir(path: Location) -> None:
     """Raise RunError if `path` is neither new nor an empty directory, or has a name that safetensors cannot open."""
+    if isinstance(path, BucketPath):
+        if path.exists():
+            raise RunError(f"{path} holds other data; choose a new path in the bucket with --run")
+        return
     try:
         os.fsencode(path).decode()
     except UnicodeError:

@@ -14,6 +14,7 @@ from pathlib import Path
 import msgspec
 
 from atoll.common.atomic_files import write_atomic
+from atoll.common.bucket import Location, local_folder
 from atoll.syncer.options import Listening
 
 REGISTRY_FILE = "processes.json"
@@ -70,38 +71,41 @@ def _boot() -> str:
     return f"{(PROC / 'sys/kernel/random/boot_id').read_text().strip()} {os.readlink(PROC / 'self/ns/pid')}"
 
 
-def register(run_dir: Path, pids: Mapping[str, int | None]) -> None:
+def register(run_dir: Location, pids: Mapping[str, int | None]) -> None:
     """Write the processes that are running to processes.json. On a full disk the file stays as it is."""
     found = {name: identify(pid) for name, pid in pids.items() if pid is not None}
     living = {name: identity for name, identity in found.items() if identity is not None}
     if living != registered(run_dir):
         with contextlib.suppress(OSError):
             data = msgspec.json.format(msgspec.json.encode(living), indent=1)
-            write_atomic(run_dir / REGISTRY_FILE, data + b"\n", sync=False)
+            write_atomic(local_folder(run_dir) / REGISTRY_FILE, data + b"\n", sync=False)
 
 
-def register_syncer(run_dir: Path) -> None:
+def register_syncer(run_dir: Location) -> None:
     """Add this process, a syncer, to the running ones in the file."""
     living = {name: each.pid for name, each in registered(run_dir).items() if each.alive}
     register(run_dir, {**living, SYNCER: os.getpid()})
 
 
-def report_listening(run_dir: Path, where: Listening) -> None:
+def report_listening(run_dir: Location, where: Listening) -> None:
     """Write the syncer's address to LISTENING_FILE."""
-    write_atomic(run_dir / LISTENING_FILE, msgspec.json.encode(where) + b"\n", sync=False)
+    for place in dict.fromkeys([run_dir, local_folder(run_dir)]):
+        write_atomic(place / LISTENING_FILE, msgspec.json.encode(where) + b"\n")
 
 
-def read_listening(run_dir: Path) -> Listening | None:
+def read_listening(run_dir: Location) -> Listening | None:
     """Return where the run's syncer listens, or listened last; None if it never did."""
     try:
         return msgspec.json.decode((run_dir / LISTENING_FILE).read_bytes(), type=Listening)
+    except BlockingIOError:  # the store does not answer, and a guess would change the run's address
+        raise
     except (OSError, msgspec.DecodeError):
         return None
 
 
-def registered(run_dir: Path) -> dict[str, Identity]:
+def registered(run_dir: Location) -> dict[str, Identity]:
     """Read the file; return an empty dict if it is missing or has another format."""
     try:
-        return msgspec.json.decode((run_dir / REGISTRY_FILE).read_bytes(), type=dict[str, Identity])
+        return msgspec.json.decode((local_folder(run_dir) / REGISTRY_FILE).read_bytes(), type=dict[str, Identity])
     except (OSError, msgspec.DecodeError):
         return {}

@@ -6,8 +6,8 @@ import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields
-from pathlib import Path
 
+from atoll.common.bucket import Location, local_folder
 from atoll.common.script_state import STATE_FILE, warnings_file
 from atoll.launcher.child import Backoff, Child, Script
 from atoll.launcher.environment import learner_environment
@@ -24,13 +24,13 @@ TRACKER_QUICK_S = 600.0
 class Processes:
     """Creates the processes of one run, which are not started yet. environ: the environment of this process."""
 
-    run_dir: Path
+    run_dir: Location
     environ: Mapping[str, str]
 
     def _child(self, name: str, command: Sequence[str], *, first_delay_s: float = 0.5) -> Child:
         """Return a command that is restarted as often as it dies."""
         backoff = Backoff(quick_max=None, first_delay_s=first_delay_s, delay_max_s=10.0)
-        log = self.run_dir / "logs" / f"{name}.log"
+        log = local_folder(self.run_dir) / "logs" / f"{name}.log"
         return Child(name=name, command=command, log=log, environ=self.environ, grace_s=SYNCER_GRACE_S, backoff=backoff)
 
     def syncer(self, options: RunOptions, learners: int) -> Child:
@@ -67,7 +67,7 @@ class Processes:
         environ: Mapping[str, str] | None = None,
     ) -> list[Script]:
         """Return one script for each learner. environ: further variables for them."""
-        logs, scripts = self.run_dir / "logs", []
+        logs, scripts = local_folder(self.run_dir) / "logs", []
         for index, name in enumerate(names):
             state_file = logs / f"{name}.state"
             for stale in (state_file, warnings_file(state_file)):

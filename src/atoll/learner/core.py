@@ -26,6 +26,7 @@ from atoll.learner.machine.events import (
 )
 from atoll.learner.machine.learner import LearnerMachine
 from atoll.protocol.agent_messages import (
+    AnchorOffered,
     FromLearner,
     Handover,
     InboxFreed,
@@ -37,7 +38,7 @@ from atoll.protocol.config import SYNCER_WAIT_NS, RunConfig
 from atoll.protocol.messages import Announce, LearnerMessage, Leave, Report, RowsGranted, SessionId, Timings, Welcome
 from atoll.tensors.layout import Layout
 
-ToAgent = FromLearner | Handover | SeedOffered | SessionBegun | InboxFreed
+ToAgent = FromLearner | Handover | SeedOffered | AnchorOffered | SessionBegun | InboxFreed
 
 
 class Host(Protocol):
@@ -106,6 +107,8 @@ class LearnerCore:
                     self.host.divert(action.fragment)
                 case Handover():
                     self.host.send(replace(action, leave=cast(Leave, self._completed(action.leave))))
+                case AnchorOffered():
+                    self.host.send(action)
                 case Free():
                     self.host.send(InboxFreed(action.inbox))
                 case CaptureSeed():

@@ -23,10 +23,10 @@ from atoll.learner.process.log_lines import ConnectionLog, TransferLog, pending_
 from atoll.learner.process.signals import EXIT_TERMINATED, DeferredInterrupt, Termination
 from atoll.learner.rescue import rescue
 from atoll.learner.step_timers import Timers
-from atoll.protocol.agent_messages import InboxFreed, MessageReceived
+from atoll.protocol.agent_messages import AnchorOffered, InboxFreed, MessageReceived
 from atoll.protocol.agent_pipe import AgentCost
 from atoll.protocol.config import NO_LENGTH, Length, RunConfig
-from atoll.protocol.messages import Report, SeedProgress, SessionId, Timings
+from atoll.protocol.messages import Report, SeedProgress, SessionId, Timings, UpdateReady
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.validation import one_line
 from atoll.storage.step_log import SessionLogs
@@ -96,6 +96,8 @@ class Driver:
         self._sizes = connection.layout.fragment_sizes
         self._connection_log = ConnectionLog(self._address)
         self._empty_steps = 0
+        self._copies: set[int] = set()
+        """Fragments whose copy buffers hold an anchor, until the syncer serves them again."""
         session, timeout_ns = SessionId(self._name, connection.welcome.generation), int(offline_timeout_s * 1e9)
         self._core = LearnerCore(self, self.settings, connection.layout, session, executor, self.data, timeout_ns)
         self.report_hooks = self._core.report_hooks
@@ -196,6 +198,8 @@ class Driver:
         return time.monotonic_ns()
 
     def send(self, item: ToAgent) -> None:
+        if isinstance(item, AnchorOffered):
+            self._copies.add(item.request.fragment)
         self.client.send(item)
 
     def divert(self, fragment: int) -> None:
@@ -246,6 +250,10 @@ class Driver:
         for item in items:
             self._connection_log.receive(item, self._machine.progress)
             self._core.handle(item)
+            message = item.message if isinstance(item, MessageReceived) else None
+            if isinstance(message, UpdateReady) and message.fragment in self._copies:
+                self._copies.remove(message.fragment)
+                self.client.memory.free_copy(message.fragment)
 
     def _wait(self, deadline_s: float) -> None:
         """Block while the machine waits, and time each wait by its cause (R9)."""

@@ -132,7 +132,7 @@ class ModelFragments:
             case Revert():
                 self.revert(action.fragment)
             case CaptureSeed():
-                self.capture_seed(anchors=action.anchors, check=action.check)
+                self.capture_seed(check=action.check)
             case CopyOut():
                 self.copy_out(action)
             case _:
@@ -171,10 +171,10 @@ class ModelFragments:
         if whole.buffers.tensors:
             sent_buffers[:] = self._backend.read(whole.buffers)
 
-    def capture_seed(self, *, anchors: bool, check: bool = True) -> None:
-        """Write every fragment into its upload buffer, as version 0. The arguments are those of CaptureSeed."""
+    def capture_seed(self, *, check: bool = True) -> None:
+        """Write every fragment into its upload buffer, as version 0. check: as in CaptureSeed."""
         for fragment in (each for each in self._layout.fragments if each.tensors):
-            values = self.anchor(fragment.index) if anchors else self.theta(fragment.index)
+            values = self.theta(fragment.index)
             if check:
                 _check_finite(fragment, values)
             encode_fragment(values, fragment, self._payload, self._upload(fragment.index))

@@ -83,7 +83,7 @@ class ConsoleLines:
         if isinstance(record, SessionEndLine):
             return self._session_end(record)
         if isinstance(record, SeedLine):
-            return [f"the model {'continues' if record.version.n else 'starts'} with the weights of {record.source}"]
+            return [f"the model starts with the weights of {record.source}"]
         if isinstance(record, StartLine):
             self._mark = self._totals(record.now_ns)
             ready, expected = len(record.ready), self.view.config.learners if self.view.config else 0

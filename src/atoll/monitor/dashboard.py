@@ -8,11 +8,11 @@ import threading
 import time
 from collections.abc import Mapping
 from importlib.resources import files
-from pathlib import Path
 from typing import Any, cast
 
 import msgspec
 
+from atoll.common.bucket import Location
 from atoll.errors import RunError
 from atoll.monitor.page_data import page_data
 from atoll.monitor.reader import Follower, not_begun
@@ -31,7 +31,7 @@ REST = 20
 class Dashboard:
     """The figures of some runs, which it reads as they grow. runs: name -> directory."""
 
-    def __init__(self, runs: Mapping[str, Path]) -> None:
+    def __init__(self, runs: Mapping[str, Location]) -> None:
         self._runs = {name: (run, Follower(run, thin=True), RunView()) for name, run in runs.items()}
         self._first: dict[str, dict[str, Any]] = {}
         """Figures of the runs that are not read yet."""

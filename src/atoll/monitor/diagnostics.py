@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from atoll.common.units import duration
 from atoll.monitor import learner_problems
 from atoll.monitor.bottlenecks import bottlenecks
 from atoll.monitor.counters import SessionView
@@ -29,6 +30,8 @@ SILENT_REPORTS = 4
 """Number of missing reports of the slowest learner that count as silence."""
 RISE_OF_BEST, RISE_OF_FIRST = 0.2, 0.05
 """A clear rise of the evaluation exceeds these shares of its lowest number and of its first one."""
+OVERDUE_S = 60.0
+"""A checkpoint is overdue this long after twice its planned wait, if two rounds were merged since the last one."""
 PAST = "left"
 """Kind of findings that no setting could have prevented."""
 
@@ -46,7 +49,7 @@ def findings(view: RunView) -> list[Finding]:
     """Return the current findings, most severe first."""
     if view.config is None:
         return []
-    return [*(Finding("evaluation", text) for text in evaluation_rise(view)), *_fleet_findings(view)]
+    return [*(Finding("evaluation", text) for text in evaluation_rise(view)), *_overdue(view), *_fleet_findings(view)]
 
 
 def evaluation_rise(view: RunView, run: str = "RUN") -> list[str]:
@@ -87,6 +90,19 @@ def advice(view: RunView) -> list[Finding]:
     return found
 
 
+def _overdue(view: RunView) -> Iterator[Finding]:
+    """Detect checkpoints that fail or take too long."""
+    age_s, saved = view.checkpoint_age_s, view.saved
+    if age_s is None or saved is None or view.slots_closed < saved.slot + 2 * view.fragments:
+        return
+    if age_s > 2 * saved.wait_ns / 1e9 + OVERDUE_S:
+        yield Finding(
+            "checkpoint",
+            f"the last checkpoint is {duration(age_s)} old, and overdue; if the syncer and all learners fail at once, "
+            "the work since then is lost. The store may be full or slow, see the syncer's output",
+        )
+
+
 def _silent(view: RunView) -> Iterator[Finding]:
     """Detect a tape that does not grow although learners train and the syncer is running."""
     if view.phase in ENDED or view.config is None or not view.ready():
@@ -97,7 +113,7 @@ def _silent(view: RunView) -> Iterator[Finding]:
         yield Finding(
             "silent",
             f"the run's tape has not grown for {view.silent_s:.0f} s, although its syncer is running, so all figures "
-            "are outdated; its disk may be full or disconnected, see the syncer's output",
+            "are outdated; its store may be full or disconnected, see the syncer's output",
         )
 
 

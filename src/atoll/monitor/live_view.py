@@ -49,6 +49,8 @@ def draw(now: Status, waits: str, width: int) -> RenderableType:
         traffic = f"{now.received_gb_per_hour:,.2f} GB/h in, {now.sent_gb_per_hour:,.2f} GB/h out"
         uploads = "" if now.upload_bits is None else f"{now.upload_bits:.2g}-bit uploads, "
         parts.append(Text(f"syncer traffic: {traffic}; {uploads}{now.exchange}", style="dim"))
+    if now.checkpoint_age_s is not None:
+        parts.append(Text(f"last checkpoint: {duration(now.checkpoint_age_s)} ago", style="dim"))
     if now.shards:
         parts.append(Text(f"shards: {', '.join(map(_shard, now.shards))}", style="dim"))
     parts += [Text(line, style="bold") for line in now.slots_now]

@@ -5,12 +5,12 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterator, Mapping
-from pathlib import Path
 
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from atoll.common.bucket import Location
 from atoll.monitor.page_data import takes_part
 from atoll.monitor.reader import Follower
 from atoll.monitor.run_view import RunView
@@ -50,6 +50,7 @@ def _of_run(view: RunView, now: Status) -> Iterator[Metric]:
         ("atoll_evaluated_loss", "Newest number of --eval", now.evaluated),
         ("atoll_merged_work_ratio", "Share of all work that has been merged", now.kept),
         ("atoll_last_merge_age_seconds", "Time since the last merge, or since merging began", merged_s),
+        ("atoll_checkpoint_age_seconds", "Age of the newest checkpoint", now.checkpoint_age_s),
         ("atoll_tape_age_seconds", "Time since the syncer last wrote to the tape", view.silent_s),
     ):
         if value is not None:
@@ -97,7 +98,7 @@ def _counter(name: str, text: str, label: str, values: Mapping[str, int]) -> Met
 class MetricsPages:
     """Follows the tape of a run while its metrics are requested."""
 
-    def __init__(self, run_dir: Path) -> None:
+    def __init__(self, run_dir: Location) -> None:
         self.ready = False
         """Whether learners can join."""
         self._run_dir = run_dir

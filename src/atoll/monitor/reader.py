@@ -6,8 +6,8 @@ import contextlib
 import math
 import time
 from collections.abc import Callable, Iterator
-from pathlib import Path
 
+from atoll.common.bucket import Location
 from atoll.errors import RunError
 from atoll.monitor.run_view import RunView
 from atoll.storage.evaluations import read_evals
@@ -23,7 +23,7 @@ CHECKED_EVERY = 256
 class Follower:
     """Reads the tape of a run incrementally. thin: see `TapeReader`."""
 
-    def __init__(self, run_dir: Path, *, thin: bool = False) -> None:
+    def __init__(self, run_dir: Location, *, thin: bool = False) -> None:
         self._path = run_dir / TAPE_FOLDER
         if not run_dir.is_dir():
             problem = "is a file" if run_dir.exists() else "does not exist"
@@ -75,7 +75,7 @@ class Follower:
         return view
 
 
-def fold_run(run_dir: Path) -> RunView:
+def fold_run(run_dir: Location) -> RunView:
     """Return the read model of a run up to the end of its tape."""
     view = RunView()
     Follower(run_dir).follow_into(view.feed, view)
@@ -84,7 +84,7 @@ def fold_run(run_dir: Path) -> RunView:
     return view
 
 
-def not_begun(tape: Path) -> str:
+def not_begun(tape: Location) -> str:
     """Describe a run whose tape has no lines."""
     if is_written(tape):
         return "has not begun: its tape is empty; try again later"

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from array import array
 from collections import Counter, defaultdict
-from typing import get_args
+from typing import NamedTuple, get_args
 
 from atoll.common.units import format_quantity
 from atoll.monitor.counters import IntervalUnion, RecentLoss, SessionView, Settled, Share
@@ -21,6 +21,7 @@ from atoll.storage.records import (
     SEEDING,
     WASTED,
     AgreementLine,
+    CheckpointLine,
     ClosedLine,
     FleetLine,
     GrantLine,
@@ -31,6 +32,7 @@ from atoll.storage.records import (
     PhaseLine,
     QuorumLine,
     Record,
+    RecoveredLine,
     ReopenedLine,
     ReportLine,
     RunLine,
@@ -60,6 +62,14 @@ LIVE_SESSIONS = 256
 """Number of ended sessions that a live view keeps."""
 
 
+class Saved(NamedTuple):
+    """The newest checkpoint. wait_ns: planned time from it to the next one."""
+
+    now_ns: int
+    slot: int
+    wait_ns: int
+
+
 class RunView:
     """The read model. Feed it tape lines in order.
 
@@ -87,6 +97,7 @@ class RunView:
         self.last_report_ns: int | None = None
         self.seeded = False
         """Whether version 0 exists."""
+        self.saved: Saved | None = None
         self.granted: set[SessionId] = set()
         """Sessions that were admitted before version 0; most are not members yet."""
         self.start_ns: int | None = None
@@ -182,6 +193,10 @@ class RunView:
                 self.fleet = record
             case TrafficLine():
                 self.traffic = record
+            case CheckpointLine():
+                self._on_checkpoint(record)
+            case RecoveredLine():
+                self._on_recovered(record)
             case StartLine():
                 self._on_start(record)
             case ReopenedLine():
@@ -204,6 +219,13 @@ class RunView:
     def evaluated(self) -> float | None:
         """Newest number of `--eval`."""
         return self.evals[-1].loss if self.evals else None
+
+    @property
+    def checkpoint_age_s(self) -> float | None:
+        """Age of the newest checkpoint; None without one, or if the run has no syncer."""
+        if self.saved is None or self.last_ns is None or self.phase in ENDED:
+            return None
+        return (self.last_ns - self.saved.now_ns) / 1e9 + self.silent_s
 
     @property
     def fragments(self) -> int:
@@ -303,7 +325,8 @@ class RunView:
         self.reached = self.slots_closed = line.slot
         self.phase, self.end_reason, self.stopped, self.progress = line.phase, "", False, line.progress
         self.drain_ns = self.slots_last = None
-        self.versions |= {each.fragment: each.version for each in line.fragments}
+        self.versions |= {index: each.version for index, each in enumerate(line.fragments)}
+        self.saved = self.saved and self.saved._replace(now_ns=line.now_ns, slot=line.slot)
         if line.checkpoint is not None and self.config is not None:
             self.rolled_back_at = line.slot
             self._undone_slots = line.slot + self.extra_slots - round(line.progress * self.config.slots)
@@ -318,6 +341,19 @@ class RunView:
     def _on_seed(self, line: SeedLine) -> None:
         self.seeded = True
         self.granted.clear()
+        self._on_checkpoint(line)
+
+    def _on_checkpoint(self, line: CheckpointLine | SeedLine) -> None:
+        if line.checkpoint is not None:
+            self.saved = Saved(line.checkpoint.now_ns, line.checkpoint.slot, line.wait_ns)
+
+    def _on_recovered(self, line: RecoveredLine) -> None:
+        if line.undone_merges:
+            self.versions[line.fragment] = line.continues.version
+        for outcome in line.returned:
+            self._session(outcome.id.session).merged[line.fragment] -= outcome.c_tokens
+            self.merged_fragments -= outcome.c_tokens
+            self._on_outcome(outcome)
 
     def _on_grant(self, line: GrantLine) -> None:
         self.wasted = [text for text in self.wasted if line.session.name not in text.split()]

@@ -90,6 +90,8 @@ class Status:
     """Mean bits per parameter of recent contributions."""
     exchange: str
     """The interval and the bits of updates in words."""
+    checkpoint_age_s: float | None
+    """None before the first checkpoint, and while the run has no syncer."""
     learners: list[LearnerStatus]
     shards: list[ShardStatus]
     """Empty if the syncer itself stores the model."""
@@ -123,6 +125,7 @@ def status(view: RunView) -> Status:
         *_gb_per_hour(view),
         _upload_bits(view),
         view.exchange,
+        view.checkpoint_age_s,
         learners,
         _shards(view),
         slots_now(view),

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
-from pathlib import Path
 from typing import Any
 
 from atoll.common.atomic_files import END_WAIT_S, retry_write, write_atomic
+from atoll.common.bucket import Location
 from atoll.errors import RunError
 from atoll.storage.run_directory import SUMMARY_FILE
 
 
-def write_summary(run_dir: Path, summary: Mapping[str, Any], show: Callable[[str], object]) -> Path:
-    """Write summary.json atomically. Waits for disk space if necessary; then raises RunError."""
+def write_summary(run_dir: Location, summary: Mapping[str, Any], show: Callable[[str], object]) -> Location:
+    """Write summary.json atomically. Waits for the store if necessary; then raises RunError."""
     path, data = run_dir / SUMMARY_FILE, json.dumps(summary, indent=1).encode() + b"\n"
 
     def warn(error: OSError) -> None:
-        show(f"{path} cannot be written ({error.strerror}); waiting up to {END_WAIT_S:.0f} s for disk space")
+        show(f"{path} cannot be written ({error.strerror}); waiting up to {END_WAIT_S:.0f} s for the store")
 
     try:
         retry_write(lambda: write_atomic(path, data), warn)

@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import random
 from concurrent.futures import Future
-from typing import Any
+from typing import Any, cast
 
 import grpc
 
 from atoll.network.route import HopError, Route, find_route
 from atoll.network.tunnel import in_background
-from atoll.protocol.channel import Options, credentials_of, format_address, on_host_of
+from atoll.protocol.channel import Options, addresses_in, credentials_of, format_address, on_host_of
 from atoll.protocol.ticket import Access
 from atoll.protocol.tls import NAME, Tls
 from atoll.protocol.validation import one_line
 
 AS_NAMED = (("grpc.ssl_target_name_override", NAME),)
 CLEANUP_S = 1.0
+STAGGER_S = 0.3
 NO_TOKEN = "the token is missing or wrong; join with the ticket that the syncer printed (ATOLL_JOIN)"
 OWN_STATUSES = (
     grpc.StatusCode.INVALID_ARGUMENT,
@@ -37,7 +40,14 @@ class Endpoint:
 
     def shard_at(self, address: str) -> Endpoint:
         """Return the endpoint of one of this syncer's shards. address: as in ShardsAt."""
-        return Endpoint(self._access._replace(address=on_host_of(self.address, address)))
+        return Endpoint(self._access._replace(address=on_host_of(self._reached, address)))
+
+    @property
+    def _reached(self) -> str:
+        """The one of its addresses that has answered, or else the first."""
+        search = self._search
+        found = search is not None and search.done() and search.exception() is None
+        return search.result()[0].address if search is not None and found else addresses_in(self.address)[0]
 
     def route(self) -> Route:
         """Wait for the route. Raises HopError."""
@@ -72,7 +82,7 @@ class Endpoint:
 
     def _found(self) -> Future[tuple[Route, str]]:
         if self._search is None or (self._search.done() and self._search.exception() is not None):
-            self._search = in_background(find_route(self.address, self._access.tls))
+            self._search = in_background(_find_any(addresses_in(self.address), self._access.tls))
         return self._search
 
     def _open(self, api: Any, target: str, options: Options) -> Any:
@@ -80,6 +90,32 @@ class Endpoint:
             return api.insecure_channel(target, options=options)
         trusted = grpc.ssl_channel_credentials(self._access.tls.certificate)
         return api.secure_channel(target, trusted, options=options + AS_NAMED)
+
+
+async def _find_any(addresses: list[str], tls: Tls) -> tuple[Route, str]:
+    """Return the route to the first address that answers. A standby does not listen until it has taken over.
+
+    The order is random, so that a syncer that has lost the run without knowing it cannot keep all its learners.
+    """
+    if len(addresses) == 1:
+        return await find_route(addresses[0], tls)
+
+    async def attempt(delay_s: float, address: str) -> tuple[Route, str]:
+        await asyncio.sleep(delay_s)
+        return await find_route(address, tls)
+
+    attempts = {each: asyncio.create_task(attempt(random.uniform(0, STAGGER_S), each)) for each in addresses}
+    try:
+        for done in asyncio.as_completed(attempts.values()):
+            with contextlib.suppress(HopError):
+                return await done
+    finally:
+        for task in attempts.values():
+            task.cancel()
+    errors = {address: cast(HopError, task.exception()) for address, task in attempts.items()}
+    first, *others = errors.values()
+    more = "".join(f"; {address}: {errors[address]}" for address in addresses[1:])
+    raise HopError(first.hop, first.text + more, final=all(each.final for each in (first, *others)))
 
 
 def open_port(server: Any, host: str, port: int, tls: Tls) -> int:

@@ -57,8 +57,6 @@ class Exchange:
     """Size of a fragment in bf16."""
     merge_s: float
     """Seconds to check and merge one contribution of a fragment."""
-    write_s: float
-    """Seconds to write a merged fragment."""
     syncer_rate: float
     """Rate of the syncer's own link; 0: unlimited."""
 
@@ -201,7 +199,7 @@ def _world(
         bits=exchange.bits,
         fragment_values=max(1, int(exchange.fragment_bytes * scale / 2)),
         merge_ns=max(1, int(exchange.merge_s * len(specs) * learners_per_sample * scale * SECOND_NS)),
-        commit_ns=max(1, int(exchange.write_s * scale * SECOND_NS)),
+        commit_ns=1,
         liveness_timeout_ns=timeout_ns,
         heartbeat_interval_ns=timeout_ns // 10,
         start_wait_ns=WAIT_MAX_NS,

@@ -8,10 +8,11 @@ from math import exp, inf
 
 import numpy as np
 
+from atoll.common.memory_limits import SYNCER_BYTES
 from atoll.common.units import format_quantity
 from atoll.plan import link_effects as links
 from atoll.plan.bandwidth import Method, Network, utilisation
-from atoll.plan.recommend import BYTES, STATE_BYTES, Group, Setup, load, model_bytes, setup, working
+from atoll.plan.recommend import Group, Setup, load, model_bytes, setup, working
 from atoll.plan.sites import Site, Sites
 from atoll.protocol.link_fit import LOAD
 
@@ -22,8 +23,6 @@ ARRIVES_MIN = 0.05
 YEARS_MAX = 100.0
 TRAINING_BYTES = 16
 """Bytes per parameter of a learner in fp32: weights, gradient and two AdamW moments, without activations."""
-SYNCER_BYTES = 4 + 4 + BYTES
-"""Bytes per parameter in the syncer: Theta and momentum in fp32, and the published version."""
 INBOXES = 4
 
 
@@ -131,7 +130,6 @@ def _exchange(sites: Sites, chosen: Setup) -> links.Found:
         bits=chosen.bits,
         fragment_bytes=size,
         merge_s=size / sites.syncer.speed,
-        write_s=size / BYTES * STATE_BYTES / sites.syncer.disk,
         syncer_rate=sites.syncer.link or 0.0,
     )
     return links.simulate(learners, exchange)

@@ -17,8 +17,7 @@ from atoll.tensors.bits import BITS
 BYTES = 2
 """Bytes per parameter in bf16."""
 PAID_BITS = 2
-STATE_BYTES = 8
-"""Bytes per parameter that the syncer writes with every merge: Theta and momentum in fp32 (R11)."""
+MERGING = "merging at the syncer"
 FRAGMENTS = 24
 """Preferred P, as in the paper: one fragment per step."""
 INTERVALS: tuple[int, ...] = (*range(INTERVAL, STRETCH_MAX * INTERVAL + 1, INTERVAL), 768)
@@ -161,20 +160,19 @@ def _round_bytes(sites: Sites, groups: tuple[Group, ...], group: Group, interval
 
 
 def load(sites: Sites, groups: tuple[Group, ...], interval: int, bits: int) -> Iterator[tuple[str, float]]:
-    """Yield (resource, load) for each site's link, the syncer's link, merging, and the syncer's disk."""
+    """Yield (resource, load) for each site's link, the syncer's link, and merging."""
     round_s = interval * pace_s(groups)
     rates = [group.learners * _round_bytes(sites, groups, group, interval, bits) / round_s for group in groups]
     for group, rate in zip(groups, rates, strict=True):
         yield f"the link of {group.site.name}", rate / group.site.link
     if sites.syncer.link is not None:
         yield "the syncer's link", sum(rates) / sites.syncer.link
-    yield from _syncer_load(sites, groups, interval).items()
+    yield MERGING, _merging_load(sites, groups, interval)
 
 
-def _syncer_load(sites: Sites, groups: tuple[Group, ...], interval: int) -> dict[str, float]:
+def _merging_load(sites: Sites, groups: tuple[Group, ...], interval: int) -> float:
     merged = sum(group.learners * model_bytes(sites) / (interval * group.step_s) for group in groups)
-    written = sites.model.parameters * STATE_BYTES / (interval * pace_s(groups))
-    return {"merging at the syncer": merged / sites.syncer.speed, "the syncer's disk": written / sites.syncer.disk}
+    return merged / sites.syncer.speed
 
 
 def pace_s(groups: tuple[Group, ...]) -> float:
@@ -200,9 +198,9 @@ def _for_links(sites: Sites, groups: tuple[Group, ...], bits: int) -> int:
 
 def _shortest(sites: Sites, groups: tuple[Group, ...], bits: int) -> tuple[int, str]:
     """Return the shortest interval that links and syncer allow, or the longest one, and what limits it."""
-    what, used = max(_syncer_load(sites, groups, 1).items(), key=lambda row: row[1])
+    used = _merging_load(sites, groups, 1)
     for_syncer = next((each for each in INTERVALS if used / each <= LOAD), INTERVALS[-1])
-    return max((_for_links(sites, groups, bits), _deciding_link(sites, groups, bits)[1]), (for_syncer, what))
+    return max((_for_links(sites, groups, bits), _deciding_link(sites, groups, bits)[1]), (for_syncer, MERGING))
 
 
 def _interval(sites: Sites, groups: tuple[Group, ...], bits: int, choices: list[Choice]) -> int:
@@ -286,7 +284,7 @@ def _bits(sites: Sites) -> tuple[int, Choice]:
 
 
 def _shards(sites: Sites, groups: tuple[Group, ...], interval: int) -> Choice:
-    used = _syncer_load(sites, groups, interval)["merging at the syncer"]
+    used = _merging_load(sites, groups, interval)
     needed = ceil(used * sites.syncer.speed / SHARD_SPEED / LOAD)
     if needed > 1:
         return Choice(

@@ -61,7 +61,6 @@ SITE = (
 SYNCER = (
     Key("link", "rate", "bandwidth of the syncer's machine; unlimited if omitted", zero=False),
     Key("speed", "rate", "rate at which it checks and merges contributions", "250 MB/s", zero=False),
-    Key("disk", "rate", "write rate of its disk", "1 GB/s", zero=False),
     Key("price", "number", "price per hour", 0),
     Key("traffic_price", "number", "price per GB of outgoing traffic", 0),
 )
@@ -111,7 +110,6 @@ class Syncer:
 
     link: float | None
     speed: float
-    disk: float
     price: float
     traffic_price: float
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from atoll.protocol.messages import Announce, LearnerMessage, Leave, Merged, SyncerMessage, Version
+from atoll.protocol.messages import AnchorRequest, Announce, LearnerMessage, Leave, Merged, SyncerMessage, Version
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,6 +110,14 @@ class SeedOffered:
     """The upload buffers hold version 0. Size of each fragment."""
 
     sizes_bytes: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class AnchorOffered:
+    """The copy buffer of the request's fragment holds the anchor that the syncer asked for (R12)."""
+
+    request: AnchorRequest
+    size_bytes: int
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,6 +16,7 @@ import msgspec
 from atoll.errors import AtollError
 from atoll.protocol.agent_messages import (
     AgentHistory,
+    AnchorOffered,
     FromLearner,
     Handover,
     InboxFreed,
@@ -94,7 +95,7 @@ class BulkTrouble:
 _HEARD, _FROM_LEARNER = "<", ">"
 _FRAME = Shape(tuple[str, msgspec.Raw, int])
 _BODIES = Kinds(
-    *(StreamLost, UpdateArrived, UploadDone, Handover, SeedOffered, InboxFreed, SessionBegun),
+    *(StreamLost, UpdateArrived, UploadDone, Handover, SeedOffered, AnchorOffered, InboxFreed, SessionBegun),
     *(Setup, AgentCost, BulkTrouble),
     *get_args(SyncerMessage),
     *get_args(LearnerMessage),

@@ -13,6 +13,7 @@ from atoll.errors import ConfigError
 from atoll.protocol.tls import CREDENTIALS, read_credential
 
 KIB = 1024
+ADDRESSES_MAX = 16
 MIB = 1024 * KIB
 CHUNK_BYTES_MIN = 4 * KIB
 CHUNK_BYTES_MAX = 2 * MIB
@@ -98,6 +99,14 @@ def parse_target(address: str, name: str = "address") -> tuple[str, int]:
     """Return the host and port to connect to for `HOST:PORT` or `https://HOST/PATH`. Raises ConfigError."""
     check_text(name, address)
     return parse_url(address, name) if is_url(address) else parse_address(address, name)
+
+
+def addresses_in(text: str) -> list[str]:
+    """Return the addresses of a syncer and its standbys, which commas separate. Raises ConfigError for too many."""
+    addresses = list(dict.fromkeys(each.strip() for each in text.split(",")))
+    if len(addresses) > ADDRESSES_MAX:
+        raise ConfigError(f"address lists {len(addresses)} places; give at most {ADDRESSES_MAX}")
+    return addresses
 
 
 def parse_url(address: str, name: str = "address") -> tuple[str, int]:

@@ -29,7 +29,7 @@ from atoll.protocol.reasons import Reason
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import CONSTANTS_BYTES_MAX, EXTRA_LENGTH_MAX, TENSORS_MAX, TensorName, TensorSpec
 
-PROTOCOL_VERSION = 10
+PROTOCOL_VERSION = 11
 ADDRESS_LENGTH_MAX = 300
 FINGERPRINT_ROWS = 32
 ROWS_MAX = 2**40
@@ -74,7 +74,7 @@ class Version(NamedTuple):
 
 
 class ContributionId(NamedTuple):
-    """[session, fragment, seq]: what a session computed on a fragment. `seq` counts in the session; 0: version 0."""
+    """[session, fragment, seq]: what a session computed on a fragment. `seq` counts in the session; 0: the values."""
 
     session: SessionId
     fragment: FragmentIndex
@@ -283,7 +283,15 @@ class RowsRequest:
     """Whether to refuse the request if its checksums differ from another learner's. Otherwise the syncer warns."""
 
 
-LearnerMessage = Hello | Report | Heartbeat | Announce | Declare | Leave | RowsRequest
+@dataclass(frozen=True, slots=True)
+class Anchors:
+    """Answer to AnchorQuery: the newest version of each fragment on this machine; [0, 0] if it has none."""
+
+    turn: int
+    versions: PerFragment[Version]
+
+
+LearnerMessage = Hello | Report | Heartbeat | Announce | Declare | Leave | RowsRequest | Anchors
 
 
 # The syncer sends these messages to a learner.
@@ -356,8 +364,27 @@ class SeedRequest:
 
 
 @dataclass(frozen=True, slots=True)
+class AnchorQuery:
+    """The syncer has lost the values of these fragments (R12). Drop their downloads, and answer with Anchors."""
+
+    turn: int
+    lost: PerFragment[bool]
+
+
+@dataclass(frozen=True, slots=True)
+class AnchorRequest:
+    """Asks this learner to upload the anchor that it named in Anchors, with `seq` 0 and `turn` as its admission."""
+
+    fragment: FragmentIndex
+    version: Version
+    turn: int
+    exact: bool = False
+    """In fp32, as it was received."""
+
+
+@dataclass(frozen=True, slots=True)
 class SeedProgress:
-    """Bytes of version 0 keep arriving from learner `name`, and this many fragments are complete."""
+    """Bytes of version 0, or of a lost model, keep arriving from learner `name`; this many fragments are complete."""
 
     name: LearnerName
     fragments: int
@@ -475,6 +502,8 @@ SyncerMessage = (
     | ShardsAt
     | Refuse
     | SeedRequest
+    | AnchorQuery
+    | AnchorRequest
     | SeedProgress
     | Pace
     | Outcome

@@ -29,10 +29,7 @@ class ReasonCode(StrEnum):
 
     # a contribution was not merged
     RUN_ENDING = "run_ending", "the run is ending"
-    MODEL_LOST = (
-        "model_lost",
-        "the files of the model are lost, and the syncer waits for a learner to upload its values",
-    )
+    UNDONE = "undone", "its merge was lost with a syncer or a shard"
     SLOT_CLOSED = (
         "slot_closed",
         "its slot had closed",
@@ -99,6 +96,7 @@ class ReasonCode(StrEnum):
     DIVERGED = "diverged", "diverged", "look at its data, lower its learning rate, clip gradients"
     REPLACED = "replaced", "replaced by a newer session"
     ROLLED_BACK = "rolled_back", "the run was rolled back"
+    ALL_LOST = "all_lost", "the run returned to a checkpoint, because nobody held its newer model"
     EVICTED = "evicted", "evicted"
     OTHER_DATA = (
         "other_data",

@@ -22,8 +22,9 @@ from typing import NamedTuple
 
 import msgspec
 
+from atoll.common.bucket import Location
 from atoll.errors import ConfigError, JoinError
-from atoll.protocol.channel import check_text, is_url, load_token, parse_target
+from atoll.protocol.channel import addresses_in, check_text, is_url, load_token, parse_target
 from atoll.protocol.sites import OWNER, site_of_token
 from atoll.protocol.tls import Tls, load_tls
 
@@ -47,7 +48,7 @@ class Access(NamedTuple):
     """How to reach a syncer."""
 
     address: str
-    """HOST:PORT, or a URL for WebSocket."""
+    """HOST:PORT, or a URL for WebSocket. Those of standbys follow after commas."""
     token: str = ""
     tls: Tls = Tls()
     run_id: str = ""
@@ -104,7 +105,8 @@ def read_ticket(line: str) -> Ticket:
         if checksum != _checksum(body):
             raise ValueError
         ticket = Ticket(*msgspec.msgpack.decode(body, type=tuple[str, str, str, bytes]))
-        parse_target(ticket.address)
+        for address in addresses_in(ticket.address):
+            parse_target(address)
         if str(ticket) != text:
             raise ValueError
     except (ValueError, msgspec.DecodeError, ConfigError):
@@ -150,11 +152,12 @@ def access_to(source: str, environ: Mapping[str, str] = os.environ) -> Access:
         return read_ticket(source).access
     if is_path(source):
         return ticket_in(Path(source)).access
-    parse_target(source)
+    for address in addresses_in(source):
+        parse_target(address)
     if is_ticket(environ.get(JOIN, "")):
         return read_ticket(environ[JOIN]).access._replace(address=source)
     access = Access(source, load_token(environ), load_tls(environ))
-    if is_url(source) and not access.tls:
+    if any(map(is_url, addresses_in(source))) and not access.tls:
         raise ConfigError(f"the address {source} is not enough to join; set {JOIN} to the run's ticket")
     return access
 
@@ -166,23 +169,24 @@ def site_of(source: str) -> str:
     return OWNER
 
 
-def is_over(directory: str) -> bool:
+def is_over(directory: str | Location) -> bool:
     """Whether the run in this directory, or with this ticket file, is over, so that nobody can join it."""
     with contextlib.suppress(OSError):
-        return _ticket_file(Path(directory)).read_text().strip() == OVER
+        path = Path(directory) if isinstance(directory, str) else directory
+        return _ticket_file(path).read_bytes().strip() == OVER.encode()
     return False
 
 
-def _ticket_file(path: Path) -> Path:
+def _ticket_file(path: Location) -> Location:
     return path / TICKET_FILE if path.is_dir() else path
 
 
-def ticket_in(path: Path) -> Ticket:
+def ticket_in(path: Location) -> Ticket:
     """Read a ticket file, or that of a run's directory. Raises JoinError if there is none, or ConfigError."""
     file = _ticket_file(path)
     try:
-        with file.open(encoding="ascii") as opened:
-            text = opened.read(LENGTH_MAX + 1)
+        with file.open("rb") as opened:
+            text = opened.read(LENGTH_MAX + 1).decode("ascii")
     except FileNotFoundError:
         raise JoinError(f"no syncer has written a join ticket to {file} yet; is it running?") from None
     except (OSError, UnicodeDecodeError) as error:

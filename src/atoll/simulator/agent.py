@@ -36,6 +36,7 @@ from atoll.protocol.agent_messages import AgentHistory, InboxFreed, MessageRecei
 from atoll.protocol.messages import (
     PROTOCOL_VERSION,
     Admitted,
+    AnchorQuery,
     ContributionId,
     Hello,
     Merged,
@@ -79,6 +80,7 @@ class SimAgent:
         self.uploads: dict[int, Any] = {}
         """Upload buffers: the captured contribution of each fragment."""
         self.spares: dict[int, Any] = {}
+        self.copies: dict[int, Any] = {}
         self.inboxes: dict[int, Any] = {}
         """Inboxes with downloaded payloads."""
         self.refusals: list[str] = []
@@ -186,6 +188,7 @@ class SimAgent:
         agent = SimAgent(self._world, self._syncer, self.spec, past)
         agent.session, agent.learner = self.session, self.learner
         agent.uploads, agent.spares, agent.inboxes = self.uploads, self.spares, self.inboxes
+        agent.copies = self.copies
         agent.up_rate, agent.down_rate = self.up_rate, self.down_rate
         self._world.replace_agent(self, agent, past)
         agent.start()
@@ -243,7 +246,7 @@ class SimAgent:
         self.note_line()
 
     def _to_syncer(self, action: ToSyncer) -> None:
-        stream, message = self.stream, action.message
+        stream, message = self.stream, self._world.as_sent(self, action.message)
         if stream is not None:
             self.up.send(lambda: self._arrive(stream, message))
 
@@ -288,6 +291,7 @@ class SimAgent:
         if isinstance(message, Welcome):
             self.note_line()
             self._welcomed = True
+            self._world.checkers.transfers.connected(self)
             if message.term > self.core._term:
                 self._world.checkers.transfers.new_syncer(self)
             session = SessionId(self.spec.name, message.generation)
@@ -300,9 +304,12 @@ class SimAgent:
             self._world.checkers.transfers.told(self, message)
         if isinstance(message, Admitted):
             self._world.checkers.transfers.admitted(self, message)
+        if isinstance(message, AnchorQuery):
+            self._world.checkers.transfers.queried(self, message)
         if isinstance(message, Refuse):
             self.refusals.append(message.kind)
         self._feed(FromSyncer(message))
+        self._world.after_delivery(self, message)
 
     def stream_closed_by_syncer(self, stream: int) -> None:
         def lost() -> None:
@@ -357,7 +364,7 @@ class SimAgent:
             elif transfer.stopped:
                 answer("unwanted")
             else:
-                payload = self.uploads.get(fragment)
+                payload = (self.copies if action.anchor else self.uploads).get(fragment)
 
                 def arrive() -> None:
                     if self._sending.get((action.shard, fragment, seq)) is transfer:

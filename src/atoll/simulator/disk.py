@@ -38,10 +38,19 @@ class Disk:
         """Append to the page cache; a crash may lose the block until it is synced."""
         self._files.setdefault(name, _File()).blocks.append(block)
 
-    def retract(self, name: str, block: Any) -> None:
-        """Undo an append that failed because the disk was full."""
-        file = self._files[name]
-        file.blocks = [each for each in file.blocks if each is not block]
+    def remove(self, name: str) -> None:
+        """Remove a file, if it exists."""
+        self._files.pop(name, None)
+
+    def names(self) -> list[str]:
+        """Return the names of all files."""
+        return list(self._files)
+
+    def drop_torn(self, name: str) -> None:
+        """Cut a file off before a torn block, as the next writer of a tape does."""
+        file = self._files.setdefault(name, _File())
+        file.blocks = [each for each in file.blocks if each is not TORN]
+        file.synced = len(file.blocks)
 
     def sync_now(self, name: str) -> None:
         """Sync immediately, if the duration does not matter."""

@@ -8,7 +8,7 @@ from typing import Any
 
 from atoll.protocol.agent_messages import AgentHistory
 from atoll.protocol.config import RunConfig
-from atoll.protocol.messages import Announce, ContributionId, SessionId
+from atoll.protocol.messages import Announce, ContributionId, LearnerMessage, SessionId, SyncerMessage
 from atoll.simulator.clock import Clock
 from atoll.simulator.links import Rate
 from atoll.simulator.specs import LearnerSpec, Site
@@ -80,6 +80,13 @@ class Environment:
     def sketch_of(self, key: ContributionId) -> bytes:
         """Return the sketch of a contribution without tensors; empty: its direction is unknown."""
         return b""
+
+    def as_sent(self, agent: Any, message: LearnerMessage) -> LearnerMessage:
+        """Return the message that leaves an agent."""
+        return message
+
+    def after_delivery(self, agent: Any, message: SyncerMessage) -> None:
+        """Called after an agent has handled a message of the syncer."""
 
     def merge_is_finite(self) -> bool:
         """Whether a merge of finite inputs is finite."""

@@ -30,8 +30,11 @@ class SimulatedModel(Protocol):
     def subtract(self, fragment: int, whole: Any, sent: Any) -> Any:
         """Return the contribution that a later capture adds to an earlier one."""
 
-    def capture_seed(self, *, anchors: bool) -> list[Any]:
-        """Return version 0 of every fragment; with `anchors` the anchors instead, for a run that lost its files."""
+    def capture_seed(self) -> list[Any]:
+        """Return version 0 of every fragment."""
+
+    def copy_anchor(self, fragment: int) -> Any:
+        """Return the payload of a fragment's anchor."""
 
     def apply(self, fragment: int, payload: Any, how: str, *, subtract_sent: bool) -> None:
         """Apply an update. how: adopt | overwrite | rebase | damped."""
@@ -47,19 +50,22 @@ class SimulatedModel(Protocol):
 
 
 class Merger(Protocol):
-    """Tensors of the syncer."""
+    """Arithmetic of the syncer. A *state* is one version of a fragment, and never changes."""
 
-    def seed(self, fragment: int, payload: Any) -> None:
-        """Set version 0 of a fragment."""
+    def state_of(self, fragment: int, payload: Any, loaded: Any) -> Any:
+        """Return the state with these published values, and the momentum of the state `loaded` unless that is None."""
 
     def measured(self, found: ContributionArrived, payload: Any) -> ContributionArrived:
         """Return the result of a contribution's check, with what its values add to it."""
 
-    def merge(self, action: Merge, payloads: list[Any]) -> None:
-        """Merge contributions and stage the result."""
+    def merge(self, action: Merge, state: Any, payloads: list[Any]) -> Any:
+        """Return the state after a merge."""
 
-    def published(self, fragment: int) -> Any:
-        """Publish the staged version and return its payload."""
+    def payload(self, state: Any) -> Any:
+        """Return the values that learners receive."""
+
+    def hash(self, state: Any) -> str:
+        """Return the hash of the payload."""
 
 
 class FakeModel:
@@ -87,9 +93,10 @@ class FakeModel:
     def subtract(self, fragment: int, whole: Any, sent: Any) -> Any:
         return whole - sent
 
-    def capture_seed(self, *, anchors: bool) -> list[Any]:
-        if anchors:
-            return list(self.anchors)
+    def copy_anchor(self, fragment: int) -> int | None:
+        return self.anchors[fragment]
+
+    def capture_seed(self) -> list[Any]:
         assert set(self.displacement) <= {0, OWN_WEIGHTS}, "version 0 must come from an untrained learner"
         return [0] * len(self.displacement)
 
@@ -121,20 +128,19 @@ class FakeMerger:
 
     def __init__(self, world: Environment) -> None:
         self._world = world
-        self._theta = [0] * world.config.fragments
-        self._staged = [0] * world.config.fragments
 
-    def seed(self, fragment: int, payload: Any) -> None:
-        assert payload == 0 or self._theta[fragment], "version 0 already contains work"
-        self._staged[fragment] = payload
+    def state_of(self, fragment: int, payload: Any, loaded: Any) -> int:
+        return int(payload)
 
     def measured(self, found: ContributionArrived, payload: Any) -> ContributionArrived:
         return replace(found, sketch=self._world.sketch_of(found.id))
 
-    def merge(self, action: Merge, payloads: list[Any]) -> None:
+    def merge(self, action: Merge, state: int, payloads: list[int]) -> int:
         assert all(each.weight > 0 and 0 < each.shrink <= 1 for each in action.inputs)
-        self._staged[action.fragment] = self._theta[action.fragment] + sum(payloads)
+        return state + sum(payloads)
 
-    def published(self, fragment: int) -> int:
-        self._theta[fragment] = self._staged[fragment]
-        return self._theta[fragment]
+    def payload(self, state: int) -> int:
+        return state
+
+    def hash(self, state: int) -> str:
+        return str(state)

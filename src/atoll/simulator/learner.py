@@ -49,6 +49,7 @@ class Agent(Protocol):
     learner: SimLearner | None
     uploads: dict[int, Any]
     spares: dict[int, Any]
+    copies: dict[int, Any]
     inboxes: dict[int, Any]
 
     def feed(self, event: ToAgent, /) -> None: ...
@@ -98,7 +99,6 @@ class SimLearner:
         self.hung_until_ns = 0
         self.slow = 1.0
         self.alive = True
-        self._continues = before is not None
         self._chance = random.Random(f"{world.seed}/{session.name}/{session.generation}")
         self._queue: deque[LearnerEvent] = deque()
         self._blocked_since_ns: int | None = world.clock.now_ns
@@ -116,19 +116,9 @@ class SimLearner:
         return self._blocked_since_ns is not None
 
     @property
-    def holds(self) -> bool:
-        """Whether it is running with values of the run's model and was not asked to leave."""
-        return self.alive and self._terminated_ns is None and self.trained
-
-    @property
     def terminated(self) -> bool:
         """Whether it has received SIGTERM."""
         return self._terminated_ns is not None
-
-    @property
-    def trained(self) -> bool:
-        """Whether it has ever had values of the run's model, in this session or an earlier one."""
-        return self.machine.state != "joining" or self._continues
 
     @property
     def queued(self) -> Iterable[LearnerEvent]:
@@ -223,9 +213,9 @@ class SimLearner:
             case Revert():
                 self.body.revert(action.fragment)
             case CaptureSeed():
-                self._capture_seed(action)
+                self.agent.uploads.update(enumerate(self.body.capture_seed()))
             case CopyOut():
-                pass
+                self.agent.copies[action.fragment] = self.body.copy_anchor(action.fragment)
             case _:
                 assert_never(action)
         return DONE
@@ -256,12 +246,6 @@ class SimLearner:
     def _end_copies(self) -> None:
         if ready := self._core.executor.ready:
             self._call_core(self._core.end_copies, ready)
-
-    def _capture_seed(self, action: CaptureSeed) -> None:
-        payloads = self.body.capture_seed(anchors=action.anchors)
-        if action.anchors:
-            self._world.checkers.waits.uploaded(self, payloads)
-        self.agent.uploads.update(enumerate(payloads))
 
     def _apply(self, action: ApplyUpdate) -> PendingCopy:
         assert tuple(action.version) > self.held[action.fragment], "updates are applied once, and versions only grow"

@@ -17,33 +17,34 @@ from atoll.protocol.messages import Announce, ContributionId, Merged, SessionId,
 from atoll.simulator.disk import Disk
 from atoll.simulator.environment import Environment
 from atoll.simulator.links import Line
-from atoll.storage.records import StagedFile
 from atoll.syncer.machine.events import (
     Accept,
     ContributionArrived,
     Discard,
-    DiskFailed,
-    DropSeed,
-    ExpectSeed,
+    DropValues,
+    ExpectValues,
     FromShard,
     Hold,
+    Load,
+    Loaded,
     Merge,
     MergeDone,
+    Prune,
     Publish,
-    SeedArrived,
-    SeedStaged,
+    Save,
+    Saved,
+    SaveFailed,
     ShardAction,
     ShardAnswer,
     ShardBack,
     ShardLost,
-    Stage,
-    StageDone,
-    StageSeed,
     SyncerEvent,
+    ValuesArrived,
 )
 from atoll.tensors.bits import CHAIN_MAX, PLAIN
 
-SEED_RETRY_NS = 2_000_000_000
+SAVE_MERGES = 10
+"""Duration of a checkpoint, in merges."""
 WAIT_NS = 5_000_000_000
 """How long uploads and downloads wait for the syncer's matching message, which may arrive later than they do."""
 NO_SPACE = "no space left on device"
@@ -104,9 +105,6 @@ class SimShard:
         self._session = self._session_at_syncer = 0
         """Its own session, and the one that the syncer addresses."""
         self._merger = world.make_merger(world)
-        self._files: dict[int, tuple[str, Version]] = {}
-        """File and version of each fragment's newest merge. Files on disk survive a crash."""
-        self._committed: dict[int, tuple[Version, Any]] = {}
         self._begin()
 
     def _begin(self) -> None:
@@ -123,8 +121,13 @@ class SimShard:
         self._early: dict[Callable[[], bool], Callable[[], None]] = {}
         """Uploads and downloads that arrived before the syncer's message about them: a function that returns True once
         it could handle them, and a callback for a broken connection."""
-        self._seed: ExpectSeed | None = None
-        self._seed_from: dict[int, SessionId] = {}
+        self._wanted: dict[int, ExpectValues] = {}
+        self._turns: dict[int, int] = {}
+        """Newest request for each fragment's values."""
+        self.states: dict[int, Any] = {}
+        """Committed states, by fragment."""
+        self._made: dict[int, Any] = {}
+        self._loaded: dict[int, Any] = {}
         self._chains: dict[int, tuple[Version, tuple[tuple[Version, int], ...]]] = {}
         """Version and chain of each fragment's newest merge."""
         self.published: dict[int, Published] = {}
@@ -149,16 +152,20 @@ class SimShard:
                 self._discard(action)
             case Merge():
                 self._merge(action)
-            case Stage():
-                self._stage(action)
             case Publish():
                 self._publish(action)
-            case ExpectSeed():
-                self._expect_seed(action)
-            case StageSeed():
-                self._stage_seed()
-            case DropSeed():
-                self._drop_seed(action)
+            case ExpectValues():
+                self._made.pop(action.fragment, None)
+                self._wanted[action.fragment], self._turns[action.fragment] = action, action.turn
+            case DropValues():
+                self._made.pop(action.fragment, None)
+                self._wanted.pop(action.fragment, None)
+            case Save():
+                self._save(action)
+            case Load():
+                self._load(action)
+            case Prune():
+                self._prune(action)
             case _:
                 assert_never(action)
         if self._early:
@@ -211,11 +218,6 @@ class SimShard:
         for agent in self._world.processes:
             agent.shard_died(self.number)
 
-    def lose_files(self) -> None:
-        """Simulate the loss of its disk."""
-        self._files.clear()
-        self._committed.clear()
-
     def go_on(self) -> None:
         """Continue beside a restarted syncer."""
         self.alive, self._session_at_syncer = True, self._session
@@ -230,22 +232,24 @@ class SimShard:
 
         self._send_syncer(lambda: syncer.awake(back))
 
-    # ------------------------------------------------------------ merge, stage, adopt, serve (R11)
+    # ------------------------------------------------------------ merge and serve (R11)
 
     def _merge(self, action: Merge) -> None:
         world = self._world
-        if self._syncer.disk.full:
-            self._later(self._merge_ns, lambda: self._answer(DiskFailed(action.slot, NO_SPACE)))
-            return
         payloads = [self._arrived[each.id] for each in action.inputs]
-        self._merger.merge(action, payloads)
+        assert self.published[action.fragment].version == action.base
+        made = self._made[action.fragment] = self._merger.merge(action, self.states[action.fragment], payloads)
         coded_bytes = 0 if action.bits == PLAIN else world.wire_bytes(action.fragment, action.bits)
         chain = (*self.published[action.fragment].chain, (action.base, coded_bytes)) if coded_bytes else ()
         self._chains[action.fragment] = action.version, chain[-CHAIN_MAX:]
-        self._files[action.fragment] = self._name(action.file), action.version
         size_bytes = self.part_bytes(world.fragment_bytes[action.fragment]) * (2 if action.exact else 1)
         done = MergeDone(
-            action.slot, world.merge_is_finite(), "update", size_bytes, 1.0, coded_bytes=self.part_bytes(coded_bytes)
+            action.slot,
+            world.merge_is_finite(),
+            self._merger.hash(made),
+            size_bytes,
+            1.0,
+            coded_bytes=self.part_bytes(coded_bytes),
         )
         self._later(self._merge_duration_ns(), lambda: self._answer(done))
 
@@ -257,36 +261,14 @@ class SimShard:
         """Return the size of one shard's part, rounded up."""
         return -(-size_bytes // len(self._syncer.shards))
 
-    def _name(self, file: str) -> str:
-        """Return the shard's own name for a file."""
-        return f"{self.number}/{file}" if self._apart else file
-
-    def _stage(self, action: Stage) -> None:
-        file, version = self._files[action.fragment]
-
-        def filed(ok: bool) -> None:
-            self._world.checkers.staged(action.fragment)
-            done = StageDone(action.slot, (StagedFile(file, {}),))
-            self._answer(done if ok else DiskFailed(action.slot, NO_SPACE))
-
-        self._write(file, version, filed)
-
-    def _write(self, file: str, version: Version, then: Callable[[bool], None]) -> None:
-        session = self._session
-        self._syncer.disk.replace(file, version, lambda ok: then(ok) if session == self._session else None)
-
     def _publish(self, action: Publish) -> None:
-        """Adopt a version and serve it; after a crash it is read from disk."""
-        fragment, version = action.fragment, action.version
-        [file] = [each.name for each in action.staged if each.name.startswith(self._name(""))]
-        assert self._syncer.disk.safe(file) == [version], f"shard {self.number} has no {version} of {fragment}"
-        if self._committed.get(fragment, (None, None))[0] != version:
-            assert self._files[fragment] == (file, version)
-            self._committed[fragment] = version, self._merger.published(fragment)
-        payload = self._committed[fragment][1]
-        made, chain = self._chains.get(fragment, (None, ()))
-        chain = chain if made == version else ()
-        self.published[fragment] = Published(version, action.slot, dict(action.merged), payload, chain)
+        fragment, loaded = action.fragment, self._loaded.pop(action.fragment, None)
+        state = self.states[fragment] = self._made.pop(fragment, loaded)
+        made, chain = self._chains.pop(fragment, (None, ()))
+        payload, chain = self._merger.payload(state), chain if made == action.version else ()
+        self._wanted.pop(fragment, None)
+        self.published[fragment] = Published(action.version, action.slot, dict(action.merged), payload, chain)
+        self._world.checkers.values.served(fragment, self.published[fragment])
 
     def serve(self, fragment: int, version: Version, answer: Callable[[Published | None], None]) -> None:
         """Start a download of at least this version. The answer is None if the shard is dead or does not have it."""
@@ -314,51 +296,50 @@ class SimShard:
 
         self._later(WAIT_NS, lambda: self.awake(over))
 
-    # ------------------------------------------------------------ version 0 (R22)
+    # ------------------------------------------------------------ checkpoints and values (R12, R39)
 
-    def _expect_seed(self, action: ExpectSeed) -> None:
-        self._seed = action
+    def _save(self, action: Save) -> None:
+        states, session = self._made | self.states, self._session
+        hashes = tuple(self._merger.hash(states[index]) for index in range(self._world.config.fragments))
 
-    def _drop_seed(self, action: DropSeed) -> None:
-        self._seed = None
-        self._seed_from.clear()
+        def stored(ok: bool) -> None:
+            if session == self._session:
+                self._answer(Saved(action.name, hashes) if ok else SaveFailed(action.name, NO_SPACE, no_space=True))
 
-    def _stage_seed(self) -> None:
-        """Write all fragments, one file each; retries while the disk is full."""
-        sizes, seed = self._world.fragment_bytes, self._seed
-        assert seed is not None
-        self._world.checkers.seed_staged(self._seed_from, seed.session)
+        file, disk = f"{action.name}/{self.number}", self._syncer.disk
+        self._later(SAVE_MERGES * self._merge_duration_ns(), lambda: disk.replace(file, (action.full, states), stored))
 
-        def filed(ok: bool, fragment: int) -> None:
-            if seed is not self._seed:
-                return
-            if not ok:
-                self._later(SEED_RETRY_NS, lambda: self._stage_seed() if seed is self._seed else None)
-            elif fragment == len(sizes) - 1:
-                staged = tuple((StagedFile(self._name(name), {}),) for name in seed.files)
-                parts = tuple(map(self.part_bytes, sizes))
-                self._answer(SeedStaged(staged, ("v0",) * len(sizes), parts, seed.turn))
-            else:
-                write(fragment + 1)
+    def _load(self, action: Load) -> None:
+        self.states, self.published, self._made, self._loaded, self._wanted, self._chains = {}, {}, {}, {}, {}, {}
+        answer, merger = Loaded(action.turn), self._merger
+        for checkpoint in action.checkpoints:
+            found = self._syncer.disk.safe(f"{checkpoint.name}/{self.number}")
+            if not found:
+                answer = Loaded(action.turn, checkpoint.name, "a file is missing")
+                break
+            [(full, states)] = found
+            for index, state in states.items():
+                before = self._loaded.get(index)
+                self._loaded[index] = state if full else merger.state_of(index, merger.payload(state), before)
+        self._later(self._merge_duration_ns(), lambda: self._answer(answer))
 
-        def write(fragment: int) -> None:
-            self._files[fragment] = file, version = self._name(seed.files[fragment]), seed.version
-            self._write(file, version, lambda ok: filed(ok, fragment))
+    def _prune(self, action: Prune) -> None:
+        for file in self._syncer.disk.names():
+            name, _, shard = file.partition("/")
+            if shard == str(self.number) and name <= action.newest and name not in action.kept:
+                self._syncer.disk.remove(file)
 
-        write(0)
-
-    def _seed_arrived(self, key: ContributionId, payload: Any, admission: int, answer: Answer) -> bool:
-        """Handle a fragment of version 0; return False if the syncer's message about its sender has not arrived yet."""
-        seed = self._seed
-        if seed is None or seed.turn < admission:
+    def _values_arrived(self, key: ContributionId, payload: Any, admission: int, answer: Answer) -> bool:
+        """Handle the values of a fragment; return False if the syncer's request for them has not arrived yet."""
+        fragment, wanted = key.fragment, self._wanted.get(key.fragment)
+        if self._turns.get(fragment, -1) < admission:
             return False
-        if key.session != seed.session or seed.turn > admission:
+        if wanted is None or (wanted.session, wanted.turn) != (key.session, admission):
             answer("unwanted")
             return True
-        self._world.checkers.waits.arrived_again(key.session, key.fragment, payload)
-        self._merger.seed(key.fragment, payload)
-        self._seed_from[key.fragment] = key.session
-        self._answer(SeedArrived(key.session, key.fragment, True, True, seed.turn))
+        made = self._made[fragment] = self._merger.state_of(fragment, payload, self._loaded.get(fragment))
+        del self._wanted[fragment]
+        self._answer(ValuesArrived(fragment, admission, True, self._merger.hash(made)))
         answer("ok")
         return True
 
@@ -394,7 +375,7 @@ class SimShard:
 
         def check() -> bool:
             if key.seq == 0:
-                return self._seed_arrived(key, payload, admission, answer)
+                return self._values_arrived(key, payload, admission, answer)
             return self._upload_arrived(key, payload, admission, answer)
 
         if not self.alive:

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import random
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Protocol
 
 from atoll.common.state_machine import SetTimer, Wake
 from atoll.protocol.messages import Announce, ContributionId, Hello, SyncerMessage
+from atoll.protocol.reasons import ReasonCode
 from atoll.simulator.clock import Timer
 from atoll.simulator.disk import Disk
 from atoll.simulator.environment import Environment
-from atoll.simulator.shard import NO_SPACE, Published, SimShard, whole_norm
-from atoll.storage.committed import Committed
-from atoll.storage.records import Record
+from atoll.simulator.shard import Published, SimShard, whole_norm
+from atoll.simulator.superseded import Superseded
+from atoll.storage.records import Checkpoint, Record
+from atoll.storage.reopening import reopening_lines
 from atoll.storage.run_snapshot import RunSnapshot
 from atoll.syncer.machine.events import (
     ClockJumped,
@@ -21,11 +25,11 @@ from atoll.syncer.machine.events import (
     Commit,
     CommitDone,
     Discard,
-    DiskFailed,
     Notice,
     Paused,
     Publish,
     Received,
+    RollBack,
     RunOver,
     Send,
     Started,
@@ -37,9 +41,11 @@ from atoll.syncer.machine.events import (
     WriteModel,
 )
 from atoll.syncer.machine.syncer import Syncer
+from atoll.syncer.machine.tuning import in_force
 
 PAUSED_NS = 1_000_000_000
 """Time until a paused run is resumed."""
+RETRY_NS = 1_000_000_000
 
 
 class Peer(Protocol):
@@ -83,6 +89,7 @@ class SimSyncer:
         self.tape: list[Record] = []
         self.notices: list[str] = []
         self.streams: dict[int, Peer] = {}
+        self._closing: dict[int, Peer] = {}
         self.over = False
         self.models_written = 0
         """Number of models written before the end of the run."""
@@ -91,10 +98,12 @@ class SimSyncer:
         self.published: dict[int, Published] = {}
         """Newest published version of each fragment."""
         self._truths: dict[ContributionId, tuple[bool, bool, float]] = {}
-        self.committed = Committed()
-        """Committed fragments according to the synced lines."""
-        self.lost = False
-        """Whether the files of the committed fragments are lost (R12)."""
+        self._commits: deque[Record] = deque()
+        self._held: deque[Callable[[], None]] | None = None
+        """What waits for a line with `sync`, while the store fails; None: nothing has to wait."""
+        self._flushing = False
+        self._superseded: list[Superseded] = []
+        self._chance = random.Random(f"syncer/{world.seed}")
         self._asleep_since_ns: int | None = None
         self._queue: deque[Callable[[], None]] = deque()
         self._timer = Timer(world.clock, self.living(lambda: self.feed(Wake())))
@@ -114,48 +123,67 @@ class SimSyncer:
 
     # ------------------------------------------------------------ death and return (R11, R13)
 
-    def die(self, for_ns: int, *, lost: bool = False) -> bool:
-        """Simulate kill -9 of the syncer and its shards, followed by a restart from disk after a time.
+    def die(self, for_ns: int, *, machine: bool = False, lingers_ns: int = 0) -> bool:
+        """Simulate kill -9 of the syncer and its shards, followed by a restart from the store after a time.
 
-        lost: only the tape survives.
+        machine: lines that were not stored may be lost. lingers_ns: it is only cut off from the store, and keeps its
+        learners for so long.
         """
-        if not self.alive or self._asleep_since_ns is not None:
+        if not self.alive or self.asleep or self.over:
             return False
-        self.alive = False
+        old = Superseded(self._world.clock, self.core, self.streams | self._closing, blocked=self._held is not None)
+        if lingers_ns:
+            self._superseded.append(old)
+            self._world.clock.call_after(lingers_ns, old.exit)
+        else:
+            old.exit()
+        self.alive, self.streams, self._closing, self._held, self._flushing = False, {}, {}, None, False
         self._term += 1
-        streams, self.streams = self.streams, {}
-        for stream, peer in streams.items():
-            peer.syncer_died(stream)
+        self._commits.clear()
         for shard in self.shards:
             shard.halt()
-            if lost:
-                shard.lose_files()
-        self.lost |= lost and bool(self.committed.rows())
+        if machine:
+            self.disk.crash(self._chance)
+            self.disk.drop_torn("tape")
         self._world.clock.call_after(for_ns, self._restart)
         return True
 
-    def _restart(self) -> None:
-        """Restart. All written lines are there, synced or not, because the page cache survives a process."""
-        records = self.disk.read("tape")
-        previous = {id(record) for record in self.tape}
-        for record in records:
-            if id(record) not in previous:  # this line's commit was in progress, and now counts
-                self.tape.append(record)
-                self.committed.feed(record)
-        standing = RunSnapshot(self._world.config.norm_steps_max)
-        for record in records:
-            standing.feed(record)
+    def roll_back(self, target: Checkpoint, code: ReasonCode, for_ns: int = 0) -> bool:
+        """End the syncer, and return the run to a checkpoint. False if the syncer cannot end now."""
+        term = self._term
+        if not self.die(for_ns):
+            return False
+        snapshot = self.snapshot()
+        length = in_force(self._world.config, snapshot.record().changes).length
+        for line in reopening_lines(snapshot, target, length, term, self._world.clock.now_ns, code):
+            self.disk.append("tape", line)
         self.disk.sync_now("tape")
+        return True
+
+    def snapshot(self) -> RunSnapshot:
+        """Return the state of the run according to all written lines: the page cache survives a process."""
+        snapshot = RunSnapshot(self._world.config.norm_steps_max)
+        for record in self.disk.read("tape"):
+            snapshot.feed(record)
+        return snapshot
+
+    def _restart(self) -> None:
+        self.disk.sync_now("tape")
+        records, snapshot = self.disk.read("tape"), self.snapshot()
+        stored, known = set(map(id, records)), set(map(id, self.tape))
+        # The commit of a new line was in progress, and now counts.
+        self.tape[:] = [each for each in self.tape if id(each) in stored] + [r for r in records if id(r) not in known]
         self.alive = True
         self.core = self._machine(len(self.shards))
         self._timer = Timer(self._world.clock, self.living(lambda: self.feed(Wake())))
         self._truths.clear()
-        self._world.checkers.syncer_restarts()
+        self._world.checkers.syncer_restarts(lines_lost=not known <= stored)
         for shard in self.shards:
             shard.go_on()
-        self.feed(Started(self._term, False, standing.record(), standing.committed.rows(), self.lost))
+        committed = snapshot.committed
+        self.feed(Started(self._term, False, snapshot.record(), committed.rows(), committed.checkpoints))
 
-    def living(self, act: Callable[..., None]) -> Callable[..., None]:
+    def living(self, act: Callable[..., object]) -> Callable[..., Any]:
         """Wrap a callback so that it does nothing if the syncer has died since."""
         term = self._term
         return lambda *found: act(*found) if term == self._term else None
@@ -189,11 +217,14 @@ class SimSyncer:
             case CloseStream():
                 self._close_stream(action)
             case RunOver():
-                self._run_over(action)
+                self._outward(self._run_over)
             case WriteModel():
                 self.models_written += 1
             case Paused():
-                self._world.clock.call_after(0, lambda: self.die(PAUSED_NS))
+                self._outward(lambda: self._soon(lambda: self.die(PAUSED_NS)))
+            case RollBack():
+                self._world.checkers.rolls_back(action.checkpoint)
+                self._when_stored(lambda: self._soon(lambda: self.roll_back(action.checkpoint, ReasonCode.ALL_LOST)))
             case _:
                 self._send_shards(action)
 
@@ -234,18 +265,36 @@ class SimSyncer:
         agent = self.streams.get(action.stream)
         if agent is not None:
             self._world.checkers.sent(action.stream, agent.name, action.message)
-            agent.receive(action.stream, action.message)
+            self._outward(partial(agent.receive, action.stream, action.message))
 
     def _close_stream(self, action: CloseStream) -> None:
         agent = self.streams.pop(action.stream, None)
         if agent is not None:
-            agent.stream_closed_by_syncer(action.stream)
+            self._closing[action.stream] = agent
+            self._outward(lambda: self._closing.pop(action.stream).stream_closed_by_syncer(action.stream))
 
     def _write(self, action: Write) -> None:
         self.tape.append(action.record)
         self.disk.append("tape", action.record)
-        if action.sync:
+        if action.sync and (self.disk.full or self._held is not None):
+            self._when_stored(lambda: None)
+        elif action.sync:
             self.disk.sync_now("tape")
+
+    def _outward(self, act: Callable[[], None]) -> None:
+        if self._held is None:
+            act()
+        else:
+            self._held.append(act)
+
+    def _when_stored(self, act: Callable[[], None]) -> None:
+        self._held = self._held or deque()
+        self._held.append(act)
+        self._flush()
+
+    def _soon(self, act: Callable[[], object]) -> None:
+        """Call `act` after the present event."""
+        self._world.clock.call_after(0, self.living(lambda: self.awake(self.living(act))))
 
     def _send_shards(self, action: Any) -> None:
         """Send an action to all connected shards; others receive it when they are back."""
@@ -258,10 +307,8 @@ class SimSyncer:
 
     def _publish(self, action: Publish) -> None:
         self._send_shards(action)
-        previous = self.published.get(action.fragment)
         found = self.published[action.fragment] = Published(action.version, action.slot, dict(action.merged))
-        if previous is None or previous.version != action.version:
-            self._world.checkers.published(action.fragment, found)
+        self._world.checkers.published(action.fragment, found)
 
     def truth(self, key: ContributionId, announce: Announce) -> tuple[bool, bool, float]:
         """Return (hash ok, finite, norm) of a contribution, equal for all its parts and repetitions."""
@@ -271,26 +318,40 @@ class SimSyncer:
         return self._truths[key]
 
     def _commit(self, action: Commit) -> None:
-        """Write and sync the line that commits a slot."""
         self._world.checkers.committing(action.record)
+        self.disk.append("tape", action.record)
+        self._commits.append(action.record)
+        self._flush()
 
-        def lined(ok: bool) -> None:
-            if ok:
-                self.tape.append(action.record)
-                self.committed.feed(action.record)
-                self.lost &= bool(action.slot)
-            else:
-                self.disk.retract("tape", action.record)
-            self.feed(CommitDone(action.slot) if ok else DiskFailed(action.slot, NO_SPACE))
+    def _flush(self) -> None:
+        """Store the lines so far, retrying while that fails. Then finish the commits, and release what waits."""
+        if self._flushing or not (self._commits or self._held):
+            return
+        self._flushing, commits, held = True, len(self._commits), len(self._held or ())
 
-        if not self.disk.full:
-            self.disk.append("tape", action.record)
-        self.disk.sync("tape", self.living(lined))
+        def stored(ok: bool) -> None:
+            if not ok:
+                self._world.clock.call_after(RETRY_NS, self.living(again))
+                return
+            for _ in range(held):
+                assert self._held is not None
+                self._held.popleft()()
+            self._held = self._held or None
+            for _ in range(commits):
+                self.tape.append(record := self._commits.popleft())
+                self.feed(CommitDone(record))
+            again()
+
+        def again() -> None:
+            self._flushing = False
+            self._flush()
+
+        self.disk.sync("tape", self.living(lambda ok: self.awake(self.living(partial(stored, ok)))))
 
     def _set_timer(self, action: SetTimer) -> None:
         self._timer.set(action.at_ns)
 
-    def _run_over(self, action: RunOver) -> None:
+    def _run_over(self) -> None:
         self.over = True
 
     # ------------------------------------------------------------ called by the network
@@ -313,6 +374,10 @@ class SimSyncer:
         self.awake(closed)
 
     def received(self, stream: int, message: object) -> None:
+        for old in self._superseded:
+            if stream in old.streams:
+                old.feed(Received(stream, message))
+
         def read() -> None:
             if stream in self.streams:
                 self.feed(Received(stream, message))

@@ -119,7 +119,7 @@ class World(Environment):
         agent.start()
         return agent
 
-    def at(self, at_ns: int, action: Callable[[], None]) -> None:
+    def at(self, at_ns: int, action: Callable[[], object]) -> None:
         """Schedule an action at a virtual time."""
         self.clock.call_at(at_ns, action)
 
@@ -161,7 +161,8 @@ class World(Environment):
         members = ", ".join(f"{m.session} {m.state} clock {m.clock}" for m in core.roster)
         slots = ", ".join(f"{s.number} {s.state}" for s in core.slots.live.values())
         waits = ", ".join(f"{x.session} waits: {x.cause}" for x in self.sessions if x.alive and x.blocked)
-        return f"phase {core.finish.phase}, T={core.slots.reached}, slots [{slots}], members [{members}], [{waits}]"
+        phase = f"{core.finish.phase}, lost {sorted(core.fragments.lost)}"
+        return f"phase {phase}, T={core.slots.reached}, slots [{slots}], members [{members}], [{waits}]"
 
     # ------------------------------------------------------------ results
 

@@ -1,1 +1,1 @@
-"""The run's directory: tape, staged files, models."""
+"""The run's store: tape, checkpoints, models."""

@@ -1,20 +1,28 @@
-"""The newest committed version of every fragment, according to the tape.
+"""The committed versions of every fragment, and the checkpoints, according to the tape.
 
-A restarted syncer and readers of the merged model start from it. The head of each tape file repeats it, so that nobody
-has to read earlier files.
+The head of each tape file repeats them, so that nobody has to read earlier files.
 """
 
 from __future__ import annotations
 
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from atoll.protocol.messages import SessionId
 from atoll.storage.records import (
+    ABANDONED,
+    TIMED,
+    VERSION_HISTORY,
+    Checkpoint,
+    CheckpointLine,
     CommittedFragment,
+    FragmentVersion,
     HeadLine,
+    MergedWork,
     Record,
+    RecoveredLine,
     ReopenedLine,
-    RestoredLine,
     SeedLine,
     SessionEndLine,
     SlotLine,
@@ -22,60 +30,90 @@ from atoll.storage.records import (
 
 
 class Committed:
-    """Tracks committed fragments; `feed` it the records in tape order."""
+    """Folds the commits; `feed` it the records in tape order. It has no fragments before version 0."""
 
-    def __init__(self) -> None:
-        self._rows: dict[int, CommittedFragment] = {}
-        self._merged: dict[int, dict[SessionId, int]] = {}
+    def __init__(self, rows: Iterable[CommittedFragment] = (), checkpoints: Iterable[Checkpoint] = ()) -> None:
+        self._begin(rows, checkpoints)
+
+    def _begin(self, rows: Iterable[CommittedFragment], checkpoints: Iterable[Checkpoint]) -> None:
+        rows = tuple(rows)
+        self._versions = [deque(row.versions, maxlen=VERSION_HISTORY) for row in rows]
+        self._merged = [{work.session: work for work in row.merged} for row in rows]
+        self.checkpoints = tuple(checkpoints)
+        """In the order of their commits."""
 
     def feed(self, record: Record) -> None:
         """Process one record; most kinds change nothing."""
-        if isinstance(record, SlotLine) and record.merged:
-            self._set(
-                CommittedFragment(
-                    record.fragment,
-                    record.version,
-                    record.slot,
-                    record.staged,
-                    record.update_hash,
-                    merged=(),
-                    exact=record.exact,
-                )
-            )
-            self._merged[record.fragment] |= {each.id.session: each.id.seq for each in record.merged}
-        elif isinstance(record, SeedLine):
-            for fragment, staged in enumerate(record.staged):
-                previous, update_hash = self._rows.get(fragment), record.update_hashes[fragment]
-                slot = 0 if previous is None else previous.slot
-                self._set(CommittedFragment(fragment, record.version, slot, staged, update_hash, merged=()))
-        elif isinstance(record, RestoredLine):
-            row = self._rows[record.fragment]
-            new = replace(row, version=record.version, staged=record.staged, update_hash=record.update_hash)
-            self._rows[record.fragment] = new
-        elif isinstance(record, ReopenedLine):
-            for restored in record.fragments:
-                self.feed(restored)
-            self._rows = {fragment: replace(row, exact=False) for fragment, row in self._rows.items()}
-        elif isinstance(record, SessionEndLine):
-            for merged in self._merged.values():
-                merged.pop(record.session, None)
-        elif isinstance(record, HeadLine):
-            self._rows = {row.fragment: row for row in record.committed}
-            self._merged = {row.fragment: dict(row.merged) for row in record.committed}
+        match record:
+            case SlotLine() if record.merged and self._versions:
+                self._on_merge(record)
+            case SessionEndLine():
+                for merged in self._merged:
+                    merged.pop(record.session, None)
+            case CheckpointLine():
+                kept = [each for each in self.checkpoints if each.name not in record.removed]
+                self.checkpoints = (*kept, *filter(None, [record.checkpoint]))
+            case RecoveredLine() if record.undone_merges:
+                self._on_undone(record)
+            case SeedLine():
+                self._begin((CommittedFragment((each,)) for each in record.checkpoint.fragments), [record.checkpoint])
+            case ReopenedLine():
+                self._begin((CommittedFragment((each,)) for each in record.fragments), record.checkpoints)
+            case HeadLine():
+                self._begin(record.committed, record.checkpoints)
 
-    def _set(self, row: CommittedFragment) -> None:
-        self._rows[row.fragment] = row
-        self._merged.setdefault(row.fragment, {})
+    def _on_merge(self, line: SlotLine) -> None:
+        before = self.newest(line.fragment)
+        merges, tokens = before.merges + 1, before.tokens + sum(each.c_tokens for each in line.merged)
+        self._versions[line.fragment].append(
+            FragmentVersion(line.version, line.slot, line.update_hash, line.exact, merges, tokens)
+        )
+        for each in line.merged:
+            work = MergedWork(each.id.session, each.id.seq, line.slot, each.c_tokens, line.version, merges)
+            self._merged[line.fragment][work.session] = work
 
-    def row(self, fragment: int) -> CommittedFragment | None:
-        """Return the newest commit of a fragment, or None before version 0."""
-        row = self._rows.get(fragment)
-        return None if row is None else _with(row, self._merged[fragment])
+    def _on_undone(self, line: RecoveredLine) -> None:
+        fragment, merges = line.fragment, line.continues.merges
+        kept = [each for each in self._versions[fragment] if each.merges <= merges]
+        self._versions[fragment] = deque([*kept, line.continues], maxlen=VERSION_HISTORY)
+        returned = {outcome.id.session for outcome in line.returned}
+        self._merged[fragment] = {
+            session: work._replace(merges=min(work.merges, merges))
+            for session, work in self._merged[fragment].items()
+            if session not in returned
+        }
+        self.checkpoints = tuple(
+            replace(each, kind=ABANDONED) if each.kind == TIMED and each.fragments[fragment].merges > merges else each
+            for each in self.checkpoints
+        )
+
+    def newest(self, fragment: int) -> FragmentVersion:
+        """Return the newest version of a fragment."""
+        return self._versions[fragment][-1]
+
+    def model(self) -> tuple[FragmentVersion, ...]:
+        """Return the newest version of every fragment; empty before version 0."""
+        return tuple(versions[-1] for versions in self._versions)
+
+    def history(self, fragment: int) -> Sequence[FragmentVersion]:
+        """Return the newest version of a fragment and those that lead to it, oldest first."""
+        return self._versions[fragment]
+
+    def merged(self, fragment: int) -> Mapping[SessionId, MergedWork]:
+        """Return the newest merged contribution of each open session to a fragment."""
+        return self._merged[fragment]
+
+    def ancestors(self) -> list[Checkpoint]:
+        """Return the checkpoints that lead to the newest versions, oldest first."""
+        return [each for each in self.checkpoints if each.kind == TIMED]
+
+    def merges_since(self, checkpoint: Checkpoint) -> int:
+        """Return the number of merges that one of the `ancestors` lacks."""
+        return sum(now.merges - then.merges for now, then in zip(self.model(), checkpoint.fragments, strict=True))
 
     def rows(self) -> tuple[CommittedFragment, ...]:
-        """Return the newest commits of all fragments in order; empty before version 0."""
-        return tuple(_with(self._rows[fragment], self._merged[fragment]) for fragment in sorted(self._rows))
-
-
-def _with(row: CommittedFragment, merged: dict[SessionId, int]) -> CommittedFragment:
-    return replace(row, merged=tuple(sorted(merged.items())))
+        """Return the commits of all fragments, for the head of a tape file."""
+        return tuple(
+            CommittedFragment(tuple(versions), tuple(sorted(merged.values())))
+            for versions, merged in zip(self._versions, self._merged, strict=True)
+        )

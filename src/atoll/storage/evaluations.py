@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import contextlib
 import os
-from pathlib import Path
 
 import msgspec
 
 from atoll.common.atomic_files import write_all
+from atoll.common.bucket import BucketPath, Location
 
 NAME = "evals.jsonl"
 LINE_BYTES_MAX = 64 * 1024
@@ -30,19 +30,23 @@ class EvalLine(msgspec.Struct, frozen=True, kw_only=True):
     """Hash of the whole model."""
 
 
-def append_eval(run_dir: Path, line: EvalLine) -> None:
+def append_eval(run_dir: Location, line: EvalLine) -> None:
     """Append one line. On OSError, nothing of it remains in the file."""
-    with (run_dir / NAME).open("ab", buffering=0) as file:
+    path, data = run_dir / NAME, msgspec.json.encode(line) + b"\n"
+    if isinstance(path, BucketPath):
+        path.write_segment(path.stat().st_size if path.exists() else 0, data)
+        return
+    with path.open("ab", buffering=0) as file:
         stop_bytes = file.seek(0, os.SEEK_END)
         try:
-            write_all(file.fileno(), msgspec.json.encode(line) + b"\n")
+            write_all(file.fileno(), data)
         except OSError:
             with contextlib.suppress(OSError):
                 file.truncate(stop_bytes)
             raise
 
 
-def read_evals(run_dir: Path) -> list[EvalLine]:
+def read_evals(run_dir: Location) -> list[EvalLine]:
     """Return all whole lines, without those that are damaged: no run may depend on its evaluations."""
     path = run_dir / NAME
     if not path.exists():

@@ -45,7 +45,7 @@ def _probe_file(folder: Path) -> Iterator[Path]:
 
 
 def _check_required(folder: Path, path: Path) -> None:
-    """Check what tape, terms and staged files depend on: exclusive creation, sync, allocation and mapping."""
+    """Check what tape, terms and scratch files depend on: exclusive creation, sync, allocation and mapping."""
     try:
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o644)
         try:

@@ -1,7 +1,6 @@
 """Reads the merged model during a run.
 
-The tape names the committed files (R11), so the model is that of one instant of the tape. Reading takes no lock and
-writes nothing. The files that the newest line names are overwritten only after a newer line; a slow reader reads again.
+The model is that of the newest checkpoint (R39). Reading takes no lock and writes nothing.
 
 The values are those that learners receive: encoded as on the wire (often bf16), decoded, and converted to the model's
 dtype. A model read here and one downloaded from the syncer therefore have the same bits and the same hash.
@@ -20,21 +19,21 @@ from safetensors import SafetensorError, safe_open
 from safetensors.numpy import save
 
 from atoll.common.atomic_files import write_atomic
+from atoll.common.bucket import Location
 from atoll.common.limits import COUNT_MAX
-from atoll.errors import NothingMergedError, OvertakenError, RunError
+from atoll.errors import ConfigError, DamagedError, NothingMergedError, OvertakenError, RunError
+from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Version
-from atoll.storage.checkpoints import Saved, State, published_values
-from atoll.storage.records import CommittedFragment
-from atoll.storage.run_directory import STAGED_FOLDER, TAPE_FOLDER, read_layout, read_settings
-from atoll.storage.run_snapshot import RunSnapshot
-from atoll.storage.staged_fragments import StagedFragments
-from atoll.storage.tape import TapeReader, check_schema, is_written, past_of
-from atoll.tensors.codec import decode_fragment, encode_fragment
+from atoll.storage.checkpoints import CheckpointReader
+from atoll.storage.committed import Committed
+from atoll.storage.records import Checkpoint
+from atoll.storage.run_directory import TAPE_FOLDER, layout_file, read_layout, read_settings
+from atoll.storage.tape import Past, TapeReader, check_schema, is_written, past_of
+from atoll.tensors.codec import decode_fragment
 from atoll.tensors.hashing import digest_text, payload_identity
-from atoll.tensors.layout import PAYLOAD_BYTES, Layout
+from atoll.tensors.layout import Layout
 from atoll.tensors.ranges import Grid
 
-TRIES = 8
 FILE_PREFIX = "model-"
 FILE_SUFFIX = ".safetensors"
 
@@ -66,7 +65,7 @@ class MergedModel:
     aliases: Mapping[str, tuple[str, ...]]
     """Other names of tied tensors."""
     damage: tuple[str, ...] = ()
-    """Fragments that had to be read from older files, with the reason."""
+    """Why a newer model could not be read."""
 
 
 def assemble(run_id: str, layout: Layout, payload: str, fragments: Sequence[MergedFragment]) -> MergedModel:
@@ -108,21 +107,18 @@ def constants_of(layout: Layout) -> dict[str, np.ndarray]:
 
 
 class MergedReader:
-    """Reads the merged model of one run directory, repeatedly. Never writes there."""
+    """Reads the merged model of one run, repeatedly. Only `export` writes to its store.
 
-    def __init__(self, run_dir: Path) -> None:
+    Methods raise NothingMergedError before version 0.
+    """
+
+    def __init__(self, run_dir: Location) -> None:
         self._path = run_dir
-        self._folder = run_dir / STAGED_FOLDER
-        self.run_id = ""
-        self._layout: Layout | None = None
-        self._files: StagedFragments | None = None
-        self._payload = ""
-        self._shards = 1
-        self._damage: dict[int, str] = {}
         self._tape = TapeReader(run_dir / TAPE_FOLDER, whole=False)
-        self._snapshot = RunSnapshot()
+        self._committed = Committed()
+        self._tape_damage: tuple[str, ...] = ()
         check_schema(run_dir)
-        read_settings(run_dir)
+        self.run_id = str(read_settings(run_dir).get("run_id"))
 
     @property
     def over(self) -> bool:
@@ -132,127 +128,69 @@ class MergedReader:
     @property
     def ended(self) -> bool:
         """Whether the run has ended for good, rather than paused."""
-        return self.over and past_of(self._path / TAPE_FOLDER, COUNT_MAX).standing.record().phase == "over"
+        return self.over and self._past().standing.record().phase == "over"
+
+    def _past(self) -> Past:
+        return past_of(self._path / TAPE_FOLDER, COUNT_MAX, until_damage=True)
+
+    def checkpoints(self) -> list[Checkpoint]:
+        """Return the checkpoints that lead to the run's model, oldest first, according to the tape as it is now."""
+        try:
+            for entry in self._tape.entries():
+                if entry.record is not None:
+                    self._committed.feed(entry.record)
+        except DamagedError as error:
+            self._committed = self._past().standing.committed
+            self._tape_damage = (f"{error.damage}; later lines are ignored",)
+        if not (found := self._committed.ancestors()):
+            raise NothingMergedError(f"nothing is merged yet in {self._path}: it has no version 0; try again later")
+        return found
 
     def versions(self) -> tuple[Version, ...]:
         """Return the versions that `read` would return now, without reading any tensor."""
-        return tuple(row.version for row in self._rows())
-
-    def newest_slot(self) -> int:
-        """Return the newest committed slot; 0 if only version 0 exists."""
-        return max(row.slot for row in self._rows())
+        return tuple(row.version for row in self.checkpoints()[-1].fragments)
 
     def read(self) -> MergedModel:
-        """Return the model after the newest committed slot.
+        """Return the model of the newest intact checkpoint.
 
-        Raises NothingMergedError before version 0, OvertakenError if commits are replaced faster than they can be read,
-        and RunError if they are damaged or have another layout.
+        Raises OvertakenError if the syncer has removed it meanwhile, and RunError if all are damaged.
         """
-        layout = self._load_layout()
-        for _ in range(TRIES):
-            fragments = self._try_read(layout)
-            if fragments is not None:
-                model = assemble(self.run_id, layout, self._payload, fragments)
-                return replace(model, damage=tuple(self._damage.values()))
-        raise OvertakenError(
-            f"the commits of {self._path} were replaced {TRIES} times during reading; "
-            "try again from a faster disk, or export over the network"
-        )
+        damage = list[str]()
+        for checkpoint in reversed(self.checkpoints()):
+            try:
+                return replace(self.read_checkpoint(checkpoint), damage=(*self._tape_damage, *damage))
+            except DamagedError as error:
+                if checkpoint not in self.checkpoints():
+                    raise OvertakenError(
+                        f"a checkpoint of {self._path} was replaced while it was read; try again"
+                    ) from None
+                damage.append(f"the checkpoint of slot {checkpoint.slot} is skipped: {error.damage}")
+        raise RunError(f"the run in {self._path} has no intact checkpoint; {damage[0]}")
 
-    def state(self) -> State:
-        """Return the newest commits, and the state of the run at the same line of the tape."""
-        return self._rows(), self._snapshot.record()
+    def read_checkpoint(self, checkpoint: Checkpoint) -> MergedModel:
+        """Return the model of a checkpoint. Raises DamagedError, or RunError if the run's settings are damaged."""
+        layout, config = self._model_of(checkpoint)
+        reader = CheckpointReader(self._path, config, layout)
+        fragments = [
+            MergedFragment(row.version, row.slot, reader.update(checkpoint, index, exact=row.exact))
+            for index, row in enumerate(checkpoint.fragments)
+        ]
+        return assemble(self.run_id, layout, config.payload, fragments)
 
-    def read_checkpoint(self, saved: Saved) -> MergedModel:
-        """Return the model of a checkpoint. Raises RunError if it is damaged."""
-        layout, fragments = self._load_layout(), []
-        files = StagedFragments(saved.folder, layout, self._shards)
-        for row, fragment in zip(saved.checkpoint.fragments, layout.fragments, strict=True):
-            data = encode_fragment(published_values(files, row), fragment, "fp32" if row.exact else self._payload).data
-            fragments.append(MergedFragment(row.version, row.slot, data))
-        return assemble(self.run_id, layout, self._payload, fragments)
+    def export(self) -> None:
+        """Write the run's model/ from its newest checkpoint. Raises as `read_checkpoint`, or OSError."""
+        newest = self.checkpoints()[-1]
+        layout, config = self._model_of(newest)
+        CheckpointReader(self._path, config, layout).export(newest)
 
-    def _load_layout(self) -> Layout:
-        if self._layout is None:
-            layout = read_layout(self._path)
-            settings = read_settings(self._path)
-            if layout is None and "fragments" not in settings:
-                raise NothingMergedError(
-                    f"nothing is merged yet in {self._path}: no learner has joined; try again later"
-                )
-            if layout is None:
-                raise RunError(
-                    f"run {self._path} has no layout.json because an older version of Atoll created it; after the run, "
-                    "its model is in model/"
-                )
-            self.run_id, self._payload = str(settings.get("run_id")), str(settings.get("payload"))
-            if "run_id" not in settings or self._payload not in PAYLOAD_BYTES:
-                raise RunError(
-                    f"{self._path / 'run.toml'} is damaged: run_id is missing, or payload={self._payload[:40]!r} "
-                    f"is none of {', '.join(PAYLOAD_BYTES)}; after the run, the model is in model/"
-                )
-            self._layout = layout
-            shards = settings.get("shards", 1)
-            self._shards = shards if isinstance(shards, int) else 1
-            self._files = StagedFragments(self._folder, layout, self._shards)
-        return self._layout
-
-    def _rows(self) -> tuple[CommittedFragment, ...]:
-        """Return the newest commit of each fragment, according to the tape as it is now."""
-        layout = self._load_layout()
-        for entry in self._tape.entries():
-            if entry.record is not None:
-                self._snapshot.feed(entry.record)
-        rows = self._snapshot.committed.rows()
-        if not rows:
-            raise NothingMergedError(f"nothing is merged yet in {self._path}: it has no version 0; try again later")
-        if len(rows) != len(layout.fragments):
-            raise RunError(f"{self._path} holds files of two layouts; export from the directory of one run")
-        return rows
-
-    def _try_read(self, layout: Layout) -> list[MergedFragment] | None:
-        """Read all fragments; return None if newer commits replaced files or completed the slot meanwhile."""
-        before = self._rows()
-        slot = max(row.slot for row in before)
-        fragments = [self._read_fragment(layout, row) for row in before]
-        now = self._rows()
-        outdated = any(new.slot <= slot and new.version != old.version for new, old in zip(now, before, strict=True))
-        read = [merged for merged in fragments if merged is not None]
-        return read if len(read) == len(fragments) and not outdated else None
-
-    def _read_fragment(self, layout: Layout, row: CommittedFragment) -> MergedFragment | None:
-        """Read a committed fragment, or an older version if it is damaged; None if a newer commit has replaced it."""
-        assert self._files is not None
-        self._damage.pop(row.fragment, None)
-        fragment = layout.fragments[row.fragment]
-        theta = self._files.published(row.fragment, row.staged)
-        version, slot = row.version, row.slot
-        if isinstance(theta, str):
-            if self._rows()[row.fragment].version != row.version:
-                return None
-            version, slot, theta = self._read_older(self._files, row, theta)
-        payload = "fp32" if row.exact and version == row.version else self._payload
-        data = encode_fragment(theta, fragment, payload).data
-        return MergedFragment(version, slot, data)
-
-    def _read_older(
-        self, files: StagedFragments, row: CommittedFragment, reason: str
-    ) -> tuple[Version, int, np.ndarray]:
-        """Read the newest intact version before a damaged one. Raises RunError if there is none."""
-        candidates, unread = files.candidates(row.fragment)
-        reasons = [reason, *(each for each in unread if each != reason)]
-        for found in candidates:
-            if found.version >= row.version:
-                continue
-            theta = files.published(row.fragment, found.staged)
-            if not isinstance(theta, str):
-                self._damage[row.fragment] = (
-                    f"a commit of fragment {row.fragment} is damaged or missing ({reason}); using the older values of "
-                    f"{found.staged[0].name}"
-                )
-                return found.version, found.slot, theta
-            reasons.append(theta)
-        raise RunError(f"fragment {row.fragment} of {self._path} has no intact commit: {'; '.join(reasons)}")
+    def _model_of(self, checkpoint: Checkpoint) -> tuple[Layout, RunConfig]:
+        layout = read_layout(self._path)
+        if layout is None or len(layout.fragments) != len(checkpoint.fragments):
+            raise RunError(f"{layout_file(self._path)} is missing, or belongs to another run; restore it from a copy")
+        try:
+            return layout, RunConfig.from_dict(read_settings(self._path))
+        except ConfigError as error:
+            raise RunError(f"{self._path / 'run.toml'} is damaged: {error}; restore it from a copy") from error
 
 
 # ------------------------------------------------------------------------------------------------ writing a file

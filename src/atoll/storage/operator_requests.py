@@ -1,7 +1,7 @@
 """Requests of `atoll set`, `atoll stop` and `atoll chaos`, left as a file for the syncer.
 
 Write access to the run directory is the only permission needed, since it already allows everything else. Requests also
-work over a shared disk, and a syncer that is restarting finds them when it is back.
+work over a shared disk or a bucket, and a syncer that is restarting finds them when it is back.
 """
 
 from __future__ import annotations
@@ -9,11 +9,11 @@ from __future__ import annotations
 import contextlib
 import secrets
 import time
-from pathlib import Path
 
 import msgspec
 
 from atoll.common.atomic_files import write_first
+from atoll.common.bucket import Location
 from atoll.errors import RunError
 
 REQUEST_FILE = "request.json"
@@ -22,7 +22,7 @@ POLL_S = 0.1
 
 
 class Request(msgspec.Struct, frozen=True):
-    """Settings that apply from the next slot on, or the end of the run.
+    """Settings that apply from the next slot on, a pause, or the end of the run.
 
     name: random, identifies the answer on the tape.
     """
@@ -30,11 +30,12 @@ class Request(msgspec.Struct, frozen=True):
     name: str
     changes: dict[str, int | float] = {}
     stop: bool = False
+    pause: bool = False
     note: str = ""
     """A line for the tape, about something that was done to the run."""
 
 
-def ask(run_dir: Path, changes: dict[str, int | float]) -> Request:
+def ask(run_dir: Location, changes: dict[str, int | float]) -> Request:
     """Request other settings. Raises RunError if another request is pending."""
     request = Request(secrets.token_hex(8), changes)
     if not write_first(run_dir / REQUEST_FILE, msgspec.json.encode(request) + b"\n"):
@@ -42,34 +43,34 @@ def ask(run_dir: Path, changes: dict[str, int | float]) -> Request:
     return request
 
 
-def ask_to_stop(run_dir: Path) -> None:
-    """Request the end of the run, once no other request is pending. Several requests to stop count as one."""
-    request = Request(secrets.token_hex(8), stop=True)
+def ask_to_stop(run_dir: Location, *, pause: bool = False) -> None:
+    """Request the end of the run or a pause, once no other request is pending. Several such requests count as one."""
+    request = Request(secrets.token_hex(8), stop=not pause, pause=pause)
     while not write_first(run_dir / REQUEST_FILE, msgspec.json.encode(request) + b"\n"):
         pending = asked(run_dir)
-        if pending is not None and pending.stop:
+        if pending is not None and (pending.stop or (pause and pending.pause)):
             return
         time.sleep(POLL_S)
 
 
-def ask_to_note(run_dir: Path, text: str) -> None:
+def ask_to_note(run_dir: Location, text: str) -> None:
     """Request that the syncer writes a line to the tape. If another request is pending, the line is dropped."""
     write_first(run_dir / REQUEST_FILE, msgspec.json.encode(Request(secrets.token_hex(8), note=text)) + b"\n")
 
 
-def asked(run_dir: Path) -> Request | None:
+def asked(run_dir: Location) -> Request | None:
     """Return the pending request, or None. An unreadable one is removed."""
     try:
         with (run_dir / REQUEST_FILE).open("rb") as file:
             return msgspec.json.decode(file.read(REQUEST_BYTES_MAX), type=Request)
-    except FileNotFoundError:
+    except (FileNotFoundError, BlockingIOError):  # the second: the store does not answer
         return None
     except (OSError, msgspec.DecodeError):
         answered(run_dir)
         return None
 
 
-def answered(run_dir: Path) -> None:
+def answered(run_dir: Location) -> None:
     """Remove the request, once it is processed or the caller gives up."""
     with contextlib.suppress(OSError):
         (run_dir / REQUEST_FILE).unlink(missing_ok=True)

@@ -4,25 +4,27 @@ Compatibility: new fields must have defaults, a kind never changes its meaning, 
 fields. Times are `now_ns` of the syncer's monotonic clock. The tape writer adds `i` (line number, without gaps) and
 `kind` (the class name in lower case).
 
-A merge is committed by exactly one line (R11): SlotLine, or SeedLine for version 0. Both name the files that hold the
-tensors.
+A merge is committed by exactly one line (R11): SlotLine, or SeedLine for version 0. It has the hash of the update. The
+tensors are in memory, and from time to time in a checkpoint.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from math import sqrt
-from typing import Annotated, NamedTuple
+from typing import NamedTuple
 
-from msgspec import Meta
-
+from atoll.protocol.config import Length
 from atoll.protocol.messages import ContributionId, RowRange, RowsRead, SessionId, Version
 from atoll.protocol.reasons import Reason
 from atoll.storage.data_state import NO_DATA, DataState
 from atoll.tensors.bits import PLAIN
 
-TAPE_SCHEMA = 6
-TENSORS_OF_A_FILE = 8
+TAPE_SCHEMA = 7
+VERSION_HISTORY = 64
+"""Number of versions of a fragment that a syncer can take from a learner (R12)."""
+TIMED, ABANDONED, UNDO, BEST = "timed", "abandoned", "undo", "best"
+"""Kinds of checkpoints. Only the first leads to the present model; the others hold merges that were undone."""
 
 
 NORM_HISTORY = 64
@@ -32,14 +34,6 @@ WASTED = "wasted"
 """Notice topic: work of a learner is wasted until its script is changed."""
 
 
-class StagedFile(NamedTuple):
-    """A file with tensors of one fragment, written before the line that names it (R11)."""
-
-    name: str
-    hashes: Annotated[dict[str, str], Meta(max_length=TENSORS_OF_A_FILE)]
-    """Hash of each tensor in the file: theta, momentum, and shadow if the update is quantized (R19)."""
-
-
 class TapeFile(NamedTuple):
     """An earlier tape file; anything beyond its first `size_bytes` is void (R13)."""
 
@@ -47,19 +41,74 @@ class TapeFile(NamedTuple):
     size_bytes: int
 
 
-@dataclass(frozen=True, slots=True)
-class CommittedFragment:
-    """The newest commit of a fragment up to this line."""
+class FragmentVersion(NamedTuple):
+    """One committed version of a fragment."""
 
-    fragment: int
     version: Version
     slot: int
-    staged: tuple[StagedFile, ...]
+    """Newest slot that has merged something into the fragment."""
     update_hash: str
-    merged: tuple[tuple[SessionId, int], ...]
-    """Newest merged seq of each open session."""
     exact: bool = False
     """Whether its update is in fp32 (R22)."""
+    merges: int = 0
+    tokens: int = 0
+    """Totals of the merges that lead to its values. Unlike the version, they fall when merges are undone."""
+
+
+class MergedWork(NamedTuple):
+    """A session's newest merged contribution to a fragment."""
+
+    session: SessionId
+    seq: int
+    slot: int
+    tokens: int
+    version: Version
+    merges: int
+    """These two describe the first version that contains it."""
+
+
+@dataclass(frozen=True, slots=True)
+class CommittedFragment:
+    """The commits of a fragment up to this line."""
+
+    versions: tuple[FragmentVersion, ...]
+    """The newest version and those that lead to it, oldest first."""
+    merged: tuple[MergedWork, ...] = ()
+    """One for each open session that was merged."""
+
+
+def checkpoint_name(term: int, number: int) -> str:
+    """Return the name of a checkpoint. Its term keeps a syncer that wakes up late from overwriting another's (R13)."""
+    return f"{term:010d}-{number:06d}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Checkpoint:
+    """The state of a run at one instant: everything that goes back in a rollback (R39)."""
+
+    name: str
+    """Name of its folder. Names grow, and none is used twice."""
+    kind: str = TIMED
+    full: bool = True
+    """False: it has only the published values, because a pause may leave no time for more."""
+    now_ns: int
+    slot: int
+    """Newest slot that is part of the model."""
+    fragments: tuple[FragmentVersion, ...]
+    length: Length
+    progress: float
+    """Progress toward `length`."""
+    epochs: float
+    tokens: float
+    """Tokens that count toward a budget (R33)."""
+    data: DataState
+    hashes: tuple[tuple[str, ...], ...] = ()
+    """Hash of each shard's file of each fragment; empty if the shard stores no part of it."""
+    size_bytes: int = 0
+    time_s: float = 0.0
+    """Unix time, for display only."""
+    loss: float | None = None
+    """Number of `--eval` for exactly this model."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,6 +230,7 @@ class HeadLine:
     """Earlier tape files, in order."""
     committed: tuple[CommittedFragment, ...] = ()
     standing: RunState | None = None
+    checkpoints: tuple[Checkpoint, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -245,35 +295,46 @@ class MemberLine:
 
 @dataclass(frozen=True, slots=True)
 class SeedLine:
-    """The commit of version 0. source: a learner's name, or `file`.
-
-    After a run has lost its files, this commits all values again as one learner held them (R12), under a `version`
-    above every earlier one. Merges of other learners' work that this learner had not applied yet are lost from the
-    model.
-    """
+    """The commit of version 0, with the checkpoint that holds it. source: a learner's name, or `file`."""
 
     now_ns: int
     source: str
-    version: Version
-    staged: tuple[tuple[StagedFile, ...], ...]
-    """Files of each fragment."""
-    update_hashes: tuple[str, ...]
+    checkpoint: Checkpoint
+    wait_ns: int = 0
+    """As in CheckpointLine."""
 
 
 @dataclass(frozen=True, slots=True)
-class RestoredLine:
-    """The newest version of a fragment was damaged or missing: `version` holds the values of an older one (R12).
+class CheckpointLine:
+    """Commits a checkpoint whose files are stored, and gives up others (R39)."""
 
-    Merges in between are lost from the model; token counts keep them as merged.
+    now_ns: int
+    checkpoint: Checkpoint | None
+    """None if older ones only make room for it."""
+    removed: tuple[str, ...]
+    wait_ns: int
+    """Time from its instant to that of the next one, if a round is merged by then."""
+
+
+@dataclass(frozen=True, slots=True)
+class RecoveredLine:
+    """A fragment is in memory again, after the loss of a syncer or a shard (R12).
+
+    If nobody had its newest values, older ones get a new version, and the merges in between are undone.
     """
 
     now_ns: int
     fragment: int
-    version: Version
+    continues: FragmentVersion
     source: Version
-    """The older version."""
-    staged: tuple[StagedFile, ...]
-    update_hash: str
+    """The version whose values it has."""
+    learner: str = ""
+    """The learner that uploaded them; empty: they come from a checkpoint."""
+    undone_merges: int = 0
+    undone_tokens: int = 0
+    """Tokens that are lost from the model, although the token counts keep them as merged."""
+    returned: tuple[OutcomeLine, ...] = ()
+    """Undone contributions whose learners still have the work. They count as missed from now on."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -288,7 +349,11 @@ class ReopenedLine:
     """The newest slot that any earlier line names."""
     checkpoint: int | None
     """Slot of the checkpoint; None if the model stays as it is."""
-    fragments: tuple[RestoredLine, ...]
+    sources: tuple[Version, ...]
+    """The version whose values each fragment has from now on."""
+    fragments: tuple[FragmentVersion, ...]
+    checkpoints: tuple[Checkpoint, ...]
+    """All checkpoints, with their new kinds."""
     progress: float
     epochs: float
     ended_tokens: float
@@ -418,7 +483,6 @@ class SlotLine:
     base: Version
     version: Version
     merged: tuple[MergedContribution, ...]
-    staged: tuple[StagedFile, ...]
     update_hash: str
     delta_norm: float
     collect_ns: int
@@ -586,7 +650,8 @@ Record = (
     | GrantLine
     | MemberLine
     | SeedLine
-    | RestoredLine
+    | CheckpointLine
+    | RecoveredLine
     | ReopenedLine
     | StartLine
     | FleetLine

@@ -1,11 +1,10 @@
-"""Creates, locks and reads a run's directory.
+"""Creates and reads a run's store: a directory, or a prefix in a bucket.
 
 run.toml             resolved settings
 layout.json          the tensors of the model: names, shapes, dtypes (the split into fragments follows from them)
 tape/                every decision (storage/tape.py)
-terms/0000000001    one per term of a syncer, created exclusively, holding a random name (R13)
-staged/              Theta and momentum (storage/staged_files.py)
-checkpoints/         earlier states, for `atoll rollback` (storage/checkpoints.py)
+terms/               which syncer holds the run (storage/terms.py)
+checkpoints/         parameters and momentum at some instants (storage/checkpoint_files.py)
 contributions/       merged contributions, if they are kept (storage/kept_contributions.py)
 model/               the final model (storage/final_model.py)
 """
@@ -15,9 +14,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import re
-import secrets
-import shutil
 import stat
 import tomllib
 from collections.abc import Mapping
@@ -27,9 +23,18 @@ from typing import Any
 
 import msgspec
 
-from atoll.common.atomic_files import is_vacant, remove_asides, sync_directory, write_all, write_atomic, write_first
+from atoll.common.atomic_files import (
+    is_vacant,
+    remove_asides,
+    remove_tree,
+    sync_directory,
+    write_atomic,
+    write_first,
+)
+from atoll.common.bucket import Location, local_folder
 from atoll.errors import AtollError, RunError
 from atoll.protocol.ticket import TICKET_FILE
+from atoll.storage.terms import TERMS_FOLDER, Term, newest_number, take_term
 from atoll.tensors.layout import Layout, TensorSpec, make_layout
 
 Value = str | int | float | bool | tuple[str, ...]
@@ -45,18 +50,7 @@ CONTRIBUTIONS_FOLDER = "contributions"
 EVALUATED_FOLDER = "evaluated"
 """A copy of the model while `--eval` runs."""
 CHECKPOINTS_FOLDER = "checkpoints"
-STAGED_FOLDER = "staged"
-TERMS_FOLDER = "terms"
-TERM_DIGITS = 10
-TERM_NAME = re.compile(r"[0-9]{1,18}")
-
-
-@dataclass(frozen=True, slots=True)
-class Term:
-    """One session of a syncer. holder: its random name."""
-
-    number: int
-    holder: str
+SHARDS_FOLDER = "shards"
 
 
 class LayoutFile(msgspec.Struct, frozen=True, kw_only=True):
@@ -73,27 +67,23 @@ class LayoutFile(msgspec.Struct, frozen=True, kw_only=True):
 class RunDir:
     """The open directory of one run."""
 
-    path: Path
+    path: Location
     run_id: str
 
     @property
-    def tape(self) -> Path:
+    def tape(self) -> Location:
         return self.path / TAPE_FOLDER
 
     @property
-    def staged(self) -> Path:
-        return self.path / STAGED_FOLDER
-
-    @property
-    def contributions(self) -> Path:
+    def contributions(self) -> Location:
         return self.path / CONTRIBUTIONS_FOLDER
 
     @property
-    def model(self) -> Path:
+    def model(self) -> Location:
         return self.path / "model"
 
     @property
-    def settings_file(self) -> Path:
+    def settings_file(self) -> Location:
         return self.path / "run.toml"
 
     def write_settings(self, settings: Mapping[str, Value]) -> None:
@@ -105,7 +95,7 @@ class RunDir:
         write_atomic(self.settings_file, toml_bytes(settings))
 
     def write_layout(self, layout: Layout) -> None:
-        """Write layout.json, the only record of names and shapes: staged files hold flat fragments."""
+        """Write layout.json, the only record of names and shapes: checkpoints hold flat fragments."""
         file = LayoutFile(
             fingerprint=layout.fingerprint,
             fragments=len(layout.fragments),
@@ -114,40 +104,15 @@ class RunDir:
         )
         write_atomic(layout_file(self.path), msgspec.json.encode(file) + b"\n")
 
-    def take_term(self) -> Term:
-        """Take the next term. Exclusive creation ensures that two syncers never get the same one."""
-        directory = self.path / TERMS_FOLDER
-        directory.mkdir(exist_ok=True)
-        holder = secrets.token_hex(8)
-        # Either folder may have lost files.
-        files = [path.name for path in (*directory.iterdir(), *self.tape.glob("*.jsonl"))]
-        number = 1 + max((int(name.split("-")[0]) for name in files if TERM_NAME.match(name)), default=0)
-        while True:
-            try:
-                fd = os.open(directory / f"{number:0{TERM_DIGITS}d}", os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
-            except FileExistsError:
-                number += 1
-                continue
-            try:
-                write_all(fd, holder.encode() + b"\n")
-                os.fsync(fd)
-            finally:
-                os.close(fd)
-            sync_directory(directory)
-            return Term(number, holder)
-
-    def term_above(self, number: int) -> Term | None:
-        """Return the newest term if it is above `number`, which means that this syncer was replaced (R13)."""
-        directory = self.path / TERMS_FOLDER
-        newest = max((int(p.name) for p in directory.iterdir() if TERM_NAME.fullmatch(p.name)), default=0)
-        if newest <= number:
-            return None
-        with contextlib.suppress(OSError):
-            return Term(newest, (directory / f"{newest:0{TERM_DIGITS}d}").read_text().strip())
-        return Term(newest, "unknown")
+    def take_term(self, after: int | None = None, *, released: bool = False) -> Term:
+        """Take the term after this one, or after the newest. Raises FencedError if another process was faster."""
+        after = newest_number(self.path) if after is None else after
+        # The folder of terms may have lost files.
+        on_tape = (int(path.name[:10]) for path in self.tape.glob("*.jsonl") if path.name[:10].isdigit())
+        return take_term(self.path, 1 + (after or max(on_tape, default=0)), released=released)
 
 
-def open_rundir(path: Path, run_id: str) -> RunDir:
+def open_rundir(path: Location, run_id: str) -> RunDir:
     """Create `path` for this run, or open it again.
 
     Raises RunError if it holds another run or other files, or if another process claimed it first.
@@ -159,23 +124,24 @@ def open_rundir(path: Path, run_id: str) -> RunDir:
             raise RunError(f"directory {path} holds run {owner!r}, not {run_id!r}; choose another directory")
         if owner is None:
             _claim(path, {"run_id": run_id})
-        for name in (STAGED_FOLDER, CONTRIBUTIONS_FOLDER, TERMS_FOLDER):
+        for name in (CHECKPOINTS_FOLDER, CONTRIBUTIONS_FOLDER, TERMS_FOLDER):
             (path / name).mkdir(exist_ok=True)
-        for folder in (path, path / STAGED_FOLDER, path / TERMS_FOLDER, path / "model"):
-            remove_asides(folder)
+        local_folder(path).mkdir(parents=True, exist_ok=True)
+        for folder in (path, path / TERMS_FOLDER, path / "model"):
+            remove_asides(local_folder(folder))
         sync_directory(path)
     except OSError as error:
         raise RunError(f"directory {path} cannot be used: {error}; choose another") from error
     return RunDir(path, run_id)
 
 
-def keeps_contributions(path: Path) -> bool:
+def keeps_contributions(path: Location) -> bool:
     """Return whether the run in `path` has kept contributions so far. In most runs, their folder is empty."""
     folder = path / CONTRIBUTIONS_FOLDER
     return folder.is_dir() and any(folder.iterdir())
 
 
-def _claim(path: Path, settings: Mapping[str, Value]) -> None:
+def _claim(path: Location, settings: Mapping[str, Value]) -> None:
     if not is_vacant(path):
         owner = owner_of(path)  # another run may have started here since the first check
         holds = "is not empty and holds no run" if owner is None else f"holds run {owner!r}"
@@ -186,13 +152,13 @@ def _claim(path: Path, settings: Mapping[str, Value]) -> None:
 
 RUN_FILES = (
     "run.toml", "layout.json", TAPE_FOLDER, "listening.json", "processes.json", TICKET_FILE, KEY_FILE,
-    "request.json", "evals.jsonl", STAGED_FOLDER, CONTRIBUTIONS_FOLDER, TERMS_FOLDER, "steps", "logs",
+    "request.json", "evals.jsonl", SHARDS_FOLDER, CONTRIBUTIONS_FOLDER, TERMS_FOLDER, "steps", "logs",
     "model", SUMMARY_FILE, EVALUATED_FOLDER, SITES_FOLDER, CHECKPOINTS_FOLDER,
 )  # fmt: skip
 """Everything that a run creates in its directory."""
 
 
-def remove_run(path: Path, *, keep: bool) -> None:
+def remove_run(path: Location, *, keep: bool) -> None:
     """Remove the files of a run that failed to start; only its owner may call this.
 
     keep: leave the directory itself, because it existed before. Foreign files stay, and with them the directory.
@@ -200,14 +166,12 @@ def remove_run(path: Path, *, keep: bool) -> None:
     """
     if not path.is_dir():
         return
-    remove_asides(path, age_s=0.0)
+    remove_asides(local_folder(path), age_s=0.0)
     for name in (*RUN_FILES[1:], RUN_FILES[0]):
         found = path / name
-        if found.is_dir() and not found.is_symlink():
-            shutil.rmtree(found, ignore_errors=True)
-        else:
-            with contextlib.suppress(OSError):
-                found.unlink(missing_ok=True)
+        remove_tree(found)
+        with contextlib.suppress(OSError):
+            found.unlink(missing_ok=True)
     if not keep:
         with contextlib.suppress(OSError):
             path.rmdir()
@@ -223,21 +187,21 @@ def is_gone(path: Path, inode: int) -> bool:
         return False  # the file system does not respond
 
 
-def gone_text(path: Path) -> str:
+def gone_text(path: Location) -> str:
     """Return the error text for a missing run directory."""
     return f"the run directory {path} was removed or moved: nothing can be merged or written"
 
 
-def _check_file(file: Path, bytes_max: int) -> None:
+def _check_file(file: Location, bytes_max: int) -> None:
     """Raise RunError if reading might not end: a pipe, a device, or a huge file."""
     found = file.stat()
-    if not stat.S_ISREG(found.st_mode):
+    if isinstance(found, os.stat_result) and not stat.S_ISREG(found.st_mode):
         raise RunError(f"{file} is not a regular file; give the directory of a run")
     if found.st_size > bytes_max:
         raise RunError(f"{file} has {found.st_size} bytes; the limit is {bytes_max}")
 
 
-def read_settings(path: Path) -> dict[str, Value]:
+def read_settings(path: Location) -> dict[str, Value]:
     """Read run.toml of the run in `path`. Raises RunError if it is missing or damaged."""
     file = path / "run.toml"
     try:
@@ -253,12 +217,12 @@ def read_settings(path: Path) -> dict[str, Value]:
         raise RunError(f"{file} cannot be read: {' '.join(str(error).split())}") from error
 
 
-def layout_file(path: Path) -> Path:
+def layout_file(path: Location) -> Location:
     """Return the path of layout.json of the run in `path`."""
     return path / "layout.json"
 
 
-def read_layout(path: Path) -> Layout | None:
+def read_layout(path: Location) -> Layout | None:
     """Read the layout of the run in `path`; None before the first learner joined. Raises RunError if it is damaged."""
     file = layout_file(path)
     try:
@@ -276,7 +240,7 @@ def read_layout(path: Path) -> Layout | None:
     return layout
 
 
-def owner_of(path: Path) -> str | None:
+def owner_of(path: Location) -> str | None:
     """Return the run id of the run in `path`, or None without one."""
     if not (path / "run.toml").exists():
         return None
@@ -291,7 +255,7 @@ def toml_bytes(values: Mapping[str, Value]) -> bytes:
     return os.fsencode(to_toml(values))
 
 
-def read_toml(file: Path) -> dict[str, Any]:
+def read_toml(file: Location) -> dict[str, Any]:
     """Read a TOML file. Raises OSError or tomllib.TOMLDecodeError."""
     return tomllib.loads(os.fsdecode(file.read_bytes()))
 

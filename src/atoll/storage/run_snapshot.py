@@ -28,6 +28,7 @@ from atoll.storage.records import (
     PhaseLine,
     QuorumLine,
     Record,
+    RecoveredLine,
     ReopenedLine,
     ReportLine,
     RunState,
@@ -112,6 +113,10 @@ class RunSnapshot:
                 self._feed_slot(record)
             case OutcomeLine():
                 self._feed_outcome(record.id, record)
+            case RecoveredLine():
+                for outcome in record.returned:
+                    self._session(outcome.id.session).merged[record.fragment] -= outcome.c_tokens
+                    self._feed_outcome(outcome.id, outcome)
             case PhaseLine():
                 self._phase = record.phase
                 self._last = record.slot if record.phase == "draining" else self._last
@@ -181,7 +186,7 @@ class RunSnapshot:
 
     def record(self) -> RunState:
         """Return the whole state. Rows per fragment are empty before version 0."""
-        fragments = range(len(self.committed.rows()))
+        fragments = range(len(self.committed.model()))
         sessions = tuple(
             KnownSession(
                 session,

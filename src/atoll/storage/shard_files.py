@@ -11,8 +11,9 @@ import os
 from pathlib import Path
 
 from atoll.common.atomic_files import claim, is_claimed, write_atomic
+from atoll.common.bucket import Location, local_folder
 from atoll.errors import FencedError, RunError
-from atoll.storage.run_directory import STAGED_FOLDER, RunDir, open_rundir, owner_of
+from atoll.storage.run_directory import SHARDS_FOLDER, RunDir, open_rundir, owner_of
 
 LOCK, TERM = "lock", "term"
 
@@ -20,19 +21,19 @@ LOCK, TERM = "lock", "term"
 class ShardFiles:
     """Directory of one shard process. number: None to take it from existing files, or from the syncer."""
 
-    def __init__(self, path: Path, number: int | None) -> None:
+    def __init__(self, path: Location, number: int | None) -> None:
         self._path = path
         self.run_id = owner_of(path) or "" if path.exists() else ""
         self.number = self._find_number() if number is None else number
         self._lock = -1
 
     def _folder(self, number: int) -> Path:
-        return self._path / STAGED_FOLDER / str(number)
+        return local_folder(self._path) / SHARDS_FOLDER / str(number)
 
     def _find_number(self) -> int | None:
         """Return the first shard number that has files here and no process."""
-        staged = self._path / STAGED_FOLDER
-        numbers = sorted(int(path.name) for path in staged.iterdir() if path.name.isdigit()) if staged.is_dir() else []
+        shards = local_folder(self._path) / SHARDS_FOLDER
+        numbers = sorted(int(path.name) for path in shards.iterdir() if path.name.isdigit()) if shards.is_dir() else []
         return next((number for number in numbers if not is_claimed(self._folder(number) / LOCK)), None)
 
     def lock(self, run_id: str, number: int, term: int) -> RunDir:
@@ -42,7 +43,7 @@ class ShardFiles:
         """
         rundir = open_rundir(self._path, run_id)
         folder = self._folder(number)
-        folder.mkdir(exist_ok=True)
+        folder.mkdir(parents=True, exist_ok=True)
         if self._lock < 0:
             self._lock = os.open(folder / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
             if not claim(self._lock):

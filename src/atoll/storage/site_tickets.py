@@ -6,7 +6,6 @@ A file holds only the digest of the token, so it cannot be used to join. The syn
 from __future__ import annotations
 
 import hashlib
-import os
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -17,6 +16,7 @@ import msgspec
 from msgspec import Meta
 
 from atoll.common.atomic_files import sync_directory, write_atomic
+from atoll.common.bucket import Location
 from atoll.common.limits import SITE_PATTERN, Word
 from atoll.protocol.validation import WireError, check
 from atoll.storage.run_directory import SITES_FOLDER
@@ -49,14 +49,14 @@ def digest_of(token: str) -> str:
     return hashlib.sha256(token.encode(errors="replace")).hexdigest()
 
 
-def write_site_ticket(run_dir: Path, ticket: SiteTicket) -> None:
+def write_site_ticket(run_dir: Location, ticket: SiteTicket) -> None:
     """Create or replace the file of a site, durably."""
     (run_dir / SITES_FOLDER).mkdir(exist_ok=True)
     write_atomic(run_dir / SITES_FOLDER / f"{ticket.site}.json", msgspec.json.encode(ticket) + b"\n")
     sync_directory(run_dir)
 
 
-def read_site_ticket(run_dir: Path, site: str, now_s: float, known: SiteTicket | None = None) -> SiteTicket | None:
+def read_site_ticket(run_dir: Location, site: str, now_s: float, known: SiteTicket | None = None) -> SiteTicket | None:
     """Return a site's ticket with its state at Unix time `now_s`, or None if it has none.
 
     known: the ticket as last read. It stands in during an I/O error, which must not lock a site out.
@@ -76,10 +76,12 @@ def read_site_ticket(run_dir: Path, site: str, now_s: float, known: SiteTicket |
     return ticket.at(now_s) if 0 <= ticket.expires_s <= EXPIRES_MAX_S else damaged
 
 
-def read_site_tickets(run_dir: Path, now_s: float, known: Mapping[str, SiteTicket] = {}) -> tuple[SiteTicket, ...]:
+def read_site_tickets(run_dir: Location, now_s: float, known: Mapping[str, SiteTicket] = {}) -> tuple[SiteTicket, ...]:
     """Return all tickets, sorted by site. Raises OSError, also if the run's directory is gone."""
-    names = os.listdir(run_dir / SITES_FOLDER) if SITES_FOLDER in os.listdir(run_dir) else []
+    folder = run_dir / SITES_FOLDER
+    names = [each.name for each in folder.iterdir()] if folder.is_dir() else []
     sites = sorted(name.removesuffix(".json") for name in names if name.endswith(".json"))
     tickets = [read_site_ticket(run_dir, site, now_s, known.get(site)) for site in sites[:SITES_MAX]]
-    run_dir.stat()  # if the directory was moved meanwhile, the files only seemed to be deleted
+    if isinstance(run_dir, Path):
+        run_dir.stat()  # if the directory was moved meanwhile, the files only seemed to be deleted
     return tuple(filter(None, tickets))

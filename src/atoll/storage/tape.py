@@ -23,10 +23,12 @@ from typing import Any, NamedTuple, get_args
 import msgspec
 
 from atoll.common.atomic_files import QUIET_S, claim, is_claimed, sync_directory, write_all
+from atoll.common.bucket import BucketPath, Location, local_folder
 from atoll.errors import DamagedError, RunError
-from atoll.storage.records import TAPE_SCHEMA, CommittedFragment, HeadLine, Record, RunState, TapeFile
-from atoll.storage.run_directory import SUMMARY_FILE
+from atoll.storage.records import TAPE_SCHEMA, HeadLine, Record, RunState, TapeFile
 from atoll.storage.run_snapshot import RunSnapshot
+from atoll.storage.tape_segments import Segments
+from atoll.storage.terms import newest_term
 
 LINE_BYTES_MAX = 64 * 1024 * 1024
 FILE_BYTES_MAX = 64 * 1024 * 1024
@@ -112,7 +114,7 @@ def tape_file(term: int, part: int) -> str:
     return f"{term:010d}-{part:04d}.jsonl"
 
 
-def tape_files(folder: Path, lost: list[str] | None = None) -> list[TapeFile]:
+def tape_files(folder: Location, lost: list[str] | None = None) -> list[TapeFile]:
     """Return the tape's files in order, or none before it begins. The last has size -1, since it may still grow.
 
     Raises DamagedError if the newest file is damaged. If `lost` is given, the error text is added there instead, and
@@ -122,7 +124,7 @@ def tape_files(folder: Path, lost: list[str] | None = None) -> list[TapeFile]:
     return [] if found is None else [*found[1].earlier, TapeFile(found[0], -1)]
 
 
-def _newest(folder: Path, lost: list[str] | None) -> tuple[str, HeadLine] | None:
+def _newest(folder: Location, lost: list[str] | None) -> tuple[str, HeadLine] | None:
     for name in sorted(_names(folder), reverse=True):
         with (folder / name).open("rb") as file:
             line = file.readline(LINE_BYTES_MAX)
@@ -146,14 +148,14 @@ def _newest(folder: Path, lost: list[str] | None) -> tuple[str, HeadLine] | None
     return None
 
 
-def _names(folder: Path) -> list[str]:
+def _names(folder: Location) -> list[str]:
     try:
-        return [name for name in os.listdir(folder) if FILE_NAME.fullmatch(name)]
+        return [each.name for each in folder.iterdir() if FILE_NAME.fullmatch(each.name)]
     except FileNotFoundError:
         return []
 
 
-def check_schema(run_dir: Path) -> None:
+def check_schema(run_dir: Location) -> None:
     """Raise RunError if an older version of Atoll created the run."""
     if (run_dir / OLD_TAPE).exists():
         raise RunError(
@@ -164,7 +166,7 @@ def check_schema(run_dir: Path) -> None:
 class TapeReader:
     """Reads a tape incrementally, across its files."""
 
-    def __init__(self, folder: Path, *, whole: bool = True, skip: int = 0, thin: bool = False) -> None:
+    def __init__(self, folder: Location, *, whole: bool = True, skip: int = 0, thin: bool = False) -> None:
         """whole: start at the first line, otherwise at the newest file's head, which has the committed fragments.
 
         skip: number of lines at the beginning that `entries` leaves out.
@@ -221,7 +223,7 @@ class TapeReader:
                 yield entry
 
 
-def read_lines(path: Path, start_bytes: int = 0, size_bytes: int = -1, thin_bytes: int = 0) -> Iterator[Entry]:
+def read_lines(path: Location, start_bytes: int = 0, size_bytes: int = -1, thin_bytes: int = 0) -> Iterator[Entry]:
     """Yield complete lines of one file from `start_bytes` to `size_bytes` (-1: its end).
 
     thin_bytes: up to there, most reports have no record (`TapeReader`).
@@ -248,12 +250,12 @@ def read_lines(path: Path, start_bytes: int = 0, size_bytes: int = -1, thin_byte
             yield Entry(i, kind, record, stop)
 
 
-def read_tape(folder: Path) -> Iterator[Entry]:
+def read_tape(folder: Location) -> Iterator[Entry]:
     """Yield all complete lines, including heads."""
     return TapeReader(folder).entries()
 
 
-def read_past(folder: Path, warn: Callable[[str], None]) -> Iterator[Entry]:
+def read_past(folder: Location, warn: Callable[[str], None]) -> Iterator[Entry]:
     """Yield all complete lines of a run in progress.
 
     If an older file is damaged, its rest is skipped and `warn` is called: the newest file begins with the run's state.
@@ -269,37 +271,46 @@ def read_past(folder: Path, warn: Callable[[str], None]) -> Iterator[Entry]:
         yield from TapeReader(folder, whole=False).entries()
 
 
-def newest_file(folder: Path) -> Path | None:
+def newest_file(folder: Location) -> Location | None:
     """Return the file that is being written, or None without one."""
     name = max(_names(folder), default=None)
     return None if name is None else folder / name
 
 
-def is_written(folder: Path) -> bool:
+def lock_of(folder: Location) -> Path | None:
+    """Return the file that the newest syncer has locked, if this machine can see it."""
+    newest = newest_file(folder)
+    return None if newest is None or not local_folder(newest).exists() else local_folder(newest)
+
+
+def _last_sign_s(folder: Location) -> float:
+    """Return the Unix time of the newest line or heartbeat, or else that of the run's creation."""
+    newest, term = newest_file(folder), newest_term(folder.parent)
+    written = newest or (folder.parent if isinstance(folder, Path) else folder.parent / "run.toml")
+    return max(written.stat().st_mtime, 0.0 if term is None else term[1])
+
+
+def is_written(folder: Location) -> bool:
     """Whether a running syncer has this tape open or is about to. True if that cannot be determined."""
     # Locks of other machines may be invisible on a network file system, but their writes are not.
-    newest = newest_file(folder)
-    if newest is not None and is_claimed(newest):
+    if (lock := lock_of(folder)) is not None and is_claimed(lock):
         return True
-    return time.time() - (newest or folder.parent).stat().st_mtime < QUIET_S and not is_closed(folder)
+    return time.time() - _last_sign_s(folder) < QUIET_S and not is_closed(folder)
 
 
-def is_closed(folder: Path) -> bool:
-    """Whether the run was paused or has ended in good order, and has not continued since: it has a newer summary."""
-    newest = newest_file(folder)
-    try:
-        return newest is not None and (folder.parent / SUMMARY_FILE).stat().st_mtime >= newest.stat().st_mtime
-    except OSError:
-        return False
+def is_closed(folder: Location) -> bool:
+    """Whether the run was paused or has ended in good order, and has not continued since."""
+    found = newest_term(folder.parent)
+    return found is not None and found[0].released
 
 
-def outage_ns(folder: Path, standing: RunState) -> int:
+def outage_ns(folder: Location, standing: RunState, *, paused: bool) -> int:
     """Return for how long a run has had no syncer. Time in which it was paused and nobody trained does not count."""
     newest = newest_file(folder)
     trains_on = any(session.state in ("ready", "excluded") for session in standing.sessions)
-    if newest is None or (is_closed(folder) and not trains_on):
+    if newest is None or (paused and not trains_on):
         return 0
-    return max(0, time.time_ns() - newest.stat().st_mtime_ns)
+    return max(0, time.time_ns() - int(newest.stat().st_mtime * 1e9))
 
 
 # ------------------------------------------------------------------------------------------------ writing
@@ -318,14 +329,14 @@ class Past(NamedTuple):
     """Reason why later lines cannot be read."""
 
 
-def past_of(folder: Path, steps_max: int, *, allow_data_loss: bool = False) -> Past:
+def past_of(folder: Location, steps_max: int, *, until_damage: bool = False) -> Past:
     """Read a tape from its newest head on. steps_max: see `storage.run_snapshot.RunSnapshot`.
 
-    Raises RunError if it is damaged. allow_data_loss: return the lines before the damage instead.
+    Raises RunError if it is damaged. until_damage: return the lines before the damage instead.
     """
     standing, lines, last_ns, stop = RunSnapshot(steps_max), 0, 0, 0
     lost: list[str] = []
-    files = tape_files(folder, lost if allow_data_loss else None)
+    files = tape_files(folder, lost if until_damage else None)
     if not files:
         return Past(standing)
     try:
@@ -335,7 +346,7 @@ def past_of(folder: Path, steps_max: int, *, allow_data_loss: bool = False) -> P
                 standing.feed(entry.record)
                 last_ns = max(last_ns, entry.record.now_ns)
     except RunError as error:
-        if not allow_data_loss:
+        if not until_damage:
             raise
         lost.append(error.damage)
     return Past(standing, (*files[:-1], TapeFile(files[-1].name, stop)), lines, last_ns, "; ".join(lost))
@@ -344,16 +355,26 @@ def past_of(folder: Path, steps_max: int, *, allow_data_loss: bool = False) -> P
 class Tape:
     """Writes the tape for one term. Only one process may write; `flush` and `append` may run in different threads.
 
-    past: the tape of an existing run to continue.
+    past: the tape of an existing run to continue. fence: raises FencedError if another syncer has taken over the run.
+    For a bucket, the file on this machine is only a lock and a buffer.
     """
 
     def __init__(
-        self, folder: Path, term: int, holder: str, past: Past | None = None, *, file_bytes_max: int = FILE_BYTES_MAX
+        self,
+        folder: Location,
+        term: int,
+        holder: str,
+        past: Past | None = None,
+        *,
+        fence: Callable[[], None] = lambda: None,
+        file_bytes_max: int = FILE_BYTES_MAX,
     ) -> None:
         past = past or Past(RunSnapshot())
-        self._folder, self._term, self._holder = folder, term, holder
+        self._folder, self._term, self._holder, self._fence = folder, term, holder, fence
+        self._segments: Segments | None = None
         self._file_bytes_max = file_bytes_max
-        folder.mkdir(exist_ok=True)
+        local_folder(folder).mkdir(exist_ok=True)
+        sync_directory(folder.parent)
         if _names(folder) and not past.files:
             raise RunError(f"{folder} holds the tape of a run that has begun; choose another directory")
         self._lock = threading.Lock()
@@ -379,10 +400,10 @@ class Tape:
         """Number of lines written so far, without heads."""
         return self._next
 
-    def synced_state(self) -> tuple[tuple[CommittedFragment, ...], RunState]:
-        """Return the committed fragments and the state of the run, up to the last synced line. Thread-safe."""
-        with self._lock:
-            return self._standing.committed.rows(), self._standing.record()
+    @property
+    def stored(self) -> RunSnapshot:
+        """The state up to the last stored line. `flush` changes it."""
+        return self._standing
 
     def _begin_file(self) -> None:
         """Continue in a new, synced file that repeats all unsynced lines. On OSError the file does not exist."""
@@ -400,15 +421,25 @@ class Tape:
             tuple(earlier),
             self._standing.committed.rows(),
             self._standing.record(),
+            self._standing.committed.checkpoints,
         )
         path = self._folder / tape_file(self._term, part)
         data = encode_line(first, head) + b"".join(line for line, _ in self._unsynced)
-        fd = _begin(path, data)
+        fd = _begin(path, data) if isinstance(path, Path) else self._begin_in_bucket(path, data)
         if self._fd >= 0:
             os.close(self._fd)
         self._fd, self._part, self._earlier, self._suspect = fd, part, earlier, False
         self._stop_bytes = self._flushed_bytes = len(data)
         self._mark_synced(len(self._unsynced))
+
+    def _begin_in_bucket(self, path: BucketPath, data: bytes) -> int:
+        self._suspect = True  # a write that fails may still have created the file, which then ends the current one
+        segments = Segments(path)
+        segments.write(0, data)
+        self._segments = segments
+        for earlier in local_folder(path.parent).glob("*.jsonl"):
+            earlier.unlink(missing_ok=True)
+        return _begin(local_folder(path), data)
 
     def _mark_synced(self, count: int) -> None:
         for _, record in self._unsynced[:count]:
@@ -436,13 +467,20 @@ class Tape:
             self.flush()
 
     def flush(self) -> None:
-        """Sync all lines. On OSError, unsynced lines may be lost; the next call writes them again."""
+        """Store all lines. They count if this returns, because a later syncer takes its term before it reads (R13).
+
+        Raises FencedError, or OSError: unsynced lines may then be lost, and the next call writes them again.
+        """
+        self._store()
+        self._fence()
+
+    def _store(self) -> None:
         with self._flushing:
             with self._lock:
                 stop, count = self._stop_bytes, len(self._unsynced)
             if not count:
                 return
-            if not self._synced():
+            if not self._synced(stop):
                 with self._lock:
                     self._begin_file()
                 return
@@ -453,8 +491,13 @@ class Tape:
                     with contextlib.suppress(OSError):  # without disk space, the current file stays in use
                         self._begin_file()
 
-    def _synced(self) -> bool:
-        """Sync the current file; return whether that succeeded."""
+    def _synced(self, stop: int) -> bool:
+        """Sync the current file up to this offset; return False if a new file is needed. Raises OSError."""
+        if self._segments is not None and not self._suspect:
+            self._segments.write(
+                self._flushed_bytes, os.pread(self._fd, stop - self._flushed_bytes, self._flushed_bytes)
+            )
+            return True
         try:
             if not self._suspect:
                 os.fdatasync(self._fd)
@@ -463,10 +506,12 @@ class Tape:
         return not self._suspect
 
     def close(self) -> None:
-        """Flush and close. Does nothing when closed."""
+        """Store the last lines and close. Does nothing when closed."""
         if self._fd >= 0:
             try:
-                self.flush()
+                self._store()
+                if self._segments is not None:
+                    self._segments.close()
             finally:
                 os.close(self._fd)
                 self._fd = -1
@@ -474,7 +519,7 @@ class Tape:
 
 def _begin(path: Path, data: bytes) -> int:
     """Create a file with `data`, lock and sync it, and return its descriptor."""
-    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
+    fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
     try:
         if not claim(fd):
             raise RunError(f"another syncer is writing {path}; stop it, or choose another directory")

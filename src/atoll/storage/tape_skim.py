@@ -6,10 +6,10 @@ import contextlib
 import re
 from collections.abc import Iterator
 from itertools import accumulate
-from pathlib import Path
 
 import msgspec
 
+from atoll.common.bucket import Location
 from atoll.storage.records import Record
 from atoll.storage.tape import NEWEST_BYTES, decode_line, tape_files
 
@@ -21,7 +21,7 @@ SKIMMED_BYTES = 6 * MIB
 """Bytes of evenly spaced slots that `skim_tape` reads, besides the newest ones."""
 
 
-def skim_tape(folder: Path) -> Iterator[Record]:
+def skim_tape(folder: Location) -> Iterator[Record]:
     """Yield the lines of evenly spaced slots, all of the newest slots, and all rare lines: a long run at a glance.
 
     Reports are cumulative, so the totals of learners are right. Sums over slots are not.

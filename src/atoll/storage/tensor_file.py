@@ -6,7 +6,6 @@ full disk is detected before the first byte; it writes the header last.
 
 from __future__ import annotations
 
-import errno
 import os
 from collections.abc import Mapping
 from pathlib import Path
@@ -17,7 +16,6 @@ import msgspec
 
 from atoll.common.atomic_files import Data
 
-HEADER_BYTES_MAX = 2**20
 HEADER_BYTES = 1024
 """Space for the header is a multiple of this; the header is padded with spaces."""
 CODES = {
@@ -49,28 +47,17 @@ def reserve(fd: int, size_bytes: int) -> None:
         os.posix_fallocate(fd, 0, size_bytes)
 
 
-def starts_of(path: Path, entries: Mapping[str, Entry]) -> tuple[int, ...]:
-    """Return the offsets of these tensors in a finished file. Raises OSError if it does not hold them."""
-    with path.open("rb") as file:
-        size_bytes = int.from_bytes(file.read(8), "little")
-        if not 0 < size_bytes <= HEADER_BYTES_MAX:
-            raise OSError(errno.EIO, "it has no safetensors header")
-        try:
-            rows = msgspec.json.decode(file.read(size_bytes), type=dict[str, Any])
-        except msgspec.DecodeError as error:
-            raise OSError(errno.EIO, f"its header is damaged ({error})") from error
-    starts = []
+def header_of(entries: Mapping[str, Entry], metadata: Mapping[str, str]) -> bytes:
+    """Return the JSON that describes these tensors, which follow each other without gaps."""
+    rows, end = dict[str, Any](__metadata__=metadata), 0
     for name, entry in entries.items():
-        row = rows.get(name, {})
-        first, last = row.get("data_offsets", (0, 0))
-        if row.get("dtype") != CODES[entry.dtype] or last - first != entry.size_bytes:
-            raise OSError(errno.EIO, f"it does not hold {name} as {entry.dtype}{list(entry.shape)}")
-        starts.append(8 + size_bytes + first)
-    return tuple(starts)
+        rows[name] = {"dtype": CODES[entry.dtype], "shape": entry.shape, "data_offsets": (end, end + entry.size_bytes)}
+        end += entry.size_bytes
+    return msgspec.json.encode(rows)
 
 
 class TensorFile:
-    """A file being written. Until `finish`, its header is whatever the file held before.
+    """A file being written. It has no header until `finish`.
 
     memory_bytes: space reserved for the metadata passed to `finish`.
     """
@@ -81,29 +68,15 @@ class TensorFile:
         for name, entry in self._entries.items():
             self._offsets[name] = end
             end += entry.size_bytes
-        least = 8 + len(self._header({})) + memory_bytes
+        least = 8 + len(header_of(self._entries, {})) + memory_bytes
         self.data_bytes = -(-least // HEADER_BYTES) * HEADER_BYTES
         """Offset of the first tensor."""
-        if path.is_file() and ((found := path.stat()).st_size > self.data_bytes + end or found.st_nlink > 1):
-            # Truncating the file would crash a reader that has it mapped, and a checkpoint may share it (R39).
-            path.unlink()
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
         try:
             reserve(self._fd, self.data_bytes + end)
         except OSError:
             self.close()
             raise
-
-    def _header(self, metadata: Mapping[str, str]) -> bytes:
-        rows = {
-            name: {
-                "dtype": CODES[entry.dtype],
-                "shape": entry.shape,
-                "data_offsets": (self._offsets[name], self._offsets[name] + entry.size_bytes),
-            }
-            for name, entry in self._entries.items()
-        }
-        return msgspec.json.encode({"__metadata__": metadata} | rows)
 
     def start_of(self, name: str) -> int:
         """Return the offset of a tensor in the file."""
@@ -115,16 +88,11 @@ class TensorFile:
 
     def finish(self, metadata: Mapping[str, str], *, sync: bool = True) -> None:
         """Write the header, then sync the file. Can be retried after OSError."""
-        header = self._header(metadata).ljust(self.data_bytes - 8)
+        header = header_of(self._entries, metadata).ljust(self.data_bytes - 8)
         assert len(header) == self.data_bytes - 8, "the metadata exceeds the reserved space"
         write_at(self._fd, len(header).to_bytes(8, "little") + header, 0)
         if sync:
             os.fdatasync(self._fd)
-
-    @property
-    def fd(self) -> int:
-        """File descriptor, for mapping the file."""
-        return self._fd
 
     def close(self) -> None:
         """Close the file. Does nothing when closed."""

@@ -1,9 +1,9 @@
 """Feeds events to the state machine and carries out its actions, on asyncio and gRPC.
 
-Messages that arrive at the control service (syncer/control_service.py) become events. The machine's actions become
-messages, tape lines and work for the shards, either the one in this process (syncer/shard/host.py) or several in other
-processes (syncer/remote_shards.py). The machine starts when the first learner has sent the layout of its model;
-syncer/bootstrap.py handles the time before that.
+Messages that arrive at the control service (serving/control_service.py) become events. The machine's actions become
+messages, tape lines and work for the shards, either the one in this process (shard/host.py) or several in other
+processes (serving/remote_shards.py). The machine starts when the first learner has sent the layout of its model;
+persistence/bootstrap.py handles the time before that.
 """
 
 from __future__ import annotations
@@ -15,8 +15,10 @@ import signal
 import sys
 import time
 from collections import deque
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -24,36 +26,34 @@ import grpc
 from atoll.common.priority import yield_to_training
 from atoll.common.state_machine import SetTimer, Wake
 from atoll.common.stdio import EndRequests, SafeCallbacks, ending_signals
-from atoll.errors import RunError
+from atoll.errors import DamagedError, RunError
 from atoll.network.endpoint import close_port, open_port
 from atoll.protocol import channel as wire_channel
 from atoll.protocol.messages import Refuse, SessionId, ShardsAt, Welcome
+from atoll.protocol.reasons import ReasonCode
 from atoll.protocol.validation import one_line
-from atoll.storage import operator_requests
-from atoll.storage.records import NoticeLine, PhaseLine, Record, SessionEndLine
+from atoll.storage import operator_requests, terms
+from atoll.storage.checkpoints import CheckpointReader
+from atoll.storage.final_model import FILE
+from atoll.storage.records import Checkpoint, NoticeLine, PhaseLine, Record, SessionEndLine
+from atoll.storage.reopening import reopening_lines
 from atoll.storage.run_directory import gone_text, is_gone
 from atoll.storage.site_tickets import SiteTicket
-from atoll.syncer.access import AccessControl
-from atoll.syncer.bootstrap import Bootstrap, Opened
-from atoll.syncer.checkpointer import Checkpointer
-from atoll.syncer.committer import Committer
-from atoll.syncer.control_service import ControlService, Stream
-from atoll.syncer.credentials import environment_credentials
-from atoll.syncer.final_write import write_at_last
-from atoll.syncer.gateway import Gateway
-from atoll.syncer.log_once import LogOnce
+from atoll.storage.tape import Tape
 from atoll.syncer.machine.events import (
     ClockJumped,
     CloseStream,
     Commit,
+    CommitDone,
     Notice,
+    Outward,
     Paused,
     PauseRequested,
     Received,
+    RollBack,
     RunOver,
     Send,
     SettingsRequested,
-    ShardLost,
     SiteLockedOut,
     Started,
     StopRequested,
@@ -65,19 +65,32 @@ from atoll.syncer.machine.events import (
     WriteModel,
 )
 from atoll.syncer.machine.syncer import Syncer
+from atoll.syncer.machine.tuning import in_force
 from atoll.syncer.memory_budget import memory_for_contributions
-from atoll.syncer.observer_service import Observers
 from atoll.syncer.open_files import DescriptorReserve, raise_limit, reason_of
 from atoll.syncer.options import Listening, SyncerOptions
-from atoll.syncer.remote_shards import RemoteShards, joined_by
+from atoll.syncer.persistence.bootstrap import Bootstrap, Opened
+from atoll.syncer.persistence.final_write import write_at_last
+from atoll.syncer.persistence.log_once import LogOnce
+from atoll.syncer.persistence.takeover import BEAT_S
+from atoll.syncer.persistence.tape_writer import TapeWriter
+from atoll.syncer.serving.access import AccessControl
+from atoll.syncer.serving.control_service import ControlService, Stream
+from atoll.syncer.serving.credentials import environment_credentials
+from atoll.syncer.serving.gateway import Gateway
+from atoll.syncer.serving.observer_service import Observers
+from atoll.syncer.serving.remote_shards import RemoteShards, joined_by
+from atoll.syncer.serving.throttled_log import ThrottledLog
+from atoll.syncer.serving.ticket_watch import TicketWatch
 from atoll.syncer.shard.bulk_service import CONNECTIONS_TOTAL
 from atoll.syncer.shard.host import ShardHost
 from atoll.syncer.shard.merge_thread import MergeThread
-from atoll.syncer.tape_writer import TapeWriter
-from atoll.syncer.throttled_log import ThrottledLog
-from atoll.syncer.ticket_watch import TicketWatch
 
-FLUSH_INTERVAL_S = 1.0
+POLL_S = 1.0
+CUT_OFF_S = 20.0
+"""Time without a heartbeat after which learners are sent to look for a standby."""
+AGAIN = -1
+"""Result of a syncer that has rolled its run back, and starts again."""
 TICKS = 5
 """Number of checks within the gap that counts as a suspension of this process."""
 CLOCK_JUMP_MIN_NS = 1_250_000_000
@@ -95,7 +108,11 @@ def serve(options: SyncerOptions) -> int:
     yield_to_training()
     gc.freeze()
     raise_limit()
-    return asyncio.run(SyncerServer(options).run())
+    while True:
+        server = SyncerServer(options)
+        if (code := asyncio.run(server.run())) != AGAIN:
+            return code
+        options = replace(options, resume=True, after_term=server.term.number, port=server.port)
 
 
 class SyncerServer:
@@ -116,12 +133,10 @@ class SyncerServer:
         self._awake_ns = self._now_ns()
         self._clock_jump_min_ns = CLOCK_JUMP_MIN_NS
         self._callbacks = SafeCallbacks()
-        self._tape_writer = TapeWriter(self._show, self._on_record)
         self._log_once = LogOnce(self._notice)
         self._sessions: dict[int, SessionId] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._reserve = DescriptorReserve()
-        self._worker = MergeThread(self._reserve, self._fail)
         self._throttled_log = ThrottledLog(self._show)
         self._tickets = TicketWatch(
             options.run_dir, self._set_tickets, lambda site, message: self.dispatch(SiteLockedOut(site, message))
@@ -150,41 +165,68 @@ class SyncerServer:
         """Open the ports, serve until the run is over, and close; return the exit status."""
         self._loop = asyncio.get_running_loop()
         self._done: asyncio.Future[int] = self._loop.create_future()
-        self._early_export: asyncio.Task[str | None] | None = None
+        self._exporting, self._exported = asyncio.Lock(), ""
         self._tasks: set[asyncio.Task[Any]] = set()
         # Our handlers are installed before the first await, because asyncio's own would cancel the current task.
         self._handle_signals()
         # The ports open first: a port in use must not leave a directory behind that looks like a run.
-        server, port = self._open_port()
-        gateway = Gateway(self._options.host, port) if self._options.websocket else None
-        rundir, self._term = self._bootstrap.open_directory()
-        self._inode, self._directory_gone = rundir.path.stat().st_ino, False
-        self._tape_writer.open(rundir.tape, self._term, self._bootstrap.past)
-        self._committer = Committer(self._tape_writer, self._worker, rundir, self._term, self.dispatch)
+        server, self.port = self._open_port()
+        gateway = Gateway(self._options.host, self.port) if self._options.websocket else None
         try:
-            await server.start()
+            self._open_tape()
+        except BaseException:
+            await server.start()  # only a started server releases its port, which a standby needs again
+            await self._close(server, gateway)
+            raise
+        try:
+            for work in (self._tape_writer.follow(), self._beat(), self._poll()):
+                self._spawn(work)
             if self._bootstrap.resumed is not None:
                 self._resume(self._bootstrap.resumed)
             self._tickets.load()
+            await server.start()
             report = partial(self._log_once.report, "the sites' tickets cannot be read")
             self._spawn(self._tickets.follow(self._reserve, report))
             if self._options.on_listening is not None:
-                self._options.on_listening(Listening(self._run_id, self._options.host, port))
-            self._loop.call_later(FLUSH_INTERVAL_S, self._flush_regularly)
+                self._options.on_listening(Listening(self._run_id, self._options.host, self.port))
             self._stay_awake()
             return await self._done
         finally:
-            for stream in self._control.streams.values():
-                stream.close()
-            self._observers.end(over=False)
-            await self._observers.last_fetches(self._show)
-            self._shards.leave()
-            await close_port(server, GOODBYE_S)
-            if gateway is not None:
-                gateway.close()
-            for each in (self._shards, self._worker, self._tape_writer):
-                each.close()
-            self._reserve.close()
+            try:
+                await self._close(server, gateway)
+            finally:
+                self._end_term()
+
+    def _open_tape(self) -> None:
+        rundir, self.term = self._bootstrap.open_directory()
+        self._inode = rundir.path.stat().st_ino if isinstance(rundir.path, Path) else 0
+        fence = partial(terms.check_term, rundir.path, self.term)
+        tape = Tape(rundir.tape, self.term.number, self.term.holder, self._bootstrap.past, fence=fence)
+        self._tape_writer = TapeWriter(tape, MergeThread(self._reserve, self._fail), self._show)
+
+    def _end_term(self) -> None:
+        """Close the tape. After a pause or the end, release the run first: a free lock would call a standby."""
+        try:
+            if self._done.done() and not self._done.exception() and self._done.result() != AGAIN:
+                terms.release(self._options.run_dir, self.term)
+        except OSError as error:
+            self._show(f"the end of this syncer cannot be recorded, so a standby may take over: {reason_of(error)}")
+        finally:
+            self._tape_writer.close()
+
+    async def _close(self, server: grpc.aio.Server, gateway: Gateway | None) -> None:
+        for task in self._tasks:
+            task.cancel()
+        for stream in self._control.streams.values():
+            stream.close()
+        self._observers.end(over=False)
+        await self._observers.last_fetches(self._show)
+        self._shards.leave()
+        await close_port(server, GOODBYE_S)
+        if gateway is not None:
+            gateway.close()
+        self._shards.close()
+        self._reserve.close()
 
     def _open_port(self) -> tuple[grpc.aio.Server, int]:
         server = grpc.aio.server(
@@ -236,18 +278,21 @@ class SyncerServer:
     def _on_signal(self, number: int) -> None:
         if self._signals.count == self._signals.receive(number):
             return
-        self._exit_status = 128 + number
         if self._signals.count > 1:
-            os._exit(self._exit_status)
+            os._exit(128 + number)
+        self._pause(number, signal.Signals(number).name)
+
+    def _pause(self, number: int, cause: str) -> None:
+        """Begin to pause the run. number: of the signal that the exit status stands for."""
+        self._exit_status = 128 + number
         if self._done.done():
             self._observers.give_up()
         elif self._machine is None:
             self._finish(self._exit_status)
-        elif is_gone(self._options.run_dir, self._inode):
+        elif self._is_gone():
             self._fail(RunError(f"{gone_text(self._options.run_dir)}, and it was stopped"))
         else:
-            name = signal.Signals(number).name
-            self._notice(f"the run pauses after the merges in progress ({name}); Ctrl-C exits at once")
+            self._notice(f"the run pauses after the merges in progress ({cause}); Ctrl-C exits at once")
             self.dispatch(PauseRequested())
 
     def _finish(self, code: int) -> None:
@@ -275,49 +320,62 @@ class SyncerServer:
             self.dispatch(Wake())
         self._awake_ns = self._now_ns()
 
-    def _flush_regularly(self) -> None:
-        self._loop.call_later(FLUSH_INTERVAL_S, self._flush_regularly)
-        self._check_directory()
-        self._check_descriptors()
-        self._check_requests()
-        self._spawn(self._flush())
+    async def _beat(self) -> None:
+        """Write heartbeats. Raises FencedError once another syncer has taken over."""
+        thread, written_s = MergeThread(self._reserve, self._fail), time.monotonic()
+        beat = partial(terms.beat, self._options.run_dir, self.term)
+        with closing(thread):
+            while True:
+                await asyncio.sleep(BEAT_S)
+                with suppress(OSError):  # the tape reports what is wrong with the store
+                    await asyncio.wait_for(thread.wait(beat), CUT_OFF_S)
+                    written_s = time.monotonic()
+                if self._options.has_standby and time.monotonic() > written_s + CUT_OFF_S:
+                    written_s = time.monotonic()
+                    for stream in self._control.streams.values():
+                        stream.close()
 
-    def _check_directory(self) -> None:
-        was_gone, self._directory_gone = self._directory_gone, is_gone(self._options.run_dir, self._inode)
-        if self._directory_gone and not was_gone:
-            self._show(
-                f"{gone_text(self._options.run_dir)}; the run continues when it comes back, and a signal ends it"
-            )
+    def _is_gone(self) -> bool:
+        return isinstance(self._options.run_dir, Path) and is_gone(self._options.run_dir, self._inode)
 
-    def _check_requests(self) -> None:
-        """Pass an operator's request to the machine. Its answer is synced to the tape before the request is removed."""
-        request = operator_requests.asked(self._options.run_dir)
-        if request is None or (self._machine is None and not request.stop):
+    async def _poll(self) -> None:
+        """Watch the store and the free descriptors, and pass operators' requests on."""
+        run, gone = self._options.run_dir, False
+        while True:
+            await asyncio.sleep(POLL_S)
+            was_gone, gone = gone, self._is_gone()
+            if gone and not was_gone:
+                self._show(f"{gone_text(run)}; the run continues when it comes back, and a signal ends it")
+            self._check_descriptors()
+            request = await asyncio.to_thread(operator_requests.asked, run)
+            if request is not None and (self._machine is not None or request.stop or request.pause):
+                await self._answer(request)
+
+    async def _answer(self, request: operator_requests.Request) -> None:
+        """Handle a request. It is removed only once its answer is stored, so that no crash can lose it."""
+        remove = partial(operator_requests.answered, self._options.run_dir)
+        if request.pause or self._machine is None:
+            await asyncio.to_thread(remove)
+            if request.pause:
+                self._pause(signal.SIGTERM, "atoll stop --pause")
+            else:
+                self._finish(0)
             return
-        if self._machine is None:
-            self._finish(0)
-        elif request.note:
+        if request.note:
             self._notice(one_line(request.note))
         elif request.stop:
             self._notice("stopped by an operator: learners upload their last work")
             self.dispatch(StopRequested())
         else:
             self.dispatch(SettingsRequested(request.name, tuple(request.changes.items())))
-        operator_requests.answered(self._options.run_dir)
+        await self._tape_writer.all_stored()
+        await asyncio.to_thread(remove)
 
     def _check_descriptors(self) -> None:
         """Warn if there is no free descriptor, for which gRPC waits silently."""
         short = self._reserve.shortage()
         if short is not None:
             self._throttled_log.write("descriptors:", f"new connections wait: {reason_of(short)}")
-
-    async def _flush(self) -> None:
-        try:
-            await self._worker.wait(self._tape_writer.flush)
-        except OSError as error:
-            self._log_once.report("the tape cannot be written", error)
-        else:
-            self._log_once.report("the tape cannot be written", None)
 
     # ------------------------------------------------------------ machine
 
@@ -348,30 +406,35 @@ class SyncerServer:
 
     def _perform(self, actions: list[SyncerAction]) -> None:
         for action in actions:
-            if not isinstance(action, Write):
-                self._tape_writer.sync()
             match action:
-                case Send():
-                    self._send(action)
+                case Send() | CloseStream() | RunOver() | WriteModel() | Paused() | RollBack():
+                    self._tape_writer.when_safe(partial(self._perform_outward, action))
                 case Write():
                     self._write(action.record, sync=action.sync)
                 case SetTimer():
                     self._set_timer(action)
                 case Commit():
-                    self._committer.commit(action)
+                    self._tape_writer.commit(action.record, partial(self.dispatch, CommitDone(action.record)))
+                    self._on_record(action.record)
                 case Notice():
                     self._show(action.text)
-                case CloseStream():
-                    self._close_stream(action)
-                case RunOver():
-                    self._spawn(self._run_over())
-                case WriteModel():
-                    self._spawn(self._write_model())
-                case Paused():
-                    self._spawn(self._pause())
                 case _:
                     self._shards.perform(action)
-        self._tape_writer.sync()
+
+    def _perform_outward(self, action: Outward) -> None:
+        match action:
+            case Send():
+                self._send(action)
+            case CloseStream():
+                self._close_stream(action)
+            case RunOver():
+                self._spawn(self._run_over())
+            case WriteModel():
+                self._spawn(self._write_model())
+            case Paused():
+                self._spawn(self._exit(self._exit_status))
+            case RollBack():
+                self._spawn(self._roll_back(action.checkpoint))
 
     def _set_timer(self, action: SetTimer) -> None:
         if self._timer is not None:
@@ -383,10 +446,11 @@ class SyncerServer:
 
     def _write(self, record: Record, *, sync: bool = False) -> None:
         self._tape_writer.write(record, sync=sync)
+        self._on_record(record)
         if isinstance(record, SessionEndLine):
             self._shards.session_over(record.session)
         elif isinstance(record, PhaseLine) and record.phase == "finished":
-            self._early_export = self._loop.create_task(self._export_early())
+            self._spawn(self._export_early())
 
     def _on_record(self, record: Record) -> None:
         if self._options.on_record is not None:
@@ -423,7 +487,7 @@ class SyncerServer:
             return
         self._write(self._bootstrap.first_line(result, self._now_ns()), sync=True)
         self._begin(result)
-        self._start(Started(self._term.number, self._options.init is not None))
+        self.dispatch(Started(self.term.number, self._options.init is not None, missing_shards=self._shards.missing))
 
     def _resume(self, opened: Opened) -> None:
         """Resume a run whose syncer has ended. Everything that its tape calls committed stays committed (R11)."""
@@ -431,18 +495,10 @@ class SyncerServer:
         self._clock_offset_ns = self._bootstrap.resumes_ns - time.monotonic_ns()
         self._awake_ns = self._now_ns()
         self._begin(opened)
-        standing, committed = past.record(), past.committed.rows()
-        self._notice(f"syncer {self._term.number} of this run resumes at slot {standing.reached}")
-        has_init = self._options.init is not None
-        lost = self._options.from_learners
-        self._start(Started(self._term.number, has_init, standing, committed, lost))
-
-    def _start(self, started: Started) -> None:
-        """Dispatch the start, and report the shards that are not connected yet."""
-        missing: list[SyncerEvent] = [ShardLost(shard) for shard in self._shards.missing]
-        # A run at its last slot would end at once, before its shards have connected.
-        for event in (*missing, started) if started.committed else (started, *missing):
-            self.dispatch(event)
+        standing, committed = past.record(), past.committed
+        self._notice(f"syncer {self.term.number} of this run resumes at slot {standing.reached}")
+        state = standing, committed.rows(), committed.checkpoints
+        self.dispatch(Started(self.term.number, self._options.init is not None, *state, self._shards.missing))
 
     def _begin(self, opened: Opened) -> None:
         """Start the state machine and the shards once the run has a model."""
@@ -457,13 +513,10 @@ class SyncerServer:
             self._notice(warning)
         self._shards.begin(
             opened,
-            self._term.number,
+            self.term.number,
             self._bootstrap.rundir,
             init=self._options.init,
             keep=self._options.keep_contributions,
-        )
-        self._spawn(
-            Checkpointer(self._options.run_dir, config, self._tape_writer.tape.synced_state).follow(self._notice)
         )
 
     def _on_close(self, number: int) -> None:
@@ -479,7 +532,7 @@ class SyncerServer:
         if isinstance(action.message, Welcome):
             session = self._sessions[action.stream] = SessionId(stream.hello.name, action.message.generation)
             self._shards.session_opened(session, stream.hello.site, stream.hello.bytes_s)
-            stream.send(replace(action.message, holder=self._term.holder))
+            stream.send(replace(action.message, holder=self.term.holder))
             self._send_shards(stream)
             return
         stream.send(action.message)
@@ -512,36 +565,52 @@ class SyncerServer:
     async def _run_over(self) -> None:
         self._observers.end(over=True)
         self._shards.end()
-        await self._write_results()
-        self._finish(0)
+        await self._exit(0)
 
-    async def _pause(self) -> None:
-        """Exit although the run is not over. Learners train on, and reconnect to the next syncer."""
-        await self._write_results()
-        self._finish(self._exit_status)
-
-    async def _write_results(self) -> None:
+    async def _exit(self, status: int) -> None:
+        """Write the model and exit. If the run is not over, learners train on and reconnect to the next syncer."""
         self._reserve.close()
-        await write_at_last("the end of the tape", self._write_last_lines, self._options.run_dir, self._show)
         await self._write_model()
+        self._finish(status)
+
+    async def _roll_back(self, target: Checkpoint) -> None:
+        assert self._opened is not None
+        await self._tape_writer.all_stored()
+        snapshot = self._tape_writer.tape.stored
+        length = in_force(self._opened.config, snapshot.record().changes).length
+        for line in reopening_lines(snapshot, target, length, self.term.number, self._now_ns(), ReasonCode.ALL_LOST):
+            self._write(line)
+        await self._tape_writer.all_stored()
+        self._finish(self._exit_status or AGAIN)
 
     async def _write_model(self) -> None:
-        path = await write_at_last("the model", self._export, self._options.run_dir, self._show)
-        if path is not None:
+        try:
+            path = await write_at_last("the model", self._export, self._options.run_dir, self._show)
+        except DamagedError as error:
+            run = self._options.run_dir
+            gather = f"copy the checkpoints/ of all shards to {run}, and " if self._bootstrap.shards > 1 else ""
+            self._show(f"the model cannot be written: {error.damage}; {gather}use `atoll export {run} --to DIR`")
+            return
+        if path:
             self._show(f"the model is in {path}")
 
-    async def _write_last_lines(self) -> None:
-        self._tape_writer.write_kept()
-
-    async def _export_early(self) -> str | None:
+    async def _export_early(self) -> None:
         """Write the final model while learners download it, which takes long on a thin link."""
-        try:
-            return await self._shards.export()
-        except OSError:
-            return None  # the end of the run retries, and reports the error
+        with suppress(OSError, DamagedError):  # the end of the run retries, and reports the error
+            await self._export()
 
-    async def _export(self) -> str | None:
-        return (await self._early_export if self._early_export else None) or await self._shards.export()
+    async def _export(self) -> str:
+        """Write model/ from the newest checkpoint, unless that is done. Return its path; empty without a model."""
+        async with self._exporting:
+            await self._tape_writer.all_stored()
+            found = self._tape_writer.tape.stored.committed.ancestors()
+            if self._opened is None or not found:
+                return ""
+            if found[-1].name != self._exported:
+                reader = CheckpointReader(self._options.run_dir, self._opened.config, self._opened.layout)
+                await asyncio.to_thread(reader.export, found[-1])
+                self._exported = found[-1].name
+            return str(self._bootstrap.rundir.model / FILE)
 
 
 def _to_stderr(text: str) -> None:

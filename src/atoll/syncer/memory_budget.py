@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from atoll.common.memory_limits import free_memory, gib
+from atoll.common.bucket import Location, local_folder
+from atoll.common.memory_limits import SYNCER_BYTES, free_memory, gib
 from atoll.errors import ConfigError, RunError
 from atoll.protocol.config import RunConfig
 from atoll.syncer.machine.admission import memory_bytes_min
@@ -13,10 +14,8 @@ from atoll.tensors.layout import Layout
 
 SHARE = 4
 """Contributions may use one part in this many of the free memory."""
-STATE_BYTES = 16
-"""Bytes per value on disk: parameters and momentum in fp32, of the newest version and the one before."""
-PAYLOADS = 4
-"""Copies in the payload format: the update, its chain of differences, and the shadows of two versions."""
+CHECKPOINTS_BYTES = 20
+"""Bytes per value on disk for one checkpoint and the next. Further ones make room when the disk is full."""
 MODEL_BYTES = 4
 """Bytes per value of the final model."""
 
@@ -40,10 +39,21 @@ def memory_for_contributions(memory_bytes: int | None, config: RunConfig, layout
     return memory_bytes
 
 
-def check_disk(directory: Path, config: RunConfig, layout: Layout) -> None:
-    """Raise RunError if the first merges would fill the disk. Kept contributions are not counted."""
-    values = sum(fragment.size for fragment in layout.fragments)
-    needed_bytes = values * (STATE_BYTES + MODEL_BYTES) + PAYLOADS * sum(layout.payload_sizes(config.payload))
+def scratch_notice(layout: Layout, folder: Path) -> str:
+    """Return a notice if the values of a shard do not fit into memory, and go to unnamed files in `folder`."""
+    needed_bytes, memory = SYNCER_BYTES * sum(fragment.size for fragment in layout.fragments), free_memory()
+    if memory is None or memory.free_bytes >= needed_bytes:
+        return ""
+    return (
+        f"the model needs {gib(needed_bytes)} of memory, and {memory.where} has {gib(memory.free_bytes)} left, so its "
+        f"values go to scratch files in {folder}, which every round rewrites; add memory, or use --shards"
+    )
+
+
+def check_disk(run: Location, layout: Layout) -> None:
+    """Raise RunError if checkpoints and the final model would fill the disk. Kept contributions are not counted."""
+    directory, values = local_folder(run), sum(fragment.size for fragment in layout.fragments)
+    needed_bytes = values * (MODEL_BYTES + CHECKPOINTS_BYTES * isinstance(run, Path))
     while not directory.exists():
         directory = directory.parent
     found = os.statvfs(directory)

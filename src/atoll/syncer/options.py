@@ -7,10 +7,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from atoll.common.bucket import Location
 from atoll.common.thread_pool import THREADS_MAX
 from atoll.protocol.config import LEARNERS_MAX, Length, RunConfig, between
 from atoll.storage.records import Record
-from atoll.syncer.credentials import Credentials
+from atoll.syncer.serving.credentials import Credentials
 
 DEFAULT_PORT = 7700
 
@@ -38,8 +39,8 @@ class SyncerOptions:
     Raises ConfigError for settings that can work with no model.
     """
 
-    run_dir: Path
-    """Directory of the run: missing, empty, or that of a run to resume."""
+    run_dir: Location
+    """Directory or bucket of the run: missing, empty, or that of a run to resume."""
     resume: bool = False
     """Resume the run in the directory, whose syncer has ended (R16).
 
@@ -52,8 +53,10 @@ class SyncerOptions:
     """
     config: RunConfig = field(init=False)
     """The checked `settings`, with one fragment and one step if the first learner is to decide these."""
-    from_learners: bool = False
-    """With `resume`: the model's files are lost, and a learner uploads the values that it holds (R12)."""
+    after_term: int | None = None
+    """The term that was seen to end. Only the next one is taken, so that one of several standbys wins. None: any."""
+    has_standby: bool = False
+    """Whether learners have another address to try, if this syncer cannot reach its store."""
     host: str = "127.0.0.1"
     """Address to listen on. One that other machines can reach requires a token."""
     credentials: Credentials | None = None

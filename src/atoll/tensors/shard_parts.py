@@ -38,7 +38,7 @@ def shares_of(parts: Parts) -> tuple[float, ...]:
 
 
 def pieces_of(layout: Layout, shards: int) -> tuple[tuple[tuple[int, Part], ...], ...]:
-    """Return for each fragment the shards that hold a part of it, with the parts, in the order of staged files."""
+    """Return for each fragment the shards that hold a part of it, with the parts, in order."""
     parts = parts_of(layout, shards)
     return tuple(
         tuple((shard, parts[shard][index]) for shard in holders_of(parts, index))

@@ -12,7 +12,11 @@
 * `budget.py`    progress, the token budget and the kind of data
 * `exclusion.py` what an excluded learner may and may not do
 * `rows.py`       every row of the shared data has one outcome
+* `values.py`    what each version contains, through recoveries and rollbacks
 * `progress.py`  R4's bound, and what must hold when the run is over
+
+A rollback or a lost end of the tape rewrites the history that most of them follow. From then on, only `values.py` and
+`rows.py` check the run, besides the assertions of the state machines and of the fake models.
 
 The drivers call the hooks below; a broken rule is an AssertionError that says which.
 """
@@ -24,7 +28,8 @@ from typing import TYPE_CHECKING, cast
 
 from atoll.protocol.messages import Announce, ContributionId, SessionId
 from atoll.simulator.agent import SimAgent
-from atoll.storage.records import Record, SlotLine
+from atoll.simulator.environment import Unchecked
+from atoll.storage.records import Checkpoint, Record, RecoveredLine, ReopenedLine, SlotLine
 from atoll.syncer.machine.events import (
     Accept,
     CommitDone,
@@ -32,6 +37,7 @@ from atoll.syncer.machine.events import (
     Hold,
     Merge,
     SettingsRequested,
+    ShardLost,
     StopRequested,
     SyncerEvent,
 )
@@ -48,6 +54,7 @@ from tests.simulation.checkers.tape import Tape
 from tests.simulation.checkers.token_counts import Books
 from tests.simulation.checkers.traffic import Traffic
 from tests.simulation.checkers.transfers import Transfers
+from tests.simulation.checkers.values import Values
 from tests.simulation.checkers.waits import Waits
 
 if TYPE_CHECKING:
@@ -76,13 +83,21 @@ class Checkers:
         self.rows = Rows(world)
         self.exclusion = Exclusion(world)
         self.traffic = Traffic(world)
+        self.values = Values(world)
 
-    def _read_tape(self) -> None:
+    def keep_only_values(self) -> None:
+        """End the checks that need an unbroken history."""
+        self._read = 0
+        for name in set(vars(self)) - {"_world", "_read", "values", "rows"}:
+            setattr(self, name, Unchecked())
+
+    def read_tape(self) -> None:
         """Let the checkers that read the tape catch up, line by line."""
         tape = self._world.syncer.tape
         while self._read < len(tape):
             record = tape[self._read]
             self._read += 1
+            self.values.read(record)
             self.settings.read(record)
             self.exclusion.read(record)
             self.tape.read(record)
@@ -97,14 +112,16 @@ class Checkers:
     def before(self, event: SyncerEvent) -> None:
         """The syncer is about to see this event."""
         self.shadow.before(event)
-        if isinstance(event, StopRequested):
+        if isinstance(event, ShardLost):
+            self.values.lost_ns = self._world.clock.now_ns
+        if isinstance(event, StopRequested) and not self._world.syncer.core.ended:
             self.pace.stopped()
-        if isinstance(event, SettingsRequested) and not self._world.syncer.over:
+        if isinstance(event, SettingsRequested) and not self._world.syncer.core.ended:
             self.settings.asked(event)
 
     def after_syncer(self, event: SyncerEvent) -> None:
         """Its actions are carried out."""
-        self._read_tape()
+        self.read_tape()
         if isinstance(event, CommitDone):
             self.ledgers.touch_all()
             self.shadow.all_told()
@@ -114,41 +131,38 @@ class Checkers:
         self.exclusion.check()
         self.ledgers.check()
 
-    def staged(self, fragment: int) -> None:
-        """A merge is on the disk, and no line names it yet."""
-        self.tape.intact(fragment)
-
-    def seed_staged(self, uploaded: dict[int, SessionId], seeder: SessionId | None) -> None:
-        """R22: version 0 is of one learner, all of it."""
-        assert set(uploaded) == set(range(self._world.config.fragments)), "version 0 is committed and is not whole"
-        assert set(uploaded.values()) == {seeder}, f"version 0 is of several learners: {uploaded}"
-        if self._world.syncer.lost:
-            had = any(learner.session == seeder and learner.trained for learner in self._world.sessions)
-            assert had, f"{seeder} uploads values of the run and never had them (R12)"
-
     def told_shards(self, action: object) -> None:
         """All shards are told to do something."""
         match action:
             case Accept():
-                self._read_tape()
+                self.read_tape()
                 self.shadow.accepted(action)
                 self.memory.accepted(action)
             case Hold():
-                self._read_tape()
+                self.read_tape()
                 self.shadow.held(action)
                 self.memory.freed(action.id)
             case Discard():
                 self.memory.freed(action.id)
             case Merge():
-                self._read_tape()
+                self.read_tape()
                 self.exclusion.merges(action)
                 self.tape.judged(action)
                 self.settings.merges(action)
 
     def committing(self, record: Record) -> None:
-        """Every shard has staged what this line tells of: it is about to be synced."""
+        """This line is about to be stored."""
         if isinstance(record, SlotLine):
-            self.shadow.written |= {each.id for each in record.merged}
+            self.shadow.written.update(each.id for each in record.merged)
+        elif isinstance(record, RecoveredLine):
+            self.read_tape()
+            self.values.gives_up(record.fragment, record.source)
+
+    def rolls_back(self, checkpoint: Checkpoint) -> None:
+        """The syncer has found nobody who holds more than this."""
+        self.read_tape()
+        for fragment, each in enumerate(checkpoint.fragments):
+            self.values.gives_up(fragment, each.version)
 
     def arrived(self, contribution: ContributionId, *, ok: bool, norm: float) -> None:
         """All bytes of a contribution are in; what the check will find."""
@@ -156,17 +170,19 @@ class Checkers:
 
     def sent(self, stream: int, name: str, message: object) -> SessionId | None:
         """The syncer says something on a stream: whose it is."""
-        self._read_tape()
+        self.read_tape()
         return self.shadow.sent(stream, name, message)
 
     def published(self, fragment: int, found: Published) -> None:
-        self._read_tape()
+        self.read_tape()
         self.tape.published(fragment, found)
-        self.pace.published(found.slot)
 
-    def syncer_restarts(self) -> None:
+    def syncer_restarts(self, *, lines_lost: bool) -> None:
         """It goes on with what the tape says; all else that it knew is gone."""
-        self._read_tape()
+        self.values.lost_ns = self._world.clock.now_ns
+        if lines_lost or any(isinstance(line, ReopenedLine) for line in self._world.syncer.tape[self._read :]):
+            self.keep_only_values()
+        self.read_tape()
         self.shadow.restart()
         self.pace.restart()
         self.tape.restart()
@@ -207,9 +223,10 @@ class Checkers:
 
     def check_end(self) -> None:
         """After the finish: nothing pending, books equal, every live learner holds the final version."""
-        self._read_tape()
+        self.read_tape()
         self.ledgers.check_all()
         self.tape.check_end()
         self.settings.check_end()
         self.progress.check_end()
         self.rows.check_end()
+        self.values.check_end()

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from atoll.protocol.config import Length
 from atoll.protocol.messages import SessionId
-from atoll.storage.records import FleetLine, QuorumLine, Record, SessionEndLine, SettingsLine, SlotLine
+from atoll.storage.records import FleetLine, QuorumLine, Record, RecoveredLine, SessionEndLine, SettingsLine, SlotLine
 from atoll.syncer.machine.tuning import in_force
 
 if TYPE_CHECKING:
@@ -46,6 +46,10 @@ class Budget:
                 for merged in record.merged:
                     assert bool(merged.data_weight) == self.private, f"{merged.id} has the wrong kind of weight"
                     self._merged[merged.id.session] += merged.c_tokens
+            case RecoveredLine():
+                for outcome in record.returned:
+                    self._merged[outcome.id.session] -= outcome.c_tokens
+                self._floors = [0.0] * len(self._floors) if record.returned else self._floors
             case SessionEndLine():
                 worth = self._worth(record.tokens / max(1, record.steps))
                 trained = self._merged.pop(record.session, 0) + sum(record.overwritten)

@@ -14,7 +14,7 @@ from tests.simulation.checkers.shadow import AVERAGE_YOUNG, Shadow, ShadowContri
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
-BUSY = ("waiting", "merging", "staging", "committing", "retrying")
+BUSY = ("waiting", "merging", "committing")
 SOLE_ROUNDS = 2
 FINISH_PATIENCE = 10
 
@@ -27,8 +27,6 @@ class _Slot:
     grace_ns: int
     closed_ns: int | None = None
     participants: list[ShadowContribution] = field(default_factory=list)
-    merged: bool = False
-    """Its line is on the tape, and it is not published yet."""
     void: bool = False
     """The syncer died with it."""
 
@@ -69,19 +67,17 @@ class Pace:
         self._sync = _Mean(world.config.average_rate)
         self._sole: tuple[SessionId, int] | None = None
         self._warnings = 0
-        self._restarted_ns = -1
 
     def restart(self) -> None:
         """What it had begun is empty, or open again where it is of the last round; waits are counted anew."""
         rate, now_ns = self._config.average_rate, self._world.clock.now_ns
         self._quorum_wait, self._sync = _Mean(rate), _Mean(rate)
         self._sole = self._first_ready_ns = None
-        self._restarted_ns = now_ns
         self._phase_ns = now_ns
         self._closed |= set(range(1, self._shadow.reached + 1))
         for number, slot in list(self._slots.items()):
-            slot.void = not slot.merged
-            if slot.void and number > self._last:
+            slot.void = True
+            if number > self._last:
                 self._closed.discard(number)
                 del self._slots[number]
 
@@ -100,15 +96,10 @@ class Pace:
             case SettingsLine() if record.progress is not None:
                 self._last = in_force(self._config, record.changes).slots
 
-    def published(self, slot: int) -> None:
-        """xi_sync ends here (R5). Slot 0: version 0."""
-        if slot in self._slots:
-            found = self._slots.pop(slot)
-            closed_ns = found.closed_ns
-            assert closed_ns is not None
-            if closed_ns < self._restarted_ns:
-                return
-            self._sync.add(self._world.clock.now_ns - closed_ns, self._step_ns())
+    @property
+    def _is_restarting(self) -> bool:
+        """Whether the line was committed by a syncer that died before it learned so."""
+        return not self._world.syncer.core.roster.term
 
     def _step_ns(self) -> int:
         step_ns = self._shadow.kth_step_ns()
@@ -292,7 +283,6 @@ class Pace:
             assert not record.merged, f"slot {record.slot} was begun by a syncer that died, and is merged"
             del self._slots[record.slot]
             return
-        slot.merged = bool(record.merged)
         assert slot.closed_ns is not None, f"slot {record.slot} settles before it closed"
         merged = {m.id for m in record.merged}
         for c in slot.participants:
@@ -306,8 +296,9 @@ class Pace:
                 assert told == was, f"{key} was announced as {was} and merged as {told}"
         inside = {c.id for c in slot.participants}
         assert merged <= inside, f"slot {record.slot} merged what did not take part: {merged - inside}"
-        if not record.merged:
-            del self._slots[record.slot]
+        del self._slots[record.slot]
+        if record.merged and not self._is_restarting:
+            self._sync.add(self._world.clock.now_ns - slot.closed_ns, self._step_ns())
 
     # ------------------------------------------------------------ the run
 
@@ -341,19 +332,14 @@ class Pace:
         """After each event of the syncer: nothing that is due is left undone."""
         world, shadow = self._world, self._shadow
         self._note_first_ready()
-        if world.syncer.over:
+        if world.syncer.core.ended:
             return
-        if world.syncer.core.shards.away or world.syncer.lost:
-            return  # nothing begins, and nothing ends, until all are back (R21), or values are (R12)
+        if world.syncer.core.shards.away:
+            return  # nothing begins, and nothing ends, until all are back (R21)
         live = world.syncer.core.slots.live
         now_ns = world.clock.now_ns
         for slot in self._slots.values():
-            if (
-                slot.closed_ns is not None
-                and not slot.void
-                and not slot.merged
-                and live[slot.number].state == "collecting"
-            ):
+            if slot.closed_ns is not None and not slot.void and live[slot.number].state == "collecting":
                 late = slot.number <= self._last and self._may_end(slot, now_ns)
                 assert not late, f"slot {slot.number} still collects (R5)"
         if self._phase != "running":
@@ -372,7 +358,7 @@ class Pace:
         fragment = number % self._config.fragments
         if any(s.fragment == fragment and s.state in BUSY for s in slots.live.values()):
             return
-        if self._somebody_returns() or slots.pausing:
+        if self._somebody_returns() or slots.pausing or fragment in self._world.syncer.core.fragments.lost:
             return
         assert self._votes(number) < self._shadow.needed(), f"slot {number} has its quorum and does not open (R2)"
 

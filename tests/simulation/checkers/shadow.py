@@ -33,6 +33,7 @@ from atoll.storage.records import (
     MemberLine,
     OutcomeLine,
     Record,
+    RecoveredLine,
     ReportLine,
     SlotLine,
 )
@@ -144,7 +145,7 @@ class Shadow:
         self._late: dict[tuple[SessionId, int], ReasonCode | None] = {}
         """Of each contribution with an outcome: what came too late."""
         self.written: set[ContributionId] = set()
-        """All shards have staged what they are merged into: their bytes are needed no more (R21)."""
+        """Their merge is being committed: their bytes are needed no more (R21)."""
         self._lead_batch = 0.0
         self.reached = 0
         self.first_ns: int | None = None
@@ -236,7 +237,7 @@ class Shadow:
             contribution.complete = len(contribution.parts) == len(self._world.syncer.shards)
 
     def _shard_lost(self, shard: int) -> None:
-        """R21: what it had and had not staged must come again."""
+        """R21: what it had and had not merged must come again."""
         for member in self.members.values():
             for contribution in member.open.values():
                 if contribution.id not in self.written:
@@ -317,7 +318,8 @@ class Shadow:
         for member in self.members.values():
             if member.present and member.stream in self._world.syncer.streams:
                 for fragment, found in self._world.syncer.published.items():
-                    assert member.told.get(fragment, -1) >= found.version.n, (
+                    lost = fragment in self._world.syncer.core.fragments.lost
+                    assert lost or member.told.get(fragment, -1) >= found.version.n, (
                         f"{member.session} was not told of version {found.version.n} of fragment {fragment}"
                     )
 
@@ -346,9 +348,8 @@ class Shadow:
         last = announce.slot > self._world.syncer.core.slots.last
         assert announce.final or not last, f"{session} named slot {announce.slot} as a regular one (R22)"
         assert last or member.state in TRAINING or member.uploading, f"{session} takes part and is {member.state} (R3)"
-        published = self._world.syncer.published[announce.fragment].version
-        newest = self._world.syncer.core.fragments[announce.fragment].version
-        assert announce.anchor <= max(published, newest), f"{session} is ahead of what exists"
+        newest = self._world.syncer.core.fragments.version(announce.fragment)
+        assert announce.anchor <= newest, f"{session} is ahead of what exists"
         assert 1 <= announce.c_steps <= announce.counters.steps, f"{session} claims {announce.c_steps} steps"
         assert 1 <= announce.c_tokens <= announce.counters.tokens, f"{session} claims {announce.c_tokens} tokens"
         now_ns = self._world.clock.now_ns
@@ -375,6 +376,8 @@ class Shadow:
                 session = record.id.session
                 self._late[session, record.id.seq] = self._what_was_late(session, record)
                 self._settle(record.id)
+            case RecoveredLine():
+                self._late |= {(each.id.session, each.id.seq): None for each in record.returned}
             case SlotLine():
                 for m in record.merged:
                     self._settle(m.id)
@@ -480,7 +483,7 @@ class Shadow:
             return None
         if not accepted:
             syncer = self._world.syncer
-            regular = record.slot <= syncer.core.slots.last and not syncer.lost
+            regular = record.slot <= syncer.core.slots.last
             return ReasonCode.SLOT_CLOSED if regular and record.slot <= self._closed else None
         assert contribution is not None
         collected = record.reason.code == ReasonCode.BYTES_LATE
@@ -498,12 +501,12 @@ class Shadow:
 
     def after(self, event: SyncerEvent) -> None:
         """Who is silent or stalled is not counted any more."""
-        if isinstance(event, StreamClosed):
+        if isinstance(event, StreamClosed) and not self._world.syncer.core.ended:
             gone = self._by_stream.pop(event.stream, None)
             assert gone is None or gone.stream != event.stream or not gone.present, f"{gone} is there, without a stream"
         self._granting = self._closing = None
         now_ns, timeout_ns = self._world.clock.now_ns, self._config.liveness_timeout_ns
-        if self._world.syncer.over:
+        if self._world.syncer.core.ended:
             return
         ending = self._world.syncer.core.finish.phase in ("draining", "final", "finished")
         for member in self.members.values():

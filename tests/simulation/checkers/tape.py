@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 from atoll.protocol.messages import ContributionId, SessionId
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.records import (
-    CommittedFragment,
     GrantLine,
     MemberLine,
     MergedContribution,
@@ -18,7 +17,7 @@ from atoll.storage.records import (
     OutcomeLine,
     PhaseLine,
     Record,
-    SeedLine,
+    RecoveredLine,
     SessionEndLine,
     SlotLine,
 )
@@ -84,17 +83,19 @@ class Tape:
             self._slot(record)
         elif isinstance(record, OutcomeLine):
             self._outcome(record)
-        elif isinstance(record, SeedLine):
-            self._seed(record)
+        elif isinstance(record, RecoveredLine):
+            self._recovered(record)
         elif isinstance(record, MemberLine):
             put_out = record.reason.code == ReasonCode.EVICTED and not record.session.name.startswith(ROGUE)
             assert not put_out, f"an honest learner was evicted: {record}"
 
-    def _seed(self, record: SeedLine) -> None:
-        """Version 0, or all values again after their files were lost (R12)."""
-        newest = max(self._version)
-        assert record.version.n == newest + 1 or newest == record.version.n == 0, "a number of a version is used twice"
-        self._version = [record.version.n] * len(self._version)
+    def _recovered(self, record: RecoveredLine) -> None:
+        """Contributions that their learners get back count as missed (R12)."""
+        self._version[record.fragment] = record.continues.version.n
+        for outcome in record.returned:
+            del self.merged_in[self._key(outcome)], self._newest_seq[outcome.id.session, record.fragment]
+            self.fated[self._key(outcome)] = outcome.outcome
+            self.merged[outcome.id.session, record.fragment] -= outcome.c_tokens
 
     # ------------------------------------------------------------ outcomes
 
@@ -185,24 +186,9 @@ class Tape:
         steps, long = self._world.checkers.shadow.steps_of(key), 4 * self._world.config.interval
         return norm / sqrt(steps) if steps <= long else norm / steps * sqrt(long)
 
-    def intact(self, fragment: int) -> CommittedFragment | None:
-        """R11: at every instant the file that the newest safe line names holds what the line says."""
-        syncer = self._world.syncer
-        row = syncer.committed.row(fragment)
-        if row is None:
-            return None
-        for staged in row.staged:
-            held = syncer.disk.safe(staged.name)
-            assert held == [row.version], f"the only commit of fragment {fragment}, {row.version}, is gone: {held}"
-        return row
-
     def published(self, fragment: int, found: Published) -> None:
         """Only what is committed leaves, and it names what it contains (R6, R11)."""
         world = self._world
-        row = self.intact(fragment)
-        assert row is not None, f"fragment {fragment} was published and never committed"
-        assert row.staged, f"fragment {fragment} was published, and its line names no file"
-        assert found.version == row.version, f"fragment {fragment}: {found.version} was published, {row} is committed"
         assert found.version.n == self._version[fragment], "what is published is the newest version"
         for member in world.syncer.core.roster:
             newest = self._newest_seq.get((member.session, fragment), 0)
@@ -252,7 +238,7 @@ class Tape:
         last = self._world.syncer.core.slots.last
         excused = {
             r.id.fragment
-            for r in tape
+            for r in (*tape, *(each for line in tape if isinstance(line, RecoveredLine) for each in line.returned))
             if isinstance(r, OutcomeLine) and r.id.session == session and (r.outcome == "refused" or r.slot > last)
         }
         for fragment, lost in enumerate(end.lost):

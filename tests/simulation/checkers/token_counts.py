@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from atoll.syncer.machine.holders import WINDOW
+
 if TYPE_CHECKING:
     from atoll.simulator.learner import SimLearner
     from tests.simulation.world import World
@@ -77,4 +79,4 @@ class Books:
         for agent in self._world.processes:
             assert len(agent.inboxes) <= config.inboxes, "inboxes are bounded"
             waiting = agent.core.uploads.waiting + len(agent.core._downloads)
-            assert waiting <= 2 * config.fragments, f"{agent.name}: {waiting} transfers wait for their turn"
+            assert waiting <= 2 * config.fragments + WINDOW, f"{agent.name}: {waiting} transfers wait for their turn"

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from atoll.agent.machine.events import DownloadEnded, StartUpload, UploadEnded
 from atoll.protocol.agent_messages import AgentHistory, UpdateArrived
-from atoll.protocol.messages import Admitted, Announce, UpdateReady, Version
+from atoll.protocol.messages import Admitted, AnchorQuery, Announce, UpdateReady, Version
 
 if TYPE_CHECKING:
     from atoll.simulator.agent import SimAgent
@@ -60,6 +60,16 @@ class Transfers:
         seen.answered.clear()
         seen.fetching = dict.fromkeys(seen.fetching, True)
         seen.sending = {upload: (True, admission) for upload, (_, admission) in seen.sending.items()}
+
+    def connected(self, agent: SimAgent) -> None:
+        """The syncer announces anew what it serves."""
+        self._of(agent).wanted.clear()
+
+    def queried(self, agent: SimAgent, query: AnchorQuery) -> None:
+        """Nothing arrives of a lost fragment until it is announced again (R12)."""
+        seen = self._of(agent)
+        seen.wanted = {fragment: row for fragment, row in seen.wanted.items() if not query.lost[fragment]}
+        seen.fetching = {fragment: void or query.lost[fragment] for fragment, void in seen.fetching.items()}
 
     def new_syncer(self, agent: SimAgent) -> None:
         """It has none of the bytes that were sent to the one before."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, cast
 
 from atoll.protocol.messages import Announce, SessionId
 from atoll.simulator.agent import SimAgent
@@ -22,8 +22,6 @@ class Waits:
         self._captured: dict[SessionId, dict[int, Announce]] = {}
         """Per session and fragment, the newest capture."""
         self._seq: dict[SessionId, int] = {}
-        self._uploaded: dict[SessionId, list[Any]] = {}
-        """Anchors, of a run whose files are lost."""
 
     def captured(self, learner: SimLearner, announce: Announce) -> None:
         """R2, R6, R7: the anchor is what it holds, one per fragment is unsettled, slots serve their fragment."""
@@ -45,18 +43,6 @@ class Waits:
             f"{session} fragment {fragment}: two are unsettled (R6)"
         )
         mine[fragment] = announce
-
-    def uploaded(self, learner: SimLearner, payloads: list[Any]) -> None:
-        """R12: its anchors, and with them nothing of its own is on its way."""
-        left = [each for each in learner.machine.fragments if each.unsettled is not None]
-        assert not left, f"{learner.session} hands its anchors in over what it has on its way: {left}"
-        self._captured.pop(learner.session, None)
-        self._uploaded[learner.session] = payloads
-
-    def arrived_again(self, session: SessionId, fragment: int, payload: Any) -> None:
-        """A value of a run whose files are lost: as it was uploaded."""
-        known = self._uploaded.get(session)
-        assert known is None or payload is known[fragment], f"{session} has overwritten what it uploads (R12)"
 
     def _settled(self, learner: SimLearner, announce: Announce) -> bool:
         """It has an outcome, or an update that contains it was taken."""

@@ -21,8 +21,10 @@ kind: Service
 metadata:
   name: {{ $name }}
 spec:
+  {{- if not .Values.bucket.url }}
   clusterIP: None
   publishNotReadyAddresses: true
+  {{- end }}
   selector: {app: {{ $name }}}
   ports:
     - {name: learners, port: 7700}
@@ -30,13 +32,18 @@ spec:
     - {name: metrics, port: 7790}
 ---
 apiVersion: apps/v1
-kind: StatefulSet
+# Kubernetes does not replace the pod of a StatefulSet whose node is silent. A run in a bucket needs no volume.
+kind: {{ if .Values.bucket.url }}Deployment{{ else }}StatefulSet{{ end }}
 metadata:
   name: {{ $name }}
 spec:
-  serviceName: {{ $name }}
   replicas: 1
+  {{- if .Values.bucket.url }}
+  strategy: {type: Recreate}
+  {{- else }}
+  serviceName: {{ $name }}
   podManagementPolicy: Parallel  # or a pod whose image was wrong would never be replaced
+  {{- end }}
   selector:
     matchLabels: {app: {{ $name }}}
   template:
@@ -45,6 +52,11 @@ spec:
       annotations: {prometheus.io/scrape: "true", prometheus.io/port: "7790"}
     spec:
       securityContext: {runAsNonRoot: true, runAsUser: 1000, fsGroup: 1000}
+      {{- if .Values.bucket.url }}
+      tolerations:               # by default, the pod of a lost node is replaced only after five minutes
+        - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 10}
+        - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 10}
+      {{- end }}
       containers:
         - name: syncer
           image: {{ .Values.image }}
@@ -60,7 +72,7 @@ spec:
               wait $child
             - syncer
           args:
-            - --run=/runs/main
+            - --run={{ .Values.bucket.url | default "/runs/main" }}
             - --steps={{ int .Values.steps }}
             - --listen=0.0.0.0:7700
             {{- if .Values.ingress.host }}
@@ -74,6 +86,10 @@ spec:
             {{- end }}
           env:
             - {name: ATOLL_CREDENTIALS, value: /access}
+            - {name: XDG_STATE_HOME, value: /runs}
+          {{- with .Values.bucket.secret }}
+          envFrom: [{secretRef: {name: {{ . }}}}]
+          {{- end }}
           ports:
             - containerPort: 7700
             - containerPort: 7701
@@ -89,8 +105,12 @@ spec:
       volumes:
         - {name: access, secret: {secretName: {{ $access }}}}
         - {name: tmp, emptyDir: {}}
+  {{- if .Values.bucket.url }}
+        - {name: runs, emptyDir: {}}
+  {{- else }}
   volumeClaimTemplates:
     - metadata: {name: runs}
       spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: {{ .Values.disk }}}}
+  {{- end }}

@@ -39,6 +39,7 @@ from atoll.agent.machine.upload_queues import UploadQueues
 from atoll.common.state_machine import SetTimer, Wake
 from atoll.protocol.agent_messages import (
     AgentHistory,
+    AnchorOffered,
     FromLearner,
     Handover,
     InboxFreed,
@@ -50,6 +51,9 @@ from atoll.protocol.agent_messages import (
 )
 from atoll.protocol.messages import (
     Admitted,
+    AnchorQuery,
+    AnchorRequest,
+    Anchors,
     Announce,
     Counters,
     Declare,
@@ -88,7 +92,7 @@ class _Download:
     requested: bool = False
     """All its pieces are requested."""
     void: bool = False
-    """Requested by the previous session."""
+    """Requested by the previous session, or before the syncer lost the fragment."""
     exact: bool = False
 
 
@@ -138,8 +142,9 @@ class Agent:
         self._leave_by_ns = 0
         self.uploads = UploadQueues(self._actions.append)
         self._last_upload = LastUpload(self.uploads, self._actions.append)
-        self._seed_offered = False
-        self._seed_turn = 0
+        self._seed_turn: int | None = None
+        self._anchor_requests: dict[int, AnchorRequest] = {}
+        """Requests for values that are in force, by fragment (R12)."""
         self._downloads: dict[int, UpdateReady] = {}
         self._asked: dict[int, _Download] = {}
         """Downloads in progress, by fragment."""
@@ -207,6 +212,8 @@ class Agent:
                 self._last_upload.refilled(event.fragment)
             case SeedOffered():
                 self._on_seed_offered(event)
+            case AnchorOffered():
+                self._on_anchor_offered(event)
             case _:
                 assert_never(event)
 
@@ -245,6 +252,8 @@ class Agent:
                 return
             self._forget_session()
         self.uploads.spread(event.welcome.shards)
+        self._drop_values()  # the syncer repeats its requests, and announces what it still serves
+        self._downloads.clear()
         self._generation = event.welcome.generation
         self._connected = self._was_connected = True
         self._refusal = None
@@ -272,10 +281,8 @@ class Agent:
         self._announced.clear()
         self._report = self._newest = self._declare = None
         self._delivered.clear()
-        self._downloads.clear()
         for download in self._asked.values():
             download.void = True
-        self._seed_offered = False
         self.uploads.forget()
 
     def _on_session_begun(self, event: SessionBegun) -> None:
@@ -364,6 +371,12 @@ class Agent:
             self._settled(message.fragment, message.seq)
         elif isinstance(message, SeedRequest):
             self._seed_turn = message.turn
+        elif isinstance(message, AnchorRequest):
+            self.uploads.drop_values(message.fragment)
+            self._anchor_requests[message.fragment] = message
+        elif isinstance(message, AnchorQuery):
+            self._answer(message)
+            return
         elif isinstance(message, Admitted):
             announce = self._announced.get(message.fragment)
             self.uploads.admitted(message, announce if announce and announce.seq == message.seq else None)
@@ -387,10 +400,31 @@ class Agent:
     # ------------------------------------------------------------ uploads
 
     def _on_seed_offered(self, event: SeedOffered) -> None:
-        self.uploads.drop_seeds()
-        for fragment, size_bytes in enumerate(event.sizes_bytes):
-            self.uploads.add(fragment, 0, size_bytes, admission=self._seed_turn)
-        self._seed_offered = True
+        if self._seed_turn is not None:
+            self.uploads.drop_values()
+            for fragment, size_bytes in enumerate(event.sizes_bytes):
+                self.uploads.add(fragment, 0, size_bytes, admission=self._seed_turn)
+
+    def _on_anchor_offered(self, event: AnchorOffered) -> None:
+        request = event.request
+        if self._anchor_requests.get(request.fragment) == request:
+            self.uploads.drop_values(request.fragment)
+            self.uploads.add_anchor(request, event.size_bytes)
+
+    def _drop_values(self) -> None:
+        self._seed_turn = None
+        self._anchor_requests.clear()
+        self.uploads.drop_values()
+
+    def _answer(self, query: AnchorQuery) -> None:
+        """Name the versions on this machine. No newer one of a lost fragment may arrive afterwards (R12)."""
+        self._drop_values()
+        for fragment in (index for index, lost in enumerate(query.lost) if lost):
+            self._downloads.pop(fragment, None)
+            if fragment in self._asked:
+                self._asked[fragment].void = True
+        versions = tuple(self._delivered.get(fragment, Version(0, 0)) for fragment in range(len(query.lost)))
+        self._actions.append(ToSyncer(Anchors(query.turn, versions)))
 
     def _settled(self, fragment: int, seq: int) -> None:
         """Stop the upload of a contribution that has an outcome."""
@@ -402,10 +436,11 @@ class Agent:
     # ------------------------------------------------------------ downloads
 
     def _update_ready(self, message: UpdateReady) -> None:
-        if self._seed_offered:
+        if self._seed_turn is not None:
             # A learner that was asked for version 0 and was silent meanwhile need not send a whole model.
-            self._seed_offered = False
-            self.uploads.drop_seeds()
+            self._drop_values()
+        if self._anchor_requests.pop(message.fragment, None) is not None:
+            self.uploads.drop_values(message.fragment)
         delivered = self._delivered.get(message.fragment)
         if delivered is not None and message.version <= delivered:
             return

@@ -5,7 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from atoll.common.state_machine import SetTimer, Wake
-from atoll.protocol.agent_messages import AgentMessage, FromLearner, Handover, InboxFreed, SeedOffered, SessionBegun
+from atoll.protocol.agent_messages import (
+    AgentMessage,
+    AnchorOffered,
+    FromLearner,
+    Handover,
+    InboxFreed,
+    SeedOffered,
+    SessionBegun,
+)
 from atoll.protocol.messages import LearnerMessage, Merged, SyncerMessage, Version
 from atoll.tensors.bits import PLAIN
 
@@ -108,6 +116,7 @@ AgentEvent = (
     | Refilled
     | SessionBegun
     | SeedOffered
+    | AnchorOffered
     | InboxFreed
     | Connected
     | ConnectionLost
@@ -169,6 +178,10 @@ class StartUpload:
     shard: int = 0
     bits: int = PLAIN
     """Bits to which the first attempt quantizes the buffer (R20)."""
+    anchor: bool = False
+    """Send the copy buffer instead, which holds an anchor of `size_bytes` (R12)."""
+    exact: bool = False
+    """That anchor is in fp32."""
 
 
 @dataclass(frozen=True, slots=True)

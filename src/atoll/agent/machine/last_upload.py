@@ -22,7 +22,7 @@ MARGIN = 1.5
 ROUNDS_MAX = 3
 """Limit of that duration, which an outage or a burst of slots can make look huge."""
 MISSES_MAX = 5
-HOPELESS = (ReasonCode.STALE, ReasonCode.RUN_ENDING, ReasonCode.MODEL_LOST)
+HOPELESS = (ReasonCode.STALE, ReasonCode.RUN_ENDING)
 """Reasons for which the same contribution would be missed again."""
 
 
@@ -66,6 +66,8 @@ class LastUpload:
                 self._record_merged(message.fragment, message.merged)
             case Outcome():
                 self._outcomes[message.fragment] = message
+                if self._merged.get(message.fragment) == message.seq:  # its merge is undone (R12)
+                    del self._merged[message.fragment]
 
     def _record_merged(self, fragment: int, merged: Merged) -> None:
         if merged.generation == self._generation:

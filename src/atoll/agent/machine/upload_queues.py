@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 
 from atoll.agent.machine.events import AgentAction, StartUpload, StopUpload, ToLearner, UploadEnded, UploadSent
 from atoll.protocol.agent_messages import UploadDone
-from atoll.protocol.messages import Admitted, Announce
+from atoll.protocol.messages import Admitted, AnchorRequest, Announce
 from atoll.tensors.bits import PLAIN
 
 RETRY_NS = 100_000_000
@@ -22,7 +22,7 @@ Key = tuple[int, int]
 
 @dataclass(slots=True)
 class _Upload:
-    """One contribution, or a fragment of version 0 (seq 0), for one shard."""
+    """One contribution, or the values of a fragment (seq 0), for one shard."""
 
     fragment: int
     seq: int
@@ -30,6 +30,8 @@ class _Upload:
     bits: int
     again: bool = False
     admission: int = 0
+    anchor: bool = False
+    exact: bool = False
     let_in: int = 0
     """Newest admission. If it is above `admission`, the upload is sent again."""
     wanted: bool = True
@@ -156,7 +158,9 @@ class _Queue:
             return self.after_ns
         upload = self.sending = self.waiting.pop(0)
         upload.admission = max(upload.admission, upload.let_in)
-        self.act(StartUpload(*upload.key, upload.size_bytes, upload.again, upload.admission, self.shard, upload.bits))
+        fragment, seq = upload.key
+        how = upload.again, upload.admission, self.shard, upload.bits, upload.anchor, upload.exact
+        self.act(StartUpload(fragment, seq, upload.size_bytes, *how))
         return None
 
 
@@ -198,8 +202,18 @@ class UploadQueues:
         """Append an upload. It replaces one of the same fragment that has not begun, whose bytes are gone from the
         buffer."""
         for queue in self._queues:
-            queue.waiting = [upload for upload in queue.waiting if upload.fragment != fragment]
+            queue.waiting = [upload for upload in queue.waiting if upload.fragment != fragment or upload.anchor]
             queue.waiting.append(_Upload(fragment, seq, size_bytes, bits, again, admission))
+
+    def add_anchor(self, request: AnchorRequest, size_bytes: int) -> None:
+        """Queue an anchor before all contributions, which cannot be merged without it (R12)."""
+        for queue in self._queues:
+            queue.waiting.append(
+                _Upload(
+                    request.fragment, 0, size_bytes, PLAIN, admission=request.turn, anchor=True, exact=request.exact
+                )
+            )
+            queue.waiting.sort(key=lambda upload: not upload.anchor)
 
     def forget(self) -> None:
         """Drop everything of this session."""
@@ -219,10 +233,10 @@ class UploadQueues:
             leaving.here, leaving.dropped = here, True
             self._leaving[key] = leaving
 
-    def drop_seeds(self) -> None:
-        """Drop the uploads of version 0: it exists, or was requested anew."""
+    def drop_values(self, fragment: int | None = None) -> None:
+        """Drop the uploads of version 0 and of anchors, or those of one fragment."""
         for key in {upload.key for queue in self._queues for upload in (*queue.waiting, *queue.running())}:
-            if not key[1]:
+            if not key[1] and fragment in (None, key[0]):
                 self.drop(*key)
 
     def admitted(self, message: Admitted, announce: Announce | None) -> None:
@@ -250,7 +264,7 @@ class UploadQueues:
         dropped = leaving is not None and leaving.dropped
         if unsaid and (event.moved_bytes or dropped or event.result in ("ok", "held")):
             self._send_learner(event, now_ns, left=dropped or event.result != "broken")
-        if event.result == "ok":
+        if event.result == "ok" and event.seq:
             self._confirmed[event.fragment] = event.seq
         elif self._confirmed.get(event.fragment) == event.seq:
             del self._confirmed[event.fragment]

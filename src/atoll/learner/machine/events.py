@@ -5,7 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from atoll.common.state_machine import Wake
-from atoll.protocol.agent_messages import Handover, MessageReceived, StreamLost, UpdateArrived, UploadDone
+from atoll.protocol.agent_messages import (
+    AnchorOffered,
+    Handover,
+    MessageReceived,
+    StreamLost,
+    UpdateArrived,
+    UploadDone,
+)
 from atoll.protocol.messages import Announce, LearnerMessage, Version
 from atoll.protocol.reasons import Reason
 
@@ -96,13 +103,8 @@ class Divert:
 
 @dataclass(frozen=True, slots=True)
 class CaptureSeed:
-    """Encode theta of every fragment into the upload buffers, for upload as version 0.
+    """Encode theta of every fragment into the upload buffers, for upload as version 0."""
 
-    anchors: encode the anchors instead, for a run whose files are lost (R12). What this learner has trained since stays
-    its own.
-    """
-
-    anchors: bool = False
     check: bool = True
     """Fail if a value is not finite. A learner that only joins may have any values."""
 
@@ -170,4 +172,4 @@ class End:
 
 ModelAction = Capture | CaptureSeed | CopyOut | ApplyUpdate | Revert
 """Carried out on the model, by all ranks at once if a learner has several."""
-LearnerAction = ModelAction | Divert | Free | SendMessage | Handover | End
+LearnerAction = ModelAction | Divert | Free | SendMessage | Handover | AnchorOffered | End

@@ -5,7 +5,7 @@ An update can arrive in the middle of a step, or while its fragment is being cop
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 
 from atoll.learner.machine.events import ApplyUpdate, Free, LearnerAction, Revert
 from atoll.learner.machine.fragment_state import LearnerFragment, PendingUpdate
@@ -55,8 +55,11 @@ class IncomingUpdates:
         work."""
         self._outcomes.append(outcome)
 
-    def apply(self, state: str, now_ns: int) -> None:
-        """Apply everything that may be applied at this boundary. state: the learner's."""
+    def apply(self, state: str, now_ns: int, needed: Container[int] = ()) -> None:
+        """Apply everything that may be applied at this boundary.
+
+        state: the learner's. needed: fragments whose newest values the syncer has asked for, so that they cannot wait.
+        """
         outcomes, self._outcomes = self._outcomes, []
         for outcome in outcomes:
             if self._fragments[outcome.fragment].copying:
@@ -64,7 +67,9 @@ class IncomingUpdates:
             else:
                 self._apply_outcome(outcome)
         for fragment, own in enumerate(self._fragments):
-            if own.arrived is not None and not own.copying and not (state == "training" and self._held_back(own)):
+            if own.arrived is None or own.copying:
+                continue
+            if state != "training" or fragment in needed or not self._held_back(own):
                 update, own.arrived = own.arrived, None
                 self._begin(fragment, own, update, joining=state == "joining", now_ns=now_ns)
 

@@ -18,11 +18,11 @@ from atoll.learner.machine.events import (
     AgentRestarted,
     Captured,
     CaptureSeed,
+    CopyOut,
     End,
     Interrupted,
     LearnerAction,
     LearnerEvent,
-    Revert,
     SendMessage,
     ShutdownRequested,
     Stepped,
@@ -39,6 +39,7 @@ from atoll.learner.machine.shutdown import Shutdown
 from atoll.learner.machine.slot_forecast import Forecast
 from atoll.protocol.agent_messages import (
     AgentHistory,
+    AnchorOffered,
     Handover,
     MessageReceived,
     StreamLost,
@@ -50,12 +51,13 @@ from atoll.protocol.link_fit import LinkFit
 from atoll.protocol.messages import (
     Admitted,
     Advice,
+    AnchorQuery,
+    AnchorRequest,
     Declare,
     FinalRound,
     Finished,
     Finishing,
     Leave,
-    Merged,
     Outcome,
     Pace,
     Refuse,
@@ -140,10 +142,9 @@ class LearnerMachine:
             async_copies=async_copies,
         )  # fmt: skip
         self._joined_at = 0
-        self._merged: tuple[Merged, ...] = ()
-        """Newest merged contributions of this session, according to its last Welcome."""
-        self._anchor_upload = ""
-        """asked | uploaded: the syncer needs this learner's anchors, because the run's files are lost."""
+        self._anchor_requests: dict[int, AnchorRequest] = {}
+        """Anchors that the syncer needs, because it has lost their values (R12)."""
+        self._layout = layout
         self._reported_steps = 0
         self._boundary_ns: int | None = None
         self._at_boundary = True
@@ -300,17 +301,20 @@ class LearnerMachine:
             case Replaced():
                 self._end(False, message.reason, "evicted")
             case SeedRequest():
-                self._on_seed_request(message)
+                if self.state == "joining":
+                    self._actions.append(CaptureSeed())
+            case AnchorRequest():
+                self._anchor_requests[message.fragment] = message
             case Finishing() | FinalRound() | Finished():
                 self._last.receive(message)
-            case ShardsAt() | Admitted() | Advice() | RowsGranted() | SeedProgress():
+            case ShardsAt() | AnchorQuery() | Admitted() | Advice() | RowsGranted() | SeedProgress():
                 pass  # the agent, the log and the sampler handle these
             case _:
                 assert_never(message)
 
     def _on_welcome(self, message: Welcome) -> None:
         assert message.generation == self._generation
-        self._term, self._holder, self._merged = message.term, message.holder, message.merged
+        self._term, self._holder = message.term, message.holder
         self._offline.back()
         self._offline.receive(message.progress, message.slot, self.ledger.steps)
         if self.state == "joining":
@@ -323,40 +327,15 @@ class LearnerMachine:
         self._forecast.receive_pace(message, self._received_at_ns)
 
     def _on_update_ready(self, message: UpdateReady) -> None:
-        self._anchor_upload = ""
+        self._anchor_requests.pop(message.fragment, None)
         own = self.fragments[message.fragment]
         own.receive(message)
         if message.coded_bytes and message.bits in own.wire_bytes:
             self._link.down.coded(message.fragment, message.coded_bytes / own.wire_bytes[message.bits])
 
     def _on_stream_lost(self, event: StreamLost) -> None:
-        self._anchor_upload = ""
+        self._anchor_requests.clear()
         self._offline.lost(self._now_ns)
-
-    def _on_seed_request(self, message: SeedRequest) -> None:
-        """Upload version 0, or the anchors if the run's files are lost (R12)."""
-        if self.state == "joining":
-            self._actions.append(CaptureSeed())
-        else:
-            self._anchor_upload = "asked"
-
-    def _upload_anchors(self) -> None:
-        """Upload the anchors once no contribution is unsettled, because the upload buffers are needed for them.
-
-        A merged contribution that is missing from the anchors is lost. It still counts as merged, so
-        it must not be sent again.
-        """
-        on_its_way = [(own, merged) for own, merged in zip(self.fragments, self._merged, strict=True) if own.unsettled]
-        settled = all(own.is_in(merged, self._generation) for own, merged in on_its_way)
-        if self._anchor_upload != "asked" or not settled or any(own.copying for own in self.fragments):
-            return
-        for own, _ in on_its_way:
-            assert own.unsettled is not None
-            self._actions.append(Revert(own.unsettled.announce.fragment))
-            own.ledger.apply(contains_in_flight=True, overwrite=True)
-            own.not_merged(own.unsettled.slot)
-        self._anchor_upload = "uploaded"
-        self._actions.append(CaptureSeed(anchors=True))
 
     def _on_refuse(self, message: Refuse) -> None:
         """End the session. The agent forwards only refusals that end it."""
@@ -387,9 +366,7 @@ class LearnerMachine:
         if self._may_finish():
             self._enter_finish()
             return
-        if self._anchor_upload:
-            self._upload_anchors()
-        elif self._config.locked:
+        if self._config.locked:
             self._out.capture_in_turn(self._forecast.closed, self._last_regular_slot, self._now_ns)
         elif self._offline.connected:
             self._out.capture_planned(self._planner(), self._now_ns)
@@ -451,7 +428,17 @@ class LearnerMachine:
 
     def _apply_arrived(self) -> None:
         if not self._shutdown.begun:
-            self._incoming.apply(self.state, self._now_ns)
+            self._incoming.apply(self.state, self._now_ns, self._anchor_requests)
+            self._offer_anchors()
+
+    def _offer_anchors(self) -> None:
+        """Copy the anchors that the syncer has asked for. Contributions in the upload buffers stay as they are."""
+        for fragment, request in list(self._anchor_requests.items()):
+            own, payload = self.fragments[fragment], "fp32" if request.exact else self._config.payload
+            if own.anchor == request.version and not own.copying:
+                del self._anchor_requests[fragment]
+                self._actions.append(CopyOut(fragment, payload, anchor=True))
+                self._actions.append(AnchorOffered(request, self._layout.fragments[fragment].payload_bytes(payload)))
 
     def _planner(self) -> CapturePlanner:
         horizon = self._forecast.horizon(
@@ -479,8 +466,6 @@ class LearnerMachine:
         request = self._shutdown.request
         if request is not None and not self._stays_for_the_run(request):
             self._shut_down(request)
-        elif self._anchor_upload:
-            self._upload_anchors()
         elif self.state == "joining":
             self._adopt()
         elif self.state == "finishing":
@@ -492,12 +477,12 @@ class LearnerMachine:
             self._boundary_ns = self._now_ns
 
     def _stays_for_the_run(self, request: ShutdownRequested) -> bool:
-        """Whether it uses its remaining time for the final round, or to upload its anchors (R12)."""
+        """Whether it uses its remaining time for the final round."""
         has_time = not request.yielding and self._offline.connected and self._now_ns < request.deadline_ns
         return has_time and self.state != "joining" and self._is_needed() and not self._shutdown.begun
 
     def _is_needed(self) -> bool:
-        return bool(self._anchor_upload) or self.state == "finishing" or self._may_finish()
+        return self.state == "finishing" or self._may_finish()
 
     def _shut_down(self, request: ShutdownRequested) -> None:
         """Hand the unmerged work over to the agent, unless it cannot be merged anymore, and end (R41)."""

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from itertools import count
+
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import RowsRead, SessionId, SyncerMessage
+from atoll.storage.committed import Committed
 from atoll.storage.data_ledger import DataLedger
 from atoll.storage.records import NO_FLEET, DataReadLine, NoticeLine, Record, TrafficLine
-from atoll.syncer.machine.events import Notice, Send, SyncerAction, Write
+from atoll.syncer.machine.events import Commit, Notice, Send, SyncerAction, Write
 from atoll.tensors.layout import Layout
 
 
@@ -22,7 +25,11 @@ class Context:
         self.layout = layout
         self.now_ns = 0
         self.data = DataLedger()
-        """Follows the tape."""
+        self.committed = Committed()
+        """These two follow the tape. A commit counts once it is stored."""
+        self.commits = 0
+        """Number of commits that are not stored yet."""
+        self._turns = count()
         self._actions: list[SyncerAction] = []
 
     @property
@@ -39,7 +46,21 @@ class Context:
 
     def write(self, record: Record, *, sync: bool = False) -> None:
         self.data.feed(record)
+        self.committed.feed(record)
         self.act(Write(record, sync))
+
+    def commit(self, record: Record) -> None:
+        """Request a commit. It cannot be withdrawn."""
+        self.commits += 1
+        self.act(Commit(record))
+
+    def commit_done(self, record: Record) -> None:
+        self.commits -= 1
+        self.committed.feed(record)
+
+    def next_turn(self) -> int:
+        """Return a new number for a request, by which late answers to earlier ones are recognized."""
+        return next(self._turns)
 
     def write_rows(self, session: SessionId, rows: RowsRead) -> None:
         """Record how much of the shared data a session has read (R16)."""

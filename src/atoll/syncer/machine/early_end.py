@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from atoll.syncer.machine.checkpoints import Checkpoints
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import Paused, WriteModel
 from atoll.syncer.machine.finish import Finish
+from atoll.syncer.machine.fragments import CommittedFragments
 from atoll.syncer.machine.members import Roster
 from atoll.syncer.machine.slots import SlotEngine
 
@@ -17,7 +19,18 @@ JOIN_WAIT_NS = 60_000_000_000
 class EarlyEnd:
     """Decides whether the run stops before its last slot."""
 
-    def __init__(self, ctx: Context, roster: Roster, slots: SlotEngine, finish: Finish) -> None:
+    def __init__(
+        self,
+        ctx: Context,
+        roster: Roster,
+        slots: SlotEngine,
+        finish: Finish,
+        fragments: CommittedFragments,
+        checkpoints: Checkpoints,
+    ) -> None:
+        self._fragments = fragments
+        self._checkpoints = checkpoints
+        self._model_wanted = False
         self._ctx = ctx
         self._roster = roster
         self._slots = slots
@@ -36,17 +49,23 @@ class EarlyEnd:
         """Pause or end the run if that is due. Return whether anything changed."""
         if self._pause_by_ns is None:
             return self._end_without_learners()
-        if self._finish.phase == "running" and self._slots.merge_departed():
+        merging = self._slots.merging
+        if self._finish.phase == "running" and not merging.frozen and self._slots.merge_departed():
             self._pause_by_ns = self._ctx.now_ns + PAUSE_MAX_NS
             return True
-        if self._slots.settled or self._ctx.now_ns >= self._pause_by_ns:
+        merging.frozen |= self._slots.settled or self._ctx.now_ns >= self._pause_by_ns
+        if merging.frozen and not merging.busy and self._is_saved():
             self.paused = True
             self._ctx.act(Paused())
         return False
 
+    def _is_saved(self) -> bool:
+        """Return whether the model is in a checkpoint, or cannot be saved because it is not in memory."""
+        return not self._fragments.seeded or bool(self._fragments.lost) or self._checkpoints.demand(hurry=True)
+
     def _end_without_learners(self) -> bool:
         if self._finish.phase != "running" or self._finish.stopping or not self._roster.scripts_ended:
-            self._end_at_ns = None
+            self._end_at_ns, self._model_wanted = None, False
             return False
         if self._end_at_ns is None and self._slots.settled:
             self._end_at_ns = self._ctx.now_ns + JOIN_WAIT_NS
@@ -54,6 +73,9 @@ class EarlyEnd:
             self._ctx.notice(
                 f"the scripts of all learners have ended; the run ends in {wait_s} s unless a learner joins"
             )
+            self._model_wanted = True
+        if self._model_wanted and not self._fragments.lost and self._checkpoints.demand():
+            self._model_wanted = False
             self._ctx.act(WriteModel())
         if self._end_at_ns is None or self._ctx.now_ns < self._end_at_ns:
             return False

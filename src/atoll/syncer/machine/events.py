@@ -7,18 +7,18 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
-from atoll.common.limits import Hashes, PerFragment
+from atoll.common.limits import FragmentIndex, Hash, Hashes, PerFragment
 from atoll.common.state_machine import SetTimer, Wake
 from atoll.protocol.config import SHARDS_MAX
 from atoll.protocol.messages import Announce, ContributionId, SessionId, SyncerMessage, Version
 from atoll.protocol.messages import Hello as HelloMessage
-from atoll.storage.records import CommittedFragment, Record, RunState, StagedFile
+from atoll.storage.records import Checkpoint, CommittedFragment, Record, RunState
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.sketches import SKETCH_BYTES
 
 SESSIONS_MAX = 65_536
-StagedFiles = Annotated[tuple[StagedFile, ...], Meta(max_length=SHARDS_MAX)]
-"""The files of one fragment, one per shard that stores a part of it, in shard order."""
+CheckpointName = Annotated[str, Meta(pattern="^[0-9]{10}-[0-9]{6,18}$")]
+CHECKPOINTS_MAX = 64
 
 # ---------------------------------------------------------------- events
 
@@ -27,8 +27,7 @@ StagedFiles = Annotated[tuple[StagedFile, ...], Meta(max_length=SHARDS_MAX)]
 class Started:
     """First event of a syncer.
 
-    `standing` and `committed` describe a run that is resumed; both are empty in a new one. `committed` is also empty if
-    the run stopped before version 0.
+    `standing`, `committed` and `checkpoints` describe a run that is resumed. The last two are empty before version 0.
     """
 
     term: int
@@ -37,8 +36,9 @@ class Started:
     """Whether version 0 is read from a file (R22)."""
     standing: RunState | None = None
     committed: tuple[CommittedFragment, ...] = ()
-    lost: bool = False
-    """Whether the committed files are lost, so that a learner has to upload the values that it holds (R12)."""
+    checkpoints: tuple[Checkpoint, ...] = ()
+    missing_shards: tuple[int, ...] = ()
+    """Shards that have not connected yet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,20 +89,18 @@ class ContributionArrived:
 
 
 @dataclass(frozen=True, slots=True)
-class SeedArrived:
-    """One fragment of version 0 arrived from this learner, or from the file if `session` is None."""
+class ValuesArrived:
+    """Answer to ExpectValues. sound: the bytes match their digests, and the values are finite."""
 
-    session: SessionId | None
-    fragment: int
-    hash_ok: bool
-    finite: bool
-    turn: int = 0
-    """Copied from its ExpectSeed."""
+    fragment: FragmentIndex
+    turn: int
+    sound: bool
+    update_hash: Hashes = ""
 
 
 @dataclass(frozen=True, slots=True)
 class MergeDone:
-    """The new parameters and momentum are written but not synced."""
+    """The new parameters and momentum are in memory. They count only once a tape line commits them (R11)."""
 
     slot: int
     finite: bool
@@ -121,41 +119,42 @@ class MergeDone:
 
 
 @dataclass(frozen=True, slots=True)
-class StageDone:
-    """The merged tensors of a slot are synced to disk. They count only once a tape line names them (R11)."""
-
-    slot: int
-    staged: StagedFiles
-
-
-@dataclass(frozen=True, slots=True)
 class CommitDone:
-    """The slot's tape line is synced to disk. Slot 0 stands for version 0."""
+    """The line of a Commit is stored, and this syncer still held the run then (R13)."""
 
-    slot: int
+    record: Record
 
 
 @dataclass(frozen=True, slots=True)
-class DiskFailed:
-    """Merge, Stage or Commit could not write to the disk. The machine retries later."""
+class Saved:
+    """The files of a checkpoint are stored."""
 
-    slot: int
+    name: CheckpointName
+    hashes: PerFragment[Hash]
+    size_bytes: int = 0
+    time_s: float = 0.0
+    """Unix time, for display only."""
+
+
+@dataclass(frozen=True, slots=True)
+class SaveFailed:
+    """A checkpoint could not be stored, and its files are removed. no_space: older ones could make room."""
+
+    name: CheckpointName
     reason: str
+    no_space: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class SeedStaged:
-    """Version 0 of every fragment is synced to disk."""
+class Loaded:
+    """Answer to Load. damaged: the name of a checkpoint that is not intact, for this reason; empty if all are."""
 
-    staged: PerFragment[StagedFiles]
-    update_hashes: PerFragment[Hashes]
-    """Hashes of the encoded updates."""
-    update_bytes: PerFragment[int]
-    turn: int = 0
-    """Copied from its ExpectSeed."""
+    turn: int
+    damaged: str = ""
+    reason: str = ""
 
 
-ShardAnswer = ContributionArrived | SeedArrived | MergeDone | StageDone | SeedStaged | DiskFailed
+ShardAnswer = ContributionArrived | ValuesArrived | MergeDone | Saved | SaveFailed | Loaded
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,14 +170,14 @@ class FromShard:
 
 @dataclass(frozen=True, slots=True)
 class ShardLost:
-    """A shard is gone, with everything that it had not staged. It receives nothing until ShardBack."""
+    """A shard is gone, with everything in its memory. It receives nothing until ShardBack."""
 
     shard: int
 
 
 @dataclass(frozen=True, slots=True)
 class ShardBack:
-    """The shard or its replacement is online, with the files on its disk. The machine repeats what the shard needs."""
+    """The shard or its replacement is online, without any values."""
 
     shard: int
 
@@ -224,12 +223,12 @@ SyncerEvent = (
     | Received
     | BulkProgress
     | ContributionArrived
-    | SeedArrived
+    | ValuesArrived
     | MergeDone
-    | StageDone
+    | Saved
+    | SaveFailed
+    | Loaded
     | CommitDone
-    | DiskFailed
-    | SeedStaged
     | FromShard
     | ShardLost
     | ShardBack
@@ -261,7 +260,7 @@ class CloseStream:
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """Append a line to the tape. With `sync`, it is on disk before the next action of this list (R11)."""
+    """Append a line to the tape. With `sync`, later messages to learners wait until it is stored (R11)."""
 
     record: Record
     sync: bool = False
@@ -290,19 +289,13 @@ class OuterRates(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Merge:
-    """Merge `inputs` (in id order) into `fragment` at version `base`, and take the outer step.
-
-    Write the result to `file`.
-
-    No tape line names that file yet (R11). The answer is MergeDone or DiskFailed.
-    """
+    """Merge `inputs` (in id order) into `fragment` at version `base`, take the outer step, and answer MergeDone."""
 
     slot: int
     fragment: int
     base: Version
     version: Version
     inputs: Annotated[tuple[Input, ...], Meta(max_length=SESSIONS_MAX)]
-    file: str
     rates: OuterRates
     exact: bool = False
     """Whether the update is sent in fp32, because it is the last one (R22)."""
@@ -311,53 +304,38 @@ class Merge:
 
 
 @dataclass(frozen=True, slots=True)
-class Stage:
-    """Sync the files of the slot's merge. The answer is StageDone or DiskFailed."""
-
-    slot: int
-    fragment: int
-
-
-@dataclass(frozen=True, slots=True)
 class Commit:
-    """Append the line and sync it: that is the commit. Slot 0 stands for version 0.
+    """Append the line and store it: that is the commit. The driver retries until it can answer with CommitDone."""
 
-    The answer is CommitDone or DiskFailed.
-    """
-
-    slot: int
     record: Record
 
 
 @dataclass(frozen=True, slots=True)
-class ExpectSeed:
-    """Receive version 0 from this learner, or read it if `session` is None, and write each fragment to its file.
+class ExpectValues:
+    """Receive a fragment from this learner, or read it from the initial model file if `session` is None.
 
-    The answer is one SeedArrived per fragment.
+    It replaces an earlier request for the fragment. The momentum is that of the loaded checkpoint, or else zero.
     """
 
+    fragment: FragmentIndex
     session: SessionId | None
-    version: Version
-    files: PerFragment[str]
-    turn: int = 0
-    """Number of this request for version 0; it grows with each new one."""
+    turn: int
+    """Number of the request. It grows with each new one."""
+    exact: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class StageSeed:
-    """Sync all fragments of version 0, which have arrived. The answer is SeedStaged."""
+class DropValues:
+    """Withdraw ExpectValues, and discard what it has brought."""
 
-
-@dataclass(frozen=True, slots=True)
-class DropSeed:
-    """Discard the fragments of version 0 received so far, because their learner left before the last one."""
+    fragment: FragmentIndex
 
 
 @dataclass(frozen=True, slots=True)
 class Publish:
     """Serve `version`, which is committed, for downloads, and use it as the base of the next merge of `fragment`.
 
-    A shard process that did not produce this version itself loads it from `staged`. The action may be repeated.
+    Its values are those of the last Merge or ExpectValues, or else those of the last Load.
     """
 
     fragment: int
@@ -365,10 +343,41 @@ class Publish:
     slot: int
     merged: Annotated[tuple[tuple[SessionId, int], ...], Meta(max_length=SESSIONS_MAX)]
     """Newest merged seq of each session, for the headers of downloads (R6)."""
-    staged: StagedFiles = ()
-    """The files that its tape line names."""
-    exact: bool = False
-    """Whether the update is in fp32 (R22)."""
+
+
+@dataclass(frozen=True, slots=True)
+class Save:
+    """Store the present versions in the background, instead of any earlier Save. The answer is Saved or SaveFailed."""
+
+    name: CheckpointName
+    full: bool
+    """False: only the published values."""
+    first: FragmentIndex
+    """The fragment that is merged next."""
+
+
+class CheckpointFiles(NamedTuple):
+    """A checkpoint to load."""
+
+    name: CheckpointName
+    hashes: Annotated[tuple[PerFragment[Hash], ...], Meta(max_length=SHARDS_MAX)]
+    exact: PerFragment[bool]
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    """Forget all values, and read these checkpoints. The second, if any, replaces the parameters of the first."""
+
+    turn: int
+    checkpoints: Annotated[tuple[CheckpointFiles, ...], Meta(max_length=2)]
+
+
+@dataclass(frozen=True, slots=True)
+class Prune:
+    """Remove the files of all checkpoints up to the name `newest`, except for the `kept` ones."""
+
+    newest: CheckpointName
+    kept: Annotated[tuple[CheckpointName, ...], Meta(max_length=CHECKPOINTS_MAX)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -420,14 +429,26 @@ class RunOver:
 
 @dataclass(frozen=True, slots=True)
 class WriteModel:
-    """Write model/ now, while the run continues."""
+    """Write model/ from the newest checkpoint, while the run continues."""
 
 
 @dataclass(frozen=True, slots=True)
 class Paused:
-    """The slots in progress are settled, or took too long: write model/ and exit. The machine ignores later events."""
+    """The model is in a checkpoint, unless that is impossible: write model/ and exit. Later events are ignored."""
 
 
-ShardAction = Accept | Hold | Discard | Merge | Stage | Publish | ExpectSeed | StageSeed | DropSeed
+@dataclass(frozen=True, slots=True)
+class RollBack:
+    """Nobody holds the newest model: write the `reopening_lines` for this checkpoint, and start again (R12).
+
+    The machine ignores later events.
+    """
+
+    checkpoint: Checkpoint
+
+
+ShardAction = Accept | Hold | Discard | Merge | Publish | ExpectValues | DropValues | Save | Load | Prune
 """Actions that shards carry out on the run's bytes."""
-SyncerAction = Send | CloseStream | Write | Commit | SetTimer | Notice | RunOver | WriteModel | Paused | ShardAction
+Outward = Send | CloseStream | RunOver | WriteModel | Paused | RollBack
+"""Actions that wait until all earlier lines with `sync` are stored."""
+SyncerAction = Outward | Write | Commit | SetTimer | Notice | ShardAction

@@ -13,13 +13,13 @@ from atoll.protocol.config import SECOND_NS
 from atoll.protocol.messages import FinalRound, Finished, Finishing, Refuse
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.records import PhaseLine, RunState, SettingsLine, StartLine, StopLine
+from atoll.syncer.machine.checkpoints import Checkpoints
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import RunOver, SettingsRequested
 from atoll.syncer.machine.fleet import STRONG_SHARE
 from atoll.syncer.machine.fragments import CommittedFragments
 from atoll.syncer.machine.members import Member, Roster
 from atoll.syncer.machine.outcomes import Outcomes
-from atoll.syncer.machine.shards import Shards
 from atoll.syncer.machine.slots import SlotEngine
 from atoll.syncer.machine.tuning import ENDED, ENDING, described, length_in
 from atoll.syncer.machine.weighting import FRESH_ROUNDS
@@ -61,7 +61,7 @@ class Finish:
         fragments: CommittedFragments,
         outcomes: Outcomes,
         slots: SlotEngine,
-        shards: Shards,
+        checkpoints: Checkpoints,
     ) -> None:
         self._ctx = ctx
         self._config = ctx.config
@@ -69,7 +69,7 @@ class Finish:
         self._fragments = fragments
         self._outcomes = outcomes
         self._slots = slots
-        self._shards = shards
+        self._checkpoints = checkpoints
         self.phase = PHASE.initial
         self._first_ready_ns: int | None = None
         self._deadline_ns: int | None = None
@@ -82,8 +82,8 @@ class Finish:
 
     @property
     def joinable(self) -> bool:
-        """False once the finish has begun. A newcomer is then refused as `finished`."""
-        return self.phase in ("waiting", "running")
+        """False once the finish has begun. A newcomer is then refused, unless the run may return to a checkpoint."""
+        return self.phase in ("waiting", "running") or bool(self._fragments.lost)
 
     def restore(self, standing: RunState) -> None:
         """Resume in the phase that the run had before the syncer's restart."""
@@ -98,7 +98,7 @@ class Finish:
     def move(self, cause: str, reason: ReasonCode) -> None:
         """Enter the next phase and record the reason."""
         self.phase = PHASE.move(self.phase, cause)
-        self._ctx.write(PhaseLine(self._ctx.now_ns, self.phase, self._slots.closed, Reason(reason)))
+        self._ctx.write(PhaseLine(self._ctx.now_ns, self.phase, self._slots.closed, Reason(reason)), sync=True)
 
     # ------------------------------------------------------------ start
 
@@ -168,12 +168,14 @@ class Finish:
 
     def advance(self) -> bool:
         """Move the run one step towards its end if that is due. Return whether anything changed."""
+        if self._fragments.lost:
+            return False
         if self.phase == "running" and self._slots.closed >= self._slots.last:
             return self._drain()
         if self.phase == "draining" and self._slots.settled:
             return self._final()
         if self.phase == "final":
-            return not self._shards.away and self._close_or_settle_final()
+            return self._close_or_settle_final()
         if self.phase == "finished":
             return self._end()
         return False
@@ -263,6 +265,8 @@ class Finish:
 
     def _close_or_settle_final(self) -> bool:
         if self._slots.settled:
+            if not self._checkpoints.demand():  # the learners are the only other copy of the model
+                return False
             self.move("settled", ReasonCode.LAST_WORK_MERGED)
             self._set_deadline()
             for member in self._roster.present():
@@ -285,9 +289,11 @@ class Finish:
 
     def _end(self) -> bool:
         assert self._deadline_ns is not None
+        if not self._checkpoints.demand():  # the final one may have turned out damaged
+            return False
         if not any(m.present or m.adopted for m in self._roster.returning()):
             self.move("all left", ReasonCode.ALL_LEFT)
-        elif self._ctx.now_ns >= self._deadline_ns and not self._shards.away:
+        elif self._ctx.now_ns >= self._deadline_ns:
             self.move("time over", ReasonCode.LEAVE_WAIT_OVER)
         else:
             return False
@@ -298,10 +304,12 @@ class Finish:
 
     def send_phase(self, member: Member) -> None:
         """Repeat the messages of the current phase to a learner that connects."""
-        # A run that was stopped while its files were lost drains only after a learner has uploaded the values.
+        # A run that was stopped while its values were lost drains only once they are back.
         stopped = self.phase == "running" and self._slots.closed >= self._slots.last
         if stopped or self.phase in ("draining", "final", "finished"):
             self._ctx.send(member.stream, Finishing(self._slots.last))
+        if self._fragments.lost:
+            return
         if self.phase == "final":
             self._ctx.send(member.stream, FinalRound(self._fragments.versions()))
         if self.phase == "finished":
@@ -320,7 +328,7 @@ class Finish:
         self._slots.final_deadline_ns = self._deadline_ns
 
     def clock_jumped(self, gap_ns: int) -> None:
-        """Extend the deadlines after the syncer was suspended or a shard was offline: nobody could upload."""
+        """Extend the deadlines after the syncer was suspended or its values were lost: nobody could upload."""
         if self._deadline_ns is not None:
             self._deadline_ns += gap_ns
             self._latest_ns += gap_ns

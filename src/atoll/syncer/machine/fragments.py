@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 from atoll.protocol.messages import Merged, SessionId, UpdateReady, Version
-from atoll.storage.records import CommittedFragment, RunState, StagedFile
+from atoll.storage.records import RunState
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.contributions import NormHistory
 from atoll.syncer.machine.events import Publish
@@ -14,33 +13,14 @@ from atoll.syncer.machine.members import Member, Roster
 from atoll.tensors.bits import PLAIN
 
 
-def staged_name(fragment: int, version: Version) -> str:
-    """Return the file name for this version of a fragment (R11, R13).
-
-    Two files alternate, so that the committed one stays untouched while its successor is written. The term is part of
-    the name, so that an old syncer that wakes up late overwrites nothing.
-    """
-    return f"{fragment:04d}-{version.term}{'ab'[version.n % 2]}.safetensors"
-
-
 @dataclass(slots=True)
 class FragmentState:
-    """The committed state of a fragment."""
+    """What the tape does not say about a fragment's newest version."""
 
-    version: Version
-    slot: int = 0
-    """The slot that made this version."""
     settled_slot: int = 0
     """The newest settled slot, including empty ones."""
-    update_hash: str = ""
-    update_bytes: int = 0
     coded_bytes: int = 0
     bits: int = PLAIN
-    exact: bool = False
-    """Whether the update is in fp32 (R22)."""
-    staged: tuple[StagedFile, ...] = ()
-    """The files that the tape line of this version names."""
-    newest_merged: dict[SessionId, int] = field(default_factory=dict)
     history: NormHistory = field(default_factory=NormHistory)
 
 
@@ -50,74 +30,75 @@ class CommittedFragments:
     def __init__(self, ctx: Context, roster: Roster) -> None:
         self._ctx = ctx
         self._roster = roster
-        self._states = [FragmentState(Version(0, 0)) for _ in range(ctx.config.fragments)]
+        self._states = [FragmentState() for _ in range(ctx.config.fragments)]
+        self.seeded = False
+        """Whether version 0 is committed."""
+        self.lost: set[int] = set()
+        """Fragments whose values are not in memory (R12). They are neither merged nor announced."""
 
-    def begin(self, term: int) -> None:
-        """Set version 0 of this term."""
-        for state in self._states:
-            state.version = Version(term, 0)
-
-    def restore(self, committed: Sequence[CommittedFragment], standing: RunState, reached: int) -> None:
+    def restore(self, standing: RunState, reached: int) -> None:
         """Restore the fragments after a restart of the syncer. reached: the newest regular slot."""
-        config, layout = self._ctx.config, self._ctx.layout
-        for row, history, settled in zip(committed, standing.seen, standing.settled, strict=True):
-            state = self._states[row.fragment]
-            state.version, state.slot, state.exact, state.staged = row.version, row.slot, row.exact, row.staged
-            state.update_hash, state.newest_merged = row.update_hash, dict(row.merged)
-            payload = "fp32" if row.exact else config.payload
-            state.update_bytes = layout.fragments[row.fragment].payload_bytes(payload)
-            state.history = NormHistory(*history)
-            state.settled_slot = max(settled, config.newest_slot_of(row.fragment, reached))
-
-    def renew(self, term: int) -> None:
-        """Set a version above all that learners may hold, after the committed files were lost (R12)."""
-        version = Version(term, 1 + max(state.version.n for state in self._states))
-        for state in self._states:
-            state.version, state.staged, state.exact = version, (), False
+        self.seeded = True
+        for index, (history, settled) in enumerate(zip(standing.seen, standing.settled, strict=True)):
+            settled = max(settled, self._ctx.config.newest_slot_of(index, reached))
+            self._states[index] = FragmentState(settled, history=NormHistory(*history))
 
     def __getitem__(self, index: int) -> FragmentState:
         return self._states[index]
 
-    def __iter__(self) -> Iterator[FragmentState]:
-        return iter(self._states)
+    def is_served(self, index: int) -> bool:
+        """Return whether learners can download the fragment."""
+        return self.seeded and index not in self.lost
+
+    def version(self, index: int) -> Version:
+        """Return the newest committed version of a fragment."""
+        return self._ctx.committed.newest(index).version
 
     def versions(self) -> tuple[Version, ...]:
         """Return the newest committed version of every fragment."""
-        return tuple(state.version for state in self._states)
+        return tuple(each.version for each in self._ctx.committed.model())
 
     def next_version(self, index: int) -> Version:
         """Return the version that the next merge of a fragment will make."""
-        return Version(self._roster.term, self._states[index].version.n + 1)
+        return Version(self._roster.term, self.version(index).n + 1)
 
-    def publish(self, index: int) -> None:
-        """Let learners download the committed version (R11)."""
-        state = self._states[index]
-        merged = tuple(state.newest_merged.items())
-        self._ctx.act(Publish(index, state.version, state.slot, merged, state.staged, state.exact))
+    def publish(self, index: int, coded_bytes: int = 0, bits: int = PLAIN) -> None:
+        """Let learners download the committed version (R11), and announce it. The arguments describe its difference."""
+        if not self.is_served(index):
+            return
+        newest, state = self._ctx.committed.newest(index), self._states[index]
+        state.coded_bytes, state.bits = coded_bytes, bits
+        merged = tuple(sorted((work.session, work.seq) for work in self._ctx.committed.merged(index).values()))
+        self._ctx.act(Publish(index, newest.version, newest.slot, merged))
+        self.send_everyone(index)
 
     def newest_merged(self, session: SessionId) -> tuple[Merged, ...]:
         """Return the newest seq of this session that each fragment's current version contains."""
-        return tuple(self._merged_of(session, state) for state in self._states)
+        return tuple(self._merged_of(session, index) for index in range(len(self._states)))
 
-    def _merged_of(self, session: SessionId, state: FragmentState) -> Merged:
-        seq = state.newest_merged.get(session)
-        return Merged() if seq is None else Merged(session.generation, seq)
+    def _merged_of(self, session: SessionId, index: int) -> Merged:
+        work = self._ctx.committed.merged(index).get(session) if self.is_served(index) else None
+        return Merged() if work is None else Merged(session.generation, work.seq)
 
     def send(self, member: Member, index: int) -> None:
         """Send the newest committed version of a fragment, with the newest merged seq of the receiver."""
-        state = self._states[index]
-        merged = self._merged_of(member.session, state)
+        if not self.is_served(index):
+            return
+        newest, state = self._ctx.committed.newest(index), self._states[index]
+        size_bytes = self._ctx.layout.fragments[index].payload_bytes(
+            "fp32" if newest.exact else self._ctx.config.payload
+        )
         self._ctx.send(
             member.stream,
             UpdateReady(
                 index,
-                state.version,
+                newest.version,
                 state.settled_slot,
-                state.update_bytes,
-                state.update_hash,
-                merged,
+                size_bytes,
+                newest.update_hash,
+                self._merged_of(member.session, index),
                 state.coded_bytes,
-                state.exact,
+                newest.exact,
                 state.bits,
             ),
         )

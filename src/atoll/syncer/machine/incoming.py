@@ -14,7 +14,6 @@ from atoll.syncer.machine.finish import Finish
 from atoll.syncer.machine.fragments import CommittedFragments
 from atoll.syncer.machine.members import Member, Roster
 from atoll.syncer.machine.outcomes import Outcomes
-from atoll.syncer.machine.seeding import Seeding
 from atoll.syncer.machine.shards import Shards, arrived
 from atoll.syncer.machine.slots import SlotEngine
 
@@ -32,7 +31,6 @@ class IncomingContributions:
         shards: Shards,
         slots: SlotEngine,
         finish: Finish,
-        seeding: Seeding,
     ) -> None:
         self._ctx = ctx
         self._roster = roster
@@ -42,7 +40,6 @@ class IncomingContributions:
         self._shards = shards
         self._slots = slots
         self._finish = finish
-        self._seeding = seeding
 
     # ------------------------------------------------------------ announced
 
@@ -86,9 +83,8 @@ class IncomingContributions:
             return f"fragment {message.fragment} has {message.size_bytes} bytes instead of {expected}"
         if message.slot < 1 or config.fragment_of(message.slot) != message.fragment:
             return f"slot {message.slot} does not serve fragment {message.fragment}"
-        published = self._seeding.done or self._seeding.recovering
-        newest = self._fragments[message.fragment].version
-        if not published or message.anchor.term > newest.term or message.anchor.n > newest.n:
+        newest = self._fragments.version(message.fragment) if self._fragments.seeded else None
+        if newest is None or message.anchor.term > newest.term or message.anchor.n > newest.n:
             return f"it holds version {tuple(message.anchor)} of fragment {message.fragment}, which was never published"
         if message.fragment in member.open:
             return f"it announced fragment {message.fragment} twice at once"
@@ -98,8 +94,6 @@ class IncomingContributions:
         """Return why a well-formed contribution cannot be merged, or None if it can."""
         if not weight_is_valid(message):
             return Reason(ReasonCode.INVALID_WEIGHT, f"{message.c_tokens} tokens in {message.c_steps} steps")
-        if self._seeding.recovering:
-            return Reason(ReasonCode.MODEL_LOST)
         slots = self._slots
         if message.slot > slots.last:
             slot = slots.live.get(message.slot)
@@ -170,7 +164,7 @@ class IncomingContributions:
     # ------------------------------------------------------------ shards (R21)
 
     def shard_lost(self, shard: int, kept: Container[ContributionId]) -> None:
-        """Forget the bytes that a shard lost, except for staged ones.
+        """Forget the bytes that a shard lost, except for those that are merged.
 
         If its agent has left, a contribution cannot be sent again, so it is missed.
         """

@@ -85,8 +85,6 @@ class Member:
     state: str = MEMBER.initial
     adopted: bool = False
     """True once it has reported with its first parameters."""
-    trained: bool = False
-    """Whether it had an earlier session in this run, and so holds values of the model instead of fresh ones."""
     first_slot: int = 0
     """T when it joined, or when the syncer restarted."""
     last_work: dict[int, tuple[int, Work]] = field(default_factory=dict)
@@ -329,7 +327,7 @@ class Roster:
 
     # ------------------------------------------------------------ session cycle
 
-    def grant(self, name: str, stream: int, clock: int, *, trained: bool) -> Member:
+    def grant(self, name: str, stream: int, clock: int) -> Member:
         """Start a new session under a free name: generation = term * 2^32 + n (R13)."""
         assert name not in self._current
         self._granted += 1
@@ -344,7 +342,6 @@ class Roster:
             last_sign_ns=now_ns,
             last_advance_ns=now_ns,
             clock=clock,
-            trained=trained,
             first_slot=clock // self._config.slot_steps,
         )
         self._current[name] = member

@@ -1,6 +1,6 @@
-"""Turns a closed slot into a new version of its fragment: merge, stage, commit.
+"""Turns a closed slot into a new version of its fragment: merge, then commit.
 
-Merges and commits of one fragment happen in slot order. The answers of shards and of the disk arrive here.
+Merges and commits of one fragment happen in slot order. The answers of shards arrive here.
 """
 
 from __future__ import annotations
@@ -8,12 +8,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from atoll.protocol.messages import ContributionId
-from atoll.protocol.notice_rules import is_power_of_two
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.contributions import Contribution
-from atoll.syncer.machine.events import Commit, CommitDone, DiskFailed, Input, Merge, MergeDone, Stage, StageDone
-from atoll.syncer.machine.fragments import CommittedFragments, staged_name
+from atoll.syncer.machine.events import Input, Merge, MergeDone
+from atoll.syncer.machine.fragments import CommittedFragments
 from atoll.syncer.machine.members import Member, Roster
 from atoll.syncer.machine.notices import warn_of_idle
 from atoll.syncer.machine.outcomes import Outcomes
@@ -22,8 +21,6 @@ from atoll.syncer.machine.shards import Shards, merged
 from atoll.syncer.machine.slot import Slot, slot_line
 from atoll.syncer.machine.weighting import Absent, Weighted, Work, weigh, weigh_as_paper
 from atoll.tensors.merge_rules import MERGE_RULES
-
-DISK_RETRY_NS = 2_000_000_000
 
 
 class Merging:
@@ -47,17 +44,20 @@ class Merging:
         self._outcomes = outcomes
         self._shards = shards
         self._screening = screening
-        self._failures = 0
-        """Failed writes since the last successful one."""
+        self.frozen = False
+        """Whether no merge may begin, because the checkpoint of a pause must hold the last one."""
+
+    @property
+    def busy(self) -> bool:
+        """Whether a merge has begun and is not settled."""
+        return any(slot.state in ("merging", "committing") for slot in self._live.values())
 
     def try_merge(self, slot: Slot) -> bool:
         """Start the merge of a collected slot when all earlier slots of its fragment are settled."""
-        if slot.state == "retrying" and self._ctx.now_ns >= slot.retry_at_ns:
-            return self._retry(slot)
         earlier = any(s.fragment == slot.fragment and s.number < slot.number for s in self._live.values())
-        if slot.state != "waiting" or earlier or self._shards.away:
+        if slot.state != "waiting" or earlier or self.frozen or not self._fragments.is_served(slot.fragment):
             return False
-        slot.inputs = [c for c in slot.inputs if c.complete] if slot.norms_checked else self._check_norms(slot)
+        slot.inputs = self._fresh(slot, slot.inputs) if slot.norms_checked else self._check_norms(slot)
         slot.norms_checked = True
         if not slot.inputs:
             slot.move("empty")
@@ -68,9 +68,9 @@ class Merging:
         return True
 
     def _merge(self, slot: Slot) -> None:
-        """Request the merge. Its result goes to a file that no tape line names, so it does not count yet (R11)."""
+        """Request the merge. Its result does not count until its line is stored (R11)."""
         slot.merge_started_ns = self._ctx.now_ns
-        fragment, base = slot.fragment, self._fragments[slot.fragment].version
+        fragment, base = slot.fragment, self._fragments.version(slot.fragment)
         for contribution in slot.inputs:
             contribution.merging = True
         assert slot.rates is not None
@@ -80,8 +80,7 @@ class Merging:
         slot.weighted = Weighted(weights, rates)
         inputs = tuple(Input(c.id, weight, c.shrink) for c, weight in zip(slot.inputs, weights, strict=True))
         version = self._fragments.next_version(fragment)
-        file = staged_name(fragment, version)
-        self._ctx.act(Merge(slot.number, fragment, base, version, inputs, file, rates, slot.exact, slot.bits))
+        self._ctx.act(Merge(slot.number, fragment, base, version, inputs, rates, slot.exact, slot.bits))
 
     def _weigh(self, slot: Slot) -> Weighted:
         """Weight the inputs, beside the ready learners that are missing and were merged into this fragment before."""
@@ -115,22 +114,19 @@ class Merging:
         assert member is not None, "a session outlives its open contributions"
         return member
 
+    def _fresh(self, slot: Slot, contributions: Sequence[Contribution]) -> list[Contribution]:
+        """Return the complete contributions whose anchors are new enough, and end the stale ones."""
+        for contribution in contributions:
+            age = self._fragments.version(slot.fragment).n - contribution.announce.anchor.n
+            assert age >= 0, "anchors were checked on arrival"
+            if contribution.complete and age > self._config.stale_max:
+                self._outcomes.settle(contribution, Reason(ReasonCode.STALE, f"{age} versions"))
+        return [c for c in contributions if c.complete]
+
     def _check_norms(self, slot: Slot) -> list[Contribution]:
         """Return the contributions that may be merged, in id order, and end the others."""
-        fragment = self._fragments[slot.fragment]
-        fresh = []
-        for contribution in slot.participants:
-            if not contribution.complete:
-                continue
-            anchor = contribution.announce.anchor
-            age = fragment.version.n - anchor.n
-            assert age >= 0, "anchors were checked on arrival"
-            if age > self._config.stale_max:
-                self._outcomes.settle(contribution, Reason(ReasonCode.STALE, f"{age} versions"))
-            else:
-                fresh.append(contribution)
-        fresh, steps_max = self._without_excluded(fresh), self._config.norm_steps_max
-        check = fragment.history.check(fresh, steps_max=steps_max, stretch=slot.stretch)
+        fresh, steps_max = self._without_excluded(self._fresh(slot, slot.participants)), self._config.norm_steps_max
+        check = self._fragments[slot.fragment].history.check(fresh, steps_max=steps_max, stretch=slot.stretch)
         slot.usual_norm = check.usual
         if check.overruled:
             self._ctx.notice(
@@ -154,33 +150,20 @@ class Merging:
                 self._outcomes.settle(contribution, Reason(ReasonCode.DISAGREES))
         return [c for c in contributions if c.complete]
 
-    def answered(self, event: MergeDone | StageDone | DiskFailed, shard: int = 0) -> None:
+    def answered(self, event: MergeDone, shard: int = 0) -> None:
         """Handle the answer of one shard. The slot moves on once all shards have answered."""
         slot = self._live[event.slot]
-        if slot.state == "committing":
-            assert isinstance(event, DiskFailed), "shards have no part in a commit"
-            self._failed(slot, event)
-            return
         slot.answers[shard] = event
         self._check_answers(slot)
 
     def _check_answers(self, slot: Slot) -> None:
         if len(slot.answers) < self._shards.count:
             return
-        answers, slot.answers = slot.answers, {}
-        failed = [each for each in answers.values() if isinstance(each, DiskFailed)]
-        merges = {shard: each for shard, each in answers.items() if isinstance(each, MergeDone)}
-        stages = [each for _, each in sorted(answers.items()) if isinstance(each, StageDone)]
-        if None in answers.values():
+        merges, slot.answers = {shard: each for shard, each in slot.answers.items() if each is not None}, {}
+        if len(merges) < self._shards.count:
             self._collect_again(slot)
-        elif failed:
-            self._failed(slot, failed[0])
-        elif merges:
-            self._merged(slot, merged(slot.fragment, merges, self._shards.join))
         else:
-            slot.staged = tuple(file for each in stages for file in each.staged)
-            slot.move("staged")
-            self._commit(slot)
+            self._merged(slot, merged(slot.fragment, merges, self._shards.join))
 
     def _merged(self, slot: Slot, event: MergeDone) -> None:
         if not event.finite:
@@ -192,71 +175,39 @@ class Merging:
             return
         slot.merge, slot.merge_ns = event, self._ctx.now_ns - slot.merge_started_ns
         slot.move("merged")
-        self._ctx.act(Stage(slot.number, slot.fragment))
-
-    def _retry(self, slot: Slot) -> bool:
-        """Repeat what the disk could not write."""
-        if slot.written:
-            slot.move("commit again")
-            self._commit(slot)
-        elif self._shards.away:
-            return False
-        elif all(c.complete for c in slot.inputs):
-            slot.move("merge again")
-            self._merge(slot)
-        else:
-            self._collect_again(slot)
-        return True
+        base, version = self._fragments.version(slot.fragment), self._fragments.next_version(slot.fragment)
+        self._ctx.commit(slot_line(slot, base, version, self._ctx.now_ns))
 
     def _collect_again(self, slot: Slot) -> None:
         """Collect the inputs again, because a shard lost some of them (R21)."""
         for contribution in slot.inputs:
             contribution.merging = False
-        slot.merge = None
         slot.move("bytes lost")
 
     def shard_lost(self, shard: int) -> set[ContributionId]:
-        """Stop waiting for a lost shard; return the contributions whose bytes are staged and no longer needed."""
+        """Stop waiting for a lost shard; return the contributions that are merged and no longer need their bytes."""
         kept = set[ContributionId]()
         for slot in list(self._live.values()):
-            if slot.written:
+            if slot.state == "committing":
                 kept |= {c.id for c in slot.inputs}
             elif slot.state == "waiting":
                 slot.move("bytes lost")
-            elif slot.state in ("merging", "staging"):
+            elif slot.state == "merging":
                 slot.answers[shard] = None
                 self._check_answers(slot)
         return kept
 
-    def _commit(self, slot: Slot) -> None:
-        """Request the tape line that names the files. This line alone is the commit (R11)."""
-        base, version = self._fragments[slot.fragment].version, self._fragments.next_version(slot.fragment)
-        self._ctx.act(Commit(slot.number, slot_line(slot, base, version, self._ctx.now_ns)))
-
-    def commit_done(self, event: CommitDone) -> Slot:
+    def commit_done(self, number: int) -> Slot:
         """Apply a commit: the fragment has a new version, which all learners are sent. Return the slot."""
-        slot = self._live.pop(event.slot)
+        slot = self._live.pop(number)
         assert slot.merge is not None
         slot.move("committed")
-        self._failures = 0
-        fragment = self._fragments[slot.fragment]
-        version = self._fragments.next_version(slot.fragment)
-        assert version > fragment.version, "versions only grow"
-        fragment.version = version
-        fragment.slot = fragment.settled_slot = slot.number
-        fragment.update_hash, fragment.update_bytes = slot.merge.update_hash, slot.merge.update_bytes
-        fragment.exact, fragment.staged = slot.exact, slot.staged
-        fragment.coded_bytes, fragment.bits = slot.merge.coded_bytes, slot.bits
-        newest = fragment.newest_merged | {c.session: c.announce.seq for c in slot.inputs}
-        fragment.newest_merged = {
-            session: newest[session] for session in sorted(newest) if self._roster.by_session(session)
-        }
+        self._fragments[slot.fragment].settled_slot = slot.number
         self._warn_of_idle(slot.inputs)
         for contribution, work in zip(slot.inputs, slot.works, strict=True):
             self._member(contribution).last_work[slot.fragment] = slot.number, work
             self._outcomes.merged(contribution)
-        self._fragments.publish(slot.fragment)
-        self._fragments.send_everyone(slot.fragment)
+        self._fragments.publish(slot.fragment, slot.merge.coded_bytes, slot.bits)
         return slot
 
     def _warn_of_idle(self, merged: Sequence[Contribution]) -> None:
@@ -264,25 +215,13 @@ class Merging:
         for index, contribution in enumerate(merged):
             warn_of_idle(self._ctx, self._member(contribution), norms[index], norms[:index] + norms[index + 1 :])
 
-    def _failed(self, slot: Slot, event: DiskFailed) -> None:
-        if slot.state == "staging":
-            slot.merge = None  # After a failed sync the next may wrongly succeed, so write everything again (R11).
-        slot.move("failed")
-        slot.retry_at_ns = self._ctx.now_ns + DISK_RETRY_NS
-        self._failures += 1
-        if is_power_of_two(self._failures):
-            self._ctx.notice(
-                f"slot {slot.number} could not be written ({event.reason}); merging pauses and learners keep training; "
-                f"the syncer retries every {DISK_RETRY_NS / 1e9:.0f} s"
-            )
-
     def _record_empty(self, slot: Slot) -> None:
         """Record an empty slot, which changes nothing and makes no version.
 
         Learners are notified: with stale_max = 0 they would otherwise wait for its version before they capture again.
         """
         del self._live[slot.number]
-        fragment = self._fragments[slot.fragment]
-        self._ctx.write(slot_line(slot, fragment.version, fragment.version, self._ctx.now_ns))
-        fragment.settled_slot = slot.number
+        version = self._fragments.version(slot.fragment)
+        self._ctx.write(slot_line(slot, version, version, self._ctx.now_ns))
+        self._fragments[slot.fragment].settled_slot = slot.number
         self._fragments.send_everyone(slot.fragment)

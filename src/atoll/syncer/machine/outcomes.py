@@ -16,8 +16,13 @@ from atoll.syncer.machine.contributions import Contribution
 from atoll.syncer.machine.events import Discard
 from atoll.syncer.machine.members import Member, Roster
 
-EXPECTED = (ReasonCode.RUN_ENDING, ReasonCode.MODEL_LOST, ReasonCode.LOCKED_OUT)
+EXPECTED = (ReasonCode.RUN_ENDING, ReasonCode.LOCKED_OUT)
 """Reasons that no learner can avoid, so they cause no notice."""
+
+
+def outcome_of(line: OutcomeLine) -> Outcome:
+    """Return the message that a line of the tape stands for."""
+    return Outcome(line.id.fragment, line.id.seq, line.slot, line.outcome, line.reason)
 
 
 class Outcomes:
@@ -58,12 +63,17 @@ class Outcomes:
     def send(self, member: Member, announce: Announce, reason: Reason) -> None:
         """Record an outcome and send it to the learner; keep it in case the learner repeats the announcement."""
         key = ContributionId(member.session, announce.fragment, announce.seq)
-        now_ns, outcome = self._ctx.now_ns, reason.outcome
-        self._ctx.write(OutcomeLine(now_ns, announce.slot, key, announce.c_tokens, outcome, reason))
+        line = OutcomeLine(self._ctx.now_ns, announce.slot, key, announce.c_tokens, reason.outcome, reason)
+        self._ctx.write(line)
         self._notify(member, announce, reason)
-        message = Outcome(announce.fragment, announce.seq, announce.slot, outcome, reason)
-        member.last_outcome[announce.fragment] = message
+        message = member.last_outcome[announce.fragment] = outcome_of(line)
         self._ctx.send(member.stream, message)
+
+    def send_undone(self, line: OutcomeLine) -> None:
+        """Send the outcome of a contribution whose merge is undone (R12)."""
+        if (member := self._roster.by_session(line.id.session)) is not None:
+            member.last_outcome[line.id.fragment] = outcome_of(line)
+            self._ctx.send(member.stream, outcome_of(line))
 
     def _notify(self, member: Member, announce: Announce, reason: Reason) -> None:
         """Log a notice when a session's refusals have doubled, and when it has missed a whole round."""

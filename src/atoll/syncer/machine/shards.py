@@ -2,7 +2,7 @@
 
 Each shard stores a part of every fragment and answers for that part. A contribution has arrived when all its parts
 have, and a merge is done when all shards have merged. While a shard is offline, no slot begins and none is merged;
-learners keep training. Bytes that a lost shard had not staged are requested again when it is back.
+learners keep training. When it is back, the model is recovered (R12), and contributions are requested again.
 """
 
 from __future__ import annotations
@@ -13,12 +13,10 @@ from math import hypot
 from atoll.storage.records import ShardLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.contributions import Contribution
-from atoll.syncer.machine.events import DiskFailed, MergeDone, SeedStaged, StageDone
+from atoll.syncer.machine.events import MergeDone
 
 Join = Callable[[int, Sequence[str]], str]
 """Function (fragment, hashes of its parts by shard) -> hash of the whole."""
-Answer = MergeDone | StageDone | DiskFailed | None
-"""Answer to a slot's last request; None if the shard was lost."""
 
 
 def only(fragment: int, hashes: Sequence[str]) -> str:
@@ -37,6 +35,10 @@ class Shards:
         self.away: set[int] = set()
         self._since_ns = 0
 
+    def whole_hash(self, fragment: int, hashes: Mapping[int, str]) -> str | None:
+        """Return the hash of a fragment from those of its parts, by shard; None while a part is missing."""
+        return self.join(fragment, [each for _, each in sorted(hashes.items())]) if len(hashes) == self.count else None
+
     def lost(self, shard: int) -> None:
         """Record that a shard went offline."""
         if not self.away:
@@ -45,13 +47,12 @@ class Shards:
         self._ctx.write(ShardLine(self._ctx.now_ns, shard, False))
         self._ctx.notice(f"shard {shard} is offline; merging pauses until it is back, learners keep training")
 
-    def back(self, shard: int) -> int | None:
-        """Record that a shard is online. Return how long (ns) shards were missing, or None while another one is."""
+    def back(self, shard: int) -> None:
+        """Record that a shard is online."""
         self.away.discard(shard)
         self._ctx.write(ShardLine(self._ctx.now_ns, shard, True))
         gap_ns = self._ctx.now_ns - self._since_ns
         self._ctx.notice(f"shard {shard} is back after {gap_ns / 1e9:.1f} s")
-        return None if self.away else gap_ns
 
 
 def arrived(contribution: Contribution, join: Join) -> None:
@@ -81,15 +82,4 @@ def merged(fragment: int, answers: Mapping[int, MergeDone], join: Join) -> Merge
         hypot(*(part.step_norm for part in parts)),
         before,
         sum(part.coded_bytes for part in parts),
-    )
-
-
-def seeded(answers: Mapping[int, SeedStaged], join: Join) -> SeedStaged:
-    """Combine the staged parts of version 0."""
-    parts = [answers[shard] for shard in sorted(answers)]
-    fragments = range(len(parts[0].staged))
-    return SeedStaged(
-        tuple(tuple(file for part in parts for file in part.staged[fragment]) for fragment in fragments),
-        tuple(join(fragment, [part.update_hashes[fragment] for part in parts]) for fragment in fragments),
-        tuple(sum(part.update_bytes[fragment] for part in parts) for fragment in fragments),
     )

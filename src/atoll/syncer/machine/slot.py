@@ -1,7 +1,7 @@
 r"""The states of one slot.
 
-    open -> grace -> collecting -> waiting -> merging -> staging -> committing -> settled
-                                       \--------------- empty -------------------/
+    open -> grace -> collecting -> waiting -> merging -> committing -> settled
+                                       \---------- empty -------------/
 
 `open` is implicit: it is the one slot above T. A slot of the final round (R22) starts in `final` and closes when all
 learners have declared that they sent everything.
@@ -14,11 +14,10 @@ from dataclasses import dataclass, field
 from atoll.common.state_machine import Table
 from atoll.protocol.messages import Version
 from atoll.protocol.reasons import Reason
-from atoll.storage.records import ClosedLine, Computed, MergedContribution, SlotLine, StagedFile
+from atoll.storage.records import ClosedLine, Computed, MergedContribution, SlotLine
 from atoll.syncer.machine.contributions import Contribution
 from atoll.syncer.machine.events import MergeDone, OuterRates
 from atoll.syncer.machine.members import Member
-from atoll.syncer.machine.shards import Answer
 from atoll.syncer.machine.weighting import Weighted, Work
 from atoll.tensors.bits import PLAIN
 
@@ -37,19 +36,11 @@ SLOT = Table(
         ("collecting", "collected"): "waiting",
         ("waiting", "inputs"): "merging",
         ("waiting", "empty"): "settled",
-        ("merging", "merged"): "staging",
+        ("merging", "merged"): "committing",
         ("merging", "not finite"): "settled",
-        ("merging", "failed"): "retrying",
-        ("staging", "staged"): "committing",
-        ("staging", "failed"): "retrying",
         ("waiting", "bytes lost"): "collecting",
         ("merging", "bytes lost"): "collecting",
-        ("staging", "bytes lost"): "collecting",
-        ("retrying", "bytes lost"): "collecting",
         ("committing", "committed"): "settled",
-        ("committing", "failed"): "retrying",
-        ("retrying", "merge again"): "merging",
-        ("retrying", "commit again"): "committing",
     },
 )
 
@@ -73,11 +64,9 @@ class Slot:
     inputs: list[Contribution] = field(default_factory=list)
     norms_checked: bool = False
     """Whether the norms of its participants were checked. `inputs` are then those that may be merged (R25)."""
-    answers: dict[int, Answer] = field(default_factory=dict)
-    """Answers to the last request, by shard."""
+    answers: dict[int, MergeDone | None] = field(default_factory=dict)
+    """Answers to its merge, by shard; None if the shard was lost."""
     merge: MergeDone | None = None
-    staged: tuple[StagedFile, ...] = ()
-    retry_at_ns: int = 0
     usual_norm: float = 0.0
     """Usual norm when its participants were checked (R25)."""
     held_ns: int = 0
@@ -96,14 +85,6 @@ class Slot:
     weighted: Weighted | None = None
     batch_tokens: float = 0.0
     """The run's batch when the inputs were weighted."""
-
-    @property
-    def written(self) -> bool:
-        """Whether all shards have staged it.
-
-        Only its tape line is missing, and the bytes of its inputs are no longer needed.
-        """
-        return self.state == "committing" or (self.state == "retrying" and self.merge is not None)
 
     def move(self, cause: str) -> None:
         self.state = SLOT.move(self.state, cause)
@@ -124,7 +105,7 @@ def slot_line(slot: Slot, before: Version, version: Version, now_ns: int) -> Slo
     if done is None:
         collect_ns = slot.collected_ns - slot.closed_ns
         return SlotLine(
-            *(now_ns, slot.number, slot.fragment, before, version, (), (), "", 0.0, collect_ns, 0),
+            *(now_ns, slot.number, slot.fragment, before, version, (), "", 0.0, collect_ns, 0),
             held_ns=slot.held_ns,
             usual_norm=slot.usual_norm,
         )
@@ -137,7 +118,6 @@ def slot_line(slot: Slot, before: Version, version: Version, now_ns: int) -> Slo
         before,
         version,
         tuple(_merged(*each) for each in zip(slot.inputs, slot.works, weights, strict=True)),
-        slot.staged,
         done.update_hash,
         done.delta_norm,
         slot.collected_ns - slot.closed_ns,

@@ -17,7 +17,7 @@ from atoll.storage.records import QuorumLine, RunState
 from atoll.syncer.machine import slot_rules
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.contributions import Contribution
-from atoll.syncer.machine.events import CommitDone, OuterRates
+from atoll.syncer.machine.events import OuterRates
 from atoll.syncer.machine.fragments import CommittedFragments
 from atoll.syncer.machine.members import Member, Roster
 from atoll.syncer.machine.merging import Merging
@@ -98,7 +98,7 @@ class SlotEngine:
         for number in standing.unsettled:
             if number <= self.last:
                 slot = Slot(number, self._config.fragment_of(number))
-                version = self._fragments[slot.fragment].version
+                version = self._fragments.version(slot.fragment)
                 self._ctx.write(slot_line(slot, version, version, self._ctx.now_ns))
 
     def tune(self, changes: Mapping[str, int | float]) -> None:
@@ -170,7 +170,7 @@ class SlotEngine:
         """Move the open slot to grace if it has its quorum. Return whether anything changed."""
         number = self.reached + 1
         ready = self._roster.ready()
-        if self.pausing or self._shards.away or number > self.last or not ready or ready is self._without_quorum:
+        if self.pausing or number > self.last or not ready or ready is self._without_quorum:
             return False
         if self._backed_up(self._config.fragment_of(number)) or self._roster.expects_returns():
             return False
@@ -214,7 +214,7 @@ class SlotEngine:
         number, previous = self.reached + 1, self.live.get(self.reached)
         highest = self._trained_slot + WITHOUT_QUORUM_ROUNDS * self._config.fragments
         newest = max((c.announce.slot for c in contributions if c.complete and c.announce.slot <= highest), default=0)
-        if number > min(newest, self.last) or self._shards.away or self._backed_up(self._config.fragment_of(number)):
+        if number > min(newest, self.last) or self._backed_up(self._config.fragment_of(number)):
             return False
         if previous is not None and previous.state == "grace":
             self._close(previous, ReasonCode.NEXT_QUORUM)
@@ -223,13 +223,13 @@ class SlotEngine:
         return True
 
     def _backed_up(self, fragment: int) -> bool:
-        """Return whether the syncer is still merging this fragment, because merges are slow or the disk is full.
+        """Return whether this fragment is lost or still being merged, because merges are slow or the store fails.
 
         Its next slot then waits, which limits the number of slots in progress. The learners' surplus steps are dropped,
         as after any outage (R2).
         """
-        busy = ("waiting", "merging", "staging", "committing", "retrying")
-        return any(slot.fragment == fragment and slot.state in busy for slot in self.live.values())
+        states = {slot.state for slot in self.live.values() if slot.fragment == fragment}
+        return not self._fragments.is_served(fragment) or not states.isdisjoint(("waiting", "merging", "committing"))
 
     def _reach(self, number: int, needed: int, ready: int) -> None:
         now_ns = self._ctx.now_ns
@@ -421,9 +421,9 @@ class SlotEngine:
                     f"{self._memory_waits} slots so far; raise --memory"
                 )
 
-    def commit_done(self, event: CommitDone) -> None:
+    def commit_done(self, number: int) -> None:
         """Apply the commit of a slot. Its duration shortens the grace of later slots."""
-        slot = self.merging.commit_done(event)
+        slot = self.merging.commit_done(number)
         self._xi_sync.add_steady(self._ctx.now_ns - slot.closed_ns, self._step_ns())
 
     def send_pace(self, member: Member) -> None:
@@ -446,8 +446,6 @@ class SlotEngine:
         for slot in self.live.values():
             if slot.state == "grace":
                 deadlines.append(slot.quorum_ns + slot.grace_ns)
-            elif slot.state == "retrying":
-                deadlines.append(slot.retry_at_ns)
             elif slot.state == "collecting":
                 if not (self._config.locked and slot.number <= self.last):
                     deadlines.extend(self._collect_deadlines(slot))

@@ -1,25 +1,25 @@
 """The syncer's state machine: dispatches every event to the parts below.
 
 The parts are members (members.py), contributions and their outcomes (incoming.py, outcomes.py), fragments
-(fragments.py), version 0 (seeding.py), slots (slots.py, merging.py) and the phases of the run (finish.py). handshake.py
-decides who may join, fleet.py compares unequal learners, and screening.py finds faulty ones. This file handles sessions
-and the remaining messages of learners, and has the loop that advances every part until nothing changes.
+(fragments.py), version 0 (seeding.py), slots (slots.py, merging.py) and the phases of the run (finish.py).
+checkpoints.py saves the model, and recovery.py brings it back. handshake.py decides who may join, fleet.py compares
+unequal learners, and screening.py finds faulty ones. This file handles sessions and the remaining messages of learners,
+and has the loop that advances every part until nothing changes.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import assert_never
 
 from atoll.common.state_machine import SetTimer, Wake
 from atoll.protocol.config import LEARNERS_MAX, RunConfig
 from atoll.protocol.messages import (
+    Anchors,
     Announce,
     Counters,
     Declare,
     Heartbeat,
     Leave,
-    Outcome,
     Refuse,
     Replaced,
     Report,
@@ -28,16 +28,22 @@ from atoll.protocol.messages import (
 )
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.sites import site_of_name
+from atoll.storage.committed import Committed
 from atoll.storage.records import (
+    CheckpointLine,
     ClockJumpLine,
-    CommittedFragment,
     GrantLine,
     MetricsLine,
+    Record,
+    RecoveredLine,
     ReportLine,
     ResumedLine,
     RunState,
+    SeedLine,
+    SlotLine,
 )
 from atoll.syncer.machine.admission import Admission
+from atoll.syncer.machine.checkpoints import Checkpoints
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.data import SharedData
 from atoll.syncer.machine.early_end import EarlyEnd
@@ -47,25 +53,25 @@ from atoll.syncer.machine.events import (
     CloseStream,
     CommitDone,
     ContributionArrived,
-    DiskFailed,
     FromShard,
+    Loaded,
     MergeDone,
     PauseRequested,
     Received,
-    SeedArrived,
-    SeedStaged,
+    Saved,
+    SaveFailed,
     SettingsRequested,
     ShardAnswer,
     ShardBack,
     ShardLost,
     SiteLockedOut,
-    StageDone,
     Started,
     StopRequested,
     StreamClosed,
     StreamOpened,
     SyncerAction,
     SyncerEvent,
+    ValuesArrived,
 )
 from atoll.syncer.machine.finish import Finish
 from atoll.syncer.machine.fleet import Fleet
@@ -74,7 +80,8 @@ from atoll.syncer.machine.handshake import Handshake
 from atoll.syncer.machine.incoming import IncomingContributions
 from atoll.syncer.machine.members import Member, Roster
 from atoll.syncer.machine.notices import warn_of_another_base, warn_of_loss_jumps, warn_of_same_data
-from atoll.syncer.machine.outcomes import Outcomes
+from atoll.syncer.machine.outcomes import Outcomes, outcome_of
+from atoll.syncer.machine.recovery import Recovery
 from atoll.syncer.machine.screening import Screening
 from atoll.syncer.machine.seeding import Seeding
 from atoll.syncer.machine.shards import Join, Shards, only
@@ -111,14 +118,16 @@ class Syncer:
         self._fleet = Fleet(self._ctx, self.roster)
         self.fragments = CommittedFragments(self._ctx, self.roster)
         self._admission = Admission(self._ctx, self.roster, memory_bytes)
-        outcomes = Outcomes(self._ctx, self.roster, self._admission)
+        outcomes = self._outcomes = Outcomes(self._ctx, self.roster, self._admission)
         self.shards = Shards(self._ctx, shards, join)
         self._screening = Screening(self._ctx, self.roster, self._fleet)
         self.slots = SlotEngine(self._ctx, self.roster, self.fragments, outcomes, self.shards, self._screening)
-        self.finish = Finish(self._ctx, self.roster, self.fragments, outcomes, self.slots, self.shards)
-        self._early_end = EarlyEnd(self._ctx, self.roster, self.slots, self.finish)
+        self._checkpoints = Checkpoints(self._ctx, self.roster, self.slots, self.shards)
+        self.finish = Finish(self._ctx, self.roster, self.fragments, outcomes, self.slots, self._checkpoints)
+        self._early_end = EarlyEnd(self._ctx, self.roster, self.slots, self.finish, self.fragments, self._checkpoints)
         self._handshake = Handshake(config, layout, self.roster, self.finish, learners_max)
-        self._seeding = Seeding(self._ctx, self.roster, self.fragments, self._expel, self.shards)
+        self._seeding = Seeding(self._ctx, self.roster, self._checkpoints, self._expel, self.shards)
+        self._recovery: Recovery | None = None
         self._incoming = IncomingContributions(
             self._ctx,
             self.roster,
@@ -128,20 +137,20 @@ class Syncer:
             self.shards,
             self.slots,
             self.finish,
-            self._seeding,
         )
         self.data = SharedData(self._ctx, self.roster)
         self._timer_ns: int | None = None
 
     @property
-    def seeded(self) -> bool:
-        """Whether version 0 is committed."""
-        return self._seeding.done
+    def ended(self) -> bool:
+        """Whether the machine decides nothing anymore: the run is over, paused, or about to be rolled back."""
+        rolled_back = self._recovery is not None and self._recovery.rolled_back
+        return self.finish.phase == "over" or self._early_end.paused or rolled_back
 
     def handle(self, event: SyncerEvent, *, now_ns: int) -> list[SyncerAction]:
         """Process one event at monotonic time `now_ns`; return the actions to carry out, in order."""
         self._ctx.begin(now_ns)
-        if self.finish.phase != "over" and not self._early_end.paused:
+        if not self.ended:
             self._dispatch(event)
             self._advance()
         return self._ctx.take()
@@ -157,7 +166,7 @@ class Syncer:
             case FromShard():
                 self._on_shard_answer(event.event, event.shard)
             case CommitDone():
-                self._on_commit_done(event)
+                self._on_commit_done(event.record)
             case StreamOpened():
                 self._on_stream_opened(event)
             case StreamClosed():
@@ -189,14 +198,17 @@ class Syncer:
         for member in self.roster.overdue_uploaders():
             self._end_session(member, member.end_reason)
         self.data.advance()
-        self._seeding.advance()
-        while self._advance_once() or self._early_end.advance():
+        if self._recovery is not None:
+            self._recovery.advance()
+        elif not self.fragments.seeded and not self.ended:
+            self._seeding.advance()
+        while not self.ended and (self._advance_once() or self._early_end.advance()):
             pass
+        if self.fragments.seeded and not (self.fragments.lost or self.slots.pausing or self.ended):
+            self._checkpoints.advance()
         self._set_timer()
 
     def _advance_once(self) -> bool:
-        if self._seeding.recovering:  # there is no model to merge into
-            return self._admission.review()
         changed = self.finish.try_start()
         if self.finish.phase == "running":
             changed |= self.slots.try_close()
@@ -214,6 +226,8 @@ class Syncer:
             self.finish.next_deadline_ns(),
             self._early_end.next_deadline_ns(),
             self._seeding.next_deadline_ns(),
+            self._checkpoints.next_deadline_ns(),
+            None if self._recovery is None else self._recovery.next_deadline_ns(),
             self.data.next_deadline_ns(),
         ]
         wanted = min((d for d in deadlines if d is not None and d > self._ctx.now_ns), default=None)
@@ -227,50 +241,79 @@ class Syncer:
         self._ctx.notice(f"this syncer was suspended for {event.gap_ns / 1e9:.1f} s; learners kept training")
         self._seeding.clock_jumped(event.gap_ns)
         self.roster.clock_jumped(event.gap_ns)
+        if self._recovery is not None:
+            self._recovery.clock_jumped(event.gap_ns)
         self.finish.clock_jumped(event.gap_ns)
 
-    # ------------------------------------------------------------ start and version 0 (R22)
+    # ------------------------------------------------------------ start, commits and recovery (R11, R12)
 
     def _on_started(self, event: Started) -> None:
-        self.roster.term = event.term
+        self.roster.term, self._seeding.from_file = event.term, event.has_init
+        self._ctx.committed = Committed(event.committed, event.checkpoints)
         if event.standing is not None:
-            self._resume_run(event.standing, event.committed, lost=event.lost)
-        if not event.committed:
-            self.fragments.begin(event.term)
-            self._seeding.begin(from_file=event.has_init)
+            self._resume_run(event.standing)
+        for shard in event.missing_shards:
+            self.shards.lost(shard)
 
-    def _on_commit_done(self, event: CommitDone) -> None:
-        if event.slot:
-            self.slots.commit_done(event)
-        else:
-            self.finish.clock_jumped(self._seeding.committed())
-
-    def _resume_run(self, standing: RunState, committed: Sequence[CommittedFragment], *, lost: bool) -> None:
+    def _resume_run(self, standing: RunState) -> None:
         """Continue the run after a restart of the syncer. Averages of waits and steps start again."""
         self.data.restore(standing.data)
         self._ctx.fleet, self.roster.ended_tokens = standing.fleet, standing.ended_tokens
         self._ctx.traffic = standing.traffic or self._ctx.traffic
         reached = standing.reached if standing.last < 0 else min(standing.reached, standing.last)
         self._ctx.write(ResumedLine(self._ctx.now_ns, self.roster.term, reached))
-        if committed:
-            self.fragments.restore(committed, standing, reached)
-        if committed and not lost:
-            self._seeding.mark_done()
-            for index in range(self._config.fragments):
-                self.fragments.publish(index)
+        committed = self._ctx.committed
+        if committed.model():
+            self.fragments.restore(standing, reached)
         self.slots.restore(standing)
-        if committed and lost:
-            self.fragments.renew(self.roster.term)
-            self._seeding.begin_recovery()
-        for session in standing.sessions:
-            merged = {row.fragment: dict(row.merged).get(session.session, 0) for row in committed}
-            outcomes = {
-                line.id.fragment: Outcome(line.id.fragment, line.id.seq, line.slot, line.outcome, line.reason)
-                for line in session.outcomes
-            }
-            self.roster.restore(session, merged, outcomes, reached * self._config.slot_steps)
+        for known in standing.sessions:
+            works = [committed.merged(index).get(known.session) for index in range(len(committed.model()))]
+            merged = {index: work.seq for index, work in enumerate(works) if work is not None}
+            outcomes = {line.id.fragment: outcome_of(line) for line in known.outcomes}
+            self.roster.restore(known, merged, outcomes, reached * self._config.slot_steps)
         self.finish.restore(standing)
         self._screening.follow_settings()
+        self._lose_values()
+
+    def _lose_values(self) -> None:
+        """Start over with whatever brings values into memory."""
+        if not self.fragments.seeded:
+            self._checkpoints.cancel()
+            self._seeding.drop()
+            return
+        if self._recovery is not None:
+            self._recovery.end()
+        parts = self.roster, self.fragments, self._checkpoints, self.shards, self.slots, self.finish, self._outcomes
+        self._recovery = Recovery(self._ctx, *parts)
+
+    def _on_commit_done(self, record: Record) -> None:
+        self._ctx.commit_done(record)
+        match record:
+            case SlotLine():
+                self.slots.commit_done(record.slot)
+            case CheckpointLine():
+                self._checkpoints.commit_done()
+            case RecoveredLine():
+                self._on_recovered(record)
+            case SeedLine():
+                self._on_seeded()
+
+    def _on_seeded(self) -> None:
+        self.fragments.seeded = True
+        self._checkpoints.commit_done()
+        if not self._seeding.committed():
+            self._lose_values()
+        for index in range(self._config.fragments):
+            self.fragments.publish(index)
+
+    def _on_recovered(self, line: RecoveredLine) -> None:
+        assert self._recovery is not None
+        self._recovery.commit_done(line)
+        if not self.fragments.lost:
+            self._recovery.end()
+            self._recovery = None
+            for member in self.roster.present():
+                self.finish.send_phase(member)
 
     # ------------------------------------------------------------ joining (R13, R14)
 
@@ -294,8 +337,7 @@ class Syncer:
         elif len(self.roster) >= self._handshake.learners_max:
             oldest = self.roster.longest_away()
             self._end_session(oldest, Reason(ReasonCode.NO_PLACE))
-        trained = event.hello.generation > 0
-        member = self.roster.grant(name, event.stream, self.slots.reached * self._config.slot_steps, trained=trained)
+        member = self.roster.grant(name, event.stream, self.slots.reached * self._config.slot_steps)
         self._ctx.write(GrantLine(self._ctx.now_ns, member.session), sync=True)
         self._welcome(member, resumed=False)
 
@@ -322,10 +364,10 @@ class Syncer:
                 progress=self.slots.progress_for(member),
             ),
         )
-        if self.seeded:
-            self.fragments.send_all(member)
-        else:
-            self._seeding.resend_request(member)
+        self._seeding.resend_request(member)
+        if self._recovery is not None:
+            self._recovery.connected(member)
+        self.fragments.send_all(member)
         self.finish.send_phase(member)
 
     def _end_session(self, member: Member, reason: Reason, message: Replaced | Refuse | None = None) -> None:
@@ -361,7 +403,7 @@ class Syncer:
         if member is None:
             return
         message = event.message
-        if not isinstance(message, Heartbeat | Report | Announce | Declare | Leave | RowsRequest):
+        if not isinstance(message, Heartbeat | Report | Announce | Declare | Leave | RowsRequest | Anchors):
             self._expel(member, f"unexpected message {type(message).__name__}")
             return
         self._record_sign(member)
@@ -381,6 +423,9 @@ class Syncer:
             case RowsRequest():
                 if fault := self.data.requested(member, message):
                     self._expel(member, fault)
+            case Anchors():
+                if self._recovery is not None:
+                    self._recovery.answered(member, message)
             case _:
                 assert_never(message)
 
@@ -388,7 +433,7 @@ class Syncer:
         member = self.roster.by_session(event.session)
         if member is None:
             return
-        self._seeding.moved(event.session)
+        (self._recovery or self._seeding).moved(event.session)
         self._incoming.moved(member)
         if member.present:
             self.roster.record_sign(member)
@@ -404,8 +449,7 @@ class Syncer:
         self.roster.record_sign(member)
         if silent and member.present:
             self.slots.send_pace(member)
-            if self.seeded:
-                self.fragments.send_all(member)
+            self.fragments.send_all(member)
             self.finish.send_phase(member)
 
     def _receive(self, member: Member, counters: Counters, *, leaving: bool = False) -> bool:
@@ -427,7 +471,7 @@ class Syncer:
         return not fault
 
     def _on_report(self, member: Member, message: Report) -> None:
-        if not (self.seeded or self._seeding.recovering):
+        if not self.fragments.seeded:
             self._expel(member, "it reported before version 0 was committed")
             return
         if not 0 <= message.passes <= PASSES_PER_TOKEN_MAX * (message.counters.tokens + 1):
@@ -498,40 +542,28 @@ class Syncer:
         match answer:
             case ContributionArrived():
                 self._incoming.arrived(answer, shard)
-            case MergeDone() | StageDone():
+            case MergeDone():
                 self.slots.merging.answered(answer, shard)
-            case DiskFailed():
-                self._on_disk_failed(answer, shard)
-            case SeedArrived():
-                self._seeding.arrived(answer, shard)
-            case SeedStaged():
-                self._seeding.staged(answer, shard)
+            case ValuesArrived():
+                (self._recovery or self._seeding).arrived(answer, shard)
+            case Saved():
+                self._checkpoints.saved(answer, shard)
+            case SaveFailed():
+                self._checkpoints.failed(answer)
+            case Loaded():
+                if self._recovery is not None:
+                    self._recovery.loaded(answer, shard)
             case _:
                 assert_never(answer)
 
-    def _on_disk_failed(self, event: DiskFailed, shard: int = 0) -> None:
-        if event.slot:
-            self.slots.merging.answered(event, shard)
-        else:
-            self._seeding.disk_failed(event)
-
     def _on_shard_lost(self, event: ShardLost) -> None:
-        """Forget the bytes that a shard had not staged."""
+        """Forget the bytes of a shard. The parts of a version must fit, so all shards recover together."""
         self.shards.lost(event.shard)
-        self._seeding.shard_lost()
         self._incoming.shard_lost(event.shard, self.slots.merging.shard_lost(event.shard))
+        self._lose_values()
 
     def _on_shard_back(self, event: ShardBack) -> None:
-        """Publish the committed versions to the shard, which loads them from its disk.
-
-        Missing contributions are requested again once all shards are online.
-        """
-        gap_ns = self.shards.back(event.shard)
-        if self.seeded:
-            for index in range(self._config.fragments):
-                self.fragments.publish(index)
-        if gap_ns is None:
-            return
-        self._seeding.shards_back()
-        self.finish.clock_jumped(gap_ns)
-        self._incoming.request_again()
+        """Request the missing contributions again once all shards are online."""
+        self.shards.back(event.shard)
+        if not self.shards.away:
+            self._incoming.request_again()

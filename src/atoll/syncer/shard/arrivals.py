@@ -124,7 +124,7 @@ def tensor_norms(ranges: Sequence[Range], inspected: Sequence[InspectedRange]) -
 
 @dataclass(slots=True, eq=False)
 class Arrival:
-    """An expected or received contribution, or a fragment of version 0 (`announce` is None)."""
+    """An expected or received contribution, or the values of a fragment (`announce` is None)."""
 
     id: ContributionId
     announce: Announce | None
@@ -133,10 +133,8 @@ class Arrival:
     """Payload format: bf16 | fp32."""
     folder: Path | None = None
     """Folder for an unnamed file that holds the bytes, because memory is full (R27)."""
-    room: asyncio.Event | None = None
-    """Must be set before the first byte is stored. It limits memory."""
     admission: int = 0
-    """Copied from its Accept."""
+    """Copied from its Accept, or the turn of its ExpectValues."""
     payload: np.ndarray | None = None
     """The bytes, allocated when the first ones arrive."""
     coded_bytes: int = 0
@@ -178,7 +176,7 @@ class Arrival:
             gaps = list(self.cover.gaps(start, start + len(data)))
             if not (data and gaps):
                 return
-            payload, source = await self._memory(), np.frombuffer(data, dtype=np.uint8)
+            payload, source = self._memory(), np.frombuffer(data, dtype=np.uint8)
 
             def copy() -> None:
                 for first, last in gaps:
@@ -190,10 +188,8 @@ class Arrival:
                 copy()
             self._mark_received(start, start + len(data), pool)
 
-    async def _memory(self) -> np.ndarray:
+    def _memory(self) -> np.ndarray:
         if self.payload is None:
-            if self.room is not None:
-                await self.room.wait()
             self.payload = allocate(self.size_bytes, self.folder)
         return self.payload
 

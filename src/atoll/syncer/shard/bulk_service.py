@@ -39,7 +39,7 @@ from atoll.protocol.codec import encode
 from atoll.protocol.config import SECOND_NS
 from atoll.protocol.messages import ContributionId, Merged, SessionId, Version
 from atoll.protocol.validation import WireError
-from atoll.syncer.access import OpenCall, Sessions, name_fault, open_call, reporting_faults
+from atoll.syncer.serving.access import OpenCall, Sessions, name_fault, open_call, reporting_faults
 from atoll.syncer.shard.arrivals import Arrival, InspectedRange
 from atoll.syncer.shard.rate_limits import RateLimits
 from atoll.syncer.shard.versions import Difference
@@ -58,7 +58,7 @@ turns would keep new learners out, and delay heartbeats."""
 OVERLOAD_NS = 20_000_000
 """A request that waits longer for its turn marks the answers of the next second as `overloaded`."""
 STALL_S = 60.0
-"""Seconds for which an interrupted download keeps its version, which may be a deleted file on the disk."""
+"""Seconds for which an interrupted download keeps its version in memory."""
 ENCODE_BYTES = 128 * 1024
 """Larger chunks are read and encoded in a thread instead of the event loop."""
 
@@ -70,7 +70,7 @@ class Published:
     version: Version
     slot: int
     data: memoryview
-    """Backed by an unnamed file, which exists until the last download ends (R27)."""
+    """Stays in memory until its last download ends (R27)."""
     hash: str
     digests: bytes
     """Digests of all ranges, one after the other."""
@@ -129,6 +129,8 @@ class BulkService:
         """Held contributions, with the admission that was withdrawn."""
         self._discarded: dict[SessionId, dict[int, int]] = {}
         """Newest discarded seq per session and fragment, kept until the session is over."""
+        self._turns: dict[int, int] = {}
+        """Newest request for the values of each fragment."""
         self._arrivals: WeakValueDictionary[ContributionId, asyncio.Event] = WeakValueDictionary()
         """Events of uploads that wait for their Accept."""
         self._published: dict[int, Published] = {}
@@ -156,6 +158,8 @@ class BulkService:
         """Expect these bytes. If the action is repeated after a reconnect, bytes that have arrived are kept."""
         self._held.pop(arrival.id, None)
         self._incoming.setdefault(arrival.id, arrival)
+        if not arrival.id.seq:
+            self._turns[arrival.id.fragment] = arrival.admission
         self._wake(arrival.id)
 
     def hold(self, key: ContributionId, admission: int = 0) -> None:
@@ -166,8 +170,9 @@ class BulkService:
 
     def discard(self, key: ContributionId) -> None:
         """Free the bytes; a running upload of them ends."""
-        newest = self._discarded.setdefault(key.session, {})
-        newest[key.fragment] = max(newest.get(key.fragment, -1), key.seq)
+        if key.seq:
+            newest = self._discarded.setdefault(key.session, {})
+            newest[key.fragment] = max(newest.get(key.fragment, -1), key.seq)
         self._held.pop(key, None)
         self._incoming.pop(key, None)
         self._wake(key)
@@ -201,6 +206,14 @@ class BulkService:
         published_event = self._publishings.pop(fragment, None)
         if published_event is not None:
             published_event.set()
+
+    def withdraw(self) -> None:
+        """Serve nothing until it is published again, because the newest merges may be undone (R12)."""
+        self._published.clear()
+        for pinned in self._pinned.values():
+            if pinned.expiry is not None:
+                pinned.expiry.cancel()
+        self._pinned.clear()
 
     async def _served(self, session: SessionId, piece: DownloadPiece) -> Published | None:
         """Return the requested version or a newer one, or None.
@@ -310,7 +323,7 @@ class BulkService:
 
     def _state_of(self, key: ContributionId, piece: UploadPiece) -> UploadState:
         """Look the contribution up anew: meanwhile it may have been discarded, or held and admitted again."""
-        arrival = self._incoming.get(key)
+        arrival = self._arrival_of(key, piece.admission)
         if arrival is None:
             return HELD if key in self._held else UNWANTED
         gaps = () if piece.chunk.data else arrival.cover.gaps(0, arrival.size_bytes)
@@ -332,6 +345,8 @@ class BulkService:
             await self._throttle(arrival.id.session, len(data))
 
     def _is_decided(self, key: ContributionId, admission: int) -> bool:
+        if not key.seq:
+            return admission <= self._turns.get(key.fragment, -1)
         settled = key.seq <= self._discarded.get(key.session, {}).get(key.fragment, -1)
         return settled or key in self._incoming or admission <= self._held.get(key, -1)
 
@@ -344,7 +359,12 @@ class BulkService:
                         await self._arrivals.setdefault(key, asyncio.Event()).wait()
             except TimeoutError:
                 self._timed_out[key.session] = key, admission
-        return self._incoming.get(key)
+        return self._arrival_of(key, admission)
+
+    def _arrival_of(self, key: ContributionId, admission: int) -> Arrival | None:
+        """Return an expected upload. Values of an earlier request must not mix with those of the newest."""
+        arrival = self._incoming.get(key)
+        return arrival if key.seq or arrival is None or arrival.admission == admission else None
 
     async def _throttle(self, session: SessionId, size_bytes: int) -> None:
         """Record that bytes moved, and wait if a bandwidth limit requires it."""
@@ -364,7 +384,7 @@ class BulkService:
     # ------------------------------------------------------------ downloads
 
     async def _download(self, session: SessionId, piece: DownloadPiece) -> bytes:
-        """Return the answer with a piece. It is encoded in a thread if reading may have to wait for the disk."""
+        """Return the answer with a piece. It is encoded in a thread if it is large."""
         newest = await self._served(session, piece)
         if newest is None:
             return self._answer()

@@ -16,10 +16,9 @@ from atoll.common.thread_pool import ThreadPool, default_threads
 from atoll.protocol.messages import SessionId
 from atoll.storage.initial_model import load_fragment
 from atoll.storage.run_directory import RunDir
-from atoll.syncer.bootstrap import Opened
-from atoll.syncer.log_once import LogOnce
 from atoll.syncer.machine.events import BulkProgress, ShardAction, SyncerEvent
 from atoll.syncer.open_files import DescriptorReserve
+from atoll.syncer.persistence.bootstrap import Opened
 from atoll.syncer.shard.arrivals import Arrival, InspectedRange
 from atoll.syncer.shard.bulk_service import BulkService, Published
 from atoll.syncer.shard.driver import Shard
@@ -48,7 +47,6 @@ class ShardHost:
         bytes_s: float | None = None,
     ) -> None:
         self._reserve, self._dispatch, self._fail, self._notice = reserve, dispatch, fail, notice
-        self._log_once = LogOnce(notice)
         threadpool_limits(1, "blas")  # the pool uses all cores, and threads of BLAS would change its rounding
         self._pool = ThreadPool(threads or default_threads())
         self._bulk = BulkService(run_id, self._pool, self._uploaded, lambda session: dispatch(BulkProgress(session)))
@@ -62,7 +60,7 @@ class ShardHost:
     @property
     def published(self) -> Mapping[int, Published]:
         """The updates that are served, by fragment."""
-        return self._bulk.published
+        return {} if self._shard is None else self._shard.published
 
     @property
     def learners_ns(self) -> int:
@@ -85,9 +83,6 @@ class ShardHost:
             own = values_of(layout.fragments[fragment])
             return np.concatenate([values[start:stop] for start, stop in own]) if own else values
 
-        def kept(error: OSError | None) -> None:
-            self._log_once.report("a contribution cannot be kept for the audit", error)
-
         self._shard = Shard(
             config,
             layout,
@@ -99,8 +94,7 @@ class ShardHost:
             dispatch=self._dispatch,
             fail=self._fail,
             notice=self._notice,
-            has_stream=self._bulk.sessions.has_stream,
-            kept=kept if keep else None,
+            keep=keep,
             part=part,
         )
         if kernels.missing():
@@ -138,10 +132,6 @@ class ShardHost:
     def leave(self) -> None:
         """End the transfers, because the process exits."""
         self._bulk.end_streams()
-
-    async def export(self) -> str | None:
-        """Write model/ and return its path, or None if nothing is committed."""
-        return None if self._shard is None else await self._shard.export()
 
     def close(self) -> None:
         """Wait for the work in progress."""

@@ -1,4 +1,4 @@
-"""The thread that merges and syncs files, so that the event loop never blocks."""
+"""A thread that merges or stores files, so that the event loop never blocks."""
 
 from __future__ import annotations
 
@@ -39,8 +39,8 @@ class MergeThread:
         self.run(written, then)
 
     async def wait(self, work: Callable[[], Result]) -> Result:
-        """Run `work` in the thread and return its result."""
-        return await asyncio.get_running_loop().run_in_executor(self._thread, work)
+        """Run `work` in the thread, with a spare file descriptor, and return its result."""
+        return await asyncio.get_running_loop().run_in_executor(self._thread, self._reserve.lent()(work))
 
     def _on_done(self, done: asyncio.Future[Result], then: Callable[[Result], None]) -> None:
         if done.cancelled() or self._closed:

@@ -1,8 +1,8 @@
 """Merges contributions and takes the outer optimizer step, range by range.
 
 A merge begins when all its contributions are complete and checked. The RDA rule needs the norm of a tensor's merged
-direction before it can scale any of its values. The file is staged after all ranges are written. `tensors/kernels.py`
-and `tensors/flatten.py` do the arithmetic, and the number of threads changes no bit (R17).
+direction before it can scale any of its values. `tensors/kernels.py` and `tensors/flatten.py` do the arithmetic,
+and the number of threads changes no bit (R17).
 """
 
 from __future__ import annotations
@@ -10,9 +10,7 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Callable, Sequence
-from contextlib import closing
-from dataclasses import dataclass, replace
-from itertools import accumulate
+from dataclasses import replace
 from operator import mul
 from pathlib import Path
 from typing import NamedTuple
@@ -21,13 +19,11 @@ import numpy as np
 
 from atoll.common.thread_pool import ThreadPool
 from atoll.protocol.config import RunConfig
-from atoll.protocol.messages import Version
 from atoll.protocol.quantized import encode_range
-from atoll.storage.records import StagedFile
-from atoll.storage.staged_files import Staging, open_staged, remove_older
-from atoll.syncer.machine.events import Merge, MergeDone, OuterRates, Publish, SeedStaged
-from atoll.syncer.shard.arrivals import norm, values_of
-from atoll.syncer.shard.versions import NOTHING, CommittedVersion, TemporaryFile, Update
+from atoll.storage.checkpoint_files import Tensors
+from atoll.syncer.machine.events import Merge, MergeDone, OuterRates
+from atoll.syncer.shard.arrivals import allocate, norm, values_of
+from atoll.syncer.shard.versions import State, Update
 from atoll.tensors import kernels, kernels_numpy
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.flatten import flatten_values
@@ -59,63 +55,15 @@ class Mix(NamedTuple):
     """Further factor of an average, which shrinks with the number of learners."""
 
 
-class _Values(NamedTuple):
-    """A range of a new version, in memory that the thread reuses."""
+class _Row(NamedTuple):
+    """What the merge of one range has found."""
 
-    theta: np.ndarray
-    momentum: np.ndarray
-    update: np.ndarray
-    finite: bool = True
+    digest: bytes
+    finite: bool
     figures: np.ndarray | None = None
     """Statistics of the outer step (tensors/kernels_numpy.py: Stepped)."""
     code: bytes = b""
-    """The quantized difference that leads to `update` (R19)."""
-
-
-class _Row(NamedTuple):
-    """Digests of the three parts of a written range, and statistics for people."""
-
-    theta: bytes
-    momentum: bytes
-    update: bytes
-    finite: bool
-    figures: np.ndarray | None
-    code: bytes
-
-
-class _Files(NamedTuple):
-    """The files to which a new version of a fragment is written."""
-
-    staging: Staging
-    update: TemporaryFile
-
-    def write(self, grid: Grid, index: int, made: _Values) -> _Row:
-        """Write a range, from any thread. Raises OSError if the disk is full."""
-        start = grid.ranges[index].start
-        self.staging.write("theta", start, made.theta)
-        self.staging.write("momentum", start, made.momentum)
-        self.update.write(made.update, grid.cuts[index])
-        if made.code:
-            self.staging.write_shadow(made.update, grid.cuts[index])
-        theta, momentum, update = (digest(each.data.cast("B")) for each in made[:3])
-        return _Row(theta, momentum, update, made.finite, made.figures, made.code)
-
-
-@dataclass(slots=True)
-class _Made:
-    """A version that is written but not committed yet."""
-
-    version: Version
-    slot: int
-    staging: Staging
-    digests: list[list[bytes]]
-    """Digests of the ranges of parameters, momentum and, if there is one, the shadow."""
-    update: Update
-    suspect: bool = False
-    """Whether a sync has failed. The data may then be lost even if the next sync succeeds."""
-    staged: StagedFile | None = None
-    tensors: tuple[np.ndarray, ...] = ()
-    """Parameters and momentum, once they are staged."""
+    """The quantized difference that leads to its update (R19)."""
 
 
 class _Scratch(threading.local):
@@ -123,101 +71,113 @@ class _Scratch(threading.local):
 
     def __init__(self) -> None:
         self.delta = np.empty(RANGE_VALUES, dtype=np.float32)
-        self.theta = np.empty(RANGE_VALUES, dtype=np.float32)
-        self.momentum = np.empty(RANGE_VALUES, dtype=np.float32)
         self.update = np.empty(RANGE_VALUES, dtype=np.float32)
 
 
 class Merger:
-    """Parameters and momentum of one run. Methods may run in any thread, but one at a time per fragment.
+    """Computes the versions of one run. Methods may run in any thread.
 
-    folder: holds the staged files. hash_text: turns the digests of an update's ranges into its hash for the state
-    machine.
+    hash_text: turns the digests of an update's ranges into its hash for the state machine. folder: holds the values in
+    unnamed files if memory is short; methods then raise OSError if that disk is full.
     """
 
     def __init__(
         self,
         config: RunConfig,
         layout: Layout,
-        folder: Path,
         pool: ThreadPool,
         hash_text: Callable[[bytes], str] = digest_text,
+        folder: Path | None = None,
     ) -> None:
-        self._config = config
-        self._hash_text = hash_text
-        self._layout = layout
-        self._folder = folder
-        self._pool = pool
+        self._config, self._layout, self._pool, self._folder = config, layout, pool, folder
+        self.hash_text = hash_text
         self._scratch = _Scratch()
         self.grids = grids(layout.fragments, config.payload)
         self._exact_grids = grids(layout.fragments, "fp32")
-        self.states: dict[int, CommittedVersion] = {}
-        """Committed versions by fragment."""
-        self._made: dict[int, _Made] = {}
-        self._restoring = [threading.Lock() for _ in self.grids]
 
-    # ------------------------------------------------------------ version 0
+    def format_of(self, fragment: int, *, exact: bool) -> tuple[Grid, str]:
+        """Return the grid and the payload format of an update."""
+        return (self._exact_grids[fragment], "fp32") if exact else (self.grids[fragment], self._config.payload)
 
-    def seed(self, fragment: int, version: Version, file: str, values: np.ndarray, kind: str) -> bool:
-        """Write a fragment of version 0; return whether it is finite in the payload format.
+    def allocate(self, size_bytes: int) -> np.ndarray:
+        """Return uint8 [size_bytes] for a part of a version."""
+        return allocate(size_bytes, self._folder)
 
-        kind: the format of `values`.
-        """
-        grid, source = self.grids[fragment], Grid(self._layout.fragments[fragment], kind)
-        payload = values.view(np.uint8)
+    def _allocate_values(self, fragment: int) -> np.ndarray:
+        return self.allocate(4 * self._layout.fragments[fragment].size).view(np.float32)
 
-        def fill(index: int) -> _Values:
-            made = self._empty(grid.ranges[index])
-            made.theta[:] = kernels_numpy.widened(values_of(payload, source, index, kind))
-            made.momentum[:] = 0.0
-            made.update[:] = kernels_numpy.narrowed(made.theta, made.update.dtype)
-            return made._replace(finite=bool(np.isfinite(kernels_numpy.widened(made.update)).all()))
+    # ------------------------------------------------------------ values from a file, a learner or a checkpoint
 
-        rows, _ = self._write(fragment, version, 0, file, fill)
-        return all(row.finite for row in rows)
+    def restore(self, fragment: int, tensors: Tensors, *, exact: bool = False) -> State | None:
+        """Return the version with these tensors, completed as in a checkpoint; None if its update is not finite."""
+        theta, momentum, update = tensors
+        grid, kind = self.format_of(fragment, exact=exact)
+        if update is not None and len(update) != grid.cuts[-1]:  # the run was reopened after its last update in fp32
+            theta, update = update.view(np.float32), None
+        derived = "theta" if theta is None else "update" if update is None else ""
+        values = self._allocate_values(fragment) if theta is None else theta
+        payload = self.allocate(grid.cuts[-1]) if update is None else update
+        zeros = self._allocate_values(fragment) if momentum is None else momentum
+
+        def complete(index: int) -> _Row:
+            found, at = grid.ranges[index], grid.bytes_of(index)
+            here = slice(found.start, found.stop)
+            if update is None:
+                dtype = np.dtype(np.uint16 if kind == "bf16" and found.trained else np.float32)
+                payload[at] = kernels_numpy.narrowed(values[here], dtype).view(np.uint8)
+            published = kernels_numpy.widened(values_of(payload, grid, index, kind))
+            if theta is None:
+                values[here] = published
+            if momentum is None:
+                zeros[here] = 0.0
+            return _Row(digest(payload[at].data), bool(np.isfinite(published).all()))
+
+        rows = self._pool.map(complete, range(len(grid)))
+        return State(values, zeros, _update_of(payload, rows), derived) if all(row.finite for row in rows) else None
 
     # ------------------------------------------------------------ merging
 
-    def merge(self, action: Merge, sent: Sequence[Sent], kept: np.ndarray | None = None) -> MergeDone:
-        """Merge, take the outer step, and write the result to the action's file without syncing it.
+    def merge(
+        self, action: Merge, state: State, sent: Sequence[Sent], kept: np.ndarray | None = None
+    ) -> tuple[MergeDone, State | None]:
+        """Merge into `state` and take the outer step. Return the answer, and the new version if it is finite.
 
-        Buffers are averaged with the same weights, without an outer step (R29). Raises OSError if the disk is full.
-        kept: receives the merged delta of the parameters, for an audit.
+        Buffers are averaged with the same weights, without an outer step (R29). kept: receives the merged delta of the
+        parameters, for an audit.
         """
-        state, grid, kind = self.states[action.fragment], self.grids[action.fragment], self._config.payload
-        assert state.version == action.base, f"fragment {action.fragment} is at {state.version}, not {action.base}"
+        fragment, grid, kind = action.fragment, self.grids[action.fragment], self._config.payload
         shares = normalised([each.weight for each in sent])
-        mixes = self._mixes(action.fragment, sent, shares, action.rates)
+        mixes = self._mixes(fragment, sent, shares, action.rates)
+        theta, momentum = self._allocate_values(fragment), self._allocate_values(fragment)
+        payload = theta.view(np.uint8) if action.exact else self.allocate(grid.cuts[-1])
 
-        def step(index: int) -> _Values:
+        def step(index: int) -> _Row:
             found = grid.ranges[index]
-            payloads = [values_of(each.payload, grid, index, kind) for each in sent]
+            here, payloads = slice(found.start, found.stop), [values_of(x.payload, grid, index, kind) for x in sent]
             if found.trained:
-                delta = self._delta(action.fragment, found, payloads, mixes)
+                delta, update = self._delta(fragment, found, payloads, mixes, state), self._scratch_update(found)
                 if kept is not None:
-                    kept[found.start : found.stop] = delta
-                made = self._step(found, state, delta, action.rates)
+                    kept[here] = delta
+                arrays = state.theta[here], state.momentum[here], theta[here], momentum[here], update
+                finite, figures = kernels.outer(delta, kernels_numpy.State(*arrays, *action.rates[:2]))
             else:
-                made = self._mean(found, payloads, shares)
-            if action.bits != PLAIN:
-                return _quantized(made, state.update.data[grid.bytes_of(index)], found, action.bits)
-            return made._replace(update=made.theta) if action.exact else made
+                theta[here], momentum[here] = kernels_numpy.mean(payloads, shares), 0.0
+                update, finite, figures = theta[here], bool(np.isfinite(theta[here]).all()), None
+            if action.exact:
+                return _Row(digest(theta[here].data.cast("B")), finite, figures)
+            at = grid.bytes_of(index)
+            code = _encode(update, state.update.data[at], payload[at], found, action.bits)
+            return _Row(digest(payload[at].data), finite and code is not None, figures, code or b"")
 
-        rows, update = self._write(
-            action.fragment,
-            action.version,
-            action.slot,
-            action.file,
-            step,
-            exact=action.exact,
-            quantized=action.bits != PLAIN,
-        )
-        update_hash = self._hash_text(update.digests)
-        if not all(row.finite for row in rows):
-            return MergeDone(action.slot, False, update_hash, len(update.data), 0.0)
-        coded_bytes = min(sum(len(row.code) for row in rows), len(update.data))
-        done = MergeDone(action.slot, True, update_hash, len(update.data), 0.0, coded_bytes=coded_bytes)
-        return _figures(done, rows)
+        rows = self._pool.map(step, range(len(grid)))
+        update, finite = _update_of(payload, rows), all(row.finite for row in rows)
+        done = MergeDone(action.slot, finite, self.hash_text(update.digests), len(payload), 0.0)
+        if not finite:
+            return done, None
+        if code := b"".join(row.code for row in rows):
+            update = replace(update, chain=state.update.chain_with(memoryview(code)))
+        made = State(theta, momentum, update, "" if code else "update", merged=True)
+        return _figures(replace(done, coded_bytes=min(len(code), len(payload))), rows), made
 
     def _mixes(self, fragment: int, sent: Sequence[Sent], shares: Sequence[float], rates: OuterRates) -> list[Mix]:
         """Apply the merge rule to every parameter of the fragment (docs/internals/numerics.md, section 6)."""
@@ -262,13 +222,13 @@ class Merger:
                 sums[tensor] += each
         return {index: norm(each) for index, each in sums.items()}
 
-    def _empty(self, found: Range) -> _Values:
-        scratch, size = self._scratch, found.stop - found.start
-        narrow = found.trained and self._config.payload == "bf16"
-        update = scratch.update.view(np.uint16) if narrow else scratch.update
-        return _Values(scratch.theta[:size], scratch.momentum[:size], update[:size])
+    def _scratch_update(self, found: Range) -> np.ndarray:
+        update = self._scratch.update
+        return (update.view(np.uint16) if self._config.payload == "bf16" else update)[: found.stop - found.start]
 
-    def _delta(self, fragment: int, found: Range, payloads: Sequence[np.ndarray], mixes: Sequence[Mix]) -> np.ndarray:
+    def _delta(
+        self, fragment: int, found: Range, payloads: Sequence[np.ndarray], mixes: Sequence[Mix], state: State
+    ) -> np.ndarray:
         """Return the merged delta for a range of parameters, in memory that the thread reuses."""
         config, offsets = self._config, self._layout.fragments[fragment].offsets()
         delta, flattens = self._scratch.delta[: found.stop - found.start], MERGE_RULES[config.merge].flattens
@@ -278,147 +238,14 @@ class Merger:
             gain = _gain_needed(inputs, mix) if flattens and mix.gain > 1 else mix.gain
             kernels.delta(inputs, mix.coefficients, gain * mix.scale, values)
             if flattens:
-                before = self.states[fragment].momentum[segment.start : segment.stop]
+                before = state.momentum[segment.start : segment.stop]
                 flatten_values(values, before, tensor, segment.start - start, config.band_rows, config.flatten_power)
         return delta
 
-    def _step(self, found: Range, state: CommittedVersion, delta: np.ndarray, rates: OuterRates) -> _Values:
-        """Take the outer step for a range of parameters."""
-        made, here = self._empty(found), slice(found.start, found.stop)
-        old, new = (state.theta[here], state.momentum[here]), (made.theta, made.momentum, made.update)
-        finite, figures = kernels.outer(delta, kernels_numpy.State(*old, *new, rates.lr, rates.momentum))
-        return made._replace(finite=finite, figures=figures)
 
-    def _mean(self, found: Range, payloads: Sequence[np.ndarray], shares: Sequence[float]) -> _Values:
-        """Compute the average for a range of buffers."""
-        made = self._empty(found)
-        made.theta[:] = kernels_numpy.mean(payloads, shares)
-        made.momentum[:] = 0.0
-        made.update[:] = made.theta
-        return made._replace(finite=bool(np.isfinite(made.theta).all()))
-
-    # ------------------------------------------------------------ files
-
-    def _write(
-        self,
-        fragment: int,
-        version: Version,
-        slot: int,
-        file: str,
-        make: Callable[[int], _Values],
-        *,
-        exact: bool = False,
-        quantized: bool = False,
-    ) -> tuple[list[_Row], Update]:
-        """Write a new version range by range. exact: encode its update in fp32. quantized: stage it too."""
-        self.drop(fragment)
-        grid = (self._exact_grids if exact else self.grids)[fragment]
-        staging = Staging(self._folder, file, self._layout.fragments[fragment].size, grid.cuts[-1] if quantized else 0)
-        try:
-            with closing(TemporaryFile(self._folder, grid.cuts[-1])) as unnamed:
-                files = _Files(staging, unnamed)
-                rows = self._pool.map(lambda index: files.write(grid, index, make(index)), range(len(grid)))
-                digests = [row.update for row in rows]
-                update = Update(unnamed.mapped(), identity(digests), b"".join(digests))
-            if quantized and all(row.finite for row in rows):
-                update = replace(update, chain=self.states[fragment].update.chain_with(self._spooled(rows)))
-        except BaseException:
-            staging.close()
-            raise
-        ours = [[row.theta for row in rows], [row.momentum for row in rows], *([digests] if quantized else [])]
-        self._made[fragment] = _Made(version, slot, staging, ours, update)
-        return rows, update
-
-    def _spooled(self, rows: Sequence[_Row]) -> memoryview:
-        """Move the codes of all ranges from memory to an unnamed file."""
-        offsets = [0, *accumulate(len(row.code) for row in rows)]
-        with closing(TemporaryFile(self._folder, offsets.pop())) as unnamed:
-            for row, offset in zip(rows, offsets, strict=True):
-                unnamed.write(np.frombuffer(row.code, dtype=np.uint8), offset)
-            return unnamed.mapped()
-
-    def stage(self, fragment: int) -> StagedFile:
-        """Sync the files of a fragment. After an OSError, call this again or merge again."""
-        made = self._made[fragment]
-        if made.staged is not None:
-            return made.staged
-        try:
-            if made.suspect:
-                made.staging.write_again(self.grids[fragment].ranges, made.digests)
-            staged = made.staging.finish(self._layout.fragments[fragment], made.version, made.slot, made.digests)
-            made.tensors = made.staging.mapped()
-        except OSError:
-            made.suspect = True
-            raise
-        made.staged = staged
-        made.staging.close()
-        return staged
-
-    def seed_staged(self, turn: int = 0) -> SeedStaged:
-        """Sync version 0 of every fragment. After an OSError, call this again.
-
-        Fragments that only other shards store have no file.
-        """
-        staged = tuple((self.stage(index),) if grid.ranges else () for index, grid in enumerate(self.grids))
-        updates = [self._made[index].update if grid.ranges else NOTHING for index, grid in enumerate(self.grids)]
-        hashes, sizes_bytes = [self._hash_text(each.digests) for each in updates], [len(each.data) for each in updates]
-        return SeedStaged(staged, tuple(hashes), tuple(sizes_bytes), turn)
-
-    def has_made(self, fragment: int, version: Version) -> bool:
-        """Return whether this version was merged here and is not adopted yet."""
-        made = self._made.get(fragment)
-        return made is not None and made.version == version
-
-    def made_theta(self, fragment: int) -> np.ndarray:
-        """Return the parameters of the version that is staged but not committed."""
-        return self._made[fragment].tensors[0]
-
-    def adopt(self, fragment: int) -> CommittedVersion:
-        """Make a version the base of the next merge, because its tape line is synced. It may now be served (R11)."""
-        made = self._made.pop(fragment)
-        assert made.staged is not None
-        theta, momentum = made.tensors
-        before = self.states.get(fragment)
-        if before is not None and before.version.term < made.version.term:
-            remove_older(self._folder, fragment, made.version.term)
-        state = self.states[fragment] = CommittedVersion(made.version, made.staged, theta, momentum, made.update)
-        return state
-
-    def restore(self, action: Publish) -> CommittedVersion:
-        """Load a version that was committed before the syncer's restart; return it at once if it is loaded already.
-
-        Callable from any thread. Raises OSError or RunError.
-        """
-        with self._restoring[action.fragment]:
-            return self.states.get(action.fragment) or self._restored(action)
-
-    def _restored(self, action: Publish) -> CommittedVersion:
-        fragment = action.fragment
-        grid, fp32 = (self._exact_grids if action.exact else self.grids)[fragment], self._exact_grids[fragment]
-        [staged] = action.staged
-        theta, momentum, *shadow = open_staged(self._folder, staged, fp32)
-
-        def encode(index: int) -> bytes:
-            found = grid.ranges[index]
-            update = self._empty(found).update if not action.exact else self._scratch.update[: found.stop - found.start]
-            if shadow and not action.exact:
-                update.view(np.uint8)[:] = shadow[0][grid.bytes_of(index)]
-            else:
-                update[:] = kernels_numpy.narrowed(theta[found.start : found.stop], update.dtype)
-            unnamed.write(update, grid.cuts[index])
-            return digest(update.data.cast("B"))
-
-        with closing(TemporaryFile(self._folder, grid.cuts[-1])) as unnamed:
-            digests = self._pool.map(encode, range(len(grid)))
-            update = Update(unnamed.mapped(), identity(digests), b"".join(digests))
-        state = self.states[fragment] = CommittedVersion(action.version, staged, theta, momentum, update)
-        return state
-
-    def drop(self, fragment: int) -> None:
-        """Drop a version that was written but not committed."""
-        made = self._made.pop(fragment, None)
-        if made is not None:
-            made.staging.close()
+def _update_of(payload: np.ndarray, rows: Sequence[_Row]) -> Update:
+    digests = [row.digest for row in rows]
+    return Update(payload.data, identity(digests), b"".join(digests))
 
 
 def _gain_needed(inputs: Sequence[np.ndarray], mix: Mix) -> float:
@@ -431,12 +258,17 @@ def _gain_needed(inputs: Sequence[np.ndarray], mix: Mix) -> float:
     return min(mix.gain, mean / length) if length else 1.0
 
 
-def _quantized(made: _Values, shadow: memoryview, found: Range, bits: int) -> _Values:
-    """Replace the update with the old shadow plus a quantized step toward it. The rest follows in later updates."""
-    coded = encode_range(made.update.data.cast("B"), shadow, found, bits)
+def _encode(update: np.ndarray, shadow: memoryview, out: np.ndarray, found: Range, bits: int) -> bytes | None:
+    """Write the published values of a range to `out`, and return their code; None if they cannot be quantized.
+
+    With fewer bits, they are the old shadow plus a quantized step toward the update. The rest follows in later ones.
+    """
+    data = update.data.cast("B")
+    coded = (b"", data) if bits == PLAIN else encode_range(data, shadow, found, bits)
     if coded is None:
-        return made._replace(finite=False)
-    return made._replace(code=coded[0], update=np.frombuffer(coded[1], dtype=np.uint8))
+        return None
+    out.data[:] = coded[1]
+    return coded[0]
 
 
 def _cut(payloads: Sequence[np.ndarray], found: Range, segment: Segment) -> list[np.ndarray]:

@@ -1,8 +1,8 @@
 """A shard in a process of its own.
 
-The shard opens a stream to the syncer and carries out the actions that arrive on it. When the stream ends, uncommitted
-work is void: the shard starts again with the files on its disk and reconnects until a syncer answers. Learners reach it
-at a port of its own, which stays the same.
+The shard opens a stream to the syncer and carries out the actions that arrive on it. When the stream ends, its values
+are void: the shard starts again without them, and reconnects until a syncer answers. Learners reach it at a port of
+its own, which stays the same.
 """
 
 from __future__ import annotations
@@ -20,10 +20,11 @@ from typing import Any
 
 import grpc
 
+from atoll.common.bucket import Location
 from atoll.common.priority import yield_to_training
 from atoll.common.stdio import SafeCallbacks, ending_signals
 from atoll.common.version import __version__
-from atoll.errors import FROM_LEARNERS, DamagedError, FencedError, RunError, SyncerGoneError
+from atoll.errors import FencedError, RunError, SyncerGoneError
 from atoll.network.endpoint import Endpoint, close_port, open_port
 from atoll.network.route import HopError
 from atoll.protocol import channel as wire_channel
@@ -33,13 +34,14 @@ from atoll.protocol.ticket import Access
 from atoll.protocol.tls import Tls
 from atoll.protocol.validation import WireError
 from atoll.storage.shard_files import ShardFiles
-from atoll.syncer.access import AccessControl
-from atoll.syncer.bootstrap import Opened
-from atoll.syncer.credentials import Credentials, environment_credentials
 from atoll.syncer.machine.events import Publish, RunOver
-from atoll.syncer.observer_service import Observers
 from atoll.syncer.open_files import DescriptorReserve, raise_limit
-from atoll.syncer.outbox import Outbox
+from atoll.syncer.persistence.bootstrap import Opened
+from atoll.syncer.serving.access import AccessControl
+from atoll.syncer.serving.credentials import Credentials, environment_credentials
+from atoll.syncer.serving.observer_service import Observers
+from atoll.syncer.serving.outbox import Outbox
+from atoll.syncer.serving.throttled_log import ThrottledLog
 from atoll.syncer.shard.host import ShardHost
 from atoll.syncer.shard.stream_messages import (
     TO_SHARD,
@@ -52,7 +54,6 @@ from atoll.syncer.shard.stream_messages import (
     ShardWelcome,
     SiteTickets,
 )
-from atoll.syncer.throttled_log import ThrottledLog
 from atoll.tensors.layout import make_layout
 
 SHARD = f"/{wire_channel.CONTROL}/Shard"
@@ -60,6 +61,8 @@ CALLS_MAX = 8192
 PORT_TRIES = 50
 RETRY_FIRST_S, RETRY_LAST_S = 0.1, 5.0
 GOODBYE_S = 1.0
+LINGER_S = 8.0
+"""Time from a signal to the exit, unless the syncer exits before. A container is killed after 10 s."""
 INTERRUPTED = 130
 
 
@@ -69,7 +72,7 @@ class ShardOptions:
 
     syncer: str
     """HOST:PORT of the syncer."""
-    run_dir: Path
+    run_dir: Location
     """Directory of the shard's files: the run's directory if this machine can reach it, else one of its own."""
     number: int | None = None
     """Number of the shard; None for the one whose files are in the directory, or for any missing one."""
@@ -116,6 +119,8 @@ class ShardServer:
         self._port_published = False
         """Whether learners may have received the port, which then has to stay the same."""
         self._last_reason = ""
+        self._stay: _Stay | None = None
+        self._leaving = False
 
     def _show(self, text: str) -> None:
         self._callbacks(self._options.on_notice or _to_stderr, text)
@@ -125,7 +130,7 @@ class ShardServer:
         ended = asyncio.ensure_future(self._serve())
         if self._options.handle_signals:
             for number in ending_signals():
-                asyncio.get_running_loop().add_signal_handler(number, ended.cancel)
+                asyncio.get_running_loop().add_signal_handler(number, self._on_signal, ended)
         try:
             await ended
         except asyncio.CancelledError:
@@ -133,6 +138,12 @@ class ShardServer:
         finally:
             self._files.close()
         return 0
+
+    def _on_signal(self, serving: asyncio.Future[None]) -> None:
+        """End soon. The syncer may have got the same signal, and then needs this shard for its last checkpoint."""
+        lingers = not self._leaving and self._stay is not None and self._stay.begun
+        self._leaving = True
+        asyncio.get_running_loop().call_later(LINGER_S if lingers else 0, serving.cancel)
 
     async def _open_stay(self) -> _Stay:
         """Open the port that learners have received, or another one if it stays taken."""
@@ -147,7 +158,7 @@ class ShardServer:
     async def _serve(self) -> None:
         wait_s, away_since_s = RETRY_FIRST_S, time.monotonic()
         while True:
-            stay = await self._open_stay()
+            stay = self._stay = await self._open_stay()
             try:
                 self._port, self._port_published = stay.port, True
                 if self._options.on_listening is not None and wait_s == RETRY_FIRST_S:
@@ -156,8 +167,11 @@ class ShardServer:
                 reason = await stay.run()
             finally:
                 await stay.close()
+                self._stay = None
             if stay.over:
                 return
+            if self._leaving:
+                raise asyncio.CancelledError
             wait_s = RETRY_FIRST_S if stay.begun else min(2 * wait_s, RETRY_LAST_S)
             if stay.begun or reason != self._last_reason:
                 self._show(f"the syncer at {self._options.syncer} is offline ({reason}); this shard keeps retrying")
@@ -171,7 +185,7 @@ class ShardServer:
 
         Otherwise a shard whose run is gone would wait for ever, with nobody left to stop it.
         """
-        if self._files.run_id and not self._options.run_dir.exists():
+        if self._files.run_id and isinstance(self._options.run_dir, Path) and not self._options.run_dir.exists():
             raise RunError(
                 f"the directory {self._options.run_dir} no longer exists, and with it this shard's part of the run"
             )
@@ -348,9 +362,7 @@ class _Stay:
         self._outbox.send(ShardNotice(text))
 
     def _failed(self, error: BaseException) -> None:
-        """End the stream and this process after a bug or a damaged disk."""
-        if isinstance(error, DamagedError):
-            error = RunError(f"{error.damage}; restore it from a copy, or end the syncer and start {FROM_LEARNERS}")
+        """End the stream and this process after a bug."""
         self._fault = error
         self._call.cancel()
 

@@ -16,20 +16,7 @@ from atoll.protocol.codec import Kinds
 from atoll.protocol.config import SHARDS_MAX
 from atoll.protocol.messages import Address, SessionId, Setting
 from atoll.storage.site_tickets import SITES_MAX, SiteTicket
-from atoll.syncer.machine.events import (
-    Accept,
-    BulkProgress,
-    Discard,
-    DropSeed,
-    ExpectSeed,
-    Hold,
-    Merge,
-    Publish,
-    RunOver,
-    ShardAnswer,
-    Stage,
-    StageSeed,
-)
+from atoll.syncer.machine.events import BulkProgress, RunOver, ShardAction, ShardAnswer
 from atoll.tensors.layout import EXTRA_LENGTH_MAX, TENSORS_MAX, TensorSpec
 
 PATH_LENGTH_MAX = 4096
@@ -111,17 +98,7 @@ class ShardNotice:
     text: str
 
 
-ACTIONS = (
-    Accept,
-    Hold,
-    Discard,
-    Merge,
-    Stage,
-    Publish,
-    ExpectSeed,
-    StageSeed,
-    DropSeed,
-)
-"""Actions of the syncer's state machine that are sent to shards."""
 FROM_SHARD = Kinds(ShardHello, ShardNotice, BulkProgress, *get_args(ShardAnswer))
-TO_SHARD = Kinds(ShardWelcome, ShardRefused, SessionOpened, SessionClosed, SessionOver, SiteTickets, RunOver, *ACTIONS)
+TO_SHARD = Kinds(
+    ShardWelcome, ShardRefused, SessionOpened, SessionClosed, SessionOver, SiteTickets, RunOver, *get_args(ShardAction)
+)

@@ -1,45 +1,15 @@
-"""The committed versions, memory-mapped from files."""
+"""The versions of a fragment in memory. None of them ever changes, so downloads and checkpoints need no locks."""
 
 from __future__ import annotations
 
-import tempfile
 from dataclasses import dataclass
-from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 
-from atoll.protocol.messages import Version
-from atoll.storage.mapped_file import mapped
-from atoll.storage.records import StagedFile
-from atoll.storage.tensor_file import reserve, write_at
+from atoll.storage.checkpoint_files import Tensors
 from atoll.tensors.bits import CHAIN_MAX
 from atoll.tensors.hashing import identity
-
-
-class TemporaryFile:
-    """An unnamed file that is written once and then read. It disappears with its last reader."""
-
-    def __init__(self, folder: Path, size_bytes: int) -> None:
-        self._file = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115
-        self._size_bytes = size_bytes
-        try:
-            reserve(self._file.fileno(), size_bytes)
-        except OSError:
-            self.close()
-            raise
-
-    def write(self, data: np.ndarray, offset: int) -> None:
-        """Write at an offset, from any thread. Raises OSError if the disk is full."""
-        write_at(self._file.fileno(), data.data, offset)
-
-    def mapped(self) -> memoryview:
-        """Map the whole file read-only."""
-        return mapped(self._file.fileno(), self._size_bytes).data
-
-    def close(self) -> None:
-        """Close the file; mappings stay valid."""
-        self._file.close()
 
 
 class Difference(NamedTuple):
@@ -74,12 +44,21 @@ NOTHING = Update(memoryview(b""), identity([]), b"")
 
 
 @dataclass(frozen=True, slots=True)
-class CommittedVersion:
-    """A committed version of a fragment."""
+class State:
+    """One version of a fragment."""
 
-    version: Version
-    staged: StagedFile
     theta: np.ndarray
-    """fp32 [P], mapped from the staged file, like the momentum."""
+    """fp32 [P], like the momentum."""
     momentum: np.ndarray
     update: Update
+    derived: str = ""
+    """theta | update: the one that follows from the other; empty if they differ by more than rounding (R19)."""
+    merged: bool = False
+    """Whether a merge of this process has made it."""
+
+    def tensors(self, *, full: bool) -> Tensors:
+        """Return what a checkpoint must store. full: False for only the published values."""
+        update = np.frombuffer(self.update.data, dtype=np.uint8)
+        if not full:
+            return Tensors(update=update)
+        return Tensors(self.theta, self.momentum, update)._replace(**{self.derived: None} if self.derived else {})

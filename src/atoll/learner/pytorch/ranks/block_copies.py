@@ -37,7 +37,7 @@ class Replica(ModelFragments):
         """Do nothing: the leader captures."""
         return DONE
 
-    def capture_seed(self, *, anchors: bool, check: bool = True) -> None:
+    def capture_seed(self, *, check: bool = True) -> None:
         """Do nothing: the leader captures."""
 
     def copy_out(self, action: CopyOut) -> None:
@@ -69,9 +69,9 @@ class BlockFragments(ModelFragments):
             return DONE
         return self._memory.put(fragment, self._upload(fragment), super().begin_capture(fragment))
 
-    def capture_seed(self, *, anchors: bool, check: bool = True) -> None:
-        """Write version 0 or the anchors."""
-        super().capture_seed(anchors=anchors, check=check)
+    def capture_seed(self, *, check: bool = True) -> None:
+        """Write version 0."""
+        super().capture_seed(check=check)
         for fragment in filter(self._holds, range(len(self._layout.fragments))):
             self._memory.put(fragment, self._upload(fragment), DONE).finish()
 

@@ -1,0 +1,153 @@
+"""A run in a bucket loses its syncer's machine: how soon does a standby merge? Needs root.
+
+    python -m benchmarks.faults.takeover links    # two learners of 25M parameters on `region` links
+    python -m benchmarks.faults.takeover chaos    # three takeovers during 10 minutes of `atoll chaos`, and the audit
+
+The bucket is a real S3 server beside the syncers. Each syncer has its own local files, which are deleted when it dies.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+from atoll.common.bucket import local_folder, location_of
+from atoll.storage.records import GrantLine, Record, RecoveredLine, SlotLine
+from atoll.storage.tape import TapeReader
+from atoll.storage.terms import newest_number
+from benchmarks.common import circumstances, write
+from tests.launcher.looking import SCRIPT, pid_of
+from tests.ports import free_port
+from tests.s3 import BUCKET, s3_server
+from tests.tapes import AUDIT
+from tests.wan.links import HUB, LINKS, environment, network
+from tests.wan.runs import STAND_IN
+
+URL = f"{BUCKET}/first"
+ATOLL = (sys.executable, "-m", "atoll")
+POLL_S, PATIENCE_S = 0.25, 180.0
+TAKEOVERS = 3
+
+
+class Run:
+    """The processes of a run in a new bucket, and its tape so far."""
+
+    def __init__(self, stack: ExitStack, host: str) -> None:
+        self._stack, self.folder = stack, Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        _, environ = stack.enter_context(s3_server(self.folder / "s3"))
+        os.environ.update(environ, XDG_STATE_HOME=str(self.folder / "state"))
+        self.path, self.lines = location_of(URL), list[Record]()
+        self.addresses = [f"{host}:{free_port()}" for _ in range(TAKEOVERS + 1)]
+        self._tape = TapeReader(self.path / "tape")
+
+    def start(self, *words: object, **environ: str) -> subprocess.Popen[bytes]:
+        command = list(map(str, words))
+        process = self._stack.enter_context(subprocess.Popen(command, env=os.environ | environ))
+        self._stack.callback(process.kill)
+        return process
+
+    def syncer(self, number: int, *words: str) -> subprocess.Popen[bytes]:
+        own = "--run", URL, "--listen", self.addresses[number], "--quiet"
+        return self.start(*ATOLL, "syncer", *own, *words, XDG_STATE_HOME=str(self.folder / f"machine{number}"))
+
+    def destroy(self, number: int, syncer: subprocess.Popen[bytes]) -> None:
+        syncer.kill()
+        shutil.rmtree(self.folder / f"machine{number}")
+
+    def wait(self, condition: Callable[[], object]) -> float:
+        """Follow the tape until the condition holds, and return the seconds."""
+        began_s = time.monotonic()
+        while not condition():
+            assert time.monotonic() < began_s + PATIENCE_S, "the run stands still"
+            time.sleep(POLL_S)
+            self.lines += [entry.record for entry in self._tape.entries() if entry.record is not None]
+        return round(time.monotonic() - began_s, 1)
+
+    def merges(self, term: int) -> int:
+        return sum(isinstance(x, SlotLine) and bool(x.merged) and x.version.term >= term for x in self.lines)
+
+    def losses(self) -> dict[str, int]:
+        recovered = [line for line in self.lines if isinstance(line, RecoveredLine)]
+        return {
+            "fragments_from_learners": sum(bool(line.learner) for line in recovered),
+            "undone_merges": sum(line.undone_merges for line in recovered),
+            "undone_tokens": sum(line.undone_tokens for line in recovered),
+            "sessions": sum(isinstance(line, GrantLine) for line in self.lines),
+        }
+
+
+def on_links(stack: ExitStack, sites: list[str]) -> dict[str, Any]:
+    """Run in the hub's namespace. sites: those of the learners."""
+    run, took_s = Run(stack, HUB), []
+    syncer = run.syncer(0, "--address", ",".join(run.addresses), "--steps", "1000000", "--min-ready", str(len(sites)))
+    run.wait((run.path / "listening.json").exists)
+    ticket = (run.path / "ticket").read_bytes().decode()
+    for site in sites:
+        run.start("ip", "netns", "exec", site, sys.executable, STAND_IN, 25e6, 0.25, ATOLL_JOIN=ticket, ATOLL_NAME=site)
+    for term in range(1, TAKEOVERS + 1):
+        standby = run.syncer(term, "--standby")
+        run.wait(lambda term=term: run.merges(term) >= 70)  # type: ignore[misc]
+        run.destroy(term - 1, syncer)
+        syncer = standby
+        took_s.append(run.wait(lambda term=term: run.merges(term + 1)))  # type: ignore[misc]
+    run.wait(lambda: run.merges(TAKEOVERS + 1) >= 48)
+    return {"kill_to_merge_s": took_s, **run.losses()}
+
+
+def in_chaos(stack: ExitStack, minutes: float) -> dict[str, Any]:
+    """The launcher's syncer is frozen until a standby has the run, and gets it back when that one is destroyed."""
+    run, took_s = Run(stack, "127.0.0.1"), []
+    words = "--run", URL, "--listen", run.addresses[0], "--address", ",".join(run.addresses), "--keep-contributions"
+    launcher = run.start(*ATOLL, "run", *words, "--learners", 4, "--steps", 10**6, "--quiet", SCRIPT, "--step-s", 0.2)
+    run.wait(lambda: run.merges(1) >= 8)
+    chaos = run.start(*ATOLL, "chaos", URL, "--rate", "300/h", "--last", f"{minutes:g}m")
+    for number in range(1, TAKEOVERS + 1):
+        time.sleep(60 * minutes / (TAKEOVERS + 3))
+        standby, frozen = run.syncer(number, "--standby"), pid_of(local_folder(run.path), "syncer")
+        term = newest_number(run.path)
+        os.kill(frozen, signal.SIGSTOP)
+        took_s.append(run.wait(lambda term=term: run.merges(term + 1)))  # type: ignore[misc]
+        os.kill(frozen, signal.SIGCONT)
+        run.wait(lambda term=term: run.merges(term + 1) >= 30)  # type: ignore[misc]
+        term = newest_number(run.path)
+        standby.kill()
+        took_s.append(run.wait(lambda term=term: run.merges(term + 1)))  # type: ignore[misc]
+    chaos.wait()
+    run.start(*ATOLL, "stop", URL).wait()
+    run.wait(lambda: launcher.poll() is not None)
+    summary = json.loads((run.path / "summary.json").read_bytes())
+    audit = subprocess.run([sys.executable, AUDIT, URL], capture_output=True, text=True, check=False)
+    figures = {name: summary[name] for name in ("wall_s", "training_uptime", "merge_uptime", "yield")}
+    return {"failure_to_merge_s": took_s, **figures, **run.losses(), "audit": audit.stdout + audit.stderr}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("what", choices=("links", "chaos"))
+    parser.add_argument("--minutes", type=float, default=10.0)
+    parser.add_argument("--sites", nargs="+", help=argparse.SUPPRESS)
+    args = parser.parse_args()
+    with ExitStack() as stack:
+        if args.what == "chaos":
+            write("takeover-chaos", circumstances() | in_chaos(stack, args.minutes))
+        elif args.sites:
+            write("takeover-links", circumstances() | on_links(stack, args.sites))
+        else:
+            hub, sites = stack.enter_context(network([LINKS["region"]] * 2))
+            again = sys.executable, "-m", "benchmarks.faults.takeover", "links", "--sites"
+            sys.exit(hub.start(*again, *(site.namespace for site in sites), env=environment()).wait())
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,64 @@
+"""What do takeovers cost in held-out loss, with checkpoints ten rounds apart?
+
+    python -m benchmarks.speedup.takeovers
+
+Four equal machines train the tiny GPT in virtual time. Three times, just before a checkpoint is due, the syncer's
+machine is lost and a standby takes over. It continues with the checkpoint's momentum, or for comparison with none.
+"""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+from unittest.mock import patch
+
+from atoll.protocol.config import INTERVAL
+from atoll.simulator.world import World
+from atoll.storage.records import RecoveredLine
+from atoll.syncer.machine import checkpoints
+from benchmarks.common import circumstances, write
+from benchmarks.speedup.results import FLEETS, RECIPES, spread, task_of
+from benchmarks.speedup.trial import STEP_NS, Trial, decoupled
+from tests.reference.tensor_models import TensorMerger
+
+ROUND_NS = INTERVAL * STEP_NS
+TAKEOVER_ROUNDS = (9.5, 19.5, 29.5)
+OUTAGE_ROUNDS = 0.5
+"""A takeover of 12 s, with steps of 1 s."""
+
+
+def loss(seed: int, lr: float, *, takeovers: bool) -> float:
+    """Return the held-out loss of one trial."""
+    worlds = []
+
+    def disturb(world: World) -> None:
+        worlds.append(world)
+        for rounds in TAKEOVER_ROUNDS if takeovers else ():
+            world.at(int(rounds * ROUND_NS), lambda: world.syncer.die(int(OUTAGE_ROUNDS * ROUND_NS), machine=True))
+
+    trial = Trial(machines=FLEETS["4"][1], steps=RECIPES["gpt"].steps, seed=seed, lr=lr)
+    with patch.object(checkpoints, "wait_ns", lambda *_: 10 * ROUND_NS):
+        outcome = decoupled(trial, task_of("gpt", Path()), disturb)
+    fetched = sum(bool(line.learner) for line in worlds[0].records(RecoveredLine))
+    print(f"seed {seed}: loss {outcome.loss:.4f}, {fetched} fragments from learners", flush=True)
+    return outcome.loss
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--lr", type=float, default=RECIPES["gpt"].lr)
+    args = parser.parse_args()
+    calm, stale = ([loss(seed, args.lr, takeovers=each) for seed in range(args.seeds)] for each in (False, True))
+    state_of = TensorMerger.state_of
+    with patch.object(TensorMerger, "state_of", lambda self, index, payload, _: state_of(self, index, payload, None)):
+        fresh = [loss(seed, args.lr, takeovers=True) for seed in range(args.seeds)]
+    changes = {
+        name: spread([100 * (each / base - 1) for each, base in zip(losses, calm, strict=True)], "+.2f")
+        for name, losses in (("stale_momentum_percent", stale), ("no_momentum_percent", fresh))
+    }
+    write("takeovers", circumstances() | {"lr": args.lr, "undisturbed": spread(calm, ".4f")} | changes)
+
+
+if __name__ == "__main__":
+    main()

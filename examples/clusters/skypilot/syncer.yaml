@@ -1,0 +1,18 @@
+# The syncer of a run that lives in a bucket. The same command continues the run on a new machine.
+#   sky launch -c syncer syncer.yaml --env RUN=s3://BUCKET/first --env ADDRESS=train.example.org
+# ADDRESS is a name that you point at the machine (`sky status --ip syncer`), so that tickets outlive it.
+resources:
+  cpus: 4+
+  memory: 16+        # 13 bytes per parameter, plus the contributions
+  ports: 7700
+
+workdir: .           # your clone of Atoll
+
+envs:
+  RUN: null
+  ADDRESS: null
+  STEPS: 100000
+
+setup: uv venv --python 3.12 ~/atoll && uv pip install --python ~/atoll ".[bucket]"
+
+run: ~/atoll/bin/atoll syncer --run "$RUN" --steps "$STEPS" --listen 0.0.0.0:7700 --address "$ADDRESS"

@@ -1,0 +1,49 @@
+"""Writes a tape file to a bucket, and joins its many small objects so that readers need few requests."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+
+from atoll.common.bucket import BucketPath
+
+JOINED = 128
+"""Number of segments that are replaced by one."""
+
+
+class Segments:
+    """The segments of one file, which only this object writes."""
+
+    def __init__(self, path: BucketPath) -> None:
+        self._path = path
+        self._start = 0
+        self._data = bytearray()
+        self._objects: list[BucketPath] = []
+        """The segments that are not joined yet, with their bytes from `_start` on."""
+        self._joining: threading.Thread | None = None
+
+    def write(self, start: int, data: bytes) -> None:
+        """Store the bytes that follow those of the last successful call. Raises OSError."""
+        self._objects.append(self._path.write_segment(start, data))
+        self._data += data
+        if len(self._objects) >= JOINED:
+            self._join_in_background()
+
+    def close(self) -> None:
+        """Join the last segments."""
+        if len(self._objects) > 1:
+            self._join_in_background()
+        if self._joining is not None:
+            self._joining.join()
+
+    def _join_in_background(self) -> None:
+        start, data, objects = self._start, bytes(self._data), self._objects
+        self._start, self._data, self._objects = start + len(data), bytearray(), []
+
+        def join() -> None:
+            with contextlib.suppress(OSError):  # the small segments stay valid
+                self._path.write_segment(start, data)
+                self._path.remove(objects)
+
+        self._joining = threading.Thread(target=join, name="atoll-tape", daemon=True)
+        self._joining.start()

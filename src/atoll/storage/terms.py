@@ -1,0 +1,89 @@
+"""The terms of a run's syncers (R13): one file each in `terms/`, created exclusively.
+
+The syncer with the highest term holds the run. It touches its file as a heartbeat, and marks it when it pauses or ends
+the run.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+import socket
+from pathlib import Path
+
+import msgspec
+
+from atoll.common.atomic_files import write_atomic, write_first
+from atoll.common.bucket import Location
+from atoll.errors import FencedError
+
+TERMS_FOLDER = "terms"
+TERM_NAME = re.compile(r"[0-9]{1,18}")
+FILE_BYTES_MAX = 4096
+
+
+class Term(msgspec.Struct, frozen=True):
+    """One session of a syncer. holder: its random name."""
+
+    number: int
+    holder: str = "unknown"
+    host: str = ""
+    released: bool = False
+    """Whether it has paused or ended the run."""
+
+
+def _file(run: Location, number: int) -> Location:
+    return run / TERMS_FOLDER / f"{number:010d}"
+
+
+def newest_number(run: Location) -> int:
+    """Return the highest term; 0 without one. Raises OSError if the run's folder of terms is gone."""
+    return max((int(each.name) for each in (run / TERMS_FOLDER).iterdir() if TERM_NAME.fullmatch(each.name)), default=0)
+
+
+def newest_term(run: Location) -> tuple[Term, float] | None:
+    """Return the highest term and the Unix time of its last heartbeat, or None without one. Raises OSError."""
+    try:
+        number = newest_number(run)
+        # Opening the file makes a network file system refresh its cached times.
+        with _file(run, number).open("rb") as file:
+            data, beat_s = file.read(FILE_BYTES_MAX), _file(run, number).stat().st_mtime
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    try:
+        return msgspec.structs.replace(msgspec.json.decode(data, type=Term), number=number), beat_s
+    except msgspec.DecodeError:
+        return Term(number), beat_s
+
+
+def take_term(run: Location, number: int, *, released: bool = False) -> Term:
+    """Take this term. released: the run stays paused. Raises FencedError if another process was faster."""
+    term = Term(number, secrets.token_hex(8), socket.gethostname(), released)
+    if not write_first(_file(run, number), msgspec.json.encode(term)):
+        raise FencedError(f"another syncer has just taken over the run in {run}; add --standby to wait for its end")
+    return term
+
+
+def check_term(run: Location, term: Term) -> None:
+    """Raise FencedError if another syncer has taken over the run, or OSError if that cannot be known."""
+    if newest_number(run) > term.number and (found := newest_term(run)) is not None:
+        raise FencedError(
+            f"another syncer has taken over this run: term {found[0].number}, held by {found[0].holder} on "
+            f"{found[0].host}; this one ({term.number}, held by {term.holder}) ends, and its later merges do not count"
+        )
+
+
+def beat(run: Location, term: Term) -> None:
+    """Show that the holder of a term is alive. Raises as `check_term`."""
+    check_term(run, term)
+    path = _file(run, term.number)
+    if isinstance(path, Path):
+        os.utime(path)  # this works on a full disk too
+    else:
+        path.put(msgspec.json.encode(term))
+
+
+def release(run: Location, term: Term) -> None:
+    """Record that the run is paused or over, so that no standby takes it. Raises OSError."""
+    write_atomic(_file(run, term.number), msgspec.json.encode(msgspec.structs.replace(term, released=True)))

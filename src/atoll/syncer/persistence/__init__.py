@@ -1,0 +1,1 @@
+"""Takes a run from its store, and writes its tape."""

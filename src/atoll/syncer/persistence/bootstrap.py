@@ -1,0 +1,194 @@
+"""Decides the layout of a new run, or reads that of a run to resume.
+
+The driver uses this to refuse impossible runs. Once a run has begun, its state machine decides.
+"""
+
+from __future__ import annotations
+
+import platform
+import re
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from importlib.metadata import version
+from pathlib import Path
+
+from atoll.common.bucket import Location
+from atoll.common.limits import NAME_PATTERN, NAME_RULE
+from atoll.common.version import __version__
+from atoll.errors import CANNOT_START, AtollError, ConfigError, RunError
+from atoll.protocol.config import Length, RunConfig, downloads_max_of
+from atoll.protocol.messages import Hello, Refuse, protocol_fault
+from atoll.storage.filesystem_check import look_at
+from atoll.storage.initial_model import check_fits, check_model_file, unused_names, with_constants_of
+from atoll.storage.records import RunLine
+from atoll.storage.run_directory import (
+    CHECKPOINTS_FOLDER,
+    TAPE_FOLDER,
+    RunDir,
+    layout_file,
+    open_rundir,
+    read_layout,
+    read_settings,
+)
+from atoll.storage.tape import Past, check_schema, is_closed, outage_ns, past_of
+from atoll.storage.terms import Term, release
+from atoll.syncer.memory_budget import check_disk, memory_for_contributions
+from atoll.syncer.options import SyncerOptions
+from atoll.tensors.flatten import matrix_shape
+from atoll.tensors.layout import Layout, balance_warning, check_tensors, fragments_of, make_layout
+from atoll.tensors.shard_parts import parts_of, shares_of
+
+NO_LENGTH_GIVEN = (
+    "the run has no length; pass epochs=, steps= or tokens= to atoll.join, or start the run with --steps or --tokens"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Opened:
+    """The settings and the layout of a run that can begin."""
+
+    config: RunConfig
+    layout: Layout
+    warnings: tuple[str, ...]
+
+
+def resumed_run(path: Location) -> Opened | None:
+    """Read run.toml and layout.json; return None if no learner had joined. Raises RunError if there is no run."""
+    check_schema(path)
+    settings, layout = read_settings(path), read_layout(path)
+    if layout is None:
+        return None
+    try:
+        return Opened(RunConfig.from_dict(settings), layout, ())
+    except ConfigError as error:
+        raise RunError(
+            f"run {path} cannot be resumed: {error}; install the version of Atoll that created it"
+        ) from error
+
+
+def versions() -> dict[str, str]:
+    """Return the versions of Atoll, Python and numpy."""
+    return {"atoll": __version__, "python": platform.python_version(), "numpy": version("numpy")}
+
+
+class Bootstrap:
+    """Holds the settings of a new run until a learner brings its model, or the run to resume."""
+
+    rundir: RunDir
+    past: Past
+    """The run's history from its tape; empty for a new run."""
+    resumes_ns: int = 0
+    """Time on the run's clock at which it continues."""
+    limits: list[str]
+    """Notices about missing abilities of the directory's file system."""
+
+    def __init__(self, options: SyncerOptions) -> None:
+        self._options = options
+        self.resumed = resumed_run(options.run_dir) if options.resume else None
+        """The run to resume; None if it is new or no learner had joined."""
+        self.run_id = str(read_settings(options.run_dir)["run_id"]) if options.resume else options.config.run_id
+        if not re.fullmatch(NAME_PATTERN, self.run_id):
+            raise ConfigError(f"run_id={self.run_id[:80]!r} must be {NAME_RULE}")
+        if options.init is not None:
+            check_model_file(options.init)
+
+    @property
+    def shards(self) -> int:
+        """Number of shards of the run."""
+        return (self._options.config if self.resumed is None else self.resumed.config).shards
+
+    def open_directory(self) -> tuple[RunDir, Term]:
+        """Open the run's store, and claim a term in it. Raises RunError, and FencedError if another was faster."""
+        path = self._options.run_dir
+        self.rundir = open_rundir(path, self.run_id)
+        self.limits = look_at(path) if isinstance(path, Path) else []
+        if self.rundir.tape.exists() and not self._options.resume:
+            raise RunError(f"directory {path} already holds a run; choose another")
+        paused = is_closed(self.rundir.tape)
+        # The term comes first: a line that the last syncer stores after it can no longer count (R13).
+        term = self.rundir.take_term(self._options.after_term)
+        self.resumed = resumed_run(path) if self._options.resume else None
+        self.past = past_of(self.rundir.tape, (self.resumed or self._options).config.norm_steps_max)
+        if not self.past.lines and self.resumed is not None:
+            self._begin_again(path)
+        if self.resumed is None and self.past.standing.committed.model():
+            raise RunError(f"{layout_file(path)} is lost, so the run's model cannot be read; restore it from a copy")
+        standing = self.past.standing.record()
+        self.resumes_ns = self.past.last_ns + outage_ns(self.rundir.tape, standing, paused=paused)
+        if standing.phase == "over":
+            release(path, term)
+            raise RunError(f"the run in {path} is over; its model is in {self.rundir.model}")
+        return self.rundir, term
+
+    def _begin_again(self, path: Location) -> None:
+        """Treat a run as new if its syncer was killed before the first tape line."""
+        if any((path / CHECKPOINTS_FOLDER).iterdir()):
+            raise RunError(f"the tape of run {path} has lost all its lines; restore {path / TAPE_FOLDER} from a copy")
+        self.resumed = None
+
+    def open_run(self, hello: Hello) -> Opened | Refuse:
+        """Return the run that fits this learner's model, or the reason for refusing it."""
+        refusal = self._refusal(hello)
+        if refusal is not None:
+            return refusal
+        length = self._options.length if any(self._options.length) else hello.length
+        if not any(length):
+            return Refuse("length", NO_LENGTH_GIVEN)
+        try:
+            check_tensors(hello.tensors)
+            config = self._options.config
+            if "fragments" not in self._options.settings:
+                config = replace(config, fragments=fragments_of(hello.tensors, config.interval))
+            config = config.with_length(length)
+            layout = make_layout(hello.tensors, config.fragments, hello.extra)
+            if "downloads_max" not in self._options.settings:
+                config = replace(config, downloads_max=downloads_max_of(layout))
+            if self._options.init is not None:
+                layout = with_constants_of(self._options.init, layout)
+                check_fits(self._options.init, layout)
+            check_disk(self._options.run_dir, layout)
+            memory_for_contributions(self._options.memory_bytes, config, layout)
+            self.rundir.write_settings(config.to_dict())
+            self.rundir.write_layout(layout)
+        except (AtollError, OSError) as error:
+            return Refuse("layout", f"{CANNOT_START}{error}")
+        return Opened(config, layout, self._warnings(config, layout, length))
+
+    def _refusal(self, hello: Hello) -> Refuse | None:
+        fault = protocol_fault(hello.protocol)
+        if fault:
+            return Refuse("protocol", fault)
+        if hello.run_id and hello.run_id != self.run_id:
+            return Refuse("run", f"the learner asks for run {hello.run_id!r}, the syncer serves {self.run_id!r}")
+        return None
+
+    def _warnings(self, config: RunConfig, layout: Layout, asked: Length) -> tuple[str, ...]:
+        lines = [balance_warning(layout)]
+        unused = unused_names(self._options.init, layout) if self._options.init is not None else []
+        if unused:
+            names = ", ".join(unused[:3]) + (", ..." if len(unused) > 3 else "")
+            lines.append(f"init file {self._options.init} has {len(unused)} tensors that the run does not use: {names}")
+        if config.steps != asked.steps:
+            lines.append(f"steps={asked.steps} is rounded up to {config.steps}, a whole number of slots")
+        return tuple(line for line in lines if line is not None)
+
+    def first_line(self, opened: Opened, now_ns: int) -> RunLine:
+        """Return the first tape line of the run."""
+        return RunLine(
+            now_ns=now_ns,
+            wall_time=datetime.now(UTC).isoformat(timespec="seconds"),
+            settings=opened.config.to_dict(),
+            fingerprint=opened.layout.fingerprint,
+            fragment_sizes=opened.layout.fragment_sizes,
+            versions=versions() | dict(self._options.versions),
+            layout=tuple(
+                tuple((tensor.label, tensor.size, tensor.averaged) for tensor in fragment.tensors)
+                for fragment in opened.layout.fragments
+            ),
+            buffer_sizes=opened.layout.buffer_sizes,
+            shard_shares=shares_of(parts_of(opened.layout, self.shards)) if self.shards > 1 else (),
+            matrices=tuple(
+                tuple((*(matrix_shape(tensor) or (0, 0)), tensor.start) for tensor in fragment.tensors)
+                for fragment in opened.layout.fragments
+            ),
+        )

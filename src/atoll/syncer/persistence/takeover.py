@@ -1,0 +1,121 @@
+"""Waits until the syncer of a run is gone (R13).
+
+There is no election. A new term makes the next commit of the old syncer fail, so a false takeover is safe.
+"""
+
+from __future__ import annotations
+
+import secrets
+import socket
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+
+from atoll.common.atomic_files import QUIET_S, is_claimed
+from atoll.common.bucket import BucketPath, Location, poll_s
+from atoll.errors import RunError
+from atoll.storage.run_directory import TAPE_FOLDER
+from atoll.storage.tape import lock_of
+from atoll.storage.terms import TERMS_FOLDER, Term, newest_term
+from atoll.syncer.persistence.log_once import LogOnce
+
+BEAT_S = 2.0
+"""Time between two heartbeats of a syncer."""
+POLL_S = 0.1
+SKEW_S = 300.0
+"""A heartbeat that is older than this by the store's clock needs no watching."""
+LAST_SYNCER_S = 20.0
+RACES, RACERS = 3, 4
+
+
+class TermWatch:
+    """Follows the newest term of a run. Silence is measured by this machine's clock."""
+
+    def __init__(self, run: Location) -> None:
+        self._run = run
+        self.term = Term(0, released=True)
+        self._beat_s, self._since_s = 0.0, time.monotonic()
+
+    def look(self) -> bool:
+        """Read the newest term, and return whether its syncer is gone. Raises OSError."""
+        asked_s = time.monotonic()
+        try:
+            found = newest_term(self._run) or (Term(0, released=True), 0.0)
+        except OSError:
+            self._beat_s = -1.0  # the syncer may be cut off too, and gets its full time when the store is back
+            raise
+        is_old = not self._beat_s and time.time() - found[1] > SKEW_S
+        if found != (self.term, self._beat_s):
+            (self.term, self._beat_s), self._since_s = found, time.monotonic()
+        return self.term.released or is_old or asked_s >= self._since_s + QUIET_S or self._has_ended_here()
+
+    def _has_ended_here(self) -> bool:
+        """Return whether the syncer ran on this machine, and no longer holds its lock."""
+        lock = lock_of(self._run / TAPE_FOLDER) if self.term.host == socket.gethostname() else None
+        return lock is not None and lock.name.startswith(f"{self.term.number:010d}") and not is_claimed(lock)
+
+    def sleep(self) -> None:
+        """Wait for the next look."""
+        time.sleep(poll_s(self._run, POLL_S))
+
+
+def wait_for_last_syncer(run: Location, warn: Callable[[str], None]) -> int:
+    """Wait until the run's last syncer is gone, and return its term. Raises RunError if it goes on."""
+    watch, give_up_s, warned = TermWatch(run), time.monotonic() + LAST_SYNCER_S, False
+    while not watch.look():
+        if time.monotonic() >= give_up_s:
+            raise RunError(
+                f"the run in {run} is alive: its syncer is on {watch.term.host}; stop that one first, or wait for its "
+                "end with `atoll syncer --standby`"
+            )
+        if not warned:
+            warn(f"the last syncer of {run} may still be running; waiting up to {LAST_SYNCER_S:.0f} s until it ends")
+        warned = True
+        watch.sleep()
+    return watch.term.number
+
+
+def stand_by(run: Location, is_over: Callable[[], bool], show: Callable[[str], None]) -> int | None:
+    """Wait until the run's syncer has failed, and return its term; None once the run is over.
+
+    A run that has not begun, or is paused, is left to the command that starts it. Raises RunError for a store on which
+    two syncers could take the same term.
+    """
+    watch, log, shown = TermWatch(run), LogOnce(show), None
+    while True:
+        try:
+            gone, term = watch.look(), watch.term
+            if term.number and (shown is None or not shown.number) and isinstance(run, BucketPath):
+                check_races(run)
+            if gone and not term.released:
+                show(f"syncer {term.number} on {term.host} is gone; this one takes over")
+                return term.number
+            if term != shown and term.number and term.released and is_over():
+                return None
+            if term != shown:
+                show(f"standing by: {_state_of(term)}")
+            shown = term
+            log.report("the run cannot be read", None)
+        except OSError as error:
+            log.report("the run cannot be read", error)
+        watch.sleep()
+
+
+def _state_of(term: Term) -> str:
+    if not term.number:
+        return "the run has not begun"
+    return "the run is paused" if term.released else f"syncer {term.number} on {term.host} holds the run"
+
+
+def check_races(run: BucketPath) -> None:
+    """Raise RunError if several create-only writes of one object succeed, as on some S3 servers."""
+    with ThreadPoolExecutor(RACERS) as pool:
+        for _ in range(RACES):
+            probe = run / TERMS_FOLDER / f"race-{secrets.token_hex(4)}"
+            winners = sum(pool.map(probe.create, (bytes([racer]) for racer in range(RACERS))))
+            probe.unlink()
+            if winners > 1:
+                raise RunError(
+                    f"the store of {run} let {winners} writers create the same object, so a standby could damage the "
+                    "run; use a store with conditional writes, or omit --standby"
+                )

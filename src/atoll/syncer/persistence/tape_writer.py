@@ -1,0 +1,112 @@
+"""Writes the tape, and holds back what must not happen before a line is stored (R11).
+
+While the store is full or unreachable, lines wait in memory, and learners train on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import deque
+from collections.abc import Callable
+
+from atoll.errors import RunError
+from atoll.storage.records import Record
+from atoll.storage.tape import Tape
+from atoll.syncer.open_files import reason_of
+from atoll.syncer.shard.merge_thread import MergeThread
+
+WAITING_MAX = 1_000_000
+FLUSH_INTERVAL_S = 1.0
+
+
+class TapeWriter:
+    """Writes lines in order, and stores them in a thread. show: shows a line to people."""
+
+    def __init__(self, tape: Tape, thread: MergeThread, show: Callable[[str], None]) -> None:
+        self.tape, self._thread, self._show = tape, thread, show
+        self._unwritten: deque[Record] = deque()
+        self._count = self._stored = self._needed = 0
+        """Number of lines so far, of those that are stored, and of those that `when_safe` waits for."""
+        self._held: deque[tuple[int, Callable[[], object]]] = deque()
+        self._commits: deque[tuple[int, Callable[[], object]]] = deque()
+        self._wanted = asyncio.Event()
+        self._failing_since_s: float | None = None
+
+    def write(self, record: Record, *, sync: bool = False) -> None:
+        """Append a line. sync: let `when_safe` wait for it."""
+        if self._count - self._stored + len(self._held) > WAITING_MAX:
+            raise RunError(
+                f"{WAITING_MAX:,} tape lines could not be stored; repair the store, and start the syncer again"
+            )
+        self._unwritten.append(record)
+        self._count += 1
+        with contextlib.suppress(OSError):  # the next flush reports it
+            self._append()
+        if sync:
+            self._needed = self._count
+            self._wanted.set()
+
+    def commit(self, record: Record, then: Callable[[], object]) -> None:
+        """Append a line, and call `then` once it is stored."""
+        self.write(record)
+        self._commits.append((self._count, then))
+        self._wanted.set()
+
+    def when_safe(self, act: Callable[[], object]) -> None:
+        """Call `act` once all lines with `sync` so far are stored. Calls keep their order."""
+        if self._held or self._stored < self._needed:
+            self._held.append((self._needed, act))
+        else:
+            act()
+
+    async def all_stored(self) -> None:
+        """Wait until all lines so far are stored."""
+        done, self._needed = asyncio.Event(), self._count
+        self._wanted.set()
+        self.when_safe(done.set)
+        await done.wait()
+
+    async def follow(self) -> None:
+        """Store lines when they are needed, and regularly, until canceled. Raises FencedError."""
+        loop = asyncio.get_running_loop()
+        while True:
+            timer = loop.call_later(FLUSH_INTERVAL_S, self._wanted.set)
+            await self._wanted.wait()
+            timer.cancel()
+            self._wanted.clear()
+            if self._stored < self._count and not await self._flush():
+                await asyncio.sleep(FLUSH_INTERVAL_S)
+                self._wanted.set()
+
+    def _append(self) -> None:
+        while self._unwritten:
+            self.tape.append(self._unwritten[0])
+            self._unwritten.popleft()
+
+    async def _flush(self) -> bool:
+        try:
+            self._append()
+            count = self._count
+            await self._thread.wait(self.tape.flush)
+        except OSError as error:
+            if self._failing_since_s is None:
+                self._failing_since_s = time.monotonic()
+                self._show(f"the tape cannot be written: {reason_of(error)}; merges wait, and learners keep training")
+            return False
+        if self._failing_since_s is not None:
+            self._show(f"the tape can be written again after {time.monotonic() - self._failing_since_s:.0f} s")
+        self._stored, self._failing_since_s = count, None
+        for waiting in (self._held, self._commits):
+            while waiting and waiting[0][0] <= count:
+                waiting.popleft()[1]()
+        return True
+
+    def close(self) -> None:
+        """Store the last lines and close the tape; show a notice if that fails."""
+        self._thread.close()
+        try:
+            self.tape.close()
+        except OSError as error:
+            self._show(f"the tape cannot be synced: {reason_of(error)}")

@@ -1,0 +1,1 @@
+"""Who may connect, and the services of the syncer's port."""

@@ -1,0 +1,204 @@
+"""Checks the ticket of every call, ends the calls of revoked tickets, and tracks who may transfer bytes (R35)."""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import asynccontextmanager
+from contextvars import ContextVar
+from operator import countOf
+from typing import Any
+
+import grpc
+
+from atoll.protocol import channel as wire_channel
+from atoll.protocol.messages import SessionId
+from atoll.protocol.sites import OWNER, name_at, site_of_token
+from atoll.protocol.validation import WireError
+from atoll.storage.site_tickets import EXPIRED, REVOKED, VALID, SiteTicket, digest_of
+
+OBSERVERS_CALLS = ("Observe", "Fetch", "Measure")
+LIMITED_CALLS = (*OBSERVERS_CALLS, "Watch")
+LINGER_S = 60.0
+"""Seconds for which a learner may transfer bytes after its control stream ended: it may notice that late."""
+LINGERING_MAX = 8192
+OBSERVER_CALLS_MAX = 256
+"""Number of calls of each of the LIMITED_CALLS that a site may have open."""
+_caller_site: ContextVar[str] = ContextVar("caller_site", default=OWNER)
+
+
+def name_fault(name: str) -> str:
+    """Return why the current call's ticket may not act under this learner name; empty if it may."""
+    site = _caller_site.get()
+    allowed = name_at(name.partition("@")[0], site)
+    return "" if name == allowed else f"the name {name} does not belong to site {site}; join as {allowed}"
+
+
+class OpenCall:
+    """A call in progress that another task may end."""
+
+    def __init__(self) -> None:
+        self.deadline = asyncio.timeout(None)
+        self.status: tuple[grpc.StatusCode, str] | None = None
+
+    def end(self, code: grpc.StatusCode, text: str) -> None:
+        """Interrupt the handler, and end the call with this status."""
+        if self.status is None:
+            self.status = code, text
+            self.deadline.reschedule(0)
+
+
+@asynccontextmanager
+async def open_call(context: Any) -> AsyncIterator[OpenCall]:
+    """Run a handler's block until it returns or `OpenCall.end` is called."""
+    call = OpenCall()
+    try:
+        async with call.deadline:
+            yield call
+    except TimeoutError:
+        if call.status is None:
+            raise
+        await context.abort(*call.status)
+
+
+class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
+    """Refuses calls without a valid ticket, before any handler of a server sees them.
+
+    token: the owner's; empty: anybody may call. on_stranger(peer, text): called for each refused call.
+    on_unknown(site): called before a site's token is refused, in case its ticket is brand new; it may call `update`.
+    """
+
+    def __init__(
+        self,
+        token: str,
+        on_stranger: Callable[[str, str], None],
+        on_unknown: Callable[[str], Awaitable[None]] | None = None,
+    ) -> None:
+        self._owner_digest = digest_of(token) if token else ""
+        self._on_stranger, self._on_unknown = on_stranger, on_unknown
+        self.tickets: dict[str, SiteTicket] = {}
+        self._calls: dict[OpenCall, tuple[str, str]] = {}
+        """Token and method of each call of a site."""
+
+    def update(self, tickets: Iterable[SiteTicket]) -> None:
+        """Replace the sites' tickets, and end all calls that they no longer allow."""
+        self.tickets = {ticket.site: ticket for ticket in tickets}
+        for call, (token, method) in self._calls.items():
+            if fault := self._fault(token, method):
+                call.end(grpc.StatusCode.PERMISSION_DENIED, fault)
+
+    async def intercept_service(self, continuation: Callable[[Any], Awaitable[Any]], details: Any) -> Any:
+        """Return the handler of this call, or one that refuses it. An unknown method needs no token."""
+        handler = await continuation(details)
+        token, method = wire_channel.token_in(details.invocation_metadata), details.method.rpartition("/")[2]
+        if handler is None or not self._owner_digest or hmac.compare_digest(digest_of(token), self._owner_digest):
+            return handler
+        site = site_of_token(token)
+        if site == OWNER:
+            return self._refusing(method, grpc.StatusCode.UNAUTHENTICATED, "the token is missing or wrong")
+        if self._ticket_of(token) is None and self._on_unknown is not None:
+            await self._on_unknown(site)
+        if fault := self._fault(token, method):
+            return self._refusing(method, grpc.StatusCode.PERMISSION_DENIED, fault)
+        return grpc.stream_stream_rpc_method_handler(self._revocable(handler, token, method))
+
+    def _ticket_of(self, token: str) -> SiteTicket | None:
+        ticket = self.tickets.get(site_of_token(token))
+        return ticket if ticket and hmac.compare_digest(digest_of(token).encode(), ticket.digest.encode()) else None
+
+    def _fault(self, token: str, method: str) -> str:
+        ticket = self._ticket_of(token)
+        if ticket is None or ticket.state != VALID:
+            return invalid_text(site_of_token(token), "" if ticket is None else ticket.state)
+        if method == "Shard":
+            return f"the ticket of site {ticket.site} cannot run a shard; use the owner's ticket"
+        if ticket.read_only and method not in OBSERVERS_CALLS:
+            return f"the ticket of site {ticket.site} is read-only; ask the run's owner for one that allows training"
+        return ""
+
+    def _revocable(self, handler: Any, token: str, method: str) -> Any:
+        async def serve(requests: Any, context: Any) -> None:
+            if fault := self._fault(token, method):  # the ticket was revoked since the call arrived
+                await context.abort(grpc.StatusCode.PERMISSION_DENIED, fault)
+            if method in LIMITED_CALLS and countOf(self._calls.values(), (token, method)) >= OBSERVER_CALLS_MAX:
+                await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "this site has too many calls open")
+            _caller_site.set(site_of_token(token))
+            async with open_call(context) as call:
+                self._calls[call] = token, method
+                try:
+                    await _run_as_stream(handler, requests, context)
+                finally:
+                    del self._calls[call]
+
+        return serve
+
+    def _refusing(self, method: str, code: grpc.StatusCode, text: str) -> Any:
+        caller = "an observer" if method in OBSERVERS_CALLS else "a learner"
+
+        async def refuse(_: Any, context: Any) -> None:
+            peer = context.peer()
+            self._on_stranger(peer, f"{caller} at {peer} was refused, because {text.partition(';')[0]}")
+            await context.abort(code, text)
+
+        # All four kinds of calls look the same on the wire.
+        return grpc.stream_stream_rpc_method_handler(refuse)
+
+
+async def _run_as_stream(handler: Any, requests: Any, context: Any) -> None:
+    """Run a handler of any kind. If gRPC itself waited for a single request, nothing could end the call meanwhile."""
+    if handler.stream_stream is not None:
+        await handler.stream_stream(requests, context)
+    elif (request := await context.read()) is not grpc.aio.EOF:
+        if handler.unary_stream is not None:
+            await handler.unary_stream(request, context)
+        else:
+            await context.write(await handler.unary_unary(request, context))
+
+
+def invalid_text(site: str, state: str) -> str:
+    """Return the message for a site whose ticket is in this state; empty: the syncer does not have that ticket."""
+    what = {REVOKED: "was revoked", EXPIRED: "has expired"}.get(state, "is unknown or was replaced")
+    return f"the ticket of site {site} {what}; ask the run's owner for a new one"
+
+
+class Sessions:
+    """Sessions that may transfer bytes: those with a control stream, and those whose stream ended within LINGER_S."""
+
+    def __init__(self, clock_s: Callable[[], float] = time.monotonic) -> None:
+        self._clock_s = clock_s
+        self._streams: Counter[SessionId] = Counter()
+        self._lingering_s: dict[SessionId, float] = {}
+
+    def opened(self, session: SessionId) -> None:
+        """Record a new stream of a session. An older one may still be open."""
+        self._streams[session] += 1
+        self._lingering_s.pop(session, None)
+
+    def closed(self, session: SessionId) -> None:
+        """Record that a stream of a session ended."""
+        self._streams[session] -= 1
+        if self._streams[session]:
+            return
+        del self._streams[session]
+        self._lingering_s[session] = self._clock_s()
+        while len(self._lingering_s) > LINGERING_MAX or not self._lingers(next(iter(self._lingering_s))):
+            del self._lingering_s[next(iter(self._lingering_s))]
+
+    def _lingers(self, session: SessionId) -> bool:
+        closed_s = self._lingering_s.get(session)
+        return closed_s is not None and self._clock_s() < closed_s + LINGER_S
+
+    def __contains__(self, session: SessionId) -> bool:
+        return session in self._streams or self._lingers(session)
+
+
+@asynccontextmanager
+async def reporting_faults(context: Any) -> AsyncIterator[None]:
+    """Abort the call with a one-line message if the peer breaks the protocol."""
+    try:
+        yield
+    except WireError as error:
+        await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))

@@ -1,0 +1,145 @@
+"""The gRPC control service: one message stream per agent."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import grpc
+
+from atoll.protocol import codec
+from atoll.protocol.channel import CONTROL
+from atoll.protocol.messages import Hello, LearnerMessage, Refuse, protocol_fault
+from atoll.protocol.validation import WireError
+from atoll.syncer.serving.access import name_fault
+from atoll.syncer.serving.outbox import Outbox
+
+HELLO_WAIT_S = 20.0
+
+
+@dataclass(frozen=True, slots=True)
+class _Greeting:
+    """The field that Hello has in every version of the protocol."""
+
+    protocol: int
+
+
+_GREETING = codec.Shape(_Greeting)
+
+
+def _read_hello(data: bytes) -> Hello:
+    """Decode the first message.
+
+    Its protocol version is checked first, because a Hello of another version may have other fields.
+    """
+    (kind, body), *more = codec.unseal(data)
+    if kind != "Hello" or more:
+        raise WireError(f"the first message is {kind}; it must be a single Hello")
+    fault = protocol_fault(_GREETING.read(body).protocol)
+    if fault:
+        raise WireError(fault)
+    hello: Hello = codec.FROM_LEARNER.read(kind, body)
+    return hello
+
+
+class Stream(Outbox):
+    """A control stream after its Hello."""
+
+    def __init__(self, number: int, hello: Hello, peer: str = "") -> None:
+        super().__init__()
+        self.number = number
+        self.peer = peer
+        self.hello = hello
+
+
+class ControlService:
+    """Handles the control streams of learners.
+
+    The callbacks run in the event loop: on_open(stream), on_message(number, message), on_close(number), and
+    on_fault(text) for a learner that broke the protocol. fragments: returns the number of fragments, or 0 while it is
+    unknown.
+    """
+
+    def __init__(
+        self,
+        streams_max: int,
+        *,
+        on_open: Callable[[Stream], None],
+        on_message: Callable[[int, LearnerMessage], None],
+        on_close: Callable[[int], None],
+        fragments: Callable[[], int],
+        on_fault: Callable[[str], None],
+    ) -> None:
+        self._streams_max = streams_max
+        self._on_open = on_open
+        self._on_message = on_message
+        self._on_close = on_close
+        self._fragments = fragments
+        self._on_fault = on_fault
+        self._next = 1
+        self._open = 0
+        self.streams: dict[int, Stream] = {}
+
+    def handlers(self) -> grpc.GenericRpcHandler:
+        """Return the handlers for `grpc.aio.Server.add_generic_rpc_handlers`."""
+        session = grpc.stream_stream_rpc_method_handler(self.session)
+        return grpc.method_handlers_generic_handler(CONTROL, {"Session": session})
+
+    async def session(self, _: Any, context: Any) -> None:
+        """Serve one stream from its Hello to its end."""
+        if self._open >= self._streams_max:
+            await self._refuse(context, "settings", f"the syncer already has {self._open} streams, its limit")
+            return
+        self._open += 1
+        try:
+            await self._greet(context)
+        finally:
+            self._open -= 1
+
+    async def _refuse(self, context: Any, kind: str, message: str) -> None:
+        await context.write(codec.seal([Refuse(kind, message)]))
+
+    async def _greet(self, context: Any) -> None:
+        try:
+            data = await asyncio.wait_for(context.read(), HELLO_WAIT_S)
+            if data is grpc.aio.EOF:
+                return
+            hello = _read_hello(data)
+        except TimeoutError:
+            await self._refuse(context, "protocol", f"no Hello arrived within {HELLO_WAIT_S:.0f} s")
+            return
+        except WireError as error:
+            await self._refuse(context, "protocol", str(error))
+            return
+        if fault := name_fault(hello.name):
+            await self._refuse(context, "ticket", f"ticket: {fault}")
+            return
+        stream = Stream(self._next, hello, context.peer())
+        self._next += 1
+        self.streams[stream.number] = stream
+        reader = asyncio.ensure_future(self._read(stream, context))
+        try:
+            self._on_open(stream)
+            await stream.deliver(context)
+        finally:
+            reader.cancel()
+            del self.streams[stream.number]
+            self._on_close(stream.number)
+
+    async def _read(self, stream: Stream, context: Any) -> None:
+        try:
+            while not stream.closing:
+                data = await context.read()
+                if data is grpc.aio.EOF:
+                    break
+                for kind, body in codec.unseal(data):
+                    message = codec.FROM_LEARNER.read(kind, body, self._fragments())
+                    if not stream.closing:
+                        self._on_message(stream.number, message)
+        except WireError as error:
+            self._on_fault(f"learner {stream.hello.name} was disconnected: {error}")
+        except (grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.InvalidStateError):
+            pass
+        stream.close()

@@ -1,0 +1,134 @@
+"""What learners need to trust a syncer and to be trusted: a certificate and a token.
+
+They are drawn at the start of a run and kept in its directory, readable by its owner only, so that a join ticket stays
+valid when the syncer restarts or moves to another host.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import socket
+import ssl
+from collections.abc import Mapping
+from datetime import UTC, datetime, timedelta
+from typing import NamedTuple
+
+from atoll.common.atomic_files import write_atomic
+from atoll.common.bucket import Location, local_folder
+from atoll.protocol.channel import addresses_in, format_address, is_loopback, load_token, parse_address, parse_url
+from atoll.protocol.ticket import TICKET_FILE, Ticket, ticket_in
+from atoll.protocol.tls import NAME, Tls, load_tls
+from atoll.storage.run_directory import KEY_FILE
+
+TOKEN_BYTES = 18
+VALID_DAYS = 3650
+CLOCK_SKEW_DAYS = 365
+"""A learner whose clock is wrong by this much can still join."""
+ANYWHERE = ("0.0.0.0", "::")
+
+
+class Credentials(NamedTuple):
+    """Empty: anyone who can connect may join, without encryption."""
+
+    token: str = ""
+    tls: Tls = Tls()
+
+
+def environment_credentials(environ: Mapping[str, str] = os.environ) -> Credentials:
+    """Return the user's own credentials, from the folder in ATOLL_CREDENTIALS."""
+    return Credentials(load_token(environ), load_tls(environ, listens=True))
+
+
+def credentials_of(
+    run_dir: Location, host: str, environ: Mapping[str, str] = os.environ, *, forwarded: bool = False
+) -> Credentials:
+    """Return the user's own credentials if the environment has some, those that the run already has, or new ones.
+
+    A syncer that only this machine can reach needs none. forwarded: a tunnel may lead others to `host`.
+    """
+    own = environment_credentials(environ)
+    if any(own):
+        return own
+    if (run_dir / KEY_FILE).exists():
+        access = ticket_in(run_dir).access
+        return Credentials(access.token, Tls(access.tls.certificate, (run_dir / KEY_FILE).read_bytes()))
+    if is_loopback(host) and not forwarded:
+        return Credentials()
+    return Credentials(new_token(), new_certificate())
+
+
+def new_token() -> str:
+    """Return a random secret."""
+    return secrets.token_urlsafe(TOKEN_BYTES)
+
+
+def new_certificate() -> Tls:
+    """Return a new key and a certificate that it has signed itself."""
+    from cryptography import x509
+    from cryptography.hazmat.primitives import hashes, serialization
+    from cryptography.hazmat.primitives.asymmetric import ec
+
+    key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
+    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, NAME)])
+    certificate = (
+        x509.CertificateBuilder(issuer_name=name, subject_name=name, public_key=key.public_key())
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(now - timedelta(days=CLOCK_SKEW_DAYS))
+        .not_valid_after(now + timedelta(days=VALID_DAYS))
+        .add_extension(x509.SubjectAlternativeName([x509.DNSName(NAME)]), critical=False)
+        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        .sign(key, hashes.SHA256())
+    )
+    pem, unencrypted = serialization.Encoding.PEM, serialization.NoEncryption()
+    return Tls(certificate.public_bytes(pem), key.private_bytes(pem, serialization.PrivateFormat.PKCS8, unencrypted))
+
+
+def write_ticket(run_dir: Location, run_id: str, address: str, credentials: Credentials) -> Ticket:
+    """Write the join ticket of a run, and the key of its certificate, to files that only their owner can read."""
+    certificate = credentials.tls.certificate
+    der = ssl.PEM_cert_to_DER_cert(certificate.decode("ascii").strip()) if certificate else b""
+    ticket = Ticket(address, run_id, credentials.token, der)
+    if credentials.tls:
+        write_atomic(run_dir / KEY_FILE, credentials.tls.key, private=True)
+    store_ticket(run_dir, str(ticket))
+    return ticket
+
+
+def store_ticket(run_dir: Location, line: str) -> None:
+    """Write the run's ticket file, and for a bucket also a copy for the learners of this machine."""
+    local_folder(run_dir).mkdir(parents=True, exist_ok=True)
+    for place in dict.fromkeys([run_dir, local_folder(run_dir)]):
+        write_atomic(place / TICKET_FILE, f"{line}\n".encode(), private=True)
+
+
+def reachable_address(host: str, port: int, given: str | None = None) -> str:
+    """Return the address that other machines can use for a syncer that listens at `host`.
+
+    given: the option `--address`, HOST, HOST:PORT or a URL, or several with commas. Raises ConfigError otherwise.
+    """
+    if given is not None and "," in given:
+        return ",".join(reachable_address(host, port, each) for each in addresses_in(given))
+    if given is not None and "/" in given:
+        parse_url(given)
+        return given
+    if given is not None:
+        whole = f"{given}:{port}" if ":" not in given or given.endswith("]") else given
+        return format_address(*parse_address(whole))
+    return format_address(_outward_address() if host in ANYWHERE else host, port)
+
+
+def local_host(host: str) -> str:
+    """Return the host at which this machine reaches a server that listens at `host`."""
+    return "127.0.0.1" if host in ANYWHERE else host
+
+
+def _outward_address() -> str:
+    """Return this machine's address on its default route. No packet is sent."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        try:
+            # This address is reserved for documentation, so it is never on a local network.
+            probe.connect(("192.0.2.1", 9))
+            return str(probe.getsockname()[0])
+        except OSError:
+            return "127.0.0.1"

@@ -1,0 +1,105 @@
+"""The WebSocket port: unwraps connections from a web server or tunnel, and passes them to the syncer's own port.
+
+It authenticates nobody, because TLS and the ticket are checked inside the stream, as for a direct connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from http import HTTPStatus
+from typing import Any
+
+from websockets.asyncio.server import Server, ServerConnection, serve
+from websockets.http11 import Request, Response
+
+from atoll.errors import RunError
+from atoll.network.route import open_tcp
+from atoll.network.tunnel import WEBSOCKET_OPTIONS, WebStream, in_background, splice
+from atoll.protocol.channel import KIB, websocket_port
+from atoll.syncer.serving.credentials import local_host
+
+STRANGERS_MAX = 512
+"""Number of connections that the syncer has not answered yet. A new one replaces the oldest, so that a crowd of silent
+connections cannot lock learners out."""
+STRANGER_BYTES_MAX = 32 * KIB
+"""Bytes that such a connection may send: the HTTP request and the first message of TLS."""
+ANSWERED_MAX = 4096
+GREETING = "This is the WebSocket port of an Atoll syncer. Join with its ticket.\n"
+
+
+class Gateway:
+    """Serves WebSocket, in the network thread, for the syncer at `host` and `port`. Raises RunError if it cannot."""
+
+    def __init__(self, host: str, port: int) -> None:
+        self._host, self._port = host, port
+        self.strangers: dict[_Connection, None] = {}
+        """Connections in the order of their arrival."""
+        self.answered: set[_Connection] = set()
+        try:
+            self._server = in_background(self._listen()).result()
+        except (OSError, OverflowError):
+            raise RunError(
+                f"WebSocket port {websocket_port(port)} of {host} cannot be opened; choose a --listen port whose "
+                "successor is free too"
+            ) from None
+
+    def close(self) -> None:
+        """Release the port."""
+        self._server.get_loop().call_soon_threadsafe(self._server.close)
+
+    async def _listen(self) -> Server:
+        connection: Any = lambda *args, **options: _Connection(self, *args, **options)  # noqa: E731
+        return await serve(
+            lambda websocket: splice(WebStream(websocket), lambda: open_tcp(local_host(self._host), self._port)),
+            None if self._host == "::" else self._host,  # gRPC accepts IPv4 there too
+            websocket_port(self._port),
+            create_connection=connection,
+            process_request=self._check,
+            server_header=None,
+            backlog=STRANGERS_MAX // 2,
+            **WEBSOCKET_OPTIONS,
+        )
+
+    def _check(self, connection: ServerConnection, request: Request) -> Response | None:
+        if "Upgrade" not in request.headers:  # the caller is a load balancer's health check, or a browser
+            return connection.respond(HTTPStatus.OK, GREETING)
+        if len(self.answered) >= ANSWERED_MAX:
+            return connection.respond(HTTPStatus.SERVICE_UNAVAILABLE, "Too many connections.\n")
+        return None
+
+
+class _Connection(ServerConnection):
+    """A connection that counts toward the gateway's limits."""
+
+    def __init__(self, gateway: Gateway, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        self._strangers, self._answered = gateway.strangers, gateway.answered
+        self._received_bytes = 0
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        if len(self._strangers) >= STRANGERS_MAX:
+            oldest = next(iter(self._strangers))
+            del self._strangers[oldest]
+            oldest.transport.abort()
+        self._strangers[self] = None
+
+    def data_received(self, data: bytes) -> None:
+        self._received_bytes += len(data)
+        # The library answers every ping, so a peer that never reads could fill the write buffer.
+        clogged = self.transport.get_write_buffer_size() > 4 * WEBSOCKET_OPTIONS["max_size"]
+        if clogged or (self in self._strangers and self._received_bytes > STRANGER_BYTES_MAX):
+            self.transport.abort()
+        else:
+            super().data_received(data)
+
+    async def send(self, *args: Any, **options: Any) -> None:
+        if self in self._strangers:
+            del self._strangers[self]
+            self._answered.add(self)
+        await super().send(*args, **options)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._strangers.pop(self, None)
+        self._answered.discard(self)
+        super().connection_lost(exc)

@@ -1,0 +1,252 @@
+"""Serves the merged model to observers such as `atoll export`.
+
+An observer has a ticket but no name, no session and no part in any slot; the state machine is not involved. It
+requests the model's layout (Observe) and downloads all fragments as published at one instant (Fetch). A
+machine that waits to join only follows whether the run is over (Watch).
+
+All calls are limited in number, and learners have priority: a fetch gets at most a tenth of its link while they
+transfer bytes, and all fetches together get BYTES_PER_S. The versions that were published when a fetch began stay in
+memory until it ends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager, suppress
+from typing import Any
+
+import grpc
+
+from atoll.protocol.bulk_messages import (
+    FETCH_QUERY,
+    OBSERVE_QUERY,
+    WATCH_QUERY,
+    Chunk,
+    FetchHeader,
+    FetchPart,
+    Observed,
+    PublishedFragment,
+    Watched,
+)
+from atoll.protocol.channel import BULK, CONTROL, MIB
+from atoll.protocol.codec import encode
+from atoll.protocol.messages import protocol_fault
+from atoll.syncer.persistence.bootstrap import Opened
+from atoll.syncer.serving.access import reporting_faults
+from atoll.syncer.serving.link_meter import LinkMeter
+from atoll.syncer.shard.bulk_service import Published
+
+OBSERVERS_MAX = 8
+WATCHERS_MAX = 1024
+WATCH_EVERY_S = 30.0
+"""Seconds between two answers of Watch, so that proxies keep the connection open."""
+FETCHES_MAX = 2
+"""Number of fetches that transfer bytes at the same time; the others wait."""
+BYTES_PER_S = 64 * MIB
+OBSERVE_S = 0.2
+"""Minimum duration of an Observe, which together with OBSERVERS_MAX limits their rate."""
+CHUNK_BYTES = 256 * 1024
+LAST_FETCH_S = 60.0
+"""Seconds for which the syncer stays at the end of a run for downloads of its last model."""
+RETURN_S = 10.0
+"""Seconds within which an observer that follows the run asks for the next model, after it received one."""
+STALL_S = 60.0
+"""Seconds after which a fetch ends if its receiver reads nothing."""
+LEARNERS_BUSY_NS = 300_000_000
+FREE_NS = 5_000_000
+"""A faster write did not wait for the link."""
+YIELD_TIMES = 9
+"""Pause after a chunk, in multiples of its duration, while learners need the link."""
+
+
+class Observers:
+    """Handles Observe, Fetch and Watch.
+
+    `opened()`, `published()` and `learners_ns()`, the time at which learners last moved bytes, are called in the event
+    loop.
+    """
+
+    def __init__(
+        self,
+        run_id: str,
+        *,
+        opened: Callable[[], Opened | None],
+        published: Callable[[], Mapping[int, Published]],
+        learners_ns: Callable[[], int],
+    ) -> None:
+        self._run_id = run_id
+        self._opened = opened
+        self._published = published
+        self._learners_ns = learners_ns
+        self._count = self._watchers = 0
+        self._empty = asyncio.Event()
+        self._empty.set()
+        self._returning: list[asyncio.TimerHandle] = []
+        """Observers that are saving a model and will ask for the next one."""
+        self._turn = asyncio.Semaphore(FETCHES_MAX)
+        self._moving = 0
+        self._ended = asyncio.Event()
+        self._over = False
+        self.slot_interval_ns: Callable[[], int] = int
+        """Returns the time between two slots; 0 while unknown."""
+        self.shards: Callable[[], tuple[str, ...]] = tuple
+        """Returns the addresses of several shards (protocol.messages.ShardsAt), which then serve Fetch themselves."""
+
+    def control_handlers(self) -> grpc.GenericRpcHandler:
+        """Return the handlers of Observe and Watch."""
+        observe = grpc.unary_unary_rpc_method_handler(self.observe)
+        watch = grpc.unary_stream_rpc_method_handler(self.watch)
+        return grpc.method_handlers_generic_handler(CONTROL, {"Observe": observe, "Watch": watch})
+
+    def bulk_handlers(self) -> grpc.GenericRpcHandler:
+        """Return the handlers of Fetch and Measure."""
+        fetch = grpc.unary_stream_rpc_method_handler(self.fetch)
+        measure = grpc.stream_stream_rpc_method_handler(LinkMeter().measure)
+        return grpc.method_handlers_generic_handler(BULK, {"Fetch": fetch, "Measure": measure})
+
+    def end(self, *, over: bool) -> None:
+        """End all waits. over: the versions that are published now are the last."""
+        self._over |= over
+        self._ended.set()
+
+    async def last_fetches(self, notice: Callable[[str], None]) -> None:
+        """Wait after a run's end until all observers are served.
+
+        It lasts at most LAST_FETCH_S, or until `give_up` is called.
+        """
+        if self._over and not self._empty.is_set():
+            count = self._count + len(self._returning)
+            notice(
+                f"waiting up to {LAST_FETCH_S:.0f} s for {count} "
+                f"download{'' if count == 1 else 's'} of the last model; Ctrl-C ends that"
+            )
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._empty.wait(), LAST_FETCH_S)
+
+    def give_up(self) -> None:
+        """Make `last_fetches` return now."""
+        self._empty.set()
+
+    # ------------------------------------------------------------ calls
+
+    @asynccontextmanager
+    async def _admitted(self, context: Any) -> AsyncIterator[None]:
+        if self._count >= OBSERVERS_MAX:
+            await context.abort(
+                grpc.StatusCode.RESOURCE_EXHAUSTED, f"the syncer already has {self._count} observers, its limit"
+            )
+        self._count += 1
+        self._empty.clear()
+        try:
+            async with reporting_faults(context):
+                yield
+        finally:
+            self._count -= 1
+            self._check_empty()
+
+    def _check_empty(self) -> None:
+        if not self._count and not self._returning:
+            self._empty.set()
+
+    def _expect_return(self) -> None:
+        def forget() -> None:
+            self._returning.remove(timer)
+            self._check_empty()
+
+        timer = asyncio.get_running_loop().call_later(RETURN_S, forget)
+        self._returning.append(timer)
+
+    async def observe(self, data: bytes, context: Any) -> bytes:
+        """Return the model's layout and the addresses of the shards."""
+        async with self._admitted(context):
+            fault = protocol_fault(OBSERVE_QUERY.read(data).protocol, "observer")
+            if fault:
+                await context.abort(grpc.StatusCode.FAILED_PRECONDITION, fault)
+            await asyncio.sleep(OBSERVE_S)
+        return encode(self._observed())
+
+    def _observed(self) -> Observed:
+        opened = self._opened()
+        if opened is None:
+            return Observed(self._run_id)
+        layout, payload = opened.layout, opened.config.payload
+        fragments, tensors = len(layout.fragments), layout.tensors()
+        return Observed(
+            self._run_id,
+            payload,
+            fragments,
+            layout.fingerprint,
+            tensors,
+            layout.extra,
+            self.shards(),
+            tuple(opened.config.to_dict().items()),
+            self.slot_interval_ns(),
+        )
+
+    async def watch(self, data: bytes, context: Any) -> None:
+        """Send whether the run is over, until this syncer exits."""
+        async with reporting_faults(context):
+            query = WATCH_QUERY.read(data)
+        if fault := protocol_fault(query.protocol):
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, fault)
+        if query.run_id not in ("", self._run_id):
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "it serves another run; ask for that run's ticket")
+        if self._watchers >= WATCHERS_MAX:
+            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, f"{WATCHERS_MAX} machines are waiting, its limit")
+        self._watchers += 1
+        try:
+            while not self._ended.is_set():
+                await context.write(encode(Watched(over=False)))
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self._ended.wait(), WATCH_EVERY_S)
+            await context.write(encode(Watched(self._over)))
+        finally:
+            self._watchers -= 1
+
+    async def fetch(self, data: bytes, context: Any) -> None:
+        """Wait as requested, then send all fragments of one instant that the observer does not have."""
+        async with self._admitted(context):
+            query = FETCH_QUERY.read(data)
+            if query.run_id != self._run_id:
+                await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "this syncer serves another run")
+            if query.wait_ns and self._returning:
+                self._returning.pop().cancel()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._ended.wait(), query.wait_ns / 1e9)
+            async with self._turn:
+                over = self._over
+                try:
+                    await self._send(query.have, context)
+                finally:  # an observer hangs up as soon as it has what it wants
+                    if query.wait_ns and not over:
+                        self._expect_return()
+
+    async def _head(self, context: Any) -> list[Published]:
+        # These payloads are immutable, so later versions do not change the set.
+        fragments = [published for _, published in sorted(self._published().items())]
+        rows = tuple(PublishedFragment(p.version, p.slot, len(p.data), p.hash) for p in fragments)
+        await context.write(encode(FetchPart(FetchHeader(rows, self._over))))
+        return fragments
+
+    async def _send(self, have: tuple[str, ...], context: Any) -> None:
+        fragments = await self._head(context)
+        wanted = [p for i, p in enumerate(fragments) if i >= len(have) or have[i] != p.hash]
+        self._moving += 1
+        try:
+            for published in wanted:
+                for start in range(0, len(published.data), CHUNK_BYTES):
+                    chunk = published.data[start : start + CHUNK_BYTES]
+                    before_ns = time.monotonic_ns()
+                    await asyncio.wait_for(context.write(encode(FetchPart(chunk=Chunk(chunk)))), STALL_S)
+                    await asyncio.sleep(self._pause_s(len(chunk), time.monotonic_ns() - before_ns))
+        except TimeoutError:
+            await context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, f"the receiver read nothing for {STALL_S:.0f} s")
+        finally:
+            self._moving -= 1
+
+    def _pause_s(self, size_bytes: int, duration_ns: int) -> float:
+        least_s = self._moving * size_bytes / BYTES_PER_S
+        contested = duration_ns >= FREE_NS and time.monotonic_ns() - self._learners_ns() < LEARNERS_BUSY_NS
+        return max(least_s, YIELD_TIMES * duration_ns / 1e9 if contested else 0.0)

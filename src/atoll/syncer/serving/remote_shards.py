@@ -1,0 +1,267 @@
+"""Connects the syncer to shards in other processes.
+
+Each shard opens a stream to the syncer's port. The stream carries the actions of the state machine for shards,
+and their answers. When it ends, the shard counts as lost; its successor starts without values. Bulk bytes
+never pass through this process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import grpc
+
+from atoll.common.version import __version__
+from atoll.protocol import channel as wire_channel
+from atoll.protocol import codec
+from atoll.protocol.messages import SessionId
+from atoll.protocol.validation import WireError
+from atoll.storage.run_directory import RunDir
+from atoll.storage.site_tickets import SiteTicket
+from atoll.syncer.machine.events import BulkProgress, FromShard, RunOver, ShardAction, ShardBack, ShardLost, SyncerEvent
+from atoll.syncer.machine.shards import Join, only
+from atoll.syncer.persistence.bootstrap import Opened
+from atoll.syncer.serving.outbox import Outbox
+from atoll.syncer.shard.bulk_service import Published
+from atoll.syncer.shard.stream_messages import (
+    FROM_SHARD,
+    SessionClosed,
+    SessionOpened,
+    SessionOver,
+    ShardHello,
+    ShardNotice,
+    ShardRefused,
+    ShardWelcome,
+    SiteTickets,
+)
+from atoll.tensors.hashing import DIGEST_BYTES, identity
+from atoll.tensors.layout import Layout
+from atoll.tensors.shard_parts import parts_of
+
+HELLO_WAIT_S = 20.0
+
+
+class _Link(Outbox):
+    """The stream of one shard. begun: whether it has received ShardWelcome."""
+
+    def __init__(self, address: str) -> None:
+        super().__init__()
+        self.address = address
+        self.begun = False
+
+
+def _address_for_learners(peer: str, address: str) -> str:
+    """Return the address of a shard for learners.
+
+    A shard that names no host is reached at the host that it connected from. If that is this machine, the address stays
+    without a host.
+    """
+    if not address.startswith(":"):
+        return address
+    _, _, where = peer.partition(":")
+    host, _ = wire_channel.parse_address(where.replace("%5B", "[").replace("%5D", "]"), "peer")
+    return address if wire_channel.is_loopback(host) else wire_channel.format_address(host, int(address[1:]))
+
+
+def joined_by(layout: Layout, shards: int) -> Join:
+    """Return the function that computes a fragment's hash from the range digests of each shard (R26)."""
+    if shards == 1:
+        return only
+    parts = parts_of(layout, shards)
+
+    def join(fragment: int, hashes: Sequence[str]) -> str:
+        found: dict[int, bytes] = {}
+        for row, text in zip(parts, hashes, strict=True):
+            digests = bytes.fromhex(text)
+            for index, place in enumerate(row[fragment].places):
+                found[place] = digests[index * DIGEST_BYTES : (index + 1) * DIGEST_BYTES]
+        return identity(each for _, each in sorted(found.items()))
+
+    return join
+
+
+class RemoteShards:
+    """The `count` shards of one run.
+
+    dispatch: receives the events for the state machine. notice: shows a line to people. moved: called when `addresses`
+    has changed.
+    """
+
+    def __init__(
+        self,
+        run_id: str,
+        count: int,
+        *,
+        dispatch: Callable[[SyncerEvent], None],
+        notice: Callable[[str], None],
+        moved: Callable[[], None],
+    ) -> None:
+        self._run_id, self._count = run_id, count
+        self._dispatch, self._notice, self._moved = dispatch, notice, moved
+        self._links: dict[int, _Link] = {}
+        self._sessions: dict[SessionId, SessionOpened] = {}
+        self._streams: Counter[SessionId] = Counter()
+        self._welcome: ShardWelcome | None = None
+        """Set once the run has a model."""
+        self._tickets = SiteTickets(())
+        self.published: Mapping[int, Published] = {}
+        """Always empty, because observers download from the shards."""
+        self.learners_ns = 0
+
+    def handlers(self) -> grpc.GenericRpcHandler:
+        """Return the handler of the shards' streams."""
+        session = grpc.stream_stream_rpc_method_handler(self.session)
+        return grpc.method_handlers_generic_handler(wire_channel.CONTROL, {"Shard": session})
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """The address of each shard (protocol.messages.ShardsAt); empty if it is offline."""
+        return tuple(self._links[shard].address if shard in self._links else "" for shard in range(self._count))
+
+    @property
+    def missing(self) -> tuple[int, ...]:
+        """The shards that are offline."""
+        return tuple(shard for shard in range(self._count) if shard not in self._links)
+
+    def begin(self, opened: Opened, term: int, rundir: RunDir, *, init: Path | None, keep: bool) -> None:
+        """Start the run on all connected shards once it has a model."""
+        config, layout = opened.config, opened.layout
+        settings, file = tuple(config.to_dict().items()), "" if init is None else os.fspath(init.absolute())
+        self._welcome = ShardWelcome(
+            self._run_id, term, 0, settings, layout.tensors(), layout.extra, file, keep_contributions=keep
+        )
+        for shard, link in self._links.items():
+            self._greet(shard, link, self._welcome)
+
+    def perform(self, action: ShardAction) -> None:
+        """Send an action of the state machine to all shards."""
+        self._send(action)
+
+    def end(self) -> None:
+        """Notify the shards that the run is over. They exit after the last downloads of the model."""
+        self._send(RunOver())
+
+    def leave(self) -> None:
+        """End all streams."""
+        for link in self._links.values():
+            link.close()
+
+    def close(self) -> None:
+        """Do nothing: the shards have their own processes."""
+
+    # ------------------------------------------------------------ sessions
+
+    def session_opened(self, session: SessionId, site: str = "", bytes_s: float = 0.0) -> None:
+        """Let a session transfer bytes after its Welcome. Each shard gets its part of a bandwidth limit."""
+        self._streams[session] += 1
+        self._sessions[session] = SessionOpened(session, site, bytes_s / self._count)
+        self._send(self._sessions[session])
+
+    def session_closed(self, session: SessionId) -> None:
+        """Record that a stream of this session ended."""
+        self._streams[session] -= 1
+        if not self._streams[session]:
+            del self._streams[session], self._sessions[session]
+        self._send(SessionClosed(session))
+
+    def session_over(self, session: SessionId) -> None:
+        """Notify the shards that a session is over and has no open contributions."""
+        self._send(SessionOver(session))
+
+    def set_tickets(self, tickets: tuple[SiteTicket, ...]) -> None:
+        """Send the sites' tickets to all shards, now and whenever one connects."""
+        self._tickets = SiteTickets(tickets)
+        self._send(self._tickets)
+
+    def _send(self, message: Any) -> None:
+        for link in self._links.values():
+            if link.begun:
+                link.send(message)
+
+    # ------------------------------------------------------------ streams
+
+    def _greet(self, shard: int, link: _Link, welcome: ShardWelcome) -> None:
+        link.begun = True
+        link.send(self._tickets)
+        link.send(replace(welcome, shard=shard))
+        for session, streams in self._streams.items():
+            for _ in range(streams):
+                link.send(self._sessions[session])
+
+    async def session(self, _: Any, context: Any) -> None:
+        """Serve one stream of a shard from its first message to its end."""
+        try:
+            data = await asyncio.wait_for(context.read(), HELLO_WAIT_S)
+            if data is grpc.aio.EOF:
+                return
+            [(kind, body), *_] = codec.unseal(data)
+            hello = FROM_SHARD.read(kind, body)
+            if not isinstance(hello, ShardHello):
+                raise WireError(f"the first message is {kind}, not ShardHello")
+            address = _address_for_learners(context.peer(), hello.address)
+        except (TimeoutError, WireError) as error:
+            await context.write(codec.seal([ShardRefused(f"no valid ShardHello arrived: {error}")]))
+            return
+        refusal = self._refusal(hello)
+        if refusal is not None:
+            await context.write(codec.seal([refusal]))
+            return
+        shard = self.missing[0] if hello.shard is None else hello.shard
+        await self._serve(shard, _Link(address), context)
+
+    def _refusal(self, hello: ShardHello) -> ShardRefused | None:
+        if hello.version != __version__:
+            return ShardRefused(
+                f"it has Atoll {hello.version}, the syncer {__version__}; install the same version on both"
+            )
+        if hello.run_id not in ("", self._run_id):
+            return ShardRefused(f"its files belong to run {hello.run_id!r}, the syncer serves {self._run_id!r}")
+        if hello.shard is not None and hello.shard >= self._count:
+            return ShardRefused(f"shard {hello.shard} does not exist; the run has {self._count}, counted from 0")
+        if not self.missing or hello.shard in self._links:
+            which = "all shards are" if hello.shard is None else f"shard {hello.shard} is"
+            return ShardRefused(f"{which} already connected", for_now=True)
+        return None
+
+    async def _serve(self, shard: int, link: _Link, context: Any) -> None:
+        self._links[shard] = link
+        reader = asyncio.ensure_future(self._read(shard, link, context))
+        try:
+            if self._welcome is not None:
+                self._greet(shard, link, self._welcome)
+                self._dispatch(ShardBack(shard))
+            self._moved()
+            await link.deliver(context)
+        finally:
+            reader.cancel()
+            del self._links[shard]
+            self._dispatch(ShardLost(shard))
+            self._moved()
+
+    async def _read(self, shard: int, link: _Link, context: Any) -> None:
+        try:
+            while not link.closing:
+                data = await context.read()
+                if data is grpc.aio.EOF:
+                    break
+                for kind, body in codec.unseal(data):
+                    self._receive(shard, FROM_SHARD.read(kind, body))
+        except WireError as error:
+            self._notice(f"shard {shard} was disconnected: {error}")
+        except (grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.InvalidStateError):
+            pass
+        link.close()
+
+    def _receive(self, shard: int, message: Any) -> None:
+        if isinstance(message, ShardNotice):
+            self._notice(f"shard {shard}: {message.text}")
+        elif isinstance(message, BulkProgress):
+            self._dispatch(message)
+        elif not isinstance(message, ShardHello):
+            self._dispatch(FromShard(shard, message))

@@ -1,0 +1,74 @@
+"""Follows the sites' tickets in the run's directory, so that `atoll ticket` takes effect during a run (R35)."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+
+from atoll.common.bucket import Location
+from atoll.storage.site_tickets import VALID, SiteTicket, read_site_ticket, read_site_tickets
+from atoll.syncer.open_files import DescriptorReserve
+from atoll.syncer.serving.access import invalid_text
+
+POLL_S = 1.0
+LOOKUPS_MAX = 16
+"""Number of files that unknown tokens can make the syncer read between two polls."""
+
+
+class TicketWatch:
+    """Calls `on_locked_out(site, message)` for each ticket that has ended, and then `on_change(tickets)`."""
+
+    def __init__(
+        self,
+        run_dir: Location,
+        on_change: Callable[[tuple[SiteTicket, ...]], None],
+        on_locked_out: Callable[[str, str], None],
+    ) -> None:
+        self._run_dir, self._on_change, self._on_locked_out = run_dir, on_change, on_locked_out
+        self._tickets: dict[str, SiteTicket] = {}
+        self._lookups = 0
+
+    def load(self) -> None:
+        """Read the tickets before the first call arrives. Raises OSError."""
+        self._apply({each.site: each for each in read_site_tickets(self._run_dir, time.time())})
+
+    async def follow(self, reserve: DescriptorReserve, on_error: Callable[[OSError | None], None]) -> None:
+        """Poll forever. While the directory cannot be read, the known tickets stay valid until they expire."""
+
+        def read() -> tuple[SiteTicket, ...]:
+            with reserve.lent():  # a site must not prevent its revocation by using up all descriptors
+                return read_site_tickets(self._run_dir, time.time(), self._tickets)
+
+        while True:
+            await asyncio.sleep(POLL_S)
+            known, self._lookups = self._tickets, 0
+            try:
+                found = await asyncio.to_thread(read)
+                on_error(None)
+            except OSError as error:
+                found = tuple(each.at(time.time()) for each in known.values())
+                on_error(error if known else None)
+            if self._tickets is known:  # otherwise a lookup has read something newer
+                self._apply({each.site: each for each in found})
+
+    async def look_up(self, site: str) -> None:
+        """Read one site's ticket now, because it may have been added since the last poll."""
+        self._lookups += 1
+        if self._lookups > LOOKUPS_MAX:
+            return
+        known = self._tickets.get(site)
+        ticket = await asyncio.to_thread(read_site_ticket, self._run_dir, site, time.time(), known)
+        if ticket is not None and self._tickets.get(site) == known:  # otherwise a poll has read something newer
+            self._apply(self._tickets | {site: ticket})
+
+    def _apply(self, tickets: dict[str, SiteTicket]) -> None:
+        if tickets == self._tickets:
+            return
+        before, self._tickets = self._tickets, tickets
+        for site in sorted(before | tickets):
+            old, new = before.get(site), tickets.get(site)
+            replaced = new is None or (old is not None and old.digest != new.digest)
+            if replaced or (new is not None and new != old and new.state != VALID):
+                self._on_locked_out(site, invalid_text(site, "" if new is None else new.state))
+        self._on_change(tuple(tickets.values()))

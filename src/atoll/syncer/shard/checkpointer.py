@@ -1,0 +1,143 @@
+"""Saves and loads one shard's files of checkpoints, in a thread of their own, so that no merge waits for them (R39)."""
+
+from __future__ import annotations
+
+import errno
+import shutil
+import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+
+from atoll.common.bucket import Location
+from atoll.errors import DamagedError
+from atoll.protocol.validation import one_line
+from atoll.storage.checkpoint_files import Tensors, file_of, prune, read_tensors, remove_files, write_tensors
+from atoll.syncer.machine.events import CheckpointFiles, Load, Loaded, Prune, Save, Saved, SaveFailed
+from atoll.syncer.open_files import reason_of
+from atoll.syncer.shard.merge_thread import MergeThread
+from atoll.syncer.shard.merger import Merger
+from atoll.syncer.shard.versions import State
+
+HELD_BYTES_MAX = 256 * 1024 * 1024
+"""Memory for parameters and momentum that merges have replaced before they were written."""
+SPARE_BYTES = 16 * 1024 * 1024
+"""Disk space that a checkpoint leaves for the tape."""
+LOADS_AT_ONCE = 4
+
+
+def _size_bytes(tensors: Tensors) -> int:
+    return sum(each.nbytes for each in tensors if each is not None)
+
+
+@dataclass(slots=True)
+class _Saving:
+    """A checkpoint in progress."""
+
+    action: Save
+    unwritten: dict[int, State]
+    """The fragments that are left, in the order of their next merges."""
+    hashes: list[str]
+    held_bytes: dict[int, int] = field(default_factory=dict)
+    """Size of the unwritten versions that only this checkpoint keeps in memory."""
+    size_bytes: int = 0
+
+
+class Checkpointer:
+    """Belongs to one shard. answer: receives the result of each Save."""
+
+    def __init__(
+        self,
+        run: Location,
+        shard: int,
+        merger: Merger,
+        thread: MergeThread,
+        answer: Callable[[Saved | SaveFailed], None],
+    ) -> None:
+        self._run, self._shard, self._merger, self._thread, self._answer = run, shard, merger, thread, answer
+        self._saving: _Saving | None = None
+
+    def save(self, action: Save, states: Mapping[int, State]) -> None:
+        """Begin to store these versions, instead of those of an earlier call."""
+        count = len(self._merger.grids)
+        ordered = dict(sorted(states.items(), key=lambda item: (item[0] - action.first) % count))
+        saving = self._saving = _Saving(action, ordered, [""] * count)
+        size_bytes = sum(_size_bytes(each.tensors(full=action.full)) for each in states.values())
+        self._thread.write(partial(self._check_space, size_bytes), partial(self._write_next, saving))
+
+    def replaced(self, fragment: int, new: State) -> None:
+        """Limit the memory of a slow checkpoint, which a merge has overtaken.
+
+        It then stores what a learner could give: the published values of its instant, with the newer momentum.
+        """
+        saving = self._saving
+        if saving is None or (old := saving.unwritten.get(fragment)) is None or saving.held_bytes.get(fragment):
+            return
+        size_bytes = old.theta.nbytes + old.momentum.nbytes
+        if fragment not in saving.held_bytes and sum(saving.held_bytes.values()) + size_bytes <= HELD_BYTES_MAX:
+            saving.held_bytes[fragment] = size_bytes
+        else:
+            saving.held_bytes[fragment] = 0
+            saving.unwritten[fragment] = State(new.theta, new.momentum, old.update, derived="theta")
+
+    def _check_space(self, size_bytes: int) -> None:
+        if isinstance(self._run, Path) and shutil.disk_usage(self._run).free < size_bytes + SPARE_BYTES:
+            raise OSError(errno.ENOSPC, f"the disk has less than {size_bytes + SPARE_BYTES:,} bytes free")
+
+    def _write_next(self, saving: _Saving, error: OSError | None) -> None:
+        name = saving.action.name
+        if saving is not self._saving:
+            return
+        if error is not None:
+            failed = SaveFailed(name, one_line(reason_of(error)), error.errno in (errno.ENOSPC, errno.EDQUOT))
+            self._saving = None
+            self._thread.write(partial(remove_files, self._run, name, self._shard), lambda _: self._answer(failed))
+        elif saving.unwritten:
+            fragment = next(iter(saving.unwritten))
+            saving.held_bytes.pop(fragment, None)
+            tensors = saving.unwritten.pop(fragment).tensors(full=saving.action.full)
+            self._thread.write(partial(self._write, saving, fragment, tensors), partial(self._write_next, saving))
+        else:
+            self._saving = None
+            self._answer(Saved(name, tuple(saving.hashes), saving.size_bytes, time.time()))
+
+    def _write(self, saving: _Saving, fragment: int, tensors: Tensors) -> None:
+        if tensors.momentum is not None and not (tensors.momentum[0] or tensors.momentum.any()):
+            tensors = tensors._replace(momentum=None)
+        saving.hashes[fragment] = write_tensors(file_of(self._run, saving.action.name, fragment, self._shard), tensors)
+        saving.size_bytes += _size_bytes(tensors)
+
+    def prune(self, action: Prune) -> None:
+        """Remove the files that the tape no longer names. After a failure, the next call removes them."""
+        self._thread.write(partial(prune, self._run, self._shard, action.newest, action.kept), lambda _: None)
+
+    def load(self, action: Load, then: Callable[[tuple[Loaded, dict[int, State]] | OSError], None]) -> None:
+        """Give up a checkpoint in progress, and read these. `then` receives the answer with the versions."""
+        self._saving = None
+        self._thread.write(partial(self._load, action), then)
+
+    def _load(self, action: Load) -> tuple[Loaded, dict[int, State]]:
+        states: dict[int, State] = {}
+        stored = [index for index, grid in enumerate(self._merger.grids) if grid.ranges]
+        with ThreadPoolExecutor(LOADS_AT_ONCE) as pool:
+            for checkpoint in action.checkpoints:
+                try:
+                    list(pool.map(partial(self._read, checkpoint, states), stored))
+                except DamagedError as error:
+                    return Loaded(action.turn, checkpoint.name, one_line(error.damage)), {}
+        return Loaded(action.turn), states
+
+    def _read(self, checkpoint: CheckpointFiles, states: dict[int, State], fragment: int) -> None:
+        """Replace a fragment in `states`, except for the momentum of an earlier checkpoint."""
+        momentum = states.pop(fragment).momentum if fragment in states else None
+        path, size = (
+            file_of(self._run, checkpoint.name, fragment, self._shard),
+            self._merger.grids[fragment].ranges[-1].stop,
+        )
+        tensors = read_tensors(path, checkpoint.hashes[self._shard][fragment], size, self._merger.allocate)
+        tensors = tensors if momentum is None else tensors._replace(momentum=momentum)
+        if (state := self._merger.restore(fragment, tensors, exact=checkpoint.exact[fragment])) is None:
+            raise DamagedError(f"{path} has values that are not finite")
+        states[fragment] = state

@@ -1,0 +1,34 @@
+"""examples/clusters/skypilot: the commands of both tasks, on this machine. No cloud has run them."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+import yaml
+
+from atoll.common.bucket import location_of
+from tests.launcher.looking import SCRIPT
+from tests.ports import free_port
+from tests.waiting import wait_for
+
+TASKS = Path(__file__).parents[2] / "examples" / "clusters" / "skypilot"
+URL = "s3://runs/first"
+
+
+@pytest.mark.slow
+def test_tasks__train_a_run_in_a_bucket(s3, start_python, start_atoll) -> None:
+    port, run = free_port(), location_of(URL)
+
+    def start(task: str, **environ: str):
+        line = yaml.safe_load((TASKS / f"{task}.yaml").read_text())["run"]
+        line = line.replace("~/atoll", sys.prefix).replace(":7700", f":{port}")
+        return start_python("-c", f"import os; os.execvp('bash', ['bash', '-c', {line!r}])", **environ)
+
+    syncer = start("syncer", RUN=URL, ADDRESS="127.0.0.1", STEPS="48")
+    wait_for((run / "listening.json").exists, "the syncer listens", of=syncer)
+    ticket = start_atoll("ticket", "add", URL, "spot").communicate()[0].splitlines()[-1]
+    learner = start("learner", ATOLL_JOIN=ticket, SCRIPT=str(SCRIPT), SKYPILOT_NUM_GPUS_PER_NODE="1")
+    assert (learner.wait(120), syncer.wait(60)) == (0, 0), learner.stdout.read()
+    assert (run / "model/model.safetensors").exists()
