@@ -5,9 +5,11 @@ from __future__ import annotations
 import importlib.util
 import io
 import json
+import os
 import re
 import runpy
 import shutil
+import signal
 import subprocess
 import sys
 from collections.abc import Callable
@@ -28,7 +30,8 @@ from tests.monitor.worlds import tape_of, write_tape
 from tests.reference.merge import merge_fragment
 from tests.simulation.random_plans import draw
 from tests.simulation.search import watched
-from tests.tapes import tape_path
+from tests.tapes import merged_slots, pids_of, tape_path
+from tests.waiting import wait_for
 
 ROOT = Path(__file__).parent.parent.parent
 
@@ -263,6 +266,29 @@ def test_it_fails_on_every_single_contribution_that_is_altered(run: Path, tmp_pa
         flip_byte(path)
     assert audit(target) is None
     assert len(kept) > 20
+
+
+@pytest.mark.slow
+def test_it_checks_the_join_between_two_terms(tmp_path: Path) -> None:
+    run = tmp_path / "run"
+    words = [sys.executable, "-m", "atoll", "run", "--learners", "2", "--steps", "2400", "--run", str(run)]
+    with subprocess.Popen([*words, "--keep-contributions", "--quiet", str(SCRIPT)]) as launcher:
+        wait_for(lambda: (run / "tape").exists() and len(merged_slots(run)) >= 8, "8 merges", of=launcher)
+        os.kill(pids_of(run)["syncer"], signal.SIGKILL)
+    assert (launcher.returncode, audit(run)) == (0, None)
+
+    def fails(kind: str, change: Callable[[dict[str, Any]], None]) -> str:
+        found = AUDIT.Run(run)
+        change([line for line in found.heads + found.lines if line["kind"] == kind][-1])
+        with pytest.raises(AUDIT.Differs) as caught:
+            AUDIT.redo_merges(found)
+        return str(caught.value)
+
+    assert "does not continue term 1" in fails("headline", lambda x: x["committed"][0]["versions"].pop())
+    assert "which it never had" in fails("recoveredline", lambda x: x.update(source=[9, 9]))
+    assert "does not continue with" in fails("recoveredline", lambda x: x["continues"].__setitem__(2, "f" * 32))
+    assert "not reported" in fails("recoveredline", lambda x: x.update(undone_merges=x["undone_merges"] + 1))
+    assert "before its fragment is recovered" in fails("recoveredline", lambda x: x.update(kind="noticeline"))
 
 
 def test_it_fails_on_a_changed_model(copy: Path) -> None:

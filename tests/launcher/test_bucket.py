@@ -122,4 +122,4 @@ def test_store_is_away__merges_wait__and_nobody_takes_over(s3, start_atoll, atol
 @pytest.mark.parametrize("wrong", ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "bucket"])
 def test_wrong_credentials__fail_at_the_start_in_one_line(s3, atoll, wrong: str) -> None:
     out = atoll("run", "--run", "s3://other/first" if wrong == "bucket" else URL, *TRAIN, code=2, **{wrong: "hunter2"})
-    assert (out.count("\n"), "the store answers" in out, "hunter2" in out) == (1, True, False)
+    assert (out.count("\n"), "the store returned" in out, "hunter2" in out) == (1, True, False)

@@ -56,7 +56,7 @@ def test_merge_that_nobody_has_received__is_undone__and_its_work_is_sent_again()
     world = ran(at_8_s("syncer dies", "committing"))
     [undone] = [line for line in world.records(RecoveredLine) if line.undone_merges]
     assert (undone.undone_merges, len(undone.returned), lost_tokens(world)) == (1, 3, 0)
-    assert has_notice(world, "no work is lost (undone merges, which no learner held: 1)")
+    assert has_notice(world, "no work is lost (merges undone because no reachable learner had them: 1)")
 
 
 def test_fragments__come_from_several_learners__but_not_over_a_thin_link() -> None:
@@ -70,7 +70,7 @@ def test_fragments__come_from_several_learners__but_not_over_a_thin_link() -> No
 @pytest.mark.slow
 def test_liar__is_passed_over(how: float) -> None:
     world = ran(at_8_s("lies", for_s=100, learner="a", factor=how), at_8_s("syncer dies", "committing"), steps=1200)
-    assert has_notice(world, "learner a uploaded values that do not match" if how == 2 else "a does not upload")
+    assert has_notice(world, "learner a uploaded a damaged copy" if how == 2 else "a is not uploading")
     assert not world.records(ReopenedLine)
 
 

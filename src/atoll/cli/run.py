@@ -62,7 +62,7 @@ class Run(RunOptions, IdleOptions, Shown):
         "Number of learners on this machine. Each runs the whole command. With --when-idle, the default is one per GPU."
     )
     run: Location | None = option(
-        "Directory of the run, or a bucket such as s3://BUCKET/PATH: new or empty, or with a run to continue. "
+        "Directory or bucket URL (s3://BUCKET/PATH) of the run. If it holds a run already, that run continues. "
         "Default: runs/<time>-<script>."
     )
     eval: str | None = option(

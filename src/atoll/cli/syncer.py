@@ -56,7 +56,7 @@ class SyncerCommand(RunOptions, Shown):
     """
 
     run: Location = required(
-        "Directory of the run, or a bucket such as s3://BUCKET/PATH: new or empty, or with a run to continue."
+        "Directory or bucket URL (s3://BUCKET/PATH) of the run. If it holds a run already, that run continues."
     )
     standby: bool = option(
         "Wait, and take the run over if its syncer fails. This machine must be in the run's --address.", False

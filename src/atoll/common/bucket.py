@@ -104,7 +104,7 @@ class BucketPath:
         except (exceptions.BaseError, ValueError, OSError) as error:
             codes = CODE.findall(str(error))
             answer = next((code for code, _ in codes if code), codes[0][1].strip() if codes else "")
-            reason = f"the store answers {answer}" if answer else "the store does not answer, or no credentials are set"
+            reason = f"the store returned {answer}" if answer else "the store is unreachable, or no credentials are set"
             raise OSError(errno.EAGAIN, reason, str(self)) from None
 
     # ------------------------------------------------------------ looking

@@ -2,7 +2,7 @@
 
     load the newest intact checkpoint -> fetch what the tape has newer from learners -> commit each fragment
 
-A fragment is merged again as soon as its line is stored. If nobody holds its newest version, it continues from the
+A fragment's merges resume as soon as its line is stored. If nobody holds its newest version, it continues from the
 newest that somebody holds. If no learner has survived, the whole run returns to the checkpoint.
 """
 
@@ -234,7 +234,9 @@ class Recovery:
         if len(others) == len(offers) or transfer.source.merges < best.merges:
             return False
         if self._holders.is_stuck(holder, replaceable=len(self._holders.offers(fragment)) > 1):
-            self._ctx.notice(f"learner {holder.member.session.name} does not upload its values, and is passed over")
+            self._ctx.notice(
+                f"learner {holder.member.session.name} is not uploading its copy of the model; skipping it"
+            )
             self._holders.pass_over(holder)
             return False
         # The patience doubles, so that equally slow learners do not keep each other from finishing.
@@ -278,7 +280,9 @@ class Recovery:
             self._commit(fragment, self._transfers.pop(fragment).source, name)
             return
         if not holder.wrong:
-            self._ctx.notice(f"learner {name} uploaded values that do not match the tape; check its memory")
+            self._ctx.notice(
+                f"learner {name} uploaded a damaged copy of the model; check its machine for faulty memory"
+            )
         holder.wrong.add(fragment)
         self._drop(fragment)
 
@@ -327,7 +331,9 @@ class Recovery:
         fetched, merges = sum(bool(line.learner) for line in lines), sum(line.undone_merges for line in lines)
         tokens = self._weighted([line.undone_tokens for line in lines])
         lost = f"{tokens:,.0f} merged tokens are lost" if tokens else "no work is lost"
-        undone = f"{lost} (undone merges, which no learner held: {merges})" if merges else "no merge is lost"
+        undone = (
+            f"{lost} (merges undone because no reachable learner had them: {merges})" if merges else "no merge is lost"
+        )
         return (
             f"the model is back after {(self._ctx.now_ns - self._began_ns) / 1e9:.1f} s, with {fetched} of "
             f"{len(lines)} fragments from learners; {undone}"

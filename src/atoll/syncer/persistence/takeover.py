@@ -65,8 +65,8 @@ def wait_for_last_syncer(run: Location, warn: Callable[[str], None]) -> int:
     while not watch.look():
         if time.monotonic() >= give_up_s:
             raise RunError(
-                f"the run in {run} is alive: its syncer is on {watch.term.host}; stop that one first, or wait for its "
-                "end with `atoll syncer --standby`"
+                f"the run in {run} is alive: its syncer is on {watch.term.host}; stop that syncer first, or use "
+                "`atoll syncer --standby` to take over if it fails"
             )
         if not warned:
             warn(f"the last syncer of {run} may still be running; waiting up to {LAST_SYNCER_S:.0f} s until it ends")
