@@ -13,6 +13,7 @@ import pytest
 from atoll.common.bucket import Location, location_of
 from atoll.storage.evaluations import read_evals
 from atoll.storage.records import GrantLine, RecoveredLine
+from atoll.storage.tape import is_closed
 from atoll.storage.terms import newest_number
 from tests.end_to_end.test_reconnect import lines_of
 from tests.launcher.looking import FAST, SCRIPT, merges
@@ -102,6 +103,35 @@ def test_standbys__replace_a_dead_and_a_frozen_syncer(s3, start_atoll, atoll, tm
     assert len(lines_of(run, GrantLine)) == 2
     assert sum(line.undone_tokens for line in lines_of(run, RecoveredLine)) == 0
     assert "3 terms join" in audit(run)
+
+
+@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP])
+def test_pause__while_the_syncer_fails__pauses_the_run(s3, start_atoll, atoll, tmp_path, fault: int) -> None:
+    run, addresses = location_of(URL), [f"127.0.0.1:{free_port()}" for _ in range(2)]
+    words = ("--run", URL, "--listen", addresses[0], "--address", ",".join(addresses), "--steps", "100000", *FAST)
+    first = start_atoll("syncer", *words, XDG_STATE_HOME=str(tmp_path / "first"))
+    start_atoll("syncer", "--run", URL, "--listen", addresses[1], "--standby")
+    wait_for((run / "listening.json").exists, "the syncer listens", of=first)
+    site = start_atoll("run", *TRAIN, ATOLL_JOIN=(run / "ticket").read_bytes().decode())
+    merges_go_on(run, 1, of=site)
+    first.send_signal(fault)
+    assert "is paused" in atoll("stop", URL, "--pause")
+    assert is_closed(run / "tape")
+    first.send_signal(signal.SIGCONT)
+    assert first.wait(60) == (2 if fault == signal.SIGSTOP else -signal.SIGKILL)
+    assert (is_closed(run / "tape"), (run / "request.json").exists()) == (True, False)
+
+
+def test_store_is_away_at_the_first_hello__the_learner_tries_again(s3, start_atoll) -> None:
+    run = location_of(URL)
+    first = start_atoll("syncer", "--run", URL, "--listen", f"127.0.0.1:{free_port()}", "--steps", "100000", *FAST)
+    wait_for((run / "listening.json").exists, "the syncer listens", of=first)
+    ticket = (run / "ticket").read_bytes().decode()
+    s3.send_signal(signal.SIGSTOP)
+    site = start_atoll("run", *TRAIN, ATOLL_JOIN=ticket)
+    assert any("the run cannot begin yet" in line for line in first.stdout)
+    s3.send_signal(signal.SIGCONT)
+    merges_go_on(run, 1, of=site)
 
 
 def test_store_is_away__merges_wait__and_nobody_takes_over(s3, start_atoll, atoll) -> None:

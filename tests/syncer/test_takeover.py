@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 from collections.abc import Callable
+from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from atoll.errors import RunError
+from atoll.cli import syncer
+from atoll.errors import FencedError, RunError
 from atoll.storage import terms
+from atoll.storage.run_directory import open_rundir
+from atoll.storage.site_tickets import SiteTicket, write_site_ticket
 from atoll.syncer.persistence import takeover
+from atoll.syncer.serving.ticket_watch import TicketWatch
 from tests.storage.fake_run import FakeRun
 
 
@@ -41,6 +48,7 @@ def clock(monkeypatch) -> Clock:
 @pytest.fixture
 def run(tmp_path):
     run = FakeRun(tmp_path / "run")
+    run.begin(0)
     yield run
     run.tape.close()
 
@@ -64,6 +72,57 @@ def test_idle_syncer__keeps_its_run(run, clock) -> None:
         takeover.wait_for_last_syncer(run.path, print)
     with pytest.raises(RunError, match="still waiting"):
         stand_by(run)
+
+
+def test_store_with_another_clock__makes_no_syncer_look_dead(run, clock, monkeypatch) -> None:
+    """The heartbeats are dated 1970, and the syncer's lock is on another machine."""
+    monkeypatch.setattr(takeover, "lock_of", lambda _: None)
+    monkeypatch.setattr(takeover, "is_written", lambda _: False)
+    clock.on_sleep = lambda: terms.os.utime(run.path / "terms/0000000001", (clock.now_s, clock.now_s))
+    clock.sleep(1)
+    assert takeover.is_running(run.path)
+    assert not takeover.keep_paused(run.path)
+    assert terms.newest_number(run.path) == 1
+
+
+def test_keep_paused__fences_a_frozen_syncer__and_no_standby_takes_over(run, clock) -> None:
+    assert takeover.keep_paused(run.path)
+    with pytest.raises(FencedError):
+        terms.check_term(run.path, terms.Term(1))
+    with pytest.raises(RunError, match="still waiting"):
+        stand_by(run)
+
+
+def test_keep_paused__loses_the_race_with_a_standby(run, clock, monkeypatch) -> None:
+    monkeypatch.setattr(takeover, "ended_term", lambda _: terms.Term(1))
+    terms.take_term(run.path, 2)
+    assert not takeover.keep_paused(run.path)
+
+
+def test_run_without_a_model__is_left_to_its_own_command(tmp_path, clock, capsys) -> None:
+    open_rundir(tmp_path, "new").take_term()
+    with pytest.raises(RunError, match="still waiting"):
+        takeover.stand_by(tmp_path, lambda: False, print)
+    assert capsys.readouterr().out.count("repeat the command that started it") == 1
+
+
+@pytest.mark.parametrize("wrapped", [False, True])
+def test_store_fails_during_a_takeover__the_standby_tries_again(run, clock, monkeypatch, wrapped: bool) -> None:
+    error: Exception = OSError(errno.EAGAIN, "the store is unreachable")
+    if wrapped:
+        cause, error = error, RunError("layout.json cannot be read")
+        error.__cause__ = cause
+    monkeypatch.setattr(syncer, "serve_term", Mock(side_effect=[error, 0]))
+    assert syncer.serve_as_standby(syncer.SyncerCommand(run=run.path, standby=True), None) == 0
+
+
+def test_store_fails_at_the_start__no_site_is_locked_out(run, monkeypatch) -> None:
+    write_site_ticket(run.path, SiteTicket("lab", "0" * 64, False, 0.0, "valid"))
+    monkeypatch.setattr(Path, "open", Mock(side_effect=OSError(errno.EAGAIN, "the store is unreachable")))
+    watch = TicketWatch(run.path, pytest.fail, pytest.fail)
+    with pytest.raises(BlockingIOError):
+        watch.load()
+    asyncio.run(watch.look_up("lab"))
 
 
 def test_paused_finished_or_missing_run__is_not_taken(run, clock, tmp_path) -> None:

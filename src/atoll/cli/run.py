@@ -36,7 +36,7 @@ from atoll.storage.evaluations import EvalLine, read_evals
 from atoll.storage.run_directory import TAPE_FOLDER, open_rundir, owner_of, read_settings, remove_run
 from atoll.storage.tape import TapeReader
 from atoll.syncer.options import new_run_id
-from atoll.syncer.persistence.takeover import wait_for_last_syncer
+from atoll.syncer.persistence.takeover import ended_term, wait_for_last_syncer
 from atoll.syncer.serving.credentials import local_host, write_ticket
 
 SHUTDOWN_TIMEOUT_S = 8.0
@@ -263,6 +263,7 @@ def local_run(
         shutdown_timeout_s=options.shutdown_timeout,
         show=console.show,
         follow=follow,
+        has_model=lambda: console.view.seeded,
         follow_every_s=poll_s(run_dir, 0.0),
     )
 
@@ -286,6 +287,9 @@ def report(run_dir: Location, console: Console, code: int, ended: set[str]) -> i
         return code
     if console.view.phase == "over":
         code = EXIT_OVER  # a signal came too late to pause it
+    if code and ended_term(run_dir) is None:
+        console.show(f"the run continues with another syncer; to pause it:  atoll stop {run_dir} --pause")
+        return code
     summary = close_run(run_dir, console.view, end="paused" if code else "finished")
     console.closing(closing_lines(run_dir, summary, console.view), summary)
     if code:

@@ -15,9 +15,10 @@ from atoll.protocol.config import choice
 from atoll.storage.operator_requests import answered, ask
 from atoll.storage.records import SettingsLine
 from atoll.storage.run_directory import TAPE_FOLDER
-from atoll.storage.tape import TapeReader, is_written, past_of
+from atoll.storage.tape import TapeReader, past_of
 from atoll.syncer.machine.tuning import RESCALED, SWITCH, TUNABLE, described, in_force, length_in, tuned
 from atoll.syncer.persistence.bootstrap import resumed_run
+from atoll.syncer.persistence.takeover import is_running
 
 POLL_S = 0.1
 ANSWER_S = 30.0
@@ -51,7 +52,7 @@ def main(options: Set) -> int:
             f"the run in {run} has not begun, because no learner has joined; set its options when you start it"
         )
     standing = past_of(tape, opened.config.norm_steps_max).standing.record()
-    if standing.phase == "over" or not is_written(tape):
+    if standing.phase == "over" or not is_running(tape.parent):
         remedy = "settings can only change while it is running"
         if any(length := length_in(changes)):
             given = " ".join(f"--{unit} {value}" for unit, value in length._asdict().items() if value)

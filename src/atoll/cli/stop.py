@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from atoll.cli import arguments
@@ -18,7 +19,8 @@ from atoll.launcher.preflight import is_over
 from atoll.launcher.process_registry import LAUNCHER, registered
 from atoll.storage.operator_requests import answered, ask_to_stop
 from atoll.storage.run_directory import TAPE_FOLDER, read_settings
-from atoll.storage.tape import is_closed, is_written
+from atoll.storage.tape import is_closed
+from atoll.syncer.persistence.takeover import is_running, keep_paused
 
 POLL_S = 0.1
 EXIT_FAILED = 1
@@ -44,7 +46,7 @@ def main(options: Stop) -> int:
     shards = read_settings(run).get("shards", 1)
     if is_over(run):
         raise RunError(f"the run in {run} is over; its model is in {run / MODEL}")
-    running = is_written(run / TAPE_FOLDER) or any(each.alive for each in registered(run).values())
+    running = runs_here(run) or is_running(run)
     if options.pause and not running:
         raise RunError(f"the run in {run} is not running; the command that started it continues it")
     if shards != 1 and not running:
@@ -56,7 +58,7 @@ def main(options: Stop) -> int:
     ask_to_stop(run)
     if running:
         print(f"stopping the run in {run}; learners upload their remaining work", flush=True)
-        wait_for_end(run)
+        wait_while(run, lambda: runs_here(run) or is_running(run))
     else:
         end_without_learners(run)
     return report_end(run)
@@ -68,11 +70,12 @@ def pause(run: Location) -> None:
     if launcher is not None and launcher.alive:
         with contextlib.suppress(ProcessLookupError):
             os.kill(launcher.pid, signal.SIGTERM)
-        wait_for_end(run)
-    if not is_closed(run / TAPE_FOLDER) and is_written(run / TAPE_FOLDER):
+        wait_while(run, lambda: launcher.alive)
+    if not is_closed(run / TAPE_FOLDER):
         ask_to_stop(run, pause=True)
-        wait_for_end(run)
+        wait_while(run, lambda: not keep_paused(run))
         answered(run)  # a syncer that has died must not leave the request to the next one
+    wait_while(run, lambda: runs_here(run))
 
 
 def end_without_learners(run: Location) -> None:
@@ -84,9 +87,14 @@ def end_without_learners(run: Location) -> None:
         raise RunError((done.stdout.splitlines() or [f"the syncer ended with status {done.returncode}"])[-1])
 
 
-def wait_for_end(run: Location) -> None:
-    """Wait until the syncer, and all processes on this machine, have ended."""
-    while any(each.alive for each in registered(run).values()) or is_written(run / TAPE_FOLDER):
+def runs_here(run: Location) -> bool:
+    """Return whether the run has processes on this machine."""
+    return any(each.alive for each in registered(run).values())
+
+
+def wait_while(run: Location, condition: Callable[[], bool]) -> None:
+    """Poll the run's store until the condition is false."""
+    while condition():
         time.sleep(poll_s(run, POLL_S))
 
 

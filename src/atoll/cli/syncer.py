@@ -12,15 +12,15 @@ from functools import partial
 from atoll.cli.arguments import command
 from atoll.cli.console import Console, Shown, console_for, remember, warn
 from atoll.common.allocator import tune_allocator
-from atoll.common.bucket import Location, local_folder
+from atoll.common.bucket import Location, is_unreachable, local_folder
 from atoll.common.limits import COUNT_MAX
 from atoll.common.options import advanced, option, required
 from atoll.common.priority import yield_to_training
 from atoll.common.units import quantity
-from atoll.errors import ConfigError, FencedError, NothingMergedError
+from atoll.errors import AtollError, ConfigError, FencedError, NothingMergedError
 from atoll.launcher.options import USUAL, RunOptions
 from atoll.launcher.preflight import check_port, check_run_dir, is_over, where_to_listen
-from atoll.launcher.process_registry import read_listening, register_syncer, report_listening
+from atoll.launcher.process_registry import read_listening, register_syncer, report_listening, unregister_syncer
 from atoll.protocol.channel import addresses_in, format_address, is_loopback, is_url, parse_address, websocket_port
 from atoll.protocol.config import Length, Method, settings_of
 from atoll.protocol.ticket import JOIN, TICKET_FILE, Ticket
@@ -97,12 +97,13 @@ def serve_as_standby(options: SyncerCommand, longer: Length | None) -> int:
         warn("learners that join with a ticket cannot find a standby; restart the run with --address SYNCER,STANDBY")
     set_ready = serve_metrics(options, console)
     while (term := stand_by(run, partial(is_over, run), console.announce)) is not None:
-        if is_over(run):
-            return report_over(run)
         try:
-            return serve_term(options, console, term, set_ready)
-        except FencedError as error:
-            warn(str(error))
+            return report_over(run) if is_over(run) else serve_term(options, console, term, set_ready)
+        except (AtollError, OSError) as error:
+            if not (isinstance(error, FencedError) or is_unreachable(error)):
+                raise
+            warn(str(error) if isinstance(error, FencedError) else f"the store of {run} has failed; trying again")
+        unregister_syncer(run)
         set_ready(False)
         console = console_for(options)
     print(over_text(run))
@@ -126,10 +127,13 @@ def serve_term(
         code = serve(syncer_options)
     if code:
         console.announce(f"the run is paused; the same command continues it, and so does --run {run}")
-    else:
-        store_ticket(run, TICKET_OVER)
-    summary = close_run(run, console.view, end="paused" if code else "finished")
-    console.closing(closing_lines(run, summary, console.view), summary)
+    try:
+        if not code:
+            store_ticket(run, TICKET_OVER)
+        summary = close_run(run, console.view, end="paused" if code else "finished")
+        console.closing(closing_lines(run, summary, console.view), summary)
+    except BlockingIOError as error:  # the exit status must still tell the launcher how the run ended
+        warn(f"the summary of {run} cannot be written ({error.strerror})")
     return code
 
 

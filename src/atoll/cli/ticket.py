@@ -28,6 +28,7 @@ from atoll.storage.site_tickets import (
     write_site_ticket,
 )
 from atoll.storage.tape import is_written
+from atoll.syncer.persistence.takeover import keep_paused
 from atoll.syncer.serving.credentials import new_token, store_ticket
 
 
@@ -118,7 +119,7 @@ def revoke(options: Revoke) -> int:
 def replace_first_ticket(run: Location) -> None:
     """Give the owner a new token. The certificate stays, and with it the tickets of all sites."""
     first = ticket_in(run)
-    if is_written(run / TAPE_FOLDER):
+    if is_written(run / TAPE_FOLDER) or not keep_paused(run):
         raise RunError(
             f"the run's own learners and shards use the owner's ticket; first pause the run: atoll stop {run} --pause"
         )

@@ -309,6 +309,11 @@ def is_bucket(text: str) -> bool:
     return text.partition("://")[0] in CREDENTIALS and "://" in text
 
 
+def is_unreachable(error: BaseException) -> bool:
+    """Return whether an error, or its cause, comes from a store that may work again later."""
+    return isinstance(error, BlockingIOError) or (error.__cause__ is not None and is_unreachable(error.__cause__))
+
+
 def poll_s(path: Location, usual_s: float) -> float:
     """Return the time between two looks at a store. Each request to a bucket costs money."""
     return usual_s if isinstance(path, Path) else max(usual_s, POLL_MIN_S)

@@ -89,6 +89,7 @@ class LocalRun:
     tracker: Child | None = None
     follow: Callable[[], object] = lambda: None
     follow_every_s: float = 0.0
+    has_model: Callable[[], bool] = lambda: False
     lender: Lender | None = None
     signals: Signals = field(default_factory=Signals)
     _strangers: frozenset[int] = field(default_factory=lambda: frozenset(keeper.descendants(os.getpid())))
@@ -115,8 +116,6 @@ class LocalRun:
                         child.start()
                 if self.syncer is not None:
                     self._await_syncer(self.syncer, before_ns)
-                    # After a failure, a standby elsewhere may be faster than the restart.
-                    self.syncer.command = [*self.syncer.command, "--standby"]
                 if self.tracker is not None:
                     self.tracker.start()
                 while (code := self._look()) is None:
@@ -204,6 +203,8 @@ class LocalRun:
         if code == EXIT_WRONG and syncer.backoff.quick >= SYNCER_TRIES:  # the syncer's last line says what to change
             self._pause(EXIT_WRONG)
             raise RunError(syncer.last_error())
+        if self.has_model() and "--standby" not in syncer.command:
+            syncer.command = [*syncer.command, "--standby"]  # a standby elsewhere may be faster than the restart
         self._restart(syncer, lasting=True)
         return None
 

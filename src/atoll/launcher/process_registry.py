@@ -87,6 +87,13 @@ def register_syncer(run_dir: Location) -> None:
     register(run_dir, {**living, SYNCER: os.getpid()})
 
 
+def unregister_syncer(run_dir: Location) -> None:
+    """Remove this process from the file, once another syncer has taken over."""
+    living = {name: each.pid for name, each in registered(run_dir).items() if each.alive}
+    if living.pop(SYNCER, None) == os.getpid():
+        register(run_dir, living)
+
+
 def report_listening(run_dir: Location, where: Listening) -> None:
     """Write the syncer's address to LISTENING_FILE."""
     for place in dict.fromkeys([run_dir, local_folder(run_dir)]):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import secrets
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 import msgspec
@@ -71,13 +71,14 @@ class CheckpointReader:
             rows.append(row._replace(update_hash=payload_identity(update, cuts), exact=False))
         return replace(checkpoint, fragments=tuple(rows))
 
-    def export(self, checkpoint: Checkpoint) -> Location:
-        """Write model/ and return the path of the model."""
+    def export(self, checkpoint: Checkpoint, fence: Callable[[], None] = lambda: None) -> Location:
+        """Write model/ and return the path of the model. fence: raises if the old file must not be replaced."""
 
         def finals() -> Iterator[FinalFragment]:
             for row, fragment in zip(checkpoint.fragments, self._layout.fragments, strict=True):
                 theta, cuts = self.values(checkpoint, fragment.index, published=False), Grid(fragment, "fp32").cuts
                 yield FinalFragment(row.version, theta, payload_identity(theta.data.cast("B"), cuts))
+            fence()
 
         return export_model(self._run / "model", self._config.run_id, self._layout, finals())
 

@@ -59,7 +59,8 @@ def write_site_ticket(run_dir: Location, ticket: SiteTicket) -> None:
 def read_site_ticket(run_dir: Location, site: str, now_s: float, known: SiteTicket | None = None) -> SiteTicket | None:
     """Return a site's ticket with its state at Unix time `now_s`, or None if it has none.
 
-    known: the ticket as last read. It stands in during an I/O error, which must not lock a site out.
+    known: the ticket as last read. It stands in during an I/O error, which must not lock a site out. Without it,
+    an unreachable store raises BlockingIOError.
     """
     damaged = SiteTicket(site, "", True, 0.0, DAMAGED)
     path = run_dir / SITES_FOLDER / f"{site}.json"
@@ -71,7 +72,9 @@ def read_site_ticket(run_dir: Location, site: str, now_s: float, known: SiteTick
         check(ticket)
     except (msgspec.DecodeError, WireError, RecursionError, PermissionError):
         return damaged
-    except OSError:
+    except OSError as error:
+        if known is None and isinstance(error, BlockingIOError):
+            raise
         ticket = known or damaged
     return ticket.at(now_s) if 0 <= ticket.expires_s <= EXPIRES_MAX_S else damaged
 

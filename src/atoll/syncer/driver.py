@@ -200,15 +200,19 @@ class SyncerServer:
     def _open_tape(self) -> None:
         rundir, self.term = self._bootstrap.open_directory()
         self._inode = rundir.path.stat().st_ino if isinstance(rundir.path, Path) else 0
-        fence = partial(terms.check_term, rundir.path, self.term)
-        tape = Tape(rundir.tape, self.term.number, self.term.holder, self._bootstrap.past, fence=fence)
+        self._fence = partial(terms.check_term, rundir.path, self.term)
+        tape = Tape(rundir.tape, self.term.number, self.term.holder, self._bootstrap.past, fence=self._fence)
         self._tape_writer = TapeWriter(tape, MergeThread(self._reserve, self._fail), self._show)
 
     def _end_term(self) -> None:
         """Close the tape. After a pause or the end, release the run first: a free lock would call a standby."""
+        run = self._options.run_dir
         try:
             if self._done.done() and not self._done.exception() and self._done.result() != AGAIN:
-                terms.release(self._options.run_dir, self.term)
+                self._fence()
+                if (request := operator_requests.asked(run)) is not None and request.pause:
+                    operator_requests.answered(run)
+                terms.release(run, self.term)
         except OSError as error:
             self._show(f"the end of this syncer cannot be recorded, so a standby may take over: {reason_of(error)}")
         finally:
@@ -354,12 +358,13 @@ class SyncerServer:
     async def _answer(self, request: operator_requests.Request) -> None:
         """Handle a request. It is removed only once its answer is stored, so that no crash can lose it."""
         remove = partial(operator_requests.answered, self._options.run_dir)
-        if request.pause or self._machine is None:
-            await asyncio.to_thread(remove)
-            if request.pause:
+        if request.pause:  # `_end_term` removes it, so a standby that takes over meanwhile pauses too
+            if not self._exit_status:
                 self._pause(signal.SIGTERM, "atoll stop --pause")
-            else:
-                self._finish(0)
+            return
+        if self._machine is None:
+            await asyncio.to_thread(remove)
+            self._finish(0)
             return
         if request.note:
             self._notice(one_line(request.note))
@@ -479,7 +484,12 @@ class SyncerServer:
 
     def _open_run(self, stream: Stream) -> None:
         """Start the run if this Hello can be the first, which decides the layout."""
-        result = self._bootstrap.open_run(stream.hello)
+        try:
+            result = self._bootstrap.open_run(stream.hello)
+        except BlockingIOError as error:
+            self._log_once.report("the run cannot begin yet", error)
+            stream.close()  # the learner tries again
+            return
         if not isinstance(result, Opened):
             stream.send(result)
             stream.close()
@@ -608,7 +618,7 @@ class SyncerServer:
                 return ""
             if found[-1].name != self._exported:
                 reader = CheckpointReader(self._options.run_dir, self._opened.config, self._opened.layout)
-                await asyncio.to_thread(reader.export, found[-1])
+                await asyncio.to_thread(reader.export, found[-1], self._fence)
                 self._exported = found[-1].name
             return str(self._bootstrap.rundir.model / FILE)
 

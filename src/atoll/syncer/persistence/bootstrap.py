@@ -127,7 +127,7 @@ class Bootstrap:
         self.resumed = None
 
     def open_run(self, hello: Hello) -> Opened | Refuse:
-        """Return the run that fits this learner's model, or the reason for refusing it."""
+        """Return the run that fits this learner's model, or a refusal. Raises BlockingIOError if the store is away."""
         refusal = self._refusal(hello)
         if refusal is not None:
             return refusal
@@ -150,6 +150,8 @@ class Bootstrap:
             memory_for_contributions(self._options.memory_bytes, config, layout)
             self.rundir.write_settings(config.to_dict())
             self.rundir.write_layout(layout)
+        except BlockingIOError:
+            raise
         except (AtollError, OSError) as error:
             return Refuse("layout", f"{CANNOT_START}{error}")
         return Opened(config, layout, self._warnings(config, layout, length))

@@ -13,28 +13,27 @@ from concurrent.futures import ThreadPoolExecutor
 
 from atoll.common.atomic_files import QUIET_S, is_claimed
 from atoll.common.bucket import BucketPath, Location, poll_s
-from atoll.errors import RunError
+from atoll.common.limits import COUNT_MAX
+from atoll.errors import FencedError, RunError
 from atoll.storage.run_directory import TAPE_FOLDER
-from atoll.storage.tape import lock_of
-from atoll.storage.terms import TERMS_FOLDER, Term, newest_term
+from atoll.storage.tape import is_written, lock_of, past_of
+from atoll.storage.terms import TERMS_FOLDER, Term, newest_term, take_term
 from atoll.syncer.persistence.log_once import LogOnce
 
 BEAT_S = 2.0
 """Time between two heartbeats of a syncer."""
 POLL_S = 0.1
-SKEW_S = 300.0
-"""A heartbeat that is older than this by the store's clock needs no watching."""
 LAST_SYNCER_S = 20.0
 RACES, RACERS = 3, 4
 
 
 class TermWatch:
-    """Follows the newest term of a run. Silence is measured by this machine's clock."""
+    """Follows the newest term of a run. Silence is timed here, because the store's clock may differ from ours."""
 
     def __init__(self, run: Location) -> None:
         self._run = run
         self.term = Term(0, released=True)
-        self._beat_s, self._since_s = 0.0, time.monotonic()
+        self.beat_s, self._since_s = 0.0, time.monotonic()
 
     def look(self) -> bool:
         """Read the newest term, and return whether its syncer is gone. Raises OSError."""
@@ -42,12 +41,11 @@ class TermWatch:
         try:
             found = newest_term(self._run) or (Term(0, released=True), 0.0)
         except OSError:
-            self._beat_s = -1.0  # the syncer may be cut off too, and gets its full time when the store is back
+            self.beat_s = -1.0  # the syncer may be cut off too, and gets its full time when the store is back
             raise
-        is_old = not self._beat_s and time.time() - found[1] > SKEW_S
-        if found != (self.term, self._beat_s):
-            (self.term, self._beat_s), self._since_s = found, time.monotonic()
-        return self.term.released or is_old or asked_s >= self._since_s + QUIET_S or self._has_ended_here()
+        if found != (self.term, self.beat_s):
+            (self.term, self.beat_s), self._since_s = found, time.monotonic()
+        return self.term.released or asked_s >= self._since_s + QUIET_S or self._has_ended_here()
 
     def _has_ended_here(self) -> bool:
         """Return whether the syncer ran on this machine, and no longer holds its lock."""
@@ -57,6 +55,33 @@ class TermWatch:
     def sleep(self) -> None:
         """Wait for the next look."""
         time.sleep(poll_s(self._run, POLL_S))
+
+
+def ended_term(run: Location) -> Term | None:
+    """Return the newest term once its syncer is gone, or None at its first sign of life. Takes up to QUIET_S."""
+    watch, first = TermWatch(run), None
+    while not watch.look():
+        first = first or (watch.term, watch.beat_s)
+        if first != (watch.term, watch.beat_s):
+            return None
+        watch.sleep()
+    return watch.term
+
+
+def is_running(run: Location) -> bool:
+    """Return whether a syncer serves the run, or is about to."""
+    return is_written(run / TAPE_FOLDER) or ended_term(run) is None
+
+
+def keep_paused(run: Location) -> bool:
+    """Keep standbys and frozen syncers from continuing a run. Return False, and do nothing, if its syncer is alive."""
+    term = ended_term(run)
+    if term is not None and not term.released:
+        try:
+            take_term(run, term.number + 1, released=True)
+        except FencedError:
+            return False
+    return term is not None
 
 
 def wait_for_last_syncer(run: Location, warn: Callable[[str], None]) -> int:
@@ -78,30 +103,33 @@ def wait_for_last_syncer(run: Location, warn: Callable[[str], None]) -> int:
 def stand_by(run: Location, is_over: Callable[[], bool], show: Callable[[str], None]) -> int | None:
     """Wait until the run's syncer has failed, and return its term; None once the run is over.
 
-    A run that has not begun, or is paused, is left to the command that starts it. Raises RunError for a store on which
-    two syncers could take the same term.
+    A run that is paused, or has no model yet, is left to the command that starts it: only that knows its options.
+    Raises RunError for a store on which two syncers could take the same term.
     """
-    watch, log, shown = TermWatch(run), LogOnce(show), None
+    watch, log, shown, had_failed = TermWatch(run), LogOnce(show), None, False
     while True:
         try:
             gone, term = watch.look(), watch.term
             if term.number and (shown is None or not shown.number) and isinstance(run, BucketPath):
                 check_races(run)
-            if gone and not term.released:
+            failed = gone and not term.released
+            if failed and past_of(run / TAPE_FOLDER, COUNT_MAX).standing.committed.model():
                 show(f"syncer {term.number} on {term.host} is gone; this one takes over")
                 return term.number
             if term != shown and term.number and term.released and is_over():
                 return None
-            if term != shown:
-                show(f"standing by: {_state_of(term)}")
-            shown = term
+            if (term, failed) != (shown, had_failed):
+                show(f"standing by: {_state_of(term, failed=failed)}")
+            shown, had_failed = term, failed
             log.report("the run cannot be read", None)
         except OSError as error:
             log.report("the run cannot be read", error)
         watch.sleep()
 
 
-def _state_of(term: Term) -> str:
+def _state_of(term: Term, *, failed: bool) -> str:
+    if failed:
+        return "the syncer failed before the run had a model; repeat the command that started it"
     if not term.number:
         return "the run has not begun"
     return "the run is paused" if term.released else f"syncer {term.number} on {term.host} holds the run"

@@ -58,7 +58,10 @@ class TicketWatch:
         if self._lookups > LOOKUPS_MAX:
             return
         known = self._tickets.get(site)
-        ticket = await asyncio.to_thread(read_site_ticket, self._run_dir, site, time.time(), known)
+        try:
+            ticket = await asyncio.to_thread(read_site_ticket, self._run_dir, site, time.time(), known)
+        except BlockingIOError:
+            return
         if ticket is not None and self._tickets.get(site) == known:  # otherwise a poll has read something newer
             self._apply(self._tickets | {site: ticket})
 
