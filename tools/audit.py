@@ -381,6 +381,7 @@ class Fragment:
         self.run, self.p, self.trained, self.cuts = run, p, run.trained[p], run.cuts[p]
         self.version, self.values, self.slot, self.lost = tuple(row[0]), Values(row[2]), 0, False
         self.momentum = None  # until a kept base shows what was loaded
+        self.estimated = False  # whether values came from a learner, whose momentum the syncer can only estimate
         self.momenta = set(self.ranges(torch.zeros(self.cuts[-1])))
         self.sources = {tuple(x["source"]) for x in run.kind("recoveredline") if x["fragment"] == p}
         self.sources |= {tuple(x["sources"][p]) for x in run.kind("reopenedline")}
@@ -403,7 +404,7 @@ class Fragment:
         """A recovery or a rollback: `row` continues with the values of version `source`."""
         (version, _, told, exact, merges, _), source = row, tuple(source)
         must(source in self.earlier, f"{where}: fragment {self.p} returns to version {source}, which it never had")
-        same = tuple(version) == source == self.version
+        same = tuple(version) == self.version and (source == self.version or self.values[:2] == (told, merges))
         must(
             same or (tuple(version) > self.version and version[1] == self.version[1] + 1), f"{where}: a version repeats"
         )
@@ -431,7 +432,8 @@ class Fragment:
         files = sorted((self.run.dir / f"contributions/slot-{slot:08d}").glob("base.*"))
         kept = whole(files, "base", self.trained, self.cuts[-1])[0]
         self.check_theta(kept["theta"], f"the base of slot {slot}")
-        must(self.momenta.issuperset(self.ranges(kept["momentum"])), f"slot {slot}: the run never had this momentum")
+        known = self.estimated or self.momenta.issuperset(self.ranges(kept["momentum"]))
+        must(known, f"slot {slot}: the run never had this momentum")
         return kept["theta"], kept["momentum"], self.values.shadow if self.values.thetas else kept["theta"]
 
     def merge(self, line, gain, seen):
@@ -474,6 +476,7 @@ def redo_recovery(line, fragment, merged, seen):
     """Contributions that are returned to their learners no longer count as merged."""
     where, before = f"line {line['i']}", fragment.values.merges
     fragment.return_to(line["source"], line["continues"], where)
+    fragment.estimated |= bool(line["learner"])
     must(before - fragment.values.merges == line["undone_merges"] >= 0, f"{where}: undone merges are not reported")
     for outcome in line["returned"]:
         key = (*outcome["id"][0], outcome["id"][2])

@@ -3,7 +3,7 @@
     python -m benchmarks.speedup.takeovers
 
 Four equal machines train the tiny GPT in virtual time. Three times, just before a checkpoint is due, the syncer's
-machine is lost and a standby takes over. It continues with the checkpoint's momentum, or for comparison with none.
+machine is lost and a standby takes over. It estimates the momentum, or for comparison begins without one.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from unittest.mock import patch
 from atoll.protocol.config import INTERVAL
 from atoll.simulator.world import World
 from atoll.storage.records import RecoveredLine
-from atoll.syncer.machine import checkpoints
+from atoll.syncer.machine import checkpoints, recovery
+from atoll.syncer.machine.events import Estimate
 from benchmarks.common import circumstances, write
 from benchmarks.speedup.results import FLEETS, RECIPES, spread, task_of
 from benchmarks.speedup.trial import STEP_NS, Trial, decoupled
-from tests.reference.tensor_models import TensorMerger
 
 ROUND_NS = INTERVAL * STEP_NS
 TAKEOVER_ROUNDS = (9.5, 19.5, 29.5)
@@ -49,13 +49,12 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--lr", type=float, default=RECIPES["gpt"].lr)
     args = parser.parse_args()
-    calm, stale = ([loss(seed, args.lr, takeovers=each) for seed in range(args.seeds)] for each in (False, True))
-    state_of = TensorMerger.state_of
-    with patch.object(TensorMerger, "state_of", lambda self, index, payload, _: state_of(self, index, payload, None)):
+    calm, estimated = ([loss(seed, args.lr, takeovers=each) for seed in range(args.seeds)] for each in (False, True))
+    with patch.object(recovery, "estimate_momentum", lambda *_: Estimate(0.0, 0.0)):
         fresh = [loss(seed, args.lr, takeovers=True) for seed in range(args.seeds)]
     changes = {
         name: spread([100 * (each / base - 1) for each, base in zip(losses, calm, strict=True)], "+.2f")
-        for name, losses in (("stale_momentum_percent", stale), ("no_momentum_percent", fresh))
+        for name, losses in (("estimated_momentum_percent", estimated), ("no_momentum_percent", fresh))
     }
     write("takeovers", circumstances() | {"lr": args.lr, "undisturbed": spread(calm, ".4f")} | changes)
 

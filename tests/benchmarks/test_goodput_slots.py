@@ -96,7 +96,7 @@ class Schedule:
         except NoProgress:
             pytest.fail(f"seed {seed} does not end")
         pairs = zip(self.moments, self.moments[1:], strict=False)
-        self.moments = [self.moments[0], *(now for before, now in pairs if now.matters(before))]
+        self.moments = [*self.moments[:1], *(now for before, now in pairs if now.matters(before))]
 
     def _watched(self, event: SyncerEvent, *, now_ns: int) -> list[SyncerAction]:
         self._now, self._event, self._seen = now_ns, event, False

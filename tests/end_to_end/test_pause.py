@@ -32,6 +32,7 @@ def test_syncer__paused_by_a_signal__resumed__and_stopped_for_good(start: Start,
     merged = len(merged_slots(run))
 
     syncer = start("syncer", settings=SETTINGS, port=port, resume=True)
+    syncer.expect("listening")
     wait_for(lambda: len(merged_slots(run)) >= 4, "merges after the pause")
     assert main(["stop", str(run)]) == 0
     assert syncer.wait() == 0

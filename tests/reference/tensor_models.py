@@ -16,7 +16,7 @@ from atoll.learner.pytorch.backend import TorchBackend
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Announce
 from atoll.protocol.quantized import encode_range
-from atoll.syncer.machine.events import ContributionArrived, Merge
+from atoll.syncer.machine.events import ContributionArrived, Estimate, Merge
 from atoll.syncer.shard.arrivals import inspect_range, sketch_of, tensor_norms
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.codec import encode_fragment, refill
@@ -146,10 +146,13 @@ class TensorMerger:
         self.wire = Wire(layout)
         """Counts the quantized updates."""
 
-    def state_of(self, fragment: int, payload: Tensor, loaded: State | None) -> State:
+    def state_of(self, fragment: int, payload: Tensor, loaded: State | None, how: Estimate) -> State:
         """Version 0 of a fragment, or one that was recovered."""
         theta = self._decode(payload, fragment)
-        return State(theta, torch.zeros_like(theta) if loaded is None else loaded.momentum, payload)
+        if loaded is None:
+            return State(theta, torch.zeros_like(theta), payload)
+        size = self._layout.fragments[fragment].parameters.size
+        return State(theta, how.kept * loaded.momentum[:size] + how.moved * (loaded.theta - theta)[:size], payload)
 
     def _decode(self, data: Tensor, fragment: int) -> Tensor:
         """Return parameters and buffers as fp32 [P]. Buffers travel in fp32 (R29)."""

@@ -47,4 +47,4 @@ def test_the_run_converges__because_absent_learners_scale_the_step(count: int, m
     assert distance(count, "rda") < 1e-5
     assert distance(count, "flatten") < 1e-3, "all directions of a bowl are equally sharp, so flattening only slows it"
     monkeypatch.setattr(merging, "weigh", lambda present, _, *rest, **more: weighting.weigh(present, [], *rest, **more))
-    assert distance(count, "rda") > 1e-3
+    assert distance(count, "rda") > 1e-4

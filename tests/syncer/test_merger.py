@@ -14,6 +14,7 @@ from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import ContributionId, SessionId, Version
 from atoll.storage.checkpoint_files import Tensors, read_tensors, write_tensors
 from atoll.syncer.machine.events import Input, Merge, OuterRates
+from atoll.syncer.machine.weighting import estimate_momentum
 from atoll.syncer.shard.arrivals import inspect_range, tensor_norms
 from atoll.syncer.shard.merger import Merger, Sent
 from atoll.syncer.shard.versions import State
@@ -225,3 +226,19 @@ def test_scratch_files__give_the_same_bits__and_have_no_names(tmp_path) -> None:
     sent = [bench.sent(1, 1.0)]
     expected, bench.merger = bench.merge(sent), Merger(bench.config, bench.layout, ThreadPool(1), folder=tmp_path)
     assert (bench.merge(sent), list(tmp_path.iterdir())) == (expected, [])
+
+
+@pytest.mark.parametrize(("merges", "error_max"), [(1, 1e-5), (10, 0.15)])
+def test_estimated_momentum__is_exact_after_one_merge__and_follows_a_steady_drift(
+    merges: int, error_max: float
+) -> None:
+    bench = Bench(payload="fp32", merge="rda")
+    bench.merge([bench.sent(1, 1.0)])
+    saved = bench.adopt()
+    for n in range(merges):
+        bench.merge([bench.sent(2, 1.0)], n + 2)
+        lost = bench.adopt()
+    found = bench.merger.restore(0, Tensors(lost.theta.copy()))
+    bench.merger.estimate_momentum(0, found, saved, estimate_momentum(merges, RATES))
+    assert np.linalg.norm(found.momentum - lost.momentum) < error_max * np.linalg.norm(lost.momentum)
+    assert not found.momentum[-7:].any()

@@ -22,7 +22,7 @@ from atoll.storage.rollback import IdleRun
 from atoll.storage.run_directory import TAPE_FOLDER
 from atoll.storage.tape import past_of
 from atoll.syncer.persistence.bootstrap import Opened, resumed_run
-from atoll.syncer.persistence.takeover import ended_term
+from atoll.syncer.persistence.takeover import TermWatch, is_running
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -92,7 +92,7 @@ def listing(found: Sequence[Checkpoint], evals: Sequence[EvalLine]) -> str:
 
 def roll_back(run: Location, opened: Opened, target: Checkpoint) -> float:
     """Roll the run back and return its progress. Raises RunError if it is running or its disk fails."""
-    if ended_term(run) is None:
+    if not TermWatch(run).look() and is_running(run):
         raise RunError(f"the run in {run} is in progress; pause it first: atoll stop {run} --pause")
     claim = claim_run(run)
     try:

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 from atoll.protocol.messages import Announce, SessionId
 from atoll.simulator.environment import Environment
-from atoll.syncer.machine.events import ContributionArrived, Merge
+from atoll.syncer.machine.events import ContributionArrived, Estimate, Merge
 
 OWN_WEIGHTS = 10**15
 
@@ -52,8 +52,8 @@ class SimulatedModel(Protocol):
 class Merger(Protocol):
     """Arithmetic of the syncer. A *state* is one version of a fragment, and never changes."""
 
-    def state_of(self, fragment: int, payload: Any, loaded: Any) -> Any:
-        """Return the state with these published values, and the momentum of the state `loaded` unless that is None."""
+    def state_of(self, fragment: int, payload: Any, loaded: Any, how: Estimate) -> Any:
+        """Return the state with these published values, and a momentum estimated from `loaded` unless that is None."""
 
     def measured(self, found: ContributionArrived, payload: Any) -> ContributionArrived:
         """Return the result of a contribution's check, with what its values add to it."""
@@ -129,7 +129,7 @@ class FakeMerger:
     def __init__(self, world: Environment) -> None:
         self._world = world
 
-    def state_of(self, fragment: int, payload: Any, loaded: Any) -> int:
+    def state_of(self, fragment: int, payload: Any, loaded: Any, how: Estimate) -> int:
         return int(payload)
 
     def measured(self, found: ContributionArrived, payload: Any) -> ContributionArrived:

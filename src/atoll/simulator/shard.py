@@ -22,6 +22,7 @@ from atoll.syncer.machine.events import (
     ContributionArrived,
     Discard,
     DropValues,
+    Estimate,
     ExpectValues,
     FromShard,
     Hold,
@@ -320,7 +321,9 @@ class SimShard:
             [(full, states)] = found
             for index, state in states.items():
                 before = self._loaded.get(index)
-                self._loaded[index] = state if full else merger.state_of(index, merger.payload(state), before)
+                self._loaded[index] = (
+                    state if full else merger.state_of(index, merger.payload(state), before, Estimate())
+                )
         self._later(self._merge_duration_ns(), lambda: self._answer(answer))
 
     def _prune(self, action: Prune) -> None:
@@ -337,7 +340,9 @@ class SimShard:
         if wanted is None or (wanted.session, wanted.turn) != (key.session, admission):
             answer("unwanted")
             return True
-        made = self._made[fragment] = self._merger.state_of(fragment, payload, self._loaded.get(fragment))
+        made = self._made[fragment] = self._merger.state_of(
+            fragment, payload, self._loaded.get(fragment), wanted.momentum
+        )
         del self._wanted[fragment]
         self._answer(ValuesArrived(fragment, admission, True, self._merger.hash(made)))
         answer("ok")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, NamedTuple
 
 from msgspec import Meta
@@ -310,11 +310,18 @@ class Commit:
     record: Record
 
 
+class Estimate(NamedTuple):
+    """The momentum of recovered values: kept * the checkpoint's + moved * (the checkpoint's theta - theirs)."""
+
+    kept: float = 1.0
+    moved: float = 0.0
+
+
 @dataclass(frozen=True, slots=True)
 class ExpectValues:
     """Receive a fragment from this learner, or read it from the initial model file if `session` is None.
 
-    It replaces an earlier request for the fragment. The momentum is that of the loaded checkpoint, or else zero.
+    It replaces an earlier request for the fragment. Without a loaded checkpoint, the momentum is zero.
     """
 
     fragment: FragmentIndex
@@ -322,6 +329,7 @@ class ExpectValues:
     turn: int
     """Number of the request. It grows with each new one."""
     exact: bool = False
+    momentum: Estimate = field(default_factory=Estimate)
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,6 +25,7 @@ from atoll.syncer.machine.outcomes import Outcomes
 from atoll.syncer.machine.seeding import PROGRESS_NS, STALLS_MAX
 from atoll.syncer.machine.shards import Shards
 from atoll.syncer.machine.slots import SlotEngine
+from atoll.syncer.machine.weighting import estimate_momentum
 
 REVIEW_NS = 250_000_000
 """Time between two looks at all learners, if no answer arrives. A look after every event would be too slow."""
@@ -222,7 +223,9 @@ class Recovery:
             holder.moved_ns = holder.delivered_ns = now_ns
         holder.uploads.add(fragment)
         transfer = self._transfers[fragment] = _Transfer(holder, source, self._ctx.next_turn(), now_ns)
-        self._ctx.act(ExpectValues(fragment, holder.member.session, transfer.turn, source.exact))
+        ahead = 1 if self._base is None else source.merges - self._base.fragments[fragment].merges
+        momentum = estimate_momentum(ahead, self._slots.rates())
+        self._ctx.act(ExpectValues(fragment, holder.member.session, transfer.turn, source.exact, momentum))
         self._ctx.send(holder.member.stream, AnchorRequest(fragment, source.version, transfer.turn, source.exact))
 
     def _goes_on(

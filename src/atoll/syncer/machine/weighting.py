@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from atoll.protocol.config import AUTO_RATE
 from atoll.protocol.token_units import token_worth
-from atoll.syncer.machine.events import OuterRates
+from atoll.syncer.machine.events import Estimate, OuterRates
 
 FRESH_ROUNDS = 6
 """Work of more rounds loses weight, so that a learner that was offline does not repeat the others' progress."""
@@ -122,3 +122,13 @@ def weigh_as_paper(present: Sequence[Work], absent: Sequence[Absent]) -> Weighte
     weights = [work.tokens * (work.tokens / work.steps) for work in present]
     share = len(present) / (len(present) + len(absent))
     return Weighted(weights, OuterRates(PAPER_LR, PAPER_MOMENTUM, share))
+
+
+def estimate_momentum(merges: int, settings: OuterRates) -> Estimate:
+    """Return how to estimate the momentum of values that are this many merges (at least 1) ahead of a checkpoint.
+
+    Nesterov steps with momenta b_1..b_k move theta by lr * (b_1 + ... + b_k + mu * (b_k - b_0)). The estimate takes
+    b_1..b_k to be equal, which is exact for one merge. The checkpoint's b_0 alone is worthless after ten.
+    """
+    lr, mu = Weighted([], OuterRates(LR, (MOMENTUM_ONE + MOMENTUM_MAX) / 2)).with_settings(settings).rates[:2]
+    return Estimate(mu / (merges + mu), 1 / (lr * (merges + mu)))

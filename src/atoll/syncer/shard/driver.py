@@ -175,11 +175,13 @@ class Shard:
     def _restore(self, action: ExpectValues, payload: np.ndarray | None) -> None:
         """Make a version of an uploaded payload or, if that is None, of the initial model file."""
         fragment, loaded = action.fragment, self._loaded.get(action.fragment)
-        momentum = None if loaded is None else loaded.momentum
 
         def work() -> State | None:
             theta = self._init(fragment) if payload is None and self._init is not None else None
-            return self._merger.restore(fragment, Tensors(theta, momentum, payload), exact=action.exact)
+            state = self._merger.restore(fragment, Tensors(theta, None, payload), exact=action.exact)
+            if state is not None and loaded is not None:
+                self._merger.estimate_momentum(fragment, state, loaded, action.momentum)
+            return state
 
         def done(made: State | OSError | None) -> None:
             wanted = self._wanted.get(fragment) is action
@@ -275,7 +277,7 @@ class Shard:
 
         def kept(error: OSError | None) -> None:
             what = "a contribution cannot be kept for the audit"
-            if isinstance(error, BlockingIOError):
+            if isinstance(error, BlockingIOError | FileNotFoundError):
                 self._failed(what, error, partial(self._keep_then_answer, keep, done))
             else:
                 self._log_once.report(what, error)

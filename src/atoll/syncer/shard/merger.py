@@ -21,7 +21,7 @@ from atoll.common.thread_pool import ThreadPool
 from atoll.protocol.config import RunConfig
 from atoll.protocol.quantized import encode_range
 from atoll.storage.checkpoint_files import Tensors
-from atoll.syncer.machine.events import Merge, MergeDone, OuterRates
+from atoll.syncer.machine.events import Estimate, Merge, MergeDone, OuterRates
 from atoll.syncer.shard.arrivals import allocate, norm, values_of
 from atoll.syncer.shard.versions import State, Update
 from atoll.tensors import kernels, kernels_numpy
@@ -134,6 +134,12 @@ class Merger:
 
         rows = self._pool.map(complete, range(len(grid)))
         return State(values, zeros, _update_of(payload, rows), derived) if all(row.finite for row in rows) else None
+
+    def estimate_momentum(self, fragment: int, state: State, loaded: State, how: Estimate) -> None:
+        """Fill in the momentum of values from a learner, from how far they have moved since a checkpoint (R12)."""
+        for here in (slice(each.start, each.stop) for each in self.grids[fragment].ranges if each.trained):
+            moved = loaded.theta[here] - state.theta[here]
+            state.momentum[here] = how.kept * loaded.momentum[here] + how.moved * moved
 
     # ------------------------------------------------------------ merging
 
