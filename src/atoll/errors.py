@@ -16,6 +16,9 @@ from typing import Any
 BITS_MAX = 63
 SHOWN_MAX = 60
 SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://")
+CONTINUE_WITH = "if the run is lost, unset ATOLL_JOIN and continue with: "
+"""Precedes the command that starts a new run from a learner's saved model."""
+DOWNLOAD_FIRST = "download the model first: atoll export URL --to DIR"
 CANNOT_START = "the run cannot start: "
 """Start of the refusal of a first learner whose model does not fit the run's options. A restart would not help."""
 
@@ -137,10 +140,10 @@ def shown(value: Any) -> str:
     return text if len(text) <= SHOWN_MAX else f"{text[: SHOWN_MAX - 3]}..."
 
 
-def check_local(name: str, path: object) -> None:
+def check_local(name: str, path: object, remedy: str = "give a path on this machine") -> None:
     """Raise ConfigError if a path is a URL. The rest of the URL is not quoted, because it may hold a password."""
     if isinstance(path, str) and (url := SCHEME.match(path)):
-        raise ConfigError(f"{name}={url[0]}... is a URL, which is not supported here; give a path on this machine")
+        raise ConfigError(f"{name}={url[0]}... is a URL, which is not supported here; {remedy}")
 
 
 def check_assertions() -> None:

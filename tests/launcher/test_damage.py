@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import shutil
 import signal
 from pathlib import Path
@@ -70,8 +71,8 @@ def test_store_vanishes__the_site_shows_the_outage_and_a_command_that_continues(
     syncer.kill()
     shutil.rmtree(run)
     assert any("does not answer" in line for line in site.stdout)
-    line = next(line for line in site.stdout if "SyncerLostError" in line)
+    line = next(line for line in site.stdout if "has saved its model" in line)
     site.kill()
-    again = start_atoll(*line.partition("continue with: atoll ")[2].split()[:3], "--steps", "16", *FAST, str(SCRIPT))
+    again = start_atoll(*shlex.split(line.partition("continue with:  atoll ")[2]))
     assert "the model starts with the weights of file" in again.communicate(timeout=120)[0]
     assert again.returncode == 0

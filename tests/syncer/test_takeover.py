@@ -12,6 +12,8 @@ import pytest
 
 from atoll.cli import syncer
 from atoll.errors import FencedError, RunError
+from atoll.monitor import reader
+from atoll.monitor.run_view import RunView
 from atoll.storage import terms
 from atoll.storage.run_directory import open_rundir
 from atoll.storage.site_tickets import SiteTicket, write_site_ticket
@@ -123,6 +125,15 @@ def test_store_fails_at_the_start__no_site_is_locked_out(run, monkeypatch) -> No
     with pytest.raises(BlockingIOError):
         watch.load()
     asyncio.run(watch.look_up("lab"))
+
+
+def test_open_view__follows_the_run_through_a_takeover(run, monkeypatch) -> None:
+    follower, view, phases = reader.Follower(run.path), RunView(live=True), []
+    for written in (True, False, False, True):
+        monkeypatch.setattr(reader, "is_written", lambda _, written=written: written)
+        follower.follow_into(lambda _: None, view)
+        phases.append(view.phase)
+    assert phases == ["waiting", "interrupted", "interrupted", "waiting"]
 
 
 def test_paused_finished_or_missing_run__is_not_taken(run, clock, tmp_path) -> None:

@@ -17,7 +17,7 @@ from atoll.errors import ConfigError, RunError
 from atoll.launcher.faults import Faults
 from atoll.launcher.process_registry import LAUNCHER, registered
 from atoll.monitor.reader import Follower
-from atoll.monitor.run_view import ENDED, RunView
+from atoll.monitor.run_view import RunView
 from atoll.monitor.summary import fold, summarise
 from atoll.storage.operator_requests import ask_to_note
 
@@ -51,7 +51,7 @@ def main(options: Chaos) -> int:
     faults, begun_s, count = Faults(local_folder(options.run)), time.monotonic(), 0
     print(f"{per_hour:g} faults an hour for {options.last}; Ctrl-C ends them, and the run goes on", flush=True)
     try:
-        while time.monotonic() < begun_s + last_s and view.phase not in ENDED:
+        while time.monotonic() < begun_s + last_s and view.phase != "over" and launcher.alive:
             faults.wait(3600 / per_hour)
             follower.follow_into(view.feed, view)
             if done := faults.strike(view.ready()):

@@ -36,7 +36,7 @@ class Stop:
     """
 
     run: Location = argument("Directory or bucket of the run.")
-    pause: bool = option("Pause the run instead, like Ctrl-C in its terminal.", False)
+    pause: bool = option("Pause the run instead, like Ctrl-C in its terminal. Other sites keep training.", False)
 
 
 @arguments.command(Stop)

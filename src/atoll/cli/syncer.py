@@ -126,7 +126,8 @@ def serve_term(
     with console.shown():
         code = serve(syncer_options)
     if code:
-        console.announce(f"the run is paused; the same command continues it, and so does --run {run}")
+        same = "the same command without --standby" if options.standby else "the same command"
+        console.announce(f"the run is paused; {same} continues it, and so does --run {run}")
     try:
         if not code:
             store_ticket(run, TICKET_OVER)

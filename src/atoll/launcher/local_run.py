@@ -20,7 +20,7 @@ from typing import Any
 
 from atoll.common.script_state import OVER, TRAINED
 from atoll.common.stdio import EndRequests, ending_signals
-from atoll.errors import CANNOT_START, RunError
+from atoll.errors import CANNOT_START, CONTINUE_WITH, RunError
 from atoll.launcher import keeper
 from atoll.launcher.child import Child, Script
 from atoll.launcher.idle.lender import Lender
@@ -216,7 +216,10 @@ class LocalRun:
             child.start()
         elif child.restart_at_s is None:
             self._end_orphans()
-            how, delay_s = child.how_it_ended(), child.schedule_restart(has_worked=has_worked)
+            how, _, command = child.how_it_ended().partition(f"; {CONTINUE_WITH}")
+            if command:
+                self.show(f"{child.name} has saved its model; {CONTINUE_WITH} {command}")
+            delay_s = child.schedule_restart(has_worked=has_worked)
             if delay_s is None:
                 self.show(f"{child.name} failed ({how}) and is not restarted anymore; see {child.log}")
                 return False

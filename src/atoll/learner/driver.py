@@ -21,7 +21,7 @@ from atoll.learner.machine.learner import LearnerMachine
 from atoll.learner.process.connection import Connection, run_over
 from atoll.learner.process.log_lines import ConnectionLog, TransferLog, pending_tokens, warn_at_the_end, warn_of_leaving
 from atoll.learner.process.signals import EXIT_TERMINATED, DeferredInterrupt, Termination
-from atoll.learner.rescue import rescue
+from atoll.learner.rescue import rescue, rest_of
 from atoll.learner.step_timers import Timers
 from atoll.protocol.agent_messages import AnchorOffered, InboxFreed, MessageReceived
 from atoll.protocol.agent_pipe import AgentCost
@@ -186,7 +186,8 @@ class Driver:
             return ""
         if self.rescuer is None:
             return "its model is spread over ranks that have ended, so only the script can save it"
-        return rescue(self._connection, self.rescuer, self._core.session)
+        rest = rest_of(self._machine.length, self._machine.progress)
+        return rescue(self._connection, self.rescuer, self._core.session, rest)
 
     def _rescue_and_log(self, *, script_ended: bool = False) -> None:
         if sentence := self._rescue(script_ended=script_ended):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import shlex
 import sys
@@ -13,17 +14,23 @@ from pathlib import Path
 import numpy as np
 
 from atoll.common.script_state import STATE_FILE
-from atoll.errors import AtollError
+from atoll.errors import CONTINUE_WITH, AtollError
 from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.machine.events import CopyOut
 from atoll.learner.model_fragments import copy_of
 from atoll.learner.process.connection import Connection
+from atoll.protocol.config import Length
 from atoll.protocol.messages import SessionId
 from atoll.storage.final_model import write_model
 
+REST_MIN = 0.01
 
-def rescue(connection: Connection, executor: ActionExecutor, session: SessionId) -> str:
-    """Write the model, with this learner's unmerged work, and return a sentence that says how to continue from it."""
+
+def rescue(connection: Connection, executor: ActionExecutor, session: SessionId, rest: str) -> str:
+    """Write the model, with this learner's unmerged work, and return a sentence that says how to continue from it.
+
+    rest: the option for the new run's length.
+    """
     name = f"{connection.settings.run_id}-{session.name}-{session.generation:x}.safetensors"
     constants = dict(connection.welcome.constants)
     specs = tuple(replace(spec, value=constants.get(spec.name, spec.value)) for spec in connection.layout.constants)
@@ -35,11 +42,14 @@ def rescue(connection: Connection, executor: ActionExecutor, session: SessionId)
             failure = failure or f"its model could not be saved in {folder}: {error}"
         else:
             path, script = shlex.quote(str(folder / name)), sys.argv[0] if sys.argv[0].endswith(".py") else "SCRIPT"
-            return (
-                f"its model is saved; if the run is lost, unset ATOLL_JOIN and continue with: atoll run --init {path} "
-                f"{shlex.quote(script)}"
-            )
+            return f"its model is saved; {CONTINUE_WITH}atoll run --init {path} {rest} {shlex.quote(script)}"
     return failure
+
+
+def rest_of(length: Length, progress: float) -> str:
+    """Return the option for what remains of a run, such as "--steps 400". It is never zero."""
+    unit, rest = length._fields[length.index(max(length))], max(length) * max(1 - progress, REST_MIN)
+    return f"--epochs {rest:.3g}" if unit == "epochs" else f"--{unit} {math.ceil(rest)}"
 
 
 def _folders() -> Iterator[Path]:

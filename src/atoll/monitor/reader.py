@@ -52,6 +52,8 @@ class Follower:
         Returns False if there is more to read after `limit_s` seconds; the next call continues there.
         """
         written = is_written(self._path)  # this check comes before the read, so that no final line is missed
+        if written:
+            view.carry_on()
         stop_s = time.monotonic() + limit_s
         unread, self._unread = self._unread or self.records(), None
         for count, record in enumerate(unread):

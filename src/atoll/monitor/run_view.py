@@ -89,6 +89,7 @@ class RunView:
         self.mode = ""
         self.phase = "waiting"
         self.end_reason = ""
+        self._before_break = self.phase, self.end_reason
         self.stopped = False
         """Whether the run was stopped before its last slot."""
         self.first_ns: int | None = None
@@ -204,6 +205,8 @@ class RunView:
 
     def break_off(self, *, paused: bool = False) -> None:
         """Mark the run as paused or interrupted, unless it is over: no process writes its tape anymore."""
+        if self.phase not in ENDED:
+            self._before_break = self.phase, self.end_reason
         if self.phase != "over" and paused:
             self.phase, self.end_reason = PAUSED, "the command that started it, with --run RUN, continues it"
         elif self.phase != "over":
@@ -212,6 +215,11 @@ class RunView:
                 "its syncer was killed, or its machine failed; `atoll export RUN --to DIR` saves the merged model, and "
                 "the command that started it, with --run RUN, continues the run"
             )
+
+    def carry_on(self) -> None:
+        """Undo `break_off`, because a syncer has continued the run."""
+        if self.phase in (PAUSED, BROKEN_OFF):
+            self.phase, self.end_reason = self._before_break
 
     # ------------------------------------------------------------ sums
 

@@ -10,7 +10,7 @@ import jax
 import numpy as np
 from safetensors import SafetensorError
 
-from atoll.errors import ConfigError, LayoutError, RunError, check_local
+from atoll.errors import DOWNLOAD_FIRST, ConfigError, LayoutError, RunError, check_local
 from atoll.learner.api import BaseLearner
 from atoll.learner.driver import Rank
 from atoll.learner.jax.backend import JaxBackend
@@ -114,7 +114,7 @@ def load(params: Params, file: str | os.PathLike[str]) -> Params:
         RunError: The file cannot be read.
         LayoutError: A tensor of the file is not in `params`, or has another shape.
     """
-    check_local("file", file)
+    check_local("file", file, DOWNLOAD_FIRST)
     backend = JaxBackend(params)
     specs = {spec.name: spec for spec in backend.specs()}
     if Path(file).is_dir():

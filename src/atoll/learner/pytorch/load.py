@@ -10,7 +10,7 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import nn
 
-from atoll.errors import ConfigError, LayoutError, RunError, check_local
+from atoll.errors import DOWNLOAD_FIRST, ConfigError, LayoutError, RunError, check_local
 from atoll.learner.pytorch.names import ModelTensors
 
 _log = logging.getLogger("atoll")
@@ -31,8 +31,10 @@ def load(model: nn.Module, file: str | os.PathLike[str]) -> None:
     """
     if not isinstance(model, nn.Module):
         raise ConfigError(f"model={type(model).__name__} must be a torch.nn.Module; for a pytree, use atoll.jax.load")
-    check_local("file", file)
+    check_local("file", file, DOWNLOAD_FIRST)
     path, ours = Path(file), ModelTensors(model)
+    if path.is_dir():
+        raise RunError(f"{file} is a folder; give a file, such as RUN/model/model.safetensors")
     try:
         with safe_open(os.fspath(path), framework="pt") as source:
             theirs = {name: source.get_tensor(name) for name in source.keys()}  # noqa: SIM118
