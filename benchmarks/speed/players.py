@@ -125,7 +125,7 @@ class Player:
     async def _beat(self) -> None:
         while True:
             await asyncio.sleep(BEAT_S)
-            self._outbox.put_nowait(Heartbeat(self._steps, False, self.moved_bytes))
+            self._outbox.put_nowait(Heartbeat(self._steps, True, self.moved_bytes))  # it steps only when a slot closes
 
     async def _receive(self, message: Any) -> None:
         match message:
