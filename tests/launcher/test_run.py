@@ -126,6 +126,14 @@ def test_a_script_that_ends_without_joining__leaves_the_others_alone(tmp_path: P
     assert scripts[1].child.wait(time.monotonic() + 10)
 
 
+@pytest.mark.parametrize("end", [Child.kill, lambda child: child.signal(signal.SIGTERM)], ids=["kill", "signal"])
+def test_a_command_that_is_ended_before_its_keeper_has_started_it__does_not_run_on(end, tmp_path: Path) -> None:
+    child = Child(name="l1", command=["sleep", "99"], log=tmp_path / "l1.log", environ=os.environ)
+    child.start()
+    end(child)
+    assert child.wait(time.monotonic() + 10)
+
+
 def test_a_script_that_has_not_joined_after_ten_minutes__is_named(tmp_path: Path) -> None:
     said: list[str] = []
     sleeping = Child(name="l1", command=["sleep", "99"], log=tmp_path / "l1.log", environ=os.environ)

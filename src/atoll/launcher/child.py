@@ -142,7 +142,8 @@ class Child:
     def kill(self) -> None:
         """End everything that the command has started, at once."""
         if self._process is not None and self.running:
-            for pid in keeper.descendants(self._process.pid):
+            # A keeper without children may be about to start the command, which then dies with it.
+            for pid in keeper.descendants(self._process.pid) or [self._process.pid]:
                 try:
                     os.kill(pid, signal.SIGKILL)
                 except ProcessLookupError:
