@@ -6,7 +6,7 @@ nav:
   - Start: README.md
   - Adopt:
       - Your training loop: guide/training-loop.md
-      - Trainer, PEFT, Accelerate, Lightning: guide/hugging-face.md
+      - TRL, Trainer, Lightning, Accelerate: guide/hugging-face.md
       - Several GPUs per learner: guide/multi-gpu.md
       - GPUs, TPUs and other devices: guide/devices.md
       - JAX: guide/jax.md

@@ -29,7 +29,7 @@ ALLOWED = {
     "launcher": {"syncer", "monitor", "storage", *BASE},
     "simulator": {"learner", "agent.machine", "syncer.machine", "storage", *BASE},
     "plan": {"simulator", "storage", *BASE},
-    "integrations": {"learner"},
+    "integrations": {"learner", "common"},
     "cli": {"integrations", "launcher", "plan", "learner", "syncer", "monitor", "network", "storage", *BASE},
 }
 """Besides, every folder may import `atoll.errors`. `agent.machine`: only that part of it."""
@@ -124,7 +124,7 @@ def test_no_import_cycles__not_even_for_annotations() -> None:
 
 def test_no_orphan_modules() -> None:
     """Every module is imported by another, is a package, or is started by name."""
-    known = {"atoll.learner.jax.doctor", "atoll.learner.pytorch.doctor"}
+    known = {"atoll.learner.jax.doctor", "atoll.learner.pytorch.doctor", "atoll.integrations.entry_point"}
     known |= {"atoll.__main__", "atoll.cli.main", *(f"atoll.cli.{name}" for name in COMMANDS)}
     for path in (path for folder in ("src", "tests", "benchmarks") for path in (ROOT / folder).rglob("*.py")):
         known |= imports(path)

@@ -1,4 +1,4 @@
-"""Fine-tune a language model with Hugging Face's Trainer, on several machines that never wait for each other.
+"""Fine-tune a language model with Hugging Face's Trainer, in a script that needs no change for Atoll.
 
 atoll run --learners 2 fine_tune.py --model distilbert/distilgpt2 --data my_texts/*.txt
 atoll run --learners 2 fine_tune.py --lora 8                            trains small adapters instead of all weights
@@ -10,8 +10,6 @@ from pydoc_data.topics import topics
 
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, Trainer, TrainingArguments
-
-from atoll.integrations.transformers import AtollCallback
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--model", default="distilbert/distilgpt2", help="name on the Hugging Face hub, or a folder")
@@ -46,6 +44,5 @@ trainer = Trainer(
         report_to=[],
     ),
     train_dataset=[{"input_ids": row, "labels": row} for row in rows],
-    callbacks=[AtollCallback()],
 )
 trainer.train()  # docs/guide/hugging-face.md says how to use the model, or the adapters

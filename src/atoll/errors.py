@@ -111,6 +111,10 @@ class DataKindError(ConfigError):
     """Raised by `step`: `shared` or `data_weight` of this learner does not fit the run, which goes on without it."""
 
 
+class OptimizerError(ConfigError):
+    """Raised by `step`: the optimizer steps other tensors than those that Atoll exchanges."""
+
+
 END_ERRORS = {"syncer lost": SyncerLostError, "evicted": EvictedError, "refused": DataKindError}
 """The error that `step` raises for each way in which a session fails."""
 

@@ -124,3 +124,10 @@ def test_two_jax_learners__one_is_killed__and_pytorch_is_refused(install, tmp_pa
 def test_jax__with_donated_sharded_and_stacked_arrays__never_recompiles(start, start_python) -> None:  # noqa: F811
     address = address_of(start("syncer", settings={"steps": 240, "interval": 24, "fragments": 3}))
     output_of(start_python("-m", "tests.devices.jax_checks", "run/model/model.safetensors", ATOLL_JOIN=address))
+
+
+@pytest.mark.slow
+def test_jax__statistics(start_python) -> None:
+    output_of(
+        start_python("-m", "pytest", "-p", "no:cacheprovider", str(Path(__file__).with_name("jax_statistics.py")))
+    )

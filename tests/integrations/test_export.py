@@ -81,6 +81,15 @@ def test_frozen_weights_come_from_an_old_folder(tmp_path: Path) -> None:
     assert_exported(model, tmp_path)
 
 
+def test_a_model_inside_a_wrapper(tmp_path: Path, capsys) -> None:
+    tiny_gpt2(0).save_pretrained(tmp_path / "like")
+    assert export(torch.nn.ModuleDict({"net": tiny_gpt2(1), "probe": torch.nn.Linear(2, 2)}), tmp_path) == 0
+    assert_exported(tiny_gpt2(1), tmp_path)
+    assert "only the run's 'net', without 2 tensors such as 'probe.bias'" in capsys.readouterr().err
+    assert export(torch.nn.ModuleDict({"actor": tiny_gpt2(1), "critic": tiny_gpt2(2)}), tmp_path, "both") == 2
+    assert "two such models, 'actor' and 'critic'" in capsys.readouterr().err
+
+
 def test_what_cannot_be_exported(tmp_path: Path, capsys) -> None:
     tiny_gpt2().save_pretrained(tmp_path / "like")
     resized = tiny_gpt2()

@@ -14,6 +14,7 @@ from safetensors.torch import save_model
 from transformers import AutoModelForCausalLM
 
 import atoll
+from atoll.cli.main import main
 from tests.scripts.tiny_gpt2 import tiny_gpt2
 
 pytestmark = [
@@ -80,3 +81,6 @@ def test_sentence_transformers(train, tmp_path: Path) -> None:
     folder, _, tokens = train("embeddings")
     assert tokens == 8 * 8
     assert_is_merged(SentenceTransformer(str(folder)), tmp_path)
+    SentenceTransformer(str(tmp_path / "base")).save_pretrained(str(tmp_path / "like"))
+    assert main(["export", str(tmp_path / "run"), "--like", str(tmp_path / "like"), "--to", str(tmp_path / "to")]) == 0
+    assert_is_merged(SentenceTransformer(str(tmp_path / "to")), tmp_path)

@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from atoll.cli.main import main
-from atoll.launcher.child import Child
-from atoll.launcher.local_run import JOIN_SLOW_S, LocalRun, Script
+from atoll.launcher.child import JOIN_SLOW_S, Child
+from atoll.launcher.local_run import LocalRun, Script
 from atoll.monitor.reader import fold_run
 from atoll.protocol.ticket import read_ticket
 from tests.launcher.looking import FAST, SCRIPT, merges, pid_of, sessions
@@ -95,12 +95,12 @@ def test_a_run_survives_its_learner_and_its_syncer__pauses__and_ends(start_atoll
 
 
 @pytest.mark.slow
-def test_a_script_that_never_joins__is_told_which_line_to_add(start_atoll, tmp_path: Path) -> None:
+def test_a_script_that_never_joins__is_told_how_to(start_atoll, tmp_path: Path) -> None:
     (tmp_path / "plain.py").write_text("trained = True\n")
     process = start_atoll("run", "--run", "run", "plain.py")
     out = process.communicate(timeout=60)[0]
     assert process.returncode == 2
-    assert "learner = atoll.join(model, optimizer, epochs=N)" in out.splitlines()[-1], out
+    assert "any other script must call atoll.join" in out.splitlines()[-1], out
     assert not (tmp_path / "run").exists()
     (tmp_path / "plain.py").write_text("print('the result of a long training')\n")
     assert start_atoll("run", "--run", "run", "plain.py").wait(60) == 2
@@ -150,10 +150,11 @@ def test_a_script_that_has_not_joined_after_ten_minutes__is_named(tmp_path: Path
     run.run_dir.mkdir()
     for started_s in (0.0, JOIN_SLOW_S + 1, JOIN_SLOW_S + 1):
         sleeping.started_s = time.monotonic() - started_s
-        assert run._look() is None
+        run._warn_of_unjoined()
     sleeping.signal(signal.SIGTERM)
     assert sleeping.wait(time.monotonic() + 10)
-    assert said == [f"l1 has run for 10 minutes without calling atoll.join; see {sleeping.log}"]
+    [line] = said
+    assert re.match("l1 has run for 10 min.* without joining; .* must call atoll.join", line)
 
 
 @pytest.mark.slow

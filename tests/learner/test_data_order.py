@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from torch.utils.data import (
@@ -45,6 +47,20 @@ class Buckets(Sampler[list[int]]):
         return iter(torch.randperm(len(ROWS), generator=generator).view(-1, 4).tolist())
 
 
+class Prompts(Sampler[int]):
+    """Like the sampler of GRPO: it seeds a generator of its own only once, and repeats each row."""
+
+    def __init__(self, chance: Any) -> None:
+        self.seed, self.shuffle, self.chance = 0, True, chance
+
+    def __iter__(self) -> Iterator[int]:
+        if isinstance(self.chance, torch.Generator):
+            rows = torch.randperm(len(ROWS), generator=self.chance).tolist()
+        else:
+            self.chance.shuffle(rows := ROWS.tolist())
+        return (row for row in rows for _ in range(2))
+
+
 class Session(DataOrder):
     data_seed = BaseLearner.data_seed
 
@@ -68,6 +84,10 @@ def loaders() -> dict[str, DataLoader]:
         "own batch sampler": DataLoader(ROWS, batch_sampler=Buckets()),
         "fixed order": DataLoader(ROWS, batch_size=4, sampler=[*range(31, -1, -1)]),
         "fixed batches": DataLoader(ROWS, batch_sampler=ROWS.view(-1, 4).tolist()),
+        "torch's generator": DataLoader(ROWS, 4, sampler=Prompts(torch.Generator().manual_seed(0))),
+        "NumPy's generator": DataLoader(ROWS, 4, sampler=Prompts(np.random.default_rng(0))),
+        "NumPy's generator, old": DataLoader(ROWS, 4, sampler=Prompts(np.random.RandomState(0))),
+        "Python's generator": DataLoader(ROWS, 4, sampler=Prompts(random.Random(0))),
         "weighted": DataLoader(ROWS, batch_size=4, sampler=WeightedRandomSampler(torch.ones(32), 32)),
     }
 
@@ -187,7 +207,7 @@ def test_batches__share_the_rows_of_a_loader__unless_it_has_an_order_of_its_own(
         session = Session("a")
         session._reader = reader
         found = torch.cat(list(islice(session.batches(loader), 4))).tolist()
-        shared = kind not in ("own batch sampler", "weighted", "fixed order", "fixed batches")
+        shared = kind not in ("own batch sampler", "weighted", "fixed order", "fixed batches") and "'s gen" not in kind
         assert (found == rows_at(0, 16, 32, "r").tolist()) == shared, kind
         assert reader.drawn == 16 * shared
 

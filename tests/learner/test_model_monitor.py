@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import nn
 
-from atoll.errors import RunError
+from atoll.errors import OptimizerError, RunError
 from atoll.learner.process.signals import DeferredInterrupt
 from atoll.learner.pytorch.checks.model_monitor import CHECK_EVERY_STEPS, UPDATES_UNDONE_MAX, ModelMonitor
 from atoll.learner.pytorch.names import specs_of
@@ -49,6 +49,55 @@ def test_discriminator_that_is_frozen_for_the_generators_turn__is_no_news(caplog
         model[1].requires_grad_(False)
         watch.stepped(step)
     assert not said(caplog)
+
+
+class Masters:
+    """Like DeepSpeed's ZeRO: it shows the model's parameters, and steps copies of them."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self.param_groups = [{"params": list(model.parameters())}]
+        self.inner = torch.optim.SGD([each.detach().clone() for each in model.parameters()])
+        self.step = self.inner.step
+
+
+def watch_steps(model: nn.Module, given: list, stepping: list) -> None:
+    watch = ModelMonitor(model, make_layout(specs_of(model), 1), given)
+    try:
+        for step in range(2 * CHECK_EVERY_STEPS):
+            for optimizer in stepping:
+                optimizer.step()
+            watch.stepped(step)
+    finally:
+        watch.close()
+
+
+@pytest.mark.parametrize("how", ["master weights", "assigned state", "new layer", "flattened groups"])
+def test_an_optimizer_that_steps_other_tensors__is_an_error(how: str) -> None:
+    model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
+    optimizer = Masters(model) if how == "master weights" else torch.optim.SGD(model.parameters())
+    if how == "assigned state":
+        model.load_state_dict({name: each.clone() for name, each in model.state_dict().items()}, assign=True)
+    elif how == "new layer":
+        model[1] = nn.Linear(2, 2)
+    elif how == "flattened groups":
+        optimizer.param_groups[0]["params"] = [torch.zeros(12)]
+    with pytest.raises(OptimizerError, match="steps other tensors than the model's"):
+        watch_steps(model, [optimizer], [optimizer])
+
+
+@pytest.mark.parametrize("how", ["new optimizer", "another model", "added tensor", "resting optimizer"])
+def test_an_optimizer_that_only_looks_suspicious__is_no_error(how: str) -> None:
+    model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
+    given = [torch.optim.SGD(layer.parameters()) for layer in model]
+    if how == "new optimizer":
+        model[1] = nn.Linear(2, 2)
+        stepping = [torch.optim.SGD(model.parameters())]
+    elif how == "another model":
+        stepping = [torch.optim.SGD(nn.Linear(2, 2).parameters())]
+    else:
+        given[0].add_param_group({"params": [torch.zeros(1)]})
+        stepping = given if how == "added tensor" else given[:1]
+    watch_steps(model, given, stepping)
 
 
 def test_cast_to_bf16_after_join__is_said_once(caplog: pytest.LogCaptureFixture) -> None:

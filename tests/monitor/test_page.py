@@ -26,13 +26,13 @@ from atoll.monitor.page_data import ABSENT, BINS_MAX, OFFLINE, page_data
 from atoll.monitor.reader import fold_run
 from atoll.monitor.summary import fold
 from atoll.monitor.web import Answer, WebServer
-from atoll.protocol.messages import Announce, SessionId
+from atoll.protocol.messages import WASTED, Announce, SessionId
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.simulator.specs import LearnerSpec, S
 from atoll.simulator.world import World
 from atoll.storage import tape, tape_skim
 from atoll.storage.evaluations import EvalLine, append_eval, read_evals
-from atoll.storage.records import WASTED, GrantLine, MemberLine, NoticeLine, SlotLine
+from atoll.storage.records import GrantLine, MemberLine, NoticeLine, SlotLine
 from tests.monitor.worlds import equal, tape_of, world, write_tape
 from tests.tapes import tape_path
 

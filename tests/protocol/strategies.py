@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import is_dataclass
 from enum import Enum
 from types import NoneType, UnionType
-from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
 
 from hypothesis import strategies as st
 from msgspec import Meta
@@ -26,6 +26,8 @@ def values_of(hint: Any, fragments: int) -> st.SearchStrategy[Any]:
     origin = get_origin(hint)
     if origin in (Union, UnionType):
         return st.one_of([values_of(one, fragments) for one in get_args(hint)])
+    if origin is Literal:
+        return st.sampled_from(get_args(hint))
     if origin is dict:
         keys, values = (values_of(one, fragments) for one in get_args(hint))
         return st.dictionaries(keys, values, max_size=ENTRIES_MAX)

@@ -8,7 +8,7 @@ from atoll.protocol.messages import Leave, Timings
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.records import ClosedLine, QuorumLine, SessionEndLine, SlotLine
 from atoll.syncer.machine.early_end import JOIN_WAIT_NS, PAUSE_MAX_NS
-from atoll.syncer.machine.events import Paused, PauseRequested, RunOver, StreamClosed, WriteModel
+from atoll.syncer.machine.events import Notice, Paused, PauseRequested, RunOver, StreamClosed
 from tests.syncer.helpers import MS, Bench
 
 
@@ -71,16 +71,16 @@ def test_pause__what_learners_that_have_left_had_sent_for_later_slots_is_merged(
     assert {line.reason.code for line in bench.written(ClosedLine)} == {ReasonCode.PAUSING}
 
 
-def test_scripts_ended__the_model_is_written_at_once__and_the_run_ends_a_minute_later() -> None:
+def test_scripts_ended__the_run_ends_within_seconds__and_says_which_model_its_file_is() -> None:
     bench = running("a", "b")
     leave(bench, "a", ReasonCode.LEFT)
-    assert not count(bench, WriteModel)
+    bench.pass_ns(JOIN_WAIT_NS // 2)
     leave(bench, "b", ReasonCode.LEFT)
-    assert count(bench, WriteModel) == 1
     bench.pass_ns(JOIN_WAIT_NS - MS)
     assert not count(bench, RunOver)
     bench.pass_ns(MS)
     assert count(bench, RunOver) == 1
+    assert any("the last merged model, not the best" in each.text for each in bench.actions if isinstance(each, Notice))
 
 
 def test_scripts_ended__a_learner_that_joins_keeps_the_run_alive() -> None:
@@ -101,4 +101,4 @@ def test_a_learner_that_did_not_end_by_itself__is_waited_for_without_limit(how: 
     else:
         leave(bench, "b", how)
     bench.pass_ns(100 * JOIN_WAIT_NS)
-    assert not count(bench, WriteModel) + count(bench, RunOver)
+    assert not count(bench, RunOver)

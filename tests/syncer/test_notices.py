@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from atoll.protocol.messages import Advice, Counters, Refuse, Report
+from atoll.protocol.messages import LOCAL_STATE, WASTED, Advice, Counters, Refuse, Report
 from atoll.storage.records import FleetLine
 from atoll.syncer.machine.events import Notice
 from tests.syncer.helpers import MS, Bench
@@ -120,3 +120,14 @@ def test_an_evicted_lead__does_not_leave_its_batch_behind() -> None:
     bench.join("b")
     bench.report("b", 2)
     assert [line.batch_tokens for line in bench.written(FleetLine) if line.lead] == [1, 100]
+
+
+def test_notes__are_shown_once__and_waste_once_for_each_learner() -> None:
+    bench, notes = Bench(learners=2), ((LOCAL_STATE, "frozen"), (WASTED, "broken"))
+    for name in ("a", "b"):
+        bench.join(name)
+    for steps, known in ((2, notes[:1]), (4, notes), (6, notes), (8, ()), (10, ((WASTED, "other"), (WASTED, "text")))):
+        for name in ("a", "b"):
+            bench.say(name, Report(bench.counters(steps), notes=known))
+    said = [action.text for action in bench.actions if isinstance(action, Notice) and "reports:" in action.text]
+    assert said == ["learner a reports: frozen", "learner a reports: broken", "learner b reports: broken"]

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import re
 import shutil
+from collections import Counter
+from collections.abc import Collection
+from importlib import import_module
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
 from safetensors import SafetensorError
 
+from atoll.cli.console import warn
+from atoll.common.units import count
 from atoll.errors import ConfigError, LayoutError, require
 from atoll.storage.merged_model import MergedModel, write_merged
 
@@ -36,9 +41,10 @@ class Pretrained:
         folder.parent.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(prefix=".export-", dir=folder.parent) as scratch:
             file = values if isinstance(values, Path) else write_merged(Path(scratch), values)
-            model, aside = merged_model(file, self._like), Path(scratch) / "folder"
+            model, aside = merged_model(file, self._like, self._template), Path(scratch) / "folder"
             shutil.copytree(self._template, aside, ignore=shutil.ignore_patterns(*WEIGHTS))
-            model.save_pretrained(aside, max_shard_size=self._shard_bytes)
+            sizes = {"max_shard_size": self._shard_bytes} if hasattr(model, "config_class") else {}
+            model.save_pretrained(str(aside), **sizes)
             if (folder / "config.json").exists():  # a late merge has changed the model of a slot that we wrote
                 shutil.rmtree(folder)
             return aside.rename(folder)
@@ -56,16 +62,16 @@ def folder_of(like: str) -> Path:
         raise ConfigError(f"like={like!r} is neither a folder nor a model on the hub ({_reason(error)})") from error
 
 
-def merged_model(file: Path, like: str) -> Any:
+def merged_model(file: Path, like: str, template: Path) -> Any:
     """Return the model `like` with the values of `file`. Tensors that the file lacks keep theirs."""
-    import transformers
+    from atoll.learner.pytorch.load import load_tensors, read_tensors
 
-    from atoll.learner.pytorch.load import load
-
+    tensors = read_tensors(file)
     try:
-        classes = transformers.AutoConfig.from_pretrained(like, trust_remote_code=False).architectures or ["None"]
-        model = getattr(transformers, classes[0]).from_pretrained(like).float()
-        load(model, file)
+        # Sentence Transformers number their modules.
+        is_numbered = (template / "modules.json").exists() and all(name[0].isdigit() for name in tensors)
+        model = (_sentence_transformer if is_numbered else _transformer)(like).float()
+        load_tensors(model, _inner_tensors(tensors, model.state_dict().keys()), file)
     except (AttributeError, ImportError, LayoutError, OSError, RuntimeError, ValueError, SafetensorError) as error:
         raise ConfigError(
             f"like={like!r} is not the model that the run trained ({_reason(error)}); export a FILE without --like, "
@@ -73,6 +79,31 @@ def merged_model(file: Path, like: str) -> Any:
             "model.save_pretrained(DIR)"
         ) from error
     return model
+
+
+def _transformer(like: str) -> Any:
+    import transformers
+
+    classes = transformers.AutoConfig.from_pretrained(like, trust_remote_code=False).architectures or ["None"]
+    return getattr(transformers, classes[0]).from_pretrained(like)
+
+
+def _sentence_transformer(like: str) -> Any:
+    return import_module("sentence_transformers").SentenceTransformer(like, device="cpu")
+
+
+def _inner_tensors(tensors: dict[str, Any], known: Collection[str]) -> dict[str, Any]:
+    """Return the tensors of the model inside a wrapper, such as a LightningModule, without the wrapper's prefix."""
+    cuts = ((name[: dot.end()], name[dot.end() :]) for name in tensors for dot in re.finditer(r"^|\.", name))
+    found = Counter(prefix for prefix, rest in cuts if rest in known).most_common(2)
+    if not found or not (prefix := found[0][0]):
+        return tensors
+    if len(found) > 1 and found[1][1] == found[0][1]:
+        raise LayoutError(f"the run trained two such models, {prefix[:-1]!r} and {found[1][0][:-1]!r}")
+    if outer := sorted(name for name in tensors if not name.startswith(prefix)):
+        omitted = f"{count(len(outer), 'tensor')} such as {outer[0]!r}"
+        warn(f"the folder holds only the run's {prefix[:-1]!r}, without {omitted}")
+    return {name.removeprefix(prefix): tensor for name, tensor in tensors.items() if name.startswith(prefix)}
 
 
 def _reason(error: Exception) -> str:

@@ -18,6 +18,7 @@ from atoll.cli.console import Console, Shown, console_for, remember, warn
 from atoll.cli.syncer import access_of, extend_run, greater_length, how_to_join, report_over, urls_in
 from atoll.common.bucket import BucketPath, Location, local_folder, poll_s
 from atoll.common.options import advanced, argument, option
+from atoll.common.script_state import ATTACH, DATA_WEIGHT, PRIVATE_DATA
 from atoll.common.units import count
 from atoll.errors import ConfigError, is_installed
 from atoll.integrations.trackers import check_tracker
@@ -27,6 +28,7 @@ from atoll.launcher.local_run import EXIT_OVER, LocalRun
 from atoll.launcher.options import USUAL, RunOptions
 from atoll.launcher.preflight import check_run_dir, claim_run, is_over, where_to_listen
 from atoll.launcher.processes import Processes, forwarded
+from atoll.learner.data.leases import data_choice_of
 from atoll.learner.process.default_name import hold_default_name
 from atoll.monitor.diagnostics import evaluation_rise
 from atoll.protocol.channel import ADDRESSES_MAX, addresses_in, format_address, parse_address
@@ -45,11 +47,13 @@ NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9._-]+")
 
 @dataclass(frozen=True, kw_only=True)
 class Run(RunOptions, IdleOptions, Shown):
-    """Run a training script as one or more learners, and print how other machines can join.
+    """Run a training command as one or more learners, and print how other machines can join.
 
-    The script must call atoll.join (see the README). Give it last, with its own options:
+    A command that uses the Trainer of Hugging Face or Lightning needs no change. Any other script must call atoll.join
+    (see the README). Give the command last, with its own options:
 
     \b
+        atoll run --learners 2 -- trl sft --config sft.yaml
         atoll run --learners 2 train.py --lr 3e-4
         atoll run --learners 2 -- torchrun --nproc-per-node 4 train.py
 
@@ -71,9 +75,26 @@ class Run(RunOptions, IdleOptions, Shown):
         "number is kept as model/best.safetensors."
     )
     track: str | None = option("Log the metrics of the run to wandb or tensorboard, as `atoll track` does.")
+    private_data: bool = option("Each site has its own data, so sites count equally. Give this on all of them.", False)
+    data_weight: float | None = advanced(
+        "With --private-data: weight of each learner here, relative to the others, such as its number of rows. Give it "
+        "on all sites or on none."
+    )
+    no_attach: bool = advanced("Do not attach to Trainers. The script must join by itself.", False)
     shutdown_timeout: float = advanced(
         "Seconds that learners have to exit when the run is paused or the owner needs the machine.", SHUTDOWN_TIMEOUT_S
     )
+
+    def script_variables(self) -> dict[str, str]:
+        """Return the environment variables that bring options to the scripts. Raises ConfigError."""
+        if self.data_weight is not None and not self.private_data:
+            raise ConfigError(f"data_weight={self.data_weight:g} is for private data; add --private-data, or omit it")
+        weight = data_choice_of(not self.private_data, self.data_weight).weight
+        return {
+            ATTACH: "" if self.no_attach else "1",
+            PRIVATE_DATA: "1" if self.private_data else "",
+            DATA_WEIGHT: str(weight or ""),
+        }
 
 
 @arguments.command(Run, usual=USUAL, allow_interspersed_args=False)
@@ -90,6 +111,7 @@ def main(options: Run) -> int:
     between("learners", learners, 1, LEARNERS_MAX)
     between("shards", options.shards or 1, 1, SHARDS_MAX)
     options.length()
+    options.script_variables()
     if not 0 <= options.shutdown_timeout <= 3600:
         raise ConfigError(f"shutdown_timeout={options.shutdown_timeout} must be between 0 and 3600 seconds")
     command = runnable(list(options.script))
@@ -139,8 +161,8 @@ def join_run(options: Run, learners: int, run_dir: Location, command: Sequence[s
     name = os.environ.get("ATOLL_NAME") or hold_default_name()
     names = [name] if learners == 1 else [f"{name}.{i + 1}" for i in range(learners)]
     environ, console = dict(os.environ), Console(quiet=options.quiet)
-    borrowed = borrowed_environment(options.shutdown_timeout) if options.when_idle else {}
-    scripts = Processes(run_dir=run_dir, environ=environ).scripts(command, names, options.shutdown_timeout, borrowed)
+    own = options.script_variables() | (borrowed_environment(options.shutdown_timeout) if options.when_idle else {})
+    scripts = Processes(run_dir=run_dir, environ=environ).scripts(command, names, options.shutdown_timeout, own)
     run = LocalRun(run_dir=run_dir, scripts=scripts, shutdown_timeout_s=options.shutdown_timeout, show=console.show)
     plan = "joining"
     if options.when_idle:
@@ -193,10 +215,7 @@ def start_run(options: Run, learners: int, run_dir: Location, command: Sequence[
         began = f"continues at {console.view.position}" if known else f"starts{length}"
         where = ticket.address + (f" (port {port} here)" if options.address and not urls_in(address) else "")
         console.show(f"run {run_dir} {began}: syncer at {where}, {count(learners, 'learner')}")
-        words = ["python" if word == sys.executable else word for word in command]
-        if not ticket.token:  # only this machine can join, perhaps from another directory
-            words = [os.path.abspath(word) if os.path.isfile(word) else word for word in words]
-        for line in how_to_join(run_dir, ticket, shlex.join(words), host, port):
+        for line in how_to_join(run_dir, ticket, joining_command(options, anywhere=bool(ticket.token)), host, port):
             console.announce(line)
         # The address for others may not be reachable from the inside.
         here, others = format_address(local_host(host), port), addresses_in(address)
@@ -217,6 +236,14 @@ def start_run(options: Run, learners: int, run_dir: Location, command: Sequence[
     finally:
         os.close(claim)
     return report(run_dir, console, code, {script.child.name for script in run.scripts})
+
+
+def joining_command(options: Run, *, anywhere: bool) -> str:
+    """Return the command of another site. anywhere: False if only this machine can join, perhaps from elsewhere."""
+    flags = ["--private-data"] * options.private_data + ["--no-attach"] * options.no_attach
+    flags += [] if options.data_weight is None else ["--data-weight", "N"]
+    words = [word if anywhere or not os.path.isfile(word) else os.path.abspath(word) for word in options.script]
+    return shlex.join(["atoll", "run", *flags, *["--"] * (not words[0].endswith(".py")), *words])
 
 
 def evaluation_of(command: str | None) -> list[str]:
@@ -257,7 +284,7 @@ def local_run(
     return LocalRun(
         run_dir=local_folder(run_dir),
         syncer=processes.syncer(options, 0 if console.view.run else learners),
-        scripts=processes.scripts(command, names, options.shutdown_timeout, joined),
+        scripts=processes.scripts(command, names, options.shutdown_timeout, joined | options.script_variables()),
         others=shards + ([processes.evaluation(evaluation)] if evaluation else []),
         tracker=processes.tracker(options.track) if options.track else None,
         shutdown_timeout_s=options.shutdown_timeout,

@@ -47,8 +47,9 @@ def closing_lines(run_dir: Location, summary: Mapping[str, Any], view: RunView) 
     again = f", which came back {count(returns, 'time')}" if returns else ""
     rate = summary["tokens_per_s"] if summary["training_uptime"] else None  # the first reports give no rate yet
     loss = summary["train_loss"]
-    problems = [*evaluation_rise(view, str(run_dir)), *other_data(view), *(each.text for each in bottlenecks(view))]
-    model = run_dir / "model" / "model.safetensors"
+    problems = [*evaluation_rise(view, str(run_dir)), *other_data(view), *view.wasted]
+    problems += [each.text for each in bottlenecks(view)]
+    model, best = run_dir / "model" / "model.safetensors", run_dir / "model" / "best.safetensors"
     return [
         "",
         f"run        {run_dir}: {_state(summary, view)} after {summary['wall_s']:.0f} s",
@@ -56,6 +57,8 @@ def closing_lines(run_dir: Location, summary: Mapping[str, Any], view: RunView) 
         f"tokens     {summary['tokens']['computed']:,}{'' if rate is None else f' at {rate:,.0f}/s'}{_shares(summary)}",
         *(f"problem    {text}" for text in first_ones(problems)),
         f"loss       {'-' if loss is None else f'{loss:.4f} training'}{_evaluated(summary)}",
+        *([f"note       {view.local_state}"] if view.local_state else []),
+        *([f"best       {best}"] if best.exists() else []),
         f"model      {model if model.exists() else 'none'}",
     ]
 

@@ -11,6 +11,10 @@ STATE_FILE = "ATOLL_STATE_FILE"
 """Environment variable with the path of the file."""
 JOINED, TRAINED, OVER = "joined", "trained", "over"
 """It has called `atoll.join`; it has made a step; its run is over."""
+ATTACH = "ATOLL_ATTACH"
+"""Environment variable that lets trainers join by themselves. `atoll.join` removes it."""
+PRIVATE_DATA, DATA_WEIGHT = "ATOLL_PRIVATE_DATA", "ATOLL_DATA_WEIGHT"
+"""Environment variables with the options of these names."""
 LENDER = "ATOLL_LENDER"
 """Environment variable with the PID of `atoll run --when-idle`."""
 
@@ -32,6 +36,11 @@ def report_state(state: str) -> None:
 def warnings_file(state_file: Path) -> Path:
     """Return the file with a script's warnings, one per line."""
     return state_file.with_suffix(".warnings")
+
+
+def advice_file(state_file: Path) -> Path:
+    """Return the file in which integrations/hook says how a script that trains could join."""
+    return state_file.with_suffix(".advice")
 
 
 def report_warning(record: logging.LogRecord) -> bool:

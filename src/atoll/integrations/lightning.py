@@ -1,4 +1,4 @@
-"""Lightning's Trainer as a learner: `Trainer(..., callbacks=[AtollCallback()])`."""
+"""Lightning's Trainer as a learner: attached by `atoll run`, or with `Trainer(..., callbacks=[AtollCallback()])`."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ import importlib
 import importlib.util
 import math
 import os
+import sys
 from collections.abc import Callable, Mapping
 from typing import Any
 
 import atoll
+from atoll.integrations.attach import attaches, calling_trainer, has_trained, is_wanted, may_train_again
 from atoll.integrations.trainers import (
     ENDLESS,
     RunBatches,
@@ -17,13 +19,19 @@ from atoll.integrations.trainers import (
     has_schedule,
     join_arguments,
     learner_name,
+    name_tracker_runs,
     own_folder,
+    own_name,
     wrap,
 )
 from atoll.learner.data.streams import batch_count
+from atoll.learner.notes import note
+from atoll.learner.process.default_name import process_name
 from atoll.learner.pytorch.data_order import reorder
 
 ROUNDING = 1e-6
+PACKAGES = ("lightning.pytorch", "pytorch_lightning")
+FOLDER_LOGGERS = {"CSVLogger", "TensorBoardLogger"}
 
 
 def _callback_classes() -> list[type]:
@@ -50,9 +58,16 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         self._arguments = {"address": address, **join_arguments}
         self._epoch_passes = 1.0
         """Share of the data in one epoch. It is below 1 with `limit_train_batches`."""
+        self._is_attached = False
+        """Whether `atoll run` has added this callback."""
 
     def setup(self, trainer: Any, module: Any, stage: str) -> None:
         """Give the learner its own folder of checkpoints."""
+        if self._is_attached and stage == "fit":
+            others = [each for each in trainer.callbacks if each is not self]
+            if trainer.fast_dev_run or not attaches([trainer, module, *others]):
+                trainer.callbacks = others
+                return
         self._name = learner_name(self._arguments.get("name"))
         for callback in trainer.checkpoint_callbacks:
             folder = getattr(callback, "dirpath", None) or os.path.join(trainer.default_root_dir, "checkpoints")
@@ -66,6 +81,8 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         length = {"epochs": epochs * self._epoch_passes} if epochs else {"steps": trainer.max_steps}
         arguments = join_arguments(self._arguments, self._name, {unit: n for unit, n in length.items() if n > 0})
         self.learner = atoll.join(module, trainer.optimizers, **arguments)
+        if self._is_attached:
+            note(f"attached to Lightning's Trainer of {type(module).__name__}; each learner saves to its own folder")
         for config in trainer.lr_scheduler_configs:
             if has_schedule(config.scheduler):
                 self.learner.follow(config.scheduler, _schedule_length(trainer, config))
@@ -121,11 +138,56 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         combined.flattened = [each.loader if each is self._batches else each for each in combined.flattened]
         self._batches.end_pass()
         self.learner.close()
+        if self._is_attached:
+            has_trained()
 
     def on_exception(self, trainer: Any, module: Any, exception: BaseException) -> None:
         """Leave the run."""
-        if self.learner is not None:
+        if self.learner is not None and self.learner.running:
             self.learner.close(exception)
+            if self._is_attached:
+                may_train_again()
+
+
+def attach() -> None:
+    """Give the Trainer that is being created an AtollCallback if `atoll run` wants that, and logs of its own."""
+    trainer = calling_trainer(tuple(sys.modules[name].Trainer for name in PACKAGES if name in sys.modules))
+    callback = next((each for each in trainer.callbacks if isinstance(each, AtollCallback)), None)
+    if callback is None and is_wanted():
+        # It comes first, because other callbacks may copy the model when training begins.
+        trainer.callbacks = [callback := AtollCallback(), *trainer.callbacks]
+        callback._is_attached = True
+    if callback is None:
+        return
+
+    # Lightning creates the loggers after the callbacks, and their folders before the first hook.
+    def create_loggers(create: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        del trainer._logger_connector.on_trainer_init
+        create(*args, **kwargs)
+        _separate_logs(trainer, callback._arguments.get("name") or os.environ.get("ATOLL_NAME") or process_name())
+
+    wrap(trainer._logger_connector, "on_trainer_init", create_loggers)
+
+
+def _separate_logs(trainer: Any, name: str) -> None:
+    """Give the learner its own folder in each logger, its own runs in trackers, and its own copy of the config."""
+    name_tracker_runs(name)
+    for logger in trainer.loggers:
+        if _has_folder(logger):
+            logger._name = own_folder(logger._name, name)
+        for key in ("name", "id"):
+            if (settings := getattr(logger, "_wandb_init", {})).get(key):
+                settings[key] = own_name(settings[key], name)
+    for callback in trainer.callbacks:
+        if hasattr(callback, "config_filename"):  # LightningCLI would refuse to start a learner for the second time
+            callback.overwrite = True
+            if not _has_folder(trainer.logger):
+                stem, suffix = os.path.splitext(callback.config_filename)
+                callback.config_filename = own_name(stem, name) + suffix
+
+
+def _has_folder(logger: Any) -> bool:
+    return any(kind.__name__ in FOLDER_LOGGERS for kind in type(logger).__mro__)
 
 
 def _script_epochs(trainer: Any) -> int:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
@@ -11,7 +10,8 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-_log = logging.getLogger("atoll")
+from atoll.learner.notes import note, note_waste
+
 SAMPLES = 256
 """Values per tensor that are compared."""
 REMEDY = "load the starting model in the script, before it creates the trainer"
@@ -39,7 +39,7 @@ class ReferenceModel:
 
     def _replace(self, file: Path) -> None:
         if self._precomputed or any(hasattr(each, "to_local") for each in self._trained.values()):
-            _log.warning("the run starts from other weights than the script, so the reference is stale; %s", REMEDY)
+            note_waste(f"the run starts from other weights than the script, so the reference is stale; {REMEDY}")
             return
         self._load(self._trained)
         # Learners that restart or join late need this file, because the run has newer weights by then.
@@ -47,11 +47,9 @@ class ReferenceModel:
             partial = Path(self._args.output_dir, "reference.partial")
             save_file({name: each.detach().contiguous() for name, each in self._copies.items()}, partial)
             partial.replace(file)
-        _log.warning(
+        note(
             "the run starts from other weights than the script, so they replaced the reference model; learners that "
-            "join later need a copy of %s, or else %s",
-            file,
-            REMEDY,
+            f"join later need a copy of {file}, or else {REMEDY}"
         )
 
     def _load(self, weights: dict[str, Tensor]) -> None:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
+import fcntl
 import functools
 import os
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -33,6 +36,30 @@ def learner_name(given: str | None) -> str:
 def own_folder(folder: str | os.PathLike[str], name: str) -> str:
     """Return the learner's folder inside `folder`, which may be that one already."""
     return os.fspath(folder) if os.path.basename(folder) == name else os.path.join(folder, name)
+
+
+def own_name(text: str, name: str) -> str:
+    """Return the learner's variant of a name or an id, which may be that one already."""
+    return text if text.endswith(f"-{name}") else f"{text}-{name}"
+
+
+def name_tracker_runs(name: str) -> None:
+    """Keep learners from logging to the one run of Weights & Biases that the environment names."""
+    for variable in ("WANDB_RUN_ID", "WANDB_NAME"):
+        if os.environ.get(variable):
+            os.environ[variable] = own_name(os.environ[variable], name)
+
+
+@contextlib.contextmanager
+def one_writer(folder: Path | None) -> Iterator[None]:
+    """Keep the other learners of this machine out of a folder, if its file system has locks."""
+    with contextlib.ExitStack() as stack:
+        if folder is not None:
+            with contextlib.suppress(OSError):
+                folder.mkdir(parents=True, exist_ok=True)
+                stack.callback(os.close, descriptor := os.open(folder, os.O_RDONLY | os.O_CLOEXEC))
+                fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
 
 
 def join_arguments(given: dict[str, Any], name: str, length: dict[str, float]) -> dict[str, Any]:

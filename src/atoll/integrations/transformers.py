@@ -1,11 +1,11 @@
-"""Hugging Face Trainer as a learner: `Trainer(..., callbacks=[AtollCallback()])`."""
+"""Hugging Face Trainer as a learner: attached by `atoll run`, or with `Trainer(..., callbacks=[AtollCallback()])`."""
 
 from __future__ import annotations
 
-import inspect
 import json
 import logging
 import math
+import os
 import shutil
 import zipfile
 from collections.abc import Callable, Mapping
@@ -21,6 +21,7 @@ from transformers.trainer_utils import get_last_checkpoint
 
 import atoll
 from atoll.errors import ConfigError
+from atoll.integrations.attach import attaches, calling_trainer, calls_join, has_trained, is_wanted, may_train_again
 from atoll.integrations.reference_model import ReferenceModel
 from atoll.integrations.trainers import (
     ENDLESS,
@@ -29,14 +30,19 @@ from atoll.integrations.trainers import (
     has_schedule,
     join_arguments,
     learner_name,
+    name_tracker_runs,
+    one_writer,
     own_folder,
+    own_name,
     wrap,
 )
 from atoll.learner.data.streams import batch_count
+from atoll.learner.notes import note
 
 _log = logging.getLogger("atoll")
 LOGGED = ("grad_norm", "learning_rate")
 """Metrics of the Trainer that trackers receive too."""
+PASS_IT = "pass it as Trainer(..., callbacks=[AtollCallback()])"
 IGNORED_LABEL = -100
 """Label of tokens that are not targets."""
 
@@ -64,15 +70,22 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         self._unreported: list[tuple[int | Tensor, Tensor]] = []
         """Size and loss of each batch since the last step."""
         self._metrics: dict[str, Any] = {}
+        self._is_attached = False
+        """Whether `atoll run` has added this callback."""
 
     def on_init_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
-        """Give the learner its own folder, and attach to the parts of the Trainer that have no callback event."""
+        """Find the Trainer that is being created."""
         _check_arguments(args)
-        self._trainer = trainer = _calling_trainer()
+        if (trainer := calling_trainer(Trainer)) is None:
+            raise ConfigError(f"AtollCallback was called without a Trainer; {PASS_IT}")
+        self._take_over(trainer)
+
+    def _take_over(self, trainer: Any) -> None:
+        """Give the learner its own folder, and wrap the parts of the Trainer that have no callback event."""
+        self._trainer, args = trainer, trainer.args
         self._name = learner_name(self._arguments.get("name"))
-        args.output_dir = own_folder(args.output_dir, self._name)
+        _separate_outputs(trainer, self._name)
         args.ignore_data_skip = True  # the run stores the position in the data
-        Path(args.output_dir).mkdir(parents=True, exist_ok=True)
         if args.should_save:
             _set_aside_broken_checkpoints(Path(args.output_dir))
         trainer.accelerator.wait_for_everyone()
@@ -80,6 +93,13 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         wrap(trainer, "set_initial_training_values", self._remove_limits)
         wrap(trainer, "get_batch_samples", self._get_batch_samples)
         wrap(trainer, "training_step", self._training_step)
+        wrap(trainer, "save_model", self._save_model)
+
+    def _save_model(self, save: Callable[..., Any], output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
+        """Let learners take turns in a folder that the script names itself."""
+        is_shared = output_dir is not None and not Path(output_dir).is_relative_to(self._trainer.args.output_dir)
+        with one_writer(Path(output_dir) if is_shared and self._trainer.args.should_save else None):
+            return save(output_dir, *args, **kwargs)
 
     def _train(self, train: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Let `resume_from_checkpoint=True` work for a new learner, which has none. Leave the run after an error."""
@@ -117,7 +137,7 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
     ) -> None:
         """Join the run. The model then holds the run's parameters."""
         if self._trainer is None:
-            raise ConfigError("AtollCallback was added too late; pass it as Trainer(..., callbacks=[AtollCallback()])")
+            raise ConfigError(f"AtollCallback was added too late; {PASS_IT}")
         if self._over:
             _log.warning("the run is over, so this second call of train() trains nothing; start a new run to train on")
             control.should_training_stop = True
@@ -137,6 +157,9 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         length = {"steps": args.max_steps} if args.max_steps > 0 else {"epochs": args.num_train_epochs}
         reference = ReferenceModel(self._trainer)
         self.learner = atoll.join(model, optimizer, **join_arguments(self._arguments, self._name, length))
+        if self._is_attached:
+            folder = os.path.join(os.path.dirname(args.output_dir), "NAME")
+            note(f"attached to {type(self._trainer).__name__}; each learner saves to its own folder, {folder}")
         reference.update(self.learner)
         return self.learner
 
@@ -200,16 +223,48 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         self.learner.close()
 
 
-def _calling_trainer() -> Any:
-    """Return the Trainer that is being created. It does not pass itself to its callbacks."""
-    frame = inspect.currentframe()
-    while frame is not None:
-        if isinstance(trainer := frame.f_locals.get("self"), Trainer):
-            return trainer
-        frame = frame.f_back
-    raise ConfigError(
-        "AtollCallback was called without a Trainer; pass it as Trainer(..., callbacks=[AtollCallback()])"
-    )
+def attach(trainer: Any) -> None:
+    """Let a new Trainer join the run when it begins to train, unless the script joins by itself."""
+    callback = AtollCallback()
+    callback._is_attached = True
+
+    def parts() -> list[Any]:
+        return [trainer, *(each for each in trainer.callback_handler.callbacks if each is not callback)]
+
+    def train(inner: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if not attaches(parts()):
+            return inner(*args, **kwargs)
+        if callback._trainer is None:
+            _check_arguments(trainer.args)
+            trainer.add_callback(callback)
+            # Its place is before the script's callbacks, which may copy the model when training begins.
+            trainer.callback_handler.callbacks.insert(1, trainer.callback_handler.callbacks.pop())
+            callback._take_over(trainer)
+            return trainer.train(*args, **kwargs)
+        try:
+            result = inner(*args, **kwargs)
+        except Exception:
+            may_train_again()
+            raise
+        has_trained()
+        return result
+
+    if is_wanted() and not any(map(calls_join, parts())):
+        if trainer.train_dataset is not None:  # the constructor of a subclass may already write to the folder
+            _separate_outputs(trainer, learner_name(None))
+        wrap(trainer, "train", train)
+
+
+def _separate_outputs(trainer: Any, name: str) -> None:
+    """Give the learner its own folders, and its own runs in trackers."""
+    args = trainer.args
+    args.output_dir = own_folder(args.output_dir, name)
+    args.run_name = args.run_name and own_name(args.run_name, name)
+    Path(args.output_dir).mkdir(parents=True, exist_ok=True)
+    name_tracker_runs(name)
+    for callback in trainer.callback_handler.callbacks:
+        if getattr(callback, "logging_dir", None):  # TensorBoard's comes from the environment
+            callback.logging_dir = own_folder(callback.logging_dir, name)
 
 
 def _check_arguments(args: TrainingArguments) -> None:

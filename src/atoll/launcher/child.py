@@ -13,13 +13,22 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO
 
-from atoll.common.script_state import read_state, warnings_file
+from atoll.common.script_state import advice_file, read_state, warnings_file
+from atoll.common.units import duration
 from atoll.errors import CANNOT_START
 from atoll.launcher import keeper
+from atoll.launcher.environment import has_lost_the_hook
 
 LOG_TAIL_BYTES = 16_384
 EXIT_PYTHON = 1
 """Exit status of Python after a traceback, and of `torchrun`."""
+JOIN_SLOW_S = 600.0
+"""Seconds after which a notice says that a script has not joined, if there is no sign that it trains."""
+ADVICE_AFTER_S = 5.0
+"""Seconds that a script has to join after an optimizer step. It may only be warming up."""
+HOOKLESS_S = 20.0
+ADD_JOIN = "Atoll attaches to the Trainers of Hugging Face and Lightning; any other script must call atoll.join"
+KEEP_PATH = "its command replaces PYTHONPATH, so Atoll cannot attach to a Trainer; write PYTHONPATH=$PYTHONPATH:YOURS"
 ERROR = re.compile(r"atoll: (.+)|(?:\[rank\d+\]: )?([\w.]*(?:Error|Exception): .+)")
 """A line that explains an end: one of Atoll's, or the last one of a traceback."""
 WRONG_SCRIPT = re.compile(
@@ -27,7 +36,7 @@ WRONG_SCRIPT = re.compile(
 )
 """How the last line of a traceback begins if the script is wrong, so that it would fail again."""
 LOCKED_OUT = re.compile(
-    rf"atoll\.errors\.(DataKindError: |(Evicted|Join)Error: .*(ticket: the ticket of site |{CANNOT_START}))"
+    rf"atoll\.errors\.((DataKind|Optimizer)Error: |(Evicted|Join)Error: .*(ticket: the ticket of site |{CANNOT_START}))"
 )
 """Last line of a traceback if the run refuses this learner for good, even after it has trained."""
 REFUSED = re.compile(r"atoll\.errors\.JoinError: (cannot join the run|.* refused: )")
@@ -190,10 +199,29 @@ class Script:
     trained: bool = False
     """Whether it has made a step since the launcher started it."""
     _warnings_bytes: int = 0
+    _advised_s: float = 0.0
+    _is_hookless: bool = False
 
     @property
     def state(self) -> str:
         return read_state(self.state_file)
+
+    @property
+    def advice(self) -> str:
+        """How this script could join."""
+        return read_state(advice_file(self.state_file)) or (KEEP_PATH if self._is_hookless else ADD_JOIN)
+
+    def why_unjoined(self) -> str:
+        """Return a sentence if this running script should have joined by now. Call this while it has not."""
+        now_s, has_stepped = time.monotonic(), advice_file(self.state_file).exists()
+        self._advised_s = self._advised_s or now_s * has_stepped
+        if has_stepped:
+            waited = now_s > self._advised_s + ADVICE_AFTER_S
+            return f"is training by itself, and nothing is merged; {self.advice}" if waited else ""
+        self._is_hookless = self._is_hookless or any(map(has_lost_the_hook, keeper.descendants(self.child.keeper_pid)))
+        if (lived_s := now_s - self.child.started_s) < (HOOKLESS_S if self._is_hookless else JOIN_SLOW_S):
+            return ""
+        return f"has run for {duration(lived_s)} without joining; {self.advice}"
 
     def new_warnings(self) -> list[str]:
         """Return the warnings of Atoll in this script since the last call."""

@@ -11,8 +11,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
+import psutil
+
 from atoll.common.cores import usable_cores
 
+HOOK = str(Path(__file__).parent.parent / "integrations" / "hook")
 THREADS = "OMP_NUM_THREADS"
 CUDA, HIP, XPU = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ZE_AFFINITY_MASK"
 NO_PREALLOCATION = {"XLA_PYTHON_CLIENT_PREALLOCATE": "false"}
@@ -80,6 +83,21 @@ def learner_environment(environ: Mapping[str, str], learner: int, learners: int)
         share = {gpus.variable: names} | ({CUDA: names} if CUDA in environ else {})  # ROCm reads both
         defaults |= NO_PREALLOCATION if learners > len(gpus.names) else {}
     return {**defaults, **environ, **share, "PYTHONUNBUFFERED": "1"}
+
+
+def hooked_path(environ: Mapping[str, str]) -> str:
+    """Return the PYTHONPATH with which a learner's Python processes run the hook, sitecustomize.py."""
+    return os.pathsep.join(filter(None, (HOOK, environ.get("PYTHONPATH"))))
+
+
+def has_lost_the_hook(pid: int) -> bool:
+    """Return whether this is a Python process whose PYTHONPATH a wrapper has replaced."""
+    try:
+        process = psutil.Process(pid)
+        is_python = os.path.basename(process.exe()).startswith("python")
+        return is_python and HOOK not in process.environ().get("PYTHONPATH", "").split(os.pathsep)
+    except (psutil.Error, OSError):
+        return False
 
 
 def sharing_notice(environ: Mapping[str, str], learners: int) -> str | None:

@@ -35,12 +35,9 @@ SYNCER_TRIES = 3
 """Restarts of a syncer that says that it cannot work. A port, for example, may be free again."""
 LAST_FIGURES_S = 30.0
 """Seconds that the tracker has to send its last figures."""
-JOIN_SLOW_S = 600.0
-"""Seconds after which a notice says that a script has not called `atoll.join`."""
-WAITING_S = 90.0
+WAITING_S = 30.0
 """A run whose learners have all left has ended by then."""
 EXIT_OVER, EXIT_FAILED, EXIT_WRONG, EXIT_SIGNAL = 0, 1, 2, 128
-ADD_JOIN = "learner = atoll.join(model, optimizer, epochs=N)"
 
 
 class Signals:
@@ -180,8 +177,15 @@ class LocalRun:
         was_gone, self._gone = self._gone, not self.run_dir.exists()
         if not self._gone:
             register(self.run_dir, {LAUNCHER: os.getpid()} | {child.name: child.pid for child in self._children})
+            self._warn_of_unjoined()  # this needs the state files in run_dir
         elif not was_gone:
             self.show(f"{gone_text(self.run_dir)}; the run continues when it comes back")
+
+    def _warn_of_unjoined(self) -> None:
+        for script in self.scripts:
+            if script.child.running and not script.state and not script.warned and (why := script.why_unjoined()):
+                script.warned = True
+                self.show(f"{script.child.name} {why}")
 
     # ------------------------------------------------------------ restarts
 
@@ -251,10 +255,6 @@ class LocalRun:
             return
         if child.running:
             script.trained = script.trained or script.state == TRAINED
-            silent = not script.state and self.run_dir.exists()  # the state file lives in run_dir
-            if not script.warned and silent and time.monotonic() - child.started_s > JOIN_SLOW_S:
-                script.warned = True
-                self.show(f"{child.name} has run for 10 minutes without calling atoll.join; see {child.log}")
         elif child.code == EXIT_OVER:
             script.done = True
             if not script.state and len(self.scripts) > 1:
@@ -273,10 +273,8 @@ class LocalRun:
         if self.scripts and not joined and self.scripts[0].child.code == EXIT_OVER:
             if (self.run_dir / TAPE_FOLDER).exists():  # learners elsewhere may have joined
                 self._pause(EXIT_WRONG)
-            raise RunError(
-                f"the script of {self.scripts[0].child.name} ended without joining the run; add this line after the "
-                f"optimizer:  {ADD_JOIN}  (or, for Hugging Face's Trainer, callbacks=[AtollCallback()])"
-            )
+            first = self.scripts[0]
+            raise RunError(f"the script of {first.child.name} ended without joining the run; {first.advice}")
         over = any(script.state == OVER for script in self.scripts)
         if not over and any(script.child.code != EXIT_OVER for script in self.scripts):
             self.show("no learner is left")

@@ -8,9 +8,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields
 
 from atoll.common.bucket import Location, local_folder
-from atoll.common.script_state import STATE_FILE, warnings_file
+from atoll.common.script_state import STATE_FILE, advice_file, warnings_file
 from atoll.launcher.child import Backoff, Child, Script
-from atoll.launcher.environment import learner_environment
+from atoll.launcher.environment import hooked_path, learner_environment
 from atoll.launcher.options import RunOptions
 from atoll.launcher.process_registry import SYNCER, TRACKER
 from atoll.protocol.channel import format_address
@@ -70,12 +70,13 @@ class Processes:
         logs, scripts = local_folder(self.run_dir) / "logs", []
         for index, name in enumerate(names):
             state_file = logs / f"{name}.state"
-            for stale in (state_file, warnings_file(state_file)):
+            for stale in (state_file, warnings_file(state_file), advice_file(state_file)):
                 stale.unlink(missing_ok=True)
             own = {
                 "ATOLL_NAME": name,
                 "ATOLL_SHUTDOWN_TIMEOUT": f"{shutdown_timeout_s:g}",
                 STATE_FILE: os.path.abspath(state_file),
+                "PYTHONPATH": hooked_path(self.environ),
             }
             all_of_it = learner_environment(self.environ, index, len(names)) | own | dict(environ or {})
             child = Child(

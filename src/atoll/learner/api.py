@@ -17,6 +17,7 @@ from atoll.errors import END_ERRORS, ConfigError, DivergedError, FinishedError, 
 from atoll.learner.backend import ModelBackend
 from atoll.learner.driver import Rank
 from atoll.learner.machine.events import End
+from atoll.learner.notes import with_notes
 from atoll.learner.process.signals import EXIT_TERMINATED
 from atoll.learner.step_values import StepValues
 from atoll.protocol.agent_pipe import AgentCost
@@ -57,7 +58,7 @@ class BaseLearner:
         self._pid = os.getpid()
         self._end_reason = self._failure = ""
         self._finished = False
-        rank.report_hooks.append(self._values.add_to)
+        rank.report_hooks += [self._values.add_to, with_notes]
         _learners.add(self)
         _close_all_at_exit()
 

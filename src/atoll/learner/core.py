@@ -121,8 +121,12 @@ class LearnerCore:
 
     def step(self, tokens: int, loss: float) -> None:
         """Handle a step boundary."""
-        self.handle(Stepped(tokens, loss, self._data.take_passes(), self._data.private))
+        self.handle(Stepped(tokens, loss, self._data.take_passes(), self._data.private, self._data.surplus))
         self.end_copies(self.executor.ready)
+
+    def report(self) -> None:
+        """Send a report now, without a new step."""
+        self.host.send(FromLearner(self._completed(Report(self.machine.ledger.counters()))))
 
     def end_copies(self, count: int) -> None:
         """End the oldest copies. The machine is notified after the last of them, because it may begin others."""

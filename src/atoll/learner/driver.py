@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
+import sys
 import time
 from collections.abc import Callable
 from dataclasses import replace
@@ -12,12 +13,13 @@ from typing import Any, NamedTuple, Protocol
 
 from atoll.common.script_state import OVER, report_state
 from atoll.common.state_machine import Wake
-from atoll.errors import DivergedError, JoinError, RunError
+from atoll.errors import DivergedError, JoinError, OptimizerError, RunError
 from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.core import LearnerCore, ToAgent
 from atoll.learner.data.leases import LeasedData, Leases
 from atoll.learner.machine.events import CaptureSeed, End, Interrupted, ShutdownRequested
 from atoll.learner.machine.learner import LearnerMachine
+from atoll.learner.notes import note_waste
 from atoll.learner.process.connection import Connection, run_over
 from atoll.learner.process.log_lines import ConnectionLog, TransferLog, pending_tokens, warn_at_the_end, warn_of_leaving
 from atoll.learner.process.signals import EXIT_TERMINATED, DeferredInterrupt, Termination
@@ -241,11 +243,12 @@ class Driver:
     def _warn_of_empty_steps(self) -> None:
         self._empty_steps += 1
         if self._empty_steps == EMPTY_STEPS_MAX and not self._machine.ledger.steps:
-            _log.warning(
-                "the first %d steps had tokens=0, so none of them counts; pass the number of tokens or examples of "
-                "each batch to step()",
-                EMPTY_STEPS_MAX,
+            note_waste(
+                f"the first {EMPTY_STEPS_MAX} steps had tokens=0, so none of them counts; pass the number of tokens or "
+                "examples of each batch to step()"
             )
+            self._core.report()  # only steps that count bring reports
+            self.client.flush()
 
     def _feed(self, items: list[Any]) -> None:
         for item in items:
@@ -307,10 +310,13 @@ class Driver:
 
 def _leave_reason(error: BaseException | None) -> Reason:
     """Return why a learner leaves early, given the exception that ends its script."""
+    # In a notebook, the user may join again much later, so the run must wait.
+    if isinstance(error, KeyboardInterrupt) or (error is None and hasattr(sys, "ps1")):
+        return Reason(ReasonCode.INTERRUPTED)
     if error is None:
         return Reason(ReasonCode.LEFT)
-    if isinstance(error, KeyboardInterrupt):
-        return Reason(ReasonCode.INTERRUPTED)
+    if isinstance(error, OptimizerError):
+        return Reason(ReasonCode.FAILED, one_line(str(error)))
     if isinstance(error, DivergedError):
         return Reason(ReasonCode.DIVERGED, one_line(str(error)))
     return Reason(ReasonCode.FAILED, type(error).__name__)

@@ -14,7 +14,15 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from atoll.common.limits import NAME_PATTERN
-from atoll.common.script_state import JOINED, lender_pid, report_state, report_warning
+from atoll.common.script_state import (
+    ATTACH,
+    DATA_WEIGHT,
+    JOINED,
+    PRIVATE_DATA,
+    lender_pid,
+    report_state,
+    report_warning,
+)
 from atoll.common.stdio import open_missing
 from atoll.common.units import format_quantity
 from atoll.errors import ConfigError, JoinError, check_assertions
@@ -24,6 +32,7 @@ from atoll.learner.backend import ModelBackend
 from atoll.learner.data.leases import DataChoice, data_choice_of
 from atoll.learner.driver import Driver
 from atoll.learner.model_fragments import ModelFragments
+from atoll.learner.notes import forget_notes, note
 from atoll.learner.options import DEFAULTS, JoinOptions, check_waits
 from atoll.learner.process.connection import Connection, connect, run_over
 from atoll.learner.process.default_name import NAME_LENGTH_MAX, hold_default_name
@@ -43,6 +52,8 @@ RESTARTS = "TORCHELASTIC_RESTART_COUNT"
 """Environment variable that torchrun sets."""
 NAME_WAIT_S = 60.0
 """Seconds that a process restarted by torchrun waits for its name, until its last session times out."""
+UNSUPPORTED = {"keras": "Keras", "tf_keras": "Keras", "tensorflow": "TensorFlow", "mlx": "MLX", "paddle": "Paddle"}
+"""Names of other frameworks, by their package."""
 RESOLUTION = {"bfloat16": 256, "float16": 2048}
 """Inverse of the smallest relative change of a value in this format."""
 
@@ -101,6 +112,8 @@ def prepare_process() -> None:
         )
     open_missing()  # a daemon may have closed the standard streams, and the agent's pipe would get their numbers
     report_state(JOINED)
+    os.environ.pop(ATTACH, None)  # other trainers of this process and of its children must not join too
+    forget_notes()
     _log.addFilter(report_warning)
 
 
@@ -110,7 +123,7 @@ def prepare(tensors: tuple[TensorSpec, ...], arguments: JoinArguments, *, leads:
     options.check()
     check_waits(timeout_s=arguments.timeout_s)
     load_shutdown_timeout_s()
-    data_choice, access = data_choice_of(arguments.shared, arguments.data_weight), _access(source)
+    data_choice, access = _data_choice(arguments), _access(source)
     check_tensors(tensors)
     if leads:
         _warn(tensors)
@@ -162,6 +175,22 @@ def check_name(name: str) -> None:
         raise ConfigError(f"name={str(name)[:80]!r} must be 1 to {NAME_LENGTH_MAX} letters, digits, '.', '_' or '-'")
 
 
+def check_framework(*objects: object) -> None:
+    """Raise ConfigError if a model or an optimizer belongs to a framework that Atoll does not support."""
+    for kind in (kind for each in objects for kind in type(each).__mro__):
+        if name := UNSUPPORTED.get(kind.__module__.partition(".")[0]):
+            raise ConfigError(f"{name} is not supported; Atoll trains models of PyTorch and JAX")
+
+
+def _data_choice(arguments: JoinArguments) -> DataChoice:
+    """Combine the script's arguments with the options of `atoll run`, which win."""
+    shared, weight = False if os.environ.get(PRIVATE_DATA) else arguments.shared, os.environ.get(DATA_WEIGHT)
+    try:
+        return data_choice_of(shared, float(weight) if weight else arguments.data_weight)
+    except ValueError:
+        raise ConfigError(f"{DATA_WEIGHT}={weight!r:.60} must be a number; set it with --data-weight") from None
+
+
 def _access(source: str) -> Access:
     if source == OVER:  # the ticket file of a finished run holds this word
         raise run_over("", "the run is over")
@@ -191,12 +220,10 @@ def _warn(tensors: tuple[TensorSpec, ...]) -> None:
 def warn_of_coarse_dtypes(dtypes: set[str]) -> None:
     """Warn if parameters of these dtypes lose small changes."""
     if coarse := sorted(dtypes & RESOLUTION.keys()):
-        _log.warning(
-            "parameters are in %s, where a value changes by at least 1/%d of itself or not at all: small steps, and "
-            "small changes that come from other learners, are lost; keep parameters in float32 and compute in bfloat16 "
-            "(mixed precision)",
-            coarse[0],
-            RESOLUTION[coarse[0]],
+        note(
+            f"parameters are in {coarse[0]}, where a value changes by at least 1/{RESOLUTION[coarse[0]]} of itself or "
+            "not at all: small steps, and small changes that come from other learners, are lost; keep parameters in "
+            "float32 and compute in bfloat16 (mixed precision)"
         )
 
 

@@ -13,13 +13,12 @@ from atoll.common.units import format_quantity
 from atoll.monitor.counters import IntervalUnion, RecentLoss, SessionView, Settled, Share
 from atoll.monitor.history import History
 from atoll.protocol.config import RunConfig
-from atoll.protocol.messages import SessionId, Version
+from atoll.protocol.messages import LOCAL_STATE, WASTED, SessionId, Version
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.evaluations import EvalLine
 from atoll.storage.records import (
     NO_FLEET,
     SEEDING,
-    WASTED,
     AgreementLine,
     CheckpointLine,
     ClosedLine,
@@ -141,6 +140,8 @@ class RunView:
         """Newest notice about a learner that does not upload version 0."""
         self.wasted: list[str] = []
         """Notices about learners whose work is wasted, until these learners are restarted."""
+        self.local_state = ""
+        """The newest note about tensors that the model file lacks."""
         self.silent_s = 0.0
         """Age of the tape's newest line when it was read."""
         self.outcomes = {"missed": 0, "refused": 0}
@@ -484,5 +485,6 @@ class RunView:
     def _on_notice(self, line: NoticeLine) -> None:
         self.notices += 1
         self.seeding_notice = line.text if line.about == SEEDING else self.seeding_notice
-        self.wasted += [line.text] if line.about == WASTED else []
+        self.wasted += [line.text] if line.about == WASTED and line.text not in self.wasted else []
+        self.local_state = line.text.partition(": ")[2] if line.about == LOCAL_STATE else self.local_state
         self.history.notice(line)

@@ -10,7 +10,7 @@ contribution is identified by its `ContributionId` and described by its `Announc
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Annotated, NamedTuple
+from typing import Annotated, Literal, NamedTuple
 
 from msgspec import Meta
 
@@ -39,6 +39,13 @@ DATA_WEIGHT_MIN, DATA_WEIGHT_MAX = 1e-9, 1e18
 SETTINGS_MAX = 256
 Setting = tuple[Word, Annotated[str, Meta(max_length=128)] | int | float]
 Constant = tuple[TensorName, Annotated[bytes, Meta(max_length=CONSTANTS_BYTES_MAX)]]
+NOTES_MAX, NOTE_LENGTH_MAX = 8, 400
+Topic = Literal["", "wasted", "local"]
+WASTED: Topic = "wasted"
+"""Topic of notes and notices: work of a learner is wasted until its script is changed."""
+LOCAL_STATE: Topic = "local"
+"""Topic of notes and notices: the model file lacks tensors that the model needs."""
+Note = tuple[Topic, Annotated[str, Meta(max_length=NOTE_LENGTH_MAX)]]
 METRICS_MAX = 32
 Metrics = Annotated[tuple[tuple[MetricName, float], ...], Meta(max_length=METRICS_MAX)]
 
@@ -215,6 +222,8 @@ class Report:
     link: LinkSpeed = NO_LINK
     passes: float = 0.0
     """Batches that this session has read, in passes over the data (R37)."""
+    notes: Annotated[tuple[Note, ...], Meta(max_length=NOTES_MAX)] = ()
+    """Topic and text of all warnings that the learner has for the run's operator. The list only grows."""
 
 
 @dataclass(frozen=True, slots=True)

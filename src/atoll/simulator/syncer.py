@@ -38,7 +38,6 @@ from atoll.syncer.machine.events import (
     SyncerAction,
     SyncerEvent,
     Write,
-    WriteModel,
 )
 from atoll.syncer.machine.syncer import Syncer
 from atoll.syncer.machine.tuning import in_force
@@ -91,7 +90,6 @@ class SimSyncer:
         self.streams: dict[int, Peer] = {}
         self._closing: dict[int, Peer] = {}
         self.over = False
-        self.models_written = 0
         """Number of models written before the end of the run."""
         link_ns = shard_link_ns if shards > 1 else None
         self.shards = [SimShard(world, self, number, merge_ns=merge_ns, link_ns=link_ns) for number in range(shards)]
@@ -218,8 +216,6 @@ class SimSyncer:
                 self._close_stream(action)
             case RunOver():
                 self._outward(self._run_over)
-            case WriteModel():
-                self.models_written += 1
             case Paused():
                 self._outward(lambda: self._soon(lambda: self.die(PAUSED_NS)))
             case RollBack():

@@ -30,8 +30,6 @@ TIMED, ABANDONED, UNDO, BEST = "timed", "abandoned", "undo", "best"
 NORM_HISTORY = 64
 SEEDING = "seeding"
 """Notice topic: a learner does not upload version 0."""
-WASTED = "wasted"
-"""Notice topic: work of a learner is wasted until its script is changed."""
 
 
 class TapeFile(NamedTuple):
@@ -639,7 +637,7 @@ class NoticeLine:
     now_ns: int
     text: str
     about: str = ""
-    """Topic for programs that react to it: SEEDING, WASTED or empty."""
+    """Topic for programs that react to it: SEEDING, WASTED, LOCAL_STATE or empty."""
 
 
 Record = (

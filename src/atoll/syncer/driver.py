@@ -62,7 +62,6 @@ from atoll.syncer.machine.events import (
     SyncerAction,
     SyncerEvent,
     Write,
-    WriteModel,
 )
 from atoll.syncer.machine.syncer import Syncer
 from atoll.syncer.machine.tuning import in_force
@@ -412,7 +411,7 @@ class SyncerServer:
     def _perform(self, actions: list[SyncerAction]) -> None:
         for action in actions:
             match action:
-                case Send() | CloseStream() | RunOver() | WriteModel() | Paused() | RollBack():
+                case Send() | CloseStream() | RunOver() | Paused() | RollBack():
                     self._tape_writer.when_safe(partial(self._perform_outward, action))
                 case Write():
                     self._write(action.record, sync=action.sync)
@@ -434,8 +433,6 @@ class SyncerServer:
                 self._close_stream(action)
             case RunOver():
                 self._spawn(self._run_over())
-            case WriteModel():
-                self._spawn(self._write_model())
             case Paused():
                 self._spawn(self._exit(self._exit_status))
             case RollBack():

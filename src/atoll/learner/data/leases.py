@@ -58,6 +58,10 @@ class Leases:
         self.private, self.weight = False, 0.0
         self.loader_passes: float | None = None
         """Batches from `batches` since the last step, in passes over the loader; None without a loader."""
+        self.surplus = False
+        """Whether the learner reads shards from beyond the run's last epoch."""
+        self.steps = 0
+        """Number of calls of `stepped`."""
         self._taken_rows = 0
 
     @property
@@ -69,9 +73,13 @@ class Leases:
         """Return the data that was read since the last call, in passes (R37)."""
         rows, self._taken_rows = self.rows.received - self._taken_rows, self.rows.received
         if not self.loader_passes:  # the script may use the sampler directly
-            return rows / self.rows.dataset_rows if rows else 0.0
+            return rows / self.rows.dataset_rows if rows and self.rows.demand is None else 0.0
         passes, self.loader_passes = self.loader_passes, 0.0
         return passes
+
+    def add_passes(self, passes: float) -> None:
+        """Count data that the training loop receives from a loader."""
+        self.loader_passes = (self.loader_passes or 0.0) + passes
 
     def declare(self) -> None:
         """Set the kind of data, at the first step. A private loader beside a shared one does not count."""
@@ -101,6 +109,7 @@ class FollowerData(Leases):
 
     def stepped(self) -> None:
         """Count the rows that the training loop has received."""
+        self.steps += 1
         self.rows.stepped(self.drawn, time.monotonic_ns())
 
     def wait_for_rows(self) -> None:
@@ -130,6 +139,7 @@ class LeasedData(Leases):
 
     def stepped(self) -> None:
         """Count the rows that the training loop has received, and request more in time."""
+        self.steps += 1
         if self.rows.dataset_rows:
             now_ns = time.monotonic_ns()
             self.rows.stepped(self.drawn, now_ns)

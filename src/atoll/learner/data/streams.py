@@ -1,7 +1,7 @@
-"""Reads a stream so that no two learners, and no two sessions, see the same sequence of batches.
+"""Reads a stream whose shards Atoll cannot lease, so that no two learners or sessions see the same batches in order.
 
-A stream with a `set_epoch` method gets a seed of this learner's own. Any other is *divided*: its batches are numbered,
-the syncer leases ranges of these numbers like rows (R16), and the learner skips the rest.
+A stream with a `set_epoch` method gets a seed of this learner's own. One in a fixed order is *divided*: its batches are
+numbered, the syncer leases ranges of these numbers like rows (R16), and the learner skips the rest.
 """
 
 from __future__ import annotations

@@ -14,7 +14,9 @@ from atoll.errors import DOWNLOAD_FIRST, ConfigError, LayoutError, RunError, che
 from atoll.learner.api import BaseLearner
 from atoll.learner.driver import Rank
 from atoll.learner.jax.backend import JaxBackend
-from atoll.learner.join import JoinArguments, join_run
+from atoll.learner.jax.statistics import omitted_statistics
+from atoll.learner.join import JoinArguments, check_framework, join_run
+from atoll.learner.notes import note_local_state
 from atoll.learner.options import DEFAULTS, JoinOptions
 from atoll.protocol.config import length_of
 from atoll.storage.weight_files import open_weights
@@ -80,7 +82,8 @@ def join(
     """Join a run. The arguments after `params` are those of `atoll.join`.
 
     Args:
-        params: A pytree without optimizer state. Its floating-point arrays are exchanged; other leaves stay local.
+        params: A pytree of the model's parameters and statistics, without optimizer state. Its floating-point arrays
+            are exchanged; other leaves stay local.
 
     Returns:
         The learner, and the run's parameters with the structure, dtypes and shardings of `params`.
@@ -96,8 +99,15 @@ def join(
             f"JAX runs in {jax.process_count()} processes, but a JAX learner must be one; start one learner per host, "
             "without jax.distributed.initialize()"
         )
+    check_framework(params, *jax.tree.leaves(params)[:1])
     backend = JaxBackend(params, options.buffers)
-    return Learner(backend, join_run(backend, arguments)), backend.release()
+    local = backend.local_names + omitted_statistics(params, backend.specs())
+    learner = Learner(backend, join_run(backend, arguments))
+    remedy = (
+        "the file is useless without them, so pass them to join too, as nnx.state(model) or all of Flax's variables"
+    )
+    note_local_state(local, "the model's statistics", "they differ between learners" if backend.local_names else remedy)
+    return learner, backend.release()
 
 
 def load(params: Params, file: str | os.PathLike[str]) -> Params:

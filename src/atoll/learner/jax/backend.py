@@ -15,11 +15,9 @@ import numpy as np
 
 from atoll.errors import ConfigError, LayoutError
 from atoll.learner.backend import DeviceScalar, ModelBackend
+from atoll.learner.jax.statistics import kinds_of
 from atoll.learner.options import shares_buffer
-from atoll.tensors.layout import BUFFER, PARAMETER, Fragment, RowSlice, TensorSpec, is_embedding_like
-
-STATISTICS = "batch_stats"
-"""Flax's collection of running statistics, which are averaged instead of trained (R29)."""
+from atoll.tensors.layout import PARAMETER, Fragment, RowSlice, TensorSpec, is_embedding_like
 
 
 class JaxBackend(ModelBackend):
@@ -31,10 +29,15 @@ class JaxBackend(ModelBackend):
         self._specs: list[TensorSpec] = []
         self._leaves: list[Any] | None = None
         leaves = [leaf for _, leaf in paths]
-        for position, (path, leaf) in enumerate(paths):
-            name = jax.tree_util.keystr(path, simple=True, separator=".") or "params"
-            kind = BUFFER if STATISTICS in name.split(".") else PARAMETER
-            if _is_trainable(leaf) and (kind == PARAMETER or shares_buffer(buffers, name)):
+        names = [jax.tree_util.keystr(path, simple=True, separator=".") or "params" for path, _ in paths]
+        self.local_names: list[str] = []
+        """Statistics that `buffers` keeps with the learner."""
+        for position, (name, kind, leaf) in enumerate(zip(names, kinds_of(params, names), leaves, strict=True)):
+            if kind is None or not _is_trainable(leaf):
+                continue
+            if kind != PARAMETER and not shares_buffer(buffers, name):
+                self.local_names.append(name)
+            else:
                 array = leaves[position] = _concrete(name, leaf)
                 averaged = kind == PARAMETER and is_embedding_like(name)
                 self._specs.append(
@@ -44,7 +47,7 @@ class JaxBackend(ModelBackend):
         if not self._specs:
             raise ConfigError(
                 f"params={type(params).__name__} holds no floating-point arrays; pass a pytree of parameters, such as "
-                "the result of model.init(...) or nnx.state(model, nnx.Param)"
+                "the result of model.init(...) or nnx.state(model)"
             )
         self._devices = {device for position in self._positions.values() for device in leaves[position].devices()}
         self._params = self._structure.unflatten(leaves)

@@ -47,6 +47,8 @@ class Stepped:
     passes: float = 0.0
     """Its batches, in passes over the data (R37)."""
     private: bool = False
+    surplus: bool = False
+    """Whether its data is from beyond the run's last epoch."""
 
 
 @dataclass(frozen=True, slots=True)

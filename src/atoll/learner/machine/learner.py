@@ -370,12 +370,12 @@ class LearnerMachine:
             self._out.capture_in_turn(self._forecast.closed, self._last_regular_slot, self._now_ns)
         elif self._offline.connected:
             self._out.capture_planned(self._planner(), self._now_ns)
-        self._report_if_due()
+        self._report_if_due(surplus=event.surplus)
         self._check_offline()
 
-    def _report_if_due(self) -> None:
+    def _report_if_due(self, *, surplus: bool) -> None:
         self._offline.look(self.ledger.steps, self._now_ns)
-        all_epochs_read = self.length.epochs and self.progress >= 1 and self._offline.connected
+        all_epochs_read = self.length.epochs and (self.progress >= 1 or surplus) and self._offline.connected
         if all_epochs_read or self.ledger.steps - self._reported_steps >= self._config.slot_steps:
             self._report()
 

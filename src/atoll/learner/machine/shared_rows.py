@@ -7,6 +7,7 @@ training loop, because data loaders prefetch. Only what the loop has received co
 from __future__ import annotations
 
 from collections import deque
+from typing import NamedTuple
 
 from atoll.common.state_machine import Average
 from atoll.protocol.messages import RowRange, RowsGranted, RowsRead, RowsRequest
@@ -21,6 +22,14 @@ REPEAT_NS = 5 * SECOND_NS
 AVERAGE_RATE = 0.1
 NEW_SESSION = RowsGranted(0)
 """Stands between the answers of two sessions, so that all ranks begin the second one at the same answer."""
+
+
+class Demand(NamedTuple):
+    """Asks for a lease of `wanted` rows, and at least `least`, if the stream has none from index `start` on."""
+
+    start: int
+    wanted: int
+    least: int
 
 
 class SharedRows:
@@ -41,6 +50,8 @@ class SharedRows:
         """Rows that the loop has received in this session."""
         self.fault = ""
         """Reason why the syncer does not share the data with this learner; empty if it does."""
+        self.demand: Demand | None = None
+        """Set by a reader that sizes its leases and calls `receive` by itself. None: both follow the steps."""
         self._ranges: deque[tuple[RowRange, bool]] = deque()
         """Positions from index `received` on, and whether they count as repeated."""
         self._stop = 0
@@ -82,6 +93,7 @@ class SharedRows:
         if self._offset is None:
             self._offset = (offset + self.dataset_rows // 2) % self.dataset_rows
         count = max(self._per_step, self._stop - self.received)  # the count doubles while a loader fills its queue
+        count = count if self.demand is None else self.demand.wanted
         start, stop = self._offset, min(self._offset + count, self.dataset_rows)
         self._append(RowRange(epoch * self.dataset_rows + start, epoch * self.dataset_rows + stop), repeated=True)
         self._offset = stop % self.dataset_rows
@@ -97,7 +109,7 @@ class SharedRows:
         rows count as read, because the next pass would repeat them otherwise.
         """
         if self._ahead is None:
-            self._receive(self._drawn)
+            self.receive(self._drawn)
         self._pass_start = self._drawn = self.received
         self._ahead = ahead
         return self.received
@@ -118,10 +130,10 @@ class SharedRows:
             if self._ahead is None:
                 self._ahead = max(0, before - self._pass_start - self._per_step)
         if self._ahead is not None:
-            self._receive(drawn - self._ahead)
+            self.receive(drawn - self._ahead)
         self._drawn_ns = now_ns
 
-    def _receive(self, index: int) -> None:
+    def receive(self, index: int) -> None:
         """Count the rows up to `index` as read."""
         leased, repeated = self.read
         while self.received < index:
@@ -140,10 +152,9 @@ class SharedRows:
         if not self.dataset_rows or self.fault:
             return None
         if self._asked is None:
-            wanted, least = self._need()
-            left = sum(each.stop - each.start for each, again in self._ranges if not again)
-            if left - (self._drawn - self.received) >= max(self._granted_rows // 2, least) and self._newest.stop:
+            if (need := self._next_lease()) is None:
                 return None
+            wanted, least = need
             fingerprint = self.fingerprint or ()
             request = RowsRequest(self._number + 1, self.dataset_rows, wanted, least, fingerprint, self.strict)
             self._asked = request, now_ns
@@ -151,6 +162,15 @@ class SharedRows:
             return None
         self._asked = self._asked[0], now_ns
         return self._asked[0]
+
+    def _next_lease(self) -> tuple[int, int] | None:
+        """Return the wanted and the smallest number of rows for a lease; None if it is too early."""
+        if self.demand is not None:
+            return self.demand[1:] if self._stop <= self.demand.start else None
+        wanted, least = self._need()
+        left = sum(each.stop - each.start for each, again in self._ranges if not again)
+        enough = left - (self._drawn - self.received) >= max(self._granted_rows // 2, least) and self._newest.stop
+        return None if enough else (wanted, least)
 
     def _need(self) -> tuple[int, int]:
         """Return the wanted and the smallest number of rows for a lease."""

@@ -32,11 +32,12 @@ class Learner(BaseLearner):
         self._local = local
         self._optimizer_steps = OptimizerSteps(local.optimizers)
         self._state = OptimizerState(local.backend.model, self._optimizer_steps, self.name, self.settings.run_id)
-        self._data_order = DataOrder(rank.data, seed=lambda: self.data_seed)
+        self._data_order = DataOrder(rank.data, seed=lambda: self.data_seed, epochs=lambda: self.length.epochs)
         self._by_epoch = bool(script_length.epochs)
         self._surplus = self._warned_of_epochs = False
         self._schedules = Schedules(local.optimizers, script_length, self._data_order, lambda: rank.status)
         rank.report_hooks.append(local.diagnostics.add_to)
+        local.diagnostics.joined(self.progress)
 
     def step(
         self,
@@ -62,6 +63,7 @@ class Learner(BaseLearner):
         Raises:
             ConfigError: An argument is invalid.
             DivergedError: The loss is not finite.
+            OptimizerError: The optimizer steps other tensors than the model's.
             SystemExit: With status 143 after SIGTERM, once the remaining work is uploaded.
         """
         if self._surplus:
@@ -119,7 +121,8 @@ class Learner(BaseLearner):
         further loop gets one batch, so that averages over an epoch exist, and `step` undoes its update.
 
         The learners of a run share the rows of a `DataLoader`: each row is read once per epoch, by one of them. All
-        must have the same data set. Each learner reads streams and loaders with a custom sampler in its own order.
+        must have the same data set. They divide the shards of a WebDataset or a Hugging Face stream in the same way.
+        Each learner reads loaders with a custom sampler in its own order.
 
         Args:
             loader: A `DataLoader`, or anything else that yields batches.

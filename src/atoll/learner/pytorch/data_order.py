@@ -10,14 +10,17 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
+import numpy as np
 import torch
 from torch.utils.data import BatchSampler, IterableDataset, RandomSampler, SequentialSampler
 from torch.utils.data.distributed import DistributedSampler
 
 from atoll.learner.api import SEED_MAX
 from atoll.learner.data.sampler import DataReader, Sampler
+from atoll.learner.data.shard_leases import ShardStream, units_of
 from atoll.learner.data.streams import Stream, batch_count, no_batches
 from atoll.learner.pytorch.data_fingerprint import data_fingerprint
+from atoll.learner.pytorch.shards import chain_of, shards_of, web_shuffles
 
 Batch = TypeVar("Batch")
 ORDERS = (RandomSampler, SequentialSampler, DistributedSampler)
@@ -34,15 +37,16 @@ class DataOrder:
     Args:
         reader: The learner's `Leases`, which are also a `DataReader`.
         seed: Returns the learner's seed.
+        epochs: Returns the length of the run in epochs, or 0.
     """
 
-    def __init__(self, reader: Any, *, seed: Callable[[], int]) -> None:
-        self._reader, self._seed = reader, seed
+    def __init__(self, reader: Any, *, seed: Callable[[], int], epochs: Callable[[], float] = float) -> None:
+        self._reader, self._seed, self._epochs = reader, seed, epochs
         self._open_loops = self._turns = 0
         self._sharing = self._by_epoch = False
         self._loops: WeakValueDictionary[int, Generator[Any, None, None]] = WeakValueDictionary()
         """The newest loop over each loader, by the loader's id."""
-        self._streams: deque[Stream] = deque(maxlen=STREAMS_MAX)
+        self._streams: deque[Stream | ShardStream] = deque(maxlen=STREAMS_MAX)
         self._uncounted = 0
         """Batches of a stream whose length is not known yet."""
         self.batch_count = self.batches_per_pass = 0
@@ -84,31 +88,38 @@ class DataOrder:
         try:
             for batch in source if stream is None else stream.batches:
                 if counts:
-                    self._count(length if stream is None else stream.length, ranks if restore else 1)
+                    batches = 0 if isinstance(stream, ShardStream) else ranks if restore else 1
+                    self._count(length if stream is None else stream.length, batches)
                 yield batch
         finally:
             self._open_loops -= 1
             source.close()
 
-    def _count(self, length: int, ranks: int) -> None:
-        """Count a batch. ranks: among how many this loader is divided."""
+    def _count(self, length: int, batches: int) -> None:
+        """Count a batch. batches: how many of the loader's it stands for; 0 if its stream counts passes itself."""
         self.batch_count += 1
-        self.batches_per_pass, self._uncounted = length, self._uncounted + ranks
-        passes = self._reader.loader_passes or 0.0
-        if length:
-            passes, self._uncounted = passes + self._uncounted / length, 0
-        self._reader.loader_passes = passes
+        self.batches_per_pass, self._uncounted = length, self._uncounted + batches
+        self._reader.add_passes(self._uncounted / length if length else 0.0)
+        self._uncounted = 0 if length else self._uncounted
 
-    def _stream(self, loader: Any, *, may_share: bool) -> Stream:
+    def _stream(self, loader: Any, *, may_share: bool) -> Stream | ShardStream:
         """Return the stream of an earlier epoch, or begin one."""
         for stream in self._streams:
             if _identity(stream.loader) == _identity(loader):
                 return stream
         reader = self._reader if may_share and not self._open_loops else None
-        self._streams.append(stream := Stream(loader, self._next_seed(), reader, by_epoch=self._by_epoch))
+        self._streams.append(stream := self._new_stream(loader, reader))
         if isinstance(loader, Iterator) and not self._open_loops:  # the script creates an iterator for each epoch
             stream.length = stream.length or self.batches_per_pass
         return stream
+
+    def _new_stream(self, loader: Any, reader: Any) -> Stream | ShardStream:
+        """reader: None if the stream is not shared."""
+        shards = reader and shards_of(loader, getattr(reader, "rank", 0), reader.ranks)
+        if shards and reader.rows.dataset_rows in (0, units_of(shards.count)):
+            return ShardStream(loader, shards, batch_count(loader), self._next_seed(), reader, self._epochs)
+        reader = None if web_shuffles(chain_of(loader)[-1]) else reader  # skipping in a random order divides nothing
+        return Stream(loader, self._next_seed(), reader, by_epoch=self._by_epoch)
 
     def _next_seed(self) -> int:
         self._turns += 1
@@ -245,17 +256,29 @@ def _samplers(loader: Any) -> list[Any]:
 def _reseed(sampler: Any, seed: int) -> bool:
     if isinstance(sampler, Sampler):
         return True  # this sampler gives each learner rows of its own
-    # Accelerate's sampler seeds its generator before each epoch.
-    if isinstance(getattr(sampler, "initial_seed", None), int):
-        sampler.initial_seed = (sampler.initial_seed + seed) % SEED_MAX
-    elif isinstance(getattr(sampler, "seed", None), int) and getattr(sampler, "shuffle", True):
-        # DistributedSampler has these attributes.
-        sampler.seed = (sampler.seed + seed) % SEED_MAX
-    elif hasattr(sampler, "generator"):
+    found = False
+    # Accelerate's sampler has an initial seed, and DistributedSampler a seed. They seed a generator before each epoch.
+    for name in ("initial_seed", "seed"):
+        if isinstance(getattr(sampler, name, None), int) and getattr(sampler, "shuffle", True):
+            setattr(sampler, name, (getattr(sampler, name) + seed) % SEED_MAX)
+            found = True
+    if not found and getattr(sampler, "generator", True) is None:
         # Without a generator, the sampler takes its seed from torch's global one; so do we.
         drawn = torch.empty((), dtype=torch.int64, device="cpu").random_()
-        first = int(drawn) if sampler.generator is None else sampler.generator.initial_seed()
-        sampler.generator = torch.Generator(device="cpu").manual_seed((first + seed) % SEED_MAX)
-    else:
-        return False
-    return True
+        sampler.generator = torch.Generator(device="cpu").manual_seed(int(drawn))
+    for name, value in list(getattr(sampler, "__dict__", {}).items()):
+        if (generator := _shifted(value, seed)) is not None:
+            setattr(sampler, name, generator)
+            found = found or getattr(sampler, "shuffle", True)
+    return found
+
+
+def _shifted(generator: Any, seed: int) -> Any:
+    """Return a generator of the same kind with another seed; None if this is no generator."""
+    if isinstance(generator, torch.Generator):
+        return torch.Generator(device=generator.device).manual_seed((generator.initial_seed() + seed) % SEED_MAX)
+    if isinstance(generator, np.random.Generator):
+        return np.random.default_rng(int(generator.integers(SEED_MAX)) + seed)
+    if isinstance(generator, np.random.RandomState):
+        return np.random.RandomState((generator.randint(SEED_MAX) + seed) % SEED_MAX)
+    return random.Random(generator.randrange(SEED_MAX) + seed) if isinstance(generator, random.Random) else None

@@ -32,14 +32,24 @@ def load(model: nn.Module, file: str | os.PathLike[str]) -> None:
     if not isinstance(model, nn.Module):
         raise ConfigError(f"model={type(model).__name__} must be a torch.nn.Module; for a pytree, use atoll.jax.load")
     check_local("file", file, DOWNLOAD_FIRST)
-    path, ours = Path(file), ModelTensors(model)
+    path = Path(file)
     if path.is_dir():
         raise RunError(f"{file} is a folder; give a file, such as RUN/model/model.safetensors")
+    load_tensors(model, read_tensors(path), path)
+
+
+def read_tensors(path: Path) -> dict[str, torch.Tensor]:
+    """Return the tensors of a model file. Raises RunError if it cannot be read."""
     try:
         with safe_open(os.fspath(path), framework="pt") as source:
-            theirs = {name: source.get_tensor(name) for name in source.keys()}  # noqa: SIM118
+            return {name: source.get_tensor(name) for name in source.keys()}  # noqa: SIM118
     except (OSError, SafetensorError) as error:
         raise RunError(f"{path} cannot be read: {' '.join(str(error).split())}") from error
+
+
+def load_tensors(model: nn.Module, theirs: dict[str, torch.Tensor], path: Path) -> None:
+    """Write tensors of the file `path` into a model. Raises LayoutError before any change if one does not fit."""
+    ours = ModelTensors(model)
     for name, tensor in theirs.items():
         if name not in ours:
             raise LayoutError(f"tensor {name!r} of {path} is not in the model; build the model that the run trained")

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from atoll.errors import ConfigError
+from atoll.learner.notes import note
 
 _log = logging.getLogger("atoll")
 ACCUMULATION_MAX = 256
@@ -68,11 +69,11 @@ class OptimizerSteps:
         if not is_step and self._calls < ACCUMULATION_MAX:
             return False
         if not is_step:
-            _log.warning(
-                "the optimizer that was given to atoll.join has not stepped in %d calls of learner.step(), so each "
-                "call counts as a step from now on. If your script has replaced the optimizer, ignore this. If it "
-                "accumulates gradients over more batches, call learner.step() only after optimizer.step()",
-                ACCUMULATION_MAX,
+            note(
+                f"the optimizer that was given to atoll.join has not stepped in {ACCUMULATION_MAX} calls of "
+                "learner.step(), so each call counts as a step from now on. If your script has replaced the optimizer, "
+                "ignore this. If it accumulates gradients over more batches, call learner.step() only after "
+                "optimizer.step()"
             )
             self._watched = []
         self._calls = 0
@@ -88,6 +89,14 @@ def unwrapped(optimizer: Any) -> Any:
     while hasattr(optimizer, "optimizer"):
         optimizer = optimizer.optimizer
     return optimizer
+
+
+def innermost(optimizer: Any, seen: frozenset[int] = frozenset()) -> list[Any]:
+    """Return the optimizers that do the work of a wrapper, or the optimizer itself if it wraps none."""
+    seen |= {id(optimizer)}
+    parts = getattr(optimizer, "__dict__", {}).values()
+    inner = [each for each in parts if isinstance(each, torch.optim.Optimizer) and id(each) not in seen]
+    return [found for each in inner for found in innermost(each, seen)] or [optimizer]
 
 
 class OptimizerState:

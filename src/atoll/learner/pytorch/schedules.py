@@ -7,7 +7,6 @@ position that the script would have reached by itself at this share of its lengt
 from __future__ import annotations
 
 import copy
-import logging
 import math
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -17,11 +16,11 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau, SequentialL
 
 from atoll.errors import ConfigError
 from atoll.learner.driver import Status
+from atoll.learner.notes import note
 from atoll.learner.pytorch.data_order import DataOrder
 from atoll.learner.pytorch.optimizers import unwrapped
 from atoll.protocol.config import STEPS_MAX, Length
 
-_log = logging.getLogger("atoll")
 OBSERVED_STEPS = 2
 """Steps after which the script's calls show what a scheduler counts. It may call before or after `learner.step`."""
 ROUNDING = 1e-6
@@ -231,14 +230,14 @@ class Schedules:
     def _warn_of_other_changes(self) -> None:
         if not self._warned:
             self._warned = True
-            _log.warning(
+            note(
                 "something besides the followed scheduler changes the learning rate. If it counts steps, as a warm-up "
                 "does, it may be cut short; combine both in a SequentialLR, and pass that to atoll.join"
             )
 
     def _warn_if_unfollowed(self) -> None:
         if self._unfollowed:
-            _log.warning(
+            note(
                 "the learning rate scheduler counts only this learner's steps, so it will not end with the run; pass "
                 "scheduler=... to atoll.join, or compute the learning rate from learner.progress"
             )

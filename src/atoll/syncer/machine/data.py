@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from atoll.protocol.messages import Advice, RowsGranted, RowsRequest
+from atoll.protocol.messages import WASTED, Advice, RowsGranted, RowsRequest
 from atoll.storage.data_ledger import DataLedger
 from atoll.storage.data_state import DataState
-from atoll.storage.records import WASTED, DataLine, DataReturnLine
+from atoll.storage.records import DataLine, DataReturnLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.members import Member, Roster
 
@@ -60,7 +60,7 @@ class SharedData:
         if difference := self._difference(member, message):
             fault = (
                 f"{difference}; give all learners the same data set, with a fixed seed for any random split, or start "
-                "a new run with shared=False on all of them"
+                "a new run with --private-data (or shared=False) on all of them"
             )
             if message.strict or message.dataset_rows != self.ledger.rows:
                 self._ctx.notice(fault)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from atoll.syncer.machine.checkpoints import Checkpoints
 from atoll.syncer.machine.context import Context
-from atoll.syncer.machine.events import Paused, WriteModel
+from atoll.syncer.machine.events import Paused
 from atoll.syncer.machine.finish import Finish
 from atoll.syncer.machine.fragments import CommittedFragments
 from atoll.syncer.machine.members import Roster
@@ -12,8 +12,8 @@ from atoll.syncer.machine.slots import SlotEngine
 
 PAUSE_MAX_NS = 5_000_000_000
 """Longest wait for the slots in progress. A container is killed 10 s after SIGTERM, and the model must be written."""
-JOIN_WAIT_NS = 60_000_000_000
-"""Time for another learner to join after the last script has ended."""
+JOIN_WAIT_NS = 5_000_000_000
+"""Time for the last script to join again, if it has only closed one learner to begin another."""
 
 
 class EarlyEnd:
@@ -30,7 +30,6 @@ class EarlyEnd:
     ) -> None:
         self._fragments = fragments
         self._checkpoints = checkpoints
-        self._model_wanted = False
         self._ctx = ctx
         self._roster = roster
         self._slots = slots
@@ -65,20 +64,16 @@ class EarlyEnd:
 
     def _end_without_learners(self) -> bool:
         if self._finish.phase != "running" or self._finish.stopping or not self._roster.scripts_ended:
-            self._end_at_ns, self._model_wanted = None, False
+            self._end_at_ns = None
             return False
         if self._end_at_ns is None and self._slots.settled:
             self._end_at_ns = self._ctx.now_ns + JOIN_WAIT_NS
-            wait_s = JOIN_WAIT_NS // 1_000_000_000
-            self._ctx.notice(
-                f"the scripts of all learners have ended; the run ends in {wait_s} s unless a learner joins"
-            )
-            self._model_wanted = True
-        if self._model_wanted and not self._fragments.lost and self._checkpoints.demand():
-            self._model_wanted = False
-            self._ctx.act(WriteModel())
         if self._end_at_ns is None or self._ctx.now_ns < self._end_at_ns:
             return False
+        self._ctx.notice(
+            "all scripts have ended early, so the run ends. Its file is the last merged model, not the best; a script "
+            "that kept its best checkpoint has it in its own folder"
+        )
         self._finish.stop()
         return True
 

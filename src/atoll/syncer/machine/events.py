@@ -436,11 +436,6 @@ class RunOver:
 
 
 @dataclass(frozen=True, slots=True)
-class WriteModel:
-    """Write model/ from the newest checkpoint, while the run continues."""
-
-
-@dataclass(frozen=True, slots=True)
 class Paused:
     """The model is in a checkpoint, unless that is impossible: write model/ and exit. Later events are ignored."""
 
@@ -457,6 +452,6 @@ class RollBack:
 
 ShardAction = Accept | Hold | Discard | Merge | Publish | ExpectValues | DropValues | Save | Load | Prune
 """Actions that shards carry out on the run's bytes."""
-Outward = Send | CloseStream | RunOver | WriteModel | Paused | RollBack
+Outward = Send | CloseStream | RunOver | Paused | RollBack
 """Actions that wait until all earlier lines with `sync` are stored."""
 SyncerAction = Outward | Write | Commit | SetTimer | Notice | ShardAction

@@ -127,6 +127,8 @@ class Member:
     """How many merges in a row its work hardly changed."""
     units_warned: bool = False
     jumps_warned: bool = False
+    notes: int = 0
+    """Number of its notes that were handled."""
     refusals: int = 0
     raised: int = 0
     """Number of merged contributions whose norms were far above the usual."""

@@ -5,13 +5,24 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from atoll.protocol.messages import Advice
+from atoll.protocol.messages import WASTED, Advice
 from atoll.protocol.notice_rules import LOSS_JUMP_MIN, is_idle, other_weights, same_order
-from atoll.storage.records import WASTED
 from atoll.syncer.machine.context import Context
 
 if TYPE_CHECKING:
     from atoll.syncer.machine.members import Member, Roster
+
+
+SHOWN_MAX = 64
+
+
+def show_notes(ctx: Context, member: Member, notes: Sequence[tuple[str, str]], shown: set[str]) -> None:
+    """Show a learner's new notes. shown: texts that hold for the whole run, and so appear only once."""
+    for about, text in notes[member.notes :]:
+        if about == WASTED or (text not in shown and len(shown) < SHOWN_MAX):
+            shown.update(() if about == WASTED else (text,))
+            ctx.notice(f"learner {member.session.name} reports: {text}", about)
+    member.notes = max(member.notes, len(notes))
 
 
 def warn_of_loss_jumps(ctx: Context, roster: Roster, member: Member, ratio: float) -> None:
@@ -23,8 +34,8 @@ def warn_of_loss_jumps(ctx: Context, roster: Roster, member: Member, ratio: floa
     member.jumps_warned = True
     text = (
         f"the loss of learner {member.session.name} jumps by {ratio - 1:.0%} after each update, so its data probably "
-        "differs from the others'. If each site has its own data, start a new run with shared=False in atoll.join or "
-        "AtollCallback on all sites; otherwise the model neglects the data of weaker machines"
+        "differs from the others'. If each site has its own data, start a new run with --private-data (or "
+        "shared=False) on all sites; otherwise the model neglects the data of weaker machines"
     )
     ctx.notice(text, WASTED)
     ctx.send(member.stream, Advice(text))

@@ -79,7 +79,7 @@ from atoll.syncer.machine.fragments import CommittedFragments
 from atoll.syncer.machine.handshake import Handshake
 from atoll.syncer.machine.incoming import IncomingContributions
 from atoll.syncer.machine.members import Member, Roster
-from atoll.syncer.machine.notices import warn_of_another_base, warn_of_loss_jumps, warn_of_same_data
+from atoll.syncer.machine.notices import show_notes, warn_of_another_base, warn_of_loss_jumps, warn_of_same_data
 from atoll.syncer.machine.outcomes import Outcomes, outcome_of
 from atoll.syncer.machine.recovery import Recovery
 from atoll.syncer.machine.screening import Screening
@@ -125,6 +125,7 @@ class Syncer:
         self._checkpoints = Checkpoints(self._ctx, self.roster, self.slots, self.shards)
         self.finish = Finish(self._ctx, self.roster, self.fragments, outcomes, self.slots, self._checkpoints)
         self._early_end = EarlyEnd(self._ctx, self.roster, self.slots, self.finish, self.fragments, self._checkpoints)
+        self._shown_notes: set[str] = set()
         self._handshake = Handshake(config, layout, self.roster, self.finish, learners_max)
         self._seeding = Seeding(self._ctx, self.roster, self._checkpoints, self._expel, self.shards)
         self._recovery: Recovery | None = None
@@ -491,6 +492,7 @@ class Syncer:
         if message.metrics:
             self._ctx.write(MetricsLine(self._ctx.now_ns, member.session, dict(message.metrics)))
         member.batches, member.frozen = message.batches, message.frozen
+        show_notes(self._ctx, member, message.notes, self._shown_notes)
         warn_of_loss_jumps(self._ctx, self.roster, member, message.loss_jump)
         warn_of_same_data(self._ctx, self.roster, member)
         warn_of_another_base(self._ctx, self.roster, member)

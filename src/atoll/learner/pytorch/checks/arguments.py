@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
@@ -13,6 +14,8 @@ from torch import Tensor, nn
 
 from atoll.common.cores import usable_cores
 from atoll.errors import ConfigError
+from atoll.learner.join import check_framework
+from atoll.learner.notes import note_local_state, note_waste
 from atoll.learner.pytorch.names import has_address, identity_of, local_names
 from atoll.tensors.layout import DTYPES, TensorSpec
 
@@ -32,7 +35,10 @@ def _ranks() -> int:
 def check_model(model: Any) -> None:
     """Raise ConfigError if the model is no module, or cannot be merged: lazy, on the meta device, or of another
     dtype."""
+    check_framework(model)
     if not isinstance(model, nn.Module):
+        if "jax" in sys.modules and any(map(_is_jax_array, sys.modules["jax"].tree.leaves(model))):
+            raise ConfigError("this is a model of JAX; join with atoll.jax.join(params) (docs/guide/jax.md)")
         given = model.__name__ if isinstance(model, type) else type(model).__name__
         hint = "; call it to build one" if isinstance(model, type) else "; join takes (model, optimizer)"
         raise ConfigError(f"model={given} is not a torch.nn.Module{hint}")
@@ -54,6 +60,10 @@ def check_model(model: Any) -> None:
         if parameter.requires_grad:
             _check_values(name, parameter)
     _check_memory({name: parameter for name, parameter in parameters.items() if parameter.requires_grad})
+
+
+def _is_jax_array(leaf: Any) -> bool:
+    return isinstance(leaf, sys.modules["jax"].Array)
 
 
 def _check_values(name: str, parameter: Tensor) -> None:
@@ -124,6 +134,7 @@ def _bytes_of(place: _Place, memory: Tensor, start: int) -> Tensor:
 def optimizers_of(optimizer: Any) -> list[Any]:
     """Return the optimizers as a list: one or several objects with `param_groups`. Raises ConfigError for anything
     else."""
+    check_framework(optimizer)
     if _has_groups(optimizer):
         return [optimizer]
     if isinstance(optimizer, Iterable) and not isinstance(optimizer, str | bytes | dict | nn.Module):
@@ -161,20 +172,18 @@ def warn_of_optimizers(optimizers: list[Any]) -> None:
     """Warn about an optimizer that has weights of its own, which updates of the run do not reach."""
     for optimizer in optimizers:
         if "ScheduleFree" in type(optimizer).__name__:
-            _log.warning(
-                "%s keeps a second copy of the weights, which the other learners' work does not reach: do not call "
-                "optimizer.eval() in this run, and evaluate the run's model file; or use AdamW with a schedule",
-                type(optimizer).__name__,
+            note_waste(
+                f"{type(optimizer).__name__} keeps a second copy of the weights, which the other learners' work does "
+                "not reach: do not call optimizer.eval() in this run, and evaluate the run's model file; or use AdamW "
+                "with a schedule"
             )
 
 
 def warn_of_local_state(model: nn.Module, tensors: tuple[TensorSpec, ...]) -> None:
     """Warn about tensors of the model that are not part of the run."""
     local = local_names(model, tensors)
-    if local:
-        names = ", ".join(local[:3]) + (", ..." if len(local) > 3 else "")
-        message = "%d tensors stay with this learner and are not in the merged model (frozen, or local buffers): %s"
-        _log.warning(message, len(local), names)
+    what = f"{len(local)} frozen or local tensors"
+    note_local_state(local, what, "load the file into a model that already has them")
 
 
 def name_of_rank(*, one_learner_per_rank: bool) -> str | None:

@@ -11,6 +11,7 @@ from typing import Any, Generic, TypeVar
 from atoll.errors import ConfigError
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.checks.checksums import BatchChecksums, FrozenChecksums
+from atoll.learner.pytorch.checks.early_copies import EarlyCopies
 from atoll.learner.pytorch.checks.model_monitor import ModelMonitor
 from atoll.learner.pytorch.checks.optimizer_weights import OptimizerWeights
 from atoll.protocol.messages import Report
@@ -61,10 +62,15 @@ class Diagnostics:
     def __init__(self, backend: TorchBackend, layout: Layout, optimizers: Sequence[Any], *, leads: bool) -> None:
         model = backend.model
         self._samples = samples = leads and backend.reads_without_waiting
-        self._monitor = Guarded("changes to the model", lambda: ModelMonitor(model, layout))
+        self._monitor = Guarded("changes to the model", lambda: ModelMonitor(model, layout, optimizers))
         self._batches = Guarded("repeated data", lambda: BatchChecksums(model), enabled=samples)
         self._frozen = Guarded("different frozen weights", lambda: FrozenChecksums(model), enabled=samples)
         self._optimizer = Guarded("weights in the optimizer", lambda: OptimizerWeights(optimizers), enabled=samples)
+        self._copies = Guarded("copies of the model", lambda: EarlyCopies(model))
+
+    def joined(self, progress: float) -> None:
+        """Note that the model holds the run's parameters."""
+        self._copies(lambda check: check.joined(at_the_start=not progress))
 
     def after_batch(self) -> None:
         self._batches(BatchChecksums.stepped)
@@ -73,6 +79,7 @@ class Diagnostics:
     def after_optimizer_step(self, step: int) -> None:
         self._optimizer(OptimizerWeights.stepped)
         self._monitor(lambda check: check.stepped(step))
+        self._copies(lambda check: check.stepped(step))
 
     def watch_update(self, fragment: int, write: Callable[[], None]) -> None:
         """Call `write`, which changes this fragment of the model."""
@@ -91,3 +98,4 @@ class Diagnostics:
         self._monitor.close()
         self._batches.close()
         self._frozen.close()
+        self._copies.close()

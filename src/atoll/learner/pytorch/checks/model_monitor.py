@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
-import logging
 from collections import Counter, deque
-from collections.abc import Hashable
+from collections.abc import Hashable, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from atoll.errors import ConfigError
+from atoll.errors import ConfigError, OptimizerError
 from atoll.learner.join import warn_of_coarse_dtypes
+from atoll.learner.notes import note_waste
 from atoll.learner.pytorch.flat import sample
 from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
 from atoll.learner.pytorch.local_tensors import local_of
 from atoll.learner.pytorch.names import ModelTensors, identity_of
+from atoll.learner.pytorch.optimizers import innermost
 from atoll.tensors.layout import PARAMETER, Layout
 
-_log = logging.getLogger("atoll")
 CHECK_EVERY_STEPS = 16
 TENSORS_PER_STEP = 50
 """A model with many tensors is looked at less often, so that the cost per step stays the same."""
@@ -53,8 +54,11 @@ class FragmentSamples:
 class ModelMonitor:
     """Checks one model at intervals. Cheap enough for every step."""
 
-    def __init__(self, model: nn.Module, layout: Layout) -> None:
+    def __init__(self, model: nn.Module, layout: Layout, optimizers: Sequence[Any] = ()) -> None:
         self._model = model
+        self._given = [inner for optimizer in optimizers for inner in innermost(optimizer)]
+        self._stepping: dict[int, Any] = {}
+        """Optimizers that have stepped since the last check."""
         self._tensors = ModelTensors(model)
         self._check_every_steps = max(CHECK_EVERY_STEPS, len(self._tensors) // TENSORS_PER_STEP)
         specs = [spec for fragment in layout.fragments for spec in fragment.tensors]
@@ -91,6 +95,7 @@ class ModelMonitor:
         now = {name: tensor for name, tensor in self._tensors.items() if tensor.requires_grad and tensor.is_leaf}
         self._check_mode()
         self._check_placements(now)
+        self._check_optimizers(now)
         self._check_trained(set(now))
         dtypes = {str(tensor.dtype).removeprefix("torch.") for tensor in now.values()}
         warn_of_coarse_dtypes(dtypes - self._dtypes)
@@ -117,6 +122,21 @@ class ModelMonitor:
                 f"{_names(sharded)} was sharded after atoll.join; call fully_shard or parallelize_module before it"
             )
 
+    def _check_optimizers(self, now: dict[str, Tensor]) -> None:
+        """Raise if the learner's optimizer steps foreign tensors, while no optimizer holds some of the model's own."""
+        stepping, self._stepping = self._stepping, {}
+        own = {identity_of(tensor) for tensor in self._tensors.values()}
+        stepped = _tensors_of([each for each in self._given if id(each) in stepping])
+        # FSDP2 exchanges the model's sharded tensors for whole ones during a forward pass.
+        if all(identity_of(tensor) in own or hasattr(tensor, "placements") for tensor in stepped):
+            return
+        held = set(map(identity_of, _tensors_of([*self._given, *stepping.values()])))
+        if left := sorted(name for name in self._trained & now.keys() if identity_of(now[name]) not in held):
+            raise OptimizerError(
+                f"the optimizer steps other tensors than the model's {_names(left)}, so training and merging never "
+                "meet; use an optimizer without master weights, and replace no parameter after creating it"
+            )
+
     def _check_trained(self, now: set[str]) -> None:
         new = sorted(now - self._trained - self._tied.keys())
         frozen = sorted(self._frozen.keys() - now)
@@ -134,6 +154,7 @@ class ModelMonitor:
             )
 
     def _before_optimizer_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        self._stepping[id(optimizer)] = optimizer
         if id(optimizer) not in self._is_plain and self._updates < UPDATES_WATCHED:
             self._is_plain[id(optimizer)] = self._has_no_weights(optimizer)
         if self._frozen:  # some parameters are frozen only for a part of the step, as a GAN's discriminator is
@@ -160,7 +181,7 @@ class ModelMonitor:
     def _warn_once(self, kind: str, text: str) -> None:
         if kind not in self._warned:
             self._warned.add(kind)
-            _log.warning("%s", text)
+            note_waste(text)
 
     # ------------------------------------------------------------ an optimizer with weights of its own
 
@@ -204,6 +225,10 @@ class ModelMonitor:
                 "weights) and writes it back, so this learner drifts away from the others; use one that steps the "
                 "model's own parameters",
             )
+
+
+def _tensors_of(optimizers: list[Any]) -> list[Tensor]:
+    return [tensor for optimizer in optimizers for group in optimizer.param_groups for tensor in group["params"]]
 
 
 def _names(names: list[str]) -> str:

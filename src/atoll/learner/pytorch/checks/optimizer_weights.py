@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import weakref
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
@@ -11,10 +10,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from atoll.learner.notes import note_waste
 from atoll.learner.pytorch.flat import sample
 from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
 
-_log = logging.getLogger("atoll")
 FIRST_STEP, LAST_STEP = 12, 64
 """Steps that are watched. Before the first of them, optimizers create their state."""
 VALUES = 256
@@ -65,7 +64,7 @@ class OptimizerWeights:
         if not equal:
             self._differed.add(index)
         elif index in self._differed:
-            _log.warning(
+            note_waste(
                 "the optimizer keeps weights of its own and writes them into the model every few steps, as Lookahead "
                 "does: this overwrites part of the merged updates, and mixes in this learner's first weights; use "
                 "the optimizer inside it"

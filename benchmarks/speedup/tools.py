@@ -1,0 +1,187 @@
+"""Runs popular tools without any change, alone and under `atoll run`, and compares held-out loss and time.
+
+    python -m benchmarks.speedup.tools                            # needs what `make slow` installs
+    python -m benchmarks.speedup.tools --tools sft --ways sites   # needs root
+
+Every learner, and the command alone, has one thread. `alone` and `two` read equally many rows. In `sites`, a second
+site is behind a home link, and its command is killed once; the run has fewer steps, so that it ends no later than
+`alone`. Times include the start of the commands. The `trl` tools tune distilgpt2 with LoRA on Python's own modules.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import re
+import signal
+import subprocess
+import sys
+import sysconfig
+import tempfile
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+import torch
+
+from atoll.common.options import option
+from atoll.launcher import keeper
+from atoll.launcher.environment import hooked_path
+from atoll.monitor.reader import fold_run
+from benchmarks.cli import run_module
+from benchmarks.common import ROOT, circumstances, write
+from tests.launcher.looking import pid_of, sessions
+from tests.waiting import wait_for
+from tests.wan import links
+
+MODEL = "distilbert/distilgpt2"
+LIGHTNING = (sys.executable, str(ROOT / "tests/scripts/unchanged.py"), "lightning")
+ATOLL = (sys.executable, "-m", "atoll", "run")
+ROW_CHARACTERS, BATCH, HELD_OUT_ROWS = 128, 2, 200
+SITES_STEPS, KILLED_AT = 0.75, 0.3
+"""Length of `sites` as a share of the steps of `alone`, and its progress at the kill."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Tools:
+    """Print each tool's held-out loss and time, and what the hook adds to the start of Python."""
+
+    tools: str = option("Any of sft, dpo and lightning, with commas.", "sft,dpo,lightning")
+    ways: str = option("Any of alone, two and sites, with commas.", "alone,two")
+    steps: int = option("Steps of `trl sft` alone; `trl dpo` makes half as many.", 600)
+    lr: float = 2e-3
+    seeds: int = 3
+
+
+def rows_of(tool: str) -> tuple[list[dict[str, str]], list[dict[str, str]]]:
+    """Return rows for training, and held-out rows from other files."""
+    files, found = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py")), []
+    for part in ([file for index, file in enumerate(files) if index % 8], files[::8]):
+        text = " ".join(word for file in part for word in file.read_text().split())
+        texts = [text[start : start + ROW_CHARACTERS] for start in range(0, len(text) - ROW_CHARACTERS, ROW_CHARACTERS)]
+        random.Random(0).shuffle(texts)
+        found.append([{"text": text} if tool == "sft" else preference(text) for text in texts])
+    return found[0], found[1][:HELD_OUT_ROWS]
+
+
+def preference(text: str) -> dict[str, str]:
+    """Prefer the real continuation to one with two words exchanged."""
+    words = text.split()
+    prompt, rest = words[: len(words) // 2] or ["#"], words[len(words) // 2 :][:8]
+    wrong = [*rest[:-3], *rest[-2:-1], *rest[-3:-2], *rest[-1:]]
+    return {"prompt": " ".join(prompt), "chosen": " " + " ".join(rest), "rejected": " " + " ".join(wrong)}
+
+
+def command_of(options: Tools, tool: str, seed: int, folder: Path) -> tuple[str, ...]:
+    """Write the tool's data and configuration, and return its command."""
+    if tool == "lightning":
+        return (*LIGHTNING, "fit", "--seed_everything", str(seed), "--trainer.max_epochs", "20")
+    rows = rows_of(tool)[0][: BATCH * options.steps // (1 if tool == "sft" else 2) * 2]
+    (folder / "data").mkdir()
+    (folder / "data/train.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    settings = {"model_name_or_path": MODEL, "dataset_name": "data", "output_dir": "out", "seed": seed}
+    settings |= {"use_peft": True, "lora_target_modules": "all-linear", "learning_rate": options.lr}
+    settings |= {"per_device_train_batch_size": BATCH, "num_train_epochs": 0.5, "save_strategy": "no"}
+    settings |= {"use_cpu": True, "bf16": False, "gradient_checkpointing": False, "report_to": "none"}
+    (folder / "config.yaml").write_text(json.dumps(settings))
+    return (str(Path(sys.executable).with_name("trl")), tool, "--config", "config.yaml")
+
+
+def environment() -> dict[str, str]:
+    path = os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH"))))
+    return links.environment() | {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1", "PYTHONPATH": path}
+
+
+def at_two_sites(options: Tools, command: tuple[str, ...], folder: Path, log: Any) -> None:
+    """Train beside the syncer and behind a home link, and kill the second site's command once."""
+    run, more = folder / "run", {"cwd": folder, "stdout": log, "stderr": log}
+    with links.network([links.LINKS["home"]]) as (hub, (home,)):
+        words = ("--run", run, "--address", links.HUB, "--steps", int(SITES_STEPS * options.steps))
+        first = hub.start(*ATOLL, *words, "--", *command, env=environment(), **more)
+        wait_for((run / "ticket").exists, "the ticket", of=first)
+        joins = {"ATOLL_JOIN": (run / "ticket").read_text(), "ATOLL_NAME": "home"}
+        home.start(*ATOLL, "--run", "home", "--", *command, env=environment() | joins, **more)
+        while first.poll() is None and not ((run / "tape").exists() and fold_run(run).progress > KILLED_AT):
+            time.sleep(3)
+        for pid in (tool := pid_of(folder / "home", "home"), *keeper.descendants(tool)):
+            os.kill(pid, signal.SIGKILL)
+        assert first.wait() == 0
+        assert sessions(run, "home") == 2
+
+
+def trial(options: Tools, tool: str, way: str, seed: int) -> dict[str, Any]:
+    with tempfile.TemporaryDirectory(prefix="atoll-tools-") as name, open(Path(name, "log"), "w+") as log:
+        command, began_s = command_of(options, tool, seed, folder := Path(name)), time.monotonic()
+        try:
+            if way == "sites":
+                at_two_sites(options, command, folder, log)
+            else:
+                before = () if way == "alone" else (*ATOLL, "--run", "run", "--learners", "2", "--")
+                subprocess.run([*before, *command], cwd=folder, env=environment(), stdout=log, stderr=log, check=True)
+        except (AssertionError, subprocess.CalledProcessError):
+            print(Path(log.name).read_text()[-4000:], file=sys.stderr)
+            raise
+        seconds, own = round(time.monotonic() - began_s, 1), "" if way == "alone" else "l1"
+        loss = lightning_loss(folder, own) if tool == "lightning" else trl_loss(tool, folder / "out" / own)
+    print(found := {"tool": tool, "way": way, "seed": seed, "seconds": seconds, "loss": round(loss, 4)}, flush=True)
+    return found
+
+
+def lightning_loss(folder: Path, learner: str) -> float:
+    """Let LightningCLI validate the checkpoint."""
+    checkpoint = next(folder.glob(f"checkpoints/{learner}/*.ckpt" if learner else "lightning_logs/**/*.ckpt"))
+    command = (*LIGHTNING, "validate", "--ckpt_path", str(checkpoint))
+    out = subprocess.run(command, cwd=folder, env=environment(), capture_output=True, text=True, check=True).stdout
+    return float(re.findall(r"val_loss\W+([\d.]+)", out)[-1])
+
+
+def trl_loss(tool: str, adapter: Path) -> float:
+    """Return the mean loss per token, or the loss of DPO with TRL's default beta."""
+    from peft import AutoPeftModelForCausalLM
+    from transformers import AutoTokenizer
+
+    model, tokenizer = AutoPeftModelForCausalLM.from_pretrained(adapter).eval(), AutoTokenizer.from_pretrained(MODEL)
+
+    def losses(text: str) -> Any:
+        ids = torch.tensor([tokenizer(text + tokenizer.eos_token)["input_ids"]])
+        return torch.nn.functional.cross_entropy(model(ids).logits[0, :-1], ids[0, 1:], reduction="none")
+
+    def margins(rows: list[dict[str, str]]) -> Any:
+        pairs = ([losses(row["prompt"] + row[key]).sum() for key in ("rejected", "chosen")] for row in rows)
+        return torch.stack([rejected - chosen for rejected, chosen in pairs])
+
+    with torch.no_grad():
+        if tool == "sft":
+            return float(torch.cat([losses(row["text"]) for row in rows_of(tool)[1]]).mean())
+        tuned = margins(rows := rows_of(tool)[1])
+        with model.disable_adapter():
+            return float(torch.nn.functional.softplus(-0.1 * (tuned - margins(rows))).mean())
+
+
+def hook_ms() -> float:
+    """Return the median time that the hook adds to a Python process that imports a few modules."""
+
+    def start_s(**environ: str) -> float:
+        began_s = time.perf_counter()
+        subprocess.run([sys.executable, "-c", "import argparse, asyncio, json"], env=os.environ | environ, check=True)
+        return time.perf_counter() - began_s
+
+    return round(1000 * median(start_s(PYTHONPATH=hooked_path(os.environ)) - start_s() for _ in range(30)), 1)
+
+
+def main(options: Tools) -> int:
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    for kind in (AutoModelForCausalLM, AutoTokenizer):  # the trials are offline
+        kind.from_pretrained(MODEL)
+    ways, tools = options.ways.split(","), options.tools.split(",")
+    trials = [trial(options, tool, way, seed) for seed in range(options.seeds) for tool in tools for way in ways]
+    write("tools", {**circumstances(), "hook_ms": hook_ms(), "trials": trials})
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(run_module("benchmarks.speedup.tools", Tools, main, None))

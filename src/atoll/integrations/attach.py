@@ -1,0 +1,73 @@
+"""Decides whether `atoll run` attaches to a trainer."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+from atoll.common.script_state import ATTACH, OVER, STATE_FILE, read_state
+from atoll.errors import ConfigError
+
+_trained_in: set[int] = set()
+"""The PID of this process, once an attached trainer has trained in it. Forks inherit the set."""
+
+
+def is_wanted() -> bool:
+    """Return whether `atoll run` has started this process, and its script has not called `atoll.join` by itself."""
+    return bool(os.environ.get(ATTACH)) or os.getpid() in _trained_in
+
+
+def attaches(parts: Iterable[Any]) -> bool:
+    """Return whether to attach to a trainer that is about to train.
+
+    Args:
+        parts: The trainer, its callbacks, and any other object whose hooks it calls.
+
+    Raises:
+        ConfigError: An attached trainer of this learner has trained before.
+    """
+    if not is_wanted() or any(map(calls_join, parts)):
+        return False
+    if os.getpid() in _trained_in or read_state(Path(os.environ.get(STATE_FILE, ""))) == OVER:
+        raise ConfigError(
+            "the command trains a second time, but a run has only one training; start each stage with its own "
+            "`atoll run`, or pass --no-attach and give AtollCallback to one trainer"
+        )
+    return sys.modules["torch"].utils.data.get_worker_info() is None
+
+
+def has_trained() -> None:
+    """Record that an attached trainer has finished its training."""
+    _trained_in.add(os.getpid())
+
+
+def may_train_again() -> None:
+    """Let the next trainer attach after a failure. A script may retry, for example with a smaller batch."""
+    os.environ[ATTACH] = "1"
+
+
+def calls_join(part: Any) -> bool:
+    """Return whether a method of this object calls `atoll.join`, as those of AtollCallback do."""
+    methods = (each for kind in type(part).__mro__ for each in vars(kind).values() if inspect.isfunction(each))
+    return any(_calls_join(inspect.unwrap(method)) for method in methods)
+
+
+def _calls_join(method: Any) -> bool:
+    names = method.__code__.co_names if inspect.isfunction(method) else ()
+    if "join" not in names:
+        return False
+    return "atoll" in names or str(getattr(method.__globals__.get("join"), "__module__", "")).startswith("atoll.")
+
+
+def calling_trainer(kinds: type | tuple[type, ...]) -> Any:
+    """Return the trainer that is being created, or None. It does not pass itself to callbacks and entry points."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        if isinstance(trainer := frame.f_locals.get("self"), kinds):
+            return trainer
+        frame = frame.f_back
+    return None

@@ -1,0 +1,17 @@
+"""The entry point that Lightning loads for every Trainer. Outside of a run, it imports nothing heavy."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+from atoll.integrations.attach import is_wanted
+
+
+def lightning_callbacks() -> list[Any]:
+    """Prepare a new Lightning Trainer of a learner. Returns no callback, because ours must come first in its list."""
+    if is_wanted() or "atoll.integrations.lightning" in sys.modules:
+        from atoll.integrations.lightning import attach
+
+        attach()
+    return []

@@ -1,0 +1,157 @@
+"""Runs at the start of every Python process of a learner, because `atoll run` puts this folder on PYTHONPATH.
+
+It attaches Atoll to Hugging Face's Trainer, and leaves advice for the launcher if an optimizer steps. Both happen when
+the command itself imports the library. Most of these processes never train, and their environment may lack Atoll, so
+this file imports only modules that Python has already loaded.
+"""
+
+import os
+import sys
+
+ATTACH, STATE_FILE = "ATOLL_ATTACH", "ATOLL_STATE_FILE"
+"""Environment variables of common/script_state.py."""
+JOIN_LINE = "learner = atoll.join(model, optimizer, epochs=N)"
+TRAINERS = {"transformers": "transformers", "lightning": "lightning", "pytorch_lightning": "lightning"}
+"""The integration of each package that has a Trainer."""
+WRAPPERS = ("torch.", "accelerate.", "lightning.fabric.", "lightning_fabric.", "importlib.", "sitecustomize.")
+"""Packages that pass an optimizer's step on, and have no training loop."""
+
+
+class AfterImport:
+    """An import finder that calls a function with a module, once that module is loaded."""
+
+    def __init__(self, patches):
+        self._patches, self._finding = patches, set()
+
+    def find_spec(self, name, path=None, target=None):
+        if name not in self._patches or name in self._finding:
+            return None
+        from importlib.util import find_spec
+
+        self._finding.add(name)
+        try:
+            spec = find_spec(name)
+        finally:
+            self._finding.remove(name)
+        if spec is not None and spec.loader is not None:
+            spec.loader = Loader(spec.loader, self._patches[name])
+        return spec
+
+
+class Loader:
+    """Loads a module with its own loader, and then patches it."""
+
+    def __init__(self, inner, patch):
+        self._inner, self._patch = inner, patch
+
+    def __getattr__(self, name):
+        return getattr(object.__getattribute__(self, "_inner"), name)
+
+    def exec_module(self, module):
+        module.__loader__ = module.__spec__.loader = self._inner
+        self._inner.exec_module(module)
+        self._patch(module)
+
+
+def after_call(owner, name, then):
+    """Let each call of a function be followed by one of `then`, with the same positional arguments."""
+    import functools
+
+    inner = getattr(owner, name)
+
+    @functools.wraps(inner)
+    def wrapper(*args, **kwargs):
+        result = inner(*args, **kwargs)
+        then(*args)
+        return result
+
+    setattr(owner, name, wrapper)
+
+
+def advise(text):
+    """Leave a sentence that the launcher shows unless this learner joins soon."""
+    try:
+        with open(os.path.splitext(os.environ[STATE_FILE])[0] + ".advice", "w", errors="replace") as file:
+            file.write(text)
+    except (KeyError, OSError):
+        return
+
+
+def attach(trainer, *_):
+    if not os.environ.get(ATTACH) and "atoll.integrations.attach" not in sys.modules:
+        return
+    from importlib.util import find_spec
+
+    if getattr(find_spec("atoll"), "origin", None) is None:  # a folder named atoll has none
+        raise SystemExit(f"atoll: Atoll is not installed for {sys.executable}; install it there, beside your tool")
+    from atoll.integrations.transformers import attach
+
+    attach(trainer)
+
+
+def advice_for(frame):
+    """Return advice for the training loop that has called an optimizer from this frame."""
+    while frame.f_back is not None and f"{frame.f_globals.get('__name__')}.".startswith(WRAPPERS):
+        frame = frame.f_back
+    package, file = str(frame.f_globals.get("__name__")).partition(".")[0], frame.f_code.co_filename
+    if package in TRAINERS and not os.environ.get(ATTACH):
+        return f"omit --no-attach, or give its Trainer the AtollCallback of atoll.integrations.{TRAINERS[package]}"
+    if package in TRAINERS:
+        return f"install Atoll for {sys.executable}, or give its Trainer the AtollCallback"
+    if {"site-packages", "dist-packages"} & set(file.split(os.sep)):
+        return f"Atoll cannot attach to the training loop in {file}; it needs a Trainer, or a call of atoll.join"
+    return f"add this line before the loop at {file}:{frame.f_lineno} (see the README):  {JOIN_LINE}"
+
+
+def watch_torch(module):
+    torch, waiting = sys.modules["torch"], [True]
+
+    def stepped(*_):
+        if waiting and not torch.compiler.is_compiling():
+            waiting.clear()
+            advise(advice_for(sys._getframe()))
+
+    module.register_optimizer_step_post_hook(stepped)
+
+
+def watch_optax(module):
+    waiting = [True]
+
+    def stepped(*_):
+        if waiting:
+            waiting.clear()
+            advise(
+                "add this line before its loop (docs/guide/jax.md):  learner, params = atoll.jax.join(params, steps=N)"
+            )
+
+    after_call(module, "apply_updates", stepped)
+
+
+def watch_keras(module):
+    text = "Keras is not supported; Atoll needs a PyTorch or JAX loop, or the Trainer of Hugging Face or Lightning"
+    after_call(module.BaseOptimizer, "__init__", lambda *_: advise(text))
+
+
+def run_the_users_own():
+    """Import the sitecustomize that this one hides, and leave sys.path as it would be without Atoll."""
+    here, ours = os.path.dirname(os.path.abspath(__file__)), sys.modules.pop(__name__)
+    sys.path[:] = [path for path in sys.path if os.path.abspath(path) != here]
+    try:
+        __import__(__name__)
+    except ImportError as error:
+        if error.name != __name__:
+            raise
+    finally:
+        sys.modules.setdefault(__name__, ours)
+
+
+PATCHES = {
+    "transformers.trainer": lambda module: after_call(module.Trainer, "__init__", attach),
+    "torch.optim.optimizer": watch_torch,
+    "optax": watch_optax,
+    "keras.src.optimizers.base_optimizer": watch_keras,
+}
+
+if __name__ == "sitecustomize":
+    sys.meta_path.insert(0, AfterImport(PATCHES))
+    run_the_users_own()

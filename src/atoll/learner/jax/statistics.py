@@ -1,0 +1,75 @@
+"""Tells a JAX model's statistics, which are averaged, from its trained parameters (R29)."""
+
+from __future__ import annotations
+
+import gc
+import re
+import sys
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import jax
+
+from atoll.tensors.layout import BUFFER, PARAMETER, TensorSpec
+
+MOMENT = re.compile(r"(^|\.)batch_stats\.|(^|[._/])(mean|var|variance)(_ema(\.\w+)?)?$")
+"""Names of running statistics, for pytrees that do not say what is trained."""
+SCRATCH = re.compile(r"(?i)cache|intermediates?|perturbations?")
+"""Flax's collections and types for values of a single call."""
+BATCH_NORM = re.compile(r"(?i)(^|[._/])(bn\d*|batch_?norm\w*)[._/]")
+
+
+def kinds_of(params: Any, names: Sequence[str]) -> list[str | None]:
+    """Return the kind of each leaf, or None if it stays with the learner. names: those of all leaves, in order."""
+    nodes = jax.tree.leaves(params, is_leaf=lambda node: bool(_declared_kind(node)))
+    declared = [(_declared_kind(node), len(jax.tree.leaves(node))) for node in nodes]
+    kinds = [kind for kind, leaves in declared for _ in range(leaves)]
+    collections = isinstance(params, Mapping) and "params" in params
+    return [_kind(name, kind, collections) for name, kind in zip(names, kinds, strict=True)]
+
+
+def _kind(name: str, declared: str, collections: bool) -> str | None:
+    """collections: the pytree is a dictionary of Flax Linen, which trains only "params"."""
+    collection = name.partition(".")[0]
+    if declared == "scratch" or (not declared and collections and SCRATCH.fullmatch(collection)):
+        return None
+    if declared or collections:
+        return declared or (PARAMETER if collection == "params" else BUFFER)
+    return BUFFER if MOMENT.search(name) else PARAMETER
+
+
+def _declared_kind(node: Any) -> str:
+    """Return the kind that the type of a node gives to the arrays in it; empty if it gives none."""
+    nnx, equinox = sys.modules.get("flax.nnx"), sys.modules.get("equinox.nn")
+    if nnx is not None and isinstance(node, nnx.Variable):
+        if isinstance(node, nnx.Param):
+            return PARAMETER
+        return "scratch" if any(SCRATCH.fullmatch(kind.__name__) for kind in type(node).__mro__) else BUFFER
+    return BUFFER if equinox is not None and isinstance(node, equinox.State) else ""
+
+
+def omitted_statistics(params: Any, specs: Sequence[TensorSpec]) -> list[str]:
+    """Return the layers whose parameters are among `specs`, but whose statistics the script has kept to itself."""
+    if "flax.nnx" in sys.modules and (found := _omitted_variables(params)):
+        return found
+    if any(spec.kind == BUFFER for spec in specs):
+        return []
+    return sorted({spec.name[: match.end() - 1] for spec in specs if (match := BATCH_NORM.search(spec.name))})
+
+
+def _omitted_variables(params: Any) -> list[str]:
+    """Search the modules of Flax NNX for statistics beside the given parameters, whose names do not show them."""
+    paths = jax.tree_util.tree_flatten_with_path(params)[0]
+    names = {id(leaf): jax.tree_util.keystr(path[:-2], simple=True, separator=".") for path, leaf in paths}
+    found, module_class = set(), sys.modules["flax.nnx"].Module
+    for module in (each for each in gc.get_objects() if issubclass(type(each), module_class)):
+        leaves = [(kind, leaf) for each in vars(module).values() for kind, leaf in _floats(each)]
+        given = [names[id(leaf)] for _, leaf in leaves if id(leaf) in names]
+        if given and any(kind == BUFFER and id(leaf) not in names for kind, leaf in leaves):
+            found.add(given[0] or type(module).__name__)
+    return sorted(found)
+
+
+def _floats(node: Any) -> list[tuple[str, Any]]:
+    leaves = jax.tree.leaves(node) if (kind := _declared_kind(node)) else []
+    return [(kind, leaf) for leaf in leaves if "float" in str(getattr(leaf, "dtype", ""))]

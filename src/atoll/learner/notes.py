@@ -1,0 +1,42 @@
+"""Warnings of a learner that also go to the syncer, and so to the run's console and status."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+
+from atoll.protocol.messages import LOCAL_STATE, NOTE_LENGTH_MAX, NOTES_MAX, WASTED, Note, Report, Topic
+from atoll.protocol.validation import one_line
+
+_log = logging.getLogger("atoll")
+_notes: list[Note] = []
+"""Topic and text of each note since this process last called `join`."""
+
+
+def note(text: str, about: Topic = "") -> None:
+    """Log a warning, and add it to the learner's reports."""
+    _log.warning("%s", text)
+    if (entry := (about, one_line(text)[:NOTE_LENGTH_MAX])) not in _notes and len(_notes) < NOTES_MAX:
+        _notes.append(entry)
+
+
+def note_waste(text: str) -> None:
+    """Report a mistake that wastes this learner's work. The status shows it until the learner is restarted."""
+    note(text, WASTED)
+
+
+def note_local_state(names: list[str], what: str, remedy: str) -> None:
+    """Report tensors that the run's model file lacks, if there are any. The end of the run repeats this."""
+    if names:
+        listed = names[0] + (", ..." if names[1:] else "")
+        note(f"{what} stay with each learner, and are not in the model file ({listed}); {remedy}", LOCAL_STATE)
+
+
+def forget_notes() -> None:
+    """Begin a new learner."""
+    _notes.clear()
+
+
+def with_notes(report: Report) -> Report:
+    """Return the report with all notes so far, because a single report may be lost."""
+    return replace(report, notes=tuple(_notes)) if _notes else report

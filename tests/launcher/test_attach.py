@@ -1,0 +1,155 @@
+"""The hook that `atoll run` gives its learners, and what the console says about commands that do not join."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from atoll.cli.main import main
+from atoll.common import script_state
+from atoll.integrations.hook import sitecustomize
+from atoll.launcher.environment import hooked_path
+
+RUN = ("run", "--run", "run", "--interval", "8", "--fragments", "2", "--listen", "127.0.0.1:0")
+SCRIPTS = Path(__file__).parent.parent / "scripts"
+LOOP = """
+import time, torch
+model = torch.nn.Linear(2, 2)
+optimizer = torch.optim.SGD(model.parameters())
+{before}
+while True:
+    optimizer.step()
+    time.sleep(0.01)
+    {after}
+"""
+
+
+def python(code: str, folder: Path, *, hooked: bool = True, **environ: str) -> subprocess.CompletedProcess[str]:
+    environ |= {"PYTHONPATH": hooked_path(environ) if hooked else environ.get("PYTHONPATH", "")}
+    environ |= {"ATOLL_ATTACH": "1", "ATOLL_STATE_FILE": str(folder / "l1.state")}
+    return subprocess.run([sys.executable, "-c", code], env=environ, cwd=folder, capture_output=True, text=True)
+
+
+def line_with(process: subprocess.Popen[str], words: str) -> str:
+    return next((line for line in process.stdout if words in line), f"the output ended without {words!r}")
+
+
+def test_the_hook__uses_the_launchers_variables() -> None:
+    assert (sitecustomize.ATTACH, sitecustomize.STATE_FILE) == (script_state.ATTACH, script_state.STATE_FILE)
+
+
+def test_the_hook__imports_nothing__and_leaves_the_path_alone(tmp_path: Path) -> None:
+    code = "import sys; print(sorted(set(sys.modules) - {'sitecustomize'}), sys.path)"
+    assert python(code, tmp_path).stdout == python(code, tmp_path, hooked=False).stdout != ""
+
+
+@pytest.mark.parametrize("own", ["VALUE = 7", "import missing_module", "1 / 0"])
+def test_the_users_sitecustomize__runs_as_without_the_hook(own: str, tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text(f"print('ran')\n{own}")
+    code = "import sys; print(getattr(sys.modules.get('sitecustomize'), 'VALUE', None))"
+    hooked, plain = (python(code, tmp_path, hooked=each, PYTHONPATH=str(tmp_path)) for each in (True, False))
+    assert (hooked.stdout, hooked.stderr) == (plain.stdout, plain.stderr)
+    assert hooked.stdout.startswith("ran\n")
+
+
+def test_a_library_is_patched_when_it_is_imported__and_keeps_its_loader(tmp_path: Path) -> None:
+    (package := tmp_path / "keras/src/optimizers").mkdir(parents=True)
+    (package / "base_optimizer.py").write_text("class BaseOptimizer:\n    def __init__(self, rate): pass")
+    code = "import keras.src.optimizers.base_optimizer as m; m.BaseOptimizer(rate=1); print(type(m.__loader__))"
+    assert "SourceFileLoader" in python(code, tmp_path).stdout
+    assert script_state.advice_file(tmp_path / "l1.state").read_text().startswith("Keras is not supported")
+
+
+def test_a_trainer_in_an_environment_without_atoll__says_so(tmp_path: Path) -> None:
+    (tmp_path / "transformers").mkdir()
+    (tmp_path / "transformers/__init__.py").touch()
+    (tmp_path / "transformers/trainer.py").write_text("class Trainer:\n    def __init__(self): pass")
+    code = "import sys; sys.modules['atoll'] = None; import transformers.trainer as t; t.Trainer()"
+    assert python(code, tmp_path).stderr.startswith(f"atoll: Atoll is not installed for {sys.executable}")
+
+
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [(["--data-weight", "2"], "add --private-data"), (["--private-data", "--data-weight", "0"], "must be")],
+)
+def test_a_wrong_data_weight__is_refused_at_once(words: list[str], error: str, capsys) -> None:
+    assert main(["run", *words, "true"]) == 2
+    assert error in capsys.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("script", "advice"),
+    [
+        (LOOP.format(before="", after=""), r"before the loop at \S*train.py:7 .*atoll.join\("),
+        ("import optax, time\noptax.apply_updates(1.0, 1.0)\ntime.sleep(99)", r"atoll.jax.join\("),
+        ("import tool", r"cannot attach to the training loop in \S*site-packages/tool.py"),
+    ],
+    ids=["loop", "JAX", "tool"],
+)
+def test_a_command_that_trains_by_itself__is_reported_while_it_runs(script, advice, start_atoll, tmp_path) -> None:
+    (tmp_path / "train.py").write_text(script)
+    (tmp_path / "site-packages").mkdir()
+    (tmp_path / "site-packages/tool.py").write_text(LOOP.format(before="", after=""))
+    process = start_atoll(*RUN, "train.py", PYTHONPATH=os.pathsep.join([*filter(None, sys.path), "site-packages"]))
+    assert re.search(f"l1 is training by itself.*{advice}", line_with(process, "l1 is training"))
+
+
+@pytest.mark.slow
+def test_a_wrapper_that_replaces_the_path__is_named(start_atoll) -> None:
+    process = start_atoll(*RUN, "--", "sh", "-c", f"PYTHONPATH=. {sys.executable} -c 'import time; time.sleep(8)'")
+    assert "replaces PYTHONPATH" in line_with(process, "without joining")
+
+
+@pytest.mark.slow
+def test_no_attach__leaves_a_trainer_alone(start_atoll) -> None:
+    process = start_atoll(*RUN, "--no-attach", str(SCRIPTS / "unchanged.py"), "trainer")
+    assert "omit --no-attach" in process.communicate(timeout=120)[0].splitlines()[-1]
+    assert process.returncode == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("after", "problem"),
+    [
+        ("learner.step(0)", "had tokens=0"),
+        ("model.extra = getattr(model, 'extra', None) or torch.nn.Linear(1, 1); learner.step(1)", "is not exchanged"),
+    ],
+    ids=["no tokens", "new layer"],
+)
+def test_wasted_work__reaches_both_consoles_and_the_status(after, problem, start_atoll, tmp_path, capsys) -> None:
+    before = "import atoll; learner = atoll.join(model, optimizer, steps=10**6)"
+    (tmp_path / "train.py").write_text(LOOP.format(before=before, after=after))
+    center = start_atoll(*RUN, "train.py")
+    assert "learner l1 reports: " in line_with(center, problem)
+    site = start_atoll("run", "train.py", ATOLL_JOIN=str(tmp_path / "run"), ATOLL_NAME="far")
+    assert line_with(site, problem).startswith("far: ")
+    assert "learner far reports: " in line_with(center, problem)
+    assert main(["status", str(tmp_path / "run")]) == 0
+    assert " ".join(capsys.readouterr().out.split()).count(problem) == 2
+
+
+@pytest.mark.slow
+def test_an_optimizer_that_steps_other_tensors__stops_its_learner_for_good(start_atoll, tmp_path: Path) -> None:
+    before = "import atoll; learner = atoll.join(model, optimizer, steps=10**6)\n"
+    before += "optimizer.param_groups[0]['params'] = [torch.zeros(6)]"
+    (tmp_path / "train.py").write_text(LOOP.format(before=before, after="learner.step(1)"))
+    out = (process := start_atoll(*RUN, "train.py")).communicate(timeout=120)[0]
+    assert re.search("l1 failed .*steps other tensors.* is not restarted", out), out
+    assert (process.returncode, "restarting" in out) == (1, False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("given", ["all", "parameters"])
+def test_nnx_with_batch_norm__has_a_good_file__or_says_what_it_lacks(given: str, start_atoll, start_python) -> None:
+    script = (str(SCRIPTS / "batch_norm_nnx.py"), given)
+    out = start_atoll(*RUN[:3], "--listen", "127.0.0.1:0", "--learners", "2", *script).communicate(timeout=200)[0]
+    accuracy = float(start_python(*script, "run/model/model.safetensors").communicate(timeout=60)[0].split()[-1])
+    assert "restarting" not in out
+    assert out.count("statistics stay with each learner") == (0 if given == "all" else 2), "at join, and at the end"
+    assert (accuracy > 0.9) == (given == "all")

@@ -1,0 +1,97 @@
+"""A moving average that a script made before `join` continues from the run's weights; other copies stay as they are."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+from torch.optim.swa_utils import AveragedModel
+
+from atoll.learner.pytorch.checks.early_copies import CHECK_EVERY_STEPS, FROZEN_STEPS, EarlyCopies
+
+
+def network(seed: int) -> nn.Sequential:
+    torch.manual_seed(seed)
+    model = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Linear(8, 2))
+    nn.init.constant_(model[1].weight, 1.0 + seed)
+    return model
+
+
+def join(model: nn.Module, trained: nn.Module, *, at_the_start: bool = False) -> EarlyCopies:
+    copies = EarlyCopies(model)
+    trained.load_state_dict(network(1).state_dict())
+    copies.joined(at_the_start=at_the_start)
+    return copies
+
+
+def tensors_of(kept: Any) -> list[Tensor]:
+    if isinstance(kept, dict):
+        return [each for name, each in kept.items() if name.endswith(("weight", "bias"))]
+    return list(kept.parameters()) if isinstance(kept, nn.Module) else kept
+
+
+def follow(kept: list[Tensor], model: nn.Module, rate: float) -> None:
+    for average, new in zip(kept, model.parameters(), strict=False):
+        average.detach().lerp_(new.detach().to(average.dtype), rate)
+
+
+def distance(kept: list[Tensor], model: nn.Module) -> float:
+    return max((one - other).abs().max().item() for one, other in zip(kept, model.parameters(), strict=False))
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        copy.deepcopy,
+        AveragedModel,
+        lambda model: copy.deepcopy(model).double(),
+        lambda model: copy.deepcopy(model[:2]),
+        lambda model: [each.detach().clone() for each in model.parameters()],
+        lambda model: copy.deepcopy(model.state_dict()),
+    ],
+    ids=["module", "wrapped", "other dtype", "part", "list", "state"],
+)
+@pytest.mark.parametrize("delay", [0, 50])
+def test_a_moving_average__continues_from_the_runs_weights(make: Callable[[Any], Any], delay: int) -> None:
+    kept = make(model := network(0))
+    copies = join(model, model)
+    for step in range(1, delay + 2 * CHECK_EVERY_STEPS):
+        follow(tensors_of(kept), model, 0.001 * (step > delay))
+        copies.stepped(step)
+    assert distance(tensors_of(kept), model) < 1e-6
+
+
+def test_a_moving_average_inside_the_model() -> None:
+    model = nn.ModuleDict({"net": (net := network(0)), "ema": copy.deepcopy(net).requires_grad_(False)})
+    copies = join(model, net)
+    follow(tensors_of(model.ema), net, 0.01)
+    copies.stepped(0)
+    assert distance(tensors_of(model.ema), net) == 0
+
+
+@pytest.mark.parametrize("at_the_start", [False, True])
+def test_a_reference__keeps_its_weights__and_is_reported_if_the_run_starts_from_others(at_the_start, caplog) -> None:
+    reference = copy.deepcopy(model := network(0))
+    copies = join(model, model, at_the_start=at_the_start)
+    for step in range(2 * FROZEN_STEPS):
+        copies.stepped(step)
+    assert distance(tensors_of(reference), network(0)) == 0
+    assert caplog.text.count("still has the script's weights") == at_the_start
+
+
+def test_other_tensors__are_never_overwritten() -> None:
+    model = network(0)
+    twin, best, norm = copy.deepcopy(model), copy.deepcopy(model), nn.BatchNorm1d(8)
+    optimizer = torch.optim.SGD(twin.parameters())
+    copies = join(model, model)
+    follow(tensors_of(best), model, 0.9)
+    with torch.no_grad():
+        for each in (*optimizer.param_groups[0]["params"], *norm.parameters()):
+            each += 0.01
+    before = copy.deepcopy(others := [each.detach() for part in (twin, best, norm) for each in part.parameters()])
+    copies.stepped(0)
+    torch.testing.assert_close(others, before, rtol=0, atol=0)
