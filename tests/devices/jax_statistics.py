@@ -46,13 +46,18 @@ def test_nnx(given) -> None:
         ({"params": {"mean": ONE}, "codebook": {"sizes": ONE}, "cache": {"keys": ONE}}, {"codebook.sizes"}),
         (({"bn": {"scale": ONE}}, {"bn/~/var_ema": {"average": ONE}}), {"1.bn/~/var_ema.average"}),
         ({"mean": {"kernel": ONE}, "norm": {"running_var": ONE}}, {"norm.running_var"}),
-        ({"model": {"batch_stats": {"u": ONE}, "w": ONE}}, {"model.batch_stats.u"}),
+        ({"gen": {"params": {"w": ONE}, "spectral": {"u": ONE}, "cache": {"k": ONE}}}, {"gen.spectral.u"}),
     ],
     ids=["Linen", "Haiku", "plain", "nested"],
 )
 def test_other_pytrees(params: Any, statistics: set[str]) -> None:
     assert names(params, BUFFER) == statistics
     assert len(names(params, PARAMETER)) == 1
+
+
+def test_parts_beside_the_params__are_trained() -> None:
+    params = {"params": {"kernel": ONE}, "head": {"kernel": ONE}, "memory_tokens": ONE, "w_mean": ONE}
+    assert len(names(params, PARAMETER)) == 4
 
 
 def test_parameters_without_their_statistics__are_noticed() -> None:

@@ -73,9 +73,21 @@ def test_trainer__joins_when_it_trains__and_only_once(attached, steps, tmp_path:
             again.train()
 
 
+def connect(model, optimizer):
+    return atoll.join(model, optimizer, steps=1000)
+
+
+def test_calls_of_join__are_found_through_helpers__and_no_others() -> None:
+    class Saves:
+        def save(self, model):
+            atoll.load(model, os.path.join("run", "file"))
+
+    assert [attaching.calls_join(each) for each in (Joins(), AtollCallback(), Saves())] == [True, True, False]
+
+
 class Joins(TrainerCallback):
     def on_train_begin(self, args, state, control, model, optimizer, **_):
-        self.learner = atoll.join(model, optimizer, steps=1000)
+        self.learner = connect(model, optimizer)
 
     def on_train_end(self, *_, **__):
         self.learner.close()
@@ -166,6 +178,7 @@ def test_trl(finish, base: Path, tool: str, more: dict, tmp_path: Path) -> None:
     out = finish("--learners", "2", "--", "trl", tool, "--config", "config.yaml")
     assert f"attached to {tool.upper()}Trainer" in out
     assert "same batches" not in out
+    assert "l2: saved the merged model to out/l2" in out
     assert json.loads((tmp_path / "run/summary.json").read_text())["train_loss"] < 0.5
     for name in ("l1", "l2"):
         assert_is_merged(AutoModelForCausalLM.from_pretrained(tmp_path / "out" / name), tmp_path)

@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 import torch
+from peft import AutoPeftModelForCausalLM
+from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from atoll.cli.main import main
@@ -41,9 +43,14 @@ def test_fine_tuned__exported__and_continued(start_atoll, base: Path, tmp_path: 
 
 
 @pytest.mark.slow
-def test_adapters(start_atoll, base: Path, tmp_path: Path, capsys) -> None:
+def test_adapters(start_atoll, base: Path, tmp_path: Path, capsys, monkeypatch) -> None:
     script = (str(EXAMPLES / "fine_tune.py"), "--model", "base", "--data", "text.txt", "--length", "16", "--lora", "4")
     process = start_atoll(*RUN, "--steps", "80", *script)
     assert process.wait(120) == 0, process.stdout.read()
     assert main(["export", str(tmp_path / "run"), "--like", str(base), "--to", str(tmp_path / "tuned")]) == 2
-    assert "with any adapters, then call atoll.load" in capsys.readouterr().err
+    assert "give a folder with its adapter_config.json" in capsys.readouterr().err
+    assert start_atoll("export", "run", "--like", "checkpoints/l1", "--to", "tuned").wait(120) == 0
+    monkeypatch.chdir(tmp_path)
+    saved = AutoPeftModelForCausalLM.from_pretrained("tuned").state_dict()
+    merged = load_file("run/model/model.safetensors")
+    torch.testing.assert_close({name: saved[name] for name in merged}, merged)

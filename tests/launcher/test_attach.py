@@ -13,6 +13,7 @@ import pytest
 from atoll.cli.main import main
 from atoll.common import script_state
 from atoll.integrations.hook import sitecustomize
+from atoll.launcher.child import Child
 from atoll.launcher.environment import hooked_path
 
 RUN = ("run", "--run", "run", "--interval", "8", "--fragments", "2", "--listen", "127.0.0.1:0")
@@ -98,6 +99,13 @@ def test_a_command_that_trains_by_itself__is_reported_while_it_runs(script, advi
     (tmp_path / "site-packages/tool.py").write_text(LOOP.format(before="", after=""))
     process = start_atoll(*RUN, "train.py", PYTHONPATH=os.pathsep.join([*filter(None, sys.path), "site-packages"]))
     assert re.search(f"l1 is training by itself.*{advice}", line_with(process, "l1 is training"))
+
+
+def test_the_error_of_a_tools_child__is_not_hidden_by_the_tools_own(tmp_path: Path) -> None:
+    (log := tmp_path / "log").write_text(
+        "atoll.errors.ConfigError: other data\nsubprocess.CalledProcessError: failed\n"
+    )
+    assert Child(name="l1", command=[], log=log, environ={}).last_error() == "atoll.errors.ConfigError: other data"
 
 
 @pytest.mark.slow

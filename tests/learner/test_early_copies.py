@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -80,18 +81,26 @@ def test_a_reference__keeps_its_weights__and_is_reported_if_the_run_starts_from_
     for step in range(2 * FROZEN_STEPS):
         copies.stepped(step)
     assert distance(tensors_of(reference), network(0)) == 0
-    assert caplog.text.count("still has the script's weights") == at_the_start
+    assert caplog.text.count("has not received the run's weights") == at_the_start
+
+
+def test_a_copy_that_the_script_drops__is_freed() -> None:
+    kept = copy.deepcopy(model := network(0))
+    copies, weight = join(model, model), weakref.ref(kept[0].weight)
+    del kept
+    copies.stepped(0)
+    assert weight() is None
 
 
 def test_other_tensors__are_never_overwritten() -> None:
     model = network(0)
-    twin, best, norm = copy.deepcopy(model), copy.deepcopy(model), nn.BatchNorm1d(8)
-    optimizer = torch.optim.SGD(twin.parameters())
+    twin, best, cast, norm = *(copy.deepcopy(model) for _ in range(3)), nn.BatchNorm1d(8)
     copies = join(model, model)
+    cast.to(torch.bfloat16)
     follow(tensors_of(best), model, 0.9)
     with torch.no_grad():
-        for each in (*optimizer.param_groups[0]["params"], *norm.parameters()):
+        for each in (*twin.parameters(), *norm.parameters()):
             each += 0.01
-    before = copy.deepcopy(others := [each.detach() for part in (twin, best, norm) for each in part.parameters()])
+    before = copy.deepcopy(others := [each.detach() for part in (twin, best, cast, norm) for each in part.parameters()])
     copies.stepped(0)
     torch.testing.assert_close(others, before, rtol=0, atol=0)

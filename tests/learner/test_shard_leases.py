@@ -45,6 +45,10 @@ class Learner(Leases):
         self.exchange()
         self.exchange()
 
+    def wait_for_lease(self) -> None:
+        if self.rows.is_exhausted:
+            self.wait_for_rows()
+
     def exchange(self) -> None:
         ledger = self.fleet.ledger
         if self.answer is not None:
@@ -143,7 +147,7 @@ def test_webdataset__one_epoch_reads_each_sample_once__and_decodes_no_other(tars
     "make",
     [
         lambda tars: DataLoader(web(tars), BATCH),
-        lambda tars: DataLoader(web(tars), 14, drop_last=True),
+        lambda tars: DataLoader(web(tars), 30, drop_last=True),
         lambda tars: DataLoader(web(tars), BATCH, num_workers=2, persistent_workers=True),
         lambda tars: web(tars).batched(BATCH, collation_fn=list),
         lambda tars: webdataset.WebLoader(web(tars), batch_size=None, num_workers=1).batched(BATCH, collation_fn=list),
@@ -190,7 +194,8 @@ def test_hugging_face__one_epoch_reads_each_sample_once(shards, kind, lives, tmp
 @pytest.mark.slow
 def test_hugging_face__with_workers__and_a_stream_that_skips_its_validation_rows() -> None:
     stream = pytest.importorskip("datasets").Dataset.from_dict({"row": range(SAMPLES)}).to_iterable_dataset(SHARDS)
-    assert_divided(Fleet(lambda: DataLoader(stream.shuffle(0), BATCH, num_workers=2)).train(LIVES["three"]))
+    assert_divided(Fleet(lambda: DataLoader(stream.shuffle(), BATCH, num_workers=2)).train(LIVES["three"]))
+    assert shards_of(DataLoader(stream.filter(lambda _, index: index > 100, with_indices=True)), 0, 1) is None
     assert shards_of(DataLoader(stream.skip(100)), 0, 1) is None
 
 
@@ -222,11 +227,20 @@ def test_a_long_lease__counts_as_read__so_that_restarts_do_not_repeat_it(tars: l
     assert fleet.ledger.read_once == 16
 
 
-@pytest.mark.parametrize("endless", [lambda data: data.with_epoch(100), lambda data: data.repeat()])
-def test_an_endless_shuffled_stream__is_neither_leased_nor_skipped(tars: list[str], endless) -> None:
-    learner = Learner(Fleet(lambda: None), DataLoader(endless(web(tars)), BATCH))
-    learner.step()
-    assert not learner.rows.dataset_rows
+@pytest.mark.parametrize("stage", [("with_epoch", 100), ("repeat",), ("slice", 8000)], ids=lambda stage: stage[0])
+def test_a_shuffled_stream_that_cannot_be_leased__differs_between_learners(tars: list[str], stage: tuple) -> None:
+    fleet, shards = Fleet(lambda: None), set()
+    for _ in range(3):
+        dataset = webdataset.WebDataset(tars, shardshuffle=SHARDS, detshuffle=True, seed=0).map(row_of)
+        fleet.learners.append(learner := Learner(fleet, DataLoader(getattr(dataset, stage[0])(*stage[1:]), BATCH)))
+        shards.add(learner.step()[0] * SHARDS // SAMPLES)
+    assert (len(shards), fleet.ledger.rows) == (3, 0)
+
+
+@pytest.mark.slow
+def test_a_tiny_stream__is_read_completely() -> None:
+    stream = pytest.importorskip("datasets").Dataset.from_dict({"row": range(200)}).to_iterable_dataset(2)
+    assert len(Fleet(lambda: DataLoader(stream, 8)).train(LIVES["three"])) >= 198
 
 
 @pytest.mark.slow

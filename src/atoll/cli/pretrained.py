@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import shutil
 from collections import Counter
-from collections.abc import Collection
 from importlib import import_module
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -22,6 +21,11 @@ WEIGHTS = ("*.safetensors", "*.bin", "*.pt", "*.pth", "*.h5", "*.msgpack", "*.on
 """Files of a model folder that are not copied."""
 OTHERS = ("*.json", "*.txt", "*.model", "*.jinja")
 """Files of a model on the hub that are copied."""
+REMEDY = (
+    "export a FILE without --like, build the model as your script does, then call atoll.load(model, FILE) and "
+    "model.save_pretrained(DIR)"
+)
+ADAPTER_REMEDY = "for an adapter, give a folder with its adapter_config.json, such as a learner's output folder"
 
 
 class Pretrained:
@@ -43,7 +47,7 @@ class Pretrained:
             file = values if isinstance(values, Path) else write_merged(Path(scratch), values)
             model, aside = merged_model(file, self._like, self._template), Path(scratch) / "folder"
             shutil.copytree(self._template, aside, ignore=shutil.ignore_patterns(*WEIGHTS))
-            sizes = {"max_shard_size": self._shard_bytes} if hasattr(model, "config_class") else {}
+            sizes = {"max_shard_size": self._shard_bytes} if hasattr(type(model), "config_class") else {}
             model.save_pretrained(str(aside), **sizes)
             if (folder / "config.json").exists():  # a late merge has changed the model of a slot that we wrote
                 shutil.rmtree(folder)
@@ -70,13 +74,15 @@ def merged_model(file: Path, like: str, template: Path) -> Any:
     try:
         # Sentence Transformers number their modules.
         is_numbered = (template / "modules.json").exists() and all(name[0].isdigit() for name in tensors)
-        model = (_sentence_transformer if is_numbered else _transformer)(like).float()
-        load_tensors(model, _inner_tensors(tensors, model.state_dict().keys()), file)
+        build = _with_adapter if (template / "adapter_config.json").exists() else _transformer
+        model = (_sentence_transformer if is_numbered else build)(like).float()
+        # The run may have trained the model without its head.
+        part = max(model, getattr(model, "base_model", model), key=lambda each: _prefixes(tensors, each)[0][1])
+        load_tensors(part, _inner_tensors(tensors, part), file)
     except (AttributeError, ImportError, LayoutError, OSError, RuntimeError, ValueError, SafetensorError) as error:
+        remedy = ADAPTER_REMEDY if any(".lora_" in name for name in tensors) else REMEDY
         raise ConfigError(
-            f"like={like!r} is not the model that the run trained ({_reason(error)}); export a FILE without --like, "
-            "build the model as your script does, with any adapters, then call atoll.load(model, FILE) and "
-            "model.save_pretrained(DIR)"
+            f"like={like!r} is not the model that the run trained ({_reason(error)}); {remedy}"
         ) from error
     return model
 
@@ -88,15 +94,27 @@ def _transformer(like: str) -> Any:
     return getattr(transformers, classes[0]).from_pretrained(like)
 
 
+def _with_adapter(like: str) -> Any:
+    peft = import_module("peft")
+    config = peft.PeftConfig.from_pretrained(like)
+    return peft.get_peft_model(_transformer(config.base_model_name_or_path), config)
+
+
 def _sentence_transformer(like: str) -> Any:
     return import_module("sentence_transformers").SentenceTransformer(like, device="cpu")
 
 
-def _inner_tensors(tensors: dict[str, Any], known: Collection[str]) -> dict[str, Any]:
-    """Return the tensors of the model inside a wrapper, such as a LightningModule, without the wrapper's prefix."""
+def _prefixes(tensors: dict[str, Any], model: Any) -> list[tuple[str, int]]:
+    """Return prefixes behind which the names are those of the model, each with their number, most common first."""
+    known = model.state_dict().keys()
     cuts = ((name[: dot.end()], name[dot.end() :]) for name in tensors for dot in re.finditer(r"^|\.", name))
-    found = Counter(prefix for prefix, rest in cuts if rest in known).most_common(2)
-    if not found or not (prefix := found[0][0]):
+    return Counter(prefix for prefix, rest in cuts if rest in known).most_common() or [("", 0)]
+
+
+def _inner_tensors(tensors: dict[str, Any], model: Any) -> dict[str, Any]:
+    """Return the tensors of the model inside a wrapper, such as a LightningModule, without the wrapper's prefix."""
+    found = _prefixes(tensors, model)
+    if not (prefix := found[0][0]):
         return tensors
     if len(found) > 1 and found[1][1] == found[0][1]:
         raise LayoutError(f"the run trained two such models, {prefix[:-1]!r} and {found[1][0][:-1]!r}")

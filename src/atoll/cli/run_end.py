@@ -83,4 +83,5 @@ def _shares(summary: Mapping[str, Any]) -> str:
 
 
 def _evaluated(summary: Mapping[str, Any]) -> str:
-    return "" if summary["eval_loss"] is None else f", {summary['eval_loss']:.4f} evaluated"
+    when = "" if summary["phase"] == "over" else " earlier"
+    return "" if summary["eval_loss"] is None else f", {summary['eval_loss']:.4f} evaluated{when}"

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import dis
 import inspect
+import itertools
 import os
 import sys
 from collections.abc import Iterable
@@ -12,6 +14,7 @@ from typing import Any
 from atoll.common.script_state import ATTACH, OVER, STATE_FILE, read_state
 from atoll.errors import ConfigError
 
+HELPERS_DEEP = 3
 _trained_in: set[int] = set()
 """The PID of this process, once an attached trainer has trained in it. Forks inherit the set."""
 
@@ -52,15 +55,25 @@ def may_train_again() -> None:
 
 def calls_join(part: Any) -> bool:
     """Return whether a method of this object calls `atoll.join`, as those of AtollCallback do."""
-    methods = (each for kind in type(part).__mro__ for each in vars(kind).values() if inspect.isfunction(each))
-    return any(_calls_join(inspect.unwrap(method)) for method in methods)
+    return any(_calls_join(each, HELPERS_DEEP) for kind in type(part).__mro__ for each in vars(kind).values())
 
 
-def _calls_join(method: Any) -> bool:
-    names = method.__code__.co_names if inspect.isfunction(method) else ()
-    if "join" not in names:
+def _calls_join(function: Any, depth: int) -> bool:
+    """Search a function, and down to `depth` the functions of the user's that it names."""
+    if not inspect.isfunction(function) or not inspect.isfunction(function := inspect.unwrap(function)):
         return False
-    return "atoll" in names or str(getattr(method.__globals__.get("join"), "__module__", "")).startswith("atoll.")
+    if (function.__module__, function.__name__) == ("atoll.learner.pytorch.join", "join"):
+        return True
+    code = function.__code__
+    if {"atoll", "join"} <= set(code.co_names):
+        words = [each.argval for each in dis.get_instructions(code)]
+        if ("atoll", "join") in itertools.pairwise(words):
+            return True
+    if not depth or "site-packages" in code.co_filename:
+        return False
+    named = [function.__globals__.get(name) for name in code.co_names]
+    named += [vars(each).get(name) for each in named if inspect.ismodule(each) for name in code.co_names]
+    return any(_calls_join(each, depth - 1) for each in named)
 
 
 def calling_trainer(kinds: type | tuple[type, ...]) -> Any:

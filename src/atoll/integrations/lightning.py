@@ -81,7 +81,7 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         length = {"epochs": epochs * self._epoch_passes} if epochs else {"steps": trainer.max_steps}
         arguments = join_arguments(self._arguments, self._name, {unit: n for unit, n in length.items() if n > 0})
         self.learner = atoll.join(module, trainer.optimizers, **arguments)
-        if self._is_attached:
+        if self._is_attached and trainer.is_global_zero:
             note(f"attached to Lightning's Trainer of {type(module).__name__}; each learner saves to its own folder")
         for config in trainer.lr_scheduler_configs:
             if has_schedule(config.scheduler):

@@ -95,11 +95,14 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         wrap(trainer, "training_step", self._training_step)
         wrap(trainer, "save_model", self._save_model)
 
-    def _save_model(self, save: Callable[..., Any], output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
-        """Let learners take turns in a folder that the script names itself."""
+    def _save_model(self, save: Callable[..., Any], output_dir: Any = None, *args: Any, **kwargs: Any) -> None:
+        """Let learners take turns in a folder that the script names itself, and show where the final model is."""
         is_shared = output_dir is not None and not Path(output_dir).is_relative_to(self._trainer.args.output_dir)
         with one_writer(Path(output_dir) if is_shared and self._trainer.args.should_save else None):
-            return save(output_dir, *args, **kwargs)
+            save(output_dir, *args, **kwargs)
+        if self._is_attached and self._over and self._trainer.args.should_save and not self._trainer.is_in_train:
+            which = "its best checkpoint" if self._trainer.args.load_best_model_at_end else "the merged model"
+            _log.warning("saved %s to %s", which, output_dir or self._trainer.args.output_dir)
 
     def _train(self, train: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Let `resume_from_checkpoint=True` work for a new learner, which has none. Leave the run after an error."""
@@ -157,9 +160,11 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         length = {"steps": args.max_steps} if args.max_steps > 0 else {"epochs": args.num_train_epochs}
         reference = ReferenceModel(self._trainer)
         self.learner = atoll.join(model, optimizer, **join_arguments(self._arguments, self._name, length))
-        if self._is_attached:
-            folder = os.path.join(os.path.dirname(args.output_dir), "NAME")
-            note(f"attached to {type(self._trainer).__name__}; each learner saves to its own folder, {folder}")
+        if self._is_attached and args.process_index == 0:
+            folder = os.path.dirname(args.output_dir)
+            note(f"attached to {type(self._trainer).__name__}; each learner saves to its own subfolder of {folder}")
+        if args.should_save and hasattr(model, "active_peft_config"):  # `atoll export --like` needs this during the run
+            model.active_peft_config.save_pretrained(args.output_dir)
         reference.update(self.learner)
         return self.learner
 

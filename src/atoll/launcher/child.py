@@ -176,6 +176,8 @@ class Child:
         except OSError:
             return ""
         explained = [found[1] or found[2] for line in lines if (found := ERROR.match(line))]
+        # A tool such as `trl` repeats the failure of its own child process, without the cause.
+        explained = [line for line in explained if not line.startswith("subprocess.CalledProcessError")] or explained
         words = [line for line in lines if any(map(str.isalnum, line))]
         return (explained or words or [""])[-1]
 

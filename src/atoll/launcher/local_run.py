@@ -163,10 +163,11 @@ class LocalRun:
             self._followed_s = time.monotonic()
 
     def _show_warnings(self) -> None:
-        """Show the learners' warnings at a site that has no tape to follow: outages, and work that is dropped."""
-        for script in self.scripts if self.syncer is None else ():
+        """Show the learners' warnings, unless the tape brings them: at the syncer's site, until the run is over."""
+        for script in self.scripts:
             for text in script.new_warnings():
-                self.show(f"{script.child.name}: {text}")
+                if self.syncer is None or script.state == OVER:
+                    self.show(f"{script.child.name}: {text}")
 
     def _register(self) -> None:
         """Write processes.json, for `atoll stop` and for people."""

@@ -47,6 +47,7 @@ from atoll.tensors.bits import PLAIN
 
 PAUSED, BROKEN_OFF = "paused", "interrupted"
 """Phases of a run without a syncer that is not over."""
+WASTED_MAX = 256
 ENDED = ("over", PAUSED, BROKEN_OFF)
 KINDS: dict[str, type] = {kind.__name__.lower(): kind for kind in get_args(Record)}
 STEPPING_LIMIT = 4
@@ -485,6 +486,7 @@ class RunView:
     def _on_notice(self, line: NoticeLine) -> None:
         self.notices += 1
         self.seeding_notice = line.text if line.about == SEEDING else self.seeding_notice
-        self.wasted += [line.text] if line.about == WASTED and line.text not in self.wasted else []
+        if line.about == WASTED and line.text not in self.wasted:
+            self.wasted = [*self.wasted[1 - WASTED_MAX :], line.text]
         self.local_state = line.text.partition(": ")[2] if line.about == LOCAL_STATE else self.local_state
         self.history.notice(line)

@@ -125,6 +125,7 @@ def watch_optax(module):
             )
 
     after_call(module, "apply_updates", stepped)
+    module.apply_updates.__module__ = module.__name__  # pickle looks a function up by its name
 
 
 def watch_keras(module):

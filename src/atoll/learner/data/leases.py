@@ -16,6 +16,8 @@ from atoll.protocol.messages import DATA_WEIGHT_MAX, DATA_WEIGHT_MIN, RowsGrante
 
 FIRST_ROWS_S = 20.0
 """Longest wait of the first batch for its rows."""
+NEXT_LEASE_S = 1.0
+"""Longest wait for a lease of shards, which is late only if the last one was over within a step or two."""
 WAKE_S = 0.25
 
 
@@ -80,6 +82,9 @@ class Leases:
     def add_passes(self, passes: float) -> None:
         """Count data that the training loop receives from a loader."""
         self.loader_passes = (self.loader_passes or 0.0) + passes
+
+    def wait_for_lease(self) -> None:
+        """Wait a moment for more rows if none is left. Several ranks cannot, because they talk only at steps."""
 
     def declare(self) -> None:
         """Set the kind of data, at the first step. A private loader beside a shared one does not count."""
@@ -162,9 +167,18 @@ class LeasedData(Leases):
 
     def wait_for_rows(self) -> None:
         """Return when the first rows are leased. Other messages are handled at the next step."""
+        self._wait_while(lambda: self.rows.waiting, FIRST_ROWS_S)
+        if self.send_first is not None:
+            self.send_first(self.take_answers())
+
+    def wait_for_lease(self) -> None:
+        if self.has_one_process:
+            self._wait_while(lambda: self.rows.is_exhausted, NEXT_LEASE_S)
+
+    def _wait_while(self, condition: Callable[[], bool], timeout_s: float) -> None:
         others: list[Any] = []
-        give_up_s = time.monotonic() + FIRST_ROWS_S
-        while self.rows.waiting and time.monotonic() < give_up_s:
+        give_up_s = time.monotonic() + timeout_s
+        while condition() and time.monotonic() < give_up_s:
             self._ask(time.monotonic_ns())
             for item in self._client.wait(WAKE_S):
                 if isinstance(item, MessageReceived) and isinstance(item.message, RowsGranted):
@@ -172,5 +186,3 @@ class LeasedData(Leases):
                 else:
                     others.append(item)
         self._client.put_back(others)
-        if self.send_first is not None:
-            self.send_first(self.take_answers())

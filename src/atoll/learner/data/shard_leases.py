@@ -26,6 +26,8 @@ LEASE_S = 600.0
 """Training time that a lease covers at most. One that takes longer counts as read, so that restarts make progress."""
 LEAST_STEPS = 3
 """Steps that a lease covers in any case, because requests and answers travel only at steps."""
+USUAL_BATCHES = 16
+"""Batches of each reader in a lease, except at the end of an epoch. The last of them may be incomplete."""
 MIXED_MIN = 4 * BLOCK_UNITS
 """Units in a lease, if the stream mixes shards."""
 EARLY_SHARE = 0.5
@@ -108,6 +110,7 @@ class ShardStream:
         if rows.waiting:
             self._reader.wait_for_rows()
         while not rows.fault:
+            self._reader.wait_for_lease()
             yield from self._read(rows.at(rows.received))
             if self._read_units >= 2 * self._units and not self._read_batches:
                 raise ConfigError("the loader has no batches; check its shards and filters")
@@ -150,6 +153,7 @@ class ShardStream:
         timed = int(LEASE_S / 2 * self._read_units / self._read_s) if self._read_s else 0
         least = math.ceil(LEAST_STEPS * self._step_batches(batches) / self._unit_batches) if self._unit_batches else 1
         least = min(max(1, least), self._units)
+        usual = max(usual, math.ceil(USUAL_BATCHES * self._shards.readers / (self._unit_batches or math.inf)))
         return Demand(index, max(least, usual, min(most, timed)), least)
 
     def _worth(self, lease: RowRange) -> float:

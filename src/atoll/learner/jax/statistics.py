@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import gc
+import itertools
 import re
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import jax
 
 from atoll.tensors.layout import BUFFER, PARAMETER, TensorSpec
 
-MOMENT = re.compile(r"(^|\.)batch_stats\.|(^|[._/])(mean|var|variance)(_ema(\.\w+)?)?$")
+MOMENT = re.compile(r"(^|[./])(batch_stats\.|(running_|moving_)?(mean|var|variance)(_ema(\.\w+)?)?$)")
 """Names of running statistics, for pytrees that do not say what is trained."""
 SCRATCH = re.compile(r"(?i)cache|intermediates?|perturbations?")
 """Flax's collections and types for values of a single call."""
@@ -24,18 +25,29 @@ def kinds_of(params: Any, names: Sequence[str]) -> list[str | None]:
     nodes = jax.tree.leaves(params, is_leaf=lambda node: bool(_declared_kind(node)))
     declared = [(_declared_kind(node), len(jax.tree.leaves(node))) for node in nodes]
     kinds = [kind for kind, leaves in declared for _ in range(leaves)]
-    collections = isinstance(params, Mapping) and "params" in params
-    return [_kind(name, kind, collections) for name, kind in zip(names, kinds, strict=True)]
+    collections = _collections(names)
+    kinds = [kind or collections.get(name, "") for name, kind in zip(names, kinds, strict=True)]
+    by_name = (BUFFER if MOMENT.search(name) else PARAMETER for name in names)
+    return [None if kind == "scratch" else kind or guess for kind, guess in zip(kinds, by_name, strict=True)]
 
 
-def _kind(name: str, declared: str, collections: bool) -> str | None:
-    """collections: the pytree is a dictionary of Flax Linen, which trains only "params"."""
-    collection = name.partition(".")[0]
-    if declared == "scratch" or (not declared and collections and SCRATCH.fullmatch(collection)):
-        return None
-    if declared or collections:
-        return declared or (PARAMETER if collection == "params" else BUFFER)
-    return BUFFER if MOMENT.search(name) else PARAMETER
+def _collections(names: Sequence[str]) -> dict[str, str]:
+    """Return the kinds of the leaves in the collections of Flax Linen: "params", and the dictionaries beside it.
+
+    A dictionary whose leaves have the names of parameters, such as "kernel", is another part of the model.
+    """
+    paths = [tuple(name.split(".")) for name in names]
+    trained = [path for path in paths if "params" in path[:-1]]
+    roots, leaf_names = {path[: path.index("params")] for path in trained}, {path[-1] for path in trained}
+    beside: dict[tuple[str, ...], list[tuple[str, ...]]] = {}
+    for path, root in itertools.product(set(paths) - set(trained), roots):
+        if path[: len(root)] == root and len(path) > len(root) + 1:
+            beside.setdefault(path[: len(root) + 1], []).append(path)
+    kinds = dict.fromkeys(trained, PARAMETER)
+    for collection, leaves in beside.items():
+        if leaf_names.isdisjoint(path[-1] for path in leaves):
+            kinds |= dict.fromkeys(leaves, "scratch" if SCRATCH.fullmatch(collection[-1]) else BUFFER)
+    return {".".join(path): kind for path, kind in kinds.items()}
 
 
 def _declared_kind(node: Any) -> str:

@@ -197,6 +197,11 @@ class SharedRows:
         """Whether the first batch must wait, because no rows were ever leased."""
         return bool(self.dataset_rows) and not self._newest.stop and not self.fault
 
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether the loop has received all rows, and the syncer may lease more."""
+        return self._stop <= self.received and not self.fault
+
     def begin_session(self) -> None:
         """Continue in a new session (R28). The old leases may go to others, so their rows count as repeated."""
         self._ranges = deque((each, True) for each, _ in self._ranges)

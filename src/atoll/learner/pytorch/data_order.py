@@ -20,7 +20,7 @@ from atoll.learner.data.sampler import DataReader, Sampler
 from atoll.learner.data.shard_leases import ShardStream, units_of
 from atoll.learner.data.streams import Stream, batch_count, no_batches
 from atoll.learner.pytorch.data_fingerprint import data_fingerprint
-from atoll.learner.pytorch.shards import chain_of, shards_of, web_shuffles
+from atoll.learner.pytorch.shards import chain_of, reorder_web, shards_of, web_shuffles
 
 Batch = TypeVar("Batch")
 ORDERS = (RandomSampler, SequentialSampler, DistributedSampler)
@@ -118,7 +118,9 @@ class DataOrder:
         shards = reader and shards_of(loader, getattr(reader, "rank", 0), reader.ranks)
         if shards and reader.rows.dataset_rows in (0, units_of(shards.count)):
             return ShardStream(loader, shards, batch_count(loader), self._next_seed(), reader, self._epochs)
-        reader = None if web_shuffles(chain_of(loader)[-1]) else reader  # skipping in a random order divides nothing
+        if web_shuffles(dataset := chain_of(loader)[-1]):
+            reorder_web(dataset, self._next_seed())
+            reader = None  # skipping in a random order divides nothing
         return Stream(loader, self._next_seed(), reader, by_epoch=self._by_epoch)
 
     def _next_seed(self) -> int:

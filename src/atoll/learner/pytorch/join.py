@@ -172,5 +172,6 @@ def _check_not_joined(model: nn.Module) -> None:
     for other in running_learners():
         if isinstance(other, Learner) and other.shares_parameters(model):
             raise ConfigError(
-                f"this model already trains as learner {other.name!r}; close that learner before joining again"
+                f"this model already trains as learner {other.name!r}; close that learner before joining again, or "
+                "pass --no-attach if `atoll run` has attached to its Trainer"
             )

@@ -8,6 +8,7 @@ from __future__ import annotations
 import itertools
 import os
 import re
+import zlib
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
@@ -40,12 +41,12 @@ class WebSource:
 
     @classmethod
     def of(cls, dataset: Any) -> WebSource | None:
-        """Return None for other data sets, for endless ones, and for pipelines that choose shards in their own way."""
+        """Return None for other data sets, for endless ones, and for pipelines that choose shards or positions."""
         names = [_name(stage) for stage in getattr(dataset, "pipeline", ())] if _is_web(dataset) else []
         reading = [index for index, name in enumerate(names) if name in WEB_READERS]
         if not reading or names[0] != "SimpleShardList" or dataset.repetitions != 1:
             return None
-        known = set(names[1 : reading[-1]]) <= WEB_SPLITTERS | WEB_SHUFFLERS | WEB_READERS
+        known = set(names[1 : reading[-1]]) <= WEB_SPLITTERS | WEB_SHUFFLERS | WEB_READERS and "islice" not in names
         return cls(dataset, reading[0], reading[-1] + 1) if known else None
 
     def samples(self, pieces: list[Piece], seed: int) -> Iterator[Any]:
@@ -67,14 +68,13 @@ class HubSource:
         self._order = list(range(self.count))
         if self.shuffles:  # `shuffle` has reordered the shards, perhaps differently on each learner
             lists = [each for each in source.kwargs.values() if isinstance(each, list) and len(each) == self.count]
-            named = [each for each in lists if isinstance(each[0], str | int | tuple | os.PathLike)]
-            self._order.sort(key=lambda index: [str(each[index]) for each in named])
+            self._order.sort(key=lambda index: [_label(each[index]) for each in lists])
 
     @classmethod
     def of(cls, dataset: Any) -> HubSource | None:
         """Return None for other data sets, and for streams that cannot be read in pieces."""
         stages, stage = [], getattr(dataset, "_ex_iterable", None)
-        while HUB_STAGES.match(type(stage).__name__):
+        while HUB_STAGES.match(type(stage).__name__) and not getattr(stage, "with_indices", False):
             stages.append(stage)
             stage = getattr(stage, "ex_iterable", None)
         return cls(dataset, stages, stage) if type(stage).__name__ in HUB_SOURCES else None
@@ -108,15 +108,28 @@ class HubSource:
 class _Pieces(IterableDataset):  # type: ignore[misc]
     """Some pieces of a source, divided among the ranks and their workers."""
 
-    def __init__(self, read: Callable[[list[Piece]], Iterator[Any]], pieces: list[Piece], loader: Any) -> None:
-        self._read, self._pieces = read, pieces
+    def __init__(
+        self, read: Callable[[list[Piece]], Iterator[Any]], pieces: list[Piece], loader: Any, rest: list[Any]
+    ) -> None:
+        """rest: samples that the last pass has left over, which this pass replaces."""
+        self._read, self._pieces, self._rest = read, pieces, rest
         self._batch_size, self._drop_last = getattr(loader, "batch_size", None), getattr(loader, "drop_last", False)
 
     def __iter__(self) -> Iterator[Any]:
         worker = get_worker_info()
         pieces = share_of(self._pieces, worker.id, worker.num_workers) if worker else self._pieces
         samples = self._read(pieces) if pieces else iter(())
+        if self._batch_size and self._drop_last and worker is None:
+            return self._in_whole_batches(samples, self._batch_size)
         return self._filled(samples, self._batch_size) if self._batch_size else samples
+
+    def _in_whole_batches(self, samples: Iterator[Any], size: int) -> Iterator[Any]:
+        """Keep a last batch that the loader would drop for the next pass. A worker cannot, because it ends."""
+        for sample in samples:
+            self._rest.append(sample)
+            if len(self._rest) == size:
+                batch, self._rest[:] = self._rest[:], []
+                yield from batch
 
     def _filled(self, samples: Iterator[Any], size: int) -> Iterator[Any]:
         """Repeat samples in a last batch that the loader would drop, or whose single sample BatchNorm would refuse."""
@@ -138,10 +151,11 @@ class LoaderShards:
         self._loader = next((each for each in reversed(chain) if isinstance(each, DataLoader)), None)
         self.count, self.shuffles, self.mixes = source.count, source.shuffles, source.mixes
         self.readers = ranks * max(1, getattr(self._loader, "num_workers", 0))
+        self._rest: list[Any] = []
 
     def read(self, pieces: list[Piece], seed: int) -> Iterable[Any]:
         own = share_of(pieces, self._rank, self._ranks)
-        part: Any = _Pieces(partial(self._source.samples, seed=seed), own, self._loader)
+        part: Any = _Pieces(partial(self._source.samples, seed=seed), own, self._loader, self._rest)
         for outer in reversed(self._chain[:-1]):
             name = _inner_name(outer)
             part = _copy(outer, **{name: [part, *outer.pipeline[1:]] if name == "pipeline" else part})
@@ -174,6 +188,19 @@ def web_shuffles(dataset: Any) -> bool:
     stages = dataset.pipeline if _is_web(dataset) else ()
     shufflers = (stage for stage in stages if _name(stage) in WEB_SHUFFLERS | {"ResampledShards"})
     return any(all(getattr(stage, "args", ())[:1]) and getattr(stage, "bufsize", True) for stage in shufflers)
+
+
+def reorder_web(dataset: Any, seed: int) -> None:
+    """Give a shuffled WebDataset a shard order of this seed. Its own seeds may be equal on all learners."""
+    if hasattr(dataset.pipeline[0], "seed"):
+        dataset.pipeline[0].seed = seed
+
+
+def _label(shard: Any) -> str:
+    """Return a text by which a shard of Hugging Face sorts alike on all learners; empty if there is none."""
+    if hasattr(shard, "with_format"):  # `to_iterable_dataset` has made it
+        return str(zlib.crc32(ascii(shard.with_format("arrow")[:1].to_pylist()).encode()))
+    return str(shard) if isinstance(shard, str | int | tuple | os.PathLike) else ""
 
 
 def _inner_name(part: Any) -> str:

@@ -183,7 +183,7 @@ def warn_of_local_state(model: nn.Module, tensors: tuple[TensorSpec, ...]) -> No
     """Warn about tensors of the model that are not part of the run."""
     local = local_names(model, tensors)
     what = f"{len(local)} frozen or local tensors"
-    note_local_state(local, what, "load the file into a model that already has them")
+    note_local_state(local, what, "load it on top of the model that you started from")
 
 
 def name_of_rank(*, one_learner_per_rank: bool) -> str | None:

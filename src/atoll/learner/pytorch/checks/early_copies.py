@@ -1,12 +1,13 @@
 """Finds copies of the weights that a script made before `atoll.join`, and restarts those that are moving averages.
 
 A moving average of the replaced weights would pull toward them for a long time. A reference model looks the same at
-first, but must keep its weights. So a copy is overwritten only once the script has changed it.
+first, but must keep its weights. So a copy is overwritten only once the script moves it toward the model.
 """
 
 from __future__ import annotations
 
 import gc
+import weakref
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -22,6 +23,8 @@ from atoll.learner.pytorch.names import has_address
 
 VALUES = 32
 CHECK_EVERY_STEPS = 4
+TOWARD_MIN = 0.9
+"""Least cosine between the change of a moving average and its way to the model."""
 FROZEN_STEPS = 128
 """Steps after which a copy that has not changed is taken for a reference model."""
 Signature = tuple[tuple[int, ...], tuple[float, ...]]
@@ -30,11 +33,12 @@ Signature = tuple[tuple[int, ...], tuple[float, ...]]
 
 @dataclass
 class _Copy:
-    pairs: list[tuple[Tensor, Tensor]]
-    """Each of its tensors, with the model's."""
-    probe: tuple[Tensor, Tensor]
-    first: Tensor
-    """Values of the probe before `join`."""
+    pairs: list[tuple[weakref.ref[Tensor], Tensor]]
+    """Each of its tensors, which the script may free, with the model's."""
+    probe: int
+    """Index of the pair that is watched."""
+    before: Tensor
+    """Values of the probe at the last check."""
     pending: tuple[AsyncHostCopy, AsyncHostCopy] | None = None
 
 
@@ -55,10 +59,10 @@ class EarlyCopies:
     def joined(self, *, at_the_start: bool) -> None:
         """Watch the copies whose weights `join` has replaced. at_the_start: the model has the run's first weights."""
         for pairs in self._found:
-            distances = [float((_rounded(copy) - _rounded(own)).norm()) for copy, own in pairs]
+            distances = [float((_rounded(copy) - _rounded(own)).norm()) * (own.ndim > 1) for copy, own in pairs]
             if any(distances):
-                probe = pairs[distances.index(max(distances))]
-                self._copies.append(_Copy(pairs, probe, _values(probe[0]).cpu().clone()))
+                probe, weak = distances.index(max(distances)), [(weakref.ref(copy), own) for copy, own in pairs]
+                self._copies.append(_Copy(weak, probe, _values(pairs[probe][0]).cpu().clone()))
         self._found, self._reports_frozen = [], at_the_start
 
     def stepped(self, step: int) -> None:
@@ -67,23 +71,27 @@ class EarlyCopies:
             self._copies = [copy for copy in self._copies if not self._settle(copy)]
         if self._copies and self._reports_frozen and step == FROZEN_STEPS:
             note(
-                "the script copied the model before atoll.join, and that copy still has the script's weights, not the "
-                "run's; if it is a reference or a teacher, copy the model after join"
+                "the script copied the model before atoll.join, and that copy has not received the run's "
+                "weights; if it is a reference or a teacher, copy the model after join"
             )
 
     def _settle(self, copy: _Copy) -> bool:
         """Return whether a copy needs no more watching."""
+        if (probe := copy.pairs[copy.probe][0]()) is None:
+            return True
         if copy.pending is None:
-            copy.pending = AsyncHostCopy(_values(copy.probe[0])), AsyncHostCopy(_values(copy.probe[1]))
+            copy.pending = AsyncHostCopy(_values(probe)), AsyncHostCopy(_values(copy.pairs[copy.probe][1]))
         if not all(each.ready for each in copy.pending):
             return False
         (now, model), copy.pending = (each.get() for each in copy.pending), None
-        if torch.equal(now, copy.first):
-            return False
-        if (now - copy.first).norm() < (now - model).norm():
+        before, copy.before = copy.before, now
+        if torch.cosine_similarity(now - before, model - before, dim=0, eps=1e-20) < TOWARD_MIN:
+            return False  # it has not changed, or it was cast or trained
+        if (now - before).norm() < (now - model).norm():
             with torch.no_grad():
                 for theirs, ours in copy.pairs:
-                    local_of(theirs).copy_(local_of(ours))
+                    if (tensor := theirs()) is not None:
+                        local_of(tensor).copy_(local_of(ours))
             note("a moving average that the script made before atoll.join now continues from the run's weights")
         return True
 
@@ -115,7 +123,8 @@ class EarlyCopies:
                 tensors = list(nn.Module.parameters(each))
             else:
                 continue
-            if tensors and all(map(self._may_be_a_copy, tensors)):
+            # A data set may have millions of vectors in the shape of a bias.
+            if all(map(self._may_be_a_copy, tensors)) and any(tensor.ndim > 1 for tensor in tensors):
                 yield tensors
 
     def _may_be_a_copy(self, tensor: Any) -> bool:
