@@ -112,7 +112,7 @@ class DataKindError(ConfigError):
 
 
 class OptimizerError(ConfigError):
-    """Raised by `step`: the optimizer steps other tensors than those that Atoll exchanges."""
+    """Raised by `step`: the optimizer updates tensors other than those that Atoll exchanges."""
 
 
 END_ERRORS = {"syncer lost": SyncerLostError, "evicted": EvictedError, "refused": DataKindError}

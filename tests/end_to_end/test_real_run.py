@@ -286,7 +286,7 @@ def test_join__names_what_stays_local(caplog: pytest.LogCaptureFixture) -> None:
     model[0].bias.requires_grad_(False)
     warn_of_local_state(model, specs_of(model, "local"))
     [record] = caplog.records
-    assert "4 frozen or local tensors stay with each learner" in record.getMessage()
+    assert "frozen or local tensors (4) stay with each learner" in record.getMessage()
     assert "(0.bias, ...)" in record.getMessage()
     caplog.clear()
     model[0].bias.requires_grad_(True)

@@ -159,7 +159,7 @@ def test_a_second_training__fails_with_one_clear_line(finish) -> None:
 @pytest.mark.slow
 def test_early_stopping__ends_the_run__which_says_that_its_file_is_not_the_best(finish, tmp_path: Path) -> None:
     out = finish("--learners", "2", SCRIPT, "early", LEARNERS="2")
-    assert "the last merged model, not the best" in out
+    assert "which may not be the best" in out
     assert out.count("attached to Trainer") == 1
     assert {path.name for path in (tmp_path / "out").iterdir()} == {"l1", "l2"}
     AutoModelForCausalLM.from_pretrained(tmp_path / "final")

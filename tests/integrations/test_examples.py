@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from peft import AutoPeftModelForCausalLM
+from peft import PeftModel
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
@@ -51,6 +51,6 @@ def test_adapters(start_atoll, base: Path, tmp_path: Path, capsys, monkeypatch) 
     assert "give a folder with its adapter_config.json" in capsys.readouterr().err
     assert start_atoll("export", "run", "--like", "checkpoints/l1", "--to", "tuned").wait(120) == 0
     monkeypatch.chdir(tmp_path)
-    saved = AutoPeftModelForCausalLM.from_pretrained("tuned").state_dict()
+    saved = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(base), "tuned").state_dict()
     merged = load_file("run/model/model.safetensors")
     torch.testing.assert_close({name: saved[name] for name in merged}, merged)

@@ -85,11 +85,11 @@ def test_a_model_inside_a_wrapper(tmp_path: Path, capsys) -> None:
     tiny_gpt2(0).save_pretrained(tmp_path / "like")
     assert export(torch.nn.ModuleDict({"net": tiny_gpt2(1), "probe": torch.nn.Linear(2, 2)}), tmp_path) == 0
     assert_exported(tiny_gpt2(1), tmp_path)
-    assert "only the run's 'net', without 2 tensors such as 'probe.bias'" in capsys.readouterr().err
+    assert "only the submodule 'net'; skipping 2 tensors such as 'probe.bias'" in capsys.readouterr().err
     assert export(torch.nn.ModuleDict({"backbone": tiny_gpt2(2).transformer}), tmp_path, "headless") == 0
     assert_exported(tiny_gpt2(2), tmp_path, "headless")
     assert export(torch.nn.ModuleDict({"actor": tiny_gpt2(1), "critic": tiny_gpt2(2)}), tmp_path, "both") == 2
-    assert "two such models, 'actor' and 'critic'" in capsys.readouterr().err
+    assert "two submodules match it, 'actor' and 'critic'" in capsys.readouterr().err
 
 
 def test_what_cannot_be_exported(tmp_path: Path, capsys) -> None:

@@ -98,7 +98,7 @@ def test_a_command_that_trains_by_itself__is_reported_while_it_runs(script, advi
     (tmp_path / "site-packages").mkdir()
     (tmp_path / "site-packages/tool.py").write_text(LOOP.format(before="", after=""))
     process = start_atoll(*RUN, "train.py", PYTHONPATH=os.pathsep.join([*filter(None, sys.path), "site-packages"]))
-    assert re.search(f"l1 is training by itself.*{advice}", line_with(process, "l1 is training"))
+    assert re.search(f"l1 is training but has not joined.*{advice}", line_with(process, "l1 is training"))
 
 
 def test_the_error_of_a_tools_child__is_not_hidden_by_the_tools_own(tmp_path: Path) -> None:
@@ -148,7 +148,7 @@ def test_an_optimizer_that_steps_other_tensors__stops_its_learner_for_good(start
     before += "optimizer.param_groups[0]['params'] = [torch.zeros(6)]"
     (tmp_path / "train.py").write_text(LOOP.format(before=before, after="learner.step(1)"))
     out = (process := start_atoll(*RUN, "train.py")).communicate(timeout=120)[0]
-    assert re.search("l1 failed .*steps other tensors.* is not restarted", out), out
+    assert re.search("l1 failed .*updates tensors other.* is not restarted", out), out
     assert (process.returncode, "restarting" in out) == (1, False)
 
 

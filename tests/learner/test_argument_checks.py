@@ -255,3 +255,11 @@ def test_a_child_process_finds_what_only_the_scripts_path_has(tmp_path, monkeypa
     monkeypatch.syspath_prepend(str(tmp_path))
     done = subprocess.run(python_command("vendored"), capture_output=True, text=True, check=False)
     assert done.stdout == "found Queue\n", done.stderr
+
+
+@pytest.mark.parametrize(("package", "name"), [("keras.src.models", "Keras"), ("mlx.nn", "MLX")])
+def test_an_unsupported_framework__is_named(package: str, name: str) -> None:
+    """With its PyTorch backend, a model of Keras is a torch module too."""
+    base = type("Model", (nn.Module,), {"__module__": package})
+    with pytest.raises(ConfigError, match=f"{name} is not supported"):
+        check_model(type("Mine", (base,), {})())

@@ -81,7 +81,7 @@ def test_an_optimizer_that_steps_other_tensors__is_an_error(how: str) -> None:
         model[1] = nn.Linear(2, 2)
     elif how == "flattened groups":
         optimizer.param_groups[0]["params"] = [torch.zeros(12)]
-    with pytest.raises(OptimizerError, match="steps other tensors than the model's"):
+    with pytest.raises(OptimizerError, match="updates tensors other than the model's"):
         watch_steps(model, [optimizer], [optimizer])
 
 

@@ -80,7 +80,7 @@ def test_scripts_ended__the_run_ends_within_seconds__and_says_which_model_its_fi
     assert not count(bench, RunOver)
     bench.pass_ns(MS)
     assert count(bench, RunOver) == 1
-    assert any("the last merged model, not the best" in each.text for each in bench.actions if isinstance(each, Notice))
+    assert any("which may not be the best" in each.text for each in bench.actions if isinstance(each, Notice))
 
 
 def test_scripts_ended__a_learner_that_joins_keeps_the_run_alive() -> None:

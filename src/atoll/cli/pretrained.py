@@ -105,7 +105,7 @@ def _sentence_transformer(like: str) -> Any:
 
 
 def _prefixes(tensors: dict[str, Any], model: Any) -> list[tuple[str, int]]:
-    """Return prefixes behind which the names are those of the model, each with their number, most common first."""
+    """Return each prefix that maps tensor names to the model's, with its match count, most common first."""
     known = model.state_dict().keys()
     cuts = ((name[: dot.end()], name[dot.end() :]) for name in tensors for dot in re.finditer(r"^|\.", name))
     return Counter(prefix for prefix, rest in cuts if rest in known).most_common() or [("", 0)]
@@ -117,10 +117,10 @@ def _inner_tensors(tensors: dict[str, Any], model: Any) -> dict[str, Any]:
     if not (prefix := found[0][0]):
         return tensors
     if len(found) > 1 and found[1][1] == found[0][1]:
-        raise LayoutError(f"the run trained two such models, {prefix[:-1]!r} and {found[1][0][:-1]!r}")
+        raise LayoutError(f"two submodules match it, {prefix[:-1]!r} and {found[1][0][:-1]!r}")
     if outer := sorted(name for name in tensors if not name.startswith(prefix)):
         omitted = f"{count(len(outer), 'tensor')} such as {outer[0]!r}"
-        warn(f"the folder holds only the run's {prefix[:-1]!r}, without {omitted}")
+        warn(f"exporting only the submodule {prefix[:-1]!r}; skipping {omitted}")
     return {name.removeprefix(prefix): tensor for name, tensor in tensors.items() if name.startswith(prefix)}
 
 

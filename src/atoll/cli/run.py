@@ -75,12 +75,16 @@ class Run(RunOptions, IdleOptions, Shown):
         "number is kept as model/best.safetensors."
     )
     track: str | None = option("Log the metrics of the run to wandb or tensorboard, as `atoll track` does.")
-    private_data: bool = option("Each site has its own data, so sites count equally. Give this on all of them.", False)
+    private_data: bool = option(
+        "Train on each site's own data, and weight sites equally. Pass this on every site.", False
+    )
     data_weight: float | None = advanced(
         "With --private-data: weight of each learner here, relative to the others, such as its number of rows. Give it "
         "on all sites or on none."
     )
-    no_attach: bool = advanced("Do not attach to Trainers. The script must join by itself.", False)
+    no_attach: bool = advanced(
+        "Do not attach to Trainers. The script must call atoll.join or use AtollCallback.", False
+    )
     shutdown_timeout: float = advanced(
         "Seconds that learners have to exit when the run is paused or the owner needs the machine.", SHUTDOWN_TIMEOUT_S
     )
@@ -241,7 +245,7 @@ def start_run(options: Run, learners: int, run_dir: Location, command: Sequence[
 def joining_command(options: Run, *, anywhere: bool) -> str:
     """Return the command of another site. anywhere: False if only this machine can join, perhaps from elsewhere."""
     flags = ["--private-data"] * options.private_data + ["--no-attach"] * options.no_attach
-    flags += [] if options.data_weight is None else ["--data-weight", "N"]
+    flags += [] if options.data_weight is None else ["--data-weight", "ROWS_OF_THAT_SITE"]
     words = [word if anywhere or not os.path.isfile(word) else os.path.abspath(word) for word in options.script]
     return shlex.join(["atoll", "run", *flags, *["--"] * (not words[0].endswith(".py")), *words])
 

@@ -37,8 +37,8 @@ def attaches(parts: Iterable[Any]) -> bool:
         return False
     if os.getpid() in _trained_in or read_state(Path(os.environ.get(STATE_FILE, ""))) == OVER:
         raise ConfigError(
-            "the command trains a second time, but a run has only one training; start each stage with its own "
-            "`atoll run`, or pass --no-attach and give AtollCallback to one trainer"
+            "the command trains a second time, but a run supports only one call of train() or fit(); start each stage "
+            "with its own `atoll run`, or pass --no-attach and give AtollCallback to one trainer"
         )
     return sys.modules["torch"].utils.data.get_worker_info() is None
 

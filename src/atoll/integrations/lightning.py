@@ -150,7 +150,7 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
 
 
 def attach() -> None:
-    """Give the Trainer that is being created an AtollCallback if `atoll run` wants that, and logs of its own."""
+    """Give the Trainer that is being created an AtollCallback if attaching is enabled, and separate its logs."""
     trainer = calling_trainer(tuple(sys.modules[name].Trainer for name in PACKAGES if name in sys.modules))
     callback = next((each for each in trainer.callbacks if isinstance(each, AtollCallback)), None)
     if callback is None and is_wanted():

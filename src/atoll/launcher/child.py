@@ -28,7 +28,7 @@ ADVICE_AFTER_S = 5.0
 """Seconds that a script has to join after an optimizer step. It may only be warming up."""
 HOOKLESS_S = 20.0
 ADD_JOIN = "Atoll attaches to the Trainers of Hugging Face and Lightning; any other script must call atoll.join"
-KEEP_PATH = "its command replaces PYTHONPATH, so Atoll cannot attach to a Trainer; write PYTHONPATH=$PYTHONPATH:YOURS"
+KEEP_PATH = "its command replaces PYTHONPATH, so Atoll cannot attach to a Trainer; use PYTHONPATH=$PYTHONPATH:DIR"
 ERROR = re.compile(r"atoll: (.+)|(?:\[rank\d+\]: )?([\w.]*(?:Error|Exception): .+)")
 """A line that explains an end: one of Atoll's, or the last one of a traceback."""
 WRONG_SCRIPT = re.compile(
@@ -219,7 +219,7 @@ class Script:
         self._advised_s = self._advised_s or now_s * has_stepped
         if has_stepped:
             waited = now_s > self._advised_s + ADVICE_AFTER_S
-            return f"is training by itself, and nothing is merged; {self.advice}" if waited else ""
+            return f"is training but has not joined the run, so its work is not merged; {self.advice}" if waited else ""
         self._is_hookless = self._is_hookless or any(map(has_lost_the_hook, keeper.descendants(self.child.keeper_pid)))
         if (lived_s := now_s - self.child.started_s) < (HOOKLESS_S if self._is_hookless else JOIN_SLOW_S):
             return ""

@@ -179,7 +179,7 @@ def check_framework(*objects: object) -> None:
     """Raise ConfigError if a model or an optimizer belongs to a framework that Atoll does not support."""
     for kind in (kind for each in objects for kind in type(each).__mro__):
         if name := UNSUPPORTED.get(kind.__module__.partition(".")[0]):
-            raise ConfigError(f"{name} is not supported; Atoll trains models of PyTorch and JAX")
+            raise ConfigError(f"{name} is not supported; Atoll supports PyTorch and JAX")
 
 
 def _data_choice(arguments: JoinArguments) -> DataChoice:

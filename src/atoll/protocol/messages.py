@@ -223,7 +223,7 @@ class Report:
     passes: float = 0.0
     """Batches that this session has read, in passes over the data (R37)."""
     notes: Annotated[tuple[Note, ...], Meta(max_length=NOTES_MAX)] = ()
-    """Topic and text of all warnings that the learner has for the run's operator. The list only grows."""
+    """Topic and text of the learner's warnings for the run's operator. The list only grows."""
 
 
 @dataclass(frozen=True, slots=True)

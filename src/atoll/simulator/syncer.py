@@ -90,7 +90,6 @@ class SimSyncer:
         self.streams: dict[int, Peer] = {}
         self._closing: dict[int, Peer] = {}
         self.over = False
-        """Number of models written before the end of the run."""
         link_ns = shard_link_ns if shards > 1 else None
         self.shards = [SimShard(world, self, number, merge_ns=merge_ns, link_ns=link_ns) for number in range(shards)]
         self.published: dict[int, Published] = {}

@@ -1,7 +1,7 @@
 """Leases the shards of a stream like the rows of a data set, so that each sample is read once per epoch (R16).
 
 A stream with few shards would leave whole shards over at the end of an epoch. So the leased *unit* is an equal part of
-a shard, and there are some hundred at least. Each lease is one pass over the loader: only when a pass has ended is
+a shard, and a stream has at least 384 units. Each lease is one pass over the loader: only when a pass has ended is
 it certain that no shuffle buffer or worker still holds its samples.
 """
 
@@ -21,7 +21,7 @@ from atoll.protocol.messages import RowRange
 BLOCKS_MIN, BLOCK_UNITS = 96, 4
 """Shards are cut into at least this many blocks of this many units. A stream that mixes shards shuffles blocks."""
 LEASES_MIN = 32
-"""Leases per epoch. The samples of one lease are read again if its learner is killed."""
+"""Target number of leases per epoch. The samples of one lease are read again if its learner is killed."""
 LEASE_S = 600.0
 """Training time that a lease covers at most. One that takes longer counts as read, so that restarts make progress."""
 LEAST_STEPS = 3
@@ -38,7 +38,7 @@ GOLDEN = (math.sqrt(5) - 1) / 2
 
 
 class Piece(NamedTuple):
-    """The samples of a shard whose `place` is from `start` to below `stop`."""
+    """A fraction [start, stop) of one shard's samples."""
 
     shard: int
     start: float
@@ -157,7 +157,7 @@ class ShardStream:
         return Demand(index, max(least, usual, min(most, timed)), least)
 
     def _worth(self, lease: RowRange) -> float:
-        """Return a lease in passes over the data."""
+        """Return the size of a lease, in passes over the data."""
         units, last = lease.stop - lease.start, self._epochs() * self._units or math.inf
         surplus = min(units, max(0.0, lease.stop - last))
         return (units - surplus + SURPLUS_SHARE * surplus) / self._units

@@ -103,9 +103,7 @@ def join(
     backend = JaxBackend(params, options.buffers)
     local = backend.local_names + omitted_statistics(params, backend.specs())
     learner = Learner(backend, join_run(backend, arguments))
-    remedy = (
-        "the file is useless without them, so pass them to join too, as nnx.state(model) or all of Flax's variables"
-    )
+    remedy = "to include them, pass nnx.state(model) to join, or all variables in Flax Linen"
     note_local_state(local, "the model's statistics", "they differ between learners" if backend.local_names else remedy)
     return learner, backend.release()
 

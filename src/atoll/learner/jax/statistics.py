@@ -1,4 +1,4 @@
-"""Tells a JAX model's statistics, which are averaged, from its trained parameters (R29)."""
+"""Distinguishes a JAX model's statistics, which are averaged, from its trained parameters (R29)."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def _declared_kind(node: Any) -> str:
 
 
 def omitted_statistics(params: Any, specs: Sequence[TensorSpec]) -> list[str]:
-    """Return the layers whose parameters are among `specs`, but whose statistics the script has kept to itself."""
+    """Return the layers whose parameters are among `specs`, but whose statistics the script did not pass to `join`."""
     if "flax.nnx" in sys.modules and (found := _omitted_variables(params)):
         return found
     if any(spec.kind == BUFFER for spec in specs):

@@ -63,7 +63,7 @@ class Learner(BaseLearner):
         Raises:
             ConfigError: An argument is invalid.
             DivergedError: The loss is not finite.
-            OptimizerError: The optimizer steps other tensors than the model's.
+            OptimizerError: The optimizer updates tensors other than the model's.
             SystemExit: With status 143 after SIGTERM, once the remaining work is uploaded.
         """
         if self._surplus:

@@ -114,7 +114,7 @@ class DataOrder:
         return stream
 
     def _new_stream(self, loader: Any, reader: Any) -> Stream | ShardStream:
-        """reader: None if the stream is not shared."""
+        """Create a stream for this loader. `reader` is None if it is not shared."""
         shards = reader and shards_of(loader, getattr(reader, "rank", 0), reader.ranks)
         if shards and reader.rows.dataset_rows in (0, units_of(shards.count)):
             return ShardStream(loader, shards, batch_count(loader), self._next_seed(), reader, self._epochs)

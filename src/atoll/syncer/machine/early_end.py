@@ -71,8 +71,8 @@ class EarlyEnd:
         if self._end_at_ns is None or self._ctx.now_ns < self._end_at_ns:
             return False
         self._ctx.notice(
-            "all scripts have ended early, so the run ends. Its file is the last merged model, not the best; a script "
-            "that kept its best checkpoint has it in its own folder"
+            "all scripts have ended early, so the run ends. The model file holds the last merged model, which may not "
+            "be the best; any best checkpoint that a script saved is in that learner's folder"
         )
         self._finish.stop()
         return True

@@ -38,7 +38,7 @@ def check_model(model: Any) -> None:
     check_framework(model)
     if not isinstance(model, nn.Module):
         if "jax" in sys.modules and any(map(_is_jax_array, sys.modules["jax"].tree.leaves(model))):
-            raise ConfigError("this is a model of JAX; join with atoll.jax.join(params) (docs/guide/jax.md)")
+            raise ConfigError("this is a JAX model; use atoll.jax.join(params) (docs/guide/jax.md)")
         given = model.__name__ if isinstance(model, type) else type(model).__name__
         hint = "; call it to build one" if isinstance(model, type) else "; join takes (model, optimizer)"
         raise ConfigError(f"model={given} is not a torch.nn.Module{hint}")
@@ -182,7 +182,7 @@ def warn_of_optimizers(optimizers: list[Any]) -> None:
 def warn_of_local_state(model: nn.Module, tensors: tuple[TensorSpec, ...]) -> None:
     """Warn about tensors of the model that are not part of the run."""
     local = local_names(model, tensors)
-    what = f"{len(local)} frozen or local tensors"
+    what = f"frozen or local tensors ({len(local)})"
     note_local_state(local, what, "load it on top of the model that you started from")
 
 

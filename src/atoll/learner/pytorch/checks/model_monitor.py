@@ -133,8 +133,8 @@ class ModelMonitor:
         held = set(map(identity_of, _tensors_of([*self._given, *stepping.values()])))
         if left := sorted(name for name in self._trained & now.keys() if identity_of(now[name]) not in held):
             raise OptimizerError(
-                f"the optimizer steps other tensors than the model's {_names(left)}, so training and merging never "
-                "meet; use an optimizer without master weights, and replace no parameter after creating it"
+                f"the optimizer updates tensors other than the model's {_names(left)}, so its steps are never merged; "
+                "use an optimizer without master weights, and do not replace parameters after creating the optimizer"
             )
 
     def _check_trained(self, now: set[str]) -> None:
