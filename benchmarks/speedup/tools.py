@@ -33,14 +33,14 @@ from atoll.launcher.environment import hooked_path
 from atoll.monitor.reader import fold_run
 from benchmarks.cli import run_module
 from benchmarks.common import ROOT, circumstances, write
-from tests.launcher.looking import pid_of, sessions
+from tests.launcher.looking import merges, pid_of, sessions
 from tests.waiting import wait_for
 from tests.wan import links
 
 MODEL = "distilbert/distilgpt2"
 LIGHTNING = (sys.executable, str(ROOT / "tests/scripts/unchanged.py"), "lightning")
 ATOLL = (sys.executable, "-m", "atoll", "run")
-ROW_CHARACTERS, BATCH, HELD_OUT_ROWS = 128, 2, 200
+ROW_CHARACTERS, BATCH, HELD_OUT_ROWS = 64, 2, 200
 SITES_STEPS, KILLED_AT = 0.75, 0.3
 """Length of `sites` as a share of the steps of `alone`, and its progress at the kill."""
 
@@ -51,7 +51,7 @@ class Tools:
 
     tools: str = option("Any of sft, dpo and lightning, with commas.", "sft,dpo,lightning")
     ways: str = option("Any of alone, two and sites, with commas.", "alone,two")
-    steps: int = option("Steps of `trl sft` alone; `trl dpo` makes half as many.", 600)
+    steps: int = option("Steps of `trl sft` alone; `trl dpo` makes half as many.", 200)
     lr: float = 2e-3
     seeds: int = 3
 
@@ -104,7 +104,7 @@ def at_two_sites(options: Tools, command: tuple[str, ...], folder: Path, log: An
         wait_for((run / "ticket").exists, "the ticket", of=first)
         joins = {"ATOLL_JOIN": (run / "ticket").read_text(), "ATOLL_NAME": "home"}
         home.start(*ATOLL, "--run", "home", "--", *command, env=environment() | joins, **more)
-        while first.poll() is None and not ((run / "tape").exists() and fold_run(run).progress > KILLED_AT):
+        while first.poll() is None and not (merges(run) and fold_run(run).progress > KILLED_AT):
             time.sleep(3)
         for pid in (tool := pid_of(folder / "home", "home"), *keeper.descendants(tool)):
             os.kill(pid, signal.SIGKILL)
