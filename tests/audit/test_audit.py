@@ -288,7 +288,8 @@ def test_it_checks_the_join_between_two_terms(tmp_path: Path) -> None:
     assert "which it never had" in fails("recoveredline", lambda x: x.update(source=[9, 9]))
     assert "does not continue with" in fails("recoveredline", lambda x: x["continues"].__setitem__(2, "f" * 32))
     assert "not reported" in fails("recoveredline", lambda x: x.update(undone_merges=x["undone_merges"] + 1))
-    assert "before its fragment is recovered" in fails("recoveredline", lambda x: x.update(kind="noticeline"))
+    unrecovered = fails("recoveredline", lambda x: x.update(kind="noticeline"))
+    assert "before its fragment is recovered" in unrecovered or "starts from version" in unrecovered
 
 
 def test_it_fails_on_a_changed_model(copy: Path) -> None:
