@@ -110,7 +110,7 @@ def test_the_error_of_a_tools_child__is_not_hidden_by_the_tools_own(tmp_path: Pa
 
 @pytest.mark.slow
 def test_a_wrapper_that_replaces_the_path__is_named(start_atoll) -> None:
-    process = start_atoll(*RUN, "--", "sh", "-c", f"PYTHONPATH=. {sys.executable} -c 'import time; time.sleep(8)'")
+    process = start_atoll(*RUN, "--", "sh", "-c", f"PYTHONPATH=. {sys.executable} -c 'import time; time.sleep(99)'")
     assert "replaces PYTHONPATH" in line_with(process, "without joining")
 
 

@@ -1,19 +1,18 @@
 """A user's script that has never heard of Atoll: `unchanged.py trainer|twice|early|lightning ...`."""
 
+import os
 import sys
-import time
 from pathlib import Path
 
 import torch
 
+from tests.waiting import wait_for
+
 
 def wait_for_the_others():
     """Imports take longer than training, so one learner could finish the run before the other joins."""
-    import os
-
     Path(f"{os.environ.get('ATOLL_NAME')}.ready").touch()
-    while len(list(Path().glob("*.ready"))) < int(os.environ.get("LEARNERS", 1)):
-        time.sleep(0.05)
+    wait_for(lambda: len(list(Path().glob("*.ready"))) >= int(os.environ.get("LEARNERS", 1)), "the other learners")
 
 
 def hugging_face(kind):
