@@ -14,8 +14,9 @@ import torch
 from torch import Tensor, nn
 
 from atoll.errors import ConfigError
-from atoll.learner.pytorch.local_tensors import local_of, region_of
+from atoll.learner.pytorch.local_tensors import local_of
 from atoll.learner.pytorch.names import parameters_by_name, specs_of
+from atoll.learner.pytorch.regions import regions_of
 
 MUON_LR = 0.02
 """Peak learning rate of Muon."""
@@ -97,9 +98,10 @@ class OwnMuon(getattr(torch.optim, "Muon", torch.optim.Optimizer)):  # type: ign
         full = direction.full_tensor() if hasattr(direction, "full_tensor") else direction
         dtype = torch.float32 if full.device.type == "cpu" else torch.bfloat16
         orthogonalized = orthogonal(full.to(dtype), group["ns_coefficients"], group["ns_steps"], group["eps"])
-        local_part = region_of("a matrix", param, first=True).of(orthogonalized).to(param.dtype)
         param.mul_(1 - group["lr"] * group["weight_decay"])
-        local_of(param).add_(local_part, alpha=-group["lr"] * max(1.0, rows / columns) ** 0.5)
+        local, rate = local_of(param), group["lr"] * max(1.0, rows / columns) ** 0.5
+        for region, local_region in regions_of("a matrix", param):
+            local_region.of(local).add_(region.of(orthogonalized).to(param.dtype), alpha=-rate)
 
 
 def orthogonal(matrix: Tensor, coefficients: Sequence[float], steps: int, eps: float) -> Tensor:

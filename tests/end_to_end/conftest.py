@@ -21,7 +21,7 @@ from tests.forked import Forked
 
 ROOT = Path(__file__).parent.parent.parent
 DEADLINE_S = 90.0
-WITH_TORCH = ("learner", "rank", "contribution", "loop")
+WITH_TORCH = ("learner", "rank", "cluster job", "loop")
 
 
 class Process:
@@ -48,7 +48,8 @@ class Process:
         assert self.popen.stdout is not None
         with self.popen.stdout as lines:
             for line in lines:
-                self._queue.put(json.loads(line))
+                if line.startswith("{"):  # DeepSpeed logs to stdout
+                    self._queue.put(json.loads(line))
         self._queue.put(None)
 
     def _read_errors(self) -> None:

@@ -65,6 +65,7 @@ def syncer(
     resume: bool = False,
     dies: list[Any] | None = None,
     ill: list[Any] | None = None,
+    init: str | None = None,
 ) -> int:
     from atoll.syncer.driver import serve
     from atoll.syncer.options import SyncerOptions
@@ -78,6 +79,7 @@ def syncer(
         settings=settings,
         port=port,
         resume=resume,
+        init=Path(init) if init else None,
         on_listening=lambda where: say("listening", port=where.port),
         on_notice=lambda text: say("notice", text=text),
     )
@@ -273,67 +275,6 @@ def rank(
     return 0
 
 
-def contribution(
-    out: str, payload: str, steps: int, number: int = 0, count: int = 1, meet: str = "", inner: str = "sgd"
-) -> int:
-    """What a learner of `count` ranks under FSDP2 would upload after these steps, without a run: to the file `out`.
-
-    A rank's file has zeros where others upload. All ranks together see the batches that one rank alone sees.
-    """
-    import torch
-    import torch.distributed as dist
-    from torch.distributed.fsdp import fully_shard
-
-    from atoll.learner.model_fragments import LocalBuffers
-    from atoll.learner.pytorch.backend import TorchBackend
-    from atoll.learner.pytorch.names import specs_of
-    from atoll.learner.pytorch.ranks.block_copies import fragments_of
-    from atoll.learner.pytorch.ranks.blocks import share_of
-    from atoll.protocol.config import RunConfig
-    from atoll.tensors.layout import make_layout
-    from benchmarks.recipe.model import build_model
-    from benchmarks.recipe.training import make_optimizer
-
-    torch.set_num_threads(1)
-    model: Any = build_model("tiny", 0)
-    layout = make_layout(specs_of(model), 1)
-    if count > 1:
-        dist.init_process_group("gloo", store=dist.FileStore(meet, count), rank=number, world_size=count)
-        for module in (*model.blocks, model):
-            fully_shard(module)
-    heap = LocalBuffers(layout, payload)
-    share = share_of(model, layout, leads=number == 0)
-    config = RunConfig(run_id="r", steps=steps, fragments=1, interval=1, payload=payload)
-    fragments = fragments_of(TorchBackend(model), share, config, heap, None, leads=number == 0)
-    fragments.capture_seed()
-    dist.barrier() if count > 1 else None
-    for rank in range(count):  # version 0 is what all have uploaded
-        mine = torch.frombuffer(heap.upload(0), dtype=torch.uint8)
-        if count > 1:
-            shared = mine.clone() if rank == number else torch.empty_like(mine)
-            dist.broadcast(shared, src=rank)
-            mine |= shared
-    size = layout.fragments[0].payload_bytes(payload)
-    heap.inbox(0, size)[:] = heap.upload(0)[:size]
-    fragments.begin_apply(0, 0, "adopt", subtract_sent=False).finish()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    if inner == "muon":
-        optimizer = make_optimizer(model, lr=1e-3, weight_decay=0.1, inner=inner)
-    data = torch.Generator().manual_seed(1)
-    for _ in range(steps):
-        tokens = torch.randint(256, (4, 65), generator=data)[number::count]
-        loss = torch.nn.functional.cross_entropy(model(tokens[:, :-1]).flatten(0, 1), tokens[:, 1:].flatten())
-        optimizer.zero_grad()
-        loss.backward()
-        optimizer.step()
-    heap.upload(0)[:] = bytes(len(heap.upload(0)))
-    fragments.begin_capture(0).finish()
-    Path(out).write_bytes(heap.upload(0)[:size])
-    if count > 1:
-        dist.destroy_process_group()
-    return 0
-
-
 def sharded(how: str, count: int, group: Any = None, width: int = 10) -> tuple[Any, Any]:
     """(model, optimizer). group: of the replicas, else all. 10 rows do not divide by 4: the last rank has fewer."""
     import torch
@@ -366,6 +307,13 @@ def loop(**given: Any) -> int:
     return loops.loop(**given)
 
 
+def cluster_job(**given: Any) -> int:
+    """See cluster_jobs.py."""
+    from tests.end_to_end import cluster_jobs
+
+    return cluster_jobs.rank(**given)
+
+
 def main(kind: str, options: str) -> int:
     """Its exit status."""
     kinds = {
@@ -373,7 +321,7 @@ def main(kind: str, options: str) -> int:
         "shard": shard,
         "learner": learner,
         "rank": rank,
-        "contribution": contribution,
+        "cluster job": cluster_job,
         "loop": loop,
     }
     return kinds[kind](**json.loads(options))

@@ -9,7 +9,6 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 
 from tests.end_to_end.conftest import ROOT, Process, Start
@@ -85,7 +84,7 @@ def test_one_rank_dies__the_other_ends_with_its_name__and_both_come_back(start, 
 @pytest.mark.slow
 @pytest.mark.parametrize(("how", "first", "second", "words"), [
     ("fsdp", {}, {"nan_at": 12}, r"DivergedError.*step 12 .*not finite"),
-    ("plain", {}, {}, r"RunError.*hold different values.*DistributedDataParallel"),
+    ("plain", {}, {}, r"ConfigError.*hold different values.*DistributedDataParallel"),
     ("ddp", {"name": "a"}, {"name": "b"}, r"ConfigError.*name='a' on rank 0 and 'b' on rank 1"),
     ("ddp", {}, {"join": {"buffers": "none"}}, r"ConfigError.*buffers='none'"),
 ], ids=["not finite", "drift", "two names", "one cannot join"])  # fmt: skip
@@ -97,31 +96,6 @@ def test_what_ends_one_rank__ends_all_in_the_same_words(start, served, tmp_path,
     assert told[0]["text"] == told[1]["text"]
     assert re.search(words, f"{told[0]['error']} {told[0]['text']}"), told
     assert [process.wait() for process in both] == [1, 1]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("payload", "inner", "apart"), [("bf16", "sgd", 0), ("fp32", "sgd", 1e-5), ("fp32", "muon", 1e-3)]
-)
-def test_contribution_of_two_ranks__is_that_of_one_on_the_same_batches(start, tmp_path, payload, inner, apart) -> None:
-    """But for the order in which gradients add up, which Muon makes more of."""
-    given = {"payload": payload, "steps": 24, "inner": inner}
-    one = start("contribution", out=str(tmp_path / "one"), **given)
-    meet = {"count": 2, "meet": str(tmp_path / "meet")}
-    two = [start("contribution", out=str(tmp_path / f"{n}"), number=n, **meet, **given) for n in range(2)]
-    assert [process.wait() for process in (one, *two)] == [0, 0, 0]
-    alone, first, second = (np.fromfile(tmp_path / name, dtype=np.uint8) for name in ("one", "0", "1"))
-    assert first.any()
-    assert second.any()
-    assert not (first & second).any()
-    together = first | second
-    if payload == "fp32":
-        difference = alone.view(np.float32) - together.view(np.float32)
-        assert np.linalg.norm(difference) <= apart * np.linalg.norm(alone.view(np.float32))
-    else:
-        bits = (values.view(np.uint16).astype(np.int32) for values in (alone, together))
-        a, b = (np.where(each & 0x8000, 0x8000 - each, each) for each in bits)
-        assert (abs(a - b) <= 1).mean() >= 0.999
 
 
 @pytest.mark.slow

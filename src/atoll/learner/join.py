@@ -118,14 +118,14 @@ def prepare_process() -> None:
 
 
 def prepare(tensors: tuple[TensorSpec, ...], arguments: JoinArguments, *, leads: bool = True) -> Prepared:
-    """Check the arguments and the environment. leads: False on all ranks of a learner but the first."""
+    """Check the arguments and the environment. leads: False on all ranks but the first, which need no tensors."""
     options, source = arguments.options, source_of(arguments.address)
     options.check()
     check_waits(timeout_s=arguments.timeout_s)
     load_shutdown_timeout_s()
     data_choice, access = _data_choice(arguments), _access(source)
-    check_tensors(tensors)
     if leads:
+        check_tensors(tensors)
         _warn(tensors)
     folder = check_folder(options.step_log_dir or os.environ.get("ATOLL_STEP_LOGS"))
     restarted = os.environ.get(RESTARTS, "0") != "0"

@@ -173,11 +173,14 @@ class ModelFragments:
 
     def capture_seed(self, *, check: bool = True) -> None:
         """Write every fragment into its upload buffer, as version 0. check: as in CaptureSeed."""
-        for fragment in (each for each in self._layout.fragments if each.tensors):
-            values = self.theta(fragment.index)
-            if check:
-                _check_finite(fragment, values)
-            encode_fragment(values, fragment, self._payload, self._upload(fragment.index))
+        for fragment in self._layout.fragments:
+            self._seed(fragment, check=check)
+
+    def _seed(self, fragment: Fragment, *, check: bool) -> None:
+        values = self.theta(fragment.index)
+        if check:
+            _check_finite(fragment, values)
+        encode_fragment(values, fragment, self._payload, self._upload(fragment.index))
 
     def copy_out(self, action: CopyOut) -> None:
         """Write a fragment's anchor or theta into its copy buffer."""

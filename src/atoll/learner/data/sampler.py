@@ -99,11 +99,6 @@ class Sampler:
                 "learner of its own, so most rows would never be read; do not give the loader to accelerator.prepare"
             )
         rank, ranks = (0, 1) if split_again or not among_ranks else (reader.rank, reader.ranks)
-        if not ranks:
-            raise ConfigError(
-                "data cannot be shared by a learner that combines tensor parallelism with another kind; loop over "
-                "the loader itself, and shuffle with learner.data_seed"
-            )
         index = reader.drawn = rows.begin_pass(ahead)
         while True:
             index = max(index, rows.received)  # another pass over the same data may be ahead of this one

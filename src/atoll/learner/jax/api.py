@@ -96,7 +96,7 @@ def join(
     arguments = JoinArguments(address, name, shared, data_weight, timeout_s, options, length_of(steps, tokens))
     if jax.process_count() > 1:
         raise ConfigError(
-            f"JAX runs in {jax.process_count()} processes, but a JAX learner must be one; start one learner per host, "
+            f"JAX on several hosts ({jax.process_count()} processes) is not supported; start one learner per host, "
             "without jax.distributed.initialize()"
         )
     check_framework(params, *jax.tree.leaves(params)[:1])

@@ -79,7 +79,7 @@ class Learner(BaseLearner):
 
     def _undo_step(self) -> bool:
         """Restore the run's final parameters after a step on a surplus batch."""
-        for fragment in self._local.fragments.anchored:
+        for fragment in range(self.settings.fragments):
             self._local.begin(Revert(fragment)).finish()
         return False
 

@@ -16,8 +16,10 @@ from atoll.learner.backend import DeviceScalar, ModelBackend
 from atoll.learner.pytorch.flat import PIECE_VALUES, TRACED, gather, scatter_, tensors_of
 from atoll.learner.pytorch.gpu.fragment_copies import GpuCopies
 from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
-from atoll.learner.pytorch.local_tensors import LocalTensors, local_of
+from atoll.learner.pytorch.held_blocks import HeldBlocks
+from atoll.learner.pytorch.local_tensors import local_of
 from atoll.learner.pytorch.names import specs_of
+from atoll.learner.pytorch.parallelism import GlobalNames
 from atoll.tensors.layout import Fragment, TensorSpec
 
 
@@ -39,9 +41,11 @@ class _LateScalar:
 class TorchBackend(ModelBackend):
     """The values of `model` that this rank holds. buffers: see `JoinOptions.buffers`."""
 
-    def __init__(self, model: nn.Module, buffers: str | tuple[str, ...] = "average") -> None:
+    def __init__(
+        self, model: nn.Module, buffers: str | tuple[str, ...] = "average", names: GlobalNames | None = None
+    ) -> None:
         self.model = model
-        self.tensors = LocalTensors(model)
+        self.tensors = HeldBlocks(model, names)
         self.devices = {local_of(parameter).device for parameter in model.parameters() if parameter.requires_grad}
         self.gpu_copies: GpuCopies | None = None
         """Set if copies run beside training."""
@@ -54,7 +58,7 @@ class TorchBackend(ModelBackend):
         return self.gpu_copies is not None or all(device.type == "cpu" for device in self.devices)
 
     def specs(self) -> tuple[TensorSpec, ...]:
-        return specs_of(self.model, self._buffers)
+        return specs_of(self.model, self._buffers, self.tensors.names.name)
 
     def read(self, part: Fragment) -> np.ndarray:
         self._before_copy()

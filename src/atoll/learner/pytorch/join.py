@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
-import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, TypeAlias
@@ -17,7 +16,7 @@ from atoll.errors import ConfigError
 from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.api import running_learners
 from atoll.learner.driver import Rank
-from atoll.learner.join import JoinArguments, Prepared, prepare, prepare_process, start_driver
+from atoll.learner.join import JoinArguments, prepare, prepare_process, start_driver
 from atoll.learner.options import DEFAULTS, JoinOptions
 from atoll.learner.process.connection import Connection
 from atoll.learner.pytorch.api import Learner
@@ -35,10 +34,12 @@ from atoll.learner.pytorch.checks.arguments import (
 from atoll.learner.pytorch.copy_path import copies_setting
 from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.pytorch.local_tensors import reshard
+from atoll.learner.pytorch.parallelism import GlobalNames, module_of, place_in
 from atoll.learner.pytorch.ranks.blocks import Share
 from atoll.learner.pytorch.ranks.follower import Follower
 from atoll.learner.pytorch.ranks.leader import Leader
-from atoll.learner.pytorch.ranks.rendezvous import RankInfo, check_parallel, group_of, rendezvous
+from atoll.learner.pytorch.ranks.rendezvous import Group, group_of, rendezvous
+from atoll.learner.pytorch.ranks.union import Role, unite
 from atoll.learner.pytorch.schedules import torch_scheduler
 from atoll.learner.step_timers import Timers
 from atoll.protocol.config import length_of
@@ -59,7 +60,7 @@ def _without_garbage_collection() -> Iterator[None]:
 
 
 def join(
-    model: nn.Module,
+    model: nn.Module | Any,
     optimizer: Optimizers,
     address: str | None = None,
     *,
@@ -71,13 +72,17 @@ def join(
     shared: bool = True,
     data_weight: float | None = None,
     process_group: Any = None,
+    data_group: Any = None,
+    experts: Mapping[str, Any] | None = None,
+    tied: Mapping[str, str] | None = None,
     timeout_s: float = 60.0,
     options: JoinOptions = DEFAULTS,
 ) -> Learner:
     """Join a run. Returns when the model holds the run's parameters.
 
     Args:
-        model: The model to train. Parameters with `requires_grad` are exchanged.
+        model: The model to train, a DeepSpeed engine, or this rank's pipeline stage or list of stages. Parameters with
+            `requires_grad` are exchanged.
         optimizer: Your optimizer, or a list of several. Atoll does not change it.
         address: A join ticket, HOST:PORT of the syncer, or the run's directory on a shared disk. Default: `ATOLL_JOIN`,
             which `atoll run` sets and prints. A ticket contains the token and the syncer's certificate. For HOST:PORT
@@ -94,6 +99,12 @@ def join(
             on all learners or on none.
         process_group: The ranks of this learner, as a process group or a mesh of one dimension. Default: all ranks of
             `torch.distributed`. All of them call `join` and are one learner (docs/guide/multi-gpu.md).
+        data_group: The ranks that read different batches, as a process group or a mesh of one dimension. Default:
+            inferred from the model's meshes and stages.
+        experts: Plain tensors that differ between ranks, such as `{"*experts": expert_group}`. Each pattern names
+            modules or parameters that are split evenly over the ranks of its group. The entries of a `ModuleList` are
+            numbered across the ranks; all other tensors are concatenated along their first dimension.
+        tied: Parameters of different pipeline stages that are one, such as `{"lm_head.weight": "embed.weight"}`.
         timeout_s: Seconds to wait for the syncer and the parameters, not counting transfers in progress.
         options: Settings that few scripts need.
 
@@ -113,59 +124,50 @@ def join(
     arguments = replace(arguments, name=name or name_of_rank(one_learner_per_rank=options.one_learner_per_rank))
     if scheduler is not None:
         torch_scheduler(scheduler)
-    learner = Learner(*_start(model, optimizer, arguments, process_group), arguments.length)
+    model = module_of(model)
+    group = None if options.one_learner_per_rank else group_of(process_group, model)
+    create = partial(_local_model, model, optimizer, options, experts=experts, tied=tied, data_group=data_group)
+    learner = Learner(*_start(create, arguments, group), arguments.length)
     if scheduler is not None:
         learner.follow(scheduler)
     return learner
 
 
-def _start(model: nn.Module, optimizer: Any, arguments: JoinArguments, process_group: Any) -> tuple[LocalModel, Rank]:
-    group = None if arguments.options.one_learner_per_rank else group_of(process_group, model)
+def _start(create: Callable[..., LocalModel], arguments: JoinArguments, group: Group | None) -> tuple[LocalModel, Rank]:
     if group is None:
-        local, prepared = _prepare(model, optimizer, arguments, leads=True)
-        return local, start_driver(local.backend, prepared, partial(_attach, local))
-    prepare_rank = partial(_prepare, model, optimizer, arguments, leads=group.rank == 0)
-    (local, prepared), connections = rendezvous(group, prepare_rank, lambda found: _rank_info(*found, arguments.name))
-    if group.rank == 0:
-        return local, Leader(local, prepared, connections)
-    return local, Follower(local, prepared, connections, group)
+        local = create(leads=True)
+        with _without_garbage_collection():
+            [role] = unite([local.holding])
+            prepared = prepare(role.tensors, arguments)
+        return local, start_driver(local.backend, prepared, partial(_attach, local, role))
+    rank = (Follower if group.rank else Leader)(partial(create, leads=not group.rank), arguments, rendezvous(group))
+    return rank.local, rank
 
 
 @_without_garbage_collection()
-def _prepare(model: nn.Module, optimizer: Any, arguments: JoinArguments, *, leads: bool) -> tuple[LocalModel, Prepared]:
+def _local_model(
+    model: nn.Module, optimizer: Any, options: JoinOptions, *, experts: Any, tied: Any, data_group: Any, leads: bool
+) -> LocalModel:
     check_model(model)
-    check_parallel(model)
     reshard(model)
     _check_not_joined(model)
     check_optimizers(model, optimizers := optimizers_of(optimizer))
     copies_setting()
-    backend = TorchBackend(model, arguments.options.buffers)
-    prepared = prepare(backend.specs(), arguments, leads=leads)
+    backend = TorchBackend(model, options.buffers, GlobalNames(model, experts, tied))
+    data_place = None if data_group is None else place_in("data_group", data_group)
+    local = LocalModel(backend, optimizers, options.gpu_buffer_bytes, data_place)
     if leads:
         warn_of_environment()
-        warn_of_local_state(model, prepared.setup.tensors)
+        warn_of_local_state(model, local.specs)
         warn_of_optimizers(optimizers)
-    return LocalModel(backend, optimizers, arguments.options.gpu_buffer_bytes), prepared
+    return local
 
 
 @_without_garbage_collection()
-def _attach(local: LocalModel, connection: Connection, timers: Timers) -> ActionExecutor:
-    share = Share.whole_model(connection.layout)
-    local.attach(share, connection.settings, connection.client.memory, dict(connection.welcome.constants), leads=True)
+def _attach(local: LocalModel, role: Role, connection: Connection, timers: Timers) -> ActionExecutor:
+    share, constants = Share(connection.layout, role.blocks), dict(connection.welcome.constants)
+    local.attach(share, connection.settings, connection.client.memory, constants, leads=True, alone=True)
     return ActionExecutor(local.begin, timers, async_copies=local.backend.gpu_copies is not None)
-
-
-def _rank_info(local: LocalModel, prepared: Prepared, name: str | None) -> RankInfo:
-    """Describe what must be equal on all ranks of a learner."""
-    tensors, name = prepared.setup.tensors, name or os.environ.get("ATOLL_NAME")
-    values = sum(tensor.size for tensor in tensors)
-    device = " and ".join(sorted({device.type for device in local.backend.devices}))
-    return RankInfo(
-        host="",
-        model=f"{len(tensors)} tensors with {values:,} values ({prepared.setup.fingerprint[:8]}) on {device}",
-        optimizers=", ".join(f"{type(o).__name__} in {len(o.param_groups)} groups" for o in local.optimizers),
-        options={"address": prepared.setup.address} | ({"name": name} if name else {}),
-    )
 
 
 def _check_not_joined(model: nn.Module) -> None:

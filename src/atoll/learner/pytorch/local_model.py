@@ -2,33 +2,62 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
+from atoll.errors import ConfigError
 from atoll.learner.action_executor import PendingCopy
-from atoll.learner.machine.events import ApplyUpdate, ModelAction
+from atoll.learner.machine.events import ApplyUpdate, ModelAction, Revert
 from atoll.learner.model_fragments import ModelFragments
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.checks.diagnostics import Diagnostics
 from atoll.learner.pytorch.copy_path import choose_copies
 from atoll.learner.pytorch.names import set_constants
-from atoll.learner.pytorch.ranks.block_copies import BlockFragments, fragments_of
-from atoll.learner.pytorch.ranks.blocks import Share
+from atoll.learner.pytorch.parallelism import Place, batch_peers
+from atoll.learner.pytorch.ranks.block_copies import BlockFragments
+from atoll.learner.pytorch.ranks.blocks import Blocks, Share
 from atoll.learner.pytorch.ranks.remote_ranks import RemoteBlocks
+from atoll.learner.pytorch.ranks.union import KEEP_NAMES, Holding
 from atoll.protocol.config import RunConfig
 from atoll.protocol.shared_memory import SharedMemory
+from atoll.tensors.layout import CONSTANT, PARAMETER, Fragment, Layout, TensorSpec
 
 
 class LocalModel:
-    """The model in this process, with its copies and diagnostics. Both exist once `attach` was called."""
+    """The model in this process. Its share, copies and diagnostics exist once `attach` was called.
 
+    data_place: this rank's position in the script's `data_group`, if it has passed one.
+    """
+
+    share: Share
     fragments: ModelFragments
     diagnostics: Diagnostics
 
-    def __init__(self, backend: TorchBackend, optimizers: Sequence[Any], gpu_buffer_bytes: int | None) -> None:
+    def __init__(
+        self,
+        backend: TorchBackend,
+        optimizers: Sequence[Any],
+        gpu_buffer_bytes: int | None,
+        data_place: Place | None = None,
+    ) -> None:
         self.backend = backend
         self.optimizers = optimizers
         self._gpu_buffer_bytes = gpu_buffer_bytes
+        self.specs = backend.specs()
+        """The tensors that take part, with their local names."""
+        self._whole_specs = tuple(map(backend.tensors.whole_spec, self.specs))
+        self.holding = self._holding(data_place)
+
+    def _holding(self, data_place: Place | None) -> Holding:
+        held, pairs = self.backend.tensors, zip(self.specs, self._whole_specs, strict=True)
+        for name, count in Counter(spec.name for spec in self._whole_specs if spec.kind == PARAMETER).items():
+            if count > 1 and not held.names.tied_to(name):
+                raise ConfigError(f"{count} tensors of this rank are named {name!r}; {KEEP_NAMES}")
+        blocks = [block for own, whole in pairs if own.kind != CONSTANT for block in held.blocks(own.name, whole.name)]
+        peers = batch_peers(self.backend.model)
+        return Holding(self._whole_specs, tuple(blocks), tuple(peers), data_place)
 
     def attach(
         self,
@@ -38,29 +67,66 @@ class LocalModel:
         constants: Mapping[str, bytes],
         *,
         leads: bool,
+        alone: bool = False,
     ) -> None:
-        """Choose the copy path, and write the run's integer tensors. memory: where the agent's buffers are."""
-        backend = self.backend
-        # A rank with only some blocks copies them through buffers of its own, so its GPU never touches the agent's.
-        direct = memory if isinstance(memory, SharedMemory) and share.is_all else None
-        backend.gpu_copies = fast = choose_copies(backend, share.own, settings.payload, direct, self._gpu_buffer_bytes)
-        if isinstance(memory, RemoteBlocks):
-            self.fragments = BlockFragments(backend, share, settings, memory, fast)
+        """Choose the copy path, and write the run's integer tensors.
+
+        memory: where the agent's buffers are. alone: this is the learner's only process.
+        """
+        backend, payload, self.share = self.backend, settings.payload, share
+        # Any other rank copies its blocks through buffers of its own, so its GPU never touches the agent's.
+        direct = memory if alone and isinstance(memory, SharedMemory) and share.own == share.whole else None
+        backend.gpu_copies = fast = choose_copies(backend, share.own, payload, direct, self._gpu_buffer_bytes)
+        if direct is not None:
+            self.fragments = ModelFragments(backend, share.whole, payload, direct, fast)
         else:
-            self.fragments = fragments_of(backend, share, settings, memory, fast, leads=leads)
-        set_constants(backend.tensors, constants)
-        self.diagnostics = Diagnostics(backend, share.whole, self.optimizers, leads=leads)
+            blocks = memory if isinstance(memory, RemoteBlocks) else Blocks(share, payload, memory)
+            self.fragments = BlockFragments(backend, share, payload, blocks, fast)
+        set_constants(backend.tensors, dict(self._own_constants(share.whole, constants)))
+        self._layout = self._local_layout(share.whole)
+        self.diagnostics = Diagnostics(backend, self._layout, self.optimizers, leads=leads)
+
+    def _local_specs(self, layout: Layout) -> dict[str, list[TensorSpec]]:
+        """Return the local tensors that belong to each tensor of the run."""
+        tensors = layout.tensors()
+        names = {name: spec.name for spec in tensors for name in (spec.name, *spec.aliases)}
+        found: dict[str, list[TensorSpec]] = {spec.name: [] for spec in tensors}
+        for own, whole in zip(self.specs, self._whole_specs, strict=True):
+            found[names[whole.name]].append(own)
+        return found
+
+    def _own_constants(self, layout: Layout, constants: Mapping[str, bytes]) -> Iterator[tuple[str, bytes]]:
+        local_specs = self._local_specs(layout) if constants else {}
+        for name, value in constants.items():
+            for own in local_specs.get(name, ()):
+                rank, ranks = self.backend.tensors.names.stack_of(own.name)
+                yield own.name, value[rank * len(value) // ranks : (rank + 1) * len(value) // ranks]
+
+    def _local_layout(self, layout: Layout) -> Layout:
+        """Return the local tensors that each fragment changes, whether or not this rank holds a block of them there."""
+        local_specs = self._local_specs(layout)
+        names = (dict.fromkeys(spec.name for spec in fragment.tensors) for fragment in layout.fragments)
+        specs = (tuple(own for name in each for own in local_specs[name]) for each in names)
+        return replace(layout, fragments=tuple(Fragment(index, each) for index, each in enumerate(specs)))
 
     def begin(self, action: ModelAction) -> PendingCopy:
         """Start an action. Reshards on every rank, even one with nothing to copy, or FSDP2 would deadlock."""
         self.backend.tensors.refresh()
         copy = self.fragments.begin(action)
+        self._release(action.fragment if isinstance(action, Revert) else None)
+        if not isinstance(action, ApplyUpdate):
+            return copy
+
+        def write() -> None:
+            copy.end()
+            self._release(action.fragment)
 
         def end() -> None:
             self.backend.tensors.refresh()
-            if isinstance(action, ApplyUpdate):
-                self.diagnostics.watch_update(action.fragment, copy.end)
-            else:
-                copy.end()
+            self.diagnostics.watch_update(action.fragment, write)
 
         return PendingCopy(copy.event, end)
+
+    def _release(self, written: int | None) -> None:
+        changed = () if written is None else self._layout.fragments[written].tensors
+        self.backend.tensors.release(spec.name for spec in changed)

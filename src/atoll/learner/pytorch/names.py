@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -58,19 +58,24 @@ class TensorRef:
         return self.home.get(self.leaf)
 
 
-def _modules(module: nn.Module, prefix: str = "") -> Iterator[tuple[str, nn.Module]]:
+def _is_wrapper(module: nn.Module) -> bool:
+    is_engine = any(kind.__name__ == "DeepSpeedEngine" for kind in type(module).__mro__)
+    return is_engine or isinstance(module, MODULE_WRAPPERS)
+
+
+def modules_of(module: nn.Module, prefix: str = "") -> Iterator[tuple[str, nn.Module]]:
     """Yield (prefix without wrappers, module), depth first; a shared module once per place."""
     yield prefix, module
     for name, child in module._modules.items():
         if child is None:
             continue
-        wraps = name in WRAPPER_ATTRIBUTES or (name == "module" and isinstance(module, MODULE_WRAPPERS))
-        yield from _modules(child, prefix if wraps else f"{prefix}{name}.")
+        wraps = name in WRAPPER_ATTRIBUTES or (name == "module" and _is_wrapper(module))
+        yield from modules_of(child, prefix if wraps else f"{prefix}{name}.")
 
 
-def _refs(model: nn.Module) -> Iterator[tuple[str, TensorRef]]:
+def refs_of(model: nn.Module) -> Iterator[tuple[str, TensorRef]]:
     """Yield every parameter and every buffer of a `state_dict` by name; tied tensors under all their names."""
-    for prefix, module in _modules(model):
+    for prefix, module in modules_of(model):
         for leaf in module._parameters:
             yield prefix + leaf, TensorRef(module, leaf, False)
         for leaf in module._buffers.keys() - module._non_persistent_buffers_set:
@@ -104,7 +109,7 @@ def _groups(model: nn.Module) -> dict[str, list[_Group]]:
     """Return the tensors of each kind, sorted by first name; without buffers that are also parameters."""
     found: dict[str, dict[Hashable, _Group]] = {kind: {} for kind in KINDS}
     parameters = set()
-    for name, ref in _refs(model):
+    for name, ref in refs_of(model):
         tensor = ref.tensor
         if tensor is None:
             continue
@@ -113,20 +118,21 @@ def _groups(model: nn.Module) -> dict[str, list[_Group]]:
             parameters.add(identity)
         if kind is not None:
             found[kind].setdefault(identity, _Group([], ref, tensor)).names.append(name)
-    omitted = _omitted_names(model)
+    order = name_order(model)
     kinds = {}
     for kind, groups in found.items():
         chosen = [group for identity, group in groups.items() if kind == PARAMETER or identity not in parameters]
         for group in chosen:
-            group.names.sort(key=lambda name: (any(pattern.search(name) for pattern in omitted), name))
+            group.names.sort(key=order)
         kinds[kind] = sorted(chosen, key=lambda group: group.names[0])
     return kinds
 
 
-def _omitted_names(model: nn.Module) -> list[re.Pattern[str]]:
-    """Return patterns of names that a Hugging Face model omits when it is saved, because they are tied to others."""
+def name_order(model: nn.Module) -> Callable[[str], tuple[bool, str]]:
+    """Return the sort key for the names of a tied tensor. Those that a Hugging Face model does not save come last."""
     found = (getattr(type(module), "_tied_weights_keys", None) for module in model.modules())
-    return [re.compile(pattern) for pattern in next(filter(None, found), ())]
+    omitted = [re.compile(pattern) for pattern in next(filter(None, found), ())]
+    return lambda name: (any(pattern.search(name) for pattern in omitted), name)
 
 
 def _dtype(tensor: Tensor) -> str:
@@ -153,12 +159,14 @@ def _embedding_weights(model: nn.Module) -> set[Hashable]:
     return {identity_of(module.weight) for module in modules}
 
 
-def specs_of(model: nn.Module, buffers: str | tuple[str, ...] = "average") -> tuple[TensorSpec, ...]:
+def specs_of(
+    model: nn.Module, buffers: str | tuple[str, ...] = "average", global_name: Callable[[str], str] = str
+) -> tuple[TensorSpec, ...]:
     """Return the tensors of `model` that take part in a run, sorted by name.
 
     Tied tensors appear once, under a name that transformers 4 finds, or else the one that sorts first.
     `averaged` marks the weights of nn.Embedding and nn.EmbeddingBag, everything tied to them, and tensors whose name
-    suggests an embedding or head. buffers: see `JoinOptions.buffers`.
+    suggests an embedding or head. buffers: see `JoinOptions.buffers`; its patterns match the `global_name`.
     """
     groups, embeddings = _groups(model), _embedding_weights(model)
     specs = [
@@ -171,8 +179,8 @@ def specs_of(model: nn.Module, buffers: str | tuple[str, ...] = "average") -> tu
         )
         for group in groups[PARAMETER]
     ]
-    specs += [_buffer_spec(group) for group in groups[BUFFER] if shares_buffer(buffers, group.names[0])]
-    specs += _constants([group for group in groups[CONSTANT] if shares_buffer(buffers, group.names[0])])
+    specs += [_buffer_spec(group) for group in groups[BUFFER] if shares_buffer(buffers, global_name(group.names[0]))]
+    specs += _constants([each for each in groups[CONSTANT] if shares_buffer(buffers, global_name(each.names[0]))])
     return tuple(sorted(specs, key=lambda spec: spec.name))
 
 
@@ -200,7 +208,7 @@ def parameters_by_name(model: nn.Module) -> dict[str, nn.Parameter]:
 def local_names(model: nn.Module, specs: tuple[TensorSpec, ...]) -> list[str]:
     """Return the sorted `state_dict` names that are not part of the run, and so remain local to each learner."""
     shared = {name for spec in specs for name in (spec.name, *spec.aliases)}
-    return sorted({name for name, ref in _refs(model) if ref.tensor is not None} - shared)
+    return sorted({name for name, ref in refs_of(model) if ref.tensor is not None} - shared)
 
 
 _registrations = [0]
@@ -237,8 +245,8 @@ class ModelTensors(Mapping[str, Tensor]):
     def reload(self) -> None:
         """Update the list of tensors from the model's modules."""
         self._registrations = _registrations[0]
-        self._parents = [(module, len(module._modules)) for _, module in _modules(self._model) if module._modules]
-        self._refs = dict(_refs(self._model))
+        self._parents = [(module, len(module._modules)) for _, module in modules_of(self._model) if module._modules]
+        self._refs = dict(refs_of(self._model))
         self._places: dict[int, tuple[tuple[TensorSpec, ...], list[tuple[dict[str, Any], str]]]] = {}
         self._views: dict[int, list[Tensor]] = {}
         self._copy = torch.empty(0, dtype=torch.float32, device="cpu")

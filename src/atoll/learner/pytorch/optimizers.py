@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from atoll.errors import ConfigError
 from atoll.learner.notes import note
+from atoll.learner.pytorch.zero import is_deepspeed
 
 _log = logging.getLogger("atoll")
 ACCUMULATION_MAX = 256
@@ -31,6 +32,7 @@ class OptimizerSteps:
         self._steps = self._seen = 0
         self._calls = 0
         self._gradient_versions: list[tuple[int, int]] = []
+        self.has_deepspeed = any(map(is_deepspeed, optimizers))
         self._optimizers = [unwrapped(optimizer) for optimizer in optimizers]
         self._watched = [each for each in self._optimizers if hasattr(each, "register_step_post_hook")]
         for optimizer in self._watched:
@@ -44,6 +46,8 @@ class OptimizerSteps:
     @contextlib.contextmanager
     def paused(self) -> Iterator[list[Any]]:
         """Give access to the optimizers. Steps that they make inside of the block do not count."""
+        if self.has_deepspeed:
+            raise ConfigError("DeepSpeed keeps the optimizer's state; save it with engine.save_checkpoint instead")
         steps = self._steps
         yield self._optimizers
         self._steps = steps
@@ -57,7 +61,7 @@ class OptimizerSteps:
         gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
         versions = [(id(each), each._version) for each in gradients if type(each) is Tensor and each.is_cuda]
         replayed, self._gradient_versions = versions and versions == self._gradient_versions, versions
-        return bool(gradients and not replayed)
+        return self.has_deepspeed or bool(gradients and not replayed)  # DeepSpeed keeps the gradients elsewhere
 
     def ends_step(self, *, skipped: bool = False) -> bool:
         """Count a batch. Returns whether the optimizer has stepped since the previous one."""

@@ -168,7 +168,7 @@ def shards_of(loader: Any, rank: int, ranks: int) -> LoaderShards | None:
     """Return the shards of a loader; None if it has none that Atoll can divide."""
     chain = chain_of(loader)
     source, names = WebSource.of(chain[-1]) or HubSource.of(chain[-1]), {type(each).__name__ for each in chain}
-    if source is None or not ranks or any(_is_web(each) and each.repetitions != 1 for each in chain):
+    if source is None or any(_is_web(each) and each.repetitions != 1 for each in chain):
         return None
     if names & {"DataLoaderDispatcher", "IterableDatasetShard"}:  # Accelerate divides the samples among the ranks
         return LoaderShards(chain, source, 0, 1)

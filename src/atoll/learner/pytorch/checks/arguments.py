@@ -16,10 +16,12 @@ from atoll.common.cores import usable_cores
 from atoll.errors import ConfigError
 from atoll.learner.join import check_framework
 from atoll.learner.notes import note_local_state, note_waste
+from atoll.learner.pytorch import zero
 from atoll.learner.pytorch.names import has_address, identity_of, local_names
 from atoll.tensors.layout import DTYPES, TensorSpec
 
 _log = logging.getLogger("atoll")
+FSDP1 = "FullyShardedDataParallel"
 
 
 def _ranks() -> int:
@@ -46,6 +48,7 @@ def check_model(model: Any) -> None:
         raise ConfigError("model is a TorchScript module; join with the module it was made of, which has its tensors")
     if torch.is_inference_mode_enabled():
         raise ConfigError("join was called inside torch.inference_mode(), where nothing trains; call it outside")
+    _check_wrappers(model)
     parameters = dict(model.named_parameters())
     for name, parameter in parameters.items():
         if isinstance(parameter, nn.parameter.UninitializedParameter):
@@ -62,6 +65,18 @@ def check_model(model: Any) -> None:
     _check_memory({name: parameter for name, parameter in parameters.items() if parameter.requires_grad})
 
 
+def _check_wrappers(model: nn.Module) -> None:
+    """Raise ConfigError for a kind of parallelism that hides which values a rank holds."""
+    for kind in {base for each in set(map(type, model.modules())) for base in each.__mro__}:
+        if kind.__name__ == FSDP1:
+            raise ConfigError(f"{FSDP1} flattens parameters; shard with fully_shard (FSDP2) instead")
+        if kind.__module__.startswith("megatron."):
+            raise ConfigError(
+                "Megatron is not supported, because its tensors do not show how they are split; use PyTorch's own "
+                "parallelism (DTensor, torch.distributed.pipelining) or DeepSpeed ZeRO"
+            )
+
+
 def _is_jax_array(leaf: Any) -> bool:
     return isinstance(leaf, sys.modules["jax"].Array)
 
@@ -71,7 +86,9 @@ def _check_values(name: str, parameter: Tensor) -> None:
     if dtype not in DTYPES or parameter.is_sparse:
         what = "sparse" if parameter.is_sparse else dtype
         raise ConfigError(f"parameter {name!r} is {what}; what is trained must be dense and one of {', '.join(DTYPES)}")
-    if not parameter.numel():
+    if zero.is_partitioned(parameter) and not zero.has_master(parameter):
+        raise ConfigError(f"DeepSpeed has partitioned {name!r}, but no optimizer trains it; {zero.JOIN_AFTER}")
+    if 0 in zero.shape_of(parameter):
         raise ConfigError(f"parameter {name!r} has no values (shape {list(parameter.shape)}); freeze or remove it")
 
 
@@ -156,6 +173,9 @@ def _has_groups(optimizer: Any) -> bool:
 
 def check_optimizers(model: nn.Module, optimizers: list[Any]) -> None:
     """Raise ConfigError for a trainable parameter without an optimizer, or a foreign tensor in an optimizer."""
+    if any(map(zero.is_deepspeed, optimizers)) or any(map(zero.has_master, model.parameters())):
+        _check_masters(model)
+        return
     held = [p for optimizer in optimizers for group in optimizer.param_groups for p in group["params"]]
     held_ids = {id(parameter) for parameter in held}
     own = {id(p): (name, p) for name, p in model.named_parameters()}
@@ -166,6 +186,15 @@ def check_optimizers(model: nn.Module, optimizers: list[Any]) -> None:
         if id(parameter) not in own:
             shape = list(parameter.shape)
             raise ConfigError(f"the optimizer holds a tensor {shape} that is not a parameter of the model")
+
+
+def _check_masters(model: nn.Module) -> None:
+    for name, parameter in model.named_parameters():
+        if parameter.requires_grad and not zero.has_master(parameter):
+            raise ConfigError(
+                f"DeepSpeed gives no access to master weights of {name!r}; use ZeRO stage 1, 2 or 3, and give the "
+                "optimizer every trainable parameter"
+            )
 
 
 def warn_of_optimizers(optimizers: list[Any]) -> None:

@@ -218,7 +218,7 @@ def _signature(module: nn.Module, parameter: Tensor) -> _Signature:
 
 def _dequantized(module: nn.Module, parameter: Tensor) -> Tensor | None:
     """Return a parameter itself if it is plain, its values if a known library has quantized it, or else None."""
-    if parameter.is_meta:
+    if parameter.is_meta or not parameter.numel():  # ZeRO 3 leaves empty tensors in the model
         return None
     if getattr(parameter, "quant_state", None) is not None:  # bitsandbytes, 4 bits
         functional = importlib.import_module("bitsandbytes.functional")

@@ -62,10 +62,11 @@ class Diagnostics:
     def __init__(self, backend: TorchBackend, layout: Layout, optimizers: Sequence[Any], *, leads: bool) -> None:
         model = backend.model
         self._samples = samples = leads and backend.reads_without_waiting
+        plain = samples and not backend.tensors.has_masters
         self._monitor = Guarded("changes to the model", lambda: ModelMonitor(model, layout, optimizers))
         self._batches = Guarded("repeated data", lambda: BatchChecksums(model), enabled=samples)
         self._frozen = Guarded("different frozen weights", lambda: FrozenChecksums(model), enabled=samples)
-        self._optimizer = Guarded("weights in the optimizer", lambda: OptimizerWeights(optimizers), enabled=samples)
+        self._optimizer = Guarded("weights in the optimizer", lambda: OptimizerWeights(optimizers), enabled=plain)
         self._copies = Guarded("copies of the model", lambda: EarlyCopies(model))
 
     def joined(self, progress: float) -> None:

@@ -13,6 +13,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from atoll.errors import ConfigError, OptimizerError
 from atoll.learner.join import warn_of_coarse_dtypes
 from atoll.learner.notes import note_waste
+from atoll.learner.pytorch import zero
 from atoll.learner.pytorch.flat import sample
 from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
 from atoll.learner.pytorch.local_tensors import local_of
@@ -37,10 +38,8 @@ class FragmentSamples:
 
     def __init__(self, model: nn.Module, layout: Layout) -> None:
         self._tensors = ModelTensors(model)
-        self._names = [max(each.parameters.tensors, key=lambda spec: spec.size).name for each in layout.fragments]
-
-    def is_sharded(self, fragment: int) -> bool:
-        return hasattr(self._tensors.get(self._names[fragment]), "placements")
+        largest = (max(each.parameters.tensors, key=lambda spec: spec.size, default=None) for each in layout.fragments)
+        self._names = [spec.name if spec else "" for spec in largest]
 
     def take(self, fragment: int) -> AsyncHostCopy:
         """Start to copy some of its current values, as fp32."""
@@ -66,6 +65,7 @@ class ModelMonitor:
         self._tied = {alias: spec.name for spec in specs for alias in spec.aliases}
         self._samples = FragmentSamples(model, layout)
         self._whole = {name for name in self._trained if not hasattr(self._tensors.get(name), "placements")}
+        self._has_masters = any(map(zero.has_master, model.parameters()))
         self._dtypes = {spec.dtype for spec in specs if spec.kind == PARAMETER}
         self._frozen: dict[str, Tensor] = {}
         """Parameters that were frozen at the last check, and that no optimizer has trained since."""
@@ -95,7 +95,8 @@ class ModelMonitor:
         now = {name: tensor for name, tensor in self._tensors.items() if tensor.requires_grad and tensor.is_leaf}
         self._check_mode()
         self._check_placements(now)
-        self._check_optimizers(now)
+        if not self._has_masters:
+            self._check_optimizers(now)
         self._check_trained(set(now))
         dtypes = {str(tensor.dtype).removeprefix("torch.") for tensor in now.values()}
         warn_of_coarse_dtypes(dtypes - self._dtypes)
@@ -116,6 +117,8 @@ class ModelMonitor:
 
     def _check_placements(self, now: dict[str, Tensor]) -> None:
         """Raise if a parameter's sharding changed: nothing can be exchanged any more."""
+        if not self._has_masters and any(map(zero.has_master, now.values())):
+            raise ConfigError(f"DeepSpeed took over the model after atoll.join; {zero.JOIN_AFTER}")
         sharded = sorted(name for name in self._whole & now.keys() if hasattr(now[name], "placements"))
         if sharded:
             raise ConfigError(
@@ -194,7 +197,7 @@ class ModelMonitor:
     def before_update(self, fragment: int) -> None:
         """Remember a sample of the fragment before an update is written into the model."""
         self._before = None
-        if self._updates < UPDATES_WATCHED:
+        if self._updates < UPDATES_WATCHED and not self._has_masters:
             self._updates += 1
             self._before = self._samples.take(fragment)
 

@@ -1,1 +1,1 @@
-"""One learner of several ranks (DDP, FSDP)."""
+"""One learner of several ranks, each with some blocks of the model."""

@@ -10,9 +10,9 @@ import numpy as np
 from atoll.learner.action_executor import DONE, Event, PendingCopy
 from atoll.learner.backend import ModelBackend
 from atoll.learner.machine.events import CopyOut
-from atoll.learner.model_fragments import Buffers, FastCopies, LocalBuffers, ModelFragments
-from atoll.learner.pytorch.ranks.blocks import Blocks, Share
-from atoll.protocol.config import RunConfig
+from atoll.learner.model_fragments import FastCopies, LocalBuffers, ModelFragments
+from atoll.learner.pytorch.ranks.blocks import Share
+from atoll.tensors.layout import Fragment
 
 
 class BlockMemory(Protocol):
@@ -29,29 +29,14 @@ class BlockMemory(Protocol):
         """
 
 
-class Replica(ModelFragments):
-    """A rank with the same values as the leader. The leader uploads them, and this rank reads what was sent from
-    there."""
-
-    def begin_capture(self, fragment: int) -> PendingCopy:
-        """Do nothing: the leader captures."""
-        return DONE
-
-    def capture_seed(self, *, check: bool = True) -> None:
-        """Do nothing: the leader captures."""
-
-    def copy_out(self, action: CopyOut) -> None:
-        """Do nothing: the leader copies."""
-
-
 class BlockFragments(ModelFragments):
-    """A rank that holds a block of each tensor, and moves only that."""
+    """The fragments of a rank, which moves only its own blocks."""
 
     def __init__(
-        self, backend: ModelBackend, share: Share, config: RunConfig, memory: BlockMemory, fast: FastCopies | None
+        self, backend: ModelBackend, share: Share, payload: str, memory: BlockMemory, fast: FastCopies | None
     ) -> None:
-        payload = config.payload
         super().__init__(backend, share.own, payload, LocalBuffers(share.own, payload, fast), fast)
+        self._share = share
         self._memory = memory
         self._inbox_read: dict[int, Event | None] = {}
 
@@ -60,24 +45,24 @@ class BlockFragments(ModelFragments):
             super().revert(fragment)
 
     def _holds(self, fragment: int) -> bool:
-        """Whether this rank has any of its values. A fragment may consist of rows that other ranks hold."""
+        """Whether this rank has any of its values. Other ranks may hold all of them."""
         return bool(self._layout.fragments[fragment].tensors)
 
     def begin_capture(self, fragment: int) -> PendingCopy:
         """Start a capture, and then copy this rank's blocks into the common upload buffer."""
-        if not self._holds(fragment):
-            return DONE
-        return self._memory.put(fragment, self._upload(fragment), super().begin_capture(fragment))
+        captured = super().begin_capture(fragment) if self._holds(fragment) else DONE
+        if not self._share.uploads(fragment):
+            return captured
+        return self._memory.put(fragment, self._upload(fragment), captured)
 
-    def capture_seed(self, *, check: bool = True) -> None:
-        """Write version 0."""
-        super().capture_seed(check=check)
-        for fragment in filter(self._holds, range(len(self._layout.fragments))):
-            self._memory.put(fragment, self._upload(fragment), DONE).finish()
+    def _seed(self, fragment: Fragment, *, check: bool) -> None:
+        if self._share.uploads(fragment.index):
+            super()._seed(fragment, check=check)
+            self._memory.put(fragment.index, self._upload(fragment.index), DONE).finish()
 
     def copy_out(self, action: CopyOut) -> None:
         """Write this rank's blocks into the common copy buffer."""
-        if self._holds(action.fragment):
+        if self._share.uploads(action.fragment):
             self._memory.put(action.fragment, self._encode(action), DONE, action.payload).finish()
 
     def begin_apply(
@@ -99,12 +84,3 @@ class BlockFragments(ModelFragments):
     def _begun(self, inbox: int, copy: PendingCopy) -> PendingCopy:
         self._inbox_read[inbox] = copy.event
         return copy
-
-
-def fragments_of(
-    backend: ModelBackend, share: Share, config: RunConfig, buffers: Buffers, fast: FastCopies | None, *, leads: bool
-) -> ModelFragments:
-    """Return the fragments of a rank on the leader's machine."""
-    if not share.is_all:
-        return BlockFragments(backend, share, config, Blocks(share, config.payload, buffers), fast)
-    return (ModelFragments if leads else Replica)(backend, share.whole, config.payload, buffers, fast)

@@ -2,68 +2,88 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
-from functools import cached_property
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
+from functools import partial
+from typing import NamedTuple
 
 import numpy as np
-import torch
-from torch import Tensor, nn
 
 from atoll.learner.action_executor import Event, PendingCopy
 from atoll.learner.model_fragments import Buffers, copy_of, inbox_of, upload_of
-from atoll.learner.pytorch.local_tensors import Region, region_of
-from atoll.learner.pytorch.names import ModelTensors
+from atoll.learner.pytorch.held_blocks import Block
+from atoll.learner.pytorch.regions import Region
 from atoll.tensors.layout import PARAMETER, PAYLOAD_BYTES, Fragment, Layout, RowSlice, TensorSpec
 
 
-@dataclass(frozen=True)
+class Part(NamedTuple):
+    """The values of one block in one fragment."""
+
+    block: Block
+    spec: TensorSpec
+    """The fragment's tensor, or slice of a tensor, that contains them."""
+    start: int
+    """Position of `spec` in the fragment, in values."""
+    region: Region
+    """Their place in `spec`."""
+
+    @property
+    def own_spec(self) -> TensorSpec:
+        """These values as a tensor of the rank's own layout."""
+        own = replace(self.spec.whole, name=self.block.key, shape=self.block.region.shape)
+        if isinstance(self.spec, RowSlice):
+            return own.slice_rows(max(0, self.spec.first_row - self.block.region.starts[0]), self.region.shape[0])
+        return own
+
+
 class Share:
-    """What one rank holds of a model."""
+    """What one rank holds of each fragment of the layout `whole`."""
 
-    whole: Layout
-    """Layout of the whole model."""
-    regions: Mapping[str, Region]
-    """Held values by tensor; empty if there are no other ranks."""
+    def __init__(self, whole: Layout, blocks: Iterable[Block]) -> None:
+        by_name = defaultdict(list)
+        for block in blocks:
+            by_name[block.name].append(block)
+        self.whole = whole
+        self.parts = [list(_parts(fragment, by_name)) for fragment in whole.fragments]
+        own = (Fragment(index, tuple(part.own_spec for part in parts)) for index, parts in enumerate(self.parts))
+        self.own = replace(whole, fragments=tuple(own))
+        """Layout with only this rank's values. Its tensors are named by the keys of their blocks."""
 
-    @classmethod
-    def whole_model(cls, layout: Layout) -> Share:
-        """Return the share of a learner's only process."""
-        return cls(layout, {})
+    def uploads(self, fragment: int) -> bool:
+        """Whether this rank uploads any value of a fragment."""
+        return any(part.block.uploads for part in self.parts[fragment])
 
-    @cached_property
-    def own(self) -> Layout:
-        """Layout with only what this rank holds."""
-        if not self.regions:
-            return self.whole
-        return replace(self.whole, fragments=tuple(map(self._own_part, self.whole.fragments)))
-
-    def _own_part(self, fragment: Fragment) -> Fragment:
-        return Fragment(fragment.index, tuple(spec for spec in map(self._own_spec, fragment.tensors) if spec.size))
-
-    def _own_spec(self, spec: TensorSpec) -> TensorSpec:
-        block = self.regions[spec.name]
-        local = replace(spec.whole, shape=block.shape)
-        if isinstance(spec, RowSlice):
-            return local.slice_rows(max(0, spec.first_row - block.starts[0]), self.region(spec).shape[0])
-        return local
-
-    def region(self, spec: TensorSpec) -> Region:
-        """Return the held values of a fragment's tensor."""
-        block = self.regions[spec.name]
-        return block.within(spec.rows) if isinstance(spec, RowSlice) else block
-
-    @cached_property
-    def is_all(self) -> bool:
-        """Whether it holds every value."""
-        return self.own == self.whole
+    @property
+    def uploads_all(self) -> bool:
+        """Whether this rank uploads every value of the model."""
+        uploaded = sum(part.region.size for parts in self.parts for part in parts if part.block.uploads)
+        return uploaded == sum(fragment.size for fragment in self.whole.fragments)
 
 
-def share_of(model: nn.Module, layout: Layout, *, leads: bool) -> Share:
-    """Return this rank's share. Raises ConfigError for a tensor with an unsupported placement."""
-    tensors = ModelTensors(model)
-    specs = [spec for fragment in layout.fragments for spec in fragment.tensors]
-    return Share(layout, {spec.name: region_of(spec.name, tensors[spec.name], first=leads) for spec in specs})
+def _parts(fragment: Fragment, by_name: dict[str, list[Block]]) -> Iterator[Part]:
+    for spec, start, _ in fragment.offsets():
+        for block in by_name.get(spec.name, ()):
+            region = block.region.within(spec.rows) if isinstance(spec, RowSlice) else block.region
+            if region.size:
+                yield Part(block, spec, start, region)
+
+
+class _Followed:
+    """An event, followed by work on the host that is done when the event is first found complete."""
+
+    def __init__(self, event: Event, work: Callable[[], None]) -> None:
+        self._event = event
+        self._work = [work]
+
+    def query(self) -> bool:
+        if self._work and self._event.query():
+            self._work.pop()()
+        return not self._work
+
+    def synchronize(self) -> None:
+        self._event.synchronize()
+        self.query()
 
 
 class Blocks:
@@ -75,13 +95,12 @@ class Blocks:
         self._buffers = buffers
 
     def put(self, fragment: int, own: np.ndarray, captured: PendingCopy, copy: str = "") -> PendingCopy:
-        """Store what a capture produces."""
-
-        def end() -> None:
-            captured.end()
-            self.write(fragment, own, copy)
-
-        return PendingCopy(captured.event, end)
+        """Store what a capture produces. It is stored once the copy is ready, because rank 0 then announces it."""
+        write = partial(self.write, fragment, own, copy)
+        if captured.event is not None:
+            return PendingCopy(_Followed(captured.event, write), captured.end)
+        write()
+        return captured
 
     def get(self, fragment: int, inbox: int | None, payload: str, own: np.ndarray, after: Event | None) -> Event | None:
         """Copy this rank's part of an update, or of what was sent, at once. after: when `own` is free."""
@@ -94,9 +113,9 @@ class Blocks:
         """Write this rank's part into the upload buffer, or into the copy buffer if `copy` names its format."""
         buffers = self._buffers
         whole = copy_of(buffers, self._share.whole.fragments[fragment], copy) if copy else upload_of(buffers, fragment)
-        for region, theirs, ours in self._blocks(fragment, copy or self._payload, whole, own):
-            if region.first:
-                theirs.copy_(ours)
+        for block, theirs, ours in self._views(fragment, copy or self._payload, whole, own):
+            if block.uploads:
+                theirs[...] = ours
 
     def read(self, fragment: int, inbox: int | None, payload: str, own: np.ndarray) -> None:
         """Read this rank's part of an update into `own`, or of the sent contribution if `inbox` is None."""
@@ -104,19 +123,17 @@ class Blocks:
             whole = upload_of(self._buffers, fragment)
         else:
             whole = inbox_of(self._buffers, self._share.whole.fragments[fragment], inbox, payload)
-        for _, theirs, ours in self._blocks(fragment, payload, whole, own):
-            ours.copy_(theirs)
+        for _, theirs, ours in self._views(fragment, payload, whole, own):
+            ours[...] = theirs
 
-    def _blocks(
+    def _views(
         self, fragment: int, payload: str, whole: np.ndarray, own: np.ndarray
-    ) -> Iterator[tuple[Region, Tensor, Tensor]]:
-        """Yield this rank's block of each tensor: in the whole fragment's payload, and in its own."""
-        start = own_start = 0
-        for spec in self._share.whole.fragments[fragment].tensors:
-            region = self._share.region(spec)
+    ) -> Iterator[tuple[Block, np.ndarray, np.ndarray]]:
+        """Yield the bytes of each block: in the whole fragment's payload, and in the rank's own."""
+        trained, own_start = self._share.whole.fragments[fragment].parameters.size, 0
+        for block, spec, position, region in self._share.parts[fragment]:
             width = PAYLOAD_BYTES[payload if spec.kind == PARAMETER else "fp32"]
-            stop, own_stop = start + width * spec.size, own_start + width * region.size
-            if region.size:
-                theirs = region.of(torch.from_numpy(whole[start:stop]).view(*spec.shape, width))
-                yield region, theirs, torch.from_numpy(own[own_start:own_stop]).view(*region.shape, width)
-            start, own_start = stop, own_stop
+            start = PAYLOAD_BYTES[payload] * min(position, trained) + width * max(0, position - trained)
+            theirs = region.of(whole[start : start + width * spec.size].reshape(*spec.shape, width))
+            yield block, theirs, own[own_start : own_start + theirs.size].reshape(theirs.shape)
+            own_start += theirs.size

@@ -1,4 +1,4 @@
-"""The other ranks: report to rank 0 and carry out its actions."""
+"""The other ranks: report to rank 0 and carry out its orders."""
 
 from __future__ import annotations
 
@@ -11,26 +11,25 @@ from atoll.errors import ConfigError, RunError
 from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.data.leases import FollowerData
 from atoll.learner.driver import Status
-from atoll.learner.join import Prepared
+from atoll.learner.join import JoinArguments, prepare
 from atoll.learner.machine.events import End
 from atoll.learner.process.signals import DeferredInterrupt, Termination
 from atoll.learner.pytorch.local_model import LocalModel
-from atoll.learner.pytorch.ranks.blocks import Share, share_of
+from atoll.learner.pytorch.ranks.blocks import Share
 from atoll.learner.pytorch.ranks.messages import (
-    Begin,
-    Done,
-    EndCopies,
     Failed,
     FirstRows,
-    Link,
+    Introduction,
     LinkLostError,
     NextStep,
     Over,
+    ReportProgress,
     Stepped,
 )
+from atoll.learner.pytorch.ranks.rank_executor import RankExecutor
 from atoll.learner.pytorch.ranks.remote_ranks import RemoteBlocks
-from atoll.learner.pytorch.ranks.rendezvous import Connections, Group, counts_batch, ranks_with_own_data
-from atoll.learner.pytorch.ranks.replica_check import ReplicaCheck
+from atoll.learner.pytorch.ranks.rendezvous import Connections, common_options
+from atoll.learner.pytorch.ranks.union import Role
 from atoll.learner.step_timers import Timers
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Report, RowsGranted, SessionId
@@ -41,39 +40,38 @@ from atoll.tensors.layout import make_layout
 class Follower:
     """The `Rank` of all ranks but the first. Creating it waits until the model holds the run's parameters."""
 
-    def __init__(self, local: LocalModel, prepared: Prepared, connections: Connections, group: Group) -> None:
-        [self._link], model = connections.links, local.backend.model
+    def __init__(self, create: Callable[[], LocalModel], arguments: JoinArguments, connections: Connections) -> None:
+        [self._link], self._far = connections.links, connections.far.get(0)
         self.timers, self.interrupt, self._termination = Timers(), DeferredInterrupt(), Termination()
         self.report_hooks: list[Callable[[Report], Report]] = []
         """Never called, because only rank 0 reports to the syncer."""
-        self._counts_batch = counts_batch(model)
-        ranks = ranks_with_own_data(model, group.count)
-        self.data = FollowerData(prepared.setup.run_id, group.rank % max(1, ranks), ranks, self._first_rows)
-        self.data.choice = prepared.data_choice
         with contextlib.ExitStack() as self._resources, self._sharing_errors():
-            self._resources.callback(self._link.close)
-            self._attach(local, prepared, connections.blocks)
+            for link in filter(None, (self._link, self._far)):
+                self._resources.callback(link.close)
+            self.local, prepared = create(), prepare((), arguments, leads=False)
+            self._send(Introduction(self.local.holding, common_options(prepared, arguments)))
+            role: Role = self._expect(*self._link.receive())
+            self._attach(role)
+            self.data = FollowerData(self.settings.run_id, role.data_rank, role.data_ranks, self._first_rows)
+            self.data.choice = prepared.data_choice
             self._follow("parameters")
+            self._executor.sampler.joined()
             self._resources = self._resources.pop_all()
         self._termination.watch()
 
-    def _attach(self, local: LocalModel, prepared: Prepared, blocks: list[Link]) -> None:
-        begin, descriptor = self._link.receive_with_descriptor()
-        if isinstance(begin, Failed):
-            raise begin.error("rank 0")
-        assert isinstance(begin, Begin)
+    def _attach(self, role: Role) -> None:
+        [message], descriptor = self._link.receive_with_descriptor()
+        begin = self._expect(message)
         self.status = Status(SessionId(begin.name, begin.generation), 0)
         self.settings = RunConfig.from_dict(begin.settings)
-        self.data.run_id = self.settings.run_id
-        layout = make_layout(prepared.setup.tensors, self.settings.fragments)
-        share = share_of(local.backend.model, layout, leads=False)
-        local.attach(share, self.settings, self._open_memory(share, blocks, descriptor), begin.constants, leads=False)
-        self.executor = ActionExecutor(local.begin, self.timers, async_copies=begin.async_copies)
-        self._replicas = ReplicaCheck(local.backend.model, layout)
+        share = Share(make_layout(role.tensors, self.settings.fragments), role.blocks)
+        self.local.attach(share, self.settings, self._open_memory(share, descriptor), begin.constants, leads=False)
+        self._executor = RankExecutor(self.local, self.timers)
+        self.executor: ActionExecutor = self._executor
 
-    def _open_memory(self, share: Share, blocks: list[Link], descriptor: int) -> SharedMemory | RemoteBlocks:
-        if blocks:
-            return self._resources.enter_context(contextlib.closing(RemoteBlocks(blocks[0], share)))
+    def _open_memory(self, share: Share, descriptor: int) -> SharedMemory | RemoteBlocks:
+        if self._far is not None:
+            return self._resources.enter_context(contextlib.closing(RemoteBlocks(self._far)))
         memory = SharedMemory(descriptor)
         self._resources.callback(memory.release)
         memory.grow(plan_of(share.whole, self.settings))
@@ -82,13 +80,12 @@ class Follower:
     def step(self, tokens: int, loss: float | None, skipped: bool) -> End | None:
         with self._sharing_errors():
             self.data.stepped()
-            tokens, finite = tokens if self._counts_batch else 0, math.isfinite(loss or 0.0)
-            ready, left_s = self.executor.ready, self._termination.left_s
-            self._link.send(Stepped(tokens, loss if finite else None, finite, skipped, ready, left_s))
+            finite, progress = math.isfinite(loss or 0.0), self._executor.progress()
+            self._send(Stepped(tokens, loss if finite else None, finite, skipped, progress, self._termination.left_s))
             return self._follow("ranks")
 
     def close(self, error: BaseException | None) -> None:
-        self.executor.drop_copies()
+        self._executor.drop_copies()
         self._resources.close()
         self._termination.close()
 
@@ -96,35 +93,26 @@ class Follower:
         """Carry out orders until the next step may be trained, or the learner has ended."""
         while True:
             with self.timers.timed(cause):
-                order = self._link.receive()
+                *orders, last = self._link.receive()
+            for order in orders:
+                self._executor.execute(order)
             # FirstRows comes if only rank 0 reads data, and forwards its batches.
-            if isinstance(order, NextStep | FirstRows):
-                for answer in order.rows:
+            if isinstance(self._expect(last), NextStep | FirstRows):
+                for answer in last.rows:
                     self.data.granted(answer)
-            match order:
+            match last:
                 case NextStep():
-                    self.status = order.status
+                    self.status = last.status
                     return None
                 case Over():
-                    self.status = order.status
-                    return End(order.ok, order.reason, order.kind)
-                case Failed():
-                    raise order.error("rank 0")
-                case FirstRows():
-                    pass
-                case _:
-                    self._link.send(self._execute(order))
-
-    def _execute(self, order: Any) -> Done:
-        if isinstance(order, EndCopies):
-            self.executor.end(order.count)
-            return Done(None)
-        self.executor.do(order)
-        return Done(self._replicas.checksum(order))
+                    self.status = last.status
+                    return End(last.ok, last.reason, last.kind)
+                case ReportProgress():
+                    self._send(self._executor.progress())
 
     def _first_rows(self) -> tuple[RowsGranted, ...]:
         with self._sharing_errors():
-            order = self._link.receive()
+            order = self._expect(*self._link.receive())
         assert isinstance(order, FirstRows)
         own = self.data.rows.dataset_rows
         if own != order.dataset_rows:
@@ -133,6 +121,17 @@ class Follower:
                 "ranks the same data set, or use learner.batches(loader, shared=False)"
             )
         return order.rows
+
+    def _send(self, message: Any) -> None:
+        """Send a message. If rank 0 is gone, the next receive finds its error or its end."""
+        with contextlib.suppress(LinkLostError):
+            self._link.send(message)
+
+    @staticmethod
+    def _expect(message: Any) -> Any:
+        if isinstance(message, Failed):
+            raise message.error("rank 0")
+        return message
 
     @contextlib.contextmanager
     def _sharing_errors(self) -> Iterator[None]:
@@ -144,6 +143,5 @@ class Follower:
                 "rank 0 of this learner ended; start all its ranks again (torchrun --max-restarts does)"
             ) from error
         except Exception as error:
-            with contextlib.suppress(LinkLostError):
-                self._link.send(Failed.of(error))
+            self._send(Failed.of(error))
             raise

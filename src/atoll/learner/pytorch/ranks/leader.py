@@ -1,7 +1,8 @@
-"""Rank 0: runs the state machine and the agent, and sends the others their actions.
+"""Rank 0: runs the state machine and the agent, and sends the others their orders.
 
-At each boundary it receives the step of every rank, decides as any learner does, and releases them. All ranks carry out
-an action together, each on its part of the model, before the agent receives the result.
+A step costs one message from each rank and one to it. A rank reports its batch and which of its copies are ready. Rank
+0 decides as any learner does, and answers with all orders of this boundary, which it then carries out itself too. Only
+a learner that waits anyway, at its start and its end, exchanges more.
 """
 
 from __future__ import annotations
@@ -9,17 +10,17 @@ from __future__ import annotations
 import contextlib
 import math
 import selectors
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from atoll.errors import RunError
-from atoll.learner.action_executor import ActionExecutor
+from atoll.learner.action_executor import DONE, ActionExecutor, PendingCopy
 from atoll.learner.driver import Driver, Status
-from atoll.learner.join import Prepared, start_driver
-from atoll.learner.machine.events import Captured, End, ModelAction, UpdateApplied
+from atoll.learner.join import JoinArguments, prepare, start_driver
+from atoll.learner.machine.events import Captured, CaptureSeed, CopyOut, End, ModelAction, UpdateApplied
 from atoll.learner.process.connection import Connection
 from atoll.learner.pytorch.local_model import LocalModel
-from atoll.learner.pytorch.ranks.blocks import share_of
+from atoll.learner.pytorch.ranks.blocks import Share
 from atoll.learner.pytorch.ranks.messages import (
     Begin,
     EndCopies,
@@ -29,133 +30,163 @@ from atoll.learner.pytorch.ranks.messages import (
     LinkLostError,
     NextStep,
     Over,
+    Progress,
+    ReportProgress,
     Stepped,
+    frame_of,
 )
+from atoll.learner.pytorch.ranks.rank_executor import Order, RankExecutor
 from atoll.learner.pytorch.ranks.remote_ranks import serve
-from atoll.learner.pytorch.ranks.rendezvous import Connections, ranks_with_own_data
+from atoll.learner.pytorch.ranks.rendezvous import Connections, check_agreement, common_options
 from atoll.learner.pytorch.ranks.replica_check import ReplicaCheck
+from atoll.learner.pytorch.ranks.union import unite
 from atoll.learner.step_timers import Timers
 from atoll.learner.step_values import mean_loss
 from atoll.protocol.agent_pipe import AgentCost
-from atoll.tensors.layout import Layout
 
 
 class RankGroup:
     """Links from the leader to the other ranks of its learner."""
 
-    def __init__(self, links: Sequence[Link], blocks: Sequence[Link] = ()) -> None:
-        """blocks: links that carry bytes, to ranks on other machines."""
-        self._links = list(links)
-        self.blocks = list(blocks)
-        self.ready = 0
-        """Number of copies that can end on all of them."""
+    def __init__(self, connections: Connections) -> None:
+        self._links, self.far = connections
+        self._selector = selectors.DefaultSelector()
+        for rank, link in enumerate(self._links, 1):
+            self._selector.register(link.sock, selectors.EVENT_READ, rank)
 
-    @property
-    def count(self) -> int:
-        """Number of ranks, with the leader."""
-        return 1 + len(self._links)
-
-    def send(self, order: Any, descriptors: tuple[int, ...] = ()) -> None:
-        """Send a message to all. A rank that is gone is noticed when it does not answer."""
+    def send(self, *messages: Any, descriptors: tuple[int, ...] = ()) -> None:
+        """Send the same to all. A rank that is gone is noticed when it does not answer."""
+        frame = frame_of(messages)
         for link in self._links:
             with contextlib.suppress(LinkLostError):
-                link.send(order, descriptors)
+                link.send_frame(frame, descriptors)
+
+    def scatter(self, messages: Sequence[Any]) -> None:
+        """Send each rank its own message."""
+        for link, message in zip(self._links, messages, strict=True):
+            with contextlib.suppress(LinkLostError):
+                link.send(message)
 
     def answers(self) -> list[Any]:
         """Return one answer per rank, in order. Raises the error of a rank that failed, RunError if one is gone."""
         found: dict[int, Any] = {}
-        with selectors.DefaultSelector() as selector:
-            for index, link in enumerate(self._links):
-                selector.register(link.sock, selectors.EVENT_READ, index)
-            while len(found) < len(self._links):
-                for key, _ in selector.select():
-                    found[key.data] = self._answer(key.data)
-                    selector.unregister(key.fileobj)
-        return [found[index] for index in range(len(self._links))]
-
-    def _answer(self, index: int) -> Any:
-        try:
-            answer = self._links[index].receive()
-        except LinkLostError as error:
-            raise RunError(
-                f"rank {index + 1} of this learner ended; start all its ranks again (torchrun --max-restarts does)"
-            ) from error
-        if isinstance(answer, Failed):
-            raise answer.error(f"rank {index + 1}")
-        return answer
+        while len(found) < len(self._links):
+            for key, _ in self._selector.select():
+                found[key.data] = _answer(self._links[key.data - 1], key.data)
+        return [found[rank] for rank in sorted(found)]
 
     def close(self) -> None:
         """Close all links, which ends the other ranks."""
-        for link in (*self._links, *self.blocks):
+        self._selector.close()
+        for link in (*self._links, *self.far.values()):
             link.close()
 
 
-class GroupExecutor(ActionExecutor):
-    """Carries out every action on all ranks at once, each on its own part of the model."""
+def _answer(link: Link, rank: int) -> Any:
+    try:
+        [answer] = link.receive()
+    except LinkLostError as error:
+        raise RunError(
+            f"rank {rank} of this learner ended; start all its ranks again (torchrun --max-restarts does)"
+        ) from error
+    if isinstance(answer, Failed):
+        raise answer.error(f"rank {rank}")
+    return answer
 
-    def __init__(self, group: RankGroup, local: LocalModel, layout: Layout, timers: Timers) -> None:
-        super().__init__(local.begin, timers, async_copies=local.backend.gpu_copies is not None or bool(group.blocks))
-        self._group = group
-        self._replicas = ReplicaCheck(local.backend.model, layout)
+
+class GroupExecutor(ActionExecutor):
+    """Collects the actions of a boundary as orders for all ranks. own: the executor of this rank."""
+
+    def __init__(self, group: RankGroup, own: RankExecutor, timers: Timers) -> None:
+        super().__init__(self._collect, timers, async_copies=True)
+        self._group, self.own = group, own
+        self._replicas = ReplicaCheck()
+        self._orders: list[Order] = []
+        self._ready = 0
+
+    def _collect(self, action: ModelAction) -> PendingCopy:
+        self._orders.append(action)
+        return DONE
 
     def do(self, action: ModelAction) -> None:
-        self._group.send(action)
         super().do(action)
-        checksum = self._replicas.checksum(action)
-        for rank, other in enumerate(self._answers(), 1):
-            if None not in (checksum, other.checksum) and other.checksum != checksum:
-                raise RunError(
-                    f"rank 0 and rank {rank} of this learner hold different values of the same parameters; average "
-                    "their gradients (DistributedDataParallel), or give JoinOptions(one_learner_per_rank=True)"
-                )
+        if isinstance(action, CaptureSeed | CopyOut):  # the agent reads the result at once
+            self._synchronize()
 
     @property
     def ready(self) -> int:
-        """Number of copies, from the oldest on, that can end on all ranks without waiting."""
-        return min(super().ready, self._group.ready)
+        """Number of copies, from the oldest on, that all ranks have reported as ready."""
+        return self._ready
 
     def end(self, count: int) -> list[Captured | UpdateApplied]:
-        """End the `count` oldest copies on all ranks."""
-        if not count:
-            return []
-        self._group.send(EndCopies(count))
-        ended = super().end(count)
-        self._answers()
-        return ended
+        """End the `count` oldest copies on all ranks. Waits for the ranks only if some copies are not ready."""
+        if count:
+            self._orders.append(EndCopies(count))
+            self._ready -= count
+        if self._ready < 0:
+            self._synchronize()
+        events = super().end(count)
+        for event in events:
+            if isinstance(event, Captured):
+                self._replicas.capture_ended()
+        return events
 
-    def _answers(self) -> list[Any]:
+    def drop_copies(self) -> None:
+        self.own.drop_copies()
+
+    def send_orders(self, last: Any) -> None:
+        """Send the collected orders, followed by `last`, and carry them out on this rank."""
+        orders, self._orders = self._orders, []
+        self._group.send(*orders, last)
+        for order in orders:
+            self.own.execute(order)
+
+    def receive(self, others: Sequence[Progress]) -> None:
+        """Process the progress of the other ranks. Raises ConfigError if replicas differ."""
+        reports = [self.own.progress(), *others]
+        for rank, report in enumerate(reports):
+            self._replicas.add(rank, report.samples)
+        self._ready = min(report.ready for report in reports)
+
+    def _synchronize(self) -> None:
+        self.send_orders(ReportProgress())
         with self._timers.timed("ranks"):
-            return self._group.answers()
+            others = self._group.answers()
+        self.receive(others)
 
 
 class Leader:
     """The `Rank` of rank 0: a driver that steps once for all ranks. Creating it joins the run."""
 
-    def __init__(self, local: LocalModel, prepared: Prepared, connections: Connections) -> None:
-        self._local = local
-        self._group = group = RankGroup(connections.links, connections.blocks)
+    def __init__(self, create: Callable[[], LocalModel], arguments: JoinArguments, connections: Connections) -> None:
+        self._group = group = RankGroup(connections)
         with self._sharing_errors():
-            driver = start_driver(local.backend, prepared, self._attach)
-        self._driver: Driver = driver
+            self.local = local = create()
+            others = group.answers()
+            self._roles = roles = unite([local.holding, *(each.holding for each in others)])
+            prepared = prepare(roles[0].tensors, arguments)
+            check_agreement([common_options(prepared, arguments), *(each.options for each in others)])
+            group.scatter(roles[1:])
+            self._driver: Driver = start_driver(local.backend, prepared, self._attach)
+            self._release(None)
+        driver = self._driver
         self.settings, self.timers, self.interrupt = driver.settings, driver.timers, driver.interrupt
         self.executor, self.data, self.report_hooks = driver.executor, driver.data, driver.report_hooks
-        self.data.ranks = ranks_with_own_data(local.backend.model, group.count)
+        self.data.ranks = roles[0].data_ranks
         self.data.send_first = lambda rows: group.send(FirstRows(rows, self.data.rows.dataset_rows))
-        self._release(None)
+        self._executor.own.sampler.joined()
 
     def _attach(self, connection: Connection, timers: Timers) -> GroupExecutor:
         """Prepare this rank's part of the model, and send the session to the others."""
         welcome, settings, layout = connection.welcome, connection.settings, connection.layout
-        local, memory, constants = self._local, connection.client.memory, dict(welcome.constants)
-        share = share_of(local.backend.model, layout, leads=True)
-        self._holds_all = share.is_all
-        local.attach(share, settings, memory, constants, leads=True)
-        executor, name = GroupExecutor(self._group, local, layout, timers), connection.setup.name
-        begin = Begin(name, welcome.generation, dict(welcome.settings), constants, executor.async_copies)
-        self._group.send(begin, (memory.fd,))
-        for link in self._group.blocks:
-            serve(link, layout, settings.payload, memory)
-        return executor
+        memory, constants = connection.client.memory, dict(welcome.constants)
+        begin = Begin(connection.setup.name, welcome.generation, dict(welcome.settings), constants)
+        self._group.send(begin, descriptors=(memory.fd,))
+        self.local.attach(Share(layout, self._roles[0].blocks), settings, memory, constants, leads=True)
+        far = {link: Share(layout, self._roles[rank].blocks) for rank, link in self._group.far.items()}
+        serve(far, settings.payload, memory)
+        self._executor = GroupExecutor(self._group, RankExecutor(self.local, timers), timers)
+        return self._executor
 
     @property
     def status(self) -> Status:
@@ -165,22 +196,19 @@ class Leader:
         with self._sharing_errors():
             others = self._receive_steps(skipped)
             batches = [(tokens, loss), *((each.tokens, each.loss if each.finite else math.nan) for each in others)]
-            losses = [(count, loss) for count, loss in batches if count and loss is not None]
-            end = self._driver.step(sum(count for count, _ in batches), mean_loss(losses), skipped)
-        self._release(end)
+            end = self._driver.step(*total_of(batches, [role.data_rank for role in self._roles]), skipped)
+            self._release(end)
         return end
 
     def close(self, error: BaseException | None) -> AgentCost | None:
         # The other ranks no longer take orders, so this one can save the model only if it holds all of it.
-        alone = ActionExecutor(self._local.begin, self.timers, async_copies=False)
-        self._driver.rescuer = alone if self._holds_all else None
+        self._driver.rescuer = self._executor.own if self.local.share.uploads_all else None
         with contextlib.closing(self._group):
             return self._driver.close(error)
 
     def _receive_steps(self, skipped: bool) -> list[Stepped]:
         with self.timers.timed("ranks"):
             steps: list[Stepped] = self._group.answers()
-        self._group.ready = min(step.ready for step in steps)
         for step in steps:
             if step.shutdown_timeout_s is not None:
                 self._driver.termination.request(step.shutdown_timeout_s)
@@ -189,14 +217,15 @@ class Leader:
                     "skipped= differs between the ranks of this learner, and so do their models now; pass the "
                     "scaler's result after averaging the gradients"
                 )
+        self._executor.receive([step.progress for step in steps])
         return steps
 
     def _release(self, end: End | None) -> None:
-        """Let the other ranks train their next step, or end."""
+        """Let all ranks carry out their orders, and then train their next step or end."""
         if end is None:
-            self._group.send(NextStep(self.status, self.data.take_answers()))
+            self._executor.send_orders(NextStep(self.status, self._driver.data.take_answers()))
         else:
-            self._group.send(Over(end.ok, end.kind, end.reason, self.status))
+            self._executor.send_orders(Over(end.ok, end.kind, end.reason, self.status))
 
     @contextlib.contextmanager
     def _sharing_errors(self) -> Iterator[None]:
@@ -207,3 +236,15 @@ class Leader:
             self._group.send(Failed.of(error))
             self._group.close()
             raise
+
+
+def total_of(batches: Sequence[tuple[int, float | None]], data_ranks: Sequence[int]) -> tuple[int, float | None]:
+    """Return the tokens and the mean loss of a step, given those of each rank. Ranks with one batch count it once."""
+    tokens: dict[int, int] = {}
+    losses: dict[int, list[tuple[int, float]]] = {}
+    for (count, loss), data_rank in zip(batches, data_ranks, strict=True):
+        tokens[data_rank] = max(tokens.get(data_rank, 0), count)
+        if count and loss is not None:  # in a pipeline, only the last stage has a loss
+            losses.setdefault(data_rank, []).append((count, loss))
+    means = ((tokens[data_rank], mean_loss(each)) for data_rank, each in losses.items())
+    return sum(tokens.values()), mean_loss([(count, loss) for count, loss in means if loss is not None])

@@ -57,7 +57,7 @@ class Listener:
         self.key = msgspec.structs.replace(self.key, host=own_address(), port=sock.getsockname()[1])
         return self.key
 
-    def admit(self, count: int, far: list[int]) -> tuple[list[Link], list[Link]]:
+    def admit(self, count: int, far: list[int]) -> tuple[list[Link], dict[int, Link]]:
         """Return links to ranks 1 to `count`, and block links to the `far` ones. Raises JoinError if a rank does not
         connect."""
         wanted = [(rank, False) for rank in range(1, count + 1)] + [(rank, True) for rank in far]
@@ -73,14 +73,14 @@ class Listener:
                 for key, _ in ready:
                     assert isinstance(key.fileobj, socket.socket)
                     self._receive(key.fileobj.accept()[0], links)
-        return [links[key] for key in wanted[:count]], [links[key] for key in wanted[count:]]
+        return [links[key] for key in wanted[:count]], {rank: links[rank, True] for rank in far}
 
     def _receive(self, sock: socket.socket, links: dict[tuple[int, bool], Link]) -> None:
         """Accept one connection. Peers without the secret are rejected."""
         link = Link(sock)
         sock.settimeout(FIRST_WORD_S)
         try:
-            here = link.receive(FIRST_WORD_BYTES)
+            here = next(iter(link.receive(FIRST_WORD_BYTES)), None)
         except LinkLostError:
             here = None
         if isinstance(here, RankHello) and hmac.compare_digest(here.secret.encode(), self.key.secret.encode()):

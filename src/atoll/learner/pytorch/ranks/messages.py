@@ -11,6 +11,7 @@ import os
 import socket
 import struct
 import weakref
+from collections.abc import Sequence
 from functools import cache
 from typing import Any, ClassVar
 
@@ -20,12 +21,13 @@ from atoll import errors
 from atoll.errors import AtollError, RunError
 from atoll.learner.driver import Status
 from atoll.learner.machine.events import ApplyUpdate, Capture, CaptureSeed, CopyOut, Revert
-from atoll.learner.pytorch.local_tensors import Region
+from atoll.learner.pytorch.ranks.replica_check import Samples
+from atoll.learner.pytorch.ranks.union import Holding, Role
 from atoll.protocol.codec import Kinds, Shape, encode
 from atoll.protocol.messages import RowsGranted
 from atoll.protocol.validation import WireError
 
-ORDER_BYTES_MAX = 16 * 1024 * 1024
+ORDER_BYTES_MAX = 128 * 1024 * 1024
 KEEP_ALIVE = {"TCP_NODELAY": 1, "TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 4, "TCP_USER_TIMEOUT": 30_000}
 """A machine that vanishes is noticed after 30 s."""
 _LENGTH = struct.Struct("<I")
@@ -42,14 +44,16 @@ class Begin(RankMessage, frozen=True):
     generation: int
     settings: dict[str, Any]
     constants: dict[str, bytes]
-    async_copies: bool
-    """Captures and updates end only with `EndCopies`."""
 
 
 class EndCopies(RankMessage, frozen=True):
     """End the `count` oldest captures and updates."""
 
     count: int
+
+
+class ReportProgress(RankMessage, frozen=True):
+    """Rank 0 waits for the orders before this one. Answered with `Progress`."""
 
 
 class NextStep(RankMessage, frozen=True):
@@ -108,6 +112,21 @@ class RankHello(RankMessage, frozen=True):
     """This connection carries the blocks of a rank on another machine."""
 
 
+class Introduction(RankMessage, frozen=True):
+    """What a rank holds, and its arguments of `join` that must agree. Answered with its `Role`."""
+
+    holding: Holding
+    options: dict[str, str]
+
+
+class Progress(RankMessage, frozen=True):
+    """The state of a rank's copies."""
+
+    ready: int
+    """Number of copies, from the oldest on, that can end without waiting."""
+    samples: list[Samples]
+
+
 class Stepped(RankMessage, frozen=True):
     """A rank has trained its part of a step."""
 
@@ -115,25 +134,12 @@ class Stepped(RankMessage, frozen=True):
     loss: float | None
     finite: bool
     skipped: bool
-    ready: int
-    """Number of this rank's copies that can end."""
+    progress: Progress
     shutdown_timeout_s: float | None = None
     """Seconds until this rank is killed; None: it has received no SIGTERM."""
 
 
-class Done(RankMessage, frozen=True):
-    """An action was carried out. checksum: see ReplicaCheck."""
-
-    checksum: int | None
-
-
 # ---------------------------------------------------------------- of a rank on another machine
-
-
-class HeldBlocks(RankMessage, frozen=True):
-    """Values that a rank holds of each tensor."""
-
-    regions: dict[str, Region]
 
 
 class PutBlocks(RankMessage, frozen=True):
@@ -164,17 +170,26 @@ _KINDS = Kinds(
     Failed,
     RankHello,
     Stepped,
-    Done,
-    HeldBlocks,
+    Introduction,
+    Role,
+    Progress,
+    ReportProgress,
     PutBlocks,
     GetBlocks,
 )
-_FRAME = Shape(tuple[str, msgspec.Raw])
+_FRAME = Shape(list[tuple[str, msgspec.Raw]])
 _links: weakref.WeakSet[Link] = weakref.WeakSet()
 
 
 class LinkLostError(AtollError):
     """The other rank is gone."""
+
+
+def frame_of(messages: Sequence[Any]) -> bytes:
+    """Encode messages that travel together, preceded by their length."""
+    body = encode([(type(message).__name__, message) for message in messages])
+    assert len(body) <= ORDER_BYTES_MAX
+    return _LENGTH.pack(len(body)) + body
 
 
 class Link:
@@ -191,16 +206,17 @@ class Link:
         _links.add(self)
         _close_all_in_children()
 
-    def send(self, message: Any, descriptors: tuple[int, ...] = ()) -> None:
+    def send(self, message: Any) -> None:
         """Send a message. Raises LinkLostError if the other rank is gone."""
-        body = encode((type(message).__name__, message))
-        assert len(body) <= ORDER_BYTES_MAX
+        self.send_frame(frame_of([message]))
+
+    def send_frame(self, frame: bytes, descriptors: tuple[int, ...] = ()) -> None:
+        """Send the result of `frame_of`. The descriptors reach only a rank on this machine."""
         try:
             if descriptors and self.sock.family == socket.AF_UNIX:
-                socket.send_fds(self.sock, [_LENGTH.pack(len(body))], descriptors)
-            else:
-                body = _LENGTH.pack(len(body)) + body
-            self.sock.sendall(body)
+                socket.send_fds(self.sock, [frame[: _LENGTH.size]], descriptors)
+                frame = frame[_LENGTH.size :]
+            self.sock.sendall(frame)
         except OSError as error:
             raise LinkLostError(str(error)) from error
 
@@ -223,12 +239,12 @@ class Link:
                 raise LinkLostError("it ended")
             view = view[count:]
 
-    def receive(self, most_bytes: int = ORDER_BYTES_MAX) -> Any:
-        """Return the next message."""
+    def receive(self, most_bytes: int = ORDER_BYTES_MAX) -> list[Any]:
+        """Return the messages of the next frame."""
         return self._body(self._read(_LENGTH.size), most_bytes)
 
-    def receive_with_descriptor(self) -> tuple[Any, int]:
-        """Return the next message and the descriptor that came with it; -1: none."""
+    def receive_with_descriptor(self) -> tuple[list[Any], int]:
+        """Return the messages of the next frame and the descriptor that came with it; -1: none."""
         try:
             length, descriptors, _, _ = socket.recv_fds(self.sock, _LENGTH.size, 1)
         except OSError as error:
@@ -236,13 +252,12 @@ class Link:
         order = self._body(length + self._read(_LENGTH.size - len(length)))
         return order, descriptors[0] if descriptors else -1
 
-    def _body(self, length: bytes, most_bytes: int = ORDER_BYTES_MAX) -> Any:
+    def _body(self, length: bytes, most_bytes: int = ORDER_BYTES_MAX) -> list[Any]:
         (size,) = _LENGTH.unpack(length)
         if size > most_bytes:
             raise LinkLostError(f"an order of {size} bytes was announced")
         try:
-            kind, body = _FRAME.decode(self._read(size))
-            return _KINDS.shape(kind).decode(body)
+            return [_KINDS.shape(kind).decode(body) for kind, body in _FRAME.decode(self._read(size))]
         except WireError as error:
             raise LinkLostError(str(error)) from error
 

@@ -5,8 +5,11 @@ Each of these ranks has a connection for them beside the one for messages.
 
 from __future__ import annotations
 
+import contextlib
 import logging
+import selectors
 import threading
+from collections.abc import Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 
 import numpy as np
@@ -15,10 +18,11 @@ from atoll.errors import RunError
 from atoll.learner.action_executor import Event, PendingCopy
 from atoll.learner.model_fragments import Buffers
 from atoll.learner.pytorch.ranks.blocks import Blocks, Share
-from atoll.learner.pytorch.ranks.messages import GetBlocks, HeldBlocks, Link, LinkLostError, PutBlocks
-from atoll.tensors.layout import Layout
+from atoll.learner.pytorch.ranks.messages import GetBlocks, Link, LinkLostError, PutBlocks
 
 _log = logging.getLogger("atoll")
+SERVER_THREADS = 4
+"""Threads of rank 0 that serve all ranks on other machines. They release the interpreter while they copy."""
 
 
 class TransferEvent:
@@ -45,16 +49,12 @@ class TransferEvent:
 class RemoteBlocks:
     """Transfers the blocks of a rank on another machine, one after another, while it trains."""
 
-    def __init__(self, link: Link, share: Share) -> None:
+    def __init__(self, link: Link) -> None:
         self._link = link
-        self._uploads = any(region.first and region.size for region in share.regions.values())
-        self._link.send(HeldBlocks(dict(share.regions)))
         self._worker = ThreadPoolExecutor(1, "atoll-porter")
 
     def put(self, fragment: int, own: np.ndarray, captured: PendingCopy, copy: str = "") -> PendingCopy:
         """Send what a capture produces as soon as it is complete."""
-        if not self._uploads:
-            return captured
 
         def transfer() -> None:
             if captured.event is not None:
@@ -82,27 +82,41 @@ class RemoteBlocks:
         self._worker.shutdown(wait=False, cancel_futures=True)
 
 
-def serve(link: Link, layout: Layout, payload: str, buffers: Buffers) -> None:
-    """Start a thread on rank 0 that serves one `RemoteBlocks` until either side is gone."""
+def serve(shares: Mapping[Link, Share], payload: str, buffers: Buffers) -> None:
+    """Start the threads of rank 0 that serve each link's `RemoteBlocks`, until its rank is gone."""
+    links = list(shares)
+    for first in range(min(SERVER_THREADS, len(links))):
+        own = {link: shares[link] for link in links[first::SERVER_THREADS]}
+        threading.Thread(target=_serve, args=(own, payload, buffers), name="atoll-far-ranks", daemon=True).start()
 
-    def work() -> None:
-        try:
-            share = Share(layout, link.receive().regions)
-            blocks = Blocks(share, payload, buffers)
-            while True:
-                _answer(link, share, blocks, payload)
-        except LinkLostError:
-            pass
-        except Exception:
+
+def _serve(shares: Mapping[Link, Share], payload: str, buffers: Buffers) -> None:
+    # Unlike epoll, poll notices that the training thread has closed a link.
+    with selectors.PollSelector() as selector:
+        for link, share in shares.items():
+            with contextlib.suppress(ValueError):  # the link is closed already
+                selector.register(link.sock, selectors.EVENT_READ, (link, share, Blocks(share, payload, buffers)))
+        while selector.get_map():
+            for key, _ in selector.select():
+                link, share, blocks = key.data
+                if not _answer_next(link, share, blocks, payload):
+                    selector.unregister(key.fd)
+
+
+def _answer_next(link: Link, share: Share, blocks: Blocks, payload: str) -> bool:
+    """Answer one request. Returns False once the link is closed, which ends its rank."""
+    try:
+        _answer(link, share, blocks, payload)
+    except Exception as error:
+        if not isinstance(error, LinkLostError):
             _log.exception("a request from a rank on another machine failed")
-        finally:
-            link.close()  # closing its link ends the rank
-
-    threading.Thread(target=work, name="atoll-far-rank", daemon=True).start()
+        link.close()
+        return False
+    return True
 
 
 def _answer(link: Link, share: Share, blocks: Blocks, payload: str) -> None:
-    asked = link.receive()
+    [asked] = link.receive()
     code = (asked.copy or payload) if isinstance(asked, PutBlocks) else asked.payload
     own = np.empty(share.own.fragments[asked.fragment].payload_bytes(code), dtype=np.uint8)
     if isinstance(asked, PutBlocks):

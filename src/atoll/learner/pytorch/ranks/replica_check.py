@@ -1,30 +1,115 @@
-"""Detects replicas that drift apart because their gradients are not averaged."""
+"""Detects ranks that hold different values of the same block, before their work is announced.
+
+These are replicas whose gradients are not averaged, undeclared experts, or pipeline stages that use the same names.
+"""
 
 from __future__ import annotations
 
-import zlib
+from collections import defaultdict, deque
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
-from torch import nn
+import numpy as np
+import torch
+from torch import Tensor
 
-from atoll.learner.machine.events import Capture, ModelAction
-from atoll.learner.pytorch.checks.diagnostics import Guarded
-from atoll.learner.pytorch.checks.model_monitor import FragmentSamples
+from atoll.errors import ConfigError
+from atoll.learner.pytorch.flat import sample
 from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
-from atoll.tensors.layout import Layout
+from atoll.learner.pytorch.held_blocks import Block
+from atoll.learner.pytorch.ranks.blocks import Share
+from atoll.learner.pytorch.ranks.union import KEEP_NAMES
+
+VALUES = 32
+TOLERANCE = 0.01
+"""Largest distance of two replicas, relative to their change since `join`. Under tensor parallelism each rank computes
+the gradient of a replicated weight by itself, and some GPU kernels are not deterministic."""
+
+
+class Samples(NamedTuple):
+    """How a rank's replicated blocks have changed since `join`."""
+
+    capture: int
+    """Number of the capture at which they were taken."""
+    changes: list[tuple[str, bytes]]
+    """Name and position of each block, with fp32 values."""
+
+
+class ReplicaSampler:
+    """Samples one rank's replicated blocks at each capture. Never waits for the GPU after `joined`."""
+
+    def __init__(self, tensors: Mapping[str, Tensor], share: Share) -> None:
+        self._tensors = tensors
+        self._blocks = [[part.block for part in parts if part.block.is_replicated] for parts in share.parts]
+        self._all = list({block.key: block for blocks in self._blocks for block in blocks}.values())
+        self._at_join: dict[str, np.ndarray] = {}
+        self._captures = 0
+        self._unreported: deque[tuple[int, list[Block], list[int], AsyncHostCopy]] = deque()
+
+    def joined(self) -> None:
+        """Remember the run's values, which all ranks hold now."""
+        self._at_join = {block.key: self._sample(block).cpu().numpy().copy() for block in self._all}
+
+    def take(self, fragment: int) -> AsyncHostCopy | None:
+        """Begin a sample. In the first round it covers the whole model, so that no other fragment is merged either."""
+        self._captures += 1
+        if not (blocks := self._all if self._captures <= len(self._blocks) else self._blocks[fragment]):
+            return None
+        samples = list(map(self._sample, blocks))
+        copy = AsyncHostCopy(torch.cat([each.to(samples[0].device) for each in samples]))
+        self._unreported.append((self._captures, blocks, list(map(len, samples)), copy))
+        return copy
+
+    def _sample(self, block: Block) -> Tensor:
+        return sample(self._tensors[block.key], VALUES)
+
+    def arrived(self) -> list[Samples]:
+        """Return the samples that have reached the host since the last call."""
+        found = []
+        while self._unreported and self._unreported[0][-1].ready:
+            capture, blocks, sizes, copy = self._unreported.popleft()
+            values = zip(blocks, np.split(copy.get().numpy(), np.cumsum(sizes[:-1])), strict=True)
+            changes = [(_label(block), (now - self._at_join[block.key]).tobytes()) for block, now in values]
+            found.append(Samples(capture, changes))
+        return found
+
+
+def _label(block: Block) -> str:
+    return f"{block.name}\n{block.region.starts}{block.region.shape}"
 
 
 class ReplicaCheck:
-    """Samples the model at a capture, and reads the sample in a later step, when that no longer waits for the GPU."""
+    """Compares the samples of all ranks, on rank 0."""
 
-    def __init__(self, model: nn.Module, layout: Layout) -> None:
-        self._samples = Guarded("diverging ranks", lambda: FragmentSamples(model, layout))
-        self._previous: AsyncHostCopy | None = None
-        self._step = -1
+    def __init__(self) -> None:
+        self._first: dict[int, dict[str, tuple[int, bytes]]] = defaultdict(dict)
+        """The first rank that has reported each block, and its values; by capture."""
+        self._ended = 0
 
-    def checksum(self, action: ModelAction) -> int | None:
-        """Return a checksum that is equal on ranks with equal values, or None if there is nothing to compare."""
-        if not isinstance(action, Capture) or action.announce.own_step == self._step:
-            return None
-        fragment, self._step, previous = action.announce.fragment, action.announce.own_step, self._previous
-        self._previous = self._samples(lambda each: None if each.is_sharded(fragment) else each.take(fragment))
-        return None if previous is None else zlib.crc32(previous.get().numpy().tobytes())
+    def add(self, rank: int, samples: Sequence[Samples]) -> None:
+        """Raise ConfigError if this rank's values differ from those of another."""
+        for capture, changes in samples:
+            first = self._first[capture]
+            for label, change in changes:
+                other, expected = first.setdefault(label, (rank, change))
+                if change != expected and _differ(change, expected):
+                    raise _different_values(label.partition("\n")[0], *sorted((rank, other)))
+
+    def capture_ended(self) -> None:
+        """Forget the oldest capture, which all ranks have reported."""
+        self._ended += 1
+        self._first.pop(self._ended, None)
+
+
+def _differ(one: bytes, other: bytes) -> bool:
+    first, second = (np.frombuffer(each, dtype=np.float32).astype(np.float64) for each in (one, other))
+    with np.errstate(invalid="ignore"):  # the syncer refuses values that are not finite
+        return bool(np.linalg.norm(first - second) > TOLERANCE * np.linalg.norm(first))
+
+
+def _different_values(name: str, first: int, second: int) -> ConfigError:
+    return ConfigError(
+        f"rank {first} and rank {second} of this learner hold different values of {name!r}; declare experts with "
+        'atoll.join(..., experts={"*experts": expert_group}), average the gradients of replicas '
+        f"(DistributedDataParallel), and note that {KEEP_NAMES}"
+    )

@@ -1,0 +1,113 @@
+"""The one interface to all kinds of parallelism: the blocks that this rank holds of the weights that are trained."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
+from functools import partial
+
+from torch import Tensor, nn
+
+from atoll.errors import ConfigError
+from atoll.learner.pytorch import zero
+from atoll.learner.pytorch.local_tensors import LocalTensors, local_of
+from atoll.learner.pytorch.names import ModelTensors, name_order
+from atoll.learner.pytorch.parallelism import GlobalNames
+from atoll.learner.pytorch.regions import Region, flat_regions, regions_of
+from atoll.tensors.layout import CONSTANT, TensorSpec, is_embedding_like
+
+View = Callable[[Tensor], Tensor]
+
+
+@dataclass(frozen=True, slots=True)
+class Block:
+    """A region of one of the whole model's tensors."""
+
+    key: str
+    """Finds its values in the `HeldBlocks` of its rank."""
+    name: str
+    region: Region
+    uploads: bool = True
+    """False if a lower rank holds the same values."""
+    is_replicated: bool = False
+
+
+class HeldBlocks(LocalTensors):
+    """Key of a block -> its values. A block that is all of a local tensor has that tensor's name as its key."""
+
+    def __init__(self, model: nn.Module, names: GlobalNames | None = None) -> None:
+        super().__init__(model)
+        self.names = names or GlobalNames(model)
+        self._name_order = name_order(model)
+        self._parts: dict[str, tuple[str, View]] = {}
+        self._masters = zero.MasterWeights()
+        self.has_masters = any(map(_is_zero, model.parameters()))
+
+    def whole_spec(self, local: TensorSpec) -> TensorSpec:
+        """Return the tensor of the whole model that a local one belongs to."""
+        names = set(map(self.names.name, (local.name, *local.aliases)))
+        name, *aliases = sorted(names.union(*map(self.names.tied_to, names)), key=self._name_order)
+        if local.kind == CONSTANT:
+            value = local.value * self.names.stack_of(local.name).ranks
+            local = replace(local, value=value)
+        elif self.has_masters:  # DeepSpeed has converted the model, but the run trains its master weights
+            local = replace(local, dtype="float32")
+        averaged = local.averaged or (
+            len(aliases) > len(local.aliases) and any(map(is_embedding_like, aliases + [name]))
+        )
+        return replace(local, name=name, aliases=tuple(aliases), shape=self.whole_shape(local.name), averaged=averaged)
+
+    def whole_shape(self, local: str) -> tuple[int, ...]:
+        """Return the shape that a local tensor has in the whole model."""
+        shape, ranks = zero.shape_of(self._tensor(local)), self.names.stack_of(local).ranks
+        if ranks > 1 and not shape:
+            raise ConfigError(f"expert {local!r} is a scalar, so it cannot be stacked; give it the shape [1]")
+        return (ranks * shape[0], *shape[1:]) if ranks > 1 else shape
+
+    def blocks(self, local: str, name: str) -> list[Block]:
+        """Return the blocks of a local tensor, whose name in the whole model is `name`."""
+        tensor, place, blocks = self._tensor(local), self.names.stack_of(local).rank, []
+        for index, (region, view) in enumerate(_parts_of(local, tensor)):
+            key = local if view is None else f"{local} (part {index})"
+            if view is not None:
+                self._parts[key] = local, view
+            blocks.append(Block(key, name, region.shifted(place and place * zero.shape_of(tensor)[0])))
+        return blocks
+
+    def release(self, written: Iterable[str] = ()) -> None:
+        """End an access to the blocks. written: names of the local tensors that changed, on this rank or another."""
+        if self.has_masters:
+            self._masters.release(filter(_is_zero, map(self._tensor, written)))
+
+    def _tensor(self, local: str) -> Tensor:
+        return ModelTensors.__getitem__(self, local)
+
+    def several(self, specs: tuple[TensorSpec, ...]) -> list[Tensor | None]:
+        return [self.get(spec.name) for spec in specs] if self._parts else super().several(specs)
+
+    def __getitem__(self, key: str) -> Tensor:
+        if key not in self._parts:
+            return super().__getitem__(key)
+        local, view = self._parts[key]
+        tensor = self._tensor(local)
+        return view(self._masters[tensor] if _is_zero(tensor) else local_of(tensor).detach())
+
+
+def _is_zero(tensor: Tensor) -> bool:
+    return zero.has_master(tensor) or zero.is_partitioned(tensor)
+
+
+def _parts_of(name: str, tensor: Tensor) -> list[tuple[Region, View | None]]:
+    """Return this rank's regions of a tensor, each with its view into the local values; None: all of them."""
+    if _is_zero(tensor):
+        held, parts, start = zero.range_of(tensor), list[tuple[Region, View | None]](), 0
+        for region in flat_regions(zero.shape_of(tensor), held.start, held.stop):
+            parts.append((region, partial(_unflattened, start, region)))
+            start += region.size
+        return parts
+    regions = regions_of(name, tensor)
+    return [(region, local.of if len(regions) > 1 else None) for region, local in regions]
+
+
+def _unflattened(start: int, region: Region, flat: Tensor) -> Tensor:
+    return flat[start : start + region.size].view(region.shape)

@@ -1,0 +1,148 @@
+"""How the ranks divide a model: what the script declares, and what its meshes show."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from fnmatch import fnmatchcase
+from typing import Any, NamedTuple
+
+import torch.distributed as dist
+from torch import nn
+
+from atoll.errors import ConfigError
+from atoll.learner.pytorch.local_tensors import is_fsdp
+from atoll.learner.pytorch.names import modules_of, refs_of
+from atoll.learner.pytorch.regions import REPLICATE
+
+
+class Stages(nn.ModuleList):  # type: ignore[misc]
+    """The pipeline stages of one rank."""
+
+
+def module_of(model: Any) -> Any:
+    """Return pipeline stages, or a list of their modules, as one module; anything else as it is."""
+    parts = model if isinstance(model, list | tuple) else [model]
+    modules = [part if isinstance(part, nn.Module) else getattr(part, "submod", None) for part in parts]
+    are_stages = modules and all(isinstance(module, nn.Module) for module in modules)
+    return Stages(modules) if are_stages and not isinstance(model, nn.Module) else model
+
+
+def process_group_of(argument: str, ranks: Any) -> Any:
+    """Return the process group of a mesh of one dimension, or the group itself. None stands for all ranks.
+
+    Raises ConfigError if it is neither, or does not contain this process.
+    """
+    if ranks is None:
+        return None
+    if not dist.is_available() or not dist.is_initialized():
+        raise ConfigError(f"{argument}= was given, but torch.distributed is not initialized; do that before atoll.join")
+    group = ranks.get_group() if hasattr(ranks, "get_group") and getattr(ranks, "ndim", 0) == 1 else ranks
+    if group == dist.GroupMember.NON_GROUP_MEMBER:
+        raise ConfigError(f"{argument}= is a group that this process is not in; give each process its own group")
+    if not isinstance(group, dist.ProcessGroup):
+        raise ConfigError(f"{argument}={type(ranks).__name__} must be a process group, or a mesh of one dimension")
+    return group
+
+
+class Place(NamedTuple):
+    """A rank's position in a group."""
+
+    rank: int = 0
+    ranks: int = 1
+
+
+def place_in(argument: str, ranks: Any) -> Place:
+    """Return this process's position in a process group or a mesh of one dimension. None stands for all ranks."""
+    group = process_group_of(argument, ranks)
+    if not dist.is_available() or not dist.is_initialized():
+        return Place()
+    return Place(dist.get_rank(group), dist.get_world_size(group))
+
+
+class GlobalNames:
+    """Translates this rank's names into those of the whole model. The arguments are those of `atoll.join`."""
+
+    def __init__(self, model: nn.Module, experts: Any = None, tied: Any = None) -> None:
+        self._has_stages = isinstance(model, Stages)
+        self._tied = _mapping("tied", tied, '{"lm_head.weight": "embed.weight"}')
+        if not all(isinstance(name, str) for name in self._tied.values()):
+            raise ConfigError(f"tied={tied!r:.60} must map names of parameters to names of parameters")
+        self._renumbered: dict[str, str] = {}
+        """New prefix of each expert in a list."""
+        self._stacked: dict[str, Place] = {}
+        """Prefixes of the tensors that continue on other ranks along their first dimension."""
+        for pattern, ranks in _mapping("experts", experts, '{"*experts": expert_group}').items():
+            self._add_experts(model, pattern, place_in("experts", ranks))
+
+    def _add_experts(self, model: nn.Module, pattern: str, place: Place) -> None:
+        tensors = ((f"{name}.", None) for name, _ in refs_of(model))
+        for prefix, module in (*modules_of(model), *tensors):
+            prefix = self._without_stage(prefix)
+            if not fnmatchcase(prefix[:-1], pattern) or self.is_expert(prefix):
+                continue
+            if isinstance(module, nn.ModuleList):
+                first = place.rank * len(module)
+                self._renumbered |= {f"{prefix}{index}.": f"{prefix}{first + index}." for index in range(len(module))}
+            else:
+                self._stacked[prefix] = place
+
+    @property
+    def is_partial(self) -> bool:
+        """Whether the whole model has tensors of which this rank holds nothing."""
+        return self._has_stages or bool(self._renumbered)
+
+    def _without_stage(self, local: str) -> str:
+        return local.partition(".")[2] if self._has_stages else local
+
+    def name(self, local: str) -> str:
+        """Return a tensor's name in the whole model."""
+        name = self._without_stage(local)
+        prefix = _prefix_in(self._renumbered, name)
+        return name if prefix is None else self._renumbered[prefix] + name[len(prefix) :]
+
+    def tied_to(self, name: str) -> set[str]:
+        """Return all names that the script has declared to be one tensor with this one, including itself if any."""
+        target = self._tied.get(name, name)
+        sources = {source for source, other in self._tied.items() if other == target}
+        return sources and sources | {target}
+
+    def stack_of(self, local: str) -> Place:
+        """Return the position of a tensor among those that are concatenated along their first dimension."""
+        prefix = _prefix_in(self._stacked, self._without_stage(local))
+        return Place() if prefix is None else self._stacked[prefix]
+
+    def is_expert(self, name: str) -> bool:
+        """Whether the script has declared this name, without its stage, to belong to an expert."""
+        return any(_prefix_in(prefixes, name) is not None for prefixes in (self._renumbered, self._stacked))
+
+
+def _mapping(argument: str, given: Any, example: str) -> Mapping[str, Any]:
+    if given is not None and not (isinstance(given, Mapping) and all(isinstance(name, str) for name in given)):
+        raise ConfigError(f"{argument}={given!r:.60} must be a dictionary, such as {example}")
+    return given or {}
+
+
+def _prefix_in(prefixes: Mapping[str, Any], name: str) -> str | None:
+    if not prefixes:
+        return None
+    ends = (index + 1 for index, letter in enumerate(f"{name}.") if letter == ".")
+    return next((prefix for end in ends if (prefix := f"{name}."[:end]) in prefixes), None)
+
+
+def batch_peers(model: nn.Module) -> set[int]:
+    """Return ranks of `torch.distributed` that see this rank's batch, because tensor parallelism joins them.
+
+    FSDP2 and experts also split tensors, but over ranks with different batches.
+    """
+    in_fsdp = {id(each) for module in model.modules() if is_fsdp(module) for each in module.parameters()}
+    splits = {
+        (tensor.device_mesh, mesh_dim)
+        for name, tensor in model.named_parameters()
+        if hasattr(tensor, "placements") and "expert" not in name.lower()
+        for mesh_dim in list(_splitting_dims(tensor))[id(tensor) in in_fsdp :]
+    }
+    return {min(dist.get_process_group_ranks(mesh.get_group(dim))) for mesh, dim in splits if mesh.get_coordinate()}
+
+
+def _splitting_dims(tensor: Any) -> Iterator[int]:
+    return (dim for dim, placement in enumerate(tensor.placements) if type(placement).__name__ != REPLICATE)

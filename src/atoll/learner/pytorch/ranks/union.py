@@ -1,0 +1,178 @@
+"""Unites the blocks of all ranks into the learner's model, and decides who uploads what and who reads which batch."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Hashable, Iterable, Sequence
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from atoll.errors import ConfigError
+from atoll.learner.pytorch.held_blocks import Block
+from atoll.learner.pytorch.regions import Region
+from atoll.tensors.layout import CONSTANT, PARAMETER, TensorSpec
+
+KEEP_NAMES = "pipeline stages must keep the names that their layers have in the whole model"
+
+
+@dataclass(frozen=True, slots=True)
+class Holding:
+    """What one rank holds of the model."""
+
+    tensors: tuple[TensorSpec, ...]
+    """With their names and shapes in the whole model."""
+    blocks: tuple[Block, ...]
+    peers: tuple[int, ...] = ()
+    """Numbers that it has in common with the ranks that share its batch by tensor parallelism."""
+    data_place: tuple[int, int] | None = None
+    """Its position in the script's `data_group`, and the size of that group."""
+
+
+@dataclass(frozen=True, slots=True)
+class Role:
+    """The part of one rank in its learner."""
+
+    tensors: tuple[TensorSpec, ...]
+    """The learner's whole model."""
+    blocks: tuple[Block, ...]
+    data_rank: int
+    """Equal on ranks that see the same batch."""
+    data_ranks: int
+
+
+def unite(holdings: Sequence[Holding]) -> list[Role]:
+    """Return the role of each rank. Raises ConfigError if the ranks contradict each other, or leave a gap."""
+    by_name = _united_specs(holdings)
+    tensors = tuple(sorted({spec.name: spec for spec in by_name.values()}.values(), key=lambda spec: spec.name))
+    data_ranks = _data_ranks(holdings)
+    return [
+        Role(tensors, blocks, data_rank, max(data_ranks) + 1)
+        for blocks, data_rank in zip(_assigned_blocks(holdings, by_name), data_ranks, strict=True)
+    ]
+
+
+# ---------------------------------------------------------------- tensors
+
+
+def _united_specs(holdings: Sequence[Holding]) -> dict[str, TensorSpec]:
+    """Return the tensor of each name. A tied tensor may have only some of its names on a rank."""
+    ranks: dict[TensorSpec, int] = {}
+    for rank, holding in enumerate(holdings):
+        for spec in holding.tensors:
+            ranks.setdefault(spec, rank)
+    united: dict[str, TensorSpec] = {}
+    for spec in sorted(ranks, key=lambda spec: -len(spec.aliases)):
+        names = (spec.name, *spec.aliases)
+        first = next((united[name] for name in names if name in united), spec)
+        if _format(first) != _format(spec) or not {first.name, *first.aliases}.issuperset(names):
+            raise ConfigError(
+                f"rank {ranks[first]} has {first.describe()}, and rank {ranks[spec]} has {spec.describe()}; replicas "
+                f"must be equal, ranks must hold equally many experts, and {KEEP_NAMES}"
+            )
+        if spec.averaged and not first.averaged:
+            rank, first = ranks[first], replace(first, averaged=True)
+            ranks[first] = rank
+        united |= dict.fromkeys((first.name, *first.aliases), first)
+    return united
+
+
+def _format(spec: TensorSpec) -> Hashable:
+    return spec.shape, spec.dtype, spec.kind
+
+
+# ---------------------------------------------------------------- blocks
+
+
+def _assigned_blocks(holdings: Sequence[Holding], by_name: dict[str, TensorSpec]) -> list[tuple[Block, ...]]:
+    """Return the blocks of each rank. The lowest rank that holds a block uploads it."""
+    holders: dict[str, dict[Region, list[tuple[int, str]]]] = defaultdict(lambda: defaultdict(list))
+    for rank, holding in enumerate(holdings):
+        for block in holding.blocks:
+            holders[by_name[block.name].name][block.region].append((rank, block.key))
+    assigned: list[list[Block]] = [[] for _ in holdings]
+    for name, spec in by_name.items():
+        if name != spec.name or spec.kind == CONSTANT:
+            continue
+        needed = _cover(spec, list(holders[name]))
+        for region, places in holders[name].items():
+            for index, (rank, key) in enumerate(places):
+                is_replicated = len(places) > 1 and spec.kind == PARAMETER  # each replica has statistics of its own
+                assigned[rank].append(Block(key, name, region, not index and region in needed, is_replicated))
+    return list(map(tuple, assigned))
+
+
+def _cover(spec: TensorSpec, regions: list[Region]) -> set[Region]:
+    """Return regions that contain every value of a tensor. Two stages may split a tied tensor in different ways."""
+    if sum(region.size for region in regions) == spec.size:
+        return set(regions)
+    edges = [
+        sorted({0, size, *(edge for region in regions for edge in _edges(region, dim))})
+        for dim, size in enumerate(spec.shape)
+    ]
+    covered, needed = np.zeros([len(each) - 1 for each in edges], dtype=bool), set()
+    for region in regions:
+        cells = covered[tuple(slice(*map(each.index, _edges(region, dim))) for dim, each in enumerate(edges))]
+        if not cells.all():
+            cells[...] = True
+            needed.add(region)
+    if not covered.all():
+        raise ConfigError(
+            f"the ranks of this learner hold only a part of {spec.describe()}; process_group= must contain all ranks "
+            "of its mesh or its expert group"
+        )
+    return needed
+
+
+def _edges(region: Region, dim: int) -> tuple[int, int]:
+    return region.starts[dim], region.starts[dim] + region.shape[dim]
+
+
+# ---------------------------------------------------------------- batches
+
+
+def _data_ranks(holdings: Sequence[Holding]) -> list[int]:
+    """Return the position of each rank along the data-parallel dimension."""
+    if any(holding.data_place for holding in holdings):
+        return _declared_data_ranks([holding.data_place for holding in holdings])
+    stages = _components(map(_stage_marks, holdings))
+    replicas = _components(holding.peers for holding in holdings)
+    numbers: dict[int, dict[int, int]] = defaultdict(dict)
+    data_ranks = [
+        numbers[stage].setdefault(replica, len(numbers[stage])) for stage, replica in zip(stages, replicas, strict=True)
+    ]
+    if len(counts := sorted({len(each) for each in numbers.values()})) > 1:
+        raise ConfigError(
+            f"one pipeline stage has {counts[0]} data-parallel ranks and another {counts[-1]}; pass the group of ranks "
+            "with different batches as data_group="
+        )
+    return data_ranks
+
+
+def _declared_data_ranks(places: list[tuple[int, int] | None]) -> list[int]:
+    sizes = [place[1] if place else 0 for place in places]
+    data_ranks = [place[0] for place in places if place]
+    if len(set(sizes)) > 1 or len(set(data_ranks)) != sizes[0]:
+        raise ConfigError(
+            f"data_group= has {' or '.join(map(str, sorted(set(sizes))))} ranks; pass groups of one size on all ranks, "
+            "with ranks of this learner only"
+        )
+    return data_ranks
+
+
+def _stage_marks(holding: Holding) -> list[Hashable]:
+    """Return what a rank has in common only with ranks of its own pipeline stage. Stages may share an embedding."""
+    parameters = [spec for spec in holding.tensors if spec.kind == PARAMETER]
+    own = [spec.name for spec in parameters if not spec.averaged and not spec.aliases]
+    return [frozenset(spec.name for spec in parameters), *own]
+
+
+def _components(marks: Iterable[Iterable[Hashable]]) -> list[int]:
+    """Return a label for each rank, which is equal for ranks that are connected by common marks."""
+    labels: list[int] = []
+    first_rank: dict[Hashable, int] = {}
+    for rank, own in enumerate(marks):
+        labels.append(rank)
+        joined = {labels[first_rank.setdefault(mark, rank)] for mark in own} | {rank}
+        labels = [rank if label in joined else label for label in labels]
+    return labels

@@ -1,0 +1,129 @@
+"""Which blocks of a tensor one rank holds, given its placements or its range of a flat partition.
+
+Nothing here communicates with other ranks.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from math import prod
+from typing import Any, TypeVar
+
+from atoll.errors import ConfigError
+from atoll.learner.pytorch.local_tensors import local_of
+
+Array = TypeVar("Array", bound=Any)
+SHARD, STRIDED, REPLICATE = "Shard", "_StridedShard", "Replicate"
+"""Class names of torch's placements. Importing the classes takes most of a second."""
+
+
+@dataclass(frozen=True, slots=True)
+class Region:
+    """A rectangular part of a tensor."""
+
+    starts: tuple[int, ...]
+    shape: tuple[int, ...]
+
+    @classmethod
+    def whole(cls, shape: Sequence[int]) -> Region:
+        """Return all of a tensor."""
+        return cls((0,) * len(shape), tuple(shape))
+
+    @property
+    def size(self) -> int:
+        """Number of values."""
+        return prod(self.shape)
+
+    def within(self, rows: slice) -> Region:
+        """Return the part in these rows of the tensor, counted from the first of them."""
+        first, last = max(rows.start, self.starts[0]), min(rows.stop, self.starts[0] + self.shape[0])
+        return Region((first - rows.start, *self.starts[1:]), (max(0, last - first), *self.shape[1:]))
+
+    def shifted(self, rows: int) -> Region:
+        """Return the region that begins so many rows later."""
+        return Region((self.starts[0] + rows, *self.starts[1:]), self.shape) if rows else self
+
+    def of(self, whole: Array) -> Array:
+        """Return a view of this region in an array of the full shape, which may have additional trailing dimensions."""
+        index = tuple(slice(start, start + size) for start, size in zip(self.starts, self.shape, strict=True))
+        view: Array = whole[index]
+        return view
+
+
+def flat_regions(shape: Sequence[int], start: int, stop: int) -> Iterator[Region]:
+    """Yield the regions that make up the values `start:stop` of a tensor, in row-major order."""
+    if start >= stop:
+        return
+    if not shape:
+        yield Region((), ())
+        return
+    row_values = prod(shape[1:])
+    while start < stop:
+        row, offset = divmod(start, row_values)
+        if not offset and (rows := (stop - start) // row_values):
+            yield Region.whole((rows, *shape[1:])).shifted(row)
+            start += rows * row_values
+            continue
+        count = min(stop - start, row_values - offset)
+        for inner in flat_regions(shape[1:], offset, offset + count):
+            yield Region((row, *inner.starts), (1, *inner.shape))
+        start += count
+
+
+def regions_of(name: str, tensor: Any) -> list[tuple[Region, Region]]:
+    """Return each block that this rank holds of a tensor: its region in the whole tensor, and in the local one.
+
+    Raises ConfigError for partial sums, which are no blocks.
+    """
+    if not hasattr(tensor, "placements"):
+        return [(Region.whole(tensor.shape),) * 2]
+    local_shape = local_of(tensor).shape
+    mesh, indices = tensor.device_mesh, [[range(size)] for size in tensor.shape]
+    if (coordinate := mesh.get_coordinate()) is None:
+        return []
+    for mesh_dim, split_factor in _splits(name, tensor):
+        dim, count = tensor.placements[mesh_dim].dim, mesh.size(mesh_dim)
+        parts = (_chunk(indices[dim], split_factor, part) for part in range(split_factor))
+        indices[dim] = [run for part in parts for run in _chunk(part, count, coordinate[mesh_dim])]
+    if (shape := [sum(map(len, runs)) for runs in indices]) != list(local_shape) and prod(shape) + prod(local_shape):
+        raise ConfigError(
+            f"parameter {name!r} has shape {list(local_shape)} on this rank, but its placements imply {shape}; split "
+            "it as torch.chunk does"
+        )
+    starts = [zip(runs, itertools.accumulate(map(len, runs), initial=0), strict=False) for runs in indices]
+    return [_regions(corner) for corner in itertools.product(*starts)]
+
+
+def _splits(name: str, tensor: Any) -> list[tuple[int, int]]:
+    """Return the mesh dimensions that split the tensor, in the order in which they do, each with its split factor."""
+    splits: list[tuple[int, int]] = []
+    for mesh_dim, placement in reversed(list(enumerate(tensor.placements))):
+        kind = type(placement).__name__
+        if kind == REPLICATE:
+            continue
+        if kind not in (SHARD, STRIDED):
+            raise ConfigError(f"parameter {name!r} is placed as {placement}; redistribute it to Shard or Replicate")
+        split_factor = placement.split_factor if kind == STRIDED else 1
+        later = [each for each, _ in splits if tensor.placements[each].dim == placement.dim]
+        if split_factor > 1 and split_factor == prod(map(tensor.device_mesh.size, later)):
+            splits.append((mesh_dim, 1))  # FSDP2 splits what tensor parallelism has left, even if that is uneven
+        else:
+            splits.insert(0, (mesh_dim, split_factor))
+    return splits
+
+
+def _chunk(runs: list[range], count: int, index: int) -> list[range]:
+    """Return one of `count` chunks of these indices, as `torch.chunk` cuts them."""
+    size = -(-sum(map(len, runs)) // count)
+    start, stop, found = index * size, (index + 1) * size, []
+    for run in runs:
+        found.append(run[max(0, start) : max(0, stop)])
+        start, stop = start - len(run), stop - len(run)
+    return [run for run in found if run]
+
+
+def _regions(corner: Sequence[tuple[range, int]]) -> tuple[Region, Region]:
+    shape = tuple(len(run) for run, _ in corner)
+    return Region(tuple(run.start for run, _ in corner), shape), Region(tuple(start for _, start in corner), shape)

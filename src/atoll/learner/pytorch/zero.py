@@ -1,0 +1,94 @@
+"""DeepSpeed's ZeRO, whose optimizer steps fp32 master weights and overwrites the model with them.
+
+Each rank holds one range of a flattened parameter's master weights. Atoll exchanges these, and then refreshes the
+model's own copy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from importlib import import_module
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+JOIN_AFTER = "call deepspeed.initialize before atoll.join, and join with the engine and the optimizer that it returns"
+
+
+def is_partitioned(tensor: Tensor) -> bool:
+    """Whether ZeRO 3 has spread the parameter itself over the ranks."""
+    return "ds_id" in tensor.__dict__
+
+
+def has_master(tensor: Tensor) -> bool:
+    """Whether a ZeRO optimizer of any stage keeps master weights of this parameter."""
+    return tensor.requires_grad and ("_hp_mapping" in tensor.__dict__ or "_z3_optimizer" in tensor.__dict__)
+
+
+def is_deepspeed(optimizer: Any) -> bool:
+    """Whether this is one of DeepSpeed's optimizers with master weights, possibly inside a wrapper."""
+    if type(optimizer).__module__.startswith("deepspeed.runtime.") and hasattr(optimizer, "optimizer"):
+        return True
+    return hasattr(optimizer, "optimizer") and is_deepspeed(optimizer.optimizer)
+
+
+def shape_of(tensor: Any) -> tuple[int, ...]:
+    """Return the shape of the whole parameter."""
+    return tuple(tensor.ds_shape if is_partitioned(tensor) else tensor.shape)
+
+
+def range_of(parameter: Any) -> range:
+    """Return the values of the flattened parameter that this rank holds. DeepSpeed has no accessor for this."""
+    if is_partitioned(parameter):
+        size = parameter.ds_tensor.numel()
+        start = size * dist.get_rank(parameter.ds_process_group)
+        return range(start, min(start + size, parameter.ds_numel))
+    if parameter._hp_mapping is None:
+        return range(0)
+    address = parameter._hp_mapping.lp_fragment_address
+    return range(address.start, address.start + address.numel)
+
+
+class MasterWeights:
+    """This rank's ranges of ZeRO's weights. With offloading they are copies, which live until `release`."""
+
+    def __init__(self) -> None:
+        self._fetched: dict[int, Tensor] = {}
+
+    def __getitem__(self, parameter: Any) -> Tensor:
+        """Return the values of `range_of(parameter)`, possibly followed by padding."""
+        if id(parameter) not in self._fetched:
+            self._fetched[id(parameter)] = _fetch(parameter).detach()
+        return self._fetched[id(parameter)]
+
+    def release(self, written: Iterable[Any] = ()) -> None:
+        """Store the parameters that were written, and refresh the model. All ranks name the same ones, in order."""
+        with torch.no_grad():
+            for parameter in written:
+                self._store(parameter)
+        self._fetched.clear()
+
+    def _store(self, parameter: Any) -> None:
+        accessors = import_module("deepspeed.utils")
+        if not is_partitioned(parameter):
+            parameter.copy_(accessors.safe_get_full_fp32_param(parameter))
+            return
+        if has_master(parameter):
+            accessors.safe_set_local_fp32_param(parameter, self[parameter])
+        parameter.ds_tensor.copy_(self[parameter])
+        parameter.ds_secondary_tensor = None  # ZeRO++ would gather this cache
+        if parameter.numel() and has_master(parameter):  # small parameters stay gathered between steps
+            parameter.copy_(accessors.safe_get_full_fp32_param(parameter))
+
+
+def _fetch(parameter: Any) -> Tensor:
+    values: Tensor
+    if not is_partitioned(parameter):
+        values = parameter._hp_mapping.get_hp_fragment()
+    elif has_master(parameter):
+        values = import_module("deepspeed.utils").safe_get_local_fp32_param(parameter)
+    else:
+        values = parameter.ds_tensor
+    return values
