@@ -512,7 +512,9 @@ def redo_merges(run):
 
 
 def check_model(run, fragments):
-    tensors, _ = read_tensors(run.dir / "model/model.safetensors")
+    index = run.dir / "model/model.safetensors.index.json"
+    files = set(json.loads(index.read_text())["weight_map"].values()) if index.exists() else ["model.safetensors"]
+    tensors = {name: tensor for file in files for name, tensor in read_tensors(run.dir / "model" / file)[0].items()}
     manifest = json.loads((run.dir / "model/manifest.json").read_text())
     floats = sum(tensor.numel() for tensor in tensors.values() if tensor.is_floating_point())
     must(floats == sum(ends[-1] for ends in run.cuts), "model/ has other tensors than the layout")

@@ -145,7 +145,7 @@ def follow(options: FourSites, folder: Path, hub: subprocess.Popen[str]) -> tupl
             killed = True
         if len(models) <= share * CURVE_POINTS < CURVE_POINTS:
             with suppress(NothingMergedError, OvertakenError):
-                models[time.monotonic()] = write_merged(folder, reader.read())
+                models[time.monotonic()] = reader.read(lambda model: write_merged(folder, model)).path
         time.sleep(0.1)
     return began_s, models
 

@@ -18,6 +18,7 @@ from tests.end_to_end.test_restart import merged_slots, nothing_counts_twice
 from tests.launcher.looking import pulled
 from tests.ports import free_port
 from tests.relay import Relay
+from tests.storage.fake_run import exported
 from tests.tapes import audit
 from tests.waiting import wait_for
 
@@ -40,8 +41,8 @@ def test_two_shards__have_a_part_of_every_fragment__and_the_syncer_has_none(star
     nothing_counts_twice(run)
     counts_add_up(run)
     found = load_file(run / "model" / "model.safetensors")
-    merged = MergedReader(run).read()
-    assert all(np.array_equal(found[name], tensor) for name, tensor in merged.tensors.items())
+    _, merged = MergedReader(run).read(exported)
+    assert all(np.array_equal(found[name], tensor) for name, tensor in merged.items())
     sizes = [sum(path.stat().st_size for path in run.glob(f"checkpoints/*/*-{n}.safetensors")) for n in "01"]
     assert 0.8 < sizes[0] / sizes[1] < 1.25
 
@@ -99,7 +100,7 @@ def test_observers__get_the_model_of_one_instant_from_all_shards__past_the_synce
     assert 0 < relay.moved_bytes < WIDE * WIDE, "a fragment has four times as many bytes"
     relay.close()
     assert again.slot >= model.slot
-    assert {name: tensor.shape for name, tensor in model.tensors.items()} == {
+    assert {name: tensor.shape for name, tensor in exported(again)[1].items()} == {
         f"{index}.{kind}": (WIDE, WIDE)[: 2 - (kind == "bias")] for index in range(4) for kind in ("weight", "bias")
     }
 
@@ -133,4 +134,4 @@ def test_shards_with_disks_of_their_own__leave_a_model_once_their_files_are_toge
     assert [each.wait() for each in (learner, syncer, *shards)] == [0] * 4
     for number in range(2):
         shutil.copytree(tmp_path / f"far{number}" / "checkpoints", run / "checkpoints", dirs_exist_ok=True)
-    assert not MergedReader(run).read().damage
+    assert not MergedReader(run).read(exported)[0].damage

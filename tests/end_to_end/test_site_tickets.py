@@ -75,7 +75,7 @@ def test_sites__during_a_run(start, start_atoll, ticket, tmp_path: Path, shards:
     own, run_id = SessionId("a@evil", goes.expect("joined")["generation"]), access_to(good).run_id
     wait_for(lambda: any(len(line.merged) == 2 for line in merges(run)), "a merge of both sites")
 
-    assert pulled(NetworkReader(guest))[0].tensors
+    assert pulled(NetworkReader(guest))[0].versions
     assert first_answer(Endpoint(access_to(guest)), "Control/Session", b"") is DENIED
     assert first_answer(Endpoint(access_to(evil)), "Control/Shard", b"") in (DENIED, grpc.StatusCode.UNIMPLEMENTED)
     for name in ("a@good", "a"):

@@ -50,7 +50,7 @@ def test_run__with_tls__is_encrypted_everywhere(start, tmp_path, monkeypatch, sh
     monkeypatch.setenv(CREDENTIALS, environ[CREDENTIALS])
     a.expect("step", lambda line: line["n"] > 8)
     b.expect("step", lambda line: line["n"] > 8)
-    assert pulled(NetworkReader(address))[0].tensors
+    assert pulled(NetworkReader(address))[0].versions
     ask_to_stop(run)  # a run of a fixed length could end during the read
     assert a.expect("done")["hash"] == b.expect("done")["hash"]
     assert [each.wait() for each in (a, b, syncer, *far)] == [0] * (3 + len(far))

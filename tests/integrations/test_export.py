@@ -19,7 +19,10 @@ from transformers import (
 from atoll.cli.export import Reading
 from atoll.cli.main import main
 from atoll.errors import RunError
+from atoll.learner.pytorch.flat import gather
 from atoll.learner.pytorch.names import ModelTensors, specs_of
+from atoll.protocol.messages import Version
+from atoll.storage.final_model import FinalFragment, export_model
 from atoll.storage.initial_model import check_fits
 from atoll.storage.merged_model import MergedModel
 from atoll.tensors.layout import make_layout
@@ -109,16 +112,30 @@ def test_what_cannot_be_exported(tmp_path: Path, capsys) -> None:
 def test_a_run_in_progress(tmp_path: Path, monkeypatch, options: list[str], folder: str) -> None:
     def reading(slot: int) -> Reading:
         model = tiny_gpt2(slot)
-        tensors = {spec.name: ModelTensors(model)[spec.name].detach().numpy() for spec in specs_of(model)}
-        return Reading(MergedModel("r", slot, (), str(slot), "", tensors, {}), over=slot == 2)
+        layout = make_layout(specs_of(model), 1)
+        data = gather(ModelTensors(model), layout.fragments[0]).numpy().data.cast("B")
+        return Reading.of(MergedModel("r", slot, (Version(1, slot),), layout, "fp32", lambda _: data), over=slot == 2)
 
     readings = [reading(1), reading(2)] if options else [reading(2)]
-    monkeypatch.setattr("atoll.cli.export.source_of", lambda where: Mock(next=Mock(side_effect=readings)))
+    monkeypatch.setattr("atoll.cli.export.source_of", lambda where, scratch: Mock(next=Mock(side_effect=readings)))
     monkeypatch.chdir(tmp_path)
     tiny_gpt2(0).save_pretrained("like")
     assert main(["export", "--like", "like", "--to", "out", *options]) == 0
     assert list(tmp_path.glob("out/**/config.json")) == [tmp_path / folder / "config.json"]
     assert_exported(tiny_gpt2(2), tmp_path, folder)
+
+
+def test_a_sharded_final_model__is_read_by_from_pretrained_and_by_like(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("atoll.storage.model_writer.FILE_BYTES_MAX", 10_000)
+    model, folder = tiny_gpt2(1), tmp_path / "model"
+    layout = make_layout(specs_of(model), 3)
+    finals = [FinalFragment(Version(1, 1), gather(ModelTensors(model), each).numpy(), "") for each in layout.fragments]
+    assert export_model(folder, "r", layout, finals) == folder
+    tiny_gpt2(0).save_pretrained(tmp_path / "like")
+    assert main(["export", str(folder), "--like", str(tmp_path / "like"), "--to", str(tmp_path / "out")]) == 0
+    assert_exported(model, tmp_path)
+    model.config.save_pretrained(folder)
+    assert_exported(model, tmp_path, "model")
 
 
 def test_init__a_model_whose_tensors_were_renamed(tmp_path: Path) -> None:

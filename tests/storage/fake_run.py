@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
+import numpy as np
 import torch
 
 from atoll.common.bucket import Location
@@ -14,7 +16,7 @@ from atoll.storage import run_directory
 from atoll.storage.checkpoint_files import Tensors, file_of, write_tensors
 from atoll.storage.data_ledger import DataLedger
 from atoll.storage.data_state import NO_DATA
-from atoll.storage.merged_model import MergedReader
+from atoll.storage.merged_model import MergedModel, MergedReader, write_merged
 from atoll.storage.records import (
     Checkpoint,
     CheckpointLine,
@@ -25,6 +27,7 @@ from atoll.storage.records import (
     checkpoint_name,
 )
 from atoll.storage.tape import Tape
+from atoll.storage.weight_files import open_weights
 from atoll.tensors.layout import Layout, TensorSpec, make_layout
 
 SPECS = (
@@ -45,6 +48,17 @@ def spoil(path: Path, at: int = -3) -> None:
     data = bytearray(path.read_bytes())
     data[at] ^= 1
     path.write_bytes(data)
+
+
+def tensors_in(path: Path) -> dict[str, np.ndarray]:
+    with open_weights(path) as weights:
+        return {name: weights.get_tensor(name) for name in weights.names()}
+
+
+def exported(model: MergedModel) -> tuple[MergedModel, dict[str, np.ndarray]]:
+    """Return a model and the tensors that an export writes."""
+    with TemporaryDirectory() as folder:
+        return model, tensors_in(write_merged(Path(folder), model).path)
 
 
 class FakeRun:
@@ -97,5 +111,5 @@ class FakeRun:
 
     def slots(self) -> list[int]:
         """Return the slot whose values each fragment of the run's model has."""
-        tensors = MergedReader(self.path).read().tensors
+        _, tensors = MergedReader(self.path).read(exported)
         return [int(tensors[fragment.tensors[0].name].flat[0]) for fragment in self.layout.fragments]

@@ -17,7 +17,7 @@ from atoll.storage.records import PhaseLine
 from atoll.storage.tape import newest_file
 from atoll.tensors.layout import TensorSpec, make_layout
 from tests.reference.codec import decode, encode
-from tests.storage.fake_run import FRAGMENTS, SPECS, FakeRun, spoil
+from tests.storage.fake_run import FRAGMENTS, SPECS, FakeRun, exported, spoil
 
 
 @pytest.fixture
@@ -32,10 +32,10 @@ def slots(model: merged_model.MergedModel) -> list[int]:
 def test_read__after_each_slot__has_every_fragment_at_its_newest(run) -> None:
     run.begin(0)
     reader = merged_model.MergedReader(run.path)
-    assert reader.read().slot == 0
+    assert reader.read(exported)[0].slot == 0
     for slot in range(1, 9):
         run.commit(slot)
-        model = reader.read()
+        model, _ = reader.read(exported)
         assert (model.slot, model.run_id) == (slot, "r")
         assert slots(model) == [max((t for t in range(1, slot + 1) if t % FRAGMENTS == p), default=0) for p in range(3)]
         assert reader.versions() == model.versions
@@ -43,28 +43,27 @@ def test_read__after_each_slot__has_every_fragment_at_its_newest(run) -> None:
 
 def test_read__has_the_models_names_shapes_and_dtypes_and_the_published_bits(run) -> None:
     run.begin(5)
-    model = merged_model.MergedReader(run.path).read()
-    assert {name: (tuple(t.shape), getattr(torch, t.dtype.name)) for name, t in model.tensors.items()} == {
+    model, tensors = merged_model.MergedReader(run.path).read(exported)
+    assert {name: (tuple(t.shape), getattr(torch, t.dtype.name)) for name, t in tensors.items()} == {
         "a": ((2, 3), torch.float32),
         "b": ((5,), torch.bfloat16),
         "c": ((4,), torch.float32),
     }
-    assert model.aliases == {"c": ("d",)}
     for fragment, version in zip(run.layout.fragments, model.versions, strict=True):
         published = decode(encode(run.theta(fragment.index, version.n), "bf16"), "bf16", fragment.size)
         assert torch.equal(
-            torch.cat([torch.from_numpy(model.tensors[t.name].astype("f4")).flatten() for t in fragment.tensors]),
+            torch.cat([torch.from_numpy(tensors[t.name].astype("f4")).flatten() for t in fragment.tensors]),
             published,
         )
     exact = FakeRun(run.path.parent / "exact", payload="fp32")
     exact.begin(5)
-    assert merged_model.MergedReader(exact.path).read().hash != model.hash
+    assert merged_model.MergedReader(exact.path).read(merged_model.hash_of) != merged_model.hash_of(model)
 
 
 def test_read__leaves_the_directory_as_it_was(run) -> None:
     run.begin(4)
     before = {path: path.stat().st_mtime_ns for path in run.path.rglob("*")}
-    merged_model.MergedReader(run.path).read()
+    merged_model.MergedReader(run.path).read(exported)
     assert {path: path.stat().st_mtime_ns for path in run.path.rglob("*")} == before
 
 
@@ -89,16 +88,16 @@ def test_read__a_damaged_checkpoint__is_skipped_for_the_one_before(run) -> None:
     whole = newest.read_bytes()
     for damaged in (whole[:-1], whole[:100], b"", whole[:-1] + b"?", b"\xff" * len(whole), None):
         newest.unlink() if damaged is None else newest.write_bytes(damaged)
-        model = reader.read()
+        model, _ = reader.read(exported)
         assert (model.slot, slots(model)) == (5, [3, 4, 5])
         (damage,) = model.damage
         assert f"the checkpoint of slot 6 is skipped: {newest}" in damage
     newest.write_bytes(whole)
-    assert (reader.read().damage, load_file(newest).keys()) == ((), {"theta"})
+    assert (reader.read(exported)[0].damage, load_file(newest).keys()) == ((), {"theta"})
     for slot in range(7):
         spoil(run.file(slot))
     with pytest.raises(RunError, match="has no intact checkpoint"):
-        reader.read()
+        reader.read(exported)
 
 
 def test_read__files_without_a_line__are_void(run) -> None:
@@ -112,14 +111,14 @@ def test_read__of_what_is_no_run_or_has_nothing_yet__says_so(run, tmp_path) -> N
     with pytest.raises(RunError, match=r"holds no run: run\.toml is missing; give the directory"):
         merged_model.MergedReader(tmp_path)
     with pytest.raises(NothingMergedError, match=r"nothing is merged yet .*: it has no version 0"):
-        merged_model.MergedReader(run.path).read()
+        merged_model.MergedReader(run.path).read(exported)
     run.begin(0)
     (run.path / "layout.json").unlink()
     with pytest.raises(RunError, match=r"layout\.json is missing"):
-        merged_model.MergedReader(run.path).read()
+        merged_model.MergedReader(run.path).read(exported)
     run_directory.open_rundir(tmp_path / "new", "r")
     with pytest.raises(NothingMergedError, match="nothing is merged yet"):
-        merged_model.MergedReader(tmp_path / "new").read()
+        merged_model.MergedReader(tmp_path / "new").read(exported)
 
 
 def test_read__of_another_layout__says_so(run) -> None:
@@ -127,14 +126,14 @@ def test_read__of_another_layout__says_so(run) -> None:
     other = make_layout((TensorSpec("a", (9,), "float32"), TensorSpec("b", (9,), "float32"), SPECS[2]), FRAGMENTS)
     run_directory.RunDir(run.path, "r").write_layout(other)
     with pytest.raises(RunError, match="no intact checkpoint"):
-        merged_model.MergedReader(run.path).read()
+        merged_model.MergedReader(run.path).read(exported)
     file = run.path / "layout.json"
     file.write_text(file.read_text().replace('"a"', '"z"'))
     with pytest.raises(RunError, match="fingerprint does not match"):
-        merged_model.MergedReader(run.path).read()
+        merged_model.MergedReader(run.path).read(exported)
     file.write_text("{")
     with pytest.raises(RunError, match=r"layout\.json cannot be read"):
-        merged_model.MergedReader(run.path).read()
+        merged_model.MergedReader(run.path).read(exported)
 
 
 @pytest.mark.parametrize("damage", ["", "run_id = 'r'", "run_id = 'r'\npayload = 'fp7'", "payload = 'bf16'"])
@@ -142,7 +141,7 @@ def test_read__of_damaged_settings__says_so(run, damage) -> None:
     run.begin(2)
     run.path.joinpath("run.toml").write_text(damage)
     with pytest.raises(RunError, match=r"run\.toml is damaged.*restore it"):
-        merged_model.MergedReader(run.path).read()
+        merged_model.MergedReader(run.path).read(exported)
 
 
 @pytest.mark.parametrize("phase", ["running", "over"])
@@ -159,22 +158,21 @@ def test_over__once_its_syncer_has_ended__and_ended_only_if_it_was_not_paused(ru
 
 def test_written__is_a_model_file_that_says_what_it_is(run, tmp_path) -> None:
     run.begin(4)
-    model = merged_model.MergedReader(run.path).read()
+    model, tensors = merged_model.MergedReader(run.path).read(exported)
     to = tmp_path / "to"
     to.mkdir()
     assert merged_model.newest_written(to) is None
-    path = merged_model.write_merged(to, model)
+    path, model_hash = merged_model.write_merged(to, model)
     assert path == to / "model-00000004.safetensors"
     assert os.listdir(to) == [path.name]
     loaded = load_file(path)
-    assert loaded.keys() == model.tensors.keys()
-    assert all(
-        loaded[name].view(torch.uint8).numpy().tobytes() == tensor.tobytes() for name, tensor in model.tensors.items()
-    )
+    assert loaded.keys() == tensors.keys()
+    assert all(loaded[name].view(torch.uint8).numpy().tobytes() == tensor.tobytes() for name, tensor in tensors.items())
     with safe_open(path, framework="pt") as file:
         metadata = file.metadata()
     assert metadata["slot"] == "4"
-    assert metadata["hash"] == model.hash
+    assert metadata["hash"] == model_hash == merged_model.hash_of(model)
+    assert json.loads(metadata["aliases"]) == {"c": ["d"]}
     assert metadata["run_id"] == "r"
     assert json.loads(metadata["versions"]) == [[1, 3], [1, 4], [1, 2]]
     (to / "model-00000009.safetensors").write_bytes(b"not ours")

@@ -19,7 +19,7 @@ from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Version
 from atoll.storage.final_model import FinalFragment, export_model
 from atoll.storage.initial_model import check_fits, load_fragment
-from atoll.storage.merged_model import MergedFragment, assemble
+from atoll.storage.merged_model import MergedModel, write_merged
 from atoll.tensors.layout import TensorSpec, fragments_of, make_layout
 
 SHAPE, V0 = (1001, 300), Version(1, 0)
@@ -42,9 +42,9 @@ def test_files__hold_the_whole_tensor(tmp_path: Path) -> None:
     check_fits(path, LAYOUT)
     flats = [load_fragment(path, fragment) for fragment in LAYOUT.fragments]
     final = export_model(tmp_path, "r", LAYOUT, [FinalFragment(V0, flat, "") for flat in flats])
-    pulled = assemble("r", LAYOUT, "fp32", [MergedFragment(V0, 0, flat.tobytes()) for flat in flats])
+    pulled = write_merged(tmp_path, MergedModel("r", 0, (), LAYOUT, "fp32", lambda index: flats[index].data.cast("B")))
     assert torch.equal(load_file(final)["w"], VALUES)
-    assert torch.equal(torch.from_numpy(pulled.tensors["w"]), VALUES)
+    assert torch.equal(load_file(pulled.path)["w"], VALUES)
 
 
 @pytest.mark.parametrize("values", [VALUES, VALUES.T.contiguous().T], ids=["contiguous", "transposed"])

@@ -2,6 +2,7 @@
 
 Writes one file per slot, `model-<slot>.safetensors`, instead of replacing a single one: readers are not interrupted and
 can refer to the exact model they used, and a bad model does not replace a good one. `--keep N` limits the disk space.
+A model above 5 GB becomes the folder `model-<slot>`.
 """
 
 from __future__ import annotations
@@ -14,7 +15,6 @@ import shutil
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import Protocol
 
@@ -27,8 +27,8 @@ from atoll.common.options import argument, option, required
 from atoll.common.units import interval_s, quantity
 from atoll.errors import ConfigError, NothingMergedError, OvertakenError, RunError, SyncerGoneError
 from atoll.protocol import ticket
-from atoll.storage.final_model import FILE, saved_versions
-from atoll.storage.merged_model import MergedModel, MergedReader, merged_path, newest_written, write_merged
+from atoll.storage.final_model import final_model_of, saved_versions
+from atoll.storage.merged_model import MergedModel, MergedReader, merged_name, newest_written, write_merged
 from atoll.storage.run_directory import TAPE_FOLDER
 
 POLL_S = 0.5
@@ -51,8 +51,8 @@ class Export:
     """
 
     source: str = argument(
-        "Directory or bucket of the run, or address of its syncer; with --like, also a model file. Default: the "
-        "ticket in ATOLL_JOIN.",
+        "Directory or bucket of the run, or address of its syncer; with --like, also a model's file or folder. "
+        "Default: the ticket in ATOLL_JOIN.",
         "",
     )
     to: Path = required("Output directory; created if missing. With --like, it must be new.")
@@ -67,13 +67,19 @@ class Export:
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """Result of one read. model: None if it has not changed."""
+    """Result of one read."""
 
-    model: MergedModel | None
+    read: Callable[[Callable[[MergedModel], None]], None] | None
+    """Passes the model to a function, as `MergedReader.read` does. None if the model has not changed."""
     over: bool
     """Whether there will be no newer model."""
     broken_off: bool = False
     """Whether the syncer has stopped without ending the run."""
+
+    @classmethod
+    def of(cls, model: MergedModel, *, over: bool) -> Reading:
+        """Return the reading of a model whose values were checked already."""
+        return cls(lambda use: use(model), over)
 
 
 ModelId = tuple[str, str]
@@ -110,16 +116,16 @@ class DirectorySource:
             raise
         if saved_id == (self._reader.run_id, versions):
             return Reading(None, over, broken_off)
-        return Reading(self._reader.read(), over, broken_off)
+        return Reading(self._reader.read, over, broken_off)
 
 
 class NetworkSource:
-    """Reads from a syncer."""
+    """Reads from a syncer. scratch: the folder for downloads."""
 
-    def __init__(self, source: str) -> None:
+    def __init__(self, source: str, scratch: Path) -> None:
         from atoll.monitor.remote_model import NetworkReader
 
-        self._reader = NetworkReader(source)
+        self._reader = NetworkReader(source, scratch)
         self._address = self._reader.syncer.address
         self._run_id = ""
 
@@ -146,7 +152,7 @@ class NetworkSource:
                 time.sleep(POLL_S)
                 continue
             self._check_run()
-            return Reading(model, over)
+            return Reading(None, over) if model is None else Reading.of(model, over=over)
 
     def _check_run(self) -> None:
         """Raise RunError if the address now serves another run."""
@@ -168,7 +174,7 @@ def main(options: Export) -> int:
         return export_pretrained(options, options.like, every_s)
     if options.shard_size != Export.shard_size:
         raise ConfigError("--shard-size does nothing without --like; add that option")
-    return follow(options, every_s, partial(write_merged, options.to))
+    return follow(options, every_s, lambda model: write_merged(options.to, model).path)
 
 
 def export_pretrained(options: Export, like: str, every_s: float | None) -> int:
@@ -176,7 +182,7 @@ def export_pretrained(options: Export, like: str, every_s: float | None) -> int:
     pretrained = Pretrained(like, options.to, int(quantity(options.shard_size, "size", "shard_size")))
 
     def write(model: MergedModel) -> Path:
-        folder = options.to if every_s is None else merged_path(options.to, model.slot).with_suffix("")
+        folder = options.to if every_s is None else options.to / merged_name(model.slot)
         return pretrained.write(model, folder)
 
     if every_s is None and options.source and (file := saved_model(options.source)):
@@ -189,20 +195,22 @@ def export_pretrained(options: Export, like: str, every_s: float | None) -> int:
 
 
 def saved_model(source: str) -> Path | None:
-    """Return `source` if it is a file, or the fp32 model that a run saved at its end or pause, unless it is stale."""
-    if os.path.isfile(source):
-        return Path(source)
-    run = Path(source)
-    file = run / "model" / FILE
-    if not os.path.isfile(file):
+    """Return `source` if it is a model, or the fp32 model that a run saved at its end or pause, unless it is stale."""
+    path = Path(source)
+    if os.path.isfile(path):
+        return path
+    if not os.path.isdir(path):
         return None
-    is_stale = (run / TAPE_FOLDER).exists() and saved_versions(file.parent) != MergedReader(run).versions()
-    return None if is_stale else file
+    if not isinstance(model := final_model_of(path), Path):
+        return path if not (path / "run.toml").exists() and any(path.glob("*.safetensors")) else None
+    is_stale = (path / TAPE_FOLDER).exists() and saved_versions(path / "model") != MergedReader(path).versions()
+    return None if is_stale else model
 
 
 def follow(options: Export, every_s: float | None, write: Callable[[MergedModel], Path]) -> int:
     """Read models from the run and pass them to `write`. Leaves no empty directory if there is none."""
-    source = source_of(options.source)
+    is_replaced = options.like is not None and every_s is None  # then --to must stay empty
+    source = source_of(options.source, scratch=options.to.parent if is_replaced else options.to)
     existed = options.to.exists()
     try:
         options.to.mkdir(parents=True, exist_ok=True)
@@ -216,16 +224,16 @@ def follow(options: Export, every_s: float | None, write: Callable[[MergedModel]
                 options.to.rmdir()  # this fails if the directory has any files
 
 
-def source_of(where: str) -> Source:
+def source_of(where: str, scratch: Path) -> Source:
     """Return a source for a ticket, a syncer's address or a directory."""
     if not where and not os.environ.get(ticket.JOIN):
         raise ConfigError(f"give the directory of a run, or set {ticket.JOIN} to its ticket")
     if not where or ticket.is_ticket(where):
-        return NetworkSource(ticket.source_of(where or None))
+        return NetworkSource(ticket.source_of(where or None), scratch)
     if os.path.isfile(where):
         raise ConfigError(f"{where!r} is a file; give a run's directory, or convert it with --like and no --every")
     if ADDRESS.fullmatch(where) and not is_bucket(where) and not Path(where).exists():
-        return NetworkSource(where)
+        return NetworkSource(where, scratch)
     return DirectorySource(location_of(where, "source"))
 
 
@@ -239,11 +247,10 @@ class Follower:
         self._keep = keep
         self._written: list[Path] = []
         self._saved_id: ModelId | None = None
-        self._hash = ""
         remove_asides(to)
         found = newest_written(to)
         if found is not None:
-            self._saved_id, self._hash = (found[1]["run_id"], found[1]["versions"]), found[1]["hash"]
+            self._saved_id = found[1]["run_id"], found[1]["versions"]
 
     def run(self, every_s: float | None) -> int:
         """Save one model, or continue until the run is over."""
@@ -253,7 +260,7 @@ class Follower:
             try:
                 reading = self._source.next(self._saved_id, wait_s)
                 over, broken_off = reading.over, reading.broken_off
-                self._save(reading.model, quiet=every_s is not None)
+                self._save_newer(reading, quiet=every_s is not None)
                 wait_s = every_s or 0.0
             except (NothingMergedError, OvertakenError) as error:
                 if every_s is None:
@@ -276,19 +283,25 @@ class Follower:
                 print("the run is over", flush=True)
                 return 0
 
-    def _save(self, model: MergedModel | None, *, quiet: bool) -> None:
-        if model is not None and self._saved_id is not None and model.run_id != self._saved_id[0]:
+    def _save_newer(self, reading: Reading, *, quiet: bool) -> None:
+        before = self._saved_id
+        if reading.read is not None:
+            reading.read(self._save)
+        if self._saved_id == before and not quiet:
+            print(f"no change: {self._to} already has the newest model", flush=True)
+
+    def _save(self, model: MergedModel) -> None:
+        if self._saved_id is not None and model.run_id != self._saved_id[0]:
             raise RunError(
                 f"{self._to} holds models of run {self._saved_id[0]!r}, not {model.run_id!r}; choose another --to"
             )
-        if model is None or model.hash == self._hash:
-            if not quiet:
-                print(f"no change: {self._to} already has the newest model", flush=True)
+        model_id = model.run_id, json.dumps(model.versions)
+        if model_id == self._saved_id:  # all newer checkpoints are damaged
             return
+        path = self._write(model)
+        self._saved_id = model_id
         for text in model.damage:
             warn(text)
-        path = self._write(model)
-        self._saved_id, self._hash = (model.run_id, json.dumps(model.versions)), model.hash
         print(f"slot {model.slot}: {path}", flush=True)
         if path not in self._written:
             self._written.append(path)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shutil
 from collections import Counter
+from collections.abc import Sequence
 from importlib import import_module
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -44,7 +45,7 @@ class Pretrained:
         """Write a model file or a merged model to `folder`, which appears once it is complete. Return its path."""
         folder.parent.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(prefix=".export-", dir=folder.parent) as scratch:
-            file = values if isinstance(values, Path) else write_merged(Path(scratch), values)
+            file = values if isinstance(values, Path) else write_merged(Path(scratch), values).path
             model, aside = merged_model(file, self._like, self._template), Path(scratch) / "folder"
             shutil.copytree(self._template, aside, ignore=shutil.ignore_patterns(*WEIGHTS))
             sizes = {"max_shard_size": self._shard_bytes} if hasattr(type(model), "config_class") else {}
@@ -68,23 +69,29 @@ def folder_of(like: str) -> Path:
 
 def merged_model(file: Path, like: str, template: Path) -> Any:
     """Return the model `like` with the values of `file`. Tensors that the file lacks keep theirs."""
-    from atoll.learner.pytorch.load import load_tensors, read_tensors
+    from atoll.learner.pytorch.load import load_tensors, reading
 
-    tensors = read_tensors(file)
-    try:
-        # Sentence Transformers number their modules.
-        is_numbered = (template / "modules.json").exists() and all(name[0].isdigit() for name in tensors)
-        build = _with_adapter if (template / "adapter_config.json").exists() else _transformer
-        model = (_sentence_transformer if is_numbered else build)(like).float()
-        # The run may have trained the model without its head.
-        part = max(model, getattr(model, "base_model", model), key=lambda each: _prefixes(tensors, each)[0][1])
-        load_tensors(part, _inner_tensors(tensors, part), file)
-    except (AttributeError, ImportError, LayoutError, OSError, RuntimeError, ValueError, SafetensorError) as error:
-        remedy = ADAPTER_REMEDY if any(".lora_" in name for name in tensors) else REMEDY
-        raise ConfigError(
-            f"like={like!r} is not the model that the run trained ({_reason(error)}); {remedy}"
-        ) from error
+    with reading(file) as weights:
+        names = weights.names()
+        try:
+            model = _build(like, template, names)
+            # The run may have trained the model without its head.
+            part = max(model, getattr(model, "base_model", model), key=lambda each: _prefixes(names, each)[0][1])
+            load_tensors(part, weights, _inner_names(names, part), file)
+        except (AttributeError, ImportError, LayoutError, OSError, RuntimeError, ValueError, SafetensorError) as error:
+            remedy = ADAPTER_REMEDY if any(".lora_" in name for name in names) else REMEDY
+            raise ConfigError(
+                f"like={like!r} is not the model that the run trained ({_reason(error)}); {remedy}"
+            ) from error
     return model
+
+
+def _build(like: str, template: Path, names: Sequence[str]) -> Any:
+    """Return the model `like` in fp32. Only its own `save_pretrained` can rename tensors as its loader expects."""
+    # Sentence Transformers number their modules.
+    is_numbered = (template / "modules.json").exists() and all(name[0].isdigit() for name in names)
+    build = _with_adapter if (template / "adapter_config.json").exists() else _transformer
+    return (_sentence_transformer if is_numbered else build)(like).float()
 
 
 def _transformer(like: str) -> Any:
@@ -104,24 +111,24 @@ def _sentence_transformer(like: str) -> Any:
     return import_module("sentence_transformers").SentenceTransformer(like, device="cpu")
 
 
-def _prefixes(tensors: dict[str, Any], model: Any) -> list[tuple[str, int]]:
+def _prefixes(names: Sequence[str], model: Any) -> list[tuple[str, int]]:
     """Return each prefix that maps tensor names to the model's, with its match count, most common first."""
     known = model.state_dict().keys()
-    cuts = ((name[: dot.end()], name[dot.end() :]) for name in tensors for dot in re.finditer(r"^|\.", name))
+    cuts = ((name[: dot.end()], name[dot.end() :]) for name in names for dot in re.finditer(r"^|\.", name))
     return Counter(prefix for prefix, rest in cuts if rest in known).most_common() or [("", 0)]
 
 
-def _inner_tensors(tensors: dict[str, Any], model: Any) -> dict[str, Any]:
-    """Return the tensors of the model inside a wrapper, such as a LightningModule, without the wrapper's prefix."""
-    found = _prefixes(tensors, model)
+def _inner_names(names: Sequence[str], model: Any) -> dict[str, str]:
+    """Map the names of a model to the stored ones, which have a prefix if it was inside a wrapper."""
+    found = _prefixes(names, model)
     if not (prefix := found[0][0]):
-        return tensors
+        return {name: name for name in names}
     if len(found) > 1 and found[1][1] == found[0][1]:
         raise LayoutError(f"two submodules match it, {prefix[:-1]!r} and {found[1][0][:-1]!r}")
-    if outer := sorted(name for name in tensors if not name.startswith(prefix)):
+    if outer := sorted(name for name in names if not name.startswith(prefix)):
         omitted = f"{count(len(outer), 'tensor')} such as {outer[0]!r}"
         warn(f"exporting only the submodule {prefix[:-1]!r}; skipping {omitted}")
-    return {name.removeprefix(prefix): tensor for name, tensor in tensors.items() if name.startswith(prefix)}
+    return {name.removeprefix(prefix): name for name in names if name.startswith(prefix)}
 
 
 def _reason(error: Exception) -> str:

@@ -16,8 +16,11 @@ from atoll.monitor.run_view import RunView
 from atoll.monitor.summary import fold, summarise
 from atoll.monitor.summary_file import write_summary
 from atoll.storage.evaluations import read_evals
+from atoll.storage.final_model import final_model_of
+from atoll.storage.model_writer import find_model
 from atoll.storage.run_directory import TAPE_FOLDER
 from atoll.storage.tape import read_past
+from atoll.storage.weight_files import BEST_FILE
 
 UNMERGED = "not merged"
 """Of learners that have left, this is lost. Others still hand it in."""
@@ -49,7 +52,7 @@ def closing_lines(run_dir: Location, summary: Mapping[str, Any], view: RunView) 
     loss = summary["train_loss"]
     problems = [*evaluation_rise(view, str(run_dir)), *other_data(view), *view.wasted]
     problems += [each.text for each in bottlenecks(view)]
-    model, best = run_dir / "model" / "model.safetensors", run_dir / "model" / "best.safetensors"
+    model, best = final_model_of(run_dir), find_model(run_dir / "model" / BEST_FILE)
     return [
         "",
         f"run        {run_dir}: {_state(summary, view)} after {summary['wall_s']:.0f} s",
@@ -58,8 +61,8 @@ def closing_lines(run_dir: Location, summary: Mapping[str, Any], view: RunView) 
         *(f"problem    {text}" for text in first_ones(problems)),
         f"loss       {'-' if loss is None else f'{loss:.4f} training'}{_evaluated(summary)}",
         *([f"note       {view.local_state}"] if view.local_state else []),
-        *([f"best       {best}"] if best.exists() else []),
-        f"model      {model if model.exists() else 'none'}",
+        *([f"best       {best}"] if best else []),
+        f"model      {model or 'none'}",
     ]
 
 

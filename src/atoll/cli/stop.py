@@ -17,6 +17,7 @@ from atoll.common.options import argument, option
 from atoll.errors import RunError
 from atoll.launcher.preflight import is_over
 from atoll.launcher.process_registry import LAUNCHER, registered
+from atoll.storage.final_model import final_model_of
 from atoll.storage.operator_requests import answered, ask_to_stop
 from atoll.storage.run_directory import TAPE_FOLDER, read_settings
 from atoll.storage.tape import is_closed
@@ -24,7 +25,6 @@ from atoll.syncer.persistence.takeover import is_running, keep_paused
 
 POLL_S = 0.1
 EXIT_FAILED = 1
-MODEL = "model/model.safetensors"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,7 +45,7 @@ def main(options: Stop) -> int:
     run = options.run
     shards = read_settings(run).get("shards", 1)
     if is_over(run):
-        raise RunError(f"the run in {run} is over; its model is in {run / MODEL}")
+        raise RunError(f"the run in {run} is over; its model is in {final_model_of(run) or run / 'model'}")
     running = runs_here(run) or is_running(run)
     if options.pause and not running:
         raise RunError(f"the run in {run} is not running; the command that started it continues it")
@@ -103,8 +103,8 @@ def report_end(run: Location) -> int:
     if not run.exists():
         print(f"the run in {run} had not begun, and left no files")
         return 0
-    if is_over(run) and (run / MODEL).exists():
-        print(f"the run in {run} is over; its model is in {run / MODEL}")
+    if is_over(run) and (model := final_model_of(run)):
+        print(f"the run in {run} is over; its model is in {model}")
         return 0
     print(f"the run in {run} ended without a model; see `atoll status {run}` and {local_folder(run) / 'logs'}")
     return EXIT_FAILED

@@ -107,9 +107,12 @@ def write_atomic(path: Location, data: Data, *, sync: bool = True, private: bool
 
 
 @contextlib.contextmanager
-def replacing(path: Location, *, sync: bool = True) -> Iterator[Path]:
-    """Yield a temporary path that replaces `path` if the block succeeds, and is removed otherwise."""
-    aside = _temporary_name(local_folder(path))
+def replacing(path: Location, *, sync: bool = True, beside: Location | None = None) -> Iterator[Path]:
+    """Yield a temporary path that replaces `path` if the block succeeds, and is removed otherwise.
+
+    beside: the temporary file is next to this path instead of `path`.
+    """
+    aside = _temporary_name(local_folder(beside or path))
     try:
         if isinstance(path, BucketPath):
             aside.parent.mkdir(parents=True, exist_ok=True)

@@ -1,7 +1,8 @@
 """`atoll run --eval COMMAND`: evaluates the checkpoints beside the run with a command of the user's.
 
-The command gets the path of a model file as its last argument and prints a number as its last word. Nothing in the run
-waits for it. The model with the lowest number is kept as model/best.safetensors, and as a checkpoint (R39).
+The command gets a model's file, or a large model's folder, as its last argument and prints a number as its last word.
+Nothing in the run waits for it. The model with the lowest number is kept as model/best.safetensors (or model/best/),
+and as a checkpoint (R39).
 Started as `python -m atoll.launcher.evaluation RUN COMMAND...`.
 """
 
@@ -18,16 +19,17 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
-from atoll.common.atomic_files import link_or_copy, replacing
 from atoll.common.bucket import Location, local_folder, location_of
 from atoll.common.stdio import settle
 from atoll.errors import AtollError, ConfigError, NothingMergedError
 from atoll.storage.checkpoints import candidate, keep_best, read_best
 from atoll.storage.evaluations import EvalLine, append_eval
-from atoll.storage.final_model import BEST_FILE, FILE
-from atoll.storage.merged_model import MergedReader, write_merged
+from atoll.storage.final_model import final_model_of
+from atoll.storage.merged_model import MergedReader, hash_of, write_merged
+from atoll.storage.model_writer import copy_model
 from atoll.storage.records import Checkpoint
 from atoll.storage.run_directory import EVALUATED_FOLDER
+from atoll.storage.weight_files import BEST_FILE
 
 NICE = 10
 POLL_S = 1.0
@@ -79,18 +81,21 @@ def follow(run_dir: Location, command: list[str]) -> None:
 def _evaluate_checkpoint(
     run_dir: Location, reader: MergedReader, checkpoint: Checkpoint, command: list[str], *, final: bool
 ) -> None:
-    final_model, folder = local_folder(run_dir) / "model" / FILE, local_folder(run_dir) / EVALUATED_FOLDER
+    final_model, folder = final_model_of(run_dir) if final else None, local_folder(run_dir) / EVALUATED_FOLDER
     shutil.rmtree(folder, ignore_errors=True)  # a killed evaluation may have left this folder
     folder.mkdir()
     try:
         with candidate(run_dir, checkpoint) as saved:
-            model = reader.read_checkpoint(saved)
-            path = final_model if final and final_model.exists() else write_merged(folder, model)
+            model = reader.model_at(saved)
+            if isinstance(final_model, Path):
+                path, model_hash = final_model, hash_of(model)
+            else:
+                path, model_hash = write_merged(folder, model)
             loss, cpu_s = evaluate(command, path)
             _keep_if_best(run_dir, replace(saved, loss=loss), path)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
-    append_eval(run_dir, EvalLine(slot=model.slot, loss=loss, cpu_s=cpu_s, hash=model.hash))
+    append_eval(run_dir, EvalLine(slot=model.slot, loss=loss, cpu_s=cpu_s, hash=model_hash))
     print(f"slot {model.slot}: {loss:g}", flush=True)
 
 
@@ -98,8 +103,7 @@ def _keep_if_best(run_dir: Location, saved: Checkpoint, model: Path) -> None:
     """Keep a model and its checkpoint unless an earlier one has a lower number."""
     best = read_best(run_dir)
     if best is None or best.loss is None or saved.loss is None or saved.loss <= best.loss:
-        with replacing(run_dir / "model" / BEST_FILE) as aside:
-            link_or_copy(model, aside)
+        copy_model(model, run_dir / "model" / BEST_FILE)
         keep_best(run_dir, saved)
 
 

@@ -43,6 +43,7 @@ from atoll.protocol.config import NO_LENGTH, Length
 from atoll.protocol.shared_memory import plan_of
 from atoll.protocol.sites import name_at
 from atoll.protocol.ticket import OVER, Access, access_to, is_over, is_path, is_ticket, site_of, source_of
+from atoll.protocol.wire_limits import check_specs_fit
 from atoll.storage.step_log import SessionLogs, check_folder
 from atoll.tensors import kernels
 from atoll.tensors.layout import PARAMETER, TensorSpec, check_tensors, fingerprint
@@ -125,6 +126,7 @@ def prepare(tensors: tuple[TensorSpec, ...], arguments: JoinArguments, *, leads:
     load_shutdown_timeout_s()
     data_choice, access = _data_choice(arguments), _access(source)
     check_tensors(tensors)
+    check_specs_fit(tensors)
     if leads:
         _warn(tensors)
     folder = check_folder(options.step_log_dir or os.environ.get("ATOLL_STEP_LOGS"))

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import numpy as np
 
+from atoll.common.bucket import Location
 from atoll.common.script_state import STATE_FILE
 from atoll.errors import CONTINUE_WITH, AtollError
 from atoll.learner.action_executor import ActionExecutor
@@ -21,7 +22,8 @@ from atoll.learner.model_fragments import copy_of
 from atoll.learner.process.connection import Connection
 from atoll.protocol.config import Length
 from atoll.protocol.messages import SessionId
-from atoll.storage.final_model import write_model
+from atoll.storage.model_writer import writing_model
+from atoll.tensors.layout import Layout
 
 REST_MIN = 0.01
 
@@ -37,11 +39,11 @@ def rescue(connection: Connection, executor: ActionExecutor, session: SessionId,
     layout, failure = replace(connection.layout, constants=specs), ""
     for folder in _folders():
         try:
-            write_model(folder / name, connection.settings.run_id, layout, _values(connection, executor))
+            saved = _save(folder / name, layout, connection, executor)
         except (OSError, AtollError) as error:
             failure = failure or f"its model could not be saved in {folder}: {error}"
         else:
-            path, script = shlex.quote(str(folder / name)), sys.argv[0] if sys.argv[0].endswith(".py") else "SCRIPT"
+            path, script = shlex.quote(str(saved)), sys.argv[0] if sys.argv[0].endswith(".py") else "SCRIPT"
             return f"its model is saved; {CONTINUE_WITH}atoll run --init {path} {rest} {shlex.quote(script)}"
     return failure
 
@@ -60,9 +62,12 @@ def _folders() -> Iterator[Path]:
     yield Path(tempfile.gettempdir())
 
 
-def _values(connection: Connection, executor: ActionExecutor) -> Iterator[np.ndarray]:
+def _save(file: Path, layout: Layout, connection: Connection, executor: ActionExecutor) -> Location:
     memory = connection.client.memory
-    for fragment in connection.layout.fragments:
-        executor.do(CopyOut(fragment.index, "fp32"))
-        yield copy_of(memory, fragment, "fp32").view(np.float32)
-        memory.free_copy(fragment.index)
+    with writing_model(file, layout, {"run_id": connection.settings.run_id}, fp32=True) as writer:
+        for fragment in layout.fragments:
+            executor.do(CopyOut(fragment.index, "fp32"))
+            writer.write(fragment, copy_of(memory, fragment, "fp32").view(np.float32))
+            memory.free_copy(fragment.index)
+        writer.finish()
+    return writer.path

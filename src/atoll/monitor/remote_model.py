@@ -1,16 +1,23 @@
 """Downloads the merged model from a syncer as an observer.
 
 The syncer is not trusted: the layout, every size and every hash are checked, and memory is allocated only as bytes
-arrive.
+arrive. Downloaded fragments wait in a temporary file, so that memory holds one at a time, and the next download can
+skip those that have not changed.
 """
 
 from __future__ import annotations
 
 import contextlib
+import tempfile
+import weakref
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from functools import cached_property, partial
+from itertools import accumulate
+from pathlib import Path
+from typing import IO, Any
 
 import grpc
+import numpy as np
 
 from atoll.errors import AtollError, JoinError, NothingMergedError, OvertakenError, SyncerGoneError
 from atoll.network.endpoint import Endpoint
@@ -31,7 +38,8 @@ from atoll.protocol.config import PAYLOADS
 from atoll.protocol.messages import PROTOCOL_VERSION
 from atoll.protocol.ticket import access_to
 from atoll.protocol.validation import WireError
-from atoll.storage.merged_model import MergedFragment, assemble
+from atoll.storage.merged_model import MergedModel
+from atoll.storage.tensor_file import write_at
 from atoll.tensors.hashing import payload_identity
 from atoll.tensors.layout import Layout, make_layout
 from atoll.tensors.ranges import Grid, Part
@@ -67,9 +75,13 @@ def check_sizes(header: FetchHeader, sizes: Sequence[tuple[int, ...]]) -> None:
 
 
 class NetworkReader:
-    """Reads the merged model of a run from its syncer, repeatedly. source: as for `access_to`."""
+    """Reads the merged model of a run from its syncer, repeatedly.
 
-    def __init__(self, source: str) -> None:
+    source: as for `access_to`. scratch: the folder for downloads; by default, that for temporary files.
+    """
+
+    def __init__(self, source: str, scratch: Path | None = None) -> None:
+        self._scratch = scratch
         self.syncer = Endpoint(access_to(source))
         self._address = self.syncer.address
         self.run_id = ""
@@ -77,11 +89,14 @@ class NetworkReader:
         self._payload = ""
         self._shards: list[_Source] = []
 
-    def read(self, wait_s: float = 0.0, is_current: Callable[[str, list[Any]], bool] | None = None) -> tuple[Any, bool]:
+    def read(
+        self, wait_s: float = 0.0, is_current: Callable[[str, list[Any]], bool] | None = None
+    ) -> tuple[MergedModel | None, bool]:
         """Return (model, whether the run has ended), as published in `wait_s` seconds or at the end of the run.
 
-        The model is None if `is_current(run id, versions)`. Raises NothingMergedError before version 0, SyncerGoneError
-        if the syncer does not respond, and JoinError if it refuses or violates the protocol.
+        The model is None if `is_current(run id, versions)`, and its values are valid until the next call. Raises
+        NothingMergedError before version 0, SyncerGoneError if the syncer does not respond, JoinError if it refuses or
+        violates the protocol, and OSError if the disk is full.
         """
         with self._explained():
             if self._layout is None:
@@ -128,7 +143,9 @@ class NetworkReader:
         self._layout, self._payload = layout_of(observed), observed.payload
         endpoints = self.shards_of(observed)
         parts = parts_of(self._layout, len(endpoints))
-        self._shards = [_Source(each, row, self._payload) for each, row in zip(endpoints, parts, strict=True)]
+        self._shards = [
+            _Source(each, row, self._payload, self._scratch) for each, row in zip(endpoints, parts, strict=True)
+        ]
 
     def shards_of(self, observed: Observed) -> list[Endpoint]:
         """Return the servers that hold the model's bytes. Raises SyncerGoneError if one is offline."""
@@ -139,7 +156,9 @@ class NetworkReader:
             )
         return [self.syncer.shard_at(address) for address in observed.shards] or [self.syncer]
 
-    def _fetch(self, wait_s: float, is_current: Callable[[str, list[Any]], bool] | None) -> tuple[Any, bool]:
+    def _fetch(
+        self, wait_s: float, is_current: Callable[[str, list[Any]], bool] | None
+    ) -> tuple[MergedModel | None, bool]:
         assert self._layout is not None
         for _ in range(TRIES):
             with contextlib.ExitStack() as open_calls:
@@ -152,9 +171,11 @@ class NetworkReader:
                 if is_current is not None and is_current(self.run_id, versions):
                     return None, ended
                 if all([row.version for row in head.fragments] == versions for head in heads):
-                    rows = [head.fragments for head in heads]
-                    found = [shard.read(call, row) for shard, call, row in zip(self._shards, calls, rows, strict=True)]
-                    return assemble(self.run_id, self._layout, self._payload, self._joined(rows[0], found)), ended
+                    for shard, call, head in zip(self._shards, calls, heads, strict=True):
+                        shard.download(call, head.fragments)
+                    slot = max(row.slot for row in heads[0].fragments)
+                    read = partial(_joined, self._layout, self._payload, self._shards)
+                    return MergedModel(self.run_id, slot, tuple(versions), self._layout, self._payload, read), ended
             wait_s = 0.0
         raise OvertakenError(f"the run at {self._address} merges faster than its shards can be read; try again")
 
@@ -166,31 +187,21 @@ class NetworkReader:
             raise JoinError(f"the run at {self._address} ended before anything was merged")
         raise NothingMergedError(f"nothing is merged yet at {self._address}: it has no version 0; try again later")
 
-    def _joined(self, published: Sequence[PublishedFragment], found: Sequence[Any]) -> list[MergedFragment]:
-        """Combine the parts of all shards to whole fragments."""
-        assert self._layout is not None
-        fragments = []
-        for index, (fragment, row) in enumerate(zip(self._layout.fragments, published, strict=True)):
-            pieces = [row[index] for row in found]
-            data: memoryview | bytearray = pieces[0]
-            if len(pieces) > 1:
-                kind = fragment.payload_of(sum(map(len, pieces)), self._payload)
-                grid, data = Grid(fragment, kind), bytearray(fragment.payload_bytes(kind))
-                for source, piece in zip(self._shards, pieces, strict=True):
-                    if piece:
-                        Scattered(memoryview(data), grid.spans_of(source.parts[index]))[0 : len(piece)] = piece
-            fragments.append(MergedFragment(row.version, row.slot, memoryview(data)))
-        return fragments
-
 
 class _Source:
     """One shard, and the parts that were downloaded from it."""
 
-    def __init__(self, endpoint: Endpoint, parts: Sequence[Part], payload: str) -> None:
-        self._endpoint, self.parts, self._payload = endpoint, parts, payload
-        self._data: list[memoryview] = []
-        self._hashes: list[str] = []
+    def __init__(self, endpoint: Endpoint, parts: Sequence[Part], payload: str, scratch: Path | None) -> None:
+        self._endpoint, self.parts, self._payload, self._scratch = endpoint, parts, payload, scratch
+        self._hashes, self._lengths = [""] * len(parts), [0] * len(parts)
         self._sizes = [(part.payload_bytes(payload), part.payload_bytes("fp32")) for part in parts]
+        self._offsets = [0, *accumulate(max(sizes) for sizes in self._sizes)]
+
+    @cached_property
+    def _file(self) -> IO[bytes]:
+        file = tempfile.TemporaryFile(dir=self._scratch, buffering=0)  # noqa: SIM115
+        weakref.finalize(self, file.close)
+        return file
 
     @contextlib.contextmanager
     def call(self, run_id: str, wait_s: float = 0.0) -> Iterator[Iterator[bytes]]:
@@ -209,19 +220,37 @@ class _Source:
         check_sizes(header, self._sizes)
         return header
 
-    def read(self, call: Iterator[bytes], published: Sequence[PublishedFragment]) -> list[memoryview]:
-        """Return the bytes of all fragments; unchanged ones are not downloaded again."""
-        found = [self._read(call, index, row) for index, row in enumerate(published)]
-        self._data, self._hashes = found, [row.hash for row in published]
-        return found
+    def download(self, call: Iterator[bytes], published: Sequence[PublishedFragment]) -> None:
+        """Store the parts that have changed."""
+        for index, row in enumerate(published):
+            if not row.hash or row.hash != self._hashes[index]:
+                self._download(call, index, row)
 
-    def _read(self, call: Iterator[bytes], index: int, published: PublishedFragment) -> memoryview:
-        if self._hashes and self._hashes[index] == published.hash:
-            return self._data[index]
+    def _download(self, call: Iterator[bytes], index: int, published: PublishedFragment) -> None:
         data, part = _read_payload(call, index, published.size_bytes), self.parts[index]
         if payload_identity(data, Grid(part, part.payload_of(len(data), self._payload)).cuts) != published.hash:
             raise WireError(f"the bytes of fragment {index} do not match their hash")
-        return data
+        self._hashes[index] = ""  # a failed write leaves neither version
+        write_at(self._file.fileno(), data, self._offsets[index])
+        self._hashes[index], self._lengths[index] = published.hash, len(data)
+
+    def stored(self, index: int) -> memoryview:
+        """Return the downloaded part of a fragment."""
+        self._file.seek(self._offsets[index])
+        return np.fromfile(self._file, np.uint8, self._lengths[index]).data
+
+
+def _joined(layout: Layout, payload: str, shards: Sequence[_Source], index: int) -> memoryview:
+    """Combine the parts of all shards to a whole fragment."""
+    fragment, pieces = layout.fragments[index], [shard.stored(index) for shard in shards]
+    if len(pieces) == 1:
+        return pieces[0]
+    kind = fragment.payload_of(sum(map(len, pieces)), payload)
+    grid, data = Grid(fragment, kind), memoryview(bytearray(fragment.payload_bytes(kind)))
+    for shard, piece in zip(shards, pieces, strict=True):
+        if piece:
+            Scattered(data, grid.spans_of(shard.parts[index]))[0 : len(piece)] = piece
+    return data
 
 
 def _read_payload(call: Iterator[bytes], index: int, size_bytes: int) -> memoryview:

@@ -18,7 +18,7 @@ MIB = 1024 * KIB
 CHUNK_BYTES_MIN = 4 * KIB
 CHUNK_BYTES_MAX = 2 * MIB
 CONTROL_BYTES_MAX = 16 * MIB
-"""Enough for a Hello with 100,000 tensors."""
+"""Enough for a Hello with 100,000 tensors of usual names (protocol/wire_limits.py)."""
 BULK_BYTES_MAX = CHUNK_BYTES_MAX + 256 * KIB
 TOKEN_LENGTH_MAX = 4096
 AUTHORIZATION = "authorization"

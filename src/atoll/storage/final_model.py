@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
 
-from atoll.common.atomic_files import replacing, write_atomic
+from atoll.common.atomic_files import write_atomic
 from atoll.common.bucket import Location
 from atoll.protocol.messages import Version
-from atoll.storage.tensor_file import Entry, TensorFile
-from atoll.tensors.hashing import file_digest
-from atoll.tensors.layout import Layout, TensorSpec
-
-FILE = "model.safetensors"
-BEST_FILE = "best.safetensors"
-"""The model with the lowest number of `--eval`."""
+from atoll.storage.model_writer import find_model, writing_model
+from atoll.storage.weight_files import FILE
+from atoll.tensors.hashing import whole_hash
+from atoll.tensors.layout import Layout
 
 
 class FinalFragment(NamedTuple):
@@ -30,31 +27,32 @@ class FinalFragment(NamedTuple):
 
 
 def export_model(directory: Location, run_id: str, layout: Layout, fragments: Iterable[FinalFragment]) -> Location:
-    """Write model.safetensors and manifest.json, which holds the hashes; return the path of the model.
+    """Write the model in fp32, and manifest.json with its hashes; return the model's file or folder.
 
-    Parameters are fp32 under their canonical names and shapes, tied tensors are stored once, and integers keep their
-    dtype. `fragments` is consumed one at a time to save memory.
+    `fragments` is consumed one at a time to save memory.
     """
     directory.mkdir(exist_ok=True)
-    path = directory / FILE
     rows = list[dict[str, Any]]()
-
-    def values() -> Iterator[np.ndarray]:
-        for index, final in enumerate(fragments):
-            rows.append({"fragment": index, "version": list(final.version), "theta_hash": final.theta_hash})
-            yield final.theta
-
-    file_hash = write_model(path, run_id, layout, values())
+    with writing_model(directory / FILE, layout, {"run_id": run_id}, fp32=True) as writer:
+        for fragment, final in zip(layout.fragments, fragments, strict=True):
+            writer.write(fragment, final.theta)
+            rows.append({"fragment": fragment.index, "version": list(final.version), "theta_hash": final.theta_hash})
+        writer.finish(whole_hash(row["theta_hash"] for row in rows))
+        digests = writer.digests()
     manifest = {
         "run_id": run_id,
         "fingerprint": layout.fingerprint,
-        "file": FILE,
-        "file_hash": file_hash,
+        "files": digests,
         "fragments": rows,
         "aliases": {spec.name: list(spec.aliases) for spec in layout.tensors() if spec.aliases},
     }
     write_atomic(directory / "manifest.json", msgspec.json.format(msgspec.json.encode(manifest), indent=1) + b"\n")
-    return path
+    return writer.path
+
+
+def final_model_of(run: Location) -> Location | None:
+    """Return the file or folder of the model that a run saved at its end or pause; None without one."""
+    return find_model(run / "model" / FILE)
 
 
 def saved_versions(directory: Location) -> tuple[Version, ...]:
@@ -64,20 +62,3 @@ def saved_versions(directory: Location) -> tuple[Version, ...]:
         return tuple(Version(*row["version"]) for row in rows)
     except (OSError, msgspec.DecodeError, KeyError, TypeError):
         return ()
-
-
-def _entry(spec: TensorSpec) -> Entry:
-    return Entry(spec.dtype, spec.shape, len(spec.value)) if spec.value else Entry("float32", spec.shape, 4 * spec.size)
-
-
-def write_model(path: Location, run_id: str, layout: Layout, fragments: Iterable[np.ndarray]) -> str:
-    """Write a model file atomically, and return its hash. fragments: the values of each, fp32. Raises OSError."""
-    entries = {spec.name: _entry(spec) for spec in layout.tensors()}
-    with replacing(path) as aside, TensorFile(aside, entries) as file:
-        for fragment, values in zip(layout.fragments, fragments, strict=True):
-            for spec, start, stop in fragment.offsets():
-                file.write(spec.name, values[start:stop].data, spec.start * values.itemsize)
-        for spec in layout.constants:
-            file.write(spec.name, spec.value)
-        file.finish({"format": "pt", "run_id": run_id, "fingerprint": layout.fingerprint})
-        return file_digest(aside)

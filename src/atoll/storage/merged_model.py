@@ -9,16 +9,13 @@ dtype. A model read here and one downloaded from the syncer therefore have the s
 from __future__ import annotations
 
 import json
-import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import NamedTuple, TypeVar
 
-import numpy as np
-from safetensors import SafetensorError, safe_open
-from safetensors.numpy import save
+from safetensors import SafetensorError
 
-from atoll.common.atomic_files import write_atomic
 from atoll.common.bucket import Location
 from atoll.common.limits import COUNT_MAX
 from atoll.errors import ConfigError, DamagedError, NothingMergedError, OvertakenError, RunError
@@ -26,81 +23,46 @@ from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Version
 from atoll.storage.checkpoints import CheckpointReader
 from atoll.storage.committed import Committed
+from atoll.storage.model_writer import writing_model
 from atoll.storage.records import Checkpoint
 from atoll.storage.run_directory import TAPE_FOLDER, layout_file, read_layout, read_settings
 from atoll.storage.tape import Past, TapeReader, check_schema, is_written, past_of
+from atoll.storage.weight_files import open_weights
 from atoll.tensors.codec import decode_fragment
-from atoll.tensors.hashing import digest_text, payload_identity
-from atoll.tensors.layout import Layout
+from atoll.tensors.hashing import payload_identity, whole_hash
+from atoll.tensors.layout import Fragment, Layout
 from atoll.tensors.ranges import Grid
 
 FILE_PREFIX = "model-"
 FILE_SUFFIX = ".safetensors"
-
-
-@dataclass(frozen=True, slots=True)
-class MergedFragment:
-    """One published fragment. data: its payload as on the wire."""
-
-    version: Version
-    slot: int
-    data: bytes | memoryview
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
 class MergedModel:
-    """The merged model after one slot."""
+    """The merged model after one slot. Its values stay on disk until `write_merged` reads them."""
 
     run_id: str
     slot: int
     """Newest slot that is part of the model; 0 means version 0, before any merge."""
     versions: tuple[Version, ...]
     """Version of each fragment."""
-    hash: str
-    """Hash of all payload hashes in fragment order: equal for equal published bits."""
-    fingerprint: str
-    """Fingerprint of the model's tensors."""
-    tensors: Mapping[str, np.ndarray]
-    """Arrays by canonical name, in the model's shapes and dtypes; tied tensors once."""
-    aliases: Mapping[str, tuple[str, ...]]
-    """Other names of tied tensors."""
+    layout: Layout
+    payload: str
+    """bf16 | fp32, the run's format. The last updates of a run are always fp32 (R22)."""
+    read_payload: Callable[[int], memoryview]
+    """Reads one fragment, as on the wire. Raises DamagedError or OSError."""
     damage: tuple[str, ...] = ()
     """Why a newer model could not be read."""
 
 
-def assemble(run_id: str, layout: Layout, payload: str, fragments: Sequence[MergedFragment]) -> MergedModel:
-    """Build a model from its published fragments.
+class Written(NamedTuple):
+    """A merged model on disk."""
 
-    payload: bf16 | fp32, the run's format; the last updates of a run are always fp32 (R22).
-    """
-    tensors = {spec.name: np.empty(spec.shape, dtype=spec.dtype) for spec in layout.tensors()}
-    for fragment, merged in zip(layout.fragments, fragments, strict=True):
-        flat = decode_fragment(merged.data, fragment, fragment.payload_of(len(merged.data), payload))
-        for spec, start, stop in fragment.offsets():
-            tensors[spec.name].reshape(-1)[spec.start : spec.start + spec.size] = flat[start:stop]
-    tensors |= constants_of(layout)
-    return MergedModel(
-        run_id=run_id,
-        slot=max(merged.slot for merged in fragments),
-        versions=tuple(merged.version for merged in fragments),
-        hash=whole_hash(
-            payload_identity(merged.data, Grid(fragment, fragment.payload_of(len(merged.data), payload)).cuts)
-            for fragment, merged in zip(layout.fragments, fragments, strict=True)
-        ),
-        fingerprint=layout.fingerprint,
-        tensors=tensors,
-        aliases={spec.name: spec.aliases for spec in layout.tensors() if spec.aliases},
-    )
-
-
-def whole_hash(payload_hashes: Iterable[str]) -> str:
-    """Return the hash of a model, given the hashes of its fragments' payloads."""
-    return digest_text("\n".join(payload_hashes).encode())
-
-
-def constants_of(layout: Layout) -> dict[str, np.ndarray]:
-    """Return the integer tensors of version 0 by name (R29)."""
-    return {spec.name: np.frombuffer(spec.value, dtype=spec.dtype).reshape(spec.shape) for spec in layout.constants}
+    path: Path
+    """Its file or folder."""
+    hash: str
+    """Hash of all payload hashes in fragment order: equal for equal published bits."""
 
 
 # ------------------------------------------------------------------------------------------------ reading a run
@@ -150,15 +112,16 @@ class MergedReader:
         """Return the versions that `read` would return now, without reading any tensor."""
         return tuple(row.version for row in self.checkpoints()[-1].fragments)
 
-    def read(self) -> MergedModel:
-        """Return the model of the newest intact checkpoint.
+    def read(self, use: Callable[[MergedModel], T]) -> T:
+        """Pass the model of the newest intact checkpoint to `use`, and return the result.
 
-        Raises OvertakenError if the syncer has removed it meanwhile, and RunError if all are damaged.
+        Damage shows only while `use` reads the values. It is then called again, with the checkpoint before.
+        Raises OvertakenError if the syncer has removed the checkpoint meanwhile, and RunError if all are damaged.
         """
         damage = list[str]()
         for checkpoint in reversed(self.checkpoints()):
             try:
-                return replace(self.read_checkpoint(checkpoint), damage=(*self._tape_damage, *damage))
+                return use(replace(self.model_at(checkpoint), damage=(*self._tape_damage, *damage)))
             except DamagedError as error:
                 if checkpoint not in self.checkpoints():
                     raise OvertakenError(
@@ -167,18 +130,21 @@ class MergedReader:
                 damage.append(f"the checkpoint of slot {checkpoint.slot} is skipped: {error.damage}")
         raise RunError(f"the run in {self._path} has no intact checkpoint; {damage[0]}")
 
-    def read_checkpoint(self, checkpoint: Checkpoint) -> MergedModel:
-        """Return the model of a checkpoint. Raises DamagedError, or RunError if the run's settings are damaged."""
+    def model_at(self, checkpoint: Checkpoint) -> MergedModel:
+        """Return the model of a checkpoint. Raises RunError if the run's settings are damaged."""
         layout, config = self._model_of(checkpoint)
-        reader = CheckpointReader(self._path, config, layout)
-        fragments = [
-            MergedFragment(row.version, row.slot, reader.update(checkpoint, index, exact=row.exact))
-            for index, row in enumerate(checkpoint.fragments)
-        ]
-        return assemble(self.run_id, layout, config.payload, fragments)
+        reader, rows = CheckpointReader(self._path, config, layout), checkpoint.fragments
+        return MergedModel(
+            run_id=self.run_id,
+            slot=max(row.slot for row in rows),
+            versions=tuple(row.version for row in rows),
+            layout=layout,
+            payload=config.payload,
+            read_payload=lambda index: reader.update(checkpoint, index, exact=rows[index].exact),
+        )
 
     def export(self) -> None:
-        """Write the run's model/ from its newest checkpoint. Raises as `read_checkpoint`, or OSError."""
+        """Write the run's model/ from its newest checkpoint. Raises DamagedError, RunError or OSError."""
         newest = self.checkpoints()[-1]
         layout, config = self._model_of(newest)
         CheckpointReader(self._path, config, layout).export(newest)
@@ -196,33 +162,45 @@ class MergedReader:
 # ------------------------------------------------------------------------------------------------ writing a file
 
 
-def merged_path(directory: Path, slot: int) -> Path:
-    """Return the path to which `write_merged` writes the model of a slot."""
-    return directory / f"{FILE_PREFIX}{slot:08d}{FILE_SUFFIX}"
+def merged_name(slot: int) -> str:
+    """Return the name of a slot's model, without a suffix."""
+    return f"{FILE_PREFIX}{slot:08d}"
 
 
-def write_merged(directory: Path, model: MergedModel) -> Path:
-    """Write `model-<slot>.safetensors` atomically and sync it. `newest_written` returns its metadata."""
+def write_merged(directory: Path, model: MergedModel) -> Written:
+    """Write `model-<slot>.safetensors`, or the folder `model-<slot>`, holding one fragment at a time."""
+    layout, hashes = model.layout, []
     metadata = {
-        "format": "pt",
         "run_id": model.run_id,
         "slot": str(model.slot),
-        "hash": model.hash,
-        "fingerprint": model.fingerprint,
         "versions": json.dumps(model.versions),
-        "aliases": json.dumps({name: list(aliases) for name, aliases in model.aliases.items()}),
+        "aliases": json.dumps({spec.name: spec.aliases for spec in layout.tensors() if spec.aliases}),
     }
-    path = merged_path(directory, model.slot)
-    write_atomic(path, save(dict(model.tensors), metadata))
-    return path
+    with writing_model(directory / f"{merged_name(model.slot)}{FILE_SUFFIX}", layout, metadata, fp32=False) as writer:
+        for fragment in layout.fragments:
+            data = model.read_payload(fragment.index)
+            hashes.append(_identity(data, fragment, model.payload))
+            writer.write(fragment, decode_fragment(data, fragment, fragment.payload_of(len(data), model.payload)))
+        writer.finish(whole_hash(hashes))
+    assert isinstance(writer.path, Path)
+    return Written(writer.path, whole_hash(hashes))
+
+
+def hash_of(model: MergedModel) -> str:
+    """Return the hash that `write_merged` would return."""
+    return whole_hash(_identity(model.read_payload(each.index), each, model.payload) for each in model.layout.fragments)
+
+
+def _identity(data: memoryview, fragment: Fragment, payload: str) -> str:
+    return payload_identity(data, Grid(fragment, fragment.payload_of(len(data), payload)).cuts)
 
 
 def newest_written(directory: Path) -> tuple[Path, dict[str, str]] | None:
-    """Return the newest file that `write_merged` wrote to `directory` and its metadata, or None."""
-    for path in sorted(directory.glob(f"{FILE_PREFIX}*{FILE_SUFFIX}"), reverse=True):
+    """Return the newest model that `write_merged` wrote to `directory` and its metadata, or None."""
+    for path in sorted(directory.glob(f"{FILE_PREFIX}*"), reverse=True):
         try:
-            with safe_open(os.fspath(path), framework="numpy") as file:
-                metadata = dict(file.metadata() or {})
+            with open_weights(path) as weights:
+                metadata = weights.metadata
         except (OSError, SafetensorError):
             continue
         if metadata.keys() >= {"run_id", "slot", "hash", "versions"}:

@@ -63,12 +63,12 @@ class TensorFile:
     """
 
     def __init__(self, path: Path, entries: Mapping[str, Entry], memory_bytes: int = HEADER_BYTES) -> None:
-        self._entries = dict(entries)
+        self.path, self.entries = path, dict(entries)
         self._offsets, end = {}, 0
-        for name, entry in self._entries.items():
+        for name, entry in self.entries.items():
             self._offsets[name] = end
             end += entry.size_bytes
-        least = 8 + len(header_of(self._entries, {})) + memory_bytes
+        least = 8 + len(header_of(self.entries, {})) + memory_bytes
         self.data_bytes = -(-least // HEADER_BYTES) * HEADER_BYTES
         """Offset of the first tensor."""
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
@@ -88,7 +88,7 @@ class TensorFile:
 
     def finish(self, metadata: Mapping[str, str], *, sync: bool = True) -> None:
         """Write the header, then sync the file. Can be retried after OSError."""
-        header = header_of(self._entries, metadata).ljust(self.data_bytes - 8)
+        header = header_of(self.entries, metadata).ljust(self.data_bytes - 8)
         assert len(header) == self.data_bytes - 8, "the metadata exceeds the reserved space"
         write_at(self._fd, len(header).to_bytes(8, "little") + header, 0)
         if sync:

@@ -34,7 +34,6 @@ from atoll.protocol.reasons import ReasonCode
 from atoll.protocol.validation import one_line
 from atoll.storage import operator_requests, terms
 from atoll.storage.checkpoints import CheckpointReader
-from atoll.storage.final_model import FILE
 from atoll.storage.records import Checkpoint, NoticeLine, PhaseLine, Record, SessionEndLine
 from atoll.storage.reopening import reopening_lines
 from atoll.storage.run_directory import gone_text, is_gone
@@ -165,6 +164,7 @@ class SyncerServer:
         self._loop = asyncio.get_running_loop()
         self._done: asyncio.Future[int] = self._loop.create_future()
         self._exporting, self._exported = asyncio.Lock(), ""
+        self._model_path = ""
         self._tasks: set[asyncio.Task[Any]] = set()
         # Our handlers are installed before the first await, because asyncio's own would cancel the current task.
         self._handle_signals()
@@ -615,9 +615,9 @@ class SyncerServer:
                 return ""
             if found[-1].name != self._exported:
                 reader = CheckpointReader(self._options.run_dir, self._opened.config, self._opened.layout)
-                await asyncio.to_thread(reader.export, found[-1], self._fence)
+                self._model_path = str(await asyncio.to_thread(reader.export, found[-1], self._fence))
                 self._exported = found[-1].name
-            return str(self._bootstrap.rundir.model / FILE)
+            return self._model_path
 
 
 def _to_stderr(text: str) -> None:

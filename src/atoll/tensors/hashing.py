@@ -14,6 +14,7 @@ from typing import Protocol
 from blake3 import blake3
 
 DIGEST_BYTES = 16
+READ_BYTES = 1024 * 1024
 Data = bytes | bytearray | memoryview
 
 
@@ -40,8 +41,17 @@ def digest_text(data: Data) -> str:
 
 
 def file_digest(path: Path) -> str:
-    """Return `digest_text` of a file, using little memory."""
-    return blake3().update_mmap(path).digest(length=DIGEST_BYTES).hex()
+    """Return `digest_text` of a file. It is not mapped, because mapped pages count as the process's memory."""
+    hasher = blake3()
+    with path.open("rb") as file:
+        while data := file.read(READ_BYTES):
+            hasher.update(data)
+    return hasher.digest(length=DIGEST_BYTES).hex()
+
+
+def whole_hash(payload_hashes: Iterable[str]) -> str:
+    """Return the hash of a model, given the hashes of its fragments' payloads."""
+    return digest_text("\n".join(payload_hashes).encode())
 
 
 def identity(digests: Iterable[bytes]) -> str:

@@ -85,13 +85,11 @@ def _part(fragment: Fragment, ranges: Sequence[Range], places: Sequence[int]) ->
     """Build the part with these ranges, end to end."""
     rows = [(segment, place) for place in places for segment in ranges[place].segments]
     tensor_indices = [tensor for tensor, _ in groupby(segment.tensor for segment, _ in rows)]
-    sizes = dict.fromkeys(tensor_indices, 0)
+    sizes, position = dict.fromkeys(tensor_indices, 0), {tensor: at for at, tensor in enumerate(tensor_indices)}
     part_ranges, start = [], 0
     for place in places:
         found, shift = ranges[place], start - ranges[place].start
-        segments = tuple(
-            Segment(tensor_indices.index(s.tensor), s.start + shift, s.stop + shift) for s in found.segments
-        )
+        segments = tuple(Segment(position[s.tensor], s.start + shift, s.stop + shift) for s in found.segments)
         for segment in found.segments:
             sizes[segment.tensor] += segment.stop - segment.start
         part_ranges.append(Range(start, found.stop + shift, found.trained, segments))

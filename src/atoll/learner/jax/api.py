@@ -113,7 +113,7 @@ def load(params: Params, file: str | os.PathLike[str]) -> Params:
 
     Args:
         params: A pytree like the one that was trained.
-        file: `model/model.safetensors` of a run, or a file that `atoll export` wrote.
+        file: `model/` of a run, or a file or folder that `atoll export` wrote.
 
     Returns:
         The file's values, with the structure, dtypes and shardings of `params`. Leaves that it lacks are unchanged.
@@ -125,11 +125,9 @@ def load(params: Params, file: str | os.PathLike[str]) -> Params:
     check_local("file", file, DOWNLOAD_FIRST)
     backend = JaxBackend(params)
     specs = {spec.name: spec for spec in backend.specs()}
-    if Path(file).is_dir():
-        raise RunError(f"{file} is a folder; give a file, such as RUN/model/model.safetensors")
     try:
         with open_weights(Path(file)) as source:
-            for name in sorted(source.keys()):
+            for name in source.names():
                 values = source.get_tensor(name)
                 if name not in specs or specs[name].shape != values.shape:
                     raise LayoutError(

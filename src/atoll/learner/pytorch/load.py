@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import logging
 import os
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 
 import torch
-from safetensors import SafetensorError, safe_open
+from safetensors import SafetensorError
 from torch import nn
 
 from atoll.errors import DOWNLOAD_FIRST, ConfigError, LayoutError, RunError, check_local
 from atoll.learner.pytorch.names import ModelTensors
+from atoll.storage.weight_files import WeightFiles, open_weights
 
 _log = logging.getLogger("atoll")
 
@@ -23,7 +26,7 @@ def load(model: nn.Module, file: str | os.PathLike[str]) -> None:
 
     Args:
         model: A model like the one that was trained.
-        file: `model/model.safetensors` of a run, or a file that `atoll export` wrote.
+        file: `model/` of a run, or a file or folder that `atoll export` wrote. It is read tensor by tensor.
 
     Raises:
         RunError: The file cannot be read.
@@ -33,33 +36,36 @@ def load(model: nn.Module, file: str | os.PathLike[str]) -> None:
         raise ConfigError(f"model={type(model).__name__} must be a torch.nn.Module; for a pytree, use atoll.jax.load")
     check_local("file", file, DOWNLOAD_FIRST)
     path = Path(file)
-    if path.is_dir():
-        raise RunError(f"{file} is a folder; give a file, such as RUN/model/model.safetensors")
-    load_tensors(model, read_tensors(path), path)
+    with reading(path) as weights:
+        load_tensors(model, weights, {name: name for name in weights.names()}, path)
 
 
-def read_tensors(path: Path) -> dict[str, torch.Tensor]:
-    """Return the tensors of a model file. Raises RunError if it cannot be read."""
+@contextmanager
+def reading(path: Path) -> Iterator[WeightFiles]:
+    """Open a model's file or folder. Raises RunError if it cannot be read."""
     try:
-        with safe_open(os.fspath(path), framework="pt") as source:
-            return {name: source.get_tensor(name) for name in source.keys()}  # noqa: SIM118
+        with open_weights(path, "pt") as weights:
+            yield weights
     except (OSError, SafetensorError) as error:
         raise RunError(f"{path} cannot be read: {' '.join(str(error).split())}") from error
 
 
-def load_tensors(model: nn.Module, theirs: dict[str, torch.Tensor], path: Path) -> None:
-    """Write tensors of the file `path` into a model. Raises LayoutError before any change if one does not fit."""
+def load_tensors(model: nn.Module, weights: WeightFiles, stored_names: Mapping[str, str], path: Path) -> None:
+    """Copy tensors of `path` into a model. Raises LayoutError before any change if one does not fit.
+
+    stored_names: the name in `weights` for each name in the model.
+    """
     ours = ModelTensors(model)
-    for name, tensor in theirs.items():
+    for name, stored in stored_names.items():
         if name not in ours:
             raise LayoutError(f"tensor {name!r} of {path} is not in the model; build the model that the run trained")
-        if ours[name].shape != tensor.shape:
-            shapes = f"{list(tensor.shape)} in {path} and {list(ours[name].shape)} in the model"
+        if tuple(ours[name].shape) != weights.shape(stored):
+            shapes = f"{list(weights.shape(stored))} in {path} and {list(ours[name].shape)} in the model"
             raise LayoutError(f"tensor {name!r} is {shapes}; build the model that the run trained")
     with torch.no_grad():
-        for name, tensor in theirs.items():
-            ours[name].copy_(tensor)
-    loaded = {id(ours[name]) for name in theirs}
+        for name, stored in stored_names.items():
+            ours[name].copy_(weights.get_tensor(stored))
+    loaded = {id(ours[name]) for name in stored_names}
     left = sorted(name for name, tensor in ours.items() if id(tensor) not in loaded)
     if left:
         names = ", ".join(left[:3]) + (", ..." if len(left) > 3 else "")

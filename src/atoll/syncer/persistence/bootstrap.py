@@ -18,6 +18,7 @@ from atoll.common.version import __version__
 from atoll.errors import CANNOT_START, AtollError, ConfigError, RunError
 from atoll.protocol.config import Length, RunConfig, downloads_max_of
 from atoll.protocol.messages import Hello, Refuse, protocol_fault
+from atoll.protocol.wire_limits import check_layout_fits
 from atoll.storage.filesystem_check import look_at
 from atoll.storage.initial_model import check_fits, check_model_file, unused_names, with_constants_of
 from atoll.storage.records import RunLine
@@ -141,6 +142,7 @@ class Bootstrap:
                 config = replace(config, fragments=fragments_of(hello.tensors, config.interval))
             config = config.with_length(length)
             layout = make_layout(hello.tensors, config.fragments, hello.extra)
+            check_layout_fits(layout, config.shards)
             if "downloads_max" not in self._options.settings:
                 config = replace(config, downloads_max=downloads_max_of(layout))
             if self._options.init is not None:

@@ -1,0 +1,47 @@
+"""Refuses a model that the messages cannot carry, before its run starts.
+
+The limits here imply all others. The agent's pipe, the tape's lines and the headers of model files allow several times
+the size of a Hello. Kernels and quantized codes work range by range, and offsets have 64 bits everywhere.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from atoll.errors import LayoutError
+from atoll.protocol.bulk_messages import DIGESTS_BYTES_MAX
+from atoll.protocol.channel import CONTROL_BYTES_MAX, MIB
+from atoll.protocol.codec import encode
+from atoll.tensors.hashing import DIGEST_BYTES
+from atoll.tensors.layout import Layout, TensorSpec
+from atoll.tensors.shard_parts import parts_of
+
+SPECS_BYTES_MAX = CONTROL_BYTES_MAX - MIB
+"""Leaves space for the other fields of the messages that list all tensors, such as the addresses of shards."""
+PART_RANGES_MAX = DIGESTS_BYTES_MAX // DIGEST_BYTES
+"""The digests of one shard's part of a fragment travel in one message."""
+PARTS_MAX = 16_384
+"""Fragments times shards. A checkpoint's line and the header of an export list every part."""
+
+
+def check_specs_fit(tensors: Sequence[TensorSpec]) -> None:
+    """Raise LayoutError if the list of tensors is too long for one message."""
+    if (size_bytes := len(encode(tensors))) > SPECS_BYTES_MAX:
+        raise LayoutError(
+            f"the names and shapes of the model's {len(tensors):,} tensors take {size_bytes:,} bytes, and at most "
+            f"{SPECS_BYTES_MAX:,} can be sent; shorten the names, or stack equal tensors such as experts into one"
+        )
+
+
+def check_layout_fits(layout: Layout, shards: int) -> None:
+    """Raise LayoutError if the fragments are too many, or too large to transfer with this many shards."""
+    fragments = len(layout.fragments)
+    if fragments * shards > PARTS_MAX:
+        raise LayoutError(f"fragments={fragments} times shards={shards} must be at most {PARTS_MAX}; lower one of them")
+    largest = max((part for row in parts_of(layout, shards) for part in row), key=lambda part: len(part.ranges))
+    if (ranges := len(largest.ranges)) > PART_RANGES_MAX:
+        raise LayoutError(
+            f"with fragments={fragments} and shards={shards}, one transfer has {largest.size:,} values in {ranges:,} "
+            f"ranges, and at most {PART_RANGES_MAX:,} ranges can be sent; raise --fragments or --shards by a factor of "
+            f"at least {-(-ranges // PART_RANGES_MAX)}"
+        )
