@@ -23,6 +23,7 @@ import torch
 
 from atoll.monitor.run_view import RunView
 from atoll.monitor.summary import participation
+from atoll.storage.merged_model import MergedReader
 from atoll.tensors.layout import Fragment, TensorSpec
 from atoll.tensors.merge_rules import MERGE_RULES
 from tests.audit.conftest import SCRIPT
@@ -147,6 +148,15 @@ def test_a_file_that_is_none__is_one_line(copy: Path, name: str, damage: bytes |
     assert done.returncode in (1, 2)
     assert "Traceback" not in done.stderr
     assert len((done.stdout + done.stderr).splitlines()) == 1
+
+
+@pytest.mark.slow
+def test_a_sharded_model(copy: Path, monkeypatch) -> None:
+    monkeypatch.setattr("atoll.storage.model_writer.FILE_BYTES_MAX", 64)
+    MergedReader(copy).export()
+    assert audit(copy) is None
+    flip_byte(max(copy.glob("model/model-*.safetensors")))
+    assert "model/" in audit(copy)
 
 
 def test_settings_that_are_not_those_of_the_tape(copy: Path) -> None:

@@ -48,7 +48,9 @@ def test_parts__fit_into_the_header_of_an_export() -> None:
 
 
 def test_syncer__refuses_the_first_learner(tmp_path: Path) -> None:
-    bootstrap = Bootstrap(SyncerOptions(run_dir=tmp_path / "run", settings={"run_id": "r", "fragments": 1}))
+    bootstrap = Bootstrap(
+        SyncerOptions(run_dir=tmp_path / "run", settings={"run_id": "r", "fragments": 1, "interval": 4})
+    )
     refusal = bootstrap.open_run(Hello(PROTOCOL_VERSION, "", "a", 0, "", model_of(9000), length=Length(steps=100)))
     assert isinstance(refusal, Refuse)
     assert "9,000 ranges" in str(refusal)

@@ -159,6 +159,7 @@ def _remove_shards(folder: Location) -> None:
     """Remove a sharded model, index first. Other files stay."""
     (folder / INDEX_FILE).unlink(missing_ok=True)
     sync_directory(folder)
-    for each in list(folder.glob("model-*")):
+    found: list[Location] = list(folder.glob("model-*"))
+    for each in found:
         if SHARD_FILE.fullmatch(each.name):
             each.unlink(missing_ok=True)

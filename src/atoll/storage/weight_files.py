@@ -43,9 +43,9 @@ class WeightFiles:
         self._mapped_values = 0
         self.metadata: dict[str, str] = {}
         for path in paths:
-            self._open(path)
-            for name in self._file.keys():  # noqa: SIM118
-                found = self._file.get_slice(name)
+            file = self._open(path)
+            for name in file.keys():  # noqa: SIM118
+                found = file.get_slice(name)
                 self._tensors[name] = _Tensor(path, tuple(found.get_shape()), found.get_dtype())
 
     def names(self) -> list[str]:
@@ -79,13 +79,14 @@ class WeightFiles:
         self._mapped_values += prod(tensor.shape)
         return self._file
 
-    def _open(self, path: Path) -> None:
-        file = safe_open(os.fspath(path), framework=self._framework)
+    def _open(self, path: Path) -> Any:
+        file: Any = safe_open(os.fspath(path), framework=self._framework)
         metadata = dict(file.metadata() or {})
         # All files of one of our models have equal metadata, which includes the model's hash.
         if self._tensors and "run_id" in self.metadata | metadata and metadata != self.metadata:
             raise OSError(f"{path.name} is from another version of the model; read it again, or export it again")
         self._file, self._path, self._mapped_values, self.metadata = file, path, 0, metadata
+        return file
 
 
 @contextmanager

@@ -177,7 +177,7 @@ class Shard:
         fragment, loaded = action.fragment, self._loaded.get(action.fragment)
 
         def work() -> State | None:
-            theta = self._init(fragment) if payload is None and self._init is not None else None
+            theta = self._merger.stored(self._init(fragment)) if payload is None and self._init is not None else None
             state = self._merger.restore(fragment, Tensors(theta, None, payload), exact=action.exact)
             if state is not None and loaded is not None:
                 self._merger.estimate_momentum(fragment, state, loaded, action.momentum)

@@ -108,6 +108,12 @@ class Merger:
 
     # ------------------------------------------------------------ values from a file, a learner or a checkpoint
 
+    def stored(self, values: np.ndarray) -> np.ndarray:
+        """Return a copy of fp32 values in memory from `allocate`, which is a scratch file if the model is too large."""
+        copy = self.allocate(values.nbytes).view(np.float32)
+        copy[:] = values
+        return copy
+
     def restore(self, fragment: int, tensors: Tensors, *, exact: bool = False) -> State | None:
         """Return the version with these tensors, completed as in a checkpoint; None if its update is not finite."""
         theta, momentum, update = tensors
