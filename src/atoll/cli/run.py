@@ -72,7 +72,7 @@ class Run(RunOptions, IdleOptions, Shown):
     eval: str | None = option(
         'Command that evaluates the merged model during the run, such as "python evaluate.py". It receives the path '
         "of a model file as its last argument, and must end its output with a number. The model with the lowest "
-        "number is kept as model/best.safetensors."
+        "number is kept as model/best.safetensors, or as model/best/ above 5 GB."
     )
     track: str | None = option("Log the metrics of the run to wandb or tensorboard, as `atoll track` does.")
     private_data: bool = option(
