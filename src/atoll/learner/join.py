@@ -43,6 +43,7 @@ from atoll.protocol.config import NO_LENGTH, Length
 from atoll.protocol.shared_memory import plan_of
 from atoll.protocol.sites import name_at
 from atoll.protocol.ticket import OVER, Access, access_to, is_over, is_path, is_ticket, site_of, source_of
+from atoll.protocol.wire_limits import check_specs_fit
 from atoll.storage.step_log import SessionLogs, check_folder
 from atoll.tensors import kernels
 from atoll.tensors.layout import PARAMETER, TensorSpec, check_tensors, fingerprint
@@ -126,6 +127,7 @@ def prepare(tensors: tuple[TensorSpec, ...], arguments: JoinArguments, *, leads:
     data_choice, access = _data_choice(arguments), _access(source)
     if leads:
         check_tensors(tensors)
+        check_specs_fit(tensors)
         _warn(tensors)
     folder = check_folder(options.step_log_dir or os.environ.get("ATOLL_STEP_LOGS"))
     restarted = os.environ.get(RESTARTS, "0") != "0"
