@@ -54,6 +54,7 @@ def measure(layout: Any, slots: int, folder: Path, options: list[str]) -> dict[s
         "disk_mb_per_s": round((written[-1] - written[0]) / span_s / 1e6, 1),
         "merged_of_handed_in": round(sum(p.merged for p in players) / sum(p.uploaded for p in players), 2),
         "mb_per_s_both_ways": round(per_slot * (len(closed_s) - 1) / span_s / 1e6),
+        "contributions_mb_per_s": round(LEARNERS * 2 * layout.size / FRAGMENTS * (len(closed_s) - 1) / span_s / 1e6),
         "resident_bytes_per_value": round(syncer.resident_bytes / layout.size, 2),
         "answer_ms_median": round(answers_ms[len(answers_ms) // 2], 1),
         "answer_ms_99th": round(answers_ms[len(answers_ms) * 99 // 100], 1),

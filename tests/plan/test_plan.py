@@ -244,7 +244,7 @@ def test_a_model_script_is_counted_without_its_memory(tmp_path: Path, capsys: Sa
 
 
 def test_examples() -> None:
-    assert names() == ["million-chips", "spot-regions", "three-labs", "two-gpus"]
+    assert names() == ["four-clusters", "million-chips", "spot-regions", "three-labs", "two-gpus"]
     for name in names():
         text = read(name)[1]
         found = parse(text, name, (), lambda script, name: 0)

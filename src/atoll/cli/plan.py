@@ -13,16 +13,16 @@ from atoll.cli.tables import as_json, table, tracked
 from atoll.common.options import argument, option
 from atoll.common.units import format_quantity
 from atoll.errors import ConfigError, require
+from atoll.plan.needs import BOX_CHIPS, Limit, Needs
 from atoll.plan.predict import Change, Impossible, Prediction, predict, worse
-from atoll.plan.recommend import Choice, Setup
+from atoll.plan.recommend import AGENT, MERGING, Choice, Setup
 from atoll.plan.sites import Sites, read
 from atoll.plan.sites import parse as parse_sites
+from atoll.protocol.config import INTERVAL
 from atoll.protocol.link_fit import LOAD
 
 EXIT_IMPOSSIBLE = 1
 CHANGES = 3
-BOX_CHIPS = 8
-"""Most chips in one machine."""
 TRAFFIC_SHARE_MAX = 0.2
 """Share of the cost above which traffic gets a notice."""
 
@@ -32,7 +32,7 @@ class Plan:
     """Recommend settings for training on your sites, and predict speed, time, cost, traffic and memory.
 
     A small file describes the sites; docs/guide/planning.md lists its keys. Included examples: two-gpus, three-labs,
-    spot-regions, million-chips. Exit status 1 means that the plan cannot finish; a message has the reason.
+    spot-regions, four-clusters, million-chips. Exit status 1 means that the plan cannot finish; a message says why.
     """
 
     sites: str = argument("A file, or the name of an included example.")
@@ -114,6 +114,8 @@ def _sections(
     yield f"Start it with\n{_commands(sites, plan.setup)}"
     yield f"Sites\n{_links(plan)}"
     yield _memory(plan)
+    if plan.needs.limits[0].default_load > LOAD:
+        yield f"Limits\n{_limits(sites, plan.needs)}"
     yield f"If conditions get worse with these settings\n{_worse(plan, found)}"
     notices = "\n".join(_notices(plan))
     if notices:
@@ -155,6 +157,8 @@ def _choices(setup: Setup, before: Setup) -> str:
 def _commands(sites: Sites, setup: Setup) -> str:
     """Return the commands that start the run."""
     lines = [f"  atoll syncer {' '.join(syncer_words(sites, setup))}"]
+    if setup.shards > 1:
+        lines.append(f"  atoll shard --run runs/first   # {setup.shards} times")
     for group in setup.groups:
         each = "" if group.learners == 1 else f", {group.learners} times"
         start = "python" if group.chips == 1 else f"torchrun --nproc-per-node {min(group.chips, BOX_CHIPS):.0f}"
@@ -167,7 +171,6 @@ def _commands(sites: Sites, setup: Setup) -> str:
 
 def syncer_words(sites: Sites, setup: Setup) -> list[str]:
     """Return the options of `atoll syncer` for this plan."""
-    values = {choice.name: choice.value for choice in setup.choices}
     options: dict[str, int | str] = {
         "run": "runs/first",
         "listen": "0.0.0.0:7700",
@@ -180,8 +183,8 @@ def syncer_words(sites: Sites, setup: Setup) -> list[str]:
         options["bits"] = setup.bits
     if setup.quorum:
         options["quorum"] = setup.quorum
-    if values["shards"] != 1:
-        options["shards"] = values["shards"]
+    if setup.shards > 1:
+        options["shards"] = setup.shards
     return [word for name, value in options.items() for word in (f"--{name}", str(value))]
 
 
@@ -207,15 +210,46 @@ def _links(plan: Prediction) -> str:
     )
 
 
+def _size(size_bytes: float) -> str:
+    return format_quantity(size_bytes, "size")
+
+
 def _memory(plan: Prediction) -> str:
-    learner, syncer = format_quantity(plan.memory.learner, "size"), format_quantity(plan.memory.syncer, "size")
+    needs, where = plan.needs, "at each learner"
+    if needs.other_machine_bytes:
+        where = f"on a learner's first machine, and {_size(needs.other_machine_bytes)} on each other one"
     received, sent = (format_quantity(sum(getattr(link, way) for link in plan.links), "rate") for way in ("up", "down"))
     return (
-        f"Main memory: {learner} for Atoll at each learner.\n"
-        f"The syncer needs no GPU and is not included in the cost. It needs {syncer} of memory, receives {received}\n"
-        f"and sends {sent}. This assumes a separate machine; at one of the sites, traffic with local learners does not "
-        "use the link."
+        f"Host memory for Atoll: {_size(needs.first_machine_bytes)} {where}.\n"
+        f"The syncer needs {_size(needs.syncer_memory_bytes)} of memory, at least {_size(needs.syncer_disk_bytes)} of "
+        f"disk, and no GPU. It receives {received} and sends {sent}.\n"
+        "This assumes a separate machine; at one of the sites, traffic with local learners does not use the link."
     )
+
+
+def _limits(sites: Sites, needs: Needs) -> str:
+    busiest_link = next(limit for limit in needs.limits if limit.what not in (AGENT, MERGING))
+    limits = [limit for limit in needs.limits if limit.what in (AGENT, MERGING, busiest_link.what)]
+    rows = [["share of time busy", f"interval {sites.run.interval or INTERVAL}, one shard", "as planned"]]
+    rows += [[limit.what, f"{limit.default_load:,.0%}", f"{limit.planned_load:,.0%}"] for limit in limits]
+    lines = [
+        f"{'Then comes' if place else 'The first limit is'} {limit.what}: {_remedy(sites, limit)}."
+        for place, limit in enumerate(limits)
+        if limit.default_load > LOAD
+    ]
+    lines += [
+        f"As planned, one agent carries {_size(needs.agent_bytes_per_s)}/s up and down together, and one shard merges "
+        f"{_size(needs.shard_bytes_per_s)}/s.",
+        f"Plans aim for {LOAD:.0%} at most. Loads are computed from measured rates (docs/guide/scaling.md).",
+    ]
+    return "\n  ".join([table(rows, indent="  "), *lines])
+
+
+def _remedy(sites: Sites, limit: Limit) -> str:
+    shards = "more shards" if sites.syncer.speed is None else "more shards, up to syncer.speed, or a longer interval"
+    remedies = {AGENT: "a longer interval or a larger batch", MERGING: shards}
+    remedy = f"it needs {remedies.get(limit.what, 'a longer interval or a higher rate')}"
+    return remedy if limit.planned_load <= 1 else f"{remedy}, and is still overloaded in this plan"
 
 
 def _worse(plan: Prediction, found: list[Change]) -> str:

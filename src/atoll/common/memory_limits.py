@@ -22,6 +22,10 @@ NAMES = {
 GIB = 2**30
 SYNCER_BYTES = 13
 """Memory of a syncer per value: parameters and momentum in fp32, the update in bf16, and working space."""
+CHECKPOINTS_BYTES = 20
+"""Bytes per value on disk for one checkpoint and the next. Further ones make room when the disk is full."""
+MODEL_BYTES = 4
+"""Bytes per value of the final model."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,11 +8,11 @@ from math import exp, inf
 
 import numpy as np
 
-from atoll.common.memory_limits import SYNCER_BYTES
 from atoll.common.units import format_quantity
 from atoll.plan import link_effects as links
 from atoll.plan.bandwidth import Method, Network, utilisation
-from atoll.plan.recommend import Group, Setup, load, model_bytes, setup, working
+from atoll.plan.needs import Needs, needs
+from atoll.plan.recommend import AGENT, Group, Setup, agent_load, load, model_bytes, setup, syncer_bytes_per_s, working
 from atoll.plan.sites import Site, Sites
 from atoll.protocol.link_fit import LOAD
 
@@ -23,7 +23,6 @@ ARRIVES_MIN = 0.05
 YEARS_MAX = 100.0
 TRAINING_BYTES = 16
 """Bytes per parameter of a learner in fp32: weights, gradient and two AdamW moments, without activations."""
-INBOXES = 4
 
 
 class Impossible(Exception):
@@ -63,15 +62,6 @@ class Link:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Memory:
-    """Main memory in bytes."""
-
-    learner: float
-    """Memory that Atoll uses on a learner's machine, in addition to training."""
-    syncer: float
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class Prediction:
     """Complete prediction for a plan."""
 
@@ -79,7 +69,7 @@ class Prediction:
     ways: tuple[Way, ...]
     """Decoupled training first, then alternatives."""
     links: tuple[Link, ...]
-    memory: Memory
+    needs: Needs
 
 
 def predict(sites: Sites) -> Prediction:
@@ -89,9 +79,12 @@ def predict(sites: Sites) -> Prediction:
     used = dict(load(sites, chosen.groups, chosen.interval, chosen.bits))
     for what, share in used.items():
         if share * ARRIVES_MIN > 1:
+            faster = (
+                f"increase its rate {share / LOAD:,.0f} times, choose a longer interval, or omit sites that need it"
+            )
             raise Impossible(
                 f"{what} carries only {1 / share:.1%} of the required traffic, even with interval {chosen.interval}: "
-                f"increase its rate {share / LOAD:,.0f} times, choose a longer interval, or omit the sites that need it"
+                f"{'choose a longer interval or a larger batch' if what == AGENT else faster}"
             )
     found = _exchange(sites, chosen)
     traffic = tuple(_link(group, chosen, found, used) for group in chosen.groups)
@@ -102,7 +95,7 @@ def predict(sites: Sites) -> Prediction:
             f"{format_quantity(ways[0].tokens_per_s, 'count')} tokens/s; with failures, only {ways[0].computing:.2%} "
             "of the time is spent training"
         )
-    return Prediction(setup=chosen, ways=ways, links=traffic, memory=_memory(sites, chosen))
+    return Prediction(setup=chosen, ways=ways, links=traffic, needs=needs(sites, chosen))
 
 
 # ---------------------------------------------------------------- decoupled
@@ -129,10 +122,13 @@ def _exchange(sites: Sites, chosen: Setup) -> links.Found:
         quorum=chosen.quorum,
         bits=chosen.bits,
         fragment_bytes=size,
-        merge_s=size / sites.syncer.speed,
+        merge_s=size / syncer_bytes_per_s(sites, chosen.shards),
         syncer_rate=sites.syncer.link or 0.0,
     )
-    return links.simulate(learners, exchange)
+    found = links.simulate(learners, exchange)
+    # Simulated agents take no time. A real one that is overloaded misses slots.
+    most = {g.site.name: 1 / agent_load(sites, chosen.groups, g, chosen.interval, chosen.bits) for g in chosen.groups}
+    return replace(found, participation={site: min(share, most[site]) for site, share in found.participation.items()})
 
 
 def _link(group: Group, chosen: Setup, found: links.Found, used: dict[str, float]) -> Link:
@@ -210,15 +206,6 @@ def _all_sites(sites: Sites) -> Way:
 
 
 # ---------------------------------------------------------------- memory
-
-
-def _memory(sites: Sites, chosen: Setup) -> Memory:
-    """Learner: contributions, anchor, newest version (for differences) and received updates. Syncer: the model, and two
-    fragments per learner."""
-    size = model_bytes(sites)
-    fragment = size / chosen.fragments
-    held = sites.model.parameters * SYNCER_BYTES + 2 * chosen.learners * fragment
-    return Memory(learner=3 * size + INBOXES * fragment, syncer=held)
 
 
 def _check_memory(sites: Sites, chosen: Setup) -> None:

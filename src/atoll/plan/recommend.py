@@ -8,15 +8,17 @@ from math import ceil, inf
 
 from atoll.common.units import format_quantity
 from atoll.errors import ConfigError
+from atoll.plan import measured
 from atoll.plan.sites import Site, Sites
-from atoll.protocol.config import BULK_SHARE_PERCENT, INTERVAL, STRETCH_MAX, choice
+from atoll.protocol.config import BULK_SHARE_PERCENT, INTERVAL, SHARDS_MAX, STRETCH_MAX, choice
 from atoll.protocol.link_fit import LOAD, LinkFit, decisive
 from atoll.protocol.messages import LinkSpeed
-from atoll.tensors.bits import BITS
+from atoll.tensors.bits import BITS, PLAIN
 
 BYTES = 2
 """Bytes per parameter in bf16."""
 PAID_BITS = 2
+AGENT = "a learner's agent"
 MERGING = "merging at the syncer"
 FRAGMENTS = 24
 """Preferred P, as in the paper: one fragment per step."""
@@ -24,8 +26,6 @@ INTERVALS: tuple[int, ...] = (*range(INTERVAL, STRETCH_MAX * INTERVAL + 1, INTER
 INTERVAL_PUBLISHED = 100
 """Longest interval for which a published run kept its quality (Streaming DiLoCo)."""
 OVERLAP = 2
-SHARD_SPEED = 250e6
-"""Bytes of contributions per second that one shard checks and merges (`benchmarks/speed/large.py`)."""
 GAIN_MIN = 0.03
 """Smallest gain in training time that justifies doubling the number of learners."""
 DOWN_S, UP_S = 18.0, 13.0
@@ -58,6 +58,16 @@ class Group:
 
 
 @dataclass(frozen=True, slots=True)
+class Traffic:
+    """Bytes that one learner transfers in a round."""
+
+    up_bytes: int
+    down_bytes: int
+    """Never less than `up_bytes`."""
+    quantized: bool
+
+
+@dataclass(frozen=True, slots=True)
 class Setup:
     """Complete settings of a run, ready to simulate."""
 
@@ -68,6 +78,7 @@ class Setup:
     quorum: int
     bits: int
     """0: fitted to the links."""
+    shards: int
     adapts: bool
     """Whether a run finds this interval by itself, and follows the links when they change."""
     choices: tuple[Choice, ...]
@@ -103,8 +114,9 @@ def setup(sites: Sites) -> Setup:
     else:
         overlap = _overlap(sites, groups, interval, fragments, bits, choices)
     quorum = _quorum(sites, groups, choices)
-    choices += bits_choice, _shards(sites, groups, interval)
-    return Setup(groups, interval, fragments, overlap, quorum, bits, adapts, tuple(choices))
+    shards = _shards(sites, groups, interval)
+    choices += bits_choice, Choice("shards", shards, _shards_reason(sites, groups, interval))
+    return Setup(groups, interval, fragments, overlap, quorum, bits, shards, adapts, tuple(choices))
 
 
 def _group(sites: Sites, site: Site, choices: list[Choice]) -> Group:
@@ -153,26 +165,44 @@ def _speed(sites: Sites, groups: tuple[Group, ...], group: Group) -> LinkSpeed:
     return LinkSpeed(usable, usable, int(2e9 * group.site.delay))
 
 
-def _round_bytes(sites: Sites, groups: tuple[Group, ...], group: Group, interval: int, bits: int) -> int:
-    """Return the bytes that one learner downloads in a round. It never uploads more."""
-    fit = _fit(sites, bits)
-    return fit.update_bytes[fit.update_bits(_speed(sites, groups, group), 1e9 * interval * pace_s(groups))]
+def round_traffic(sites: Sites, groups: tuple[Group, ...], group: Group, interval: int, bits: int) -> Traffic:
+    """Return the traffic of one learner of `group`, with the bits that its link allows."""
+    fit, speed, round_ns = _fit(sites, bits), _speed(sites, groups, group), 1e9 * interval * pace_s(groups)
+    up_bits, down_bits = fit.upload_bits(speed, round_ns), fit.update_bits(speed, round_ns)
+    return Traffic(fit.upload_bytes[up_bits], fit.update_bytes[down_bits], {up_bits, down_bits} != {PLAIN})
 
 
 def load(sites: Sites, groups: tuple[Group, ...], interval: int, bits: int) -> Iterator[tuple[str, float]]:
-    """Yield (resource, load) for each site's link, the syncer's link, and merging."""
+    """Yield (resource, load) for each site's link, the syncer's link, the busiest agent, and merging."""
     round_s = interval * pace_s(groups)
-    rates = [group.learners * _round_bytes(sites, groups, group, interval, bits) / round_s for group in groups]
+    rates = [g.learners * round_traffic(sites, groups, g, interval, bits).down_bytes / round_s for g in groups]
     for group, rate in zip(groups, rates, strict=True):
         yield f"the link of {group.site.name}", rate / group.site.link
     if sites.syncer.link is not None:
         yield "the syncer's link", sum(rates) / sites.syncer.link
+    yield AGENT, max(agent_load(sites, groups, group, interval, bits) for group in groups)
     yield MERGING, _merging_load(sites, groups, interval)
 
 
+def agent_load(sites: Sites, groups: tuple[Group, ...], group: Group, interval: int, bits: int) -> float:
+    """Return the share of time for which an agent is busy. It carries the whole model, however many ranks share it."""
+    quantized = round_traffic(sites, groups, group, interval, bits).quantized
+    speed = measured.AGENT_QUANTIZED_PARAMETERS_PER_S if quantized else measured.AGENT_PLAIN_PARAMETERS_PER_S
+    return sites.model.parameters / speed / (interval * pace_s(groups))
+
+
+def merged_bytes_per_s(sites: Sites, groups: tuple[Group, ...], interval: int) -> float:
+    """Return the rate of all contributions, counted in bf16."""
+    return sum(group.learners * model_bytes(sites) / (interval * group.step_s) for group in groups)
+
+
+def syncer_bytes_per_s(sites: Sites, shards: int) -> float:
+    """Return the rate at which this many shards can merge contributions."""
+    return min(sites.syncer.speed or inf, shards * measured.SHARD_BYTES_PER_S)
+
+
 def _merging_load(sites: Sites, groups: tuple[Group, ...], interval: int) -> float:
-    merged = sum(group.learners * model_bytes(sites) / (interval * group.step_s) for group in groups)
-    return merged / sites.syncer.speed
+    return merged_bytes_per_s(sites, groups, interval) / syncer_bytes_per_s(sites, _shards(sites, groups, interval))
 
 
 def pace_s(groups: tuple[Group, ...]) -> float:
@@ -197,10 +227,14 @@ def _for_links(sites: Sites, groups: tuple[Group, ...], bits: int) -> int:
 
 
 def _shortest(sites: Sites, groups: tuple[Group, ...], bits: int) -> tuple[int, str]:
-    """Return the shortest interval that links and syncer allow, or the longest one, and what limits it."""
-    used = _merging_load(sites, groups, 1)
-    for_syncer = next((each for each in INTERVALS if used / each <= LOAD), INTERVALS[-1])
-    return max((_for_links(sites, groups, bits), _deciding_link(sites, groups, bits)[1]), (for_syncer, MERGING))
+    """Return the shortest interval that links, agents and syncer allow, or the longest one, and what limits it."""
+    interval, limit = _for_links(sites, groups, bits), _deciding_link(sites, groups, bits)[1]
+    for longer in INTERVALS[INTERVALS.index(interval) + 1 :]:
+        used, what = max((used, what) for what, used in load(sites, groups, interval, bits) if what in (AGENT, MERGING))
+        if used <= LOAD:
+            break
+        interval, limit = longer, what
+    return interval, limit
 
 
 def _interval(sites: Sites, groups: tuple[Group, ...], bits: int, choices: list[Choice]) -> int:
@@ -247,7 +281,7 @@ def _overlap(
         return requested
 
     def transfer_s(group: Group) -> float:
-        size = _round_bytes(sites, groups, group, interval, bits) / fragments
+        size = round_traffic(sites, groups, group, interval, bits).down_bytes / fragments
         return size * group.learners / group.site.link + group.site.delay
 
     slowest = max(groups, key=lambda group: transfer_s(group) / group.step_s)
@@ -283,11 +317,12 @@ def _bits(sites: Sites) -> tuple[int, Choice]:
     return 0, Choice("bits", "auto", "the default: as many as each link can carry")
 
 
-def _shards(sites: Sites, groups: tuple[Group, ...], interval: int) -> Choice:
+def _shards(sites: Sites, groups: tuple[Group, ...], interval: int) -> int:
+    return min(SHARDS_MAX, ceil(merged_bytes_per_s(sites, groups, interval) / measured.SHARD_BYTES_PER_S / LOAD))
+
+
+def _shards_reason(sites: Sites, groups: tuple[Group, ...], interval: int) -> str:
     used = _merging_load(sites, groups, interval)
-    needed = ceil(used * sites.syncer.speed / SHARD_SPEED / LOAD)
-    if needed > 1:
-        return Choice(
-            "shards", needed, f"one would merge {used:.0%} of the time: start the syncer with --shards {needed}"
-        )
-    return Choice("shards", 1, f"the syncer merges {used:.0%} of the time")
+    if _shards(sites, groups, interval) == 1:
+        return f"the syncer merges {used:.0%} of the time"
+    return f"each merges {used:.0%} of the time, and needs two cores or more"

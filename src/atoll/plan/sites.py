@@ -60,7 +60,12 @@ SITE = (
 )
 SYNCER = (
     Key("link", "rate", "bandwidth of the syncer's machine; unlimited if omitted", zero=False),
-    Key("speed", "rate", "rate at which it checks and merges contributions", "250 MB/s", zero=False),
+    Key(
+        "speed",
+        "rate",
+        "rate at which all its shards merge contributions; grows with the shards if omitted",
+        zero=False,
+    ),
     Key("price", "number", "price per hour", 0),
     Key("traffic_price", "number", "price per GB of outgoing traffic", 0),
 )
@@ -109,7 +114,7 @@ class Syncer:
     """The syncer's machine."""
 
     link: float | None
-    speed: float
+    speed: float | None
     price: float
     traffic_price: float
 

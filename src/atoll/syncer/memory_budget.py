@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from atoll.common.bucket import Location, local_folder
-from atoll.common.memory_limits import SYNCER_BYTES, free_memory, gib
+from atoll.common.memory_limits import CHECKPOINTS_BYTES, MODEL_BYTES, SYNCER_BYTES, free_memory, gib
 from atoll.errors import ConfigError, RunError
 from atoll.protocol.config import RunConfig
 from atoll.syncer.machine.admission import memory_bytes_min
@@ -14,10 +14,6 @@ from atoll.tensors.layout import Layout
 
 SHARE = 4
 """Contributions may use one part in this many of the free memory."""
-CHECKPOINTS_BYTES = 20
-"""Bytes per value on disk for one checkpoint and the next. Further ones make room when the disk is full."""
-MODEL_BYTES = 4
-"""Bytes per value of the final model."""
 
 
 def memory_for_contributions(memory_bytes: int | None, config: RunConfig, layout: Layout) -> int:
