@@ -128,7 +128,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--values", type=int, default=200_000_000)
     parser.add_argument("--bits", type=int, nargs="+", default=[16, 4, 1])
-    parser.add_argument("--seconds", type=float, default=15.0, help="measured for each number of bits")
+    parser.add_argument("--seconds", type=float, default=12.0, help="measured for each number of bits")
     args = parser.parse_args()
     torch.set_num_threads(1)
     figures = {f"bits={bits}": measure(bits, args.values, args.seconds) for bits in args.bits}

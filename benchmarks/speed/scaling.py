@@ -55,7 +55,11 @@ def measurements() -> list[list[str]]:
     return [
         ["Measured", "rate", "command"],
         ["one agent, bf16", f"{rate}, per CPU second of its event loop", agent],
-        ["one agent, quantized", f"{format_quantity(quantized, 'count')} parameters per CPU second of its workers", "same"],
+        [
+            "one agent, quantized",
+            f"{format_quantity(quantized, 'count')} parameters per CPU second of its workers",
+            "same",
+        ],
         ["one shard on two cores", f"{size(measured.SHARD_BYTES_PER_S)}/s of contributions", large],
     ]
 
