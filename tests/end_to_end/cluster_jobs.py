@@ -6,6 +6,7 @@ import copy
 import itertools
 import os
 import time
+import warnings
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
@@ -159,6 +160,7 @@ class Zero(Job):
         deepspeed = import_deepspeed()
         zero = {"stage": stage, "stage3_param_persistence_threshold": 20, "stage3_prefetch_bucket_size": 1000}
         zero |= {"reduce_bucket_size": 100_000, "allgather_bucket_size": 100_000}
+        zero["memory_efficient_linear"] = False  # it rounds differently from nn.Linear
         config = {"train_micro_batch_size_per_gpu": ROWS, "zero_optimization": zero, "gradient_clipping": 0.0}
         config |= {"zero_allow_untested_optimizer": True, "bf16": {"enabled": "bf16" in variant}}
         if "fp32 gradients" in variant:  # DeepSpeed has another optimizer for this
@@ -177,6 +179,7 @@ class Zero(Job):
 def import_deepspeed() -> Any:
     """Return DeepSpeed, set up for CPUs without a compiler."""
     os.environ["DS_ACCELERATOR"] = "cpu"
+    warnings.simplefilter("ignore", FutureWarning)
     import deepspeed
 
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import importlib.util
 import json
 import sys
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -184,10 +184,29 @@ def test_a_callback_that_is_added_late__is_refused(tmp_path: Path) -> None:
         trainer.train()
 
 
-def test_deepspeed__is_refused() -> None:
-    args = SimpleNamespace(deepspeed="zero3.json", distributed_state=None)
-    with pytest.raises(ConfigError, match=r"DeepSpeed.*fsdp"):
-        AtollCallback().on_init_end(args, None, None)
+@pytest.mark.slow
+@pytest.mark.skipif(importlib.util.find_spec("deepspeed") is None, reason="needs atoll[slow]")
+@pytest.mark.parametrize(("stage", "scheduler"), [("1", "trainer"), ("2", "deepspeed"), ("3", "trainer")])
+def test_deepspeed__trains_without_a_change(start_atoll, tmp_path: Path, stage: str, scheduler: str) -> None:
+    process = start_atoll(*RUN, "--learners", "2", *TORCHRUN, str(SCRIPT.with_name("zero.py")), stage, scheduler)
+    out = process.communicate(timeout=280)[0]
+    assert process.returncode == 0, out
+    summary = json.loads((tmp_path / "run/summary.json").read_text())
+    assert summary["tokens"]["computed"] == summary["learner_steps"] * 2 * 4 * LENGTH
+    merged = tiny_gpt2(seed=1)
+    before = loss_of(merged, rows()).item()
+    atoll.load(merged, tmp_path / "run" / "model")
+    assert loss_of(merged, rows()).item() < 0.3 * before
+    folders = [file.parent for file in tmp_path.glob("out/*/trainer_state.json")]
+    assert len(folders) == 2
+    for folder in folders:
+        saved = type(merged).from_pretrained(folder, dtype=torch.bfloat16)
+        assert all(map(torch.equal, saved.parameters(), merged.to(torch.bfloat16).parameters()))
+        history = json.loads((folder / "trainer_state.json").read_text())["log_history"]
+        rates = [entry["learning_rate"] for entry in history if "learning_rate" in entry]
+        assert rates[-1] < 0.1 * max(rates), (
+            "the schedule ends with the run, although each learner makes half the steps"
+        )
 
 
 @pytest.mark.slow

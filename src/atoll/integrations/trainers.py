@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from atoll.learner.process.default_name import NAME_LENGTH_MAX, process_name
+from atoll.learner.pytorch import zero
 from atoll.learner.pytorch.ranks.rendezvous import collective_device
 
 ENDLESS = 10**12
@@ -70,7 +71,8 @@ def join_arguments(given: dict[str, Any], name: str, length: dict[str, float]) -
 
 def has_schedule(scheduler: Any) -> bool:
     """Return whether a scheduler counts steps or epochs. Others react to a metric, and stay local."""
-    return isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau)
+    is_torch = isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau)
+    return is_torch or zero.is_scheduler(scheduler)
 
 
 def wrap(owner: Any, method: str, wrapper: Callable[..., Any]) -> None:

@@ -75,7 +75,7 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
 
     def on_init_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Find the Trainer that is being created."""
-        _check_arguments(args)
+        _check_version()
         if (trainer := calling_trainer(Trainer)) is None:
             raise ConfigError(f"AtollCallback was called without a Trainer; {PASS_IT}")
         self._take_over(trainer)
@@ -169,17 +169,19 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         return self.learner
 
     def _follow_schedule(self, script_steps: int) -> None:
-        """Stretch a scheduler from `optimizers=` over the run. Create any other again, for the run's length."""
+        """Stretch a scheduler from `optimizers=` or DeepSpeed over the run. Create any other again, for its length."""
         trainer = self._trainer
-        if not has_schedule(trainer.lr_scheduler):
+        in_engine = getattr(trainer.deepspeed, "lr_scheduler", None)
+        if not has_schedule(in_engine or trainer.lr_scheduler):
             return
-        if not self._scheduler_given:
+        is_given = self._scheduler_given or in_engine is not None
+        if not is_given:
             for group in trainer.optimizer.param_groups:
                 group["lr"] = group.get("initial_lr", group["lr"])
             trainer.lr_scheduler = None
             trainer.create_scheduler(num_training_steps=self._steps)
             trainer.callback_handler.lr_scheduler = trainer.lr_scheduler
-        total = script_steps if self._scheduler_given else self._steps
+        total = script_steps if is_given else self._steps
         self.learner.follow(trainer.lr_scheduler, getattr(trainer.lr_scheduler, "total_steps", total))
 
     def on_epoch_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
@@ -240,7 +242,7 @@ def attach(trainer: Any) -> None:
         if not attaches(parts()):
             return inner(*args, **kwargs)
         if callback._trainer is None:
-            _check_arguments(trainer.args)
+            _check_version()
             trainer.add_callback(callback)
             # Its place is before the script's callbacks, which may copy the model when training begins.
             trainer.callback_handler.callbacks.insert(1, trainer.callback_handler.callbacks.pop())
@@ -272,15 +274,10 @@ def _separate_outputs(trainer: Any, name: str) -> None:
             callback.logging_dir = own_folder(callback.logging_dir, name)
 
 
-def _check_arguments(args: TrainingArguments) -> None:
+def _check_version() -> None:
     if int(transformers_version.split(".")[0]) < 5:
         raise ConfigError(
             f"AtollCallback needs transformers 5, not {transformers_version}: pip install -U transformers"
-        )
-    if args.deepspeed or "DEEPSPEED" in str(args.distributed_state.distributed_type):
-        raise ConfigError(
-            "DeepSpeed keeps the parameters to itself, so Atoll cannot merge them; remove `deepspeed`, and use "
-            "FSDP2 for a model that does not fit on one GPU: fsdp=True, fsdp_config={'version': 2}"
         )
 
 

@@ -105,7 +105,7 @@ class Learner(BaseLearner):
         or epochs. The schedule is stretched over the whole run, and never moves past its end.
 
         Args:
-            scheduler: Any scheduler of `torch.optim.lr_scheduler`. `ReduceLROnPlateau` is left as it is.
+            scheduler: Any scheduler of `torch.optim.lr_scheduler` or DeepSpeed. `ReduceLROnPlateau` is left as it is.
             total: Number of scheduler steps in the whole schedule. Default: inferred from the scheduler and the length
                 that was passed to `join`.
 

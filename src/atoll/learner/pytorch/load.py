@@ -4,40 +4,52 @@ from __future__ import annotations
 
 import logging
 import os
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import torch
 from safetensors import SafetensorError
 from torch import nn
 
 from atoll.errors import DOWNLOAD_FIRST, ConfigError, LayoutError, RunError, check_local
+from atoll.learner.pytorch.held_blocks import HeldBlocks
 from atoll.learner.pytorch.names import ModelTensors
+from atoll.learner.pytorch.parallelism import GlobalNames, module_of
 from atoll.storage.weight_files import WeightFiles, open_weights
 
 _log = logging.getLogger("atoll")
 
 
-def load(model: nn.Module, file: str | os.PathLike[str]) -> None:
-    """Load a run's model file into `model`, in place. Works with compiled and data-parallel models.
+def load(
+    model: nn.Module | Any,
+    file: str | os.PathLike[str],
+    *,
+    experts: Mapping[str, Any] | None = None,
+    tied: Mapping[str, str] | None = None,
+) -> None:
+    """Load a run's model file into `model`, in place. Call it on all ranks; each reads only its own blocks.
 
     Tensors that the file lacks (frozen parameters, local buffers) keep their values and are named in a warning.
 
     Args:
-        model: A model like the one that was trained.
+        model: A model like the one that was trained, in any form that `atoll.join` takes.
         file: `model/` of a run, or a file or folder that `atoll export` wrote. It is read tensor by tensor.
+        experts: As in `atoll.join`.
+        tied: As in `atoll.join`.
 
     Raises:
         RunError: The file cannot be read.
         LayoutError: A tensor of the file is not in the model or has another shape. The model is unchanged then.
     """
-    if not isinstance(model, nn.Module):
+    if not isinstance(model := module_of(model), nn.Module):
         raise ConfigError(f"model={type(model).__name__} must be a torch.nn.Module; for a pytree, use atoll.jax.load")
     check_local("file", file, DOWNLOAD_FIRST)
-    path = Path(file)
+    path, names = Path(file), GlobalNames(model, experts, tied)
     with reading(path) as weights:
-        load_tensors(model, weights, {name: name for name in weights.names()}, path)
+        load_tensors(model, weights, {name: name for name in weights.names()}, path, names)
 
 
 @contextmanager
@@ -50,23 +62,47 @@ def reading(path: Path) -> Iterator[WeightFiles]:
         raise RunError(f"{path} cannot be read: {' '.join(str(error).split())}") from error
 
 
-def load_tensors(model: nn.Module, weights: WeightFiles, stored_names: Mapping[str, str], path: Path) -> None:
+def load_tensors(
+    model: nn.Module,
+    weights: WeightFiles,
+    stored_names: Mapping[str, str],
+    path: Path,
+    names: GlobalNames | None = None,
+) -> None:
     """Copy tensors of `path` into a model. Raises LayoutError before any change if one does not fit.
 
-    stored_names: the name in `weights` for each name in the model.
+    stored_names: the name in `weights` for each name in the whole model.
     """
+    held = HeldBlocks(model, names)
+    sources = _sources(held, weights, stored_names, path)
+    for local, stored in sources.items():
+        for block in held.blocks(local, stored):
+            values = block.region.of(weights.get_slice(stored)) if block.region.shape else weights.get_tensor(stored)
+            with torch.no_grad():
+                held[block.key].copy_(values)
+        held.release([local])
     ours = ModelTensors(model)
-    for name, stored in stored_names.items():
-        if name not in ours:
-            raise LayoutError(f"tensor {name!r} of {path} is not in the model; build the model that the run trained")
-        if tuple(ours[name].shape) != weights.shape(stored):
-            shapes = f"{list(weights.shape(stored))} in {path} and {list(ours[name].shape)} in the model"
-            raise LayoutError(f"tensor {name!r} is {shapes}; build the model that the run trained")
-    with torch.no_grad():
-        for name, stored in stored_names.items():
-            ours[name].copy_(weights.get_tensor(stored))
-    loaded = {id(ours[name]) for name in stored_names}
-    left = sorted(name for name, tensor in ours.items() if id(tensor) not in loaded)
+    loaded = {id(ours[local]) for local in sources}
+    left = sorted(held.names.name(local) for local, tensor in ours.items() if id(tensor) not in loaded)
     if left:
-        names = ", ".join(left[:3]) + (", ..." if len(left) > 3 else "")
-        _log.warning("%s has no values for %d tensors of the model, which keep theirs: %s", path, len(left), names)
+        listed = ", ".join(left[:3]) + (", ..." if len(left) > 3 else "")
+        _log.warning("%s has no values for %d tensors of the model, which keep theirs: %s", path, len(left), listed)
+
+
+def _sources(held: HeldBlocks, weights: WeightFiles, stored_names: Mapping[str, str], path: Path) -> dict[str, str]:
+    """Return the stored name of each local tensor that the file has, in the order of the file."""
+    local_names = defaultdict(list)
+    for local in held:
+        name = held.names.name(local)
+        for each in held.names.tied_to(name) or {name}:
+            local_names[each].append(local)
+    sources = {}
+    for name, stored in stored_names.items():
+        if name not in local_names and not held.names.is_partial:
+            raise LayoutError(f"tensor {name!r} of {path} is not in the model; build the model that the run trained")
+        for local in local_names.get(name, ()):
+            if (shape := held.whole_shape(local)) != weights.shape(stored):
+                shapes = f"{list(weights.shape(stored))} in {path} and {list(shape)} in the model"
+                raise LayoutError(f"tensor {name!r} is {shapes}; build the model that the run trained")
+            sources[local] = stored
+    return sources

@@ -17,6 +17,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau, SequentialL
 from atoll.errors import ConfigError
 from atoll.learner.driver import Status
 from atoll.learner.notes import note
+from atoll.learner.pytorch import zero
 from atoll.learner.pytorch.data_order import DataOrder
 from atoll.learner.pytorch.optimizers import unwrapped
 from atoll.protocol.config import STEPS_MAX, Length
@@ -29,7 +30,7 @@ ROUNDING = 1e-6
 def torch_scheduler(scheduler: Any) -> Any:
     """Return the scheduler inside Accelerate's wrapper. Raises ConfigError for anything that is not a scheduler."""
     inner = getattr(scheduler, "scheduler", scheduler)
-    if not isinstance(inner, LRScheduler | ReduceLROnPlateau):
+    if not isinstance(inner, LRScheduler | ReduceLROnPlateau) and not zero.is_scheduler(inner):
         raise ConfigError(
             f"scheduler={type(scheduler).__name__} is not from torch.optim.lr_scheduler; pass one that is, or compute "
             "the learning rate from learner.progress"
@@ -50,7 +51,9 @@ class Schedule:
         self._optimizer = unwrapped(scheduler.optimizer)
         # torch would otherwise warn that the scheduler steps before the optimizer.
         scheduler.optimizer._opt_called = True
-        if self._optimizer.state or getattr(scheduler, "last_epoch", 0):  # the script has loaded a checkpoint
+        if zero.is_scheduler(scheduler):
+            scheduler.step(0)
+        elif self._optimizer.state or getattr(scheduler, "last_epoch", 0):  # the script has loaded a checkpoint
             for group in self._optimizer.param_groups:
                 _assign(group, "lr", group["initial_lr"])
             _restart(scheduler)
@@ -167,7 +170,7 @@ class Schedules:
         scheduler.__class__ = getattr(scheduler, "_atoll_kind", type(scheduler))
         self._schedules.append(schedule := Schedule(scheduler, self._called))
         horizon = None if any(self._script) else getattr(scheduler, "T_max", None)
-        schedule.total = total or getattr(scheduler, "total_steps", horizon)
+        schedule.total = total or getattr(scheduler, "total_steps", getattr(scheduler, "total_num_steps", horizon))
         if schedule.total is not None or self._steps >= OBSERVED_STEPS:
             self._move(schedule)
         elif self._status().progress:  # a schedule's first rate would be far too high for the model of a late learner

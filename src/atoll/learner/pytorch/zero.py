@@ -34,6 +34,11 @@ def is_deepspeed(optimizer: Any) -> bool:
     return hasattr(optimizer, "optimizer") and is_deepspeed(optimizer.optimizer)
 
 
+def is_scheduler(scheduler: Any) -> bool:
+    """Whether this is one of DeepSpeed's learning rate schedulers, which do not inherit from torch's."""
+    return any(kind.__module__ == "deepspeed.runtime.lr_schedules" for kind in type(scheduler).__mro__)
+
+
 def shape_of(tensor: Any) -> tuple[int, ...]:
     """Return the shape of the whole parameter."""
     return tuple(tensor.ds_shape if is_partitioned(tensor) else tensor.shape)
@@ -81,6 +86,8 @@ class MasterWeights:
         parameter.ds_secondary_tensor = None  # ZeRO++ would gather this cache
         if parameter.numel() and has_master(parameter):  # small parameters stay gathered between steps
             parameter.copy_(accessors.safe_get_full_fp32_param(parameter))
+        elif parameter.numel():
+            parameter.partition()
 
 
 def _fetch(parameter: Any) -> Tensor:
