@@ -1,10 +1,10 @@
-"""What joining costs each rank of a large FSDP2 learner in memory, and what it moves: joined beside the bare script.
+"""What joining costs each rank of a large FSDP2 learner in host memory: joined beside the bare script.
 
     python -m benchmarks.speed.rank_memory --millions 200
 
-Two ranks over gloo, AdamW. `own` is the private memory of a rank at its highest, `shared` what it shares with the agent
-and the other rank. Nothing of the size of the model may be added to `own` but the anchor and what was sent: 2 bytes of
-each for every value that the rank holds.
+Two ranks over gloo, AdamW. `own` is the private memory of a rank at its highest, sampled every millisecond from `join`
+to the end of the run. `shared` is the agent's memory that the rank has touched. With ATOLL_MACHINE=far, the second rank
+behaves as if it were on another machine.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ import argparse
 import multiprocessing as mp
 import os
 import tempfile
+import threading
+import time
 from pathlib import Path
 from typing import Any
 
@@ -22,11 +24,10 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 import atoll
-from atoll.learner.pytorch.ranks.blocks import Blocks
 from benchmarks.common import circumstances, write
 from benchmarks.speed.overhead import start_syncer
 
-RANKS, WIDTH, STEPS = 2, 2048, 30
+RANKS, WIDTH, STEPS, BARE_STEPS = 2, 2048, 48, 8
 # The allocator would otherwise keep up to 3 GB of freed memory, more in one process than in another.
 os.environ["MALLOC_MMAP_THRESHOLD_"] = "1000000"
 MB = 1e6
@@ -40,44 +41,38 @@ def memory_bytes(kind: str) -> int:
     raise SystemExit(f"/proc/self/status has no {kind}")
 
 
+def watch(peaks: dict[str, int]) -> None:
+    """Keep the highest values of this process's memory."""
+    while True:
+        for name, kind in (("own", "RssAnon"), ("shared", "RssShmem")):
+            peaks[name] = max(peaks[name], memory_bytes(kind))
+        time.sleep(0.001)
+
+
 def worker(rank: int, meet: str, address: str, layers: int, pipe: Any) -> None:
     """One rank. address empty: bare."""
     torch.set_num_threads(1)
+    if not rank:
+        os.environ.pop("ATOLL_MACHINE", None)
     dist.init_process_group("gloo", store=dist.FileStore(meet, RANKS), rank=rank, world_size=RANKS)
     torch.manual_seed(0)
     model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(layers)))
     for layer in (*model, model):
         fully_shard(layer)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
-    moved = {"write": 0, "read": 0}
-    for name in moved:
-        count(name, moved)
+    peaks = {"own": 0, "shared": 0}
+    threading.Thread(target=watch, args=(peaks,), daemon=True).start()
     learner = atoll.join(model, optimizer, address=address, name="l") if address else None
-    own, shared = [], []
-    for _ in range(STEPS):
+    steps = 0
+    while learner.running if learner else steps < BARE_STEPS:
+        steps += 1
         loss = model(torch.randn(4, WIDTH)).square().mean()
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
-        own.append(memory_bytes("RssAnon"))
         if learner is not None:
             learner.step(tokens=4, loss=loss)
-            own.append(memory_bytes("RssAnon"))
-        shared.append(memory_bytes("RssShmem"))
-    if learner is not None:
-        learner.close()
-    pipe.send((rank, {"own": max(own), "shared": max(shared), "uploaded": moved["write"], "took": moved["read"]}))
-
-
-def count(name: str, moved: dict[str, int]) -> None:
-    """Of what a rank copies to and from the memory that is shared, the bytes."""
-    work = getattr(Blocks, name)
-
-    def counted(self: Blocks, *given: Any) -> None:
-        moved[name] += given[-1].nbytes
-        work(self, *given)
-
-    setattr(Blocks, name, counted)
+    pipe.send((rank, dict(peaks)))
 
 
 def both_ranks(address: str, layers: int) -> list[dict[str, float]]:
@@ -101,12 +96,14 @@ def main() -> None:
     layers = max(1, round(parser.parse_args().millions * 1e6 / (WIDTH * (WIDTH + 1))))
     bare = both_ranks("", layers)
     with tempfile.TemporaryDirectory() as folder:
-        syncer, address = start_syncer(Path(folder) / "run", steps=10**7, learners=1)
+        syncer, address = start_syncer(Path(folder) / "run", steps=STEPS, learners=1)
         joined = both_ranks(address, layers)
         syncer.terminate()
         syncer.wait()
     values = layers * WIDTH * (WIDTH + 1)
-    write("rank_memory", circumstances() | {"values": values, "steps": STEPS, "bare_mb": bare, "joined_mb": joined})
+    extra_bytes = round(MB * (joined[1]["own"] - bare[1]["own"]) / (values / RANKS), 2)
+    figures = {"values": values, "bare_mb": bare, "joined_mb": joined, "extra_bytes_per_held_value": extra_bytes}
+    write("rank_memory", circumstances() | figures)
 
 
 if __name__ == "__main__":

@@ -1,16 +1,16 @@
-"""What joining costs a learner of two ranks under FSDP2: joined against bare steps in alternating windows of one run.
+"""What joining costs four ranks with FSDP2 over tensor parallelism: joined against bare steps, in alternating windows.
 
     python -m benchmarks.speed.ranks
     python -m benchmarks.speed.ranks --model small --pairs 12 --steps 20
 
-Both ranks train on one core each, over gloo. Ratio of a pair: bare time over joined time of as many steps.
+The ranks share the machine's cores with the agent and the syncer, and use gloo.
+Ratio of a pair: bare time over joined time of as many steps.
 """
 
 from __future__ import annotations
 
 import argparse
 import multiprocessing as mp
-import os
 import tempfile
 import time
 from pathlib import Path
@@ -18,16 +18,18 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 import atoll
 from benchmarks.common import circumstances, median_interval, write
 from benchmarks.recipe.data import batches, load_corpus
-from benchmarks.recipe.model import build_model
-from benchmarks.recipe.training import PRESETS, train_step
-from benchmarks.speed.overhead import start_syncer
+from benchmarks.recipe.model import SwiGLU, build_model
+from benchmarks.recipe.training import PRESETS
+from benchmarks.speed.overhead import INTERVAL, start_syncer
 
-RANKS = 2
+RANKS, MODEL_RANKS = 4, 2
 
 
 class Loop:
@@ -37,12 +39,16 @@ class Loop:
         preset = PRESETS[model]
         self.tokens = preset.batch * preset.length
         self.model = build_model(model, 0)
-        for block in self.model.blocks:
-            fully_shard(block)
-        fully_shard(self.model)
+        mesh = init_device_mesh("cpu", (RANKS // MODEL_RANKS, MODEL_RANKS), mesh_dim_names=("data", "model"))
+        plan = {"gate": ColwiseParallel(), "up": ColwiseParallel(), "down": RowwiseParallel()}
+        for mlp in (module for module in self.model.modules() if isinstance(module, SwiGLU)):
+            parallelize_module(mlp, mesh["model"], plan)
+        for module in (*self.model.blocks, self.model):
+            fully_shard(module, mesh=mesh["data"])
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=preset.lr)
         sizes: dict[str, Any] = {"batch": preset.batch, "length": preset.length}
-        who: dict[str, Any] = {"learner_index": rank, "learners": RANKS, "seed": 0, "name": "l", "generation": 1}
+        who: dict[str, Any] = {"learner_index": rank // MODEL_RANKS, "learners": RANKS // MODEL_RANKS, "seed": 0}
+        who |= {"name": "l", "generation": 1}
         self.data = batches(load_corpus("stdlib"), **who, **sizes)
         self.learner = None if address is None else atoll.join(self.model, self.optimizer, address=address, name="l")
 
@@ -50,7 +56,11 @@ class Loop:
         """Seconds that so many steps take."""
         started = time.perf_counter()
         for _ in range(steps):
-            loss = train_step(self.model, self.optimizer, *next(self.data), clip=1.0, who="benchmark")
+            inputs, targets = next(self.data)
+            loss = torch.nn.functional.cross_entropy(self.model(inputs).flatten(0, 1), targets.flatten())
+            self.optimizer.zero_grad()
+            loss.backward()
+            self.optimizer.step()
             if self.learner is not None and not self.learner.step(tokens=self.tokens, loss=loss):
                 raise SystemExit("the run ended before the benchmark did")
         return time.perf_counter() - started
@@ -58,13 +68,12 @@ class Loop:
 
 def worker(model: str, rank: int, meet: str, address: str, pairs: int, steps: int, pipe: Any) -> None:
     """One rank: all windows, then what it found."""
-    os.sched_setaffinity(0, {rank % (os.cpu_count() or 1)})
     torch.set_num_threads(1)
     dist.init_process_group("gloo", store=dist.FileStore(meet, RANKS), rank=rank, world_size=RANKS)
     joined, bare = Loop(model, rank, address), Loop(model, rank, None)
     assert joined.learner is not None
     for loop in (joined, bare):
-        loop.window(5)
+        loop.window(2 * INTERVAL)
     before, rows = joined.learner.timings, []
     for pair in range(pairs):
         order = (bare, joined) if pair % 2 else (joined, bare)
@@ -73,12 +82,12 @@ def worker(model: str, rank: int, meet: str, address: str, pairs: int, steps: in
     after = joined.learner.timings
     causes = {cause: (after[cause] - before.get(cause, 0)) / pairs / steps / 1e6 for cause in after}
     joined.learner.close()
-    pipe.send((rows, causes))
+    pipe.send((rank, (rows, causes)))
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--model", default="small", choices=sorted(PRESETS))
+    parser.add_argument("--model", default="tiny", choices=sorted(PRESETS))
     parser.add_argument("--pairs", type=int, default=12)
     parser.add_argument("--steps", type=int, default=20)
     args = parser.parse_args()
@@ -90,7 +99,7 @@ def main() -> None:
         ranks = [context.Process(target=worker, args=(given[0], n, *given[1:], theirs)) for n in range(RANKS)]
         for process in ranks:
             process.start()
-        found = [ours.recv() for _ in ranks]
+        found = dict(ours.recv() for _ in ranks)
         for process in ranks:
             process.join()
         syncer.terminate()
@@ -100,7 +109,7 @@ def main() -> None:
     figures = {"model": args.model, "ranks": RANKS, "pairs": args.pairs, "steps": args.steps}
     figures |= {"ratio": round(median, 4), "interval": [round(low, 4), round(high, 4)]}
     figures["bare_ms"] = round(1e3 * sum(bare for bare, _ in found[0][0]) / args.pairs / args.steps, 1)
-    for name, causes in zip(("leader", "other"), sorted((f[1] for f in found), key=len, reverse=True), strict=True):
+    for name, causes in (("leader", found[0][1]), ("other", found[1][1])):
         skip = ("step_max", "gap_max")
         figures[f"{name}_ms_per_step"] = {cause: round(ms, 3) for cause, ms in causes.items() if cause not in skip}
     write("ranks", circumstances() | figures)

@@ -17,8 +17,10 @@ from torch import Tensor, nn
 
 import atoll
 from atoll.errors import AtollError
+from atoll.learner.pytorch import copy_path
 from benchmarks.recipe.training import make_optimizer
 from tests.end_to_end.process import say
+from tests.lanes import late_accelerator
 
 VOCABULARY, WIDTH, HIDDEN, LAYERS, EXPERTS = 9001, 8, 14, 4, 4
 """The embedding is large enough to be cut into slices, and most sizes do not divide by the number of ranks."""
@@ -163,6 +165,8 @@ class Zero(Job):
         zero["memory_efficient_linear"] = False  # it rounds differently from nn.Linear
         config = {"train_micro_batch_size_per_gpu": ROWS, "zero_optimization": zero, "gradient_clipping": 0.0}
         config |= {"zero_allow_untested_optimizer": True, "bf16": {"enabled": "bf16" in variant}}
+        if "offload" in variant:
+            zero["offload_optimizer"], config["zero_force_ds_cpu_optimizer"] = {"device": "cpu"}, False
         if "fp32 gradients" in variant:  # DeepSpeed has another optimizer for this
             config["data_types"] = {"grad_accum_dtype": "fp32"}
         optimizer = torch.optim.SGD(net.parameters(), lr=RATE)
@@ -308,7 +312,7 @@ def job_of(how: str, count: int, seed: int = 0) -> Job:
         return job
     if count == 1:
         return Job(net)
-    if how == "any placement":
+    if "any placement" in how:
         return _any_placement(net)
     split = _experts if "experts" in how else _pipeline if "pipeline" in how else _meshes
     return split(net, how, count)
@@ -335,7 +339,9 @@ def rank(
     os.environ |= {"RANK": str(number), "LOCAL_RANK": "0", "WORLD_SIZE": str(count)}
     torch.set_num_threads(1)
     dist.init_process_group("gloo", store=dist.FileStore(meet, count), rank=number, world_size=count)
-    job = job_of(how, count)
+    if "streams" in how:  # the model seems to be on a GPU, whose copies end late
+        copy_path.accelerator_of = lambda devices: late_accelerator(number, prompt=True)
+    job = Job(Net(0)) if "too late" in how else job_of(how, count)
     try:
         if load:
             atoll.load(job.model, load, **job.arguments)
@@ -343,6 +349,7 @@ def rank(
             options = atoll.JoinOptions(**join or {})
             name = how.replace(" ", "-")
             learner = atoll.join(job.model, job.optimizer, address, name=name, options=options, **job.arguments)
+            job = Zero(job.model, int(how[4]), how) if "too late" in how else job
             _train(job, learner, local_steps, step_s)
     except AtollError as error:
         say("failed", error=type(error).__name__, text=str(error))

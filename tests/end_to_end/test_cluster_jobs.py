@@ -54,6 +54,10 @@ JOBS = [
     case("zero3 bf16", 3, 3, 2),
     case("zero3 bf16", 1, 1),
     case("zero0 fp32", 2, 2),
+    *(case(f"zero{stage} bf16 offload", 2, 2) for stage in (2, 3)),
+    case("any placement streams", 4, 1, 2),
+    case("pipeline streams", 2, 1),
+    case("zero3 fp32 streams", 2, 2),
 ]
 
 
@@ -139,6 +143,15 @@ def test_undeclared_experts__stop_the_learner_before_any_merge(start, tmp_path: 
     assert re.search(r"different values of 'layers\.1\.experts.*experts=\{", text)
     served.expect("notice", lambda line: "ConfigError" in line["text"])
     assert not [line for line in tape_lines(tmp_path / "run", "slotline") if line["merged"]]
+
+
+@pytest.mark.slow
+@needs_deepspeed
+@pytest.mark.parametrize("how", ["zero2 too late", "zero3 too late"])
+def test_deepspeed_after_join__stops_the_learner_at_its_first_step(start, tmp_path: Path, how: str) -> None:
+    for rank in job(start, syncer(start), tmp_path / "meet", how, 2):
+        assert "call deepspeed.initialize before atoll.join" in rank.expect("failed")["text"]
+        assert len(rank.lines) == 1
 
 
 @pytest.mark.slow

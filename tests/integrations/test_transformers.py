@@ -204,9 +204,7 @@ def test_deepspeed__trains_without_a_change(start_atoll, tmp_path: Path, stage: 
         assert all(map(torch.equal, saved.parameters(), merged.to(torch.bfloat16).parameters()))
         history = json.loads((folder / "trainer_state.json").read_text())["log_history"]
         rates = [entry["learning_rate"] for entry in history if "learning_rate" in entry]
-        assert rates[-1] < 0.1 * max(rates), (
-            "the schedule ends with the run, although each learner makes half the steps"
-        )
+        assert rates[-1] < 0.1 * max(rates), "the schedule ends with the run, after half of the script's steps"
 
 
 @pytest.mark.slow

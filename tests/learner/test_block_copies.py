@@ -8,10 +8,10 @@ from torch import nn
 
 from atoll.learner.model_fragments import LocalBuffers
 from atoll.learner.pytorch.backend import TorchBackend
-from atoll.learner.pytorch.local_tensors import Region
+from atoll.learner.pytorch.held_blocks import Block
 from atoll.learner.pytorch.ranks.block_copies import BlockFragments
 from atoll.learner.pytorch.ranks.blocks import Blocks, Share
-from atoll.protocol.config import RunConfig
+from atoll.learner.pytorch.regions import Region
 from atoll.tensors.layout import TensorSpec, make_layout
 from tests.reference.codec import decode, encode
 from tests.reference.tensor_models import Wire
@@ -32,13 +32,12 @@ class Half(nn.Module):
 @pytest.mark.parametrize("bits", [16, 2])
 def test_learner_alone_whose_work_is_merged_whole__stays_where_it_is(bits: int) -> None:
     """With an outer step of 1 the update is the anchor and what was sent. What was not sent is still there."""
-    config = RunConfig(run_id="r", steps=8, fragments=1, interval=1)
     heap = LocalBuffers(LAYOUT, "bf16")
     models, ranks = [], []
     for start, rows in ((0, 13), (13, 17)):
-        share = Share(LAYOUT, {"weight": Region((start, 0), (rows, COLUMNS), True)})
+        share = Share(LAYOUT, [Block("weight", "weight", Region((start, 0), (rows, COLUMNS)))])
         models.append(Half(rows))
-        ranks.append(BlockFragments(TorchBackend(models[-1]), share, config, Blocks(share, "bf16", heap), None))
+        ranks.append(BlockFragments(TorchBackend(models[-1]), share, "bf16", Blocks(share, "bf16", heap), None))
     for rank in ranks:
         rank.begin_apply(0, 0, "adopt", subtract_sent=False).finish()
     trained = [torch.randn(model.weight.shape, generator=torch.Generator().manual_seed(1)) for model in models]

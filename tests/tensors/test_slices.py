@@ -12,10 +12,10 @@ from torch import nn
 from atoll.learner.model_fragments import LocalBuffers, ModelFragments
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.flat import gather, pieces, tensors_of
-from atoll.learner.pytorch.local_tensors import Region
+from atoll.learner.pytorch.held_blocks import Block
 from atoll.learner.pytorch.ranks.block_copies import BlockFragments
 from atoll.learner.pytorch.ranks.blocks import Blocks, Share
-from atoll.protocol.config import RunConfig
+from atoll.learner.pytorch.regions import Region
 from atoll.protocol.messages import Version
 from atoll.storage.final_model import FinalFragment, export_model
 from atoll.storage.initial_model import check_fits, load_fragment
@@ -69,14 +69,14 @@ BLOCKS = {
 
 @pytest.mark.parametrize("kind", BLOCKS)
 def test_ranks__capture_and_apply_their_part_of_each_slice__even_if_it_is_empty(kind: str) -> None:
-    config, heap = RunConfig(run_id="r", steps=3, fragments=3, interval=3, payload="fp32"), LocalBuffers(LAYOUT, "fp32")
-    regions = [Region(*block, True) for block in BLOCKS[kind]]
+    heap = LocalBuffers(LAYOUT, "fp32")
+    regions = [Region(*block) for block in BLOCKS[kind]]
     models = [nn.ParameterDict({"w": torch.ones(region.shape)}) for region in regions]
     ranks: list[ModelFragments] = []
     for model, region in zip(models, regions, strict=True):
-        share = Share(LAYOUT, {"w": region})
-        assert share.is_all == (kind == "whole")
-        ranks.append(BlockFragments(TorchBackend(model), share, config, Blocks(share, "fp32", heap), None))
+        share = Share(LAYOUT, [Block("w", "w", region)])
+        assert share.uploads_all == (kind == "whole")
+        ranks.append(BlockFragments(TorchBackend(model), share, "fp32", Blocks(share, "fp32", heap), None))
         ranks[-1].capture_seed()
         for index in range(3):
             ranks[-1].begin_apply(index, 0, "adopt", subtract_sent=False).finish()

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass, replace
+from functools import cache
 
 import numpy as np
 
@@ -91,10 +93,15 @@ def _assigned_blocks(holdings: Sequence[Holding], by_name: dict[str, TensorSpec]
         for block in holding.blocks:
             holders[by_name[block.name].name][block.region].append((rank, block.key))
     assigned: list[list[Block]] = [[] for _ in holdings]
+    cover = cache(_cover)  # most layers are split alike
     for name, spec in by_name.items():
         if name != spec.name or spec.kind == CONSTANT:
             continue
-        needed = _cover(spec, list(holders[name]))
+        if (needed := cover(spec.shape, tuple(holders[name]))) is None:
+            raise ConfigError(
+                f"the ranks of this learner hold only a part of {spec.describe()}; process_group= must contain all "
+                "ranks of its mesh or its expert group"
+            )
         for region, places in holders[name].items():
             for index, (rank, key) in enumerate(places):
                 is_replicated = len(places) > 1 and spec.kind == PARAMETER  # each replica has statistics of its own
@@ -102,26 +109,26 @@ def _assigned_blocks(holdings: Sequence[Holding], by_name: dict[str, TensorSpec]
     return list(map(tuple, assigned))
 
 
-def _cover(spec: TensorSpec, regions: list[Region]) -> set[Region]:
-    """Return regions that contain every value of a tensor. Two stages may split a tied tensor in different ways."""
-    if sum(region.size for region in regions) == spec.size:
+def _cover(shape: tuple[int, ...], regions: tuple[Region, ...]) -> set[Region] | None:
+    """Return regions that contain every value of a tensor, or None if there is a gap.
+
+    The regions may overlap, because two stages may split a tied tensor in different ways.
+    """
+    if regions == (Region.whole(shape),):
         return set(regions)
     edges = [
         sorted({0, size, *(edge for region in regions for edge in _edges(region, dim))})
-        for dim, size in enumerate(spec.shape)
+        for dim, size in enumerate(shape)
     ]
     covered, needed = np.zeros([len(each) - 1 for each in edges], dtype=bool), set()
     for region in regions:
-        cells = covered[tuple(slice(*map(each.index, _edges(region, dim))) for dim, each in enumerate(edges))]
-        if not cells.all():
-            cells[...] = True
-            needed.add(region)
-    if not covered.all():
-        raise ConfigError(
-            f"the ranks of this learner hold only a part of {spec.describe()}; process_group= must contain all ranks "
-            "of its mesh or its expert group"
+        cells = tuple(
+            slice(*(bisect_left(each, edge) for edge in _edges(region, dim))) for dim, each in enumerate(edges)
         )
-    return needed
+        if not covered[cells].all():
+            covered[cells] = True
+            needed.add(region)
+    return needed if covered.all() else None
 
 
 def _edges(region: Region, dim: int) -> tuple[int, int]:
