@@ -2,7 +2,7 @@
 
     python -m benchmarks.speed.rank_memory --millions 200
 
-Two ranks over gloo, AdamW. `own` is the private memory of a rank at its highest, sampled every millisecond from `join`
+Two ranks over gloo, AdamW. `own` is the private memory of a rank at its highest, sampled every 5 ms from `join`
 to the end of the run. `shared` is the agent's memory that the rank has touched. With ATOLL_MACHINE=far, the second rank
 behaves as if it were on another machine.
 """
@@ -46,7 +46,7 @@ def watch(peaks: dict[str, int]) -> None:
     while True:
         for name, kind in (("own", "RssAnon"), ("shared", "RssShmem")):
             peaks[name] = max(peaks[name], memory_bytes(kind))
-        time.sleep(0.001)
+        time.sleep(0.005)
 
 
 def worker(rank: int, meet: str, address: str, layers: int, pipe: Any) -> None:

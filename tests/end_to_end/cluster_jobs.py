@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import itertools
 import os
 import time
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -257,7 +258,7 @@ def _experts(net: Net, how: str, count: int) -> Job:
     if "dtensor" in how:
         own = distribute_tensor(mixture.experts.detach(), _mesh(ep=count), [Shard(0)], src_data_rank=None)
     mixture.experts = own if "list" in how else nn.Parameter(own.detach().clone())
-    declared = {} if "dtensor" in how or "undeclared" in how else {"experts": {"*experts": dist.group.WORLD}}
+    declared = {} if "dtensor" in how or "undeclared" in how else {"experts": {"*.experts": dist.group.WORLD}}
     return Job(net, declared, _averaging(net))
 
 
@@ -360,6 +361,13 @@ def rank(
     return 0
 
 
+@contextlib.contextmanager
+def _frozen(job: Job) -> Iterator[None]:
+    job.model.requires_grad_(False)
+    yield
+    job.model.requires_grad_(True)
+
+
 def _train(job: Job, learner: atoll.Learner, local_steps: int, step_s: float) -> None:
     batches = learner.batches(torch.utils.data.DataLoader(range(len(DATA)), batch_size=ROWS, shuffle=True))
     loss = None
@@ -371,5 +379,6 @@ def _train(job: Job, learner: atoll.Learner, local_steps: int, step_s: float) ->
     for rows in batches:
         loss = job.step(DATA[rows])
         time.sleep(step_s)
-        learner.step(ROWS * LENGTH, loss)
+        with _frozen(job) if "frozen" in learner.name else contextlib.nullcontext():
+            learner.step(ROWS * LENGTH, loss)
         say("step", n=learner.steps)

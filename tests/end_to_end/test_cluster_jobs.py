@@ -54,7 +54,7 @@ JOBS = [
     case("zero3 bf16", 3, 3, 2),
     case("zero3 bf16", 1, 1),
     case("zero0 fp32", 2, 2),
-    *(case(f"zero{stage} bf16 offload", 2, 2) for stage in (2, 3)),
+    *(case(f"zero{stage} bf16 offload frozen", 2, 2) for stage in (2, 3)),
     case("any placement streams", 4, 1, 2),
     case("pipeline streams", 2, 1),
     case("zero3 fp32 streams", 2, 2),

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+from concurrent.futures import Future
+
 import pytest
 import torch
 from torch import nn
 
+from atoll.errors import RunError
 from atoll.learner.model_fragments import LocalBuffers
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.held_blocks import Block
 from atoll.learner.pytorch.ranks.block_copies import BlockFragments
 from atoll.learner.pytorch.ranks.blocks import Blocks, Share
+from atoll.learner.pytorch.ranks.messages import LinkLostError
+from atoll.learner.pytorch.ranks.remote_ranks import TransferEvent
 from atoll.learner.pytorch.regions import Region
 from atoll.tensors.layout import TensorSpec, make_layout
 from tests.reference.codec import decode, encode
@@ -55,3 +60,11 @@ def test_learner_alone_whose_work_is_merged_whole__stays_where_it_is(bits: int) 
         rank.begin_apply(0, 0, "rebase", subtract_sent=True).finish()
     for model, values in zip(models, trained, strict=True):
         assert torch.allclose(model.weight, values, atol=1e-6)
+
+
+def test_failed_transfer__is_never_ready__so_it_is_not_announced() -> None:
+    event = TransferEvent(future := Future[None]())
+    assert not event.query()
+    future.set_exception(LinkLostError("it ended"))
+    with pytest.raises(RunError, match="cannot be reached"):
+        event.query()

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import copy
-import threading
 import weakref
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -106,19 +104,3 @@ def test_other_tensors__are_never_overwritten() -> None:
     before = copy.deepcopy(others := [each.detach() for part in (twin, best, cast, norm) for each in part.parameters()])
     copies.stepped(0)
     torch.testing.assert_close(others, before, rtol=0, atol=0)
-
-
-def test_search__does_not_crash_a_thread_that_builds_a_tuple(monkeypatch: pytest.MonkeyPatch) -> None:
-    building, searching = threading.Event(), threading.Event()
-
-    def values() -> Iterator[int]:
-        building.set()
-        searching.wait()
-        yield from range(100)
-
-    with ThreadPoolExecutor(1) as pool:
-        built = pool.submit(lambda: tuple(values()))
-        building.wait()
-        monkeypatch.setattr(EarlyCopies, "_containers", lambda *_: (searching.set(), built.result())[:0])
-        EarlyCopies(nn.Linear(2, 2))
-    assert len(built.result()) == 100

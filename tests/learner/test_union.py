@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -11,9 +12,11 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from safetensors.torch import save_model
 from torch import nn
 
-from atoll.errors import ConfigError
+import atoll
+from atoll.errors import ConfigError, LayoutError
 from atoll.learner.pytorch import parallelism
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.held_blocks import Block
@@ -138,21 +141,43 @@ def test_tied_stages__are_the_model_of_one_process(ranks: list[Any], tied: Any) 
     assert [block.uploads for role in roles for block in role.blocks] == [True, False]
 
 
-def mixture(experts: int) -> nn.Module:
+def mixture(experts: int, first: int = 0) -> nn.Module:
     model = nn.Module()
     model.router, model.experts = nn.Linear(2, 4), nn.ModuleList(nn.Linear(2, 2) for _ in range(experts))
     model.stacked_experts = nn.Module()
     model.stacked_experts.weight = nn.Parameter(torch.zeros(experts, 2, 2))
-    model.stacked_experts.register_buffer("counts", torch.zeros(experts, dtype=torch.int64))
+    model.stacked_experts.register_buffer("counts", first + torch.arange(experts))
     return model
 
 
 @pytest.mark.parametrize("pattern", ["*experts", "*experts*"])
 def test_declared_experts__are_the_model_of_one_process(monkeypatch: pytest.MonkeyPatch, pattern: str) -> None:
     monkeypatch.setattr(parallelism, "place_in", lambda _, place: place)
-    roles = unite([holding_of(mixture(2), experts={pattern: Place(rank, 2)}) for rank in range(2)])
+    roles = unite([holding_of(mixture(2, 2 * rank), experts={pattern: Place(rank, 2)}) for rank in range(2)])
     assert roles[0].tensors == specs_of(mixture(4))
     assert {block.name.split(".")[0] for block in roles[1].blocks if block.is_replicated} == {"router"}
+
+
+def test_documented_pattern__leaves_shared_experts_replicated(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(parallelism, "place_in", lambda _, place: place)
+    model = nn.ModuleDict({name: nn.Linear(2, 2, False) for name in ("experts", "shared_experts")})
+    holding = holding_of(model, experts={"*.experts": Place(1, 2)})
+    assert [spec.shape for spec in holding.tensors] == [(4, 2), (2, 2)]
+
+
+@pytest.mark.parametrize("tied", [{"out.wieght": "words.weight"}, {"out": "words"}, {"out.weight": "word.weight"}])
+def test_misspelled_tie__is_refused(tied: dict[str, str]) -> None:
+    with pytest.raises(ConfigError, match=r"tied= names '.*', which no rank has"):
+        unite([holding_of([ends(name)], tied=tied) for name in ("words", "out")])
+
+
+def test_load__refuses_a_file_that_a_partial_model_cannot_belong_to(monkeypatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(parallelism, "place_in", lambda _, place: place)
+    save_model(nn.ModuleDict({"experts": mixture(8).experts}), file := tmp_path / "eight.safetensors")
+    with pytest.raises(LayoutError, match=r"'experts\.4\..* is not in the model"):
+        atoll.load(mixture(2), file, experts={"*.experts": Place(1, 2)})
+    with pytest.raises(LayoutError, match=r"no tensor of .* is in the model"):
+        atoll.load([ends("words")], file)
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import math
 import sys
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass
@@ -104,7 +105,7 @@ def _sections(
     if any(group.chips > 1 for group in plan.setup.groups):
         yield (
             "Each learner here is a job of several chips, started with torchrun (docs/guide/multi-gpu.md).\n"
-            "So far, Atoll has been tested with learners of up to 4 processes."
+            "So far, Atoll has been tested with learners of up to 8 processes, on CPUs."
         )
     if before is not None:
         yield f"What if {', '.join(changes)}\n{_ways(plan, before)}"
@@ -161,12 +162,18 @@ def _commands(sites: Sites, setup: Setup) -> str:
         lines.append(f"  atoll shard --run runs/first   # {setup.shards} times")
     for group in setup.groups:
         each = "" if group.learners == 1 else f", {group.learners} times"
-        start = "python" if group.chips == 1 else f"torchrun --nproc-per-node {min(group.chips, BOX_CHIPS):.0f}"
-        lines.append(f"  ATOLL_JOIN=TICKET {start} train.py   # at {group.site.name}{each}")
+        lines.append(f"  ATOLL_JOIN=TICKET {_launcher(group.chips)} train.py   # at {group.site.name}{each}")
     lines.append(
         "  The first command prints the ticket. train.py is your script with atoll.join (docs/guide/training-loop.md)."
     )
     return "\n".join(lines)
+
+
+def _launcher(chips: float) -> str:
+    if chips <= BOX_CHIPS:
+        return "python" if chips == 1 else f"torchrun --nproc-per-node {chips:.0f}"
+    nodes = f"--nnodes {math.ceil(chips / BOX_CHIPS)} --rdzv-backend c10d --rdzv-endpoint FIRST_NODE"
+    return f"torchrun {nodes} --nproc-per-node {BOX_CHIPS}"
 
 
 def syncer_words(sites: Sites, setup: Setup) -> list[str]:

@@ -153,6 +153,8 @@ def _replacing_model(file: Location, shards: Sequence[str]) -> Iterator[dict[str
             _remove_shards(folder)
             file.unlink(missing_ok=True)
             sync_directory(file.parent)
+    if not shards and (folder / INDEX_FILE).exists():  # readers would prefer the older index
+        _remove_shards(folder)
 
 
 def _remove_shards(folder: Location) -> None:

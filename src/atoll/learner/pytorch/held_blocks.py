@@ -40,16 +40,16 @@ class HeldBlocks(LocalTensors):
         self.names = names or GlobalNames(model)
         self._name_order = name_order(model)
         self._parts: dict[str, tuple[str, View]] = {}
-        self._masters = zero.MasterWeights()
-        self.has_masters = any(map(_is_zero, model.parameters()))
+        self._masters = zero.MasterWeights(model.parameters())
+        self.has_masters = any(map(zero.is_managed, model.parameters()))
+        self.is_trained = any(parameter.requires_grad for parameter in model.parameters())
 
     def whole_spec(self, local: TensorSpec) -> TensorSpec:
         """Return the tensor of the whole model that a local one belongs to."""
         names = set(map(self.names.name, (local.name, *local.aliases)))
         name, *aliases = sorted(names.union(*map(self.names.tied_to, names)), key=self._name_order)
         if local.kind == CONSTANT:
-            value = local.value * self.names.stack_of(local.name).ranks
-            local = replace(local, value=value)
+            local = replace(local, value=local.value * self.names.stack_of(local.name).ranks)  # `unite` picks the rows
         elif self.has_masters:  # DeepSpeed has converted the model, but the run trains its master weights
             local = replace(local, dtype="float32")
         averaged = local.averaged or (
@@ -77,7 +77,7 @@ class HeldBlocks(LocalTensors):
     def release(self, written: Iterable[str] = ()) -> None:
         """End an access to the blocks. written: names of the local tensors that changed, on this rank or another."""
         if self.has_masters:
-            self._masters.release(filter(_is_zero, map(self._tensor, written)))
+            self._masters.release(filter(zero.is_managed, map(self._tensor, written)))
 
     def _tensor(self, local: str) -> Tensor:
         return ModelTensors.__getitem__(self, local)
@@ -90,16 +90,12 @@ class HeldBlocks(LocalTensors):
             return super().__getitem__(key)
         local, view = self._parts[key]
         tensor = self._tensor(local)
-        return view(self._masters[tensor] if _is_zero(tensor) else local_of(tensor).detach())
-
-
-def _is_zero(tensor: Tensor) -> bool:
-    return zero.has_master(tensor) or zero.is_partitioned(tensor)
+        return view(self._masters[tensor] if zero.is_managed(tensor) else local_of(tensor).detach())
 
 
 def _parts_of(name: str, tensor: Tensor) -> list[tuple[Region, View | None]]:
     """Return this rank's regions of a tensor, each with its view into the local values; None: all of them."""
-    if _is_zero(tensor):
+    if zero.is_managed(tensor):
         held, parts, start = zero.range_of(tensor), list[tuple[Region, View | None]](), 0
         for region in flat_regions(zero.shape_of(tensor), held.start, held.stop):
             parts.append((region, partial(_unflattened, start, region)))

@@ -101,7 +101,7 @@ def join(
             `torch.distributed`. All of them call `join` and are one learner (docs/guide/multi-gpu.md).
         data_group: The ranks that read different batches, as a process group or a mesh of one dimension. Default:
             inferred from the model's meshes and stages.
-        experts: Plain tensors that differ between ranks, such as `{"*experts": expert_group}`. Each pattern names
+        experts: Plain tensors that differ between ranks, such as `{"*.experts": expert_group}`. Each pattern names
             modules or parameters that are split evenly over the ranks of its group. The entries of a `ModuleList` are
             numbered across the ranks; all other tensors are concatenated along their first dimension.
         tied: Parameters of different pipeline stages that are one, such as `{"lm_head.weight": "embed.weight"}`.

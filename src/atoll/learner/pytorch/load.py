@@ -17,7 +17,7 @@ from torch import nn
 from atoll.errors import DOWNLOAD_FIRST, ConfigError, LayoutError, RunError, check_local
 from atoll.learner.pytorch.held_blocks import HeldBlocks
 from atoll.learner.pytorch.names import ModelTensors
-from atoll.learner.pytorch.parallelism import GlobalNames, module_of
+from atoll.learner.pytorch.parallelism import KEEP_NAMES, GlobalNames, module_of
 from atoll.storage.weight_files import WeightFiles, open_weights
 
 _log = logging.getLogger("atoll")
@@ -98,11 +98,13 @@ def _sources(held: HeldBlocks, weights: WeightFiles, stored_names: Mapping[str, 
             local_names[each].append(local)
     sources = {}
     for name, stored in stored_names.items():
-        if name not in local_names and not held.names.is_partial:
+        if name not in local_names and not held.names.may_be_elsewhere(name):
             raise LayoutError(f"tensor {name!r} of {path} is not in the model; build the model that the run trained")
         for local in local_names.get(name, ()):
             if (shape := held.whole_shape(local)) != weights.shape(stored):
                 shapes = f"{list(weights.shape(stored))} in {path} and {list(shape)} in the model"
                 raise LayoutError(f"tensor {name!r} is {shapes}; build the model that the run trained")
             sources[local] = stored
+    if not sources and held.is_trained:
+        raise LayoutError(f"no tensor of {path} is in the model; {KEEP_NAMES}")
     return sources

@@ -15,14 +15,14 @@ from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.checks.diagnostics import Diagnostics
 from atoll.learner.pytorch.copy_path import choose_copies
 from atoll.learner.pytorch.names import set_constants
-from atoll.learner.pytorch.parallelism import Place, batch_peers
+from atoll.learner.pytorch.parallelism import KEEP_NAMES, Place, batch_peers
 from atoll.learner.pytorch.ranks.block_copies import BlockFragments
 from atoll.learner.pytorch.ranks.blocks import Blocks, Share
 from atoll.learner.pytorch.ranks.remote_ranks import RemoteBlocks
-from atoll.learner.pytorch.ranks.union import KEEP_NAMES, Holding
+from atoll.learner.pytorch.ranks.union import Holding
 from atoll.protocol.config import RunConfig
 from atoll.protocol.shared_memory import SharedMemory
-from atoll.tensors.layout import CONSTANT, PARAMETER, Fragment, Layout, TensorSpec
+from atoll.tensors.layout import PARAMETER, Fragment, Layout, TensorSpec
 
 
 class LocalModel:
@@ -55,9 +55,11 @@ class LocalModel:
         for name, count in Counter(spec.name for spec in self._whole_specs if spec.kind == PARAMETER).items():
             if count > 1 and not held.names.tied_to(name):
                 raise ConfigError(f"{count} tensors of this rank are named {name!r}; {KEEP_NAMES}")
-        blocks = [block for own, whole in pairs if own.kind != CONSTANT for block in held.blocks(own.name, whole.name)]
+        blocks = [block for own, whole in pairs for block in held.blocks(own.name, whole.name)]
         peers = batch_peers(self.backend.model)
-        return Holding(self._whole_specs, tuple(blocks), tuple(peers), data_place)
+        own_names = set(map(held.names.name, held))
+        tied = tuple((name, name in own_names) for name in held.names.tied_names)
+        return Holding(self._whole_specs, tuple(blocks), tuple(peers), data_place, tied)
 
     def attach(
         self,

@@ -14,6 +14,8 @@ from atoll.learner.pytorch.local_tensors import is_fsdp
 from atoll.learner.pytorch.names import modules_of, refs_of
 from atoll.learner.pytorch.regions import REPLICATE
 
+KEEP_NAMES = "pipeline stages must keep the names that their layers have in the whole model"
+
 
 class Stages(nn.ModuleList):  # type: ignore[misc]
     """The pipeline stages of one rank."""
@@ -69,27 +71,36 @@ class GlobalNames:
             raise ConfigError(f"tied={tied!r:.60} must map names of parameters to names of parameters")
         self._renumbered: dict[str, str] = {}
         """New prefix of each expert in a list."""
+        self._list_lengths: dict[str, int] = {}
+        """Number of experts in each list of the whole model, by its prefix."""
         self._stacked: dict[str, Place] = {}
         """Prefixes of the tensors that continue on other ranks along their first dimension."""
-        for pattern, ranks in _mapping("experts", experts, '{"*experts": expert_group}').items():
+        for pattern, ranks in _mapping("experts", experts, '{"*.experts": expert_group}').items():
             self._add_experts(model, pattern, place_in("experts", ranks))
 
     def _add_experts(self, model: nn.Module, pattern: str, place: Place) -> None:
         tensors = ((f"{name}.", None) for name, _ in refs_of(model))
         for prefix, module in (*modules_of(model), *tensors):
             prefix = self._without_stage(prefix)
-            if not fnmatchcase(prefix[:-1], pattern) or self.is_expert(prefix):
+            if not _matches(prefix[:-1], pattern) or self._is_expert(prefix):
                 continue
             if isinstance(module, nn.ModuleList):
-                first = place.rank * len(module)
+                first, self._list_lengths[prefix] = place.rank * len(module), place.ranks * len(module)
                 self._renumbered |= {f"{prefix}{index}.": f"{prefix}{first + index}." for index in range(len(module))}
             else:
                 self._stacked[prefix] = place
 
     @property
-    def is_partial(self) -> bool:
-        """Whether the whole model has tensors of which this rank holds nothing."""
-        return self._has_stages or bool(self._renumbered)
+    def tied_names(self) -> set[str]:
+        """All names in `tied`."""
+        return {*self._tied, *self._tied.values()}
+
+    def may_be_elsewhere(self, name: str) -> bool:
+        """Whether a tensor that this rank lacks may belong to another stage, or to an expert of another rank."""
+        if (prefix := _prefix_in(self._list_lengths, name)) is None:
+            return self._has_stages
+        index = name[len(prefix) :].partition(".")[0]
+        return index.isdecimal() and int(index) < self._list_lengths[prefix]
 
     def _without_stage(self, local: str) -> str:
         return local.partition(".")[2] if self._has_stages else local
@@ -111,7 +122,7 @@ class GlobalNames:
         prefix = _prefix_in(self._stacked, self._without_stage(local))
         return Place() if prefix is None else self._stacked[prefix]
 
-    def is_expert(self, name: str) -> bool:
+    def _is_expert(self, name: str) -> bool:
         """Whether the script has declared this name, without its stage, to belong to an expert."""
         return any(_prefix_in(prefixes, name) is not None for prefixes in (self._renumbered, self._stacked))
 
@@ -120,6 +131,11 @@ def _mapping(argument: str, given: Any, example: str) -> Mapping[str, Any]:
     if given is not None and not (isinstance(given, Mapping) and all(isinstance(name, str) for name in given)):
         raise ConfigError(f"{argument}={given!r:.60} must be a dictionary, such as {example}")
     return given or {}
+
+
+def _matches(name: str, pattern: str) -> bool:
+    """Whether a name matches. "*.experts" matches "experts" too, but not "shared_experts"."""
+    return fnmatchcase(name, pattern) or fnmatchcase(f".{name}", pattern)
 
 
 def _prefix_in(prefixes: Mapping[str, Any], name: str) -> str | None:

@@ -6,7 +6,8 @@ model's own copy.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from importlib import import_module
 from typing import Any
 
@@ -24,7 +25,12 @@ def is_partitioned(tensor: Tensor) -> bool:
 
 def has_master(tensor: Tensor) -> bool:
     """Whether a ZeRO optimizer of any stage keeps master weights of this parameter."""
-    return tensor.requires_grad and ("_hp_mapping" in tensor.__dict__ or "_z3_optimizer" in tensor.__dict__)
+    return "_hp_mapping" in tensor.__dict__ or (tensor.requires_grad and "_z3_optimizer" in tensor.__dict__)
+
+
+def is_managed(tensor: Tensor) -> bool:
+    """Whether the parameter's values are in `MasterWeights`."""
+    return has_master(tensor) or is_partitioned(tensor)
 
 
 def is_deepspeed(optimizer: Any) -> bool:
@@ -59,21 +65,32 @@ def range_of(parameter: Any) -> range:
 class MasterWeights:
     """This rank's ranges of ZeRO's weights. With offloading they are copies, which live until `release`."""
 
-    def __init__(self) -> None:
+    def __init__(self, parameters: Iterable[Tensor]) -> None:
+        self._trained = {id(parameter) for parameter in parameters if has_master(parameter)}
         self._fetched: dict[int, Tensor] = {}
 
     def __getitem__(self, parameter: Any) -> Tensor:
         """Return the values of `range_of(parameter)`, possibly followed by padding."""
         if id(parameter) not in self._fetched:
-            self._fetched[id(parameter)] = _fetch(parameter).detach()
+            with self._accessible(parameter):
+                self._fetched[id(parameter)] = _fetch(parameter).detach()
         return self._fetched[id(parameter)]
 
     def release(self, written: Iterable[Any] = ()) -> None:
         """Store the parameters that were written, and refresh the model. All ranks name the same ones, in order."""
-        with torch.no_grad():
-            for parameter in written:
+        for parameter in written:
+            with torch.no_grad(), self._accessible(parameter):
                 self._store(parameter)
         self._fetched.clear()
+
+    @contextmanager
+    def _accessible(self, parameter: Tensor) -> Iterator[None]:
+        """DeepSpeed's accessors skip a parameter that the script has frozen since, although it has master weights."""
+        before, parameter.requires_grad = parameter.requires_grad, id(parameter) in self._trained
+        try:
+            yield
+        finally:
+            parameter.requires_grad = before
 
     def _store(self, parameter: Any) -> None:
         accessors = import_module("deepspeed.utils")

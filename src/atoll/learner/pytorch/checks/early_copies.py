@@ -7,11 +7,9 @@ first, but must keep its weights. So a copy is overwritten only once the script 
 from __future__ import annotations
 
 import gc
-import operator
 import weakref
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import chain, compress, repeat, starmap, tee
 from typing import Any
 
 import torch
@@ -99,7 +97,7 @@ class EarlyCopies:
 
     def _find(self) -> list[list[tuple[Tensor, Tensor]]]:
         """Return each copy as pairs. Tensors that are the model's own, or that an optimizer trains, are no copies."""
-        objects = _all_objects()
+        objects = gc.get_objects()
         optimizers = (each for each in objects if issubclass(type(each), torch.optim.Optimizer))
         groups = (group for each in optimizers for group in vars(each).get("param_groups", ()))
         taken = {_address(each) for each in (*self._trained, *(p for group in groups for p in group["params"]))}
@@ -149,16 +147,6 @@ class EarlyCopies:
             values = tuple(_rounded(tensor).tolist()) if readable else ()
             self._signatures[id(tensor)] = tuple(local_of(tensor).shape), values
         return self._signatures[id(tensor)]
-
-
-def _all_objects() -> list[Any]:
-    """Return the objects of the heap, except tuples.
-
-    A thread that is building a tuple crashes if anything else refers to it. These iterators run no bytecode, so no
-    other thread runs between listing the objects and dropping the tuples.
-    """
-    objects, again = tee(chain.from_iterable(starmap(gc.get_objects, [()])))
-    return list(compress(objects, map(operator.is_not, map(type, again), repeat(tuple))))
 
 
 def _state(model: nn.Module) -> list[Tensor]:

@@ -32,8 +32,10 @@ class TransferEvent:
         self._future = future
 
     def query(self) -> bool:
-        """Whether the transfer has ended, successfully or not."""
-        return self._future.done()
+        """Whether the transfer has ended. Raises RunError if it has failed, so that rank 0 does not announce it."""
+        if done := self._future.done():
+            self.synchronize()
+        return done
 
     def synchronize(self) -> None:
         """Wait for the transfer. Raises RunError if rank 0 is gone."""

@@ -17,8 +17,8 @@ from atoll.errors import ConfigError
 from atoll.learner.pytorch.flat import sample
 from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
 from atoll.learner.pytorch.held_blocks import Block
+from atoll.learner.pytorch.parallelism import KEEP_NAMES
 from atoll.learner.pytorch.ranks.blocks import Share
-from atoll.learner.pytorch.ranks.union import KEEP_NAMES
 
 VALUES = 32
 TOLERANCE = 0.01
@@ -108,8 +108,13 @@ def _differ(one: bytes, other: bytes) -> bool:
 
 
 def _different_values(name: str, first: int, second: int) -> ConfigError:
+    if first == second:
+        return ConfigError(
+            f"rank {first} of this learner holds two copies of {name!r} with different values; give tied weights the "
+            "same gradient, or make them one Parameter"
+        )
     return ConfigError(
         f"rank {first} and rank {second} of this learner hold different values of {name!r}; declare experts with "
-        'atoll.join(..., experts={"*experts": expert_group}), average the gradients of replicas '
-        f"(DistributedDataParallel), and note that {KEEP_NAMES}"
+        'atoll.join(..., experts={"*.experts": expert_group}), sum the gradients of tied weights, '
+        f"average those of replicas (DistributedDataParallel), and note that {KEEP_NAMES}"
     )

@@ -12,10 +12,9 @@ import numpy as np
 
 from atoll.errors import ConfigError
 from atoll.learner.pytorch.held_blocks import Block
+from atoll.learner.pytorch.parallelism import KEEP_NAMES
 from atoll.learner.pytorch.regions import Region
 from atoll.tensors.layout import CONSTANT, PARAMETER, TensorSpec
-
-KEEP_NAMES = "pipeline stages must keep the names that their layers have in the whole model"
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +28,8 @@ class Holding:
     """Numbers that it has in common with the ranks that share its batch by tensor parallelism."""
     data_place: tuple[int, int] | None = None
     """Its position in the script's `data_group`, and the size of that group."""
+    tied: tuple[tuple[str, bool], ...] = ()
+    """Each name in the script's `tied`, and whether this rank has a tensor of that name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,8 +46,11 @@ class Role:
 
 def unite(holdings: Sequence[Holding]) -> list[Role]:
     """Return the role of each rank. Raises ConfigError if the ranks contradict each other, or leave a gap."""
+    _check_tied(holdings)
     by_name = _united_specs(holdings)
-    tensors = tuple(sorted({spec.name: spec for spec in by_name.values()}.values(), key=lambda spec: spec.name))
+    stacked = {block.name for holding in holdings for block in holding.blocks if any(block.region.starts)}
+    specs = (spec for name, spec in sorted(by_name.items()) if name == spec.name)
+    tensors = tuple(_stack(spec, holdings) if spec.value and spec.name in stacked else spec for spec in specs)
     data_ranks = _data_ranks(holdings)
     return [
         Role(tensors, blocks, data_rank, max(data_ranks) + 1)
@@ -55,6 +59,22 @@ def unite(holdings: Sequence[Holding]) -> list[Role]:
 
 
 # ---------------------------------------------------------------- tensors
+
+
+def _check_tied(holdings: Sequence[Holding]) -> None:
+    declared = {each for holding in holdings for each in holding.tied}
+    if unknown := sorted(name for name, _ in declared if (name, True) not in declared):
+        raise ConfigError(f"tied= names {unknown[0]!r}, which no rank has; use names from named_parameters()")
+
+
+def _stack(spec: TensorSpec, holdings: Sequence[Holding]) -> TensorSpec:
+    """Return an integer buffer of stacked experts, with the rows of each rank."""
+    value, row_bytes = bytearray(spec.value), len(spec.value) // spec.shape[0]
+    for holding in reversed(holdings):
+        if block := next((block for block in holding.blocks if block.name == spec.name), None):
+            rows = slice(*(row_bytes * edge for edge in _edges(block.region, 0)))
+            value[rows] = next(own.value for own in holding.tensors if own.name == spec.name)[rows]
+    return replace(spec, value=bytes(value))
 
 
 def _united_specs(holdings: Sequence[Holding]) -> dict[str, TensorSpec]:
