@@ -12,8 +12,8 @@ from __future__ import annotations
 import multiprocessing as mp
 import socket
 import tempfile
-import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -60,9 +60,11 @@ def stand_in(address: str, links: list[socket.socket], far: dict[int, socket.soc
     """Run all ranks but the first."""
     torch.set_num_threads(1)
     EarlyCopies._find = lambda _: []  # type: ignore[assignment]  # its scan of the heap disturbs other threads
-    for rank, link in enumerate(links, 1):
-        connections = Connections([Link(link)], {0: Link(far[rank])} if rank in far else {})
-        threading.Thread(target=train, args=(Follower, address, connections)).start()
+    with ThreadPoolExecutor(len(links)) as pool:
+        for rank, link in enumerate(links, 1):
+            pool.submit(
+                train, Follower, address, Connections([Link(link)], {0: Link(far[rank])} if rank in far else {})
+            )
 
 
 def measure(count: int) -> dict[str, float]:
