@@ -2,9 +2,9 @@
 
     python -m benchmarks.speed.many_ranks
 
-Rank 0 and its syncer are real. The other ranks are threads of one process, with Atoll's own code but without a forward
-pass or a process group. All are replicas of a model with as many tensors as a 7B transformer, which is the worst case:
-rank 0 compares samples of every rank. The figure is CPU time, because the stand-ins take turns on one core.
+Rank 0 and its syncer are real. The other ranks are processes with Atoll's own code, but without a forward pass or a
+process group. All are replicas of a model with as many tensors as a 7B transformer, which is the worst case:
+rank 0 compares samples of every rank. The figure is CPU time, because the stand-ins share the cores.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import multiprocessing as mp
 import socket
 import tempfile
 import time
-from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +22,6 @@ from torch import nn
 
 from atoll.learner.join import JoinArguments
 from atoll.learner.pytorch.backend import TorchBackend
-from atoll.learner.pytorch.checks.early_copies import EarlyCopies
 from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.pytorch.ranks.follower import Follower
 from atoll.learner.pytorch.ranks.leader import Leader
@@ -33,7 +32,7 @@ from benchmarks.speed.overhead import INTERVAL, start_syncer
 
 COUNTS, MACHINE_RANKS = (8, 64), 8
 TENSORS, VALUES = 291, 256
-WARM_STEPS, STEPS, STEP_S = 3 * INTERVAL, 8 * INTERVAL, 0.05
+WARM_STEPS, STEPS, STEP_S = 2 * INTERVAL, 4 * INTERVAL, 0.05
 
 
 def train(kind: Any, address: str, connections: Connections) -> dict[str, float]:
@@ -56,33 +55,28 @@ def train(kind: Any, address: str, connections: Connections) -> dict[str, float]
     return {name: round(value, 2) for name, value in figures.items()}
 
 
-def stand_in(address: str, links: list[socket.socket], far: dict[int, socket.socket]) -> None:
-    """Run all ranks but the first."""
+def stand_in(address: str, link: socket.socket, far: socket.socket | None) -> None:
+    """Run one of the other ranks."""
     torch.set_num_threads(1)
-    EarlyCopies._find = lambda _: []  # type: ignore[assignment]  # its scan of the heap disturbs other threads
-    with ThreadPoolExecutor(len(links)) as pool:
-        for rank, link in enumerate(links, 1):
-            pool.submit(
-                train, Follower, address, Connections([Link(link)], {0: Link(far[rank])} if rank in far else {})
-            )
+    train(Follower, address, Connections([Link(link)], {0: Link(far)} if far else {}))
 
 
 def measure(count: int) -> dict[str, float]:
     """Return the times of rank 0, with `MACHINE_RANKS` ranks on its machine and the rest on others."""
-    links = [socket.socketpair() for _ in range(1, count)]
+    links = {rank: socket.socketpair() for rank in range(1, count)}
     far = {rank: socket.socketpair() for rank in range(MACHINE_RANKS, count)}
-    with tempfile.TemporaryDirectory() as folder:
+    context = mp.get_context("forkserver")
+    context.set_forkserver_preload([Follower.__module__, "benchmarks.speed.overhead"])
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         syncer, address = start_syncer(Path(folder) / "run", steps=10**7, learners=1)
-        theirs = [pair[1] for pair in links], {rank: pair[1] for rank, pair in far.items()}
-        others = mp.get_context("spawn").Process(target=stand_in, args=(address, *theirs))
-        others.start()
-        try:
-            ours = Connections([Link(pair[0]) for pair in links], {rank: Link(pair[0]) for rank, pair in far.items()})
-            return train(Leader, address, ours)
-        finally:
-            others.kill()
-            syncer.terminate()
-            syncer.wait()
+        stack.enter_context(syncer)
+        stack.callback(syncer.terminate)
+        for rank, (_, theirs) in links.items():
+            process = context.Process(target=stand_in, args=(address, theirs, far[rank][1] if rank in far else None))
+            process.start()
+            stack.callback(process.kill)
+        ours = [Link(pair[0]) for pair in links.values()], {rank: Link(pair[0]) for rank, pair in far.items()}
+        return train(Leader, address, Connections(*ours))
 
 
 def main() -> None:
