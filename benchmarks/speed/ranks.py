@@ -73,7 +73,7 @@ def worker(model: str, rank: int, meet: str, address: str, pairs: int, steps: in
     joined, bare = Loop(model, rank, address), Loop(model, rank, None)
     assert joined.learner is not None
     for loop in (joined, bare):
-        loop.window(2 * INTERVAL)
+        loop.window(2 * INTERVAL if loop is joined else 5)  # the first round samples all replicated blocks
     before, rows = joined.learner.timings, []
     for pair in range(pairs):
         order = (bare, joined) if pair % 2 else (joined, bare)
