@@ -134,10 +134,12 @@ def worker(model: str, index: int, address: str, pipe: Any) -> None:
     pipe.send(timings)
 
 
-def start_syncer(run: Path, steps: int, learners: int = LEARNERS) -> tuple[subprocess.Popen[bytes], str]:
+def start_syncer(
+    run: Path, steps: int, learners: int = LEARNERS, fragments: int = FRAGMENTS
+) -> tuple[subprocess.Popen[bytes], str]:
     """A syncer process and its address."""
     command = [sys.executable, "-m", "atoll", "syncer", "--run", str(run), "--listen", "127.0.0.1:0"]
-    command += ["--steps", str(steps), "--min-ready", str(learners), "--fragments", str(FRAGMENTS)]
+    command += ["--steps", str(steps), "--min-ready", str(learners), "--fragments", str(fragments)]
     command += ["--interval", str(INTERVAL)]
     process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, cwd=ROOT)
     assert process.stdout is not None
@@ -219,7 +221,7 @@ def undisturbed(model: str, steps: int) -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as directory:
         run = Path(directory) / "run"
         command = [sys.executable, "-m", "atoll", "run", "--learners", str(LEARNERS), "--quiet", "--run", str(run)]
-        command += ["--steps", str(steps), "--fragments", str(FRAGMENTS), "--merge", "average"]
+        command += ["--steps", str(steps), "--fragments", str(fragments), "--merge", "average"]
         command += [str(EXAMPLE), "--model", model]
         subprocess.run(command, check=True, cwd=ROOT)
         summary = json.loads((run / "summary.json").read_text())

@@ -2,7 +2,8 @@
 
     python -m benchmarks.speed.rank_memory --millions 200
 
-Two ranks over gloo, AdamW. `own` is the private memory of a rank at its highest, sampled every 5 ms from `join`
+Two ranks only scale their weights in place, so that no temporary memory of training hides Atoll's.
+`own` is the private memory of a rank at its highest, sampled every 5 ms from `join`
 to the end of the run. `shared` is the agent's memory that the rank has touched. With ATOLL_MACHINE=far, the second rank
 behaves as if it were on another machine.
 """
@@ -25,9 +26,9 @@ from torch.distributed.fsdp import fully_shard
 
 import atoll
 from benchmarks.common import circumstances, write
-from benchmarks.speed.overhead import start_syncer
+from benchmarks.speed.overhead import INTERVAL, start_syncer
 
-RANKS, WIDTH, STEPS, BARE_STEPS = 2, 2048, 48, 8
+RANKS, WIDTH, STEPS, BARE_STEPS, STEP_S = 2, 2048, 72, 2, 0.3
 # The allocator would otherwise keep up to 3 GB of freed memory, more in one process than in another.
 os.environ["MALLOC_MMAP_THRESHOLD_"] = "1000000"
 MB = 1e6
@@ -56,22 +57,22 @@ def worker(rank: int, meet: str, address: str, layers: int, pipe: Any) -> None:
         os.environ.pop("ATOLL_MACHINE", None)
     dist.init_process_group("gloo", store=dist.FileStore(meet, RANKS), rank=rank, world_size=RANKS)
     torch.manual_seed(0)
-    model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(layers)))
-    for layer in (*model, model):
-        fully_shard(layer)
-    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
+    model = nn.Sequential(*(fully_shard(nn.Linear(WIDTH, WIDTH)) for _ in range(layers)))
+    fully_shard(model)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1e-4)
     peaks = {"own": 0, "shared": 0}
     threading.Thread(target=watch, args=(peaks,), daemon=True).start()
     learner = atoll.join(model, optimizer, address=address, name="l") if address else None
     steps = 0
     while learner.running if learner else steps < BARE_STEPS:
         steps += 1
-        loss = model(torch.randn(4, WIDTH)).square().mean()
-        optimizer.zero_grad()
-        loss.backward()
-        optimizer.step()
+        with torch.no_grad():
+            for parameter in model.parameters():
+                parameter.to_local().mul_(0.99)
+        time.sleep(STEP_S)
         if learner is not None:
-            learner.step(tokens=4, loss=loss)
+            peaks["own_before_the_end"] = peaks["own"]
+            learner.step(tokens=4, loss=1.0)
     pipe.send((rank, dict(peaks)))
 
 
@@ -96,12 +97,13 @@ def main() -> None:
     layers = max(1, round(parser.parse_args().millions * 1e6 / (WIDTH * (WIDTH + 1))))
     bare = both_ranks("", layers)
     with tempfile.TemporaryDirectory() as folder:
-        syncer, address = start_syncer(Path(folder) / "run", steps=STEPS, learners=1)
+        syncer, address = start_syncer(Path(folder) / "run", steps=STEPS, learners=1, fragments=INTERVAL)
         joined = both_ranks(address, layers)
         syncer.terminate()
         syncer.wait()
     values = layers * WIDTH * (WIDTH + 1)
-    extra_bytes = round(MB * (joined[1]["own"] - bare[1]["own"]) / (values / RANKS), 2)
+    extra_mb = {name: joined[1][name] - bare[1]["own"] for name in ("own_before_the_end", "own")}
+    extra_bytes = {name: round(MB * mb / (values / RANKS), 2) for name, mb in extra_mb.items()}
     figures = {"values": values, "bare_mb": bare, "joined_mb": joined, "extra_bytes_per_held_value": extra_bytes}
     write("rank_memory", circumstances() | figures)
 

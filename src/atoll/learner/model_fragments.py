@@ -77,6 +77,10 @@ class LocalBuffers:
             self._uploads[fragment] = host_memory(self._fast, self._upload_bytes[fragment])
         return self._uploads[fragment].data
 
+    def free_upload(self, fragment: int) -> None:
+        """Return the memory of an upload buffer."""
+        self._uploads.pop(fragment, None)
+
     def inbox(self, inbox: int, size_bytes: int) -> memoryview:
         if inbox not in self._inbox:
             self._inbox[inbox] = host_memory(self._fast, self._inbox_bytes)
@@ -118,14 +122,14 @@ class ModelFragments:
         self._fast = fast
         self._anchors: dict[int, np.ndarray] = {}
         self._anchor_written: dict[int, Event | None] = {}
-        self.quantized: dict[int, bool] = {}
-        """Whether the agent changes the newest contribution of a fragment in the shared buffer (R20)."""
+        self.fetches_sent: dict[int, bool] = {}
+        """Whether only the agent's buffer has the newest contribution of a fragment, as after quantization (R20)."""
 
     def begin(self, action: ModelAction) -> PendingCopy:
         """Start an action of the state machine."""
         match action:
             case Capture(announce):
-                self.quantized[announce.fragment] = announce.bits != PLAIN
+                self.fetches_sent[announce.fragment] = announce.bits != PLAIN
                 return self.begin_capture(announce.fragment)
             case ApplyUpdate(fragment, _, inbox, how, subtract_sent, exact):
                 return self.begin_apply(fragment, inbox, how, subtract_sent=subtract_sent, exact=exact)
@@ -201,7 +205,9 @@ class ModelFragments:
             return
         values = self._decode(raw, whole)
         if how in KEEP:  # the last update of a run is in fp32 (R22), and the kernels take only one format
-            rest = self.theta(fragment) - self.anchor(fragment) - (0 if sent is None else self._decode(sent, whole))
+            rest = self.theta(fragment)
+            rest -= self.anchor(fragment)
+            rest -= 0 if sent is None else self._decode(sent, whole)
             values[: whole.parameters.size] += rest[: whole.parameters.size]
         self._backend.write(whole, values)
         if fragment not in self._anchors:

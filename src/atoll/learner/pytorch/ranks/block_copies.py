@@ -35,7 +35,8 @@ class BlockFragments(ModelFragments):
     def __init__(
         self, backend: ModelBackend, share: Share, payload: str, memory: BlockMemory, fast: FastCopies | None
     ) -> None:
-        super().__init__(backend, share.own, payload, LocalBuffers(share.own, payload, fast), fast)
+        self._own_buffers = LocalBuffers(share.own, payload, fast)
+        super().__init__(backend, share.own, payload, self._own_buffers, fast)
         self._share = share
         self._memory = memory
         self._inbox_read: dict[int, Event | None] = {}
@@ -74,12 +75,20 @@ class BlockFragments(ModelFragments):
         begin = partial(super().begin_apply, fragment, inbox, how, subtract_sent=subtract_sent, exact=exact)
         payload = "fp32" if exact else self._payload
         own = self._inbox(fragment, inbox, payload)
-        if subtract_sent and self.quantized.get(fragment):
+        if subtract_sent and self.fetches_sent.get(fragment):
             self._memory.get(fragment, None, self._payload, self._upload(fragment), None)
         fetched = self._memory.get(fragment, inbox, payload, own, self._inbox_read.get(inbox))
+        if exact:
+            return PendingCopy(fetched, lambda: self._end_exact(fragment, begin()))
         if fetched is None:
             return self._begun(inbox, begin())
         return PendingCopy(fetched, lambda: self._begun(inbox, begin()).end())
+
+    def _end_exact(self, fragment: int, copy: PendingCopy) -> None:
+        """Apply one of the run's last updates, whose anchor takes twice the memory, and make room for it."""
+        copy.end()
+        self._own_buffers.free_upload(fragment)
+        self.fetches_sent[fragment] = True
 
     def _begun(self, inbox: int, copy: PendingCopy) -> PendingCopy:
         self._inbox_read[inbox] = copy.event
