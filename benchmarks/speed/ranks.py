@@ -88,8 +88,8 @@ def worker(model: str, rank: int, meet: str, address: str, pairs: int, steps: in
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--model", default="tiny", choices=sorted(PRESETS))
-    parser.add_argument("--pairs", type=int, default=12)
-    parser.add_argument("--steps", type=int, default=20)
+    parser.add_argument("--pairs", type=int, default=32)
+    parser.add_argument("--steps", type=int, default=6)
     args = parser.parse_args()
     context = mp.get_context("spawn")
     with tempfile.TemporaryDirectory() as folder:

@@ -93,8 +93,8 @@ def test_memory_of_one_machine__is_what_join_allocates() -> None:
 
 def test_memory_of_several_machines() -> None:
     plain, quantized = (planned(clusters(f"run.bits={bits}"))[1] for bits in (16, 4))
-    assert plain.first_machine_bytes == pytest.approx(7e9 * (2 + 16 / 24 + 2 / 8))
-    assert plain.other_machine_bytes == pytest.approx(7e9 * 4.5 / 8)
+    assert plain.first_machine_bytes == pytest.approx(7e9 * (2 + 16 / 24 + 4.7 / 8))
+    assert plain.other_machine_bytes == pytest.approx(7e9 * 4.7 / 8)
     assert quantized.first_machine_bytes - plain.first_machine_bytes == pytest.approx(7e9 * (2 + 4.1 / 8))
     assert plain.syncer_disk_bytes == 7e9 * 24
 

@@ -24,8 +24,8 @@ BOX_CHIPS = 8
 """Most chips in one machine."""
 INBOX_BYTES = 4
 """Bytes per parameter of an inbox, which must hold the last updates in fp32 (R22)."""
-REMOTE_RANK_BYTES = 4.5
-"""Bytes per parameter that a rank holds, if it cannot use the first machine's shared memory."""
+RANK_BYTES = 4.7
+"""Bytes per parameter that one of several ranks holds (`python -m benchmarks.speed.rank_memory`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +66,7 @@ def needs(sites: Sites, chosen: Setup) -> Needs:
     contributions_bytes = 2 * chosen.learners * model_bytes(sites) / chosen.fragments
     return Needs(
         first_machine_bytes=max(_first_machine_bytes(sites, chosen, group) for group in groups),
-        other_machine_bytes=REMOTE_RANK_BYTES * parameters * max(remote_shares, default=0),
+        other_machine_bytes=RANK_BYTES * parameters * max(remote_shares, default=0),
         syncer_memory_bytes=SYNCER_BYTES * parameters + contributions_bytes,
         syncer_disk_bytes=(CHECKPOINTS_BYTES + MODEL_BYTES) * parameters,
         agent_bytes_per_s=max(each.up_bytes + each.down_bytes for each in traffic) / (chosen.interval * pace_s(groups)),
@@ -83,7 +83,7 @@ def _machine_share(group: Group) -> float:
 def _first_machine_bytes(sites: Sites, chosen: Setup, group: Group) -> float:
     """Return the size of the shared memory, the local ranks' anchors, and the agent's own copies."""
     shared_bytes = model_bytes(sites) + INBOXES * INBOX_BYTES * sites.model.parameters / chosen.fragments
-    anchors_bytes = BYTES * sites.model.parameters * _machine_share(group)
+    anchors_bytes = (RANK_BYTES if group.chips > 1 else BYTES) * sites.model.parameters * _machine_share(group)
     traffic = round_traffic(sites, chosen.groups, group, chosen.interval, chosen.bits)
     # Quantized updates are differences to a copy of the model, and quantized uploads are kept for a retry.
     copies_bytes = model_bytes(sites) + traffic.up_bytes if traffic.quantized else 0
