@@ -221,7 +221,7 @@ def undisturbed(model: str, steps: int) -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as directory:
         run = Path(directory) / "run"
         command = [sys.executable, "-m", "atoll", "run", "--learners", str(LEARNERS), "--quiet", "--run", str(run)]
-        command += ["--steps", str(steps), "--fragments", str(fragments), "--merge", "average"]
+        command += ["--steps", str(steps), "--fragments", str(FRAGMENTS), "--merge", "average"]
         command += [str(EXAMPLE), "--model", model]
         subprocess.run(command, check=True, cwd=ROOT)
         summary = json.loads((run / "summary.json").read_text())

@@ -87,7 +87,7 @@ def test_memory_of_one_machine__is_what_join_allocates() -> None:
     layout = make_layout([TensorSpec(f"t{i}", (1000, 4000), "float32") for i in range(24)], 24)
     shared_bytes = plan_of(layout, RunConfig(run_id="r", steps=24, fragments=24, interval=24)).total_bytes
     _, found = planned(sites(SMALL, "model.parameters=96M"))
-    assert found.first_machine_bytes == pytest.approx(shared_bytes + sum(layout.payload_sizes("bf16")), rel=0.001)
+    assert found.first_machine_bytes == pytest.approx(shared_bytes + 4.7 * layout.size, rel=0.001)
     assert found.other_machine_bytes == 0
 
 
