@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 import webdataset
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from torch.utils.data import DataLoader
 
@@ -250,6 +250,7 @@ def test_a_stream_without_samples__is_an_error(tars: list[str]) -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 5), st.integers(1, 6)), min_size=1, max_size=5), st.integers(1, 9))
+@example([(2, 1), (0, 1)], 2)
 def test_shares__hold_each_sample_once(parts: list[tuple[int, int]], readers: int) -> None:
     pieces = [Piece(shard, start / 11, (start + size) / 11) for shard, (start, size) in enumerate(parts)]
 

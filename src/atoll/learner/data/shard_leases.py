@@ -76,6 +76,8 @@ def share_of(pieces: list[Piece], reader: int, readers: int) -> list[Piece]:
     share = []
     for piece, offset in zip(pieces, itertools.accumulate(sizes, initial=0.0), strict=False):
         start, stop = max(piece.start, piece.start + first - offset), min(piece.stop, piece.start + last - offset)
+        if start - piece.start <= 1e-9:  # a rounding error would drop a shard's first sample, whose place is 0
+            start = piece.start
         if stop - start > 1e-9:
             share.append(Piece(piece.shard, start, stop))
     return share
