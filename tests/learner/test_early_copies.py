@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import copy
+import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -104,3 +106,24 @@ def test_other_tensors__are_never_overwritten() -> None:
     before = copy.deepcopy(others := [each.detach() for part in (twin, best, cast, norm) for each in part.parameters()])
     copies.stepped(0)
     torch.testing.assert_close(others, before, rtol=0, atol=0)
+
+
+def test_scan__does_not_disturb_a_thread_that_is_building_a_tuple(monkeypatch: pytest.MonkeyPatch) -> None:
+    building, scanning = threading.Event(), threading.Event()
+
+    def items() -> Iterator[int]:
+        building.set()
+        scanning.wait()
+        yield from range(100)
+
+    def containers(_: EarlyCopies, objects: list[Any]) -> list[list[Tensor]]:
+        scanning.set()
+        assert len(built.result()) == 100
+        return []
+
+    monkeypatch.setattr(EarlyCopies, "_containers", containers)
+    with ThreadPoolExecutor(1) as pool:
+        built = pool.submit(tuple, items())
+        building.wait()
+        EarlyCopies(network(0))
+    assert scanning.is_set()

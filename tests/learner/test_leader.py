@@ -16,7 +16,6 @@ from torch import nn
 from atoll.errors import ConfigError
 from atoll.learner.join import JoinArguments
 from atoll.learner.pytorch.backend import TorchBackend
-from atoll.learner.pytorch.checks.early_copies import EarlyCopies
 from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.pytorch.ranks.follower import Follower
 from atoll.learner.pytorch.ranks.leader import Leader
@@ -69,8 +68,7 @@ def train(address: str, change: Change) -> list[Any]:
 
 
 @pytest.fixture
-def address(start, monkeypatch: pytest.MonkeyPatch) -> str:  # noqa: F811
-    monkeypatch.setattr(EarlyCopies, "_find", lambda _: [])  # its scan of the heap disturbs other threads
+def address(start) -> str:  # noqa: F811
     return address_of(start("syncer", settings={"steps": 96, "interval": 16, "fragments": 4}))
 
 

@@ -7,9 +7,12 @@ first, but must keep its weights. So a copy is overwritten only once the script 
 from __future__ import annotations
 
 import gc
+import operator
 import weakref
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
+from itertools import chain, compress, repeat, starmap
 from typing import Any
 
 import torch
@@ -97,7 +100,7 @@ class EarlyCopies:
 
     def _find(self) -> list[list[tuple[Tensor, Tensor]]]:
         """Return each copy as pairs. Tensors that are the model's own, or that an optimizer trains, are no copies."""
-        objects = gc.get_objects()
+        objects = _objects_except_tuples()
         optimizers = (each for each in objects if issubclass(type(each), torch.optim.Optimizer))
         groups = (group for each in optimizers for group in vars(each).get("param_groups", ()))
         taken = {_address(each) for each in (*self._trained, *(p for group in groups for p in group["params"]))}
@@ -147,6 +150,20 @@ class EarlyCopies:
             values = tuple(_rounded(tensor).tolist()) if readable else ()
             self._signatures[id(tensor)] = tuple(local_of(tensor).shape), values
         return self._signatures[id(tensor)]
+
+
+def _objects_except_tuples() -> list[Any]:
+    """Return the objects on the heap. A thread that is building a tuple would fail if it ran while we hold that.
+
+    So listing, filtering and letting go happen in one call without Python code, during which no other thread runs.
+    """
+    everything, kept = list[Any](), list[Any]()
+    listed = chain.from_iterable(starmap(gc.get_objects, [()]))
+    others = compress(everything, map(operator.is_not, map(type, everything), repeat(tuple)))
+    steps = partial(everything.extend, listed), partial(kept.extend, others), everything.clear
+    list(map(operator.methodcaller("__call__"), steps))
+    found, kept[:] = kept.copy(), []  # it contains itself, and would keep everything alive
+    return found
 
 
 def _state(model: nn.Module) -> list[Tensor]:
