@@ -77,9 +77,10 @@ class LocalBuffers:
             self._uploads[fragment] = host_memory(self._fast, self._upload_bytes[fragment])
         return self._uploads[fragment].data
 
-    def free_upload(self, fragment: int) -> None:
-        """Return the memory of an upload buffer."""
+    def free(self, fragment: int, inbox: int) -> None:
+        """Return the memory of an upload buffer and an inbox."""
         self._uploads.pop(fragment, None)
+        self._inbox.pop(inbox, None)
 
     def inbox(self, inbox: int, size_bytes: int) -> memoryview:
         if inbox not in self._inbox:
@@ -203,18 +204,25 @@ class ModelFragments:
         if how in KEEP and len(raw) == len(self._anchors[fragment]):
             self._rebase(whole, raw, sent, KEEP[how])
             return
-        values = self._decode(raw, whole)
-        if how in KEEP:  # the last update of a run is in fp32 (R22), and the kernels take only one format
-            rest = self.theta(fragment)
-            rest -= self.anchor(fragment)
-            rest -= 0 if sent is None else self._decode(sent, whole)
-            values[: whole.parameters.size] += rest[: whole.parameters.size]
-        self._backend.write(whole, values)
-        if fragment not in self._anchors:
-            self._check_written(whole, values)
+        self._write(whole, raw, self._unmerged(whole, sent) if how in KEEP else None)
         if fragment not in self._anchors or len(self._raw_anchor(fragment)) != len(raw):
             self._anchors[fragment] = host_memory(None if exact else self._fast, len(raw))
         self._anchors[fragment][:] = raw
+
+    def _unmerged(self, whole: Fragment, sent: np.ndarray | None) -> np.ndarray:
+        """Return theta - anchor - sent. A run's last update is in fp32 (R22), and the kernels take only one format."""
+        rest = self.theta(whole.index)
+        rest -= self.anchor(whole.index)
+        rest -= 0 if sent is None else self._decode(sent, whole)
+        return rest[: whole.parameters.size]
+
+    def _write(self, whole: Fragment, raw: np.ndarray, unmerged: np.ndarray | None) -> None:
+        values = self._decode(raw, whole)
+        if unmerged is not None:
+            values[: len(unmerged)] += unmerged
+        self._backend.write(whole, values)
+        if whole.index not in self._anchors:
+            self._check_written(whole, values)
 
     def revert(self, fragment: int) -> None:
         """Reset the fragment to its anchor."""

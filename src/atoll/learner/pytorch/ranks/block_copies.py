@@ -79,15 +79,15 @@ class BlockFragments(ModelFragments):
             self._memory.get(fragment, None, self._payload, self._upload(fragment), None)
         fetched = self._memory.get(fragment, inbox, payload, own, self._inbox_read.get(inbox))
         if exact:
-            return PendingCopy(fetched, lambda: self._end_exact(fragment, begin()))
+            return PendingCopy(fetched, lambda: self._end_exact(fragment, inbox, begin()))
         if fetched is None:
             return self._begun(inbox, begin())
         return PendingCopy(fetched, lambda: self._begun(inbox, begin()).end())
 
-    def _end_exact(self, fragment: int, copy: PendingCopy) -> None:
+    def _end_exact(self, fragment: int, inbox: int, copy: PendingCopy) -> None:
         """Apply one of the run's last updates, whose anchor takes twice the memory, and make room for it."""
         copy.end()
-        self._own_buffers.free_upload(fragment)
+        self._own_buffers.free(fragment, inbox)
         self.fetches_sent[fragment] = True
 
     def _begun(self, inbox: int, copy: PendingCopy) -> PendingCopy:
