@@ -223,16 +223,18 @@ def _averaging(net: Net, group: Any = None) -> Callable[[], None]:
 
 
 def _meshes(net: Net, how: str, count: int) -> Job:
-    """FSDP2, HSDP or averaged replicas, each possibly over tensor parallelism."""
+    """FSDP2, HSDP, DDP or averaged replicas, possibly over tensor parallelism."""
     model_ranks = 2 if "tp" in how else 1
     replicas = 2 if "hsdp" in how else 1
     mesh = _mesh(replicas=replicas, shards=count // model_ranks // replicas, tp=model_ranks)
     if "tp" in how:
         _tensor_parallel(net, mesh["tp"])
+    if "ddp" in how:
+        return Job(nn.parallel.DistributedDataParallel(net), {"data_group": mesh["shards"]})
     if "sdp" not in how:
         return Job(net, reduce=_averaging(net, mesh.get_group("shards")))
     _fully_shard(net, mesh["replicas", "shards"] if "hsdp" in how else mesh["shards"])
-    return Job(net)
+    return Job(net, {"data_group": mesh["shards"]} if "declared" in how else {})
 
 
 def _any_placement(net: Net) -> Job:

@@ -33,12 +33,15 @@ def case(how: str, ranks: int, data_ranks: int, machines: int = 1, *, slow: bool
 
 JOBS = [
     case("replicas", 2, 2),
+    case("ddp", 2, 2),
     case("fsdp", 3, 3),
+    case("fsdp rounded", 3, 3, 2),
     case("fsdp muon", 2, 2),
     case("hsdp", 4, 4, 2),
     case("tp", 2, 1),
     case("replicas tp", 4, 2),
     case("fsdp tp", 4, 2, 2),
+    case("fsdp tp declared", 4, 2),
     case("hsdp tp", 8, 4, 8),
     case("any placement", 4, 1),
     case("pipeline", 2, 1, slow=False),
@@ -87,12 +90,22 @@ def check_final_losses(ranks: list[Process], net: Net, how: str) -> None:
     assert losses == pytest.approx([expected] * len(losses), rel=1e-5)
 
 
+def tolerance(how: str, parameter: torch.Tensor) -> float:
+    """Return the largest relative error of a parameter's change."""
+    if "bf16" in how or "rounded" in how:
+        return BF16_ERROR * (1 if parameter.numel() > 1 else 10)
+    return FP32_ERROR * (10 if "muon" in how else 1)
+
+
 @pytest.mark.parametrize(("how", "count", "data_ranks", "machines"), JOBS)
 def test_contribution__is_that_of_one_process(start, tmp_path, how, count, data_ranks, machines) -> None:
     reference = job_of(f"alone {how}", 1, RUN_SEED)
+    if "rounded" in how:  # learners start from the weights as the wire carries them
+        reference.model.bfloat16().float()
     save_model(reference.model, tmp_path / "init.safetensors")
     before = {name: each.detach().clone() for name, each in reference.model.named_parameters()}
-    served = syncer(start, init=str(tmp_path / "init.safetensors"), **AVERAGING)
+    payload = "bf16" if "rounded" in how else "fp32"
+    served = syncer(start, init=str(tmp_path / "init.safetensors"), payload=payload, **AVERAGING)
     ranks = job(start, served, tmp_path / "meet", how, count, local_steps=LOCAL_STEPS, machines=machines)
     assert all(rank.expect("done") for rank in ranks)
     assert [process.wait() for process in (*ranks, served)] == [0] * (count + 1)
@@ -109,12 +122,7 @@ def test_contribution__is_that_of_one_process(start, tmp_path, how, count, data_
     assert merged.keys() == {"version", *before}
     for name, parameter in reference.model.named_parameters():
         expected, found = parameter.detach() - before[name], merged[name] - before[name]
-        error = (
-            BF16_ERROR * (1 if parameter.numel() > 1 else 10)
-            if "bf16" in how
-            else FP32_ERROR * (10 if "muon" in how else 1)
-        )
-        assert (found - expected).norm() <= error * expected.norm(), name
+        assert (found - expected).norm() <= tolerance(how, parameter) * expected.norm(), name
     reference.model.load_state_dict(merged, strict=False)
     check_final_losses(ranks, reference.model, how)
 

@@ -83,7 +83,7 @@ def test_an_overloaded_agent_misses_slots() -> None:
         predict(clusters("run.interval=24", "model.batch=100k", *(f"sites.{s.site}.link=1Tbit/s" for s in plan.links)))
 
 
-def test_memory_of_one_machine__is_what_join_allocates() -> None:
+def test_memory_of_one_machine__is_the_shared_memory_and_that_of_its_ranks() -> None:
     layout = make_layout([TensorSpec(f"t{i}", (1000, 4000), "float32") for i in range(24)], 24)
     shared_bytes = plan_of(layout, RunConfig(run_id="r", steps=24, fragments=24, interval=24)).total_bytes
     _, found = planned(sites(SMALL, "model.parameters=96M"))
