@@ -180,22 +180,24 @@ def train_with_torchft_ddp(args: argparse.Namespace, model: nn.Module, data: Any
 
 
 def train_with_torchft_diloco(args: argparse.Namespace, model: nn.Module, data: Any) -> None:
-    """Train with torchft's DiLoCo. The result is the model of the last synchronization."""
+    """Train with torchft's streaming DiLoCo. The result is the model of the last synchronization."""
     from torchft.local_sgd import DiLoCo
 
     optimizer = make_optimizer(model, lr=LOCAL_RATE, weight_decay=WEIGHT_DECAY)
-    outer = torch.optim.SGD(model.parameters(), lr=0.7, momentum=args.outer_momentum, nesterov=True)
-    states = {"model": model, "optimizer": optimizer, "outer": outer}
-    manager = torchft_manager(args, states, use_async_quorum=False)
-    final, synced = {"model": model.state_dict(), "tokens": 0}, 0
-    with DiLoCo(manager, [model], optimizer, outer, sync_every=SYNC_EVERY):
+    layers = [model.embed, *model.blocks, model.norm, model.lm_head]
+    fragments = [nn.ModuleList(layers[first :: args.fragments]) for first in range(args.fragments)]
+    outer = [torch.optim.SGD(each.parameters(), 0.7, args.outer_momentum, nesterov=True) for each in fragments]
+    manager = torchft_manager(args, {"model": model, "optimizer": optimizer}, use_async_quorum=False)
+    final, synced, turn_steps = {"model": model.state_dict(), "tokens": 0}, 0, SYNC_EVERY // args.fragments
+    overlap = {"fragment_sync_delay": args.delay, "fragment_update_alpha": args.alpha, "use_bucketization": True}
+    with DiLoCo(manager, fragments, optimizer, outer, sync_every=SYNC_EVERY, **overlap):
         for progress in ticks(args):
             rate = LOCAL_RATE * rate_factor(progress, warmup=WARMUP)
             train_step(model, optimizer, data, lambda rate=rate: rate)  # type: ignore[misc]
             if manager.current_step() > synced:
                 synced = manager.current_step()
                 weights = {name: value.clone() for name, value in model.state_dict().items()}
-                final = {"model": weights, "tokens": manager.batches_committed() * SYNC_EVERY * TOKENS}
+                final = {"model": weights, "tokens": manager.batches_committed() * turn_steps * TOKENS}
     save(final, args.out / "final.pt")
 
 
@@ -217,6 +219,9 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, required=True, help="duration of the training")
     parser.add_argument("--timeout", type=float, default=5.0, help="seconds that torchft's collectives may take")
     parser.add_argument("--outer-momentum", type=float, default=0.5, help="of torchft's DiLoCo")
+    parser.add_argument("--fragments", type=int, default=2, help="of torchft's DiLoCo")
+    parser.add_argument("--delay", type=int, default=11, help="steps during which its fragments travel")
+    parser.add_argument("--alpha", type=float, default=0.5, help="share of its own weights that a learner then keeps")
     args = parser.parse_args()
     torch.set_num_threads(1)
     session = int(time.time())  # a learner that is back reads new windows
