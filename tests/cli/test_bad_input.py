@@ -163,3 +163,18 @@ def test_url__that_an_option_cannot_serve__is_refused_and_not_quoted(here, capsy
     assert "is a URL" in line or "must be a directory, or s3://" in line
     assert "secret" not in line
     assert set(here.iterdir()) == before
+
+
+@pytest.mark.parametrize("mark", ["epochs", "tape.jsonl"])
+@pytest.mark.parametrize(
+    "command", ["status old", "export old --to new", "ticket add old site", "syncer --run old", "rollback old"]
+)
+def test_run_of_an_older_version__says_how_to_continue_from_its_model(here, capsys, mark: str, command: str) -> None:
+    Path("old/model").mkdir(parents=True)
+    Path("old/run.toml").write_text('run_id = "old"\n')
+    Path("old", mark).touch()
+    assert "the old `atoll pull old --to DIR`" in refused(capsys, *command.split())
+    Path("old/model/model.safetensors").touch()
+    before = set(here.rglob("*"))
+    assert "`--init old/model/model.safetensors`" in refused(capsys, *command.split())
+    assert set(here.rglob("*")) == before

@@ -178,7 +178,7 @@ def test_observers__are_bounded_in_number__and_none_waits_beyond_the_end() -> No
             await served.fetch(query("other"), Context())
         with pytest.raises(Context.Aborted, match="no FetchQuery can be read"):
             await served.fetch(b"?", Context())
-        with pytest.raises(Context.Aborted, match=r"the observer speaks protocol 1, the syncer \d+; install the same"):
+        with pytest.raises(Context.Aborted, match=r"the observer speaks protocol 1, the syncer \d+ .*; install the"):
             await served.observe(encode(ObserveQuery(1)), Context())
         served.end(over=True)
         await asyncio.gather(*waiting)

@@ -130,13 +130,6 @@ def test_of_a_newer_version__unknown_kinds_and_fields_are_skipped__another_schem
         records_of(tmp_path / "t")
 
 
-def test_a_directory_of_long_ago__names_the_version_that_reads_it(tmp_path) -> None:
-    tape.check_schema(tmp_path)
-    (tmp_path / "tape.jsonl").touch()
-    with pytest.raises(RunError, match=r"was created by Atoll 0\.1"):
-        tape.check_schema(tmp_path)
-
-
 def test_one_sees_when_its_writer_is_gone__however_it_went(tmp_path) -> None:
     folder = tmp_path / "t"
     assert tape.is_written(folder), "it may still come"

@@ -12,8 +12,8 @@ from atoll.errors import RunError
 from atoll.monitor.run_view import RunView
 from atoll.storage.evaluations import read_evals
 from atoll.storage.records import Record
-from atoll.storage.run_directory import TAPE_FOLDER, read_settings
-from atoll.storage.tape import TapeReader, check_schema, is_closed, is_written, newest_file
+from atoll.storage.run_directory import TAPE_FOLDER, check_version, read_settings
+from atoll.storage.tape import TapeReader, is_closed, is_written, newest_file
 from atoll.storage.tape_skim import skim_tape
 
 CHECKED_EVERY = 256
@@ -28,7 +28,7 @@ class Follower:
         if not run_dir.is_dir():
             problem = "is a file" if run_dir.exists() else "does not exist"
             raise RunError(f"directory {str(run_dir)!r} {problem}; give the directory of a run")
-        check_schema(run_dir)
+        check_version(run_dir)
         if not self._path.is_dir():
             if self._path.exists():
                 raise RunError(f"{self._path} is not a directory; give the directory of a run")

@@ -24,6 +24,7 @@ from atoll.common.limits import (
     PerFragment,
     Word,
 )
+from atoll.common.version import __version__
 from atoll.protocol.config import NO_LENGTH, SHARDS_MAX, STRETCH_MAX, Length
 from atoll.protocol.reasons import Reason
 from atoll.tensors.bits import PLAIN
@@ -58,9 +59,8 @@ def protocol_fault(spoken: int, who: str = "learner") -> str:
     """Return why a peer with another protocol version is refused; empty if the versions match."""
     if spoken == PROTOCOL_VERSION:
         return ""
-    return (
-        f"the {who} speaks protocol {spoken}, the syncer {PROTOCOL_VERSION}; install the same version of Atoll on both"
-    )
+    versions = f"the {who} speaks protocol {spoken}, the syncer {PROTOCOL_VERSION} (Atoll {__version__})"
+    return f"{versions}; install the same version on both. A new run continues an older one's model with `--init FILE`"
 
 
 class SessionId(NamedTuple):

@@ -26,7 +26,7 @@ from atoll.storage.committed import Committed
 from atoll.storage.model_writer import writing_model
 from atoll.storage.records import Checkpoint
 from atoll.storage.run_directory import TAPE_FOLDER, layout_file, read_layout, read_settings
-from atoll.storage.tape import Past, TapeReader, check_schema, is_written, past_of
+from atoll.storage.tape import Past, TapeReader, is_written, past_of
 from atoll.storage.weight_files import open_weights
 from atoll.tensors.codec import decode_fragment
 from atoll.tensors.hashing import payload_identity, whole_hash
@@ -79,7 +79,6 @@ class MergedReader:
         self._tape = TapeReader(run_dir / TAPE_FOLDER, whole=False)
         self._committed = Committed()
         self._tape_damage: tuple[str, ...] = ()
-        check_schema(run_dir)
         self.run_id = str(read_settings(run_dir).get("run_id"))
 
     @property

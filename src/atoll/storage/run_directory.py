@@ -51,6 +51,8 @@ EVALUATED_FOLDER = "evaluated"
 """A copy of the model while `--eval` runs."""
 CHECKPOINTS_FOLDER = "checkpoints"
 SHARDS_FOLDER = "shards"
+OLDER_FILES = ("epochs", "tape.jsonl")
+"""Only runs of versions before 0.5 have one of these."""
 
 
 class LayoutFile(msgspec.Struct, frozen=True, kw_only=True):
@@ -201,11 +203,23 @@ def _check_file(file: Location, bytes_max: int) -> None:
         raise RunError(f"{file} has {found.st_size} bytes; the limit is {bytes_max}")
 
 
+def check_version(path: Location) -> None:
+    """Raise RunError if a version before 0.5 created the run. Those knew no buckets."""
+    if not isinstance(path, Path) or not any(os.path.exists(path / name) for name in OLDER_FILES):
+        return
+    model = path / "model" / "model.safetensors"
+    remedy = f"start a new run with `--init {model}`"
+    if not model.exists():
+        remedy = f"save its model with the old `atoll pull {path} --to DIR`, and start a new run with `--init FILE`"
+    raise RunError(f"run {path} is from Atoll 0.4 or older, which this version cannot read; to continue, {remedy}")
+
+
 def read_settings(path: Location) -> dict[str, Value]:
-    """Read run.toml of the run in `path`. Raises RunError if it is missing or damaged."""
+    """Read run.toml of the run in `path`. Raises RunError if it is missing, damaged or of an older version."""
     file = path / "run.toml"
     try:
         _check_file(file, SETTINGS_BYTES_MAX)
+        check_version(path)
         return read_toml(file)
     except FileNotFoundError as error:
         if not path.exists():

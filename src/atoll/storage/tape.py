@@ -40,7 +40,6 @@ _decoders: dict[str, msgspec.json.Decoder[Any]] = {name: msgspec.json.Decoder(ki
 
 
 FILE_NAME = re.compile(r"\d{10}-\d{4}\.jsonl")
-OLD_TAPE = "tape.jsonl"
 
 
 class _Head(msgspec.Struct):
@@ -153,14 +152,6 @@ def _names(folder: Location) -> list[str]:
         return [each.name for each in folder.iterdir() if FILE_NAME.fullmatch(each.name)]
     except FileNotFoundError:
         return []
-
-
-def check_schema(run_dir: Location) -> None:
-    """Raise RunError if an older version of Atoll created the run."""
-    if (run_dir / OLD_TAPE).exists():
-        raise RunError(
-            f"run {run_dir} was created by Atoll 0.1, which later versions cannot read; install that version"
-        )
 
 
 class TapeReader:

@@ -31,7 +31,7 @@ from atoll.storage.run_directory import (
     read_layout,
     read_settings,
 )
-from atoll.storage.tape import Past, check_schema, is_closed, outage_ns, past_of
+from atoll.storage.tape import Past, is_closed, outage_ns, past_of
 from atoll.storage.terms import Term, release
 from atoll.syncer.memory_budget import check_disk, memory_for_contributions
 from atoll.syncer.options import SyncerOptions
@@ -55,7 +55,6 @@ class Opened:
 
 def resumed_run(path: Location) -> Opened | None:
     """Read run.toml and layout.json; return None if no learner had joined. Raises RunError if there is no run."""
-    check_schema(path)
     settings, layout = read_settings(path), read_layout(path)
     if layout is None:
         return None
