@@ -78,7 +78,7 @@ class LocalBuffers:
         return self._uploads[fragment].data
 
     def free(self, fragment: int, inbox: int) -> None:
-        """Return the memory of an upload buffer and an inbox."""
+        """Free an upload buffer and an inbox."""
         self._uploads.pop(fragment, None)
         self._inbox.pop(inbox, None)
 
@@ -210,7 +210,7 @@ class ModelFragments:
         self._anchors[fragment][:] = raw
 
     def _unmerged(self, whole: Fragment, sent: np.ndarray | None) -> np.ndarray:
-        """Return theta - anchor - sent. A run's last update is in fp32 (R22), and the kernels take only one format."""
+        """Return theta - anchor - sent. The kernels need one format, but a run's last update is in fp32 (R22)."""
         rest = self.theta(whole.index)
         rest -= self.anchor(whole.index)
         rest -= 0 if sent is None else self._decode(sent, whole)

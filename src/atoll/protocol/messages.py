@@ -60,7 +60,8 @@ def protocol_fault(spoken: int, who: str = "learner") -> str:
     if spoken == PROTOCOL_VERSION:
         return ""
     versions = f"the {who} speaks protocol {spoken}, the syncer {PROTOCOL_VERSION} (Atoll {__version__})"
-    return f"{versions}; install the same version on both. A new run continues an older one's model with `--init FILE`"
+    upgrade = "To keep training the model of an older run, start a new run with `--init OLD/model/model.safetensors`"
+    return f"{versions}; install the same version on both. {upgrade}"
 
 
 class SessionId(NamedTuple):

@@ -204,7 +204,7 @@ def _check_file(file: Location, bytes_max: int) -> None:
 
 
 def check_version(path: Location) -> None:
-    """Raise RunError if a version before 0.5 created the run. Those knew no buckets."""
+    """Raise RunError if a version before 0.5 created the run. Those versions did not support buckets."""
     if not isinstance(path, Path) or not any(os.path.exists(path / name) for name in OLDER_FILES):
         return
     model = path / "model" / "model.safetensors"

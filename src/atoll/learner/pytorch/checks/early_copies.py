@@ -153,9 +153,10 @@ class EarlyCopies:
 
 
 def _objects_except_tuples() -> list[Any]:
-    """Return the objects on the heap. A thread that is building a tuple would fail if it ran while we hold that.
+    """Return all objects that the garbage collector tracks, except tuples.
 
-    So listing, filtering and letting go happen in one call without Python code, during which no other thread runs.
+    A reference to a tuple that another thread is still building raises SystemError in that thread. So listing,
+    filtering and releasing happen in one C-level call, during which no other thread runs.
     """
     everything, kept = list[Any](), list[Any]()
     listed = chain.from_iterable(starmap(gc.get_objects, [()]))
