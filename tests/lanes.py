@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import random
+import threading
 from collections.abc import Callable
 
 import torch
 
 from atoll.learner.pytorch.gpu.streams import Accelerator
+
+_WORKING = threading.RLock()
+"""A rank on another machine waits for events in a second thread, which must not overtake work in progress."""
 
 
 class LateEvent:
@@ -17,9 +21,10 @@ class LateEvent:
         self._lane, self._position = lane, position
 
     def query(self) -> bool:
-        if self._lane.chance.random() < self._lane.speed:
-            self._lane.run(self._lane.done + self._lane.chance.randint(0, 4))
-        return self._lane.done >= self._position
+        with _WORKING:
+            if self._lane.chance.random() < self._lane.speed:
+                self._lane.run(self._lane.done + self._lane.chance.randint(0, 4))
+            return self._lane.done >= self._position
 
     def synchronize(self) -> None:
         self._lane.run(self._position)
@@ -47,10 +52,10 @@ class LateLane:
 
     def run(self, until: int | None = None) -> None:
         """Up to that position; None: all that was given."""
-        while self.done < min(len(self._work), len(self._work) if until is None else until):
-            work, self._work[self.done] = self._work[self.done], int
-            self.done += 1
-            with torch.no_grad():
+        with _WORKING, torch.no_grad():
+            while self.done < min(len(self._work), len(self._work) if until is None else until):
+                work, self._work[self.done] = self._work[self.done], int
+                self.done += 1
                 work()
 
 

@@ -117,6 +117,7 @@ def slurm(tmp_path: Path) -> Iterator[Slurm]:
 
 
 @pytest.mark.slow
+@pytest.mark.alone  # the example's syncer takes the default port
 def test_lost_nodes_and_requeued_jobs__do_not_stop_the_run(slurm: Slurm) -> None:
     run = slurm.folder / "run"
     given = {"RUN": str(run), "STEPS": "4000"}
@@ -154,6 +155,7 @@ def test_lost_nodes_and_requeued_jobs__do_not_stop_the_run(slurm: Slurm) -> None
 
 
 @pytest.mark.slow
+@pytest.mark.alone  # the example's syncer takes the default port
 def test_job_with_priority__takes_the_node__and_the_learner_comes_back(slurm: Slurm) -> None:
     run = slurm.folder / "run"
     given = {"RUN": str(run), "STEPS": "1000000"}
