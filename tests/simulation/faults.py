@@ -109,7 +109,8 @@ class FaultWorld(World):
                 return
             if self.clock.now_ns > self.plan.limit_ns or not self.clock.run_next():
                 raise NoProgress(self.why_pending())
-        self.checkers.check_end()
+        if self.syncer.alive:  # otherwise it died while it recorded the run's end
+            self.checkers.check_end()
         self.coverage.ended(self)
 
     # ------------------------------------------------------------ what chance may spoil

@@ -17,6 +17,7 @@ from atoll.storage.records import OutcomeLine, SessionEndLine, SlotLine
 from tests.simulation.checkers.transfers import Transfers
 from tests.simulation.helpers import equal
 from tests.simulation.plan import Fault, Plan
+from tests.simulation.random_plans import draw
 from tests.simulation.rogue_peers import LIES, Rogue
 from tests.simulation.search import run_plan
 from tests.simulation.world import World
@@ -322,3 +323,15 @@ def test_stop__while_files_are_lost__one_that_slept_through_it_is_told_when_it_w
         limit_ns=740_100 * MS,
     )
     run_plan(plan)
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(1798330524, id="a pause merges a lost learner's work while another trains"),
+        pytest.param(1798331524, id="the final checkpoint is lost after a learner has left"),
+        pytest.param(1798331699, id="the syncer dies after a stop before the first slot"),
+    ],
+)
+def test_rare_ends__break_no_rule(seed: int) -> None:
+    run_plan(draw(seed))

@@ -167,6 +167,9 @@ class SimSyncer:
     def _restart(self) -> None:
         self.disk.sync_now("tape")
         records, snapshot = self.disk.read("tape"), self.snapshot()
+        if snapshot.record().phase == "over":  # a real syncer refuses to start
+            self.over = True
+            return
         stored, known = set(map(id, records)), set(map(id, self.tape))
         # The commit of a new line was in progress, and now counts.
         self.tape[:] = [each for each in self.tape if id(each) in stored] + [r for r in records if id(r) not in known]

@@ -101,6 +101,11 @@ class Pace:
         """Whether the line was committed by a syncer that died before it learned so."""
         return not self._world.syncer.core.roster.term
 
+    @property
+    def _may_skip_quorum(self) -> bool:
+        """Whether the work of learners that have left needs no quorum: nobody trains, or the run pauses (R31)."""
+        return not self._shadow.ready() or self._world.syncer.core.slots.pausing
+
     def _step_ns(self) -> int:
         step_ns = self._shadow.kth_step_ns()
         return int(step_ns) if step_ns is not None else self._config.liveness_timeout_ns
@@ -120,7 +125,7 @@ class Pace:
         assert number == shadow.reached + 1, "quorums come in slot order, one at a time"
         assert number <= self._last, "no regular slot after the last"
         assert record.ready == len(shadow.ready()), f"{record.ready} ready, in truth {len(shadow.ready())}"
-        leaving = not record.needed and not shadow.ready()  # work that was handed over needs no quorum (R31)
+        leaving = not record.needed and self._may_skip_quorum
         assert leaving or record.needed == shadow.needed(), f"K_eff {record.needed}, by R3 {shadow.needed()}"
         votes, last_epoch = self._votes(number), self._config.epochs and record.progress == 1
         assert last_epoch or votes >= record.needed, f"slot {number}: {votes} of {record.needed} clocks"
@@ -185,10 +190,10 @@ class Pace:
         if reason == ReasonCode.ALL_ANNOUNCED:
             assert self._all_ready_announced(slot.number), f"slot {slot.number}: not all ready learners announced"
         elif reason == ReasonCode.NEXT_QUORUM:
-            early = not self._shadow.ready() or 0 < self._config.epochs <= self._world.checkers.budget.passes() + 1e-6
+            early = self._may_skip_quorum or 0 < self._config.epochs <= self._world.checkers.budget.passes() + 1e-6
             assert early or self._votes(slot.number + 1) >= self._shadow.needed()
         elif reason == ReasonCode.PAUSING:
-            assert not self._shadow.ready(), f"slot {slot.number} closed without a quorum"
+            assert self._may_skip_quorum, f"slot {slot.number} closed without a quorum"
         else:
             assert now_ns >= slot.quorum_ns + slot.grace_ns, f"slot {slot.number} closed in its grace: {reason}"
         self._watch_alone(record)

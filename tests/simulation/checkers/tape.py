@@ -7,9 +7,10 @@ from math import inf, sqrt
 from statistics import median
 from typing import TYPE_CHECKING
 
-from atoll.protocol.messages import ContributionId, SessionId
+from atoll.protocol.messages import ContributionId, SessionId, Version
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.records import (
+    CheckpointLine,
     GrantLine,
     MemberLine,
     MergedContribution,
@@ -208,12 +209,23 @@ class Tape:
         assert granted == set(sessions), f"the books of {sorted(granted ^ set(sessions))} are not closed"
         for end, session in zip(ends, sessions, strict=True):
             self._check_session(end, session)
-        final = world.syncer.core.fragments.versions()
+        finals = self._final_versions()
         for learner in world.sessions:
             if learner.machine.ended is not None and learner.machine.ended.kind == "finished":
                 learner.body.check_end()
-                assert tuple(learner.machine.anchors) == final, f"{learner.session} does not hold the final version"
-                assert tuple(learner.held) == final, f"{learner.session} did not take the final version"
+                assert tuple(learner.machine.anchors) in finals, f"{learner.session} does not hold the final version"
+                assert list(learner.held) == list(learner.machine.anchors), f"{learner.session} did not apply it"
+
+    def _final_versions(self) -> set[tuple[Version, ...]]:
+        """Return the final model's versions. If its checkpoint was lost, some learners have left with a former one."""
+        saved: list[tuple[Version, ...]] = []
+        for record in self._world.syncer.tape:
+            if isinstance(record, CheckpointLine) and record.checkpoint is not None:
+                saved.append(tuple(each.version for each in record.checkpoint.fragments))
+            elif isinstance(record, PhaseLine) and record.phase == "finished":
+                del saved[:-1]
+        is_finished = any(each.phase == "finished" for each in self._world.records(PhaseLine))
+        return {self._world.syncer.core.fragments.versions(), *(saved if is_finished else ())}
 
     def _check_session(self, end: SessionEndLine, session: SessionId) -> None:
         for fragment in range(self._world.config.fragments):
