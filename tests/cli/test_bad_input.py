@@ -173,8 +173,16 @@ def test_run_of_an_older_version__says_how_to_continue_from_its_model(here, caps
     Path("old/model").mkdir(parents=True)
     Path("old/run.toml").write_text('run_id = "old"\n')
     Path("old", mark).touch()
-    assert "the old `atoll pull old --to DIR`" in refused(capsys, *command.split())
-    Path("old/model/model.safetensors").touch()
     before = set(here.rglob("*"))
-    assert "`--init old/model/model.safetensors`" in refused(capsys, *command.split())
+    line = refused(capsys, *command.split())
+    assert "`--init old/model/model.safetensors`" in line
+    assert "the old `atoll pull old --to DIR`" in line, "a run that was killed has the model of an earlier pause"
     assert set(here.rglob("*")) == before
+
+
+def test_foreign_folder_named_epochs__does_not_make_a_run_old(here, capsys) -> None:
+    Path("new/epochs").mkdir(parents=True)
+    assert "holds no run" in refused(capsys, "status", "new")
+    Path("new/run.toml").write_text('run_id = "new"\n')
+    Path("new/terms").mkdir()
+    assert "0.4" not in refused(capsys, "status", "new")

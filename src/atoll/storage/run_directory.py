@@ -205,13 +205,14 @@ def _check_file(file: Location, bytes_max: int) -> None:
 
 def check_version(path: Location) -> None:
     """Raise RunError if a version before 0.5 created the run. Those versions did not support buckets."""
-    if not isinstance(path, Path) or not any(os.path.exists(path / name) for name in OLDER_FILES):
+    if not isinstance(path, Path) or os.path.exists(path / TERMS_FOLDER) or not os.path.exists(path / "run.toml"):
         return
-    model = path / "model" / "model.safetensors"
-    remedy = f"start a new run with `--init {model}`"
-    if not model.exists():
-        remedy = f"save its model with the old `atoll pull {path} --to DIR`, and start a new run with `--init FILE`"
-    raise RunError(f"run {path} is from Atoll 0.4 or older, which this version cannot read; to continue, {remedy}")
+    if any(os.path.exists(path / name) for name in OLDER_FILES):
+        raise RunError(
+            f"run {path} is from Atoll 0.4 or older, which this version cannot read. If it is paused or over, start a "
+            f"new run with `--init {path}/model/model.safetensors`; otherwise get its newest model with the old "
+            f"`atoll pull {path} --to DIR`"
+        )
 
 
 def read_settings(path: Location) -> dict[str, Value]:
