@@ -42,6 +42,6 @@ def s3_server(folder: Path) -> Iterator[tuple[subprocess.Popen[bytes], dict[str,
         try:
             wait_for(is_ready, "the S3 server", of=server)
             keys = {"AWS_ACCESS_KEY_ID": user, "AWS_SECRET_ACCESS_KEY": password, "AWS_REGION": "us-east-1"}
-            yield server, keys | {"AWS_ENDPOINT": f"http://{address}", "AWS_ALLOW_HTTP": "true"}
+            yield server, keys | {"AWS_ENDPOINT": f"http://{address}"}
         finally:
             server.kill()

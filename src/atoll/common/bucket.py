@@ -23,8 +23,7 @@ from typing import Any, BinaryIO, Literal, NamedTuple
 from atoll.errors import SCHEME, ConfigError, RunError, is_installed
 
 CREDENTIALS = {
-    "s3": "AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION"
-    " (for other providers also AWS_ENDPOINT, and AWS_ALLOW_HTTP=true without TLS)",
+    "s3": "AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION (for other providers also AWS_ENDPOINT)",
     "gs": "GOOGLE_APPLICATION_CREDENTIALS",
     "az": "AZURE_STORAGE_ACCOUNT_NAME and AZURE_STORAGE_ACCOUNT_KEY",
 }
@@ -60,8 +59,9 @@ def _store(root: str) -> Any:
     from obstore.store import from_url
 
     retries: Any = {"max_retries": 3, "retry_timeout": timedelta(seconds=10)}
-    # Once it is given any of these options, the library no longer reads the variable itself.
-    client: Any = {"timeout": timedelta(seconds=TIMEOUT_S), "allow_http": os.environ.get("AWS_ALLOW_HTTP", "false")}
+    # As in Amazon's own tools, an endpoint with this scheme needs no further permission.
+    is_plain = any(os.environ.get(name, "").startswith("http://") for name in ("AWS_ENDPOINT", "AWS_ENDPOINT_URL"))
+    client: Any = {"timeout": timedelta(seconds=TIMEOUT_S), "allow_http": is_plain}
     return from_url(root, retry_config=retries, client_options=client)
 
 
