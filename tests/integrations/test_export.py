@@ -74,14 +74,17 @@ def test_a_folder_with_both_names_of_a_tied_tensor(tmp_path: Path) -> None:
     assert_exported(tiny_gpt2(1), tmp_path)
 
 
-def test_frozen_weights_come_from_an_old_folder(tmp_path: Path) -> None:
+def test_frozen_weights_come_from_an_old_folder(tmp_path: Path, capsys) -> None:
     base, model = tiny_gpt2(0), tiny_gpt2(1)
     base.save_pretrained(tmp_path / "like")
     (tmp_path / "like" / "model.safetensors").unlink()
     torch.save(base.state_dict(), tmp_path / "like" / "pytorch_model.bin")
     model.transformer.wpe = base.transformer.wpe.requires_grad_(False)
+    (tmp_path / "like" / "checkpoint-5").mkdir()
     assert export(model, tmp_path) == 0
     assert_exported(model, tmp_path)
+    assert "the run did not train 1 tensor such as 'transformer.wpe.weight'" in capsys.readouterr().err
+    assert not (tmp_path / "out" / "checkpoint-5").exists()
 
 
 def test_a_model_inside_a_wrapper(tmp_path: Path, capsys) -> None:

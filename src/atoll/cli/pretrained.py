@@ -47,7 +47,7 @@ class Pretrained:
         with TemporaryDirectory(prefix=".export-", dir=folder.parent) as scratch:
             file = values if isinstance(values, Path) else write_merged(Path(scratch), values).path
             model, aside = merged_model(file, self._like, self._template), Path(scratch) / "folder"
-            shutil.copytree(self._template, aside, ignore=shutil.ignore_patterns(*WEIGHTS))
+            shutil.copytree(self._template, aside, ignore=shutil.ignore_patterns(*WEIGHTS, "checkpoint-*"))
             sizes = {"max_shard_size": self._shard_bytes} if hasattr(type(model), "config_class") else {}
             model.save_pretrained(str(aside), **sizes)
             if (folder / "config.json").exists():  # a late merge has changed the model of a slot that we wrote
@@ -77,12 +77,14 @@ def merged_model(file: Path, like: str, template: Path) -> Any:
             model = _build(like, template, names)
             # The run may have trained the model without its head.
             part = max(model, getattr(model, "base_model", model), key=lambda each: _prefixes(names, each)[0][1])
-            load_tensors(part, weights, _inner_names(names, part), file)
+            left = load_tensors(part, weights, _inner_names(names, part), file)
         except (AttributeError, ImportError, LayoutError, OSError, RuntimeError, ValueError, SafetensorError) as error:
             remedy = ADAPTER_REMEDY if any(".lora_" in name for name in names) else REMEDY
             raise ConfigError(
                 f"like={like!r} is not the model that the run trained ({_reason(error)}); {remedy}"
             ) from error
+    if left and not hasattr(model, "peft_config"):  # an adapter's folder omits the base model anyway
+        warn(f"the run did not train {count(len(left), 'tensor')} such as {left[0]!r}, which come from {like}")
     return model
 
 

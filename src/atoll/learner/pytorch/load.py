@@ -49,7 +49,10 @@ def load(
     check_local("file", file, DOWNLOAD_FIRST)
     path, names = Path(file), GlobalNames(model, experts, tied)
     with reading(path) as weights:
-        load_tensors(model, weights, {name: name for name in weights.names()}, path, names)
+        left = load_tensors(model, weights, {name: name for name in weights.names()}, path, names)
+    if left:
+        listed = ", ".join(left[:3]) + (", ..." if len(left) > 3 else "")
+        _log.warning("%s has no values for %d tensors of the model, which keep theirs: %s", path, len(left), listed)
 
 
 @contextmanager
@@ -68,10 +71,11 @@ def load_tensors(
     stored_names: Mapping[str, str],
     path: Path,
     names: GlobalNames | None = None,
-) -> None:
-    """Copy tensors of `path` into a model. Raises LayoutError before any change if one does not fit.
+) -> list[str]:
+    """Copy tensors of `path` into a model, and return the names of those that it lacks.
 
-    stored_names: the name in `weights` for each name in the whole model.
+    stored_names: the name in `weights` for each name in the whole model. Raises LayoutError before any change if a
+    tensor does not fit.
     """
     held = HeldBlocks(model, names)
     sources = _sources(held, weights, stored_names, path)
@@ -83,10 +87,7 @@ def load_tensors(
         held.release([local])
     ours = ModelTensors(model)
     loaded = {id(ours[local]) for local in sources}
-    left = sorted(held.names.name(local) for local, tensor in ours.items() if id(tensor) not in loaded)
-    if left:
-        listed = ", ".join(left[:3]) + (", ..." if len(left) > 3 else "")
-        _log.warning("%s has no values for %d tensors of the model, which keep theirs: %s", path, len(left), listed)
+    return sorted(held.names.name(local) for local, tensor in ours.items() if id(tensor) not in loaded)
 
 
 def _sources(held: HeldBlocks, weights: WeightFiles, stored_names: Mapping[str, str], path: Path) -> dict[str, str]:
