@@ -249,3 +249,12 @@ def test_a_tape_that_does_not_grow__is_told_while_learners_are_ready(tape: list[
     running.break_off()
     assert not any("has not grown" in text for text in status(running).warnings)
     assert {row.state for row in status(running).learners} & {"ready", "idle", "joining"} == set()
+
+
+@pytest.mark.parametrize(("steps", "is_reported"), [(80, True), (800, False)])
+def test_work_lost_in_a_crash__is_reported_only_while_it_matters(steps: int, is_reported: bool) -> None:
+    made = World(seed=3, learners=equal(2), fragments=2, interval=8, steps=steps)
+    made.at(2 * S, lambda: made.crash("l1", back_after_ns=S))
+    made.run()
+    texts = [finding.text for finding in findings(fold(tape_of(made)))]
+    assert any("it came back, no action needed" in text for text in texts) == is_reported

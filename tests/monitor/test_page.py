@@ -290,7 +290,7 @@ def test_commands__what_is_no_run(command: str, what: str, tmp_path: Path, capsy
         "missing": "does not exist; give the directory of a run",
         "a file": "is a file; give the directory of a run",
         "no run": "holds no run: run.toml is missing",
-        "empty": "has not begun: its tape is empty; try again later",
+        "empty": "has not begun, because no learner has joined yet; try again later",
         "dead": "never began: its syncer ended before a learner joined; start another run",
         "damaged": "is damaged at byte",
         "gap": "lines are missing; restore the file from a copy",

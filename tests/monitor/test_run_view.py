@@ -161,6 +161,13 @@ def test_finding__work_that_is_on_its_way_is_no_waste(who: str, fragments: int) 
             assert not wasted, (view.slots_closed, wasted)
 
 
+def test_finding__first_rounds_of_many_fragments__are_no_waste() -> None:
+    view = RunView()
+    for line in tape_of(world(equal(2), fragments=24, interval=24, steps=96)):
+        view.feed(line)
+        assert not [finding.text for finding in findings(view) if finding.kind == "yield"]
+
+
 def test_finding__waste() -> None:
     thin = [LearnerSpec(name=name, up_bytes_per_s=20_000) for name in ("a", "b")]
     view, texts = RunView(), []

@@ -47,7 +47,7 @@ def closing_lines(run_dir: Location, summary: Mapping[str, Any], view: RunView) 
     if view.config is None:
         return ["no learner joined; nothing was trained"]
     returns = sum(summary["sessions"].values()) - len(summary["sessions"])
-    again = f", which came back {count(returns, 'time')}" if returns else ""
+    again = f", with {count(returns, 'restart')}" if returns else ""
     rate = summary["tokens_per_s"] if summary["training_uptime"] else None  # the first reports give no rate yet
     loss = summary["train_loss"]
     problems = [*evaluation_rise(view, str(run_dir)), *other_data(view), *view.wasted]

@@ -181,7 +181,9 @@ def _starved(view: RunView) -> Iterator[Finding]:
 
 
 def _waste(view: RunView, recent: Window) -> Iterator[Finding]:
-    """Detect unmerged work."""
+    """Detect unmerged work. In the first rounds, most work only waits for its fragment's turn."""
+    if view.slots_closed < UNMERGED_ROUNDS * view.fragments:
+        return
     if recent.kept is not None and recent.kept < KEPT_LEAST and not view.fleet.excluded:
         yield Finding(
             "yield",

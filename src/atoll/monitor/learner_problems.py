@@ -85,6 +85,8 @@ def left(view: RunView) -> Iterator[str]:
         why = sessions[-1].end.reason if sessions[-1].end is not None else ""
         newest = max(key for key in view.sessions if key[0] == name)
         back = view.sessions[newest] is not sessions[-1]
+        if back and lost <= LOST_SHARE_MIN * sum(each.tokens for key, each in view.sessions.items() if key[0] == name):
+            continue  # its later work has made the loss negligible
         who, remedy = (f"an earlier session of {name}", "; it came back, no action needed") if back else (name, "")
         yield (
             f"{who} ended before the run ({why}) with {lost / tokens:.1%} of its work not merged: {lost:,.0f} of "

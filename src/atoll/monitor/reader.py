@@ -89,5 +89,5 @@ def fold_run(run_dir: Location) -> RunView:
 def not_begun(tape: Location) -> str:
     """Describe a run whose tape has no lines."""
     if is_written(tape):
-        return "has not begun: its tape is empty; try again later"
+        return "has not begun, because no learner has joined yet; try again later"
     return "never began: its syncer ended before a learner joined; start another run"

@@ -82,7 +82,8 @@ class Length(NamedTuple):
     epochs: float = 0.0
 
     def __str__(self) -> str:
-        return " and ".join(f"{round(value, 3):,.16g} {unit}" for unit, value in self._asdict().items() if value)
+        given = {unit[:-1] if value == 1 else unit: value for unit, value in self._asdict().items() if value}
+        return " and ".join(f"{round(value, 3):,.16g} {unit}" for unit, value in given.items())
 
     def rescaled(self, progress: float, length: Length) -> float:
         """Convert progress toward this length to progress toward another one of the same unit (R38)."""
