@@ -2,6 +2,7 @@
 
 A mutant is a small wrong change to one module of the core. Each is loaded in a fresh process in place of its module and
 meets one world after another until one fails: it is killed. One that survives breaks a rule that nobody guards.
+A mutant that names a test meets only that test.
 
 Every mutant meets a few worlds first, then those that are left meet the rest, so that most answers come early. A world
 in which the unchanged core fails too kills nobody. Exit status: 0 all killed, 1 some survived, 2 bad input.
@@ -12,6 +13,7 @@ from __future__ import annotations
 import argparse
 import difflib
 import importlib
+import io
 import multiprocessing
 import signal
 import sys
@@ -20,6 +22,7 @@ import tomllib
 from collections import defaultdict
 from collections.abc import Iterable
 from concurrent.futures import Future, ProcessPoolExecutor, as_completed
+from contextlib import redirect_stdout
 from dataclasses import dataclass
 from functools import partial
 from importlib.abc import MetaPathFinder
@@ -29,7 +32,8 @@ from statistics import median
 from types import CodeType
 from typing import Any
 
-MUTANTS = Path(__file__).parent.parent / "tests" / "mutants" / "mutants.toml"
+ROOT = Path(__file__).parent.parent
+MUTANTS = ROOT / "tests" / "mutants" / "mutants.toml"
 FIRST_SEEDS = 20
 """Worlds that every mutant meets before any meets more."""
 TEXT_MAX = 100
@@ -55,6 +59,8 @@ class Mutant:
     old: str
     new: str
     why: str
+    test: str = ""
+    """The test that must notice it, in place of random worlds."""
 
 
 @dataclass(frozen=True)
@@ -106,12 +112,21 @@ def _hang(signum: int, frame: object) -> None:
     raise Hang
 
 
+def fails(mutant: Mutant) -> bool:
+    """In a fresh process: return whether the mutant's own test fails."""
+    import pytest
+
+    sys.meta_path.insert(0, MutantFinder(mutant))
+    with redirect_stdout(io.StringIO()):
+        return pytest.main(["-x", "-p", "no:cacheprovider", str(ROOT / mutant.test)]) == pytest.ExitCode.TESTS_FAILED
+
+
 def hunt(mutant: Mutant | None, seeds: range) -> Result:
     """In a fresh process: the first of `seeds` whose world fails. Without a mutant: of the unchanged core."""
     assert not any(name.split(".")[0] == "atoll" for name in sys.modules), "the process is not fresh"
     finder = MutantFinder(mutant) if mutant is not None else None
     sys.meta_path[:0] = [finder] if finder is not None else []
-    sys.path.insert(0, str(MUTANTS.parents[2]))
+    sys.path.insert(0, str(ROOT))
     outcome = importlib.import_module("tests.simulation.search").outcome
     signal.signal(signal.SIGALRM, _hang)
     assert finder is None or finder.used, "the worlds do not use this module"
@@ -154,6 +169,13 @@ class Hunt:
                 if last:
                     print(f"{who} SURVIVED {tried} seeds", flush=True)
         return left
+
+    def test(self, mutants: list[Mutant]) -> None:
+        """Run each mutant's own test. `make test` shows that it passes unchanged."""
+        for mutant, failed in zip(mutants, self._pool.map(fails, mutants), strict=True):
+            if failed:
+                self.needed[mutant.name] = 0
+            print(f"{mutant.name}: {'fails' if failed else 'SURVIVED'} {mutant.test}", flush=True)
 
     def _fails_unchanged(self, seed: int) -> bool:
         if seed not in self._unchanged:
@@ -205,7 +227,9 @@ def main() -> int:
         with fresh(args.jobs) as pool, fresh(1) as aside:
             hunts = Hunt(pool, aside)
             first, end = args.seed + min(FIRST_SEEDS, args.seeds), args.seed + args.seeds
-            left = hunts.round(mutants, range(args.seed, first), 0, last=first == end)
+            hunts.test([mutant for mutant in mutants if mutant.test])
+            others = [mutant for mutant in mutants if not mutant.test]
+            left = hunts.round(others, range(args.seed, first), 0, last=first == end)
             if left and first < end:
                 hunts.round(left, range(first, end), first - args.seed, last=True)
     except BadInput as error:

@@ -6,7 +6,9 @@ import hypothesis.strategies as st
 from hypothesis import given
 
 from atoll.protocol.messages import Announce, Counters, SessionId, Version
+from atoll.storage.records import SlotLine
 from atoll.syncer.machine.contributions import Contribution, NormCheck, NormHistory
+from tests.syncer.helpers import Bench
 
 
 def judge(history: NormHistory, candidates: list[Contribution], steps_max: int = 96) -> NormCheck:
@@ -123,3 +125,15 @@ def test_norms__of_very_long_work__may_grow_with_its_steps_and_are_not_remembere
     for _ in range(64):
         judge(history, [contribution(9_000.0, c_steps=1_000)])
     assert judge(history, []).usual == 1.0
+
+
+def test_norms__of_work_from_a_long_outage__do_not_get_it_refused() -> None:
+    bench = Bench(fragments=1, interval=2, overlap=1, steps=10_000)
+    bench.join("a")
+    steps = 0
+    for slot, c_steps in enumerate([2] * 20 + [2000], start=1):
+        steps += c_steps
+        message = bench.announce("a", slot, slot, steps=steps, c_steps=c_steps, anchor=Version(1, slot - 1))
+        bench.arrive("a", message, norm=0.1 * c_steps)
+        bench.report("a", steps)
+    assert [len(line.merged) for line in bench.written(SlotLine)] == [1] * 21

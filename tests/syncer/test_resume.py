@@ -22,9 +22,9 @@ from atoll.protocol.messages import (
     Version,
     Welcome,
 )
-from atoll.storage.records import HeadLine, QuorumLine, SessionEndLine, SlotLine, StopLine
+from atoll.storage.records import HeadLine, OutcomeLine, QuorumLine, RecoveredLine, SessionEndLine, SlotLine, StopLine
 from atoll.storage.run_snapshot import RunSnapshot
-from atoll.syncer.machine.events import Commit, Publish, Started, StopRequested, ValuesArrived, Write
+from atoll.syncer.machine.events import Accept, Commit, Publish, Started, StopRequested, ValuesArrived, Write
 from atoll.syncer.machine.syncer import Syncer
 from tests.simulation.faults import FaultWorld, NoProgress
 from tests.simulation.random_plans import draw
@@ -171,3 +171,27 @@ def test_standing__of_a_head_is_that_of_all_lines_before_it(seed: int) -> None:
             rest.feed(record)
         assert rest.record() == whole.record()
         assert rest.committed.rows() == whole.committed.rows()
+
+
+def test_restart__work_that_was_refused__gets_no_second_outcome() -> None:
+    bench = running()
+    message = bench.announce("a", 3, 3, steps=6, anchor=Version(1, 1))
+    bench.arrive("a", message, finite=False)
+    restarted(bench)
+    back(bench, "a")
+    bench.say("a", message)
+    assert [each.seq for each in bench.told("a", Outcome)][-1:] == [3]
+    assert not bench.written(OutcomeLine)
+    assert not [action for action in bench.actions if isinstance(action, Accept)]
+
+
+def test_restart__an_undone_merge__returns_work_only_to_learners_that_never_applied_it() -> None:
+    bench = running()
+    restarted(bench)
+    for name, version in (("a", Version(1, 1)), ("b", Version(1, 0))):
+        bench.hello(name, generation=bench.sessions[name].generation)
+        bench.say(name, Anchors(bench.told(name, AnchorQuery)[-1].turn, (Version(1, 0), version)))
+    [request] = bench.told("a", AnchorRequest)
+    bench.answer(ValuesArrived(request.fragment, request.turn, True, "damaged"))
+    [line] = [line for line in bench.written(RecoveredLine) if line.undone_merges]
+    assert [each.id.session.name for each in line.returned] == ["b"]

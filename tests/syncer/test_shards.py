@@ -181,3 +181,12 @@ def test_shard_dies__before_version_0_is_saved__it_is_asked_for_anew() -> None:
         for fragment in range(2):
             bench.answer(ValuesArrived(fragment, turn, True))
     assert bench.core.fragments.seeded
+
+
+def test_shard_dies__its_part_of_an_incomplete_contribution_no_longer_counts() -> None:
+    bench = bench_of()
+    message = bench.announce("a", 1, 1, steps=2)
+    part(bench, "a", message, 1)
+    bench.feed(ShardLost(1))
+    part(bench, "a", message, 0)
+    assert state_of(bench, "a", message) == "announced"

@@ -11,6 +11,7 @@ from atoll.storage.records import QuorumLine, SettingsLine, SlotLine
 from atoll.syncer.machine.events import SettingsRequested
 from atoll.syncer.machine.tuning import tuned
 from tests.simulation.world import World
+from tests.syncer.helpers import Bench
 
 CONFIG = RunConfig(run_id="r", steps=100, fragments=2, interval=4, learners=3)
 
@@ -69,3 +70,14 @@ def test_change__of_a_quorum_that_is_there_already__opens_the_next_slot_at_once(
     opened = next(each for each in world.records(QuorumLine) if each.slot == line.slot)
     assert opened.now_ns == line.now_ns
     assert opened.needed == 1
+
+
+def test_change__of_the_rate__spares_a_slot_that_has_its_quorum() -> None:
+    bench = Bench(outer_lr=0.7)
+    bench.join("a")
+    message = bench.announce("a", 1, 1, steps=2)
+    bench.report("a", 2)
+    bench.feed(SettingsRequested("a", (("outer_lr", 0.5),)))
+    bench.arrive("a", message)
+    assert [line.refused for line in bench.written(SettingsLine)] == [""]
+    assert [line.lr for line in bench.written(SlotLine)] == [0.7]
