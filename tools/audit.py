@@ -752,7 +752,7 @@ def download(url, to):
     """Copy a run from a bucket. A .jsonl file is stored as objects named <start>-<stop>; step logs stay local."""
     from obstore.store import from_url
 
-    store = from_url(url)
+    store = from_url(url, client_options={"allow_http": True})  # only an endpoint with http:// uses this
     for key in (each["path"] for each in store.list().collect() if not each["path"].startswith("checkpoints/")):
         name, segment, span = key.partition(".jsonl/")
         path = to / (name + segment.rstrip("/"))
