@@ -26,7 +26,7 @@ import torch
 
 import atoll
 from atoll.storage.operator_requests import ask_to_stop
-from benchmarks.common import OUT, ROOT, circumstances, write
+from benchmarks.common import ROOT, circumstances, write
 from benchmarks.faults.peers.train import MODEL, sleep_until
 from benchmarks.recipe.data import load_corpus
 from benchmarks.recipe.evaluate import evaluate
@@ -37,7 +37,7 @@ from tests.waiting import wait_for
 from tests.wan.links import LINKS, Link, limited_to, network
 
 HERE = Path(__file__).parent
-PACKAGES = OUT / "site-packages"
+PACKAGES = ROOT / "build" / "torchft"
 """torchft and the packages that it needs, apart from Atoll's own."""
 SYSTEMS = {
     "atoll": "Atoll",
