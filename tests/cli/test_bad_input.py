@@ -180,6 +180,19 @@ def test_run_of_an_older_version__says_how_to_continue_from_its_model(here, caps
     assert set(here.rglob("*")) == before
 
 
+def test_joining_the_directory_of_an_older_run__says_so_at_once(here, capsys, monkeypatch) -> None:
+    Path("old/epochs").mkdir(parents=True)
+    Path("old/run.toml").write_text('run_id = "old"\n')
+    monkeypatch.setenv("ATOLL_JOIN", "old")
+    assert "is from Atoll 0.4 or older" in refused(capsys, "run", "--", "true")
+
+
+def test_init__with_the_directory_of_a_run__names_its_model(here, capsys) -> None:
+    Path("old/model").mkdir(parents=True)
+    Path("old/model/model.safetensors").touch()
+    assert refused(capsys, "syncer", "--run", "new", "--init", "old").endswith("give old/model/model.safetensors")
+
+
 def test_foreign_folder_named_epochs__does_not_make_a_run_old(here, capsys) -> None:
     Path("new/epochs").mkdir(parents=True)
     assert "holds no run" in refused(capsys, "status", "new")

@@ -76,7 +76,7 @@ def end(run: FakeRun) -> None:
 def test_export__once__writes_the_model_and_then_nothing_new(run, capsys) -> None:
     run.begin(5)
     assert main(["export", "run", "--to", "new/to"]) == 0
-    assert capsys.readouterr().out == "slot 5: new/to/model-00000005.safetensors\n"
+    assert capsys.readouterr().out == "saved the model of slot 5 to new/to/model-00000005.safetensors\n"
     written = load_file("new/to/model-00000005.safetensors")
     assert written.keys() == {"a", "b", "c"}
     assert main(["export", "run", "--to", "new/to"]) == 0
@@ -141,7 +141,10 @@ def test_export__every__follows_the_run_keeps_the_newest_and_ends_with_it(run, c
     assert codes == [0]
     assert names(to) == ["model-00000006.safetensors", "model-00000007.safetensors"]
     said = capsys.readouterr()
-    assert said.out.splitlines()[-2:] == ["slot 7: to/model-00000007.safetensors", "the run is over"]
+    assert said.out.splitlines()[-2:] == [
+        "saved the model of slot 7 to to/model-00000007.safetensors",
+        "the run is over",
+    ]
     assert warned == ["atoll: nothing is merged yet in run: it has no version 0; try again later; waiting"]
     assert said.err == ""
 

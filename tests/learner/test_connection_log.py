@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from atoll.learner.process.log_lines import ConnectionLog
+from atoll.common.script_state import STATE_FILE, warnings_file
+from atoll.learner.process.log_lines import ConnectionLog, ProgressLog
 from atoll.protocol.agent_messages import MessageReceived, StreamLost
 from atoll.protocol.messages import Welcome
 
@@ -41,3 +42,12 @@ def test_a_line__is_told_as_it_is(items, words, caplog) -> None:
 
 def test_before_join_has_returned__its_answer_says_it_all(caplog) -> None:
     assert not told(caplog, [GONE, OTHER_RUN, BACK], joined=False)
+
+
+def test_progress__reaches_the_launcher_at_once__and_then_for_a_new_percent_after_a_minute(tmp_path, monkeypatch):
+    monkeypatch.setenv(STATE_FILE, str(tmp_path / "l1.state"))
+    log = ProgressLog()
+    for progress, now_s in (0.0, 0), (0.02, 59), (0.03, 60), (0.039, 500), (1.0, 600):
+        log.update(progress, now_s)
+    lines = warnings_file(tmp_path / "l1.state").read_text().splitlines()
+    assert lines == ["training, at 0% of the run", "training, at 3% of the run"]

@@ -112,7 +112,10 @@ def test_export__skips_damage_and_keeps_the_newest_folder(tmp_path, capsys) -> N
     run, to = FakeRun(tmp_path / "run"), tmp_path / "to"
     run.begin(6)
     spoil(run.file(6).with_name("0002-0.safetensors"))
-    for line in (f"slot 5: {to}/model-00000005\n", f"no change: {to} already has the newest model\n"):
+    for line in (
+        f"saved the model of slot 5 to {to}/model-00000005\n",
+        f"no change: {to} already has the newest model\n",
+    ):
         assert main(["export", str(run.path), "--to", str(to)]) == 0
         assert capsys.readouterr().out == line
     assert os.listdir(to) == ["model-00000005"]

@@ -302,7 +302,7 @@ class Follower:
         self._saved_id = model_id
         for text in model.damage:
             warn(text)
-        print(f"slot {model.slot}: {path}", flush=True)
+        print(f"saved the model of slot {model.slot} to {path}", flush=True)
         if path not in self._written:
             self._written.append(path)
         while self._keep is not None and len(self._written) > self._keep:

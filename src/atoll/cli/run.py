@@ -33,9 +33,9 @@ from atoll.learner.process.default_name import hold_default_name
 from atoll.monitor.diagnostics import evaluation_rise
 from atoll.protocol.channel import ADDRESSES_MAX, addresses_in, format_address, parse_address
 from atoll.protocol.config import LEARNERS_MAX, SHARDS_MAX, between, settings_of
-from atoll.protocol.ticket import JOIN, Ticket, source_of
+from atoll.protocol.ticket import JOIN, Ticket, is_path, source_of
 from atoll.storage.evaluations import EvalLine, read_evals
-from atoll.storage.run_directory import TAPE_FOLDER, open_rundir, owner_of, read_settings, remove_run
+from atoll.storage.run_directory import TAPE_FOLDER, check_version, open_rundir, owner_of, read_settings, remove_run
 from atoll.storage.tape import TapeReader
 from atoll.syncer.options import new_run_id
 from atoll.syncer.persistence.takeover import ended_term, wait_for_last_syncer
@@ -162,6 +162,8 @@ def join_run(options: Run, learners: int, run_dir: Location, command: Sequence[s
         raise ConfigError(f"run={run_dir} is a bucket, which a site with {JOIN} does not need; omit --run")
     if owner_of(run_dir) is not None:
         raise ConfigError(f"run={str(run_dir)!r} is the directory of a run, and this one needs its own; omit --run")
+    if is_path(source := source_of(None)):
+        check_version(Path(source))
     name = os.environ.get("ATOLL_NAME") or hold_default_name()
     names = [name] if learners == 1 else [f"{name}.{i + 1}" for i in range(learners)]
     environ, console = dict(os.environ), Console(quiet=options.quiet)
@@ -174,7 +176,7 @@ def join_run(options: Run, learners: int, run_dir: Location, command: Sequence[s
         from atoll.monitor.run_watch import RunWatch
 
         probe, condition = probe_for(options, environ, learners)
-        run.lender = Lender(options, scripts, probe, RunWatch(source_of(None)), options.shutdown_timeout, console.show)
+        run.lender = Lender(options, scripts, probe, RunWatch(source), options.shutdown_timeout, console.show)
         plan = f"will train whenever {condition} for {options.idle_after:g} s"
     (run_dir / "logs").mkdir(parents=True, exist_ok=True)
     console.show(f"{', '.join(names)} {plan}; logs are in {run_dir / 'logs'}")

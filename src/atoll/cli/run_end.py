@@ -24,6 +24,7 @@ from atoll.storage.weight_files import BEST_FILE
 
 UNMERGED = "not merged"
 """Of learners that have left, this is lost. Others still hand it in."""
+LIKE = "for from_pretrained, add --like and a learner's output folder"
 
 
 def close_run(run_dir: Location, view: RunView, *, end: str) -> dict[str, Any]:
@@ -63,6 +64,7 @@ def closing_lines(run_dir: Location, summary: Mapping[str, Any], view: RunView) 
         *([f"note       {view.local_state}"] if view.local_state else []),
         *([f"best       {best}"] if best else []),
         f"model      {model or 'none'}",
+        *([f"export     atoll export {run_dir} --to DIR   ({LIKE})"] if model else []),
     ]
 
 

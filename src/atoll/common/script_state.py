@@ -34,7 +34,7 @@ def report_state(state: str) -> None:
 
 
 def warnings_file(state_file: Path) -> Path:
-    """Return the file with a script's warnings, one per line."""
+    """Return the file with a script's warnings and progress, one per line."""
     return state_file.with_suffix(".warnings")
 
 
@@ -43,12 +43,17 @@ def advice_file(state_file: Path) -> Path:
     return state_file.with_suffix(".advice")
 
 
-def report_warning(record: logging.LogRecord) -> bool:
-    """Pass a warning on to the launcher, if there is one. As a log filter, this leaves the user's handlers alone."""
-    path = os.environ.get(STATE_FILE)
-    if path and record.levelno >= logging.WARNING:
+def report_line(text: str) -> None:
+    """Pass a line on to the launcher's console, if there is a launcher."""
+    if path := os.environ.get(STATE_FILE):
         with contextlib.suppress(OSError), warnings_file(Path(path)).open("a", errors="replace") as file:
-            print(*record.getMessage().split(), file=file)
+            print(*text.split(), file=file)
+
+
+def report_warning(record: logging.LogRecord) -> bool:
+    """Pass a warning on to the launcher. As a log filter, this leaves the user's handlers alone."""
+    if record.levelno >= logging.WARNING:
+        report_line(record.getMessage())
     return True
 
 

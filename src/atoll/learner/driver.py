@@ -21,7 +21,14 @@ from atoll.learner.machine.events import CaptureSeed, End, Interrupted, Shutdown
 from atoll.learner.machine.learner import LearnerMachine
 from atoll.learner.notes import note_waste
 from atoll.learner.process.connection import Connection, run_over
-from atoll.learner.process.log_lines import ConnectionLog, TransferLog, pending_tokens, warn_at_the_end, warn_of_leaving
+from atoll.learner.process.log_lines import (
+    ConnectionLog,
+    ProgressLog,
+    TransferLog,
+    pending_tokens,
+    warn_at_the_end,
+    warn_of_leaving,
+)
 from atoll.learner.process.signals import EXIT_TERMINATED, DeferredInterrupt, Termination
 from atoll.learner.rescue import rescue, rest_of
 from atoll.learner.step_timers import Timers
@@ -96,7 +103,7 @@ class Driver:
         self._name, self._address = connection.setup.name, connection.setup.address
         self._is_borrowed = bool(connection.setup.lender_pid)
         self._sizes = connection.layout.fragment_sizes
-        self._connection_log = ConnectionLog(self._address)
+        self._connection_log, self._progress_log = ConnectionLog(self._address), ProgressLog()
         self._empty_steps = 0
         self._copies: set[int] = set()
         """Fragments whose copy buffers hold an anchor, until the syncer serves them again."""
@@ -147,6 +154,7 @@ class Driver:
             self._count_step(tokens, loss or 0.0)
             self._wait(math.inf)
             self.client.flush()
+            self._progress_log.update(self._machine.progress, time.monotonic())
         end = self._machine.ended
         if end is not None and end.kind == "syncer lost":
             return replace(end, reason="; ".join(filter(None, (end.reason, self._rescue()))))

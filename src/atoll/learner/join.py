@@ -11,6 +11,7 @@ import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import NamedTuple
 
 from atoll.common.limits import NAME_PATTERN
@@ -44,6 +45,7 @@ from atoll.protocol.shared_memory import plan_of
 from atoll.protocol.sites import name_at
 from atoll.protocol.ticket import OVER, Access, access_to, is_over, is_path, is_ticket, site_of, source_of
 from atoll.protocol.wire_limits import check_specs_fit
+from atoll.storage.run_directory import check_version
 from atoll.storage.step_log import SessionLogs, check_folder
 from atoll.tensors import kernels
 from atoll.tensors.layout import PARAMETER, TensorSpec, check_tensors, fingerprint
@@ -196,9 +198,12 @@ def _data_choice(arguments: JoinArguments) -> DataChoice:
 def _access(source: str) -> Access:
     if source == OVER:  # the ticket file of a finished run holds this word
         raise run_over("", "the run is over")
-    if is_path(source) and is_over(source):
+    if not is_path(source):
+        return access_to(source)
+    check_version(Path(source))
+    if is_over(source):
         raise run_over(source, "the run is over")
-    return Access(os.path.abspath(source)) if is_path(source) else access_to(source)
+    return Access(os.path.abspath(source))
 
 
 def _name(given: str | None, source: str, *, leads: bool) -> str:

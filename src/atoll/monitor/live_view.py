@@ -11,7 +11,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from atoll.common.units import duration
+from atoll.common.units import count, duration
 from atoll.monitor.console_lines import ConsoleLines
 from atoll.monitor.run_view import RunView
 from atoll.monitor.status import LearnerStatus, ShardStatus, Status, recent_waits, status
@@ -50,7 +50,8 @@ def draw(now: Status, waits: str, width: int) -> RenderableType:
         uploads = "" if now.upload_bits is None else f"{now.upload_bits:.2g}-bit uploads, "
         parts.append(Text(f"syncer traffic: {traffic}; {uploads}{now.exchange}", style="dim"))
     if now.checkpoint_age_s is not None:
-        parts.append(Text(f"last checkpoint: {duration(now.checkpoint_age_s)} ago", style="dim"))
+        restarts = f"; {count(now.syncer_restarts, 'restart')} of the syncer" if now.syncer_restarts else ""
+        parts.append(Text(f"last checkpoint: {duration(now.checkpoint_age_s)} ago{restarts}", style="dim"))
     if now.shards:
         parts.append(Text(f"shards: {', '.join(map(_shard, now.shards))}", style="dim"))
     parts += [Text(line, style="bold") for line in now.slots_now]
@@ -72,7 +73,7 @@ def _head(now: Status) -> Text:
     evaluated = "" if now.evaluated is None else f" (last evaluation {now.evaluated:.3f})"
     figures = (
         f"\n{now.tokens:,} tokens at {figure(now.tokens_per_s, ',.0f')}/s  loss {figure(now.loss, '.3f')}{evaluated}  "
-        f"merged {share(now.kept)}  participation {share(now.participation)}"
+        f"merged so far {share(now.kept)}  participation {share(now.participation)}"
     )
     text.append(figures)
     return text

@@ -34,6 +34,7 @@ from atoll.storage.records import (
     RecoveredLine,
     ReopenedLine,
     ReportLine,
+    ResumedLine,
     RunLine,
     SeedLine,
     SessionEndLine,
@@ -137,6 +138,7 @@ class RunView:
         self.settled_slots = 0
         self.last_settled: Settled | None = None
         self.notices = 0
+        self.syncer_restarts = 0
         self.seeding_notice = ""
         """Newest notice about a learner that does not upload version 0."""
         self.wasted: list[str] = []
@@ -200,6 +202,8 @@ class RunView:
                 self._on_checkpoint(record)
             case RecoveredLine():
                 self._on_recovered(record)
+            case ResumedLine():
+                self.syncer_restarts += 1
             case StartLine():
                 self._on_start(record)
             case ReopenedLine():

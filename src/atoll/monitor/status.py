@@ -92,6 +92,8 @@ class Status:
     """The interval and the bits of updates in words."""
     checkpoint_age_s: float | None
     """None before the first checkpoint, and while the run has no syncer."""
+    syncer_restarts: int
+    """How often a new syncer has continued the run, on any machine."""
     learners: list[LearnerStatus]
     shards: list[ShardStatus]
     """Empty if the syncer itself stores the model."""
@@ -126,6 +128,7 @@ def status(view: RunView) -> Status:
         _upload_bits(view),
         view.exchange,
         view.checkpoint_age_s,
+        view.syncer_restarts,
         learners,
         _shards(view),
         slots_now(view),

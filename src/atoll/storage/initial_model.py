@@ -11,6 +11,7 @@ import numpy as np
 from safetensors import SafetensorError
 
 from atoll.errors import RunError
+from atoll.storage.final_model import final_model_of
 from atoll.storage.tensor_file import CODES
 from atoll.storage.weight_files import WeightFiles, open_weights
 from atoll.tensors.layout import BUFFER, Fragment, Layout, RowSlice, TensorSpec
@@ -25,7 +26,9 @@ REMEDY = (
 def _reading(path: Path) -> Iterator[WeightFiles]:
     """Open a safetensors file, or a folder with some; raise RunError if it cannot be read."""
     if path.is_dir() and not any(path.glob("*.safetensors")):
-        raise RunError(f"init folder {path} has no *.safetensors file; give a folder that save_pretrained wrote")
+        model = final_model_of(path)
+        remedy = f"for this run's model, give {model}" if model else "give a folder that save_pretrained wrote"
+        raise RunError(f"init folder {path} has no *.safetensors file; {remedy}")
     try:
         with open_weights(path) as files:
             yield files

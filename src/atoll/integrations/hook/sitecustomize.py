@@ -71,6 +71,8 @@ def after_call(owner, name, then):
 def advise(text):
     """Leave a sentence that the launcher shows unless this learner joins soon."""
     try:
+        if os.path.exists(os.environ[STATE_FILE]):  # it has joined
+            return
         with open(os.path.splitext(os.environ[STATE_FILE])[0] + ".advice", "w", errors="replace") as file:
             file.write(text)
     except (KeyError, OSError):

@@ -1,11 +1,13 @@
-"""Log lines for the user: lost connections, refused work, long transfers, and work that was not merged."""
+"""Log lines for the user: progress, lost connections, refused work, long transfers, and work that was not merged."""
 
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Sequence
 from typing import Any
 
+from atoll.common.script_state import report_line
 from atoll.common.units import format_quantity
 from atoll.learner.machine.ledger import LearnerLedger
 from atoll.protocol.agent_messages import MessageReceived, StreamLost
@@ -20,7 +22,7 @@ class ConnectionLog:
     """Logs what the agent reports, before the state machine handles it."""
 
     def __init__(self, address: str) -> None:
-        self._address = address
+        self._address = address.replace(",", " or ")
         self._away: StreamLost | None = None
         self._refused = 0
         self.joined = False
@@ -71,6 +73,23 @@ class ConnectionLog:
         if is_power_of_two(self._refused):
             often = "" if self._refused == 1 else f" ({self._refused} times so far)"
             _log.warning("the syncer refused work of this learner%s: %s", often, reason.with_remedy())
+
+
+PROGRESS_EVERY_S = 60.0
+
+
+class ProgressLog:
+    """Tells the launcher how far the run is, because a site that has joined from elsewhere has no live view."""
+
+    def __init__(self) -> None:
+        self._percent, self._told_s = -1, -math.inf
+
+    def update(self, progress: float, now_s: float) -> None:
+        """Report a new percent, at most once a minute. progress: 0 to 1. now_s: by time.monotonic()."""
+        percent = int(100 * progress)
+        if percent != self._percent and progress < 1 and now_s >= self._told_s + PROGRESS_EVERY_S:
+            self._percent, self._told_s = percent, now_s
+            report_line(f"training, at {percent}% of the run")
 
 
 EVERY_S = 10.0
