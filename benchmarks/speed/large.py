@@ -44,7 +44,7 @@ def measure(layout: Any, slots: int, folder: Path, options: list[str]) -> dict[s
     closed_s = players[0].closed_s
     answers_ms = sorted(each for player in players for each in player.answers_ms)
     span_s, written = closed_s[-1] - closed_s[0], [size for at_s, size in syncer.written if at_s >= closed_s[0]]
-    per_slot = 2 * LEARNERS * max(layout.payload_sizes("bf16"))
+    per_slot = 2 * LEARNERS * sum(layout.payload_sizes("bf16")) / FRAGMENTS
     merged_ns = [line.now_ns for line in lines if isinstance(line, SlotLine) and line.merged]
     return {
         "seconds": round(span_s),
@@ -54,7 +54,7 @@ def measure(layout: Any, slots: int, folder: Path, options: list[str]) -> dict[s
         "disk_mb_per_s": round((written[-1] - written[0]) / span_s / 1e6, 1),
         "merged_of_handed_in": round(sum(p.merged for p in players) / sum(p.uploaded for p in players), 2),
         "mb_per_s_both_ways": round(per_slot * (len(closed_s) - 1) / span_s / 1e6),
-        "contributions_mb_per_s": round(LEARNERS * 2 * layout.size / FRAGMENTS * (len(closed_s) - 1) / span_s / 1e6),
+        "contributions_mb_per_s": round(per_slot / 2 * (len(closed_s) - 1) / span_s / 1e6),
         "resident_bytes_per_value": round(syncer.resident_bytes / layout.size, 2),
         "answer_ms_median": round(answers_ms[len(answers_ms) // 2], 1),
         "answer_ms_99th": round(answers_ms[len(answers_ms) * 99 // 100], 1),

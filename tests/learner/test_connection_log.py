@@ -50,4 +50,4 @@ def test_progress__reaches_the_launcher_at_once__and_then_for_a_new_percent_afte
     for progress, now_s in (0.0, 0), (0.02, 59), (0.03, 60), (0.039, 500), (1.0, 600):
         log.update(progress, now_s)
     lines = warnings_file(tmp_path / "l1.state").read_text().splitlines()
-    assert lines == ["training, at 0% of the run", "training, at 3% of the run"]
+    assert lines == ["training; the run is 0% complete", "training; the run is 3% complete"]

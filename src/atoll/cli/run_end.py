@@ -24,7 +24,7 @@ from atoll.storage.weight_files import BEST_FILE
 
 UNMERGED = "not merged"
 """Of learners that have left, this is lost. Others still hand it in."""
-LIKE = "for from_pretrained, add --like and a learner's output folder"
+LIKE = "for a Hugging Face folder, add --like with a learner's output folder"
 
 
 def close_run(run_dir: Location, view: RunView, *, end: str) -> dict[str, Any]:

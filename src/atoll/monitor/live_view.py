@@ -50,7 +50,7 @@ def draw(now: Status, waits: str, width: int) -> RenderableType:
         uploads = "" if now.upload_bits is None else f"{now.upload_bits:.2g}-bit uploads, "
         parts.append(Text(f"syncer traffic: {traffic}; {uploads}{now.exchange}", style="dim"))
     if now.checkpoint_age_s is not None:
-        restarts = f"; {count(now.syncer_restarts, 'restart')} of the syncer" if now.syncer_restarts else ""
+        restarts = f"; {count(now.syncer_restarts, 'syncer restart')}" if now.syncer_restarts else ""
         parts.append(Text(f"last checkpoint: {duration(now.checkpoint_age_s)} ago{restarts}", style="dim"))
     if now.shards:
         parts.append(Text(f"shards: {', '.join(map(_shard, now.shards))}", style="dim"))

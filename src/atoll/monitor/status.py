@@ -93,7 +93,7 @@ class Status:
     checkpoint_age_s: float | None
     """None before the first checkpoint, and while the run has no syncer."""
     syncer_restarts: int
-    """How often a new syncer has continued the run, on any machine."""
+    """Number of syncer restarts, including takeovers and resumes after a pause."""
     learners: list[LearnerStatus]
     shards: list[ShardStatus]
     """Empty if the syncer itself stores the model."""

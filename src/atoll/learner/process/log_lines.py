@@ -79,17 +79,17 @@ PROGRESS_EVERY_S = 60.0
 
 
 class ProgressLog:
-    """Tells the launcher how far the run is, because a site that has joined from elsewhere has no live view."""
+    """Sends the run's progress to the launcher, because remote sites have no live view."""
 
     def __init__(self) -> None:
         self._percent, self._told_s = -1, -math.inf
 
     def update(self, progress: float, now_s: float) -> None:
-        """Report a new percent, at most once a minute. progress: 0 to 1. now_s: by time.monotonic()."""
+        """Report the percentage when it changes, at most once a minute. progress: 0 to 1. now_s: from time.monotonic()."""
         percent = int(100 * progress)
         if percent != self._percent and progress < 1 and now_s >= self._told_s + PROGRESS_EVERY_S:
             self._percent, self._told_s = percent, now_s
-            report_line(f"training, at {percent}% of the run")
+            report_line(f"training; the run is {percent}% complete")
 
 
 EVERY_S = 10.0
