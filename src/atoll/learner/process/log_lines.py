@@ -85,7 +85,7 @@ class ProgressLog:
         self._percent, self._told_s = -1, -math.inf
 
     def update(self, progress: float, now_s: float) -> None:
-        """Report the percentage when it changes, at most once a minute. progress: 0 to 1. now_s: from time.monotonic()."""
+        """Report a changed percentage, at most once a minute. progress: 0 to 1. now_s: from time.monotonic()."""
         percent = int(100 * progress)
         if percent != self._percent and progress < 1 and now_s >= self._told_s + PROGRESS_EVERY_S:
             self._percent, self._told_s = percent, now_s
