@@ -23,6 +23,8 @@ AVERAGING = {"merge": "average", "outer_lr": 1.0, "outer_momentum": 0.0}
 LOCAL_STEPS, RUN_SEED = 5, 7
 BF16_ERROR, FP32_ERROR = 0.03, 1e-4
 """Largest relative error of a contribution. In bf16, the forward and the backward pass round."""
+SCALAR_CHANGE_MIN = 0.03
+"""A scalar usually moves by about 0.1. With some batches its steps cancel, but their rounding errors do not."""
 needs_deepspeed = pytest.mark.skipif(importlib.util.find_spec("deepspeed") is None, reason="needs atoll[slow]")
 
 
@@ -122,7 +124,8 @@ def test_contribution__is_that_of_one_process(start, tmp_path, how, count, data_
     assert merged.keys() == {"version", *before}
     for name, parameter in reference.model.named_parameters():
         expected, found = parameter.detach() - before[name], merged[name] - before[name]
-        assert (found - expected).norm() <= tolerance(how, parameter) * expected.norm(), name
+        size = expected.norm().clamp(min=SCALAR_CHANGE_MIN if parameter.numel() == 1 else 0.0)
+        assert (found - expected).norm() <= tolerance(how, parameter) * size, name
     reference.model.load_state_dict(merged, strict=False)
     check_final_losses(ranks, reference.model, how)
 
