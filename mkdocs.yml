@@ -28,6 +28,7 @@ nav:
       - Performance: reference/performance.md
       - Beside other systems: benchmarks/faults/peers/README.md
       - Benchmarks: benchmarks/README.md
+  - Changes: CHANGELOG.md
   - How it works: guide/how-it-works.md
   - Internals:
       - Architecture: internals/architecture.md

@@ -14,7 +14,7 @@ LINK = re.compile(r"\]\((?:\.\./)*((?:benchmarks|examples|src|tests)/[^)]+)\)")
 
 def on_files(files: Files, config: Any) -> None:
     """Add the top-level pages, the benchmark index and each linked file. MkDocs reports links to missing files."""
-    for page in ("README.md", "CONTRIBUTING.md", "SECURITY.md"):
+    for page in ("README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"):
         files.append(File.generated(config, page, abs_src_path=str(ROOT / page)))
     linked = {path for page in files.documentation_pages() for path in LINK.findall(page.content_string)}
     for path in sorted(linked | {"benchmarks/README.md"}):
