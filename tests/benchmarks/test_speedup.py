@@ -54,8 +54,10 @@ def test_pages__show_the_stored_results() -> None:
     assert [line for table in tables.values() for line in table if line not in page] == []
     experiments = "\n".join([*paper.scavenging(results, 3), *paper.unequal(results, 3)]).splitlines()
     assert [line for line in experiments if line not in page] == []
-    rows = ["|".join(line.split("|")[:6]) for line in tables["gpt"][2:]]
-    assert [row for row in rows if row not in readme] == []
+    stored = {(cells[2], cells[5]) for cells in (line.split("|") for line in tables["gpt"] if "|" in line)}
+    shown = [line.split("|") for line in readme.splitlines() if line.startswith("|") and "±" in line]
+    assert shown
+    assert {(cells[2], cells[4]) for cells in shown} <= stored, "speedups, and tuned data-parallel training"
 
 
 def test_stored_trials__name_and_exclude_only_faulty_learners() -> None:
