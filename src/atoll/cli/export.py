@@ -190,7 +190,8 @@ def export_pretrained(options: Export, like: str, every_s: float | None) -> int:
     else:
         follow(options, every_s, write)
     if every_s is None:
-        print(f"the model is in {options.to}; load it with from_pretrained({str(options.to)!r})")
+        needs = ", which needs peft and the base model" if (options.to / "adapter_config.json").exists() else ""
+        print(f"the model is in {options.to}; load it with from_pretrained({str(options.to)!r}){needs}")
     return 0
 
 

@@ -73,7 +73,7 @@ def _head(now: Status) -> Text:
     evaluated = "" if now.evaluated is None else f" (last evaluation {now.evaluated:.3f})"
     figures = (
         f"\n{now.tokens:,} tokens at {figure(now.tokens_per_s, ',.0f')}/s  loss {figure(now.loss, '.3f')}{evaluated}  "
-        f"merged so far {share(now.kept)}  participation {share(now.participation)}"
+        f"work merged {share(now.kept)}  participation {share(now.participation)}"
     )
     text.append(figures)
     return text
