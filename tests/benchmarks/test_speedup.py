@@ -54,10 +54,11 @@ def test_pages__show_the_stored_results() -> None:
     assert [line for table in tables.values() for line in table if line not in page] == []
     experiments = "\n".join([*paper.scavenging(results, 3), *paper.unequal(results, 3)]).splitlines()
     assert [line for line in experiments if line not in page] == []
-    stored = {(cells[2], cells[5]) for cells in (line.split("|") for line in tables["gpt"] if "|" in line)}
+    stored = [line.split("|") for line in tables["gpt"] if "|" in line]
     shown = [line.split("|") for line in readme.splitlines() if line.startswith("|") and "±" in line]
-    assert shown
-    assert {(cells[2], cells[4]) for cells in shown} <= stored, "speedups, and tuned data-parallel training"
+    figures = {cells[1].strip(): (cells[2], cells[5]) for cells in stored}
+    fleets = ("1 machine", "2 equal", "4 equal", "1 + 3 on thin links", "1 + 3 at a quarter of the speed")
+    assert [(cells[2], cells[4]) for cells in shown] == [figures[fleet] for fleet in fleets]
 
 
 def test_stored_trials__name_and_exclude_only_faulty_learners() -> None:

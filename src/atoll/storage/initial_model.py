@@ -26,8 +26,9 @@ REMEDY = (
 def _reading(path: Path) -> Iterator[WeightFiles]:
     """Open a safetensors file, or a folder with some; raise RunError if it cannot be read."""
     if path.is_dir() and not any(path.glob("*.safetensors")):
-        model = final_model_of(path)
-        remedy = f"it holds a run, so give {model}" if model else "give a folder that save_pretrained wrote"
+        remedy = "give a folder that save_pretrained wrote"
+        if model := final_model_of(path):
+            remedy = f"it holds a run, so for the model of its last pause or its end, give {model}"
         raise RunError(f"init folder {path} has no *.safetensors file; {remedy}")
     try:
         with open_weights(path) as files:
