@@ -23,7 +23,6 @@ nav:
   - Choose settings:
       - Settings: guide/configuration.md
       - What to expect: guide/scaling.md
-      - Plan speed and cost: guide/planning.md
       - Model quality: reference/quality.md
       - Performance: reference/performance.md
       - Beside other systems: benchmarks/faults/peers/README.md

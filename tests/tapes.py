@@ -12,8 +12,8 @@ from typing import Any
 from atoll.monitor.reader import Follower
 from atoll.monitor.summary import fold, summarise
 from atoll.monitor.summary_file import write_summary
-from atoll.storage.records import Record
-from atoll.storage.tape import Tape, newest_file
+from atoll.storage.tape.files import Tape, newest_file
+from atoll.storage.tape.records import Record
 
 AUDIT = Path(__file__).parent.parent / "tools" / "audit.py"
 

@@ -27,12 +27,18 @@ ALLOWED = {
     "syncer": {"network", "storage", *BASE},
     "monitor": {"network", "storage", *BASE},
     "launcher": {"syncer", "monitor", "storage", *BASE},
-    "simulator": {"learner", "agent.machine", "syncer.machine", "storage", *BASE},
-    "plan": {"simulator", "storage", *BASE},
     "integrations": {"learner", "common"},
-    "cli": {"integrations", "launcher", "plan", "learner", "syncer", "monitor", "network", "storage", *BASE},
+    "cli": {"integrations", "launcher", "learner", "syncer", "monitor", "network", "storage", *BASE},
 }
-"""Besides, every folder may import `atoll.errors`. `agent.machine`: only that part of it."""
+"""Besides, every folder may import `atoll.errors`."""
+LAYERS = {
+    "storage": ("directory", "tape", "models", "logs", "checkpoints"),
+    "syncer/machine": (
+        "events.py", "context.py", "learners", "model", "weights", "slots", "lifecycle", "intake", "recovery",
+        "syncer.py",
+    ),
+}  # fmt: skip
+"""The groups inside the two largest folders. Each may import only those before it."""
 PURE = {
     "__future__", "abc", "bisect", "collections", "dataclasses", "enum", "functools", "hashlib", "heapq", "itertools",
     "math", "msgspec", "numpy", "operator", "re", "statistics", "types", "typing",
@@ -73,14 +79,24 @@ def test_imports_follow_the_table() -> None:
             {f"atoll.{each}" for each in ALLOWED.get(folder, ALLOWED) | {folder, "errors"}} if inside else {"atoll"}
         )
         for name in imports(path):
-            assert name.split(".")[0] not in ("tests", "benchmarks"), f"{path} imports {name}"
+            assert name.split(".")[0] not in ("tests", "benchmarks", "simulator"), f"{path} imports {name}"
             ours = name.startswith("atoll.") and file_of(name) is not None
             assert not ours or any(f"{name}.".startswith(f"{each}.") for each in allowed), f"{path} imports {name}"
 
 
+@pytest.mark.parametrize("folder", LAYERS)
+def test_imports_between_groups_run_one_way(folder: str) -> None:
+    root = SOURCE / folder
+    paths = set(root.rglob("*.py")) - {root / "__init__.py"}
+    layer = {path: LAYERS[folder].index(path.relative_to(root).parts[0]) for path in paths}
+    for path in paths:
+        for name in imports(path):
+            assert layer.get(file_of(name), 0) <= layer[path], f"{path} imports {name}"
+
+
 def test_state_machines_are_pure() -> None:
     """Neither they nor their imports touch a clock, a file, a socket, a thread or a tensor; only sketches."""
-    reached, left = set[Path](), sorted(SOURCE.glob("*/machine/*.py"))
+    reached, left = set[Path](), sorted(SOURCE.glob("*/machine/**/*.py"))
     assert len(left) > 30
     while left:
         path = left.pop()
@@ -109,7 +125,7 @@ def test_nothing_is_unpickled() -> None:
 
 @pytest.mark.parametrize(("package", "folder"), [("torch", "pytorch"), ("jax", "jax")])
 def test_a_framework_stays_in_its_folder(package: str, folder: str) -> None:
-    gates = {"__init__.py", "jax.py", "cli/pretrained.py", "cli/plan.py"}  # these check that it is installed
+    gates = {"__init__.py", "jax.py", "cli/pretrained.py"}  # these check that it is installed
     gates |= {f"integrations/{name}.py" for name in ("transformers", "lightning", "trainers", "reference_model")}
     for path in modules():
         file = path.relative_to(SOURCE).as_posix()

@@ -8,8 +8,8 @@ from types import ModuleType
 
 import pytest
 
-from atoll.storage.run_directory import open_rundir
-from atoll.storage.tape import Tape
+from atoll.storage.directory.run_directory import open_rundir
+from atoll.storage.tape.files import Tape
 
 ROOT = Path(__file__).parent.parent
 

@@ -45,7 +45,7 @@ def resolve(name: str) -> object:
     """The object that a dotted path below atoll names."""
     parts = name.split(".")
     for cut in range(len(parts), 0, -1):
-        module = ".".join([*(() if parts[0] in ("tests", "benchmarks") else ("atoll",)), *parts[:cut]])
+        module = ".".join([*(() if parts[0] in ("tests", "benchmarks", "simulator") else ("atoll",)), *parts[:cut]])
         try:
             found = importlib.util.find_spec(module)
         except ModuleNotFoundError:
@@ -82,7 +82,7 @@ def test_architecture__names_only_files_that_exist() -> None:
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_page__names_only_folders_and_files_that_exist(page: Path) -> None:
-    paths = set(re.findall(r"\b(?:src|tests|benchmarks|tools)/[\w/]*(?:\w\.\w+|/)", page.read_text()))
+    paths = set(re.findall(r"\b(?:src|simulator|tests|benchmarks|tools)/[\w/]*(?:\w\.\w+|/)", page.read_text()))
     assert {path for path in paths if not (ROOT / path).exists() and "/out/" not in path} == set()
 
 

@@ -15,9 +15,9 @@ import time
 from pathlib import Path
 
 from atoll.common.atomic_files import is_claimed
-from atoll.storage.records import SlotLine
-from atoll.storage.run_directory import read_settings
-from atoll.storage.tape import newest_file, read_tape
+from atoll.storage.directory.run_directory import read_settings
+from atoll.storage.tape.files import newest_file, read_tape
+from atoll.storage.tape.records import SlotLine
 
 ROOT = Path(__file__).resolve().parent.parent
 EXAMPLE = ROOT / "examples" / "language_model"

@@ -6,10 +6,10 @@ from pathlib import Path
 
 from atoll.common.state_machine import Table
 from atoll.learner.machine.learner import LEARNER
-from atoll.syncer.machine.contributions import CONTRIBUTION
-from atoll.syncer.machine.finish import PHASE
-from atoll.syncer.machine.members import MEMBER
-from atoll.syncer.machine.slot import SLOT
+from atoll.syncer.machine.learners.contributions import CONTRIBUTION
+from atoll.syncer.machine.learners.members import MEMBER
+from atoll.syncer.machine.lifecycle.finish import PHASE
+from atoll.syncer.machine.slots.slot import SLOT
 
 PAGE = Path(__file__).parent.parent / "docs/internals/protocol.md"
 BEGIN, END = "<!-- pictures -->", "<!-- /pictures -->"

@@ -46,8 +46,8 @@ from atoll.protocol.channel import BULK_OPTIONS, websocket_port
 from atoll.protocol.codec import encode
 from atoll.protocol.sites import site_token
 from atoll.protocol.ticket import access_to
-from atoll.storage.operator_requests import ask_to_stop
-from atoll.storage.site_tickets import REVOKED, VALID, SiteTicket, digest_of, write_site_ticket
+from atoll.storage.directory.operator_requests import ask_to_stop
+from atoll.storage.directory.site_tickets import REVOKED, VALID, SiteTicket, digest_of, write_site_ticket
 from atoll.syncer.serving.credentials import new_token
 from benchmarks.common import circumstances, running_job, write
 from tests.launcher.looking import merges, pid_of

@@ -25,7 +25,7 @@ from itertools import cycle
 from pathlib import Path
 from typing import Any
 
-from atoll.storage.operator_requests import ask_to_stop
+from atoll.storage.directory.operator_requests import ask_to_stop
 from benchmarks.common import ROOT, circumstances, write
 from tests.end_to_end.test_reconnect import FAST, counts_add_up
 from tests.end_to_end.test_restart import FAIL_POINTS, merged_slots, nothing_counts_twice

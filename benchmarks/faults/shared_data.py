@@ -19,9 +19,9 @@ from typing import Any
 from atoll.learner.data.sampler import Sampler
 from atoll.learner.machine.shared_rows import SharedRows
 from atoll.protocol.messages import RowRange, RowsGranted
-from atoll.simulator.learner import SimLearner
-from atoll.simulator.specs import MS, LearnerSpec, S
-from atoll.simulator.world import Unchecked, World
+from simulator.learner import SimLearner
+from simulator.specs import MS, LearnerSpec, S
+from simulator.world import Unchecked, World
 
 ROWS = 1_000_000
 BATCH = 64

@@ -20,7 +20,7 @@ from statistics import linear_regression
 
 import psutil
 
-from atoll.storage.operator_requests import ask_to_stop
+from atoll.storage.directory.operator_requests import ask_to_stop
 from benchmarks.common import circumstances, running_job, write
 from tests.launcher.looking import merges
 from tests.waiting import wait_for

@@ -23,9 +23,9 @@ from pathlib import Path
 from typing import Any
 
 from atoll.common.bucket import local_folder, location_of
-from atoll.storage.records import GrantLine, Record, RecoveredLine, SlotLine
-from atoll.storage.tape import TapeReader
-from atoll.storage.terms import newest_number
+from atoll.storage.directory.terms import newest_number
+from atoll.storage.tape.files import TapeReader
+from atoll.storage.tape.records import GrantLine, Record, RecoveredLine, SlotLine
 from benchmarks.common import circumstances, write
 from tests.launcher.looking import SCRIPT, pid_of
 from tests.ports import free_port

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from atoll.errors import ConfigError
-from atoll.simulator.world import World
+from simulator.world import World
 
 CHANGE_STEPS = 2
 """An elastic job stands still so long when it loses a learner, and when it gets one back."""

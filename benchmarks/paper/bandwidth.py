@@ -15,10 +15,10 @@ from atoll.cli.tables import as_json, table
 from atoll.common.options import option
 from atoll.common.units import format_quantity, quantity
 from atoll.errors import ConfigError
-from atoll.plan import bandwidth as sim
 from atoll.protocol.config import STEPS_MAX, between
 from benchmarks import charts
 from benchmarks.cli import run_module
+from benchmarks.paper import bandwidth_model as sim
 from benchmarks.paper import bandwidth_table
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from atoll.plan.bandwidth import STEP_OF_GRID, Network, methods, needed
+from benchmarks.paper.bandwidth_model import STEP_OF_GRID, Network, methods, needed
 from benchmarks.paper.published import table
 
 

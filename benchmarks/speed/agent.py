@@ -28,8 +28,8 @@ import torch
 import atoll
 from atoll.protocol.shared_memory import SharedMemory
 from atoll.protocol.ticket import access_to
-from atoll.storage.records import SlotLine
-from atoll.storage.tape import read_tape
+from atoll.storage.tape.files import read_tape
+from atoll.storage.tape.records import SlotLine
 from benchmarks.common import circumstances, write
 from benchmarks.speed.players import Watched
 

@@ -24,7 +24,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 from atoll.errors import NothingMergedError
 from atoll.learner.pytorch.names import specs_of
-from atoll.storage.merged_model import MergedReader
+from atoll.storage.checkpoints.merged_model import MergedReader
 from atoll.tensors.layout import make_layout
 from benchmarks.common import circumstances, write
 from benchmarks.speed.large import FRAGMENTS

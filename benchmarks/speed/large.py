@@ -15,8 +15,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from atoll.storage.records import CheckpointLine, SlotLine
-from atoll.storage.tape import read_tape
+from atoll.storage.tape.files import read_tape
+from atoll.storage.tape.records import CheckpointLine, SlotLine
 from atoll.tensors.layout import TensorSpec, make_layout
 from benchmarks.common import circumstances, write
 from benchmarks.speed.players import Watched, play

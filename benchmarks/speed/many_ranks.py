@@ -25,7 +25,7 @@ from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.pytorch.ranks.follower import Follower
 from atoll.learner.pytorch.ranks.leader import Leader
-from atoll.learner.pytorch.ranks.messages import Link
+from atoll.learner.pytorch.ranks.messages import RankSocket
 from atoll.learner.pytorch.ranks.rendezvous import Connections
 from benchmarks.common import circumstances, write
 from benchmarks.speed.overhead import INTERVAL, start_syncer
@@ -58,7 +58,7 @@ def train(kind: Any, address: str, connections: Connections) -> dict[str, float]
 def stand_in(address: str, link: socket.socket, far: socket.socket | None) -> None:
     """Run one of the other ranks."""
     torch.set_num_threads(1)
-    train(Follower, address, Connections([Link(link)], {0: Link(far)} if far else {}))
+    train(Follower, address, Connections([RankSocket(link)], {0: RankSocket(far)} if far else {}))
 
 
 def measure(count: int) -> dict[str, float]:
@@ -75,7 +75,10 @@ def measure(count: int) -> dict[str, float]:
             process = context.Process(target=stand_in, args=(address, theirs, far[rank][1] if rank in far else None))
             process.start()
             stack.callback(process.kill)
-        ours = [Link(pair[0]) for pair in links.values()], {rank: Link(pair[0]) for rank, pair in far.items()}
+        ours = (
+            [RankSocket(pair[0]) for pair in links.values()],
+            {rank: RankSocket(pair[0]) for rank, pair in far.items()},
+        )
         return train(Leader, address, Connections(*ours))
 
 

@@ -23,7 +23,7 @@ from threadpoolctl import threadpool_limits
 from atoll.common.thread_pool import ThreadPool
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import ContributionId, SessionId, Version
-from atoll.storage.checkpoint_files import Tensors
+from atoll.storage.checkpoints.files import Tensors
 from atoll.syncer.machine.events import Input, Merge, OuterRates
 from atoll.syncer.shard.arrivals import inspect_range, tensor_norms
 from atoll.syncer.shard.merger import Merger, Sent

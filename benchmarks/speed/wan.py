@@ -17,7 +17,7 @@ from typing import Any
 
 import psutil
 
-from atoll.storage.run_directory import read_settings
+from atoll.storage.directory.run_directory import read_settings
 from benchmarks.common import circumstances, write
 from tests.tapes import tape_lines
 from tests.wan.links import HUB, LINKS, Link, network

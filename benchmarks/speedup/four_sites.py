@@ -28,7 +28,7 @@ import atoll
 from atoll.common.options import option
 from atoll.errors import NothingMergedError, OvertakenError, RunError
 from atoll.protocol.config import between
-from atoll.storage.merged_model import MergedReader, write_merged
+from atoll.storage.checkpoints.merged_model import MergedReader, write_merged
 from benchmarks.cli import run_module
 from benchmarks.common import OUT, ROOT, circumstances, write
 from benchmarks.speedup.results import RECIPES, RESULTS, Job, Results, spread, task_of

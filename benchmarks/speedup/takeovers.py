@@ -13,13 +13,14 @@ from pathlib import Path
 from unittest.mock import patch
 
 from atoll.protocol.config import INTERVAL
-from atoll.simulator.world import World
-from atoll.storage.records import RecoveredLine
-from atoll.syncer.machine import checkpoints, recovery
+from atoll.storage.tape.records import RecoveredLine
 from atoll.syncer.machine.events import Estimate
+from atoll.syncer.machine.lifecycle import checkpoints
+from atoll.syncer.machine.recovery import restore as recovery
 from benchmarks.common import circumstances, write
 from benchmarks.speedup.results import FLEETS, RECIPES, spread, task_of
 from benchmarks.speedup.trial import STEP_NS, Trial, decoupled
+from simulator.world import World
 
 ROUND_NS = INTERVAL * STEP_NS
 TAKEOVER_ROUNDS = (9.5, 19.5, 29.5)

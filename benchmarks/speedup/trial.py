@@ -20,14 +20,14 @@ from torch import nn
 from atoll.learner.pytorch.names import specs_of
 from atoll.protocol.config import INTERVAL, STRETCH_MAX
 from atoll.protocol.messages import Announce, SessionId
-from atoll.simulator.specs import MS, LearnerSpec, S
-from atoll.simulator.world import World
-from atoll.storage.records import AgreementLine, FleetLine, QuorumLine, SessionEndLine, SlotLine
+from atoll.storage.tape.records import AgreementLine, FleetLine, QuorumLine, SessionEndLine, SlotLine
 from atoll.tensors.layout import Layout, fragments_of, make_layout
 from benchmarks.recipe.schedule import rate_factor
 from benchmarks.recipe.training import WARMUP, set_rate, train_step
 from benchmarks.speedup.faults import Fault
 from benchmarks.speedup.tasks import Batch, Task
+from simulator.specs import MS, LearnerSpec, S
+from simulator.world import World
 from tests.reference.tensor_models import ModelBody, TensorMerger
 
 STEP_NS = 100 * MS

@@ -23,7 +23,7 @@ import torch
 
 from atoll.monitor.run_view import RunView
 from atoll.monitor.summary import participation
-from atoll.storage.merged_model import MergedReader
+from atoll.storage.checkpoints.merged_model import MergedReader
 from atoll.tensors.layout import Fragment, TensorSpec
 from atoll.tensors.merge_rules import MERGE_RULES
 from tests.audit.conftest import SCRIPT
@@ -152,7 +152,7 @@ def test_a_file_that_is_none__is_one_line(copy: Path, name: str, damage: bytes |
 
 @pytest.mark.slow
 def test_a_sharded_model(copy: Path, monkeypatch) -> None:
-    monkeypatch.setattr("atoll.storage.model_writer.FILE_BYTES_MAX", 64)
+    monkeypatch.setattr("atoll.storage.models.model_writer.FILE_BYTES_MAX", 64)
     MergedReader(copy).export()
     assert audit(copy) is None
     flip_byte(max(copy.glob("model/model-*.safetensors")))

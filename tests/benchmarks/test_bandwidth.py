@@ -9,8 +9,8 @@ from xml.etree import ElementTree
 import numpy as np
 import pytest
 
-from atoll.plan.bandwidth import GRID, Method, Network, needed, steady_gbit_per_s, utilisation
 from benchmarks.paper.bandwidth import main
+from benchmarks.paper.bandwidth_model import GRID, Method, Network, needed, steady_gbit_per_s, utilisation
 from benchmarks.paper.bandwidth_table import cells
 from benchmarks.paper.goodput.command import main as goodput_main
 

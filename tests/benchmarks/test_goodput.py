@@ -9,15 +9,15 @@ from math import gamma
 import numpy as np
 import pytest
 
-from atoll.simulator.specs import MS, LearnerSpec
-from atoll.simulator.world import World
-from atoll.storage.records import ClosedLine
+from atoll.storage.tape.records import ClosedLine
 from benchmarks.paper.goodput import compare, failures
 from benchmarks.paper.goodput.command import main
 from benchmarks.paper.goodput.crowd import Crowd, locked_goodput, run, with_quorum
 from benchmarks.paper.goodput.failures import LAWS, YEAR_S, Failures, stalls
 from benchmarks.paper.goodput.interval import means, student95
 from benchmarks.paper.goodput.years import figures
+from simulator.specs import MS, LearnerSpec
+from simulator.world import World
 
 UNEQUAL = (1.0,) * 4 + (1 / 1.18,) * 4
 Said = pytest.CaptureFixture[str]

@@ -11,7 +11,7 @@ import pytest
 
 from atoll.common.state_machine import Wake
 from atoll.protocol.messages import Report, SessionId
-from atoll.storage.records import ClosedLine, MemberLine, QuorumLine, SlotLine
+from atoll.storage.tape.records import ClosedLine, MemberLine, QuorumLine, SlotLine
 from atoll.syncer.machine.events import ClockJumped, CommitDone, Received, SyncerAction, SyncerEvent, Write
 from atoll.syncer.machine.syncer import Syncer
 from benchmarks.paper.goodput.slots import Slots

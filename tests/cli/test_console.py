@@ -12,7 +12,7 @@ from atoll.cli.console import Console, JsonConsole, LiveConsole, Shown, console_
 from atoll.cli.run_end import closing_lines
 from atoll.monitor.status import status
 from atoll.monitor.summary import fold, summarise
-from atoll.storage.records import NoticeLine, Record
+from atoll.storage.tape.records import NoticeLine, Record
 from tests.monitor.worlds import equal, tape_of, world
 
 KNOWN, NEW = "said before the start", "something is wrong"

@@ -15,9 +15,9 @@ import pytest
 from atoll.cli.console import JsonConsole
 from atoll.errors import RunError
 from atoll.launcher.preflight import check_run_dir
-from atoll.storage.records import NoticeLine
-from atoll.storage.run_directory import read_toml, toml_bytes
-from atoll.storage.tape import decode_line, encode_line
+from atoll.storage.directory.run_directory import read_toml, toml_bytes
+from atoll.storage.tape.files import decode_line, encode_line
+from atoll.storage.tape.records import NoticeLine
 from tests.monitor.worlds import equal, tape_of, world, write_tape
 
 ODD = os.fsdecode(b"caf\xe9-\xff")

@@ -18,10 +18,10 @@ from atoll.cli.main import main
 from atoll.common.units import interval_s
 from atoll.errors import ConfigError
 from atoll.protocol.reasons import NO_REASON
-from atoll.storage.final_model import FinalFragment, export_model
-from atoll.storage.merged_model import MergedReader
-from atoll.storage.records import PhaseLine
-from atoll.storage.run_directory import read_layout
+from atoll.storage.checkpoints.merged_model import MergedReader
+from atoll.storage.directory.run_directory import read_layout
+from atoll.storage.models.final_model import FinalFragment, export_model
+from atoll.storage.tape.records import PhaseLine
 from tests.storage.fake_run import FakeRun
 from tests.tapes import tape_path
 from tests.waiting import DEADLINE_S, wait_for

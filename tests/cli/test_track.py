@@ -17,8 +17,8 @@ import pytest
 from atoll.cli.main import main
 from atoll.cli.track import follow
 from atoll.monitor.reader import Follower, fold_run
-from atoll.storage.evaluations import EvalLine, append_eval
-from atoll.storage.records import MetricsLine, Record, ReportLine
+from atoll.storage.logs.evaluations import EvalLine, append_eval
+from atoll.storage.tape.records import MetricsLine, Record, ReportLine
 from tests.monitor.test_page import crashed
 from tests.monitor.worlds import tape_of, write_tape
 

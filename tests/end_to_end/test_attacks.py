@@ -11,8 +11,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from atoll.storage.operator_requests import ask_to_stop
-from atoll.storage.tape import newest_file
+from atoll.storage.directory.operator_requests import ask_to_stop
+from atoll.storage.tape.files import newest_file
 from tests.end_to_end.conftest import Process, Start
 from tests.end_to_end.test_reconnect import FAST, counts_add_up
 from tests.end_to_end.test_restart import merged_slots, nothing_counts_twice

@@ -34,7 +34,7 @@ from atoll.protocol.messages import (
     Welcome,
 )
 from atoll.protocol.validation import WireError
-from atoll.storage import operator_requests
+from atoll.storage.directory import operator_requests
 from atoll.syncer.machine.syncer import Syncer
 from atoll.syncer.options import SyncerOptions
 from atoll.syncer.persistence.bootstrap import Bootstrap, Opened

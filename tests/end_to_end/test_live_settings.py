@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from atoll.cli.main import main
-from atoll.storage import records
-from atoll.storage.operator_requests import REQUEST_FILE, asked
+from atoll.storage.directory.operator_requests import REQUEST_FILE, asked
+from atoll.storage.tape import records
 from tests.end_to_end.test_reconnect import FAST, lines_of
 from tests.end_to_end.test_restart import merged_slots
 from tests.tapes import audit

@@ -35,10 +35,10 @@ from atoll.protocol.codec import encode
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import PROTOCOL_VERSION, Version
 from atoll.protocol.validation import WireError
-from atoll.storage import records
-from atoll.storage.merged_model import newest_written
-from atoll.storage.operator_requests import ask_to_stop
-from atoll.storage.tape import read_tape
+from atoll.storage.checkpoints.merged_model import newest_written
+from atoll.storage.directory.operator_requests import ask_to_stop
+from atoll.storage.tape import records
+from atoll.storage.tape.files import read_tape
 from atoll.syncer.persistence.bootstrap import Opened
 from atoll.syncer.serving import observer_service
 from atoll.syncer.serving.observer_service import OBSERVERS_MAX
@@ -196,7 +196,7 @@ class Clock:
         self.ns += int(seconds * 1e9)
 
 
-class Link(Context):
+class RatedContext(Context):
     """Takes chunks at a rate, in virtual time; records when each was taken."""
 
     def __init__(self, clock: Clock, bytes_per_s: float) -> None:
@@ -226,7 +226,7 @@ def fetch_all(monkeypatch, *, bytes_per_s: float, learners_move: bool, size: int
     learners_ns = (lambda: clock.ns) if learners_move else (lambda: -(10**12))
     served = observer_service.Observers("r", opened=lambda: None, published=lambda: published, learners_ns=learners_ns)
     served._moving = moving
-    link = Link(clock, bytes_per_s)
+    link = RatedContext(clock, bytes_per_s)
     served.end(over=True)
     asyncio.run(served.fetch(query(), link))
     assert link.received == size
@@ -398,7 +398,7 @@ def test_observers__that_do_not_come_back__are_not_waited_for_long(monkeypatch) 
         served = observer_service.Observers(
             "r", opened=lambda: None, published=lambda: one_fragment(10), learners_ns=lambda: 0
         )
-        await served.fetch(query(wait_ns=1), Link(Clock(), 1e9))
+        await served.fetch(query(wait_ns=1), RatedContext(Clock(), 1e9))
         served.end(over=True)
         await asyncio.wait_for(served.last_fetches(lambda _: None), 5)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from atoll.cli.main import main
-from atoll.storage.merged_model import MergedReader
+from atoll.storage.checkpoints.merged_model import MergedReader
 from tests.end_to_end.conftest import Start
 from tests.tapes import merged_slots, tape_lines
 from tests.waiting import wait_for

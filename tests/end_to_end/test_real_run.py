@@ -23,9 +23,9 @@ from atoll.learner.pytorch.checks.arguments import check_optimizers
 from atoll.learner.pytorch.names import specs_of
 from atoll.learner.step_timers import Timers
 from atoll.protocol.agent_pipe import Setup
-from atoll.storage import records
-from atoll.storage.operator_requests import ask_to_stop
-from atoll.storage.tape import read_tape
+from atoll.storage.directory.operator_requests import ask_to_stop
+from atoll.storage.tape import records
+from atoll.storage.tape.files import read_tape
 from atoll.syncer.driver import serve
 from atoll.syncer.options import SyncerOptions
 from atoll.tensors.hashing import digest_text
@@ -255,7 +255,7 @@ def test_serve__where_it_cannot__says_so(start, tmp_path) -> None:
 @pytest.mark.parametrize(
     ("modules", "absent"),
     [
-        ("atoll.agent.main, atoll.agent.driver, atoll.syncer.driver, atoll.simulator.world", "torch"),
+        ("atoll.agent.main, atoll.agent.driver, atoll.syncer.driver, simulator.world", "torch"),
         ("atoll.agent.driver, atoll.cli.syncer", "ml_dtypes"),
         ("atoll.learner.driver", "grpc"),
     ],

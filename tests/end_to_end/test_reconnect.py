@@ -17,9 +17,9 @@ from atoll.learner.process import agent_client as client_module
 from atoll.learner.process.agent_client import AgentClient, HangDetector
 from atoll.protocol.agent_messages import AgentHistory, StreamLost
 from atoll.protocol.agent_pipe import Setup
-from atoll.storage import records
-from atoll.storage.operator_requests import ask_to_stop
-from atoll.storage.tape import read_tape
+from atoll.storage.directory.operator_requests import ask_to_stop
+from atoll.storage.tape import records
+from atoll.storage.tape.files import read_tape
 from tests.end_to_end.conftest import Process
 from tests.waiting import wait_for
 

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from atoll.protocol.messages import Version
-from atoll.storage import records
-from atoll.storage.operator_requests import ask_to_stop
-from atoll.storage.run_directory import RunDir
-from atoll.storage.run_snapshot import RunSnapshot
-from atoll.storage.tape import read_tape
+from atoll.storage.directory.operator_requests import ask_to_stop
+from atoll.storage.directory.run_directory import RunDir
+from atoll.storage.tape import records
+from atoll.storage.tape.files import read_tape
+from atoll.storage.tape.run_snapshot import RunSnapshot
 from tests.end_to_end.test_reconnect import FAST, counts_add_up, lines_of
 from tests.ports import free_port
 from tests.tapes import audit

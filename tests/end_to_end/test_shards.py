@@ -11,7 +11,7 @@ from safetensors.numpy import load_file
 
 from atoll.monitor.remote_model import NetworkReader
 from atoll.protocol.config import SECOND_NS
-from atoll.storage.merged_model import MergedReader
+from atoll.storage.checkpoints.merged_model import MergedReader
 from tests.end_to_end.test_access import join_error
 from tests.end_to_end.test_reconnect import FAST, counts_add_up
 from tests.end_to_end.test_restart import merged_slots, nothing_counts_twice

@@ -40,7 +40,11 @@ V1 = "cgroup/memory/job/step/memory"
         ({f"{V2}.max": "max\n", f"{V2}.current": "5\n"}, 9 * GIB, "machine"),
         ({f"{V2}.max": f"{GIB}", f"{V2}.current": f"{GIB // 4}"}, 3 * GIB // 4, "memory.max"),
         (
-            {f"{V2}.max": f"{GIB}", f"{V2}.current": f"{GIB}", f"{V2}.stat": f"anon 7\ninactive_file {GIB // 2}\n"},
+            {
+                f"{V2}.max": f"{GIB}",
+                f"{V2}.current": f"{GIB}",
+                f"{V2}.stat": f"anon 7\ninactive_file {GIB // 4}\nactive_file {GIB // 4}\n",
+            },
             GIB // 2,
             "memory.max",
         ),

@@ -19,8 +19,8 @@ from atoll.protocol.bulk_messages import OpenTransfer
 from atoll.protocol.channel import BULK_OPTIONS
 from atoll.protocol.messages import PROTOCOL_VERSION, Hello, SessionId
 from atoll.protocol.ticket import access_to
-from atoll.storage.run_directory import open_rundir
-from atoll.storage.tape import is_written
+from atoll.storage.directory.run_directory import open_rundir
+from atoll.storage.tape.files import is_written
 from atoll.syncer.serving.credentials import Credentials, write_ticket
 from tests.launcher.looking import FAST, SCRIPT, merges, pulled, sessions
 from tests.ports import free_port_pair

@@ -10,7 +10,7 @@ import pytest
 from atoll.errors import JoinError
 from atoll.monitor.remote_model import NetworkReader
 from atoll.protocol.tls import CREDENTIALS
-from atoll.storage.operator_requests import ask_to_stop
+from atoll.storage.directory.operator_requests import ask_to_stop
 from tests.end_to_end.test_access import join_error
 from tests.end_to_end.test_reconnect import FAST, counts_add_up
 from tests.launcher.looking import pulled

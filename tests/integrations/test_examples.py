@@ -11,7 +11,7 @@ from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from atoll.cli.main import main
-from atoll.storage.initial_model import check_model_file
+from atoll.storage.models.initial_model import check_model_file
 
 EXAMPLES = Path(__file__).parent.parent.parent / "examples" / "huggingface"
 RUN = ("run", "--run", "run", "--interval", "8", "--listen", "127.0.0.1:0")

@@ -22,9 +22,9 @@ from atoll.errors import RunError
 from atoll.learner.pytorch.flat import gather
 from atoll.learner.pytorch.names import ModelTensors, specs_of
 from atoll.protocol.messages import Version
-from atoll.storage.final_model import FinalFragment, export_model
-from atoll.storage.initial_model import check_fits
-from atoll.storage.merged_model import MergedModel
+from atoll.storage.checkpoints.merged_model import MergedModel
+from atoll.storage.models.final_model import FinalFragment, export_model
+from atoll.storage.models.initial_model import check_fits
 from atoll.tensors.layout import make_layout
 from tests.scripts.tiny_gpt2 import tiny_gpt2
 
@@ -129,7 +129,7 @@ def test_a_run_in_progress(tmp_path: Path, monkeypatch, options: list[str], fold
 
 
 def test_a_sharded_final_model__is_read_by_from_pretrained_and_by_like(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr("atoll.storage.model_writer.FILE_BYTES_MAX", 10_000)
+    monkeypatch.setattr("atoll.storage.models.model_writer.FILE_BYTES_MAX", 10_000)
     model, folder = tiny_gpt2(1), tmp_path / "model"
     layout = make_layout(specs_of(model), 3)
     finals = [FinalFragment(Version(1, 1), gather(ModelTensors(model), each).numpy(), "") for each in layout.fragments]

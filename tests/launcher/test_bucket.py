@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from atoll.common.bucket import Location, location_of
-from atoll.storage.evaluations import read_evals
-from atoll.storage.records import GrantLine, RecoveredLine
-from atoll.storage.tape import is_closed
-from atoll.storage.terms import newest_number
+from atoll.storage.directory.terms import newest_number
+from atoll.storage.logs.evaluations import read_evals
+from atoll.storage.tape.files import is_closed
+from atoll.storage.tape.records import GrantLine, RecoveredLine
 from tests.end_to_end.test_reconnect import lines_of
 from tests.launcher.looking import FAST, SCRIPT, merges
 from tests.ports import free_port

@@ -15,8 +15,8 @@ from atoll.cli.main import main
 from atoll.launcher import faults
 from atoll.launcher.faults import KINDS, Faults
 from atoll.launcher.process_registry import register
-from atoll.storage.records import NoticeLine
-from atoll.storage.tape import read_tape
+from atoll.storage.tape.files import read_tape
+from atoll.storage.tape.records import NoticeLine
 from tests.launcher.looking import FAST, SCRIPT, merges
 from tests.waiting import wait_for
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from atoll.cli.rollback import checkpoints_of
-from atoll.storage.checkpoint_files import file_of
+from atoll.storage.checkpoints.files import file_of
 from tests.end_to_end.test_restart import nothing_counts_twice
 from tests.launcher.looking import FAST, SCRIPT, merges, pid_of
 from tests.ports import free_port

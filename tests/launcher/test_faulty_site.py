@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from atoll.cli.main import main
-from atoll.storage.records import AgreementLine, FleetLine, SlotLine
+from atoll.storage.tape.records import AgreementLine, FleetLine, SlotLine
 from tests.end_to_end.test_reconnect import lines_of
 from tests.tapes import audit
 from tests.waiting import wait_for

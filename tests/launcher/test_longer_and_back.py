@@ -12,7 +12,7 @@ import pytest
 from safetensors.numpy import load_file
 
 from atoll.cli.rollback import checkpoints_of
-from atoll.storage.evaluations import read_evals
+from atoll.storage.logs.evaluations import read_evals
 from tests.launcher.looking import FAST, SCRIPT, merges, sessions
 from tests.ports import free_port
 from tests.tapes import audit

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from atoll.cli.main import main
-from atoll.storage.data_ledger import DataLedger
-from atoll.storage.tape import read_tape
+from atoll.storage.tape.data_ledger import DataLedger
+from atoll.storage.tape.files import read_tape
 from tests.launcher.looking import FAST, SCRIPT, merges, pid_of, sessions
 from tests.waiting import wait_for
 

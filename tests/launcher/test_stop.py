@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from atoll.cli.main import main
-from atoll.storage.operator_requests import ask_to_stop, asked
-from atoll.storage.terms import Term, release
+from atoll.storage.directory.operator_requests import ask_to_stop, asked
+from atoll.storage.directory.terms import Term, release
 from tests.end_to_end.test_restart import nothing_counts_twice
 from tests.launcher.looking import FAST, SCRIPT, merges
 from tests.storage.fake_run import FakeRun

@@ -19,7 +19,7 @@ from atoll.tensors.layout import make_layout
 from tests.end_to_end.conftest import start  # noqa: F401  (a fixture)
 from tests.end_to_end.test_real_run import address_of
 
-CHECKS = ("ModelMonitor", "BatchChecksums", "FrozenChecksums", "OptimizerWeights")
+CHECKS = ("ModelMonitor", "FrozenChecksums", "OptimizerWeights")
 METHODS = [f"{check}.{method}" for check in CHECKS for method in ("__init__", "stepped")]
 
 

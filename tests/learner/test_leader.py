@@ -19,7 +19,7 @@ from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.pytorch.ranks.follower import Follower
 from atoll.learner.pytorch.ranks.leader import Leader
-from atoll.learner.pytorch.ranks.messages import Link
+from atoll.learner.pytorch.ranks.messages import RankSocket
 from atoll.learner.pytorch.ranks.remote_ranks import SERVER_THREADS
 from atoll.learner.pytorch.ranks.rendezvous import Connections
 from tests.end_to_end.conftest import start  # noqa: F401  (a fixture)
@@ -30,8 +30,8 @@ RANKS, FAR = 12, range(2, 12)
 Change = Callable[[int, nn.ParameterList], Any]
 
 
-class CountingLink(Link):
-    frames: Counter[Link] = Counter()  # noqa: RUF012
+class CountingLink(RankSocket):
+    frames: Counter[RankSocket] = Counter()  # noqa: RUF012
 
     def send_frame(self, frame: bytes, descriptors: tuple[int, ...] = ()) -> None:
         self.frames[self] += 1

@@ -13,7 +13,7 @@ import atoll
 from atoll.learner.pytorch.flat import gather
 from atoll.learner.pytorch.names import ModelTensors, specs_of
 from atoll.protocol.messages import Version
-from atoll.storage.final_model import FinalFragment, export_model
+from atoll.storage.models.final_model import FinalFragment, export_model
 from atoll.tensors.layout import make_layout
 
 

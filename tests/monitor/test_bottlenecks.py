@@ -12,7 +12,7 @@ from atoll.monitor.bottlenecks import bottlenecks
 from atoll.monitor.page_data import page_data
 from atoll.monitor.status import status
 from atoll.monitor.summary import fold, summarise
-from atoll.simulator.specs import MS, LearnerSpec, S
+from simulator.specs import MS, LearnerSpec, S
 from tests.monitor.worlds import equal, tape_of, world
 
 NEED = 400_000 / 2.4

@@ -17,9 +17,7 @@ from atoll.monitor.summary import fold
 from atoll.protocol.config import Method, RunConfig, settings_of
 from atoll.protocol.messages import PROTOCOL_VERSION, Heartbeat, Hello, SessionId
 from atoll.protocol.reasons import Reason, ReasonCode
-from atoll.simulator.specs import S
-from atoll.simulator.world import World
-from atoll.storage.records import (
+from atoll.storage.tape.records import (
     AgreementLine,
     GrantLine,
     NoticeLine,
@@ -33,6 +31,8 @@ from atoll.storage.records import (
 from atoll.syncer.machine.events import Received, Started, StreamOpened, Write
 from atoll.syncer.machine.syncer import Syncer
 from atoll.tensors.layout import TensorSpec, make_layout
+from simulator.specs import S
+from simulator.world import World
 from tests.monitor.worlds import equal, tape_of, work, world
 
 FAR = Reason(ReasonCode.NORM_TOO_LARGE, "31")

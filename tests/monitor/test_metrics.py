@@ -20,10 +20,10 @@ from atoll.errors import RunError
 from atoll.monitor import run_view
 from atoll.monitor.metrics import MetricsPages, RunCollector
 from atoll.monitor.run_view import RunView
-from atoll.simulator.specs import S
-from atoll.simulator.world import World
-from atoll.storage.evaluations import EvalLine
-from atoll.storage.records import Record
+from atoll.storage.logs.evaluations import EvalLine
+from atoll.storage.tape.records import Record
+from simulator.specs import S
+from simulator.world import World
 from tests.launcher.looking import FAST, SCRIPT
 from tests.monitor.test_page import crashed
 from tests.monitor.worlds import equal, tape_of, world, write_tape

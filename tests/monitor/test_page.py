@@ -28,11 +28,12 @@ from atoll.monitor.summary import fold
 from atoll.monitor.web import Answer, WebServer
 from atoll.protocol.messages import WASTED, Announce, SessionId
 from atoll.protocol.reasons import Reason, ReasonCode
-from atoll.simulator.specs import LearnerSpec, S
-from atoll.simulator.world import World
-from atoll.storage import tape, tape_skim
-from atoll.storage.evaluations import EvalLine, append_eval, read_evals
-from atoll.storage.records import GrantLine, MemberLine, NoticeLine, SlotLine
+from atoll.storage.logs.evaluations import EvalLine, append_eval, read_evals
+from atoll.storage.tape import files as tape
+from atoll.storage.tape import skim
+from atoll.storage.tape.records import GrantLine, MemberLine, NoticeLine, SlotLine
+from simulator.specs import LearnerSpec, S
+from simulator.world import World
 from tests.monitor.worlds import equal, tape_of, world, write_tape
 from tests.tapes import tape_path
 
@@ -151,14 +152,14 @@ def test_long_run__its_first_figures_are_of_some_slots__and_the_last_ones_of_all
     lines = [line for line in tape_of(made) if line.now_ns < 50 * S]
     run = write_tape(tmp_path / "run", lines)
     size = tape_path(run).stat().st_size
-    monkeypatch.setattr(tape_skim, "SKIMMED_BYTES", size // 4)
-    for module in (tape, tape_skim):
+    monkeypatch.setattr(skim, "SKIMMED_BYTES", size // 4)
+    for module in (tape, skim):
         monkeypatch.setattr(module, "NEWEST_BYTES", size // 8)
     monkeypatch.setattr(dashboard, "READING_S", 0)
     shown = Dashboard({"run": run})
     (first,) = json.loads(shown.data())
     settled = sum(isinstance(line, SlotLine) for line in lines)
-    read = sum(isinstance(line, SlotLine) for line in tape_skim.skim_tape(run / "tape"))
+    read = sum(isinstance(line, SlotLine) for line in skim.skim_tape(run / "tape"))
     assert settled / 4 < read < settled / 2
     while not (last := json.loads(shown.data())[0])["complete"]:
         assert last == first
@@ -180,10 +181,13 @@ def test_long_run__its_first_figures_are_of_some_slots__and_the_last_ones_of_all
 def test_wasted_work__is_said_until_the_learner_is_restarted() -> None:
     lines = tape_of(world(equal(3)))
     half = len(lines) // 2
-    lines = [*lines[:half], NoticeLine(lines[half].now_ns, "learners l0 and l2 read the same batches", WASTED)]
+    lines = [
+        *lines[:half],
+        NoticeLine(lines[half].now_ns, "learners l0 and l2 differ in their frozen parameters", WASTED),
+    ]
     data = page_data(fold(lines))
     assert (data["level"], data["verdict"]) == ("busy", "All 3 learners take part, but some work is wasted.")
-    assert data["problems"] == ["learners l0 and l2 read the same batches"]
+    assert data["problems"] == ["learners l0 and l2 differ in their frozen parameters"]
     assert page_data(fold([*lines, GrantLine(lines[-1].now_ns, SessionId("l2", 9))]))["level"] == "good"
 
 

@@ -20,8 +20,8 @@ from atoll.monitor.status import status
 from atoll.monitor.summary import fold, summarise
 from atoll.protocol.messages import SessionId
 from atoll.protocol.reasons import Reason, ReasonCode
-from atoll.simulator.specs import MS, LearnerSpec, S
-from atoll.storage.records import ClosedLine, MemberLine, OutcomeLine, SessionEndLine, SlotLine
+from atoll.storage.tape.records import ClosedLine, MemberLine, OutcomeLine, SessionEndLine, SlotLine
+from simulator.specs import MS, LearnerSpec, S
 from tests.monitor.worlds import equal, tape_of, work, world
 from tests.simulation.faults import FaultWorld
 from tests.simulation.random_plans import draw

@@ -16,7 +16,8 @@ from atoll.monitor.summary import fold, summarise
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import SessionId, Version
 from atoll.protocol.reasons import Reason, ReasonCode
-from atoll.storage.records import (
+from atoll.storage.tape.files import read_tape
+from atoll.storage.tape.records import (
     ClosedLine,
     MemberLine,
     MergedContribution,
@@ -30,7 +31,6 @@ from atoll.storage.records import (
     SlotLine,
     StartLine,
 )
-from atoll.storage.tape import read_tape
 from tests.monitor.worlds import work
 from tests.tapes import write_tape
 

@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Any
 
 from atoll.protocol.messages import ContributionId, SessionId
-from atoll.simulator.specs import LearnerSpec
-from atoll.simulator.world import World
-from atoll.storage.records import Record, RunLine
+from atoll.storage.tape.records import Record, RunLine
+from simulator.specs import LearnerSpec
+from simulator.world import World
 from tests import tapes
 
 

@@ -17,7 +17,7 @@ from atoll.protocol import bulk_messages, codec, validation
 from atoll.protocol import messages as core
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.validation import WireError
-from atoll.syncer.machine.ledger import SessionAccount
+from atoll.syncer.machine.learners.ledger import SessionAccount
 from atoll.tensors.layout import TensorSpec
 from tests.protocol import samples
 from tests.protocol.samples import EXAMPLES, FOLDER, KINDS, SHAPES

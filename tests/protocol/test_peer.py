@@ -7,9 +7,9 @@ import sys
 from pathlib import Path
 
 from atoll.protocol.messages import SessionId
-from atoll.storage import records
-from atoll.storage.operator_requests import ask_to_stop
-from atoll.storage.tape import read_tape
+from atoll.storage.directory.operator_requests import ask_to_stop
+from atoll.storage.tape import records
+from atoll.storage.tape.files import read_tape
 from tests.end_to_end.conftest import Start, start
 
 __all__ = ["start"]

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING
 from atoll.common.state_machine import Table
 from atoll.learner.machine.learner import LEARNER
 from atoll.protocol.reasons import ReasonCode
-from atoll.storage.records import MemberLine, OutcomeLine
-from atoll.syncer.machine.contributions import CONTRIBUTION
-from atoll.syncer.machine.finish import PHASE
-from atoll.syncer.machine.members import MEMBER
-from atoll.syncer.machine.slot import SLOT
+from atoll.storage.tape.records import MemberLine, OutcomeLine
+from atoll.syncer.machine.learners.contributions import CONTRIBUTION
+from atoll.syncer.machine.learners.members import MEMBER
+from atoll.syncer.machine.lifecycle.finish import PHASE
+from atoll.syncer.machine.slots.slot import SLOT
 from tests.simulation.plan import FAULTS, SLOT_STATES
 from tests.simulation.rogue_peers import LIES, STRANGERS
 

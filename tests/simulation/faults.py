@@ -23,12 +23,12 @@ from atoll.protocol.messages import (
     SyncerMessage,
 )
 from atoll.protocol.reasons import ReasonCode
-from atoll.simulator.agent import SimAgent
-from atoll.simulator.learner import SimLearner
-from atoll.simulator.links import Bulk, Line, Rate
-from atoll.simulator.specs import MS, S
 from atoll.syncer.machine.events import PauseRequested, SettingsRequested, StopRequested, SyncerEvent
 from atoll.tensors.kernels_numpy import SKETCH_VALUES
+from simulator.agent import SimAgent
+from simulator.learner import SimLearner
+from simulator.links import Bulk, Line, Rate
+from simulator.specs import MS, S
 from tests.simulation.coverage import Coverage
 from tests.simulation.plan import CHANGES, SYNCER_FAULTS, Fault, Plan
 from tests.simulation.random_plans import LOSSES

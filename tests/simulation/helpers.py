@@ -6,8 +6,8 @@ import itertools
 from collections import defaultdict
 from typing import Any
 
-from atoll.simulator.specs import LearnerSpec
-from atoll.storage.records import SessionEndLine, SlotLine
+from atoll.storage.tape.records import SessionEndLine, SlotLine
+from simulator.specs import LearnerSpec
 from tests.simulation.world import World
 
 

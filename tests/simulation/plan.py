@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from atoll.simulator.specs import MS, LearnerSpec, S, Site
+from simulator.specs import MS, LearnerSpec, S, Site
 
 FAULTS = {
     "crash": "kill -9 of a learner and its agent; after for_ms a new session under its name, 0: never",

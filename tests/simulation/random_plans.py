@@ -6,7 +6,7 @@ import random
 from dataclasses import replace
 from typing import Any
 
-from atoll.simulator.specs import MS, LearnerSpec, S, Site
+from simulator.specs import MS, LearnerSpec, S, Site
 from tests.simulation.plan import CHANGES, FAULTS, SYNCER_FAULTS, Fault, Plan
 from tests.simulation.rogue_peers import LIES, STRANGERS
 

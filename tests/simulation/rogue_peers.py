@@ -21,8 +21,8 @@ from atoll.protocol.messages import (
     Version,
     Welcome,
 )
-from atoll.simulator.links import Line
-from atoll.simulator.specs import MS
+from simulator.links import Line
+from simulator.specs import MS
 
 if TYPE_CHECKING:
     from tests.simulation.world import World

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 from atoll.errors import ConfigError
 from atoll.protocol.config import RunConfig
-from atoll.simulator.specs import MS, LearnerSpec
+from simulator.specs import MS, LearnerSpec
 from tests.simulation.plan import Fault, Plan
 from tests.simulation.search import Outcome, outcome_of
 

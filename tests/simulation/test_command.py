@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from atoll.storage.records import SeedLine
-from atoll.storage.tape import decode_line
-from atoll.syncer.machine import slot_rules
+from atoll.storage.tape.files import decode_line
+from atoll.storage.tape.records import SeedLine
+from atoll.syncer.machine.slots import rules as slot_rules
 from tests.simulation import fuzz
 from tests.simulation.__main__ import main
 from tests.simulation.plan import Plan

@@ -6,10 +6,10 @@ import random
 
 import pytest
 
-from atoll.simulator.clock import Clock
-from atoll.simulator.disk import TORN, Disk
-from atoll.simulator.links import Bulk, Line, Rate, Transfer
-from atoll.simulator.specs import MS
+from simulator.clock import Clock
+from simulator.disk import TORN, Disk
+from simulator.links import Bulk, Line, Rate, Transfer
+from simulator.specs import MS
 
 
 def run(clock: Clock, until_ns: int = 10**15) -> None:

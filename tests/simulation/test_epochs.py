@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from atoll.simulator.specs import MS, LearnerSpec, S
-from atoll.storage.records import ReportLine
+from atoll.storage.tape.records import ReportLine
+from simulator.specs import MS, LearnerSpec, S
 from tests.simulation.test_unequal_fleets import training_s
 from tests.simulation.world import World
 

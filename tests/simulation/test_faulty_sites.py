@@ -11,9 +11,17 @@ import pytest
 from atoll.monitor.page_data import page_data
 from atoll.monitor.status import status
 from atoll.monitor.summary import fold
-from atoll.simulator.specs import MS, LearnerSpec, S
-from atoll.storage.records import AgreementLine, FleetLine, MemberLine, Record, ReportLine, SessionEndLine, SlotLine
+from atoll.storage.tape.records import (
+    AgreementLine,
+    FleetLine,
+    MemberLine,
+    Record,
+    ReportLine,
+    SessionEndLine,
+    SlotLine,
+)
 from atoll.tensors.kernels_numpy import SKETCH_VALUES
+from simulator.specs import MS, LearnerSpec, S
 from tests.monitor.worlds import tape_of
 from tests.simulation.faults import FaultWorld
 from tests.simulation.helpers import equal

@@ -12,8 +12,8 @@ import pytest
 from atoll.agent.machine.events import StartUpload, UploadEnded
 from atoll.protocol.messages import Announce
 from atoll.protocol.reasons import ReasonCode
-from atoll.simulator.specs import MS, LearnerSpec, S
-from atoll.storage.records import OutcomeLine, SessionEndLine, SlotLine
+from atoll.storage.tape.records import OutcomeLine, SessionEndLine, SlotLine
+from simulator.specs import MS, LearnerSpec, S
 from tests.simulation.checkers.transfers import Transfers
 from tests.simulation.helpers import equal
 from tests.simulation.plan import Fault, Plan

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from atoll.protocol.reasons import ReasonCode
-from atoll.simulator import world as unchecked
-from atoll.simulator.specs import LearnerSpec, S
-from atoll.storage.records import QuorumLine, SettingsLine, SlotLine
-from atoll.syncer.machine.checkpoints import KEPT, least_useful, wait_ns
+from atoll.storage.tape.records import QuorumLine, SettingsLine, SlotLine
 from atoll.syncer.machine.events import SettingsRequested
+from atoll.syncer.machine.lifecycle.checkpoints import KEPT, least_useful, wait_ns
+from simulator import world as unchecked
+from simulator.specs import LearnerSpec, S
 from tests.simulation.world import World
 
 TWO = [LearnerSpec(name=name, batches=100) for name in "ab"]

@@ -14,8 +14,8 @@ from torch import Tensor, nn
 
 from atoll.learner.pytorch.names import specs_of
 from atoll.protocol.messages import SessionId
-from atoll.simulator.specs import LearnerSpec
 from atoll.tensors.layout import make_layout
+from simulator.specs import LearnerSpec
 from tests.reference.tensor_models import ModelBody, TensorMerger
 from tests.simulation.world import World
 

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from atoll.protocol.reasons import GOOD_ENDS
-from atoll.simulator.specs import MS, LearnerSpec, S, Site
-from atoll.storage.records import ClosedLine, QuorumLine, StartLine
+from atoll.storage.tape.records import ClosedLine, QuorumLine, StartLine
+from simulator.specs import MS, LearnerSpec, S, Site
 from tests.simulation.helpers import ends, equal, longest_gap_rounds, regular, yield_of
 from tests.simulation.plan import Fault, Plan
 from tests.simulation.search import run_plan

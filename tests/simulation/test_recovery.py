@@ -9,11 +9,11 @@ import pytest
 from atoll.monitor.diagnostics import findings
 from atoll.monitor.status import status
 from atoll.monitor.summary import fold
-from atoll.simulator import shard
-from atoll.simulator.specs import MS, LearnerSpec, S
-from atoll.storage.records import CheckpointLine, RecoveredLine, ReopenedLine, SessionEndLine, SlotLine
-from atoll.syncer.machine.checkpoints import KEPT, wait_ns
+from atoll.storage.tape.records import CheckpointLine, RecoveredLine, ReopenedLine, SessionEndLine, SlotLine
 from atoll.syncer.machine.events import PauseRequested
+from atoll.syncer.machine.lifecycle.checkpoints import KEPT, wait_ns
+from simulator import shard
+from simulator.specs import MS, LearnerSpec, S
 from tests.monitor.worlds import tape_of
 from tests.simulation.faults import FaultWorld
 from tests.simulation.plan import Fault, Plan

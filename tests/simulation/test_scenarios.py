@@ -10,8 +10,7 @@ from math import ceil
 import pytest
 
 from atoll.protocol.reasons import ReasonCode
-from atoll.simulator.specs import MS, LearnerSpec, S
-from atoll.storage.records import (
+from atoll.storage.tape.records import (
     ClosedLine,
     MemberLine,
     OutcomeLine,
@@ -21,6 +20,7 @@ from atoll.storage.records import (
     SlotLine,
 )
 from atoll.syncer.machine.events import PauseRequested, StopRequested
+from simulator.specs import MS, LearnerSpec, S
 from tests.simulation.helpers import ends, equal, longest_gap_rounds, merged_slots, merges_of, regular, yield_of
 from tests.simulation.world import World
 

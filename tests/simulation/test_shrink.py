@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from atoll.simulator.specs import MS, LearnerSpec, S, Site
+from simulator.specs import MS, LearnerSpec, S, Site
 from tests.simulation.plan import Fault, Plan
 from tests.simulation.search import Outcome
 from tests.simulation.shrink import config_of, shrink

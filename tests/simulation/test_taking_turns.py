@@ -7,10 +7,11 @@ import torch
 from torch import nn
 
 from atoll.learner.pytorch.names import specs_of
-from atoll.simulator.specs import MS, LearnerSpec
-from atoll.simulator.world import World
-from atoll.syncer.machine import merging, weighting
+from atoll.syncer.machine.slots import merging
+from atoll.syncer.machine.weights import weighting
 from atoll.tensors.layout import make_layout
+from simulator.specs import MS, LearnerSpec
+from simulator.world import World
 from tests.reference.tensor_models import ModelBody, TensorMerger
 
 

@@ -12,13 +12,13 @@ from atoll.learner.machine.link import Link
 from atoll.monitor.console_lines import ConsoleLines
 from atoll.monitor.status import status
 from atoll.protocol.link_fit import LinkFit
-from atoll.simulator.fake_models import FakeModel
-from atoll.simulator.specs import MS, LearnerSpec, S, Site
-from atoll.simulator.world import Unchecked
-from atoll.storage.records import PhaseLine, QuorumLine, RunLine, SlotLine, TrafficLine
-from atoll.storage.run_snapshot import RunSnapshot
+from atoll.storage.tape.records import PhaseLine, QuorumLine, RunLine, SlotLine, TrafficLine
+from atoll.storage.tape.run_snapshot import RunSnapshot
 from atoll.syncer.machine.events import PauseRequested
-from atoll.syncer.machine.traffic import Hysteresis
+from atoll.syncer.machine.slots.traffic import Hysteresis
+from simulator.fake_models import FakeModel
+from simulator.specs import MS, LearnerSpec, S, Site
+from simulator.world import Unchecked
 from tests.simulation.world import World
 
 VALUES = 50_000

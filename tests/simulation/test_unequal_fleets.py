@@ -10,9 +10,9 @@ import pytest
 
 from atoll.monitor.status import status
 from atoll.monitor.summary import fold
-from atoll.simulator.specs import MS, LearnerSpec, S
-from atoll.storage.records import FleetLine, QuorumLine, SessionEndLine, SlotLine
+from atoll.storage.tape.records import FleetLine, QuorumLine, SessionEndLine, SlotLine
 from atoll.syncer.machine.events import SettingsRequested
+from simulator.specs import MS, LearnerSpec, S
 from tests.monitor.worlds import equal, tape_of
 from tests.simulation.world import World
 

@@ -6,10 +6,10 @@ import pytest
 
 from atoll.agent.machine.last_upload import LastUpload
 from atoll.protocol.reasons import ReasonCode
-from atoll.simulator.specs import MS, LearnerSpec, S
-from atoll.storage.records import GrantLine, MemberLine, OutcomeLine, SessionEndLine
+from atoll.storage.tape.records import GrantLine, MemberLine, OutcomeLine, SessionEndLine
 from atoll.syncer.machine.events import SiteLockedOut
-from atoll.syncer.machine.members import UPLOADER_WAIT_NS
+from atoll.syncer.machine.learners.members import UPLOADER_WAIT_NS
+from simulator.specs import MS, LearnerSpec, S
 from tests.simulation.world import World
 
 YIELD_NS = 12 * S
@@ -118,7 +118,7 @@ def test_last_upload__for_a_distant_slot__does_not_end_the_run(monkeypatch: pyte
 def test_agents_that_never_finish__are_limited_in_number_and_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LastUpload, "done", False)
     monkeypatch.setattr("atoll.learner.machine.learner.LAST_UPLOAD_NS", 10**18)
-    monkeypatch.setattr("atoll.syncer.machine.members.LAST_UPLOAD_NS", 10 * S)
+    monkeypatch.setattr("atoll.syncer.machine.learners.members.LAST_UPLOAD_NS", 10 * S)
     world = World(seed=3, learners=[LearnerSpec(name="home")], steps=4000)
     for second in (2, 4, 6, 8):
         world.at(second * S, lambda: world.agents["home"].learner.terminate(yielding=True))

@@ -12,12 +12,14 @@ import torch
 from atoll.common.bucket import Location
 from atoll.protocol.config import Length, RunConfig
 from atoll.protocol.messages import ContributionId, SessionId, Version
-from atoll.storage import run_directory
-from atoll.storage.checkpoint_files import Tensors, file_of, write_tensors
-from atoll.storage.data_ledger import DataLedger
-from atoll.storage.data_state import NO_DATA
-from atoll.storage.merged_model import MergedModel, MergedReader, write_merged
-from atoll.storage.records import (
+from atoll.storage.checkpoints.files import Tensors, file_of, write_tensors
+from atoll.storage.checkpoints.merged_model import MergedModel, MergedReader, write_merged
+from atoll.storage.directory import run_directory
+from atoll.storage.models.weight_files import open_weights
+from atoll.storage.tape.data_ledger import DataLedger
+from atoll.storage.tape.data_state import NO_DATA
+from atoll.storage.tape.files import Tape
+from atoll.storage.tape.records import (
     Checkpoint,
     CheckpointLine,
     FragmentVersion,
@@ -26,8 +28,6 @@ from atoll.storage.records import (
     SlotLine,
     checkpoint_name,
 )
-from atoll.storage.tape import Tape
-from atoll.storage.weight_files import open_weights
 from atoll.tensors.layout import Layout, TensorSpec, make_layout
 
 SPECS = (

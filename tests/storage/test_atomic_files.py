@@ -13,8 +13,8 @@ import pytest
 from atoll.common import atomic_files
 from atoll.common.atomic_files import remove_asides, retry_write, write_atomic, write_first
 from atoll.errors import RunError
-from atoll.storage import run_directory
-from atoll.storage.run_directory import open_rundir, owner_of, remove_run
+from atoll.storage.directory import run_directory
+from atoll.storage.directory.run_directory import open_rundir, owner_of, remove_run
 
 
 def _begin(where: str, run_id: str, at: float, out) -> None:  # type: ignore[no-untyped-def]

@@ -13,12 +13,13 @@ from obstore.store import MemoryStore
 from atoll.cli.main import main
 from atoll.common import bucket
 from atoll.errors import FencedError, RunError
-from atoll.storage import tape_segments, terms
-from atoll.storage.final_model import final_model_of
-from atoll.storage.merged_model import MergedReader
-from atoll.storage.records import NoticeLine
-from atoll.storage.tape import Tape, TapeReader, past_of, read_tape
-from atoll.storage.weight_files import INDEX_FILE
+from atoll.storage.checkpoints.merged_model import MergedReader
+from atoll.storage.directory import terms
+from atoll.storage.models.final_model import final_model_of
+from atoll.storage.models.weight_files import INDEX_FILE
+from atoll.storage.tape import segments
+from atoll.storage.tape.files import Tape, TapeReader, past_of, read_tape
+from atoll.storage.tape.records import NoticeLine
 from atoll.syncer.persistence.takeover import check_races
 from tests.storage.fake_run import FakeRun
 
@@ -74,7 +75,7 @@ def test_run__is_read_and_rolled_back_on_an_empty_machine(store, tmp_path, monke
 def test_sharded_model__replaces_the_old_one(store, monkeypatch) -> None:
     FakeRun(RUN).begin(3)
     for limit_bytes in (999, 24, 44):
-        monkeypatch.setattr("atoll.storage.model_writer.FILE_BYTES_MAX", limit_bytes)
+        monkeypatch.setattr("atoll.storage.models.model_writer.FILE_BYTES_MAX", limit_bytes)
         MergedReader(RUN).export()
     shards = [f"model-0000{number}-of-00002.safetensors" for number in "12"]
     assert [each.name for each in (RUN / "model").iterdir()] == ["manifest.json", *shards, INDEX_FILE]
@@ -82,7 +83,7 @@ def test_sharded_model__replaces_the_old_one(store, monkeypatch) -> None:
 
 
 def test_tape__is_joined_into_few_objects__while_a_reader_follows(store, monkeypatch) -> None:
-    monkeypatch.setattr(tape_segments, "JOINED", 8)
+    monkeypatch.setattr(segments, "JOINED", 8)
     tape, reader, seen = FakeRun(RUN).tape, TapeReader(RUN / "tape"), []
     for number in range(60):
         tape.append(NoticeLine(0, str(number)), sync=True)

@@ -12,8 +12,8 @@ import pytest
 
 from atoll.common.atomic_files import write_atomic
 from atoll.errors import RunError
-from atoll.storage import filesystem_check
-from atoll.storage.filesystem_check import look_at
+from atoll.storage.directory import filesystem_check
+from atoll.storage.directory.filesystem_check import look_at
 from atoll.syncer.persistence.takeover import TermWatch
 from tests.storage.fake_run import FakeRun
 

@@ -12,9 +12,11 @@ from safetensors.torch import load_file
 
 from atoll.errors import NothingMergedError, OvertakenError, RunError
 from atoll.protocol.reasons import NO_REASON
-from atoll.storage import checkpoints, merged_model, run_directory
-from atoll.storage.records import PhaseLine
-from atoll.storage.tape import newest_file
+from atoll.storage.checkpoints import merged_model
+from atoll.storage.checkpoints import reader as checkpoints
+from atoll.storage.directory import run_directory
+from atoll.storage.tape.files import newest_file
+from atoll.storage.tape.records import PhaseLine
 from atoll.tensors.layout import TensorSpec, make_layout
 from tests.reference.codec import decode, encode
 from tests.storage.fake_run import FRAGMENTS, SPECS, FakeRun, exported, spoil

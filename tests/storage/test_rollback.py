@@ -19,13 +19,13 @@ from atoll.monitor.run_view import RunView
 from atoll.protocol.config import Length
 from atoll.protocol.messages import RowRange, RowsRead, SessionId
 from atoll.protocol.reasons import NO_REASON
-from atoll.storage.checkpoints import read_best
-from atoll.storage.evaluations import EvalLine
-from atoll.storage.merged_model import MergedReader
-from atoll.storage.records import DataLine, DataReadLine, PhaseLine, QuorumLine, RunState
-from atoll.storage.rollback import IdleRun
-from atoll.storage.tape import Tape, past_of
-from atoll.storage.terms import take_term
+from atoll.storage.checkpoints.merged_model import MergedReader
+from atoll.storage.checkpoints.reader import read_best
+from atoll.storage.checkpoints.rollback import IdleRun
+from atoll.storage.directory.terms import take_term
+from atoll.storage.logs.evaluations import EvalLine
+from atoll.storage.tape.files import Tape, past_of
+from atoll.storage.tape.records import DataLine, DataReadLine, PhaseLine, QuorumLine, RunState
 from tests.storage.fake_run import FakeRun, spoil
 
 SESSION = SessionId("a", 1)

@@ -16,8 +16,10 @@ from safetensors.torch import load_file
 from atoll.common import atomic_files
 from atoll.errors import FencedError, RunError
 from atoll.protocol.messages import Announce, ContributionId, Counters, SessionId, Version
-from atoll.storage import final_model, initial_model, kept_contributions, run_directory
-from atoll.storage.terms import newest_term
+from atoll.storage.directory import run_directory
+from atoll.storage.directory.terms import newest_term
+from atoll.storage.logs import kept_contributions
+from atoll.storage.models import final_model, initial_model
 from atoll.tensors.layout import TensorSpec, make_layout
 
 # ---------------------------------------------------------------- directory

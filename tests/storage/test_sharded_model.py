@@ -21,11 +21,11 @@ from atoll.cli.main import main
 from atoll.errors import RunError
 from atoll.launcher.evaluation import _evaluate_checkpoint
 from atoll.protocol.messages import Version
-from atoll.storage import model_writer, weight_files
-from atoll.storage.final_model import FinalFragment, export_model, final_model_of
-from atoll.storage.initial_model import check_model_file, load_fragment
-from atoll.storage.merged_model import MergedModel, MergedReader, write_merged
-from atoll.storage.weight_files import BEST_FILE, INDEX_FILE, open_weights
+from atoll.storage.checkpoints.merged_model import MergedModel, MergedReader, write_merged
+from atoll.storage.models import model_writer, weight_files
+from atoll.storage.models.final_model import FinalFragment, export_model, final_model_of
+from atoll.storage.models.initial_model import check_model_file, load_fragment
+from atoll.storage.models.weight_files import BEST_FILE, INDEX_FILE, open_weights
 from atoll.tensors.hashing import digest_text
 from atoll.tensors.layout import CONSTANT, TensorSpec, make_layout
 from tests.storage.fake_run import FakeRun, spoil, tensors_in

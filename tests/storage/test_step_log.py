@@ -10,8 +10,8 @@ import os
 import pytest
 
 from atoll.errors import ConfigError, RunError
-from atoll.storage import step_log
-from atoll.storage.step_log import SessionLogs, StepLog, check_folder
+from atoll.storage.logs import step_log
+from atoll.storage.logs.step_log import SessionLogs, StepLog, check_folder
 
 
 class Disk:

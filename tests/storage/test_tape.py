@@ -18,8 +18,9 @@ from atoll.common import atomic_files
 from atoll.errors import RunError
 from atoll.protocol.messages import ContributionId, SessionId, Version
 from atoll.protocol.reasons import Reason, ReasonCode
-from atoll.storage import tape
-from atoll.storage.records import (
+from atoll.storage.tape import files as tape
+from atoll.storage.tape.files import Tape, past_of
+from atoll.storage.tape.records import (
     Computed,
     FragmentVersion,
     GrantLine,
@@ -34,7 +35,6 @@ from atoll.storage.records import (
     SlotLine,
     TapeFile,
 )
-from atoll.storage.tape import Tape, past_of
 from tests.storage.fake_run import checkpoint_of
 from tests.tapes import write_tape
 

@@ -18,7 +18,7 @@ from atoll.protocol.messages import (
     Version,
     Welcome,
 )
-from atoll.storage.records import SlotLine
+from atoll.storage.tape.records import SlotLine
 from atoll.syncer.machine.events import (
     Accept,
     Commit,

@@ -8,9 +8,9 @@ import pytest
 
 from atoll.protocol.messages import Admitted, Announce, Outcome
 from atoll.protocol.reasons import Reason, ReasonCode
-from atoll.storage.records import NoticeLine, SlotLine
-from atoll.syncer.machine.admission import memory_bytes_min
+from atoll.storage.tape.records import NoticeLine, SlotLine
 from atoll.syncer.machine.events import Accept, BulkProgress, Merge, MergeDone
+from atoll.syncer.machine.learners.admission import memory_bytes_min
 from tests.syncer.helpers import MS, Bench, S
 
 SIZE = 20
@@ -72,11 +72,11 @@ def test_a_lower_slot_takes_the_room_of_a_higher_one__whose_bytes_are_asked_for_
     assert state_of(bench, "l0", high[1]) == "held", "what was dropped has not arrived"
 
 
-def test_more_learners_than_there_is_room_for__use_a_file_for_the_lowest_slot() -> None:
+def test_more_learners_than_there_is_room_for__exceed_it_only_for_the_lowest_slot() -> None:
     bench = bench_of(4, 2)
     messages = [bench.announce(f"l{index}", 1, 1, steps=2) for index in range(4)]
-    accepted = {a.id.session.name: a.aside for a in bench.actions if isinstance(a, Accept)}
-    assert accepted == {"l0": False, "l1": False, "l2": True, "l3": True}
+    assert [a.id.session.name for a in bench.actions if isinstance(a, Accept)] == ["l0", "l1", "l2", "l3"]
+    assert state_of(bench, "l0", bench.announce("l0", 2, 2, steps=2)) == "held"
     for index, message in enumerate(messages):
         bench.arrive(f"l{index}", message)
         bench.report(f"l{index}", 3)

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from atoll.protocol.sites import voter_of
-from atoll.syncer.machine.agreement import Direction, Length, agreements, length_ratios, shrink_of
+from atoll.syncer.machine.weights.agreement import Direction, Length, agreements, length_ratios, shrink_of
 from atoll.tensors.kernels_numpy import SKETCH_VALUES
 from atoll.tensors.sketches import direction
 

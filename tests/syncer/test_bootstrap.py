@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import re
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from atoll.cli.main import main
+from atoll.common.memory_limits import GIB, FreeSpace
 from atoll.errors import RunError
-from atoll.protocol.messages import PROTOCOL_VERSION, Hello
+from atoll.protocol.messages import PROTOCOL_VERSION, Hello, Refuse
+from atoll.storage.directory.terms import newest_number
+from atoll.syncer import memory_budget
 from atoll.syncer.options import SyncerOptions
 from atoll.syncer.persistence.bootstrap import Bootstrap, Opened
 from atoll.tensors.layout import TensorSpec, fingerprint
@@ -51,3 +57,36 @@ def test_a_run_without_its_layout__is_not_begun_again(tmp_path: Path) -> None:
     options = SyncerOptions(run_dir=run.path, resume=True, settings={"steps": 30, "interval": 3})
     with pytest.raises(RunError, match=r"layout\.json is lost"):
         Bootstrap(options).open_directory()
+
+
+EIGHT_BILLION = tuple(TensorSpec(f"t{i}", (50_000, 4000), "float32") for i in range(40))
+
+
+def first_join(run: Path, monkeypatch: pytest.MonkeyPatch, free_gib: int, **settings: int) -> Opened | Refuse:
+    monkeypatch.setattr(memory_budget, "free_memory", lambda: FreeSpace(free_gib * GIB, "the test"))
+    monkeypatch.setattr("atoll.syncer.persistence.bootstrap.check_disk", lambda *_: None)
+    bootstrap = Bootstrap(SyncerOptions(run_dir=run, settings={"steps": 240, **settings}))
+    bootstrap.open_directory()
+    return bootstrap.open_run(Hello(PROTOCOL_VERSION, "", "a", 0, fingerprint(EIGHT_BILLION), EIGHT_BILLION))
+
+
+def test_too_little_memory__is_refused__and_the_advised_shards_fit(tmp_path: Path, monkeypatch) -> None:
+    assert re.search(r"the syncer needs 98\.\d+ GiB .* --shards 3`", str(first_join(tmp_path / "a", monkeypatch, 36)))
+    opened = first_join(tmp_path / "b", monkeypatch, 36, shards=3)
+    for shard in range(3):
+        memory_budget.check_memory(opened.config, opened.layout, shard=shard)
+    with pytest.raises(RunError, match=r"shard 1 needs 4\d\.\d+ GiB .* --shards 3`"):
+        memory_budget.check_memory(replace(opened.config, shards=2), opened.layout, shard=1)
+
+
+@pytest.mark.parametrize("standby", [False, True])
+def test_too_little_memory__to_continue_a_run__takes_no_term(
+    standby: bool, tmp_path: Path, monkeypatch, capsys
+) -> None:
+    run = tmp_path / "run"
+    assert isinstance(first_join(run, monkeypatch, 128), Opened)
+    monkeypatch.setattr(memory_budget, "free_memory", lambda: FreeSpace(36 * GIB, "the test"))
+    monkeypatch.setattr("atoll.cli.syncer.wait_for_last_syncer", lambda *_: 1)
+    assert main(["syncer", "--run", str(run), "--listen", "127.0.0.1:0", *["--standby"] * standby]) == 2
+    assert "the syncer needs 98." in capsys.readouterr().err
+    assert newest_number(run) == 1

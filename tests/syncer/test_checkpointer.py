@@ -8,7 +8,7 @@ from collections import deque
 import numpy as np
 import pytest
 
-from atoll.storage.checkpoint_files import file_of, read_tensors
+from atoll.storage.checkpoints.files import file_of, read_tensors
 from atoll.syncer.machine.events import Save, SaveFailed
 from atoll.syncer.shard import checkpointer
 from tests.syncer.test_merger import SPECS, Bench

@@ -6,8 +6,8 @@ import hypothesis.strategies as st
 from hypothesis import given
 
 from atoll.protocol.messages import Announce, Counters, SessionId, Version
-from atoll.storage.records import SlotLine
-from atoll.syncer.machine.contributions import Contribution, NormCheck, NormHistory
+from atoll.storage.tape.records import SlotLine
+from atoll.syncer.machine.learners.contributions import Contribution, NormCheck, NormHistory
 from tests.syncer.helpers import Bench
 
 

@@ -6,10 +6,10 @@ from dataclasses import replace
 
 from atoll.protocol.messages import Advice, Leave, Refuse, Report, RowRange, RowsGranted, RowsRead, RowsRequest, Timings
 from atoll.protocol.reasons import Reason, ReasonCode
-from atoll.storage.data_ledger import DataLedger
-from atoll.storage.records import DataLine, DataReturnLine, NoticeLine
-from atoll.syncer.machine.data import LEAST_MAX, RETURN_NS, UNREAD_MAX
+from atoll.storage.tape.data_ledger import DataLedger
+from atoll.storage.tape.records import DataLine, DataReturnLine, NoticeLine
 from atoll.syncer.machine.events import Send, StreamClosed, Write
+from atoll.syncer.machine.learners.data import LEAST_MAX, RETURN_NS, UNREAD_MAX
 from tests.syncer.helpers import Bench, S
 from tests.syncer.test_resume import back, restarted
 

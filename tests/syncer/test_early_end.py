@@ -6,9 +6,9 @@ import pytest
 
 from atoll.protocol.messages import Leave, Timings
 from atoll.protocol.reasons import Reason, ReasonCode
-from atoll.storage.records import ClosedLine, QuorumLine, SessionEndLine, SlotLine
-from atoll.syncer.machine.early_end import JOIN_WAIT_NS, PAUSE_MAX_NS
+from atoll.storage.tape.records import ClosedLine, QuorumLine, SessionEndLine, SlotLine
 from atoll.syncer.machine.events import Notice, Paused, PauseRequested, RunOver, StreamClosed
+from atoll.syncer.machine.lifecycle.early_end import JOIN_WAIT_NS, PAUSE_MAX_NS
 from tests.syncer.helpers import MS, Bench
 
 

@@ -14,9 +14,9 @@ from atoll.monitor.summary import fold, summarise
 from atoll.protocol import codec
 from atoll.protocol.messages import Announce, Declare, Heartbeat, Outcome, Refuse, RowsRequest, Version
 from atoll.protocol.validation import WireError
-from atoll.storage.records import RunLine, SlotLine
-from atoll.storage.run_snapshot import RunSnapshot
-from atoll.storage.tape import decode_line, encode_line
+from atoll.storage.tape.files import decode_line, encode_line
+from atoll.storage.tape.records import RunLine, SlotLine
+from atoll.storage.tape.run_snapshot import RunSnapshot
 from atoll.syncer.machine.events import Commit, Send, StreamClosed, Write
 from tests.protocol import lies
 from tests.protocol.lies import TOKENS, Lie

@@ -7,7 +7,7 @@ import pytest
 from atoll.common.state_machine import Wake
 from atoll.protocol.messages import Declare, FinalRound, Leave, Outcome, Timings
 from atoll.protocol.reasons import Reason, ReasonCode
-from atoll.storage.records import OutcomeLine, SessionEndLine
+from atoll.storage.tape.records import OutcomeLine, SessionEndLine
 from atoll.syncer.machine.events import ClockJumped, Discard, Notice, Received, StopRequested, StreamClosed
 from tests.syncer.helpers import Bench, S
 

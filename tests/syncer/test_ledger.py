@@ -6,7 +6,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from atoll.learner.machine.ledger import LearnerLedger
 from atoll.protocol.messages import Counters
-from atoll.syncer.machine.ledger import SessionAccount
+from atoll.syncer.machine.learners.ledger import SessionAccount
 
 FRAGMENTS = 3
 

@@ -10,10 +10,10 @@ import pytest
 
 from atoll.protocol.messages import Leave, Timings
 from atoll.protocol.reasons import Reason, ReasonCode
-from atoll.storage import records
-from atoll.syncer.machine import members
-from atoll.syncer.machine.checkpoints import KEPT
+from atoll.storage.tape import records
 from atoll.syncer.machine.events import StreamClosed
+from atoll.syncer.machine.learners import members
+from atoll.syncer.machine.lifecycle.checkpoints import KEPT
 from tests.syncer.helpers import MS, Bench, S
 
 SESSIONS = 1000

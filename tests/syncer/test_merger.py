@@ -12,9 +12,9 @@ import torch
 from atoll.common.thread_pool import ThreadPool
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import ContributionId, SessionId, Version
-from atoll.storage.checkpoint_files import Tensors, read_tensors, write_tensors
+from atoll.storage.checkpoints.files import Tensors, read_tensors, write_tensors
 from atoll.syncer.machine.events import Input, Merge, OuterRates
-from atoll.syncer.machine.weighting import estimate_momentum
+from atoll.syncer.machine.weights.weighting import estimate_momentum
 from atoll.syncer.shard.arrivals import inspect_range, tensor_norms
 from atoll.syncer.shard.merger import Merger, Sent
 from atoll.syncer.shard.versions import State
@@ -219,13 +219,6 @@ def test_published_values_alone__give_the_same_update__and_no_momentum(tmp_path)
 def test_values_that_are_not_finite__are_no_version() -> None:
     bench = Bench(specs=SPECS[:1])
     assert bench.merger.restore(0, Tensors(np.full(15, np.inf, np.float32))) is None
-
-
-def test_scratch_files__give_the_same_bits__and_have_no_names(tmp_path) -> None:
-    bench = Bench()
-    sent = [bench.sent(1, 1.0)]
-    expected, bench.merger = bench.merge(sent), Merger(bench.config, bench.layout, ThreadPool(1), folder=tmp_path)
-    assert (bench.merge(sent), list(tmp_path.iterdir())) == (expected, [])
 
 
 @pytest.mark.parametrize(("merges", "error_max"), [(1, 1e-5), (10, 0.15)])

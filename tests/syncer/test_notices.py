@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from atoll.protocol.messages import LOCAL_STATE, WASTED, Advice, Counters, Refuse, Report
-from atoll.storage.records import FleetLine
+from atoll.storage.tape.records import FleetLine
 from atoll.syncer.machine.events import Notice
-from tests.syncer.helpers import MS, Bench
+from tests.syncer.helpers import Bench
 
 
 @pytest.mark.parametrize(("tokens", "told"), [(64, 0), (100 * 101, 1), (100 * 8, 0), (1, 0)])
@@ -44,9 +44,6 @@ def test_units__one_of_three_that_is_wrong_does_not_accuse_the_others(order) -> 
 @pytest.mark.parametrize(
     ("marks", "words"),
     [
-        ({"batches": (tuple(range(8)), tuple(range(8)))}, "read the same batches in the same order"),
-        ({"batches": (tuple(range(8)), tuple(range(1, 9)))}, None),
-        ({"batches": ((), ())}, None),
         ({"frozen": ((0.5, 1.0, 0.0), (0.5, -1.0, 0.6))}, "differ in their frozen parameters"),
         ({"frozen": ((0.5, 1.0, 0.0), (0.5, 1.02, 0.0))}, None),
         ({"frozen": ((0.5, 1.0, 0.0), (0.5, 1.5, 0.6))}, None),
@@ -65,38 +62,6 @@ def test_wasted_work__is_told_to_both_learners_once(marks: dict[str, Any], words
     assert said == [advice.text for advice in bench.told("a", Advice)] == [x.text for x in bench.told("b", Advice)]
     assert len(said) == (words is not None)
     assert all(words in text for text in said)
-
-
-@pytest.mark.parametrize(("norm", "told"), [(0.0, True), (0.005, True), (0.02, False)])
-def test_work_that_hardly_changes_the_model__is_told_to_its_learner_after_two_rounds(norm: float, told: bool) -> None:
-    bench = Bench(learners=2)
-    norms = {"a": 1.0, "b": norm}
-    for name in norms:
-        bench.join(name)
-    for slot in range(1, 5):  # four slots are two rounds
-        assert not bench.told("b", Advice)
-        seq, version = (slot + 1) // 2, bench.core.fragments.version(slot % 2)
-        for name in norms:
-            bench.arrive(name, bench.announce(name, seq, slot, steps=2 * slot, anchor=version), norm=norms[name])
-        bench.now_ns += 100 * MS
-        for name in norms:
-            bench.report(name, 2 * slot)
-    assert bench.core.fragments.version(0).n == 2
-    assert ["hardly changes the model" in advice.text for advice in bench.told("b", Advice)] == [True] * told
-    assert not bench.told("a", Advice)
-
-
-@pytest.mark.parametrize(
-    ("names", "private", "ratio", "count"),
-    [("ab", False, 3, 1), ("ab", True, 3, 0), ("ab", False, 1.02, 0), ("a", False, 3, 0)],
-)
-def test_loss_jumps__suggest_private_data_once(names: str, private: bool, ratio: float, count: int) -> None:
-    bench = Bench(learners=len(names))
-    for name in names:
-        bench.join(name)
-    for steps in (2, 4):
-        bench.say("a", Report(Counters(steps, 100 * steps, private=private), loss_jump=ratio))
-    assert ["shared=False" in advice.text for advice in bench.told("a", Advice)] == [True] * count
 
 
 @pytest.mark.parametrize("announced", [False, True])

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from atoll.errors import RunError
-from atoll.storage.checkpoints import CheckpointReader
-from atoll.storage.records import CheckpointLine
-from atoll.storage.tape import past_of
+from atoll.storage.checkpoints.reader import CheckpointReader
+from atoll.storage.tape.files import past_of
+from atoll.storage.tape.records import CheckpointLine
 from tests.storage.fake_run import FakeRun
 from tests.storage.forgetful import ForgetfulDisk
 

@@ -22,8 +22,16 @@ from atoll.protocol.messages import (
     Version,
     Welcome,
 )
-from atoll.storage.records import HeadLine, OutcomeLine, QuorumLine, RecoveredLine, SessionEndLine, SlotLine, StopLine
-from atoll.storage.run_snapshot import RunSnapshot
+from atoll.storage.tape.records import (
+    HeadLine,
+    OutcomeLine,
+    QuorumLine,
+    RecoveredLine,
+    SessionEndLine,
+    SlotLine,
+    StopLine,
+)
+from atoll.storage.tape.run_snapshot import RunSnapshot
 from atoll.syncer.machine.events import Accept, Commit, Publish, Started, StopRequested, ValuesArrived, Write
 from atoll.syncer.machine.syncer import Syncer
 from tests.simulation.faults import FaultWorld, NoProgress

@@ -8,8 +8,8 @@ import pytest
 from atoll.common.thread_pool import ThreadPool
 from atoll.errors import DamagedError
 from atoll.protocol.messages import ContributionId, SessionId, Version
-from atoll.storage.checkpoint_files import Tensors, file_of, write_tensors
-from atoll.storage.checkpoints import CheckpointReader
+from atoll.storage.checkpoints.files import Tensors, file_of, write_tensors
+from atoll.storage.checkpoints.reader import CheckpointReader
 from atoll.syncer.machine.events import Input, Merge, OuterRates
 from atoll.syncer.serving.remote_shards import joined_by
 from atoll.syncer.shard.arrivals import inspect_range, tensor_norms
@@ -30,7 +30,7 @@ SPECS = (
 INPUTS = tuple(Input(ContributionId(SessionId(f"l{i}", 1), 0, 1), weight) for i, weight in enumerate(WEIGHTS))
 
 
-class Part:
+class OneShard:
     """One of several shards, with its part of a merge."""
 
     def __init__(self, number: int, shards: int, whole: Bench) -> None:
@@ -61,7 +61,7 @@ def test_parts__merged_and_saved_apart__have_the_bits_of_the_whole(tmp_path, sha
     whole = Bench(specs=SPECS)
     sent = [whole.sent(i, weight) for i, weight in enumerate(WEIGHTS)]
     told, state = whole.merge(sent, bits=bits), whole.adopt()
-    done = [Part(number, shards, whole).merge(sent, bits) for number in range(shards)]
+    done = [OneShard(number, shards, whole).merge(sent, bits) for number in range(shards)]
     assert joined_by(whole.layout, shards)(0, [each.update_hash for each, _ in done]) == told.update_hash
 
     (tmp_path / "checkpoints").mkdir()

@@ -8,7 +8,7 @@ from typing import Any
 
 from atoll.protocol.messages import Admitted, Announce, ContributionId, Leave, SeedRequest, Timings
 from atoll.protocol.reasons import Reason, ReasonCode
-from atoll.storage.records import NoticeLine, OutcomeLine, SlotLine
+from atoll.storage.tape.records import NoticeLine, OutcomeLine, SlotLine
 from atoll.syncer.machine.events import (
     ContributionArrived,
     FromShard,

@@ -11,13 +11,20 @@ import pytest
 
 from atoll.protocol.messages import Leave, Refuse, SessionId, Timings
 from atoll.protocol.reasons import Reason, ReasonCode
-from atoll.simulator.specs import MS, LearnerSpec
-from atoll.storage.records import OutcomeLine, SessionEndLine, SlotLine
-from atoll.storage.site_tickets import DAMAGED, REVOKED, VALID, SiteTicket, read_site_tickets, write_site_ticket
+from atoll.storage.directory.site_tickets import (
+    DAMAGED,
+    REVOKED,
+    VALID,
+    SiteTicket,
+    read_site_tickets,
+    write_site_ticket,
+)
+from atoll.storage.tape.records import OutcomeLine, SessionEndLine, SlotLine
 from atoll.syncer.machine.events import MergeDone, SiteLockedOut, StreamClosed
 from atoll.syncer.open_files import DescriptorReserve
 from atoll.syncer.serving import ticket_watch
 from atoll.syncer.shard.rate_limits import RateLimits
+from simulator.specs import MS, LearnerSpec
 from tests.simulation.world import World
 from tests.syncer.helpers import Bench, S
 

@@ -15,7 +15,7 @@ from atoll.protocol.messages import (
     Version,
 )
 from atoll.protocol.reasons import ReasonCode
-from atoll.storage.records import (
+from atoll.storage.tape.records import (
     ClosedLine,
     MemberLine,
     QuorumLine,

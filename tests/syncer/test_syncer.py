@@ -18,14 +18,13 @@ from atoll.protocol.messages import (
     Welcome,
 )
 from atoll.protocol.reasons import Reason, ReasonCode
-from atoll.storage.records import (
+from atoll.storage.tape.records import (
     GrantLine,
     MetricsLine,
     OutcomeLine,
     SessionEndLine,
     SlotLine,
 )
-from atoll.syncer.machine import members
 from atoll.syncer.machine.events import (
     BulkProgress,
     Notice,
@@ -35,6 +34,7 @@ from atoll.syncer.machine.events import (
     ValuesArrived,
     Write,
 )
+from atoll.syncer.machine.learners import members
 from atoll.syncer.machine.syncer import Syncer
 from atoll.tensors.layout import TensorSpec
 from tests.syncer.helpers import MS, Bench, S

@@ -14,9 +14,9 @@ from atoll.cli import syncer
 from atoll.errors import FencedError, RunError
 from atoll.monitor import reader
 from atoll.monitor.run_view import RunView
-from atoll.storage import terms
-from atoll.storage.run_directory import open_rundir
-from atoll.storage.site_tickets import SiteTicket, write_site_ticket
+from atoll.storage.directory import terms
+from atoll.storage.directory.run_directory import open_rundir
+from atoll.storage.directory.site_tickets import SiteTicket, write_site_ticket
 from atoll.syncer.persistence import takeover
 from atoll.syncer.serving.ticket_watch import TicketWatch
 from tests.storage.fake_run import FakeRun

@@ -6,10 +6,10 @@ import pytest
 
 from atoll.errors import ConfigError
 from atoll.protocol.config import RunConfig
-from atoll.simulator.specs import MS, LearnerSpec, S
-from atoll.storage.records import QuorumLine, SettingsLine, SlotLine
+from atoll.storage.tape.records import QuorumLine, SettingsLine, SlotLine
 from atoll.syncer.machine.events import SettingsRequested
-from atoll.syncer.machine.tuning import tuned
+from atoll.syncer.machine.slots.tuning import tuned
+from simulator.specs import MS, LearnerSpec, S
 from tests.simulation.world import World
 from tests.syncer.helpers import Bench
 

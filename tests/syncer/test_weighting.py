@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 from atoll.common.limits import COUNT_MAX
 from atoll.protocol.config import AUTO_RATE
 from atoll.syncer.machine.events import OuterRates
-from atoll.syncer.machine.weighting import Absent, Work, weigh
+from atoll.syncer.machine.learners.contributions import Work
+from atoll.syncer.machine.weights.weighting import Absent, weigh
 
 BATCH, LATE = 100.0, 50.0
 STRONG = Work(24, 2400, 1.0)

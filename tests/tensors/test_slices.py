@@ -17,9 +17,9 @@ from atoll.learner.pytorch.ranks.block_copies import BlockFragments
 from atoll.learner.pytorch.ranks.blocks import Blocks, Share
 from atoll.learner.pytorch.regions import Region
 from atoll.protocol.messages import Version
-from atoll.storage.final_model import FinalFragment, export_model
-from atoll.storage.initial_model import check_fits, load_fragment
-from atoll.storage.merged_model import MergedModel, write_merged
+from atoll.storage.checkpoints.merged_model import MergedModel, write_merged
+from atoll.storage.models.final_model import FinalFragment, export_model
+from atoll.storage.models.initial_model import check_fits, load_fragment
 from atoll.tensors.layout import TensorSpec, fragments_of, make_layout
 
 SHAPE, V0 = (1001, 300), Version(1, 0)

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from atoll.protocol.ticket import read_ticket
-from atoll.storage.operator_requests import ask_to_stop
-from atoll.storage.records import SessionEndLine
-from atoll.storage.tape import read_tape
+from atoll.storage.directory.operator_requests import ask_to_stop
+from atoll.storage.tape.files import read_tape
+from atoll.storage.tape.records import SessionEndLine
 from tests.launcher.looking import merges, sessions
 from tests.tapes import audit
 from tests.waiting import wait_for

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from atoll.storage.operator_requests import ask_to_stop
-from atoll.storage.records import SessionEndLine, SlotLine, TrafficLine
+from atoll.storage.directory.operator_requests import ask_to_stop
+from atoll.storage.tape.records import SessionEndLine, SlotLine, TrafficLine
 from tests.launcher.looking import merges
 from tests.tapes import audit
 from tests.waiting import wait_for

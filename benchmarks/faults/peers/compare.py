@@ -25,7 +25,7 @@ import psutil
 import torch
 
 import atoll
-from atoll.storage.operator_requests import ask_to_stop
+from atoll.storage.directory.operator_requests import ask_to_stop
 from benchmarks.common import ROOT, circumstances, write
 from benchmarks.faults.peers.train import MODEL, sleep_until
 from benchmarks.recipe.data import load_corpus

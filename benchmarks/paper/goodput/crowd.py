@@ -1,8 +1,7 @@
 """Many learners, slot by slot.
 
 In `decoupled` no learner ever waits, so when each of them ends its steps is known before the first slot. `Slots` then
-decides with the core's rules. Links carry everything in time here; `python -m tests.simulation run` and `atoll plan`
-look at links.
+decides with the core's rules. Links carry everything in time here; `python -m tests.simulation run` looks at links.
 
 Shapes: R runs side by side, M learners, E events in the order of their times.
 """
@@ -16,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from atoll.protocol.config import RunConfig
-from atoll.syncer.machine.members import IDLE_STEPS
+from atoll.syncer.machine.learners.members import IDLE_STEPS
 from benchmarks.paper.goodput.failures import Failures, stalls
 from benchmarks.paper.goodput.slots import NEVER, Slots
 

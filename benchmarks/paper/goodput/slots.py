@@ -1,6 +1,6 @@
 """The syncer's slot rules for many runs at once.
 
-The rules are the core's own: `syncer.machine.slot_rules` and `RunConfig.quorum_of`.
+The rules are the core's own: `syncer.machine.slots.rules` and `RunConfig.quorum_of`.
 `tests/benchmarks/test_goodput_slots.py` hands the events of random virtual worlds to both and compares every slot.
 
 Shapes: R runs, M learners (a session of a learner has a column of its own), P fragments, N slots. `runs` is always an
@@ -16,7 +16,7 @@ import numpy as np
 
 from atoll.common.state_machine import STEADY_FACTOR, YOUNG
 from atoll.protocol.config import RunConfig
-from atoll.syncer.machine import slot_rules
+from atoll.syncer.machine.slots import rules as slot_rules
 
 Array = np.ndarray[Any, Any]
 NEVER = -1

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from atoll.protocol.config import RunConfig
-from atoll.syncer.machine.members import IDLE_STEPS
+from atoll.syncer.machine.learners.members import IDLE_STEPS
 from benchmarks.paper.goodput.failures import Failures, Stalls, stalls
 
 Array = np.ndarray[Any, Any]

@@ -19,7 +19,7 @@ from atoll.launcher.process_registry import LAUNCHER, registered
 from atoll.monitor.reader import Follower
 from atoll.monitor.run_view import RunView
 from atoll.monitor.summary import fold, summarise
-from atoll.storage.operator_requests import ask_to_note
+from atoll.storage.directory.operator_requests import ask_to_note
 
 RATE = re.compile(r"([0-9]{1,4}(?:\.[0-9]{1,3})?)/(h|min)")
 PER_HOUR = {"h": 1, "min": 60}

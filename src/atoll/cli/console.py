@@ -15,9 +15,9 @@ from atoll.common.bucket import Location
 from atoll.common.options import advanced, option
 from atoll.monitor.console_lines import ConsoleLines
 from atoll.monitor.run_view import RunView
-from atoll.storage.records import HeadLine, NoticeLine, Record
-from atoll.storage.run_directory import TAPE_FOLDER, read_settings
-from atoll.storage.tape import printable, read_past
+from atoll.storage.directory.run_directory import TAPE_FOLDER, read_settings
+from atoll.storage.tape.files import printable, read_past
+from atoll.storage.tape.records import HeadLine, NoticeLine, Record
 
 
 @dataclass(frozen=True, kw_only=True)

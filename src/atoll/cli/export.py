@@ -27,9 +27,9 @@ from atoll.common.options import argument, option, required
 from atoll.common.units import interval_s, quantity
 from atoll.errors import ConfigError, NothingMergedError, OvertakenError, RunError, SyncerGoneError
 from atoll.protocol import ticket
-from atoll.storage.final_model import final_model_of, saved_versions
-from atoll.storage.merged_model import MergedModel, MergedReader, merged_name, newest_written, write_merged
-from atoll.storage.run_directory import TAPE_FOLDER
+from atoll.storage.checkpoints.merged_model import MergedModel, MergedReader, merged_name, newest_written, write_merged
+from atoll.storage.directory.run_directory import TAPE_FOLDER
+from atoll.storage.models.final_model import final_model_of, saved_versions
 
 POLL_S = 0.5
 GONE_S = 30.0

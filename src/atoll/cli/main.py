@@ -32,7 +32,6 @@ OTHERS = {
     "set": "Change the length or other settings of a run in progress.",
     "rollback": "List the checkpoints of a run, or return to one.",
     "track": "Log the metrics of a run to Weights & Biases or TensorBoard.",
-    "plan": "Predict speed, time and cost, and recommend settings.",
     "chaos": "Inject faults into your own run, and show what they cost.",
     "shard": "Store and merge a part of a large model for a syncer.",
 }

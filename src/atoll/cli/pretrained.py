@@ -16,7 +16,7 @@ from safetensors import SafetensorError
 from atoll.cli.console import warn
 from atoll.common.units import count
 from atoll.errors import ConfigError, LayoutError, require
-from atoll.storage.merged_model import MergedModel, write_merged
+from atoll.storage.checkpoints.merged_model import MergedModel, write_merged
 
 WEIGHTS = ("*.safetensors", "*.bin", "*.pt", "*.pth", "*.h5", "*.msgpack", "*.onnx", "*.index.json", ".*")
 """Files of a model folder that are not copied."""
@@ -32,12 +32,12 @@ ADAPTER_REMEDY = "for an adapter, give a folder with its adapter_config.json, su
 class Pretrained:
     """Writes folders like the model `like`, at or below `to`. Raises ConfigError unless `to` is new."""
 
-    def __init__(self, like: str, to: Path, shard_bytes: int) -> None:
+    def __init__(self, like: str, to: Path, file_bytes_max: int) -> None:
         if to.exists():
             raise ConfigError(f"to={str(to)!r} exists; give a new folder")
         require("transformers", "atoll export --like")
         require("torch", "atoll export --like")
-        self._like, self._template, self._shard_bytes = like, folder_of(like), shard_bytes
+        self._like, self._template, self._file_bytes_max = like, folder_of(like), file_bytes_max
         if to.resolve().is_relative_to(self._template.resolve()):
             raise ConfigError(f"to={str(to)!r} is inside like={like!r}; give a folder outside it")
 
@@ -48,7 +48,7 @@ class Pretrained:
             file = values if isinstance(values, Path) else write_merged(Path(scratch), values).path
             model, aside = merged_model(file, self._like, self._template), Path(scratch) / "folder"
             shutil.copytree(self._template, aside, ignore=shutil.ignore_patterns(*WEIGHTS, "checkpoint-*"))
-            sizes = {"max_shard_size": self._shard_bytes} if hasattr(type(model), "config_class") else {}
+            sizes = {"max_shard_size": self._file_bytes_max} if hasattr(type(model), "config_class") else {}
             model.save_pretrained(str(aside), **sizes)
             if (folder / "config.json").exists():  # a late merge has changed the model of a slot that we wrote
                 shutil.rmtree(folder)

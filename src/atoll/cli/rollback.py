@@ -15,12 +15,12 @@ from atoll.common.limits import COUNT_MAX
 from atoll.common.options import argument, option
 from atoll.errors import ConfigError, RunError
 from atoll.launcher.preflight import claim_run
-from atoll.storage.checkpoints import read_best
-from atoll.storage.evaluations import EvalLine, read_evals
-from atoll.storage.records import BEST, UNDO, Checkpoint
-from atoll.storage.rollback import IdleRun
-from atoll.storage.run_directory import TAPE_FOLDER
-from atoll.storage.tape import past_of
+from atoll.storage.checkpoints.reader import read_best
+from atoll.storage.checkpoints.rollback import IdleRun
+from atoll.storage.directory.run_directory import TAPE_FOLDER
+from atoll.storage.logs.evaluations import EvalLine, read_evals
+from atoll.storage.tape.files import past_of
+from atoll.storage.tape.records import BEST, UNDO, Checkpoint
 from atoll.syncer.persistence.bootstrap import Opened, resumed_run
 from atoll.syncer.persistence.takeover import TermWatch, is_running
 

@@ -34,9 +34,16 @@ from atoll.monitor.diagnostics import evaluation_rise
 from atoll.protocol.channel import ADDRESSES_MAX, addresses_in, format_address, parse_address
 from atoll.protocol.config import LEARNERS_MAX, SHARDS_MAX, between, settings_of
 from atoll.protocol.ticket import JOIN, Ticket, is_path, source_of
-from atoll.storage.evaluations import EvalLine, read_evals
-from atoll.storage.run_directory import TAPE_FOLDER, check_version, open_rundir, owner_of, read_settings, remove_run
-from atoll.storage.tape import TapeReader
+from atoll.storage.directory.run_directory import (
+    TAPE_FOLDER,
+    check_version,
+    open_rundir,
+    owner_of,
+    read_settings,
+    remove_run,
+)
+from atoll.storage.logs.evaluations import EvalLine, read_evals
+from atoll.storage.tape.files import TapeReader
 from atoll.syncer.options import new_run_id
 from atoll.syncer.persistence.takeover import ended_term, wait_for_last_syncer
 from atoll.syncer.serving.credentials import local_host, write_ticket

@@ -15,12 +15,12 @@ from atoll.monitor.reader import Follower
 from atoll.monitor.run_view import RunView
 from atoll.monitor.summary import fold, summarise
 from atoll.monitor.summary_file import write_summary
-from atoll.storage.evaluations import read_evals
-from atoll.storage.final_model import final_model_of
-from atoll.storage.model_writer import find_model
-from atoll.storage.run_directory import TAPE_FOLDER
-from atoll.storage.tape import read_past
-from atoll.storage.weight_files import BEST_FILE
+from atoll.storage.directory.run_directory import TAPE_FOLDER
+from atoll.storage.logs.evaluations import read_evals
+from atoll.storage.models.final_model import final_model_of
+from atoll.storage.models.model_writer import find_model
+from atoll.storage.models.weight_files import BEST_FILE
+from atoll.storage.tape.files import read_past
 
 UNMERGED = "not merged"
 """Of learners that have left, this is lost. Others still hand it in."""

@@ -17,10 +17,10 @@ from atoll.common.options import argument, option
 from atoll.errors import RunError
 from atoll.launcher.preflight import is_over
 from atoll.launcher.process_registry import LAUNCHER, registered
-from atoll.storage.final_model import final_model_of
-from atoll.storage.operator_requests import answered, ask_to_stop
-from atoll.storage.run_directory import TAPE_FOLDER, read_settings
-from atoll.storage.tape import is_closed
+from atoll.storage.directory.operator_requests import answered, ask_to_stop
+from atoll.storage.directory.run_directory import TAPE_FOLDER, read_settings
+from atoll.storage.models.final_model import final_model_of
+from atoll.storage.tape.files import is_closed
 from atoll.syncer.persistence.takeover import is_running, keep_paused
 
 POLL_S = 0.1

@@ -27,11 +27,12 @@ from atoll.protocol.ticket import JOIN, TICKET_FILE, Ticket
 from atoll.protocol.ticket import OVER as TICKET_OVER
 from atoll.protocol.ticket import is_over as is_ticket_over
 from atoll.protocol.tls import CREDENTIALS
-from atoll.storage.records import NoticeLine, Record
-from atoll.storage.run_directory import TAPE_FOLDER, keeps_contributions, owner_of, read_settings
-from atoll.storage.tape import past_of
-from atoll.storage.terms import newest_number, newest_term
-from atoll.syncer.machine.tuning import RESCALED, in_force, tuned
+from atoll.storage.directory.run_directory import TAPE_FOLDER, keeps_contributions, owner_of, read_settings
+from atoll.storage.directory.terms import newest_number, newest_term
+from atoll.storage.tape.files import past_of
+from atoll.storage.tape.records import NoticeLine, Record
+from atoll.syncer.machine.slots.tuning import RESCALED, in_force, tuned
+from atoll.syncer.memory_budget import check_memory
 from atoll.syncer.options import Listening, SyncerOptions
 from atoll.syncer.persistence.bootstrap import resumed_run
 from atoll.syncer.persistence.takeover import stand_by, wait_for_last_syncer
@@ -95,6 +96,8 @@ def serve_as_standby(options: SyncerCommand, longer: Length | None) -> int:
         raise ConfigError(f"a standby cannot extend the run to {longer}; omit the length, and use `atoll set {run}`")
     if (last := read_listening(run)) is not None and last.address is None and not is_loopback(last.host):
         warn("learners that join with a ticket cannot find a standby; restart the run with --address SYNCER,STANDBY")
+    if owner_of(run) is not None and (opened := resumed_run(run)) is not None:
+        check_memory(opened.config, opened.layout)  # at the takeover, it would be too late to find another machine
     set_ready = serve_metrics(options, console)
     while (term := stand_by(run, partial(is_over, run), console.announce)) is not None:
         try:
@@ -157,7 +160,7 @@ def report_over(run: Location) -> int:
     """Say that a run is over. If its syncer was killed after the last line, first write what that has left out."""
     from atoll.cli.run_end import close_run
     from atoll.monitor.reader import fold_run
-    from atoll.storage.merged_model import MergedReader
+    from atoll.storage.checkpoints.merged_model import MergedReader
 
     if not is_ticket_over(run):
         if (last := newest_term(run)) is not None and not last[0].released:
@@ -190,7 +193,7 @@ def greater_length(options: RunOptions, run: Location) -> Length | None:
 def extend_run(run: Location, length: Length, console: Console) -> int:
     """Extend a run that has no syncer, print what that does to its schedules, and return the term that this took."""
     from atoll.cli.run_end import refresh_summary
-    from atoll.storage.rollback import IdleRun
+    from atoll.storage.checkpoints.rollback import IdleRun
 
     opened = resumed_run(run)
     assert opened is not None

@@ -17,8 +17,8 @@ from atoll.common.units import interval_s
 from atoll.errors import ConfigError, RunError
 from atoll.protocol.sites import OWNER, site_token
 from atoll.protocol.ticket import JOIN, TICKET_FILE, ticket_in
-from atoll.storage.run_directory import TAPE_FOLDER, owner_of
-from atoll.storage.site_tickets import (
+from atoll.storage.directory.run_directory import TAPE_FOLDER, owner_of
+from atoll.storage.directory.site_tickets import (
     REVOKED,
     SITES_MAX,
     VALID,
@@ -27,7 +27,7 @@ from atoll.storage.site_tickets import (
     read_site_tickets,
     write_site_ticket,
 )
-from atoll.storage.tape import is_written
+from atoll.storage.tape.files import is_written
 from atoll.syncer.persistence.takeover import keep_paused
 from atoll.syncer.serving.credentials import new_token, store_ticket
 

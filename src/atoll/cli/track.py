@@ -18,9 +18,9 @@ from atoll.launcher.process_registry import LAUNCHER, TRACKER, registered
 from atoll.monitor.reader import Follower, not_begun
 from atoll.monitor.run_view import ENDED, RunView
 from atoll.monitor.status import status
-from atoll.storage.evaluations import EvalLine, read_evals
-from atoll.storage.records import MetricsLine, Record
-from atoll.storage.run_directory import TAPE_FOLDER, read_settings
+from atoll.storage.directory.run_directory import TAPE_FOLDER, read_settings
+from atoll.storage.logs.evaluations import EvalLine, read_evals
+from atoll.storage.tape.records import MetricsLine, Record
 
 POLL_S = 1.0
 MERGED = "merged"

@@ -70,7 +70,7 @@ def retry_write(work: Callable[[], object], warn: Callable[[OSError], object], *
 
 
 def sync_directory(path: Location) -> bool:
-    """Make new names in `path` durable. Returns False if the file system cannot (see storage/filesystem_check.py)."""
+    """Make new names in `path` durable. Returns False if the file system cannot (see filesystem_check.py)."""
     if isinstance(path, BucketPath):
         return True
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)

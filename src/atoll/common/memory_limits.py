@@ -15,17 +15,11 @@ from pathlib import Path
 from atoll.common.control_groups import CGROUPS, PROC, groups_of, lines_of
 
 NAMES = {
-    1: ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"),
-    2: ("memory.max", "memory.current", "inactive_file"),
+    1: ("memory.limit_in_bytes", "memory.usage_in_bytes", ("total_inactive_file ", "total_active_file ")),
+    2: ("memory.max", "memory.current", ("inactive_file ", "active_file ")),
 }
 """Limit, usage and reclaimable cache, by version of control groups."""
 GIB = 2**30
-SYNCER_BYTES = 13
-"""Memory of a syncer per value: parameters and momentum in fp32, the update in bf16, and working space."""
-CHECKPOINTS_BYTES = 20
-"""Bytes per value on disk for one checkpoint and the next. Further ones make room when the disk is full."""
-MODEL_BYTES = 4
-"""Bytes per value of the final model."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,11 +53,11 @@ def _of_groups(proc: Path, cgroups: Path) -> Iterator[FreeSpace]:
         yield from _of_group(group, *NAMES[version])
 
 
-def _of_group(group: Path, limit: str, usage: str, cache: str) -> Iterator[FreeSpace]:
-    """Yield one group's limit. Inactive page cache counts as free, because the kernel reclaims it."""
+def _of_group(group: Path, limit: str, usage: str, cache: tuple[str, ...]) -> Iterator[FreeSpace]:
+    """Yield one group's limit. Cached files, such as a model that was just loaded, count as free memory."""
     with contextlib.suppress(ValueError, IndexError):  # "max" means no limit; the file may also be missing
         limit_bytes, used_bytes = int(lines_of(group / limit)[0]), int(lines_of(group / usage)[0])
-        idle = [int(line.split()[1]) for line in lines_of(group / "memory.stat") if line.startswith(f"{cache} ")]
+        idle = [int(line.split()[1]) for line in lines_of(group / "memory.stat") if line.startswith(cache)]
         yield FreeSpace(max(0, limit_bytes - used_bytes + sum(idle)), f"the memory limit of this job ({limit})")
 
 

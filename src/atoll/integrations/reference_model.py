@@ -40,7 +40,7 @@ class ReferenceModel:
             self._replace(file)
 
     def _replace(self, file: Path) -> None:
-        if self._precomputed or any(_shard(each) is not each for each in self._trained.values()):
+        if self._precomputed or any(_local(each) is not each for each in self._trained.values()):
             note_waste(f"the run starts from other weights than the script, so the reference is stale; {REMEDY}")
             return
         self._load(self._trained)
@@ -73,12 +73,12 @@ def _copies(trainer: Any, trained: dict[str, Tensor]) -> dict[str, Tensor]:
     return {name: found[name] for name in trained} if trained.keys() <= found.keys() else {}
 
 
-def _shard(tensor: Any) -> Any:
+def _local(tensor: Any) -> Any:
     """Return the values that this rank holds under FSDP2 or ZeRO 3, or else the tensor itself."""
     return tensor.ds_tensor if zero.is_partitioned(tensor) else local_of(tensor)
 
 
 def _sample(tensors: Iterable[Any]) -> list[list[float]]:
     """Return a few values of each tensor, in the precision in which the run sends them."""
-    flat = [_shard(each).detach().flatten() for each in tensors]
+    flat = [_local(each).detach().flatten() for each in tensors]
     return [each[:: len(each) // SAMPLES + 1].to(torch.bfloat16).tolist() for each in flat]

@@ -22,14 +22,14 @@ from pathlib import Path
 from atoll.common.bucket import Location, local_folder, location_of
 from atoll.common.stdio import settle
 from atoll.errors import AtollError, ConfigError, NothingMergedError
-from atoll.storage.checkpoints import candidate, keep_best, read_best
-from atoll.storage.evaluations import EvalLine, append_eval
-from atoll.storage.final_model import final_model_of
-from atoll.storage.merged_model import MergedReader, hash_of, write_merged
-from atoll.storage.model_writer import copy_model
-from atoll.storage.records import Checkpoint
-from atoll.storage.run_directory import EVALUATED_FOLDER
-from atoll.storage.weight_files import BEST_FILE
+from atoll.storage.checkpoints.merged_model import MergedReader, hash_of, write_merged
+from atoll.storage.checkpoints.reader import candidate, keep_best, read_best
+from atoll.storage.directory.run_directory import EVALUATED_FOLDER
+from atoll.storage.logs.evaluations import EvalLine, append_eval
+from atoll.storage.models.final_model import final_model_of
+from atoll.storage.models.model_writer import copy_model
+from atoll.storage.models.weight_files import BEST_FILE
+from atoll.storage.tape.records import Checkpoint
 
 NICE = 10
 POLL_S = 1.0

@@ -25,7 +25,7 @@ from atoll.launcher import keeper
 from atoll.launcher.child import Child, Script
 from atoll.launcher.idle.lender import Lender
 from atoll.launcher.process_registry import LAUNCHER, LISTENING_FILE, register
-from atoll.storage.run_directory import TAPE_FOLDER, gone_text
+from atoll.storage.directory.run_directory import TAPE_FOLDER, gone_text
 
 POLL_S = 0.1
 POLL_EMPTY_S = 0.25
@@ -72,7 +72,7 @@ class LocalRun:
     """The processes of one run on this machine.
 
     run_dir: the run's local folder. syncer: None if the learners join a run elsewhere. others: shards and the
-    evaluation, which are restarted and never given up. tracker: `atoll track`, which starts once the syncer listens.
+    evaluation, which are restarted when they die. tracker: `atoll track`, which starts once the syncer listens.
     show: prints a line. follow: reads what is new on the tape, for the live view. lender: starts and stops the
     scripts, if the machine is only borrowed.
     """
@@ -149,6 +149,8 @@ class LocalRun:
             if code is not None:
                 return code
         for child in self.others:
+            if child.name.startswith("shard"):
+                self._end_if_refusing(child)
             self._restart(child, lasting=True)
         if self.tracker is not None and not self._restart(self.tracker, lasting=True):
             self.tracker = None
@@ -205,13 +207,17 @@ class LocalRun:
         if code in {EXIT_SIGNAL + number for number in ending_signals()}:
             self.show("the syncer was stopped by a signal, which pauses the run")
             return self._pause(code)
-        if code == EXIT_WRONG and syncer.backoff.quick >= SYNCER_TRIES:  # the syncer's last line says what to change
-            self._pause(EXIT_WRONG)
-            raise RunError(syncer.last_error())
+        self._end_if_refusing(syncer)
         if self.has_model() and "--standby" not in syncer.command:
             syncer.command = [*syncer.command, "--standby"]  # a standby elsewhere may be faster than the restart
         self._restart(syncer, lasting=True)
         return None
+
+    def _end_if_refusing(self, child: Child) -> None:
+        """Pause the run and raise RunError if the syncer or a shard keeps refusing to start. Its last line says why."""
+        if not child.running and child.code == EXIT_WRONG and child.backoff.quick >= SYNCER_TRIES:
+            self._pause(EXIT_WRONG)
+            raise RunError(child.last_error())
 
     def _restart(self, child: Child, *, lasting: bool = False, has_worked: bool = True) -> bool:
         """Restart a command that died, after a growing delay. Returns False if it is given up."""

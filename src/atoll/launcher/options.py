@@ -33,8 +33,8 @@ class RunOptions(Method):
     )
     keep_contributions: bool = advanced("Keep every merged contribution, for `make audit`.", False)
     memory: str | None = advanced(
-        "Memory limit for contributions in the syncer, such as 8GiB. Uploads beyond it wait. Default: a quarter of "
-        "the free memory."
+        "Memory limit for contributions in the syncer, such as 8GiB. Uploads beyond it wait, except those for the "
+        "next merge. Default: a quarter of the free memory."
     )
     shards: int | None = advanced(
         "Number of processes that store and merge the model. Use several if one machine or link is too slow. `atoll "

@@ -15,8 +15,8 @@ from atoll.common.limits import COUNT_MAX
 from atoll.errors import ConfigError, RunError
 from atoll.launcher.process_registry import read_listening
 from atoll.protocol.channel import parse_address
-from atoll.storage.run_directory import TAPE_FOLDER
-from atoll.storage.tape import past_of
+from atoll.storage.directory.run_directory import TAPE_FOLDER
+from atoll.storage.tape.files import past_of
 from atoll.syncer.options import DEFAULT_PORT
 from atoll.syncer.serving.credentials import ANYWHERE
 

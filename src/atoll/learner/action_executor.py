@@ -66,7 +66,6 @@ class ActionExecutor:
 
     def __init__(self, begin: Callable[[ModelAction], PendingCopy], timers: Timers, *, async_copies: bool) -> None:
         self.async_copies = async_copies
-        self.updates = 0
         """Number of updates that have reached the model."""
         self._begin = begin
         self._timers = timers
@@ -82,7 +81,6 @@ class ActionExecutor:
                 self._copies.append((copy, UpdateApplied(action.fragment)))
             else:
                 copy.finish()
-                self.updates += isinstance(action, ApplyUpdate)
 
     @property
     def pending(self) -> int:
@@ -101,7 +99,6 @@ class ActionExecutor:
             copy, event = self._copies.popleft()
             with self._timers.timed("apply"):
                 copy.finish()
-            self.updates += isinstance(event, UpdateApplied)
             events.append(event)
         return events
 

@@ -124,7 +124,7 @@ class BaseLearner:
         with rank.interrupt:
             rank.timers.begin()
             try:
-                end = rank.step(*self._values.end_step(skipped=skipped, updates=rank.executor.updates), skipped)
+                end = rank.step(*self._values.end_step(skipped=skipped), skipped)
             except BaseException as error:
                 self._fail(error)
                 raise

@@ -38,7 +38,7 @@ from atoll.protocol.config import NO_LENGTH, Length, RunConfig
 from atoll.protocol.messages import Report, SeedProgress, SessionId, Timings, UpdateReady
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.validation import one_line
-from atoll.storage.step_log import SessionLogs
+from atoll.storage.logs.step_log import SessionLogs
 from atoll.tensors.bits import CHAIN_MAX
 
 _log = logging.getLogger("atoll")

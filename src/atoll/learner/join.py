@@ -45,8 +45,8 @@ from atoll.protocol.shared_memory import plan_of
 from atoll.protocol.sites import name_at
 from atoll.protocol.ticket import OVER, Access, access_to, is_over, is_path, is_ticket, site_of, source_of
 from atoll.protocol.wire_limits import check_specs_fit
-from atoll.storage.run_directory import check_version
-from atoll.storage.step_log import SessionLogs, check_folder
+from atoll.storage.directory.run_directory import check_version
+from atoll.storage.logs.step_log import SessionLogs, check_folder
 from atoll.tensors import kernels
 from atoll.tensors.layout import PARAMETER, TensorSpec, check_tensors, fingerprint
 

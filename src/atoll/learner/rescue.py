@@ -22,7 +22,7 @@ from atoll.learner.model_fragments import copy_of
 from atoll.learner.process.connection import Connection
 from atoll.protocol.config import Length
 from atoll.protocol.messages import SessionId
-from atoll.storage.model_writer import writing_model
+from atoll.storage.models.model_writer import writing_model
 from atoll.tensors.layout import Layout
 
 REST_MIN = 0.01

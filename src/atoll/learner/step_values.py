@@ -19,7 +19,6 @@ from typing import Any, NamedTuple
 from atoll.common.limits import METRIC_PATTERN, METRIC_RULE
 from atoll.errors import ConfigError
 from atoll.learner.backend import DeviceScalar
-from atoll.learner.loss_jumps import LossJumps
 from atoll.protocol.messages import METRICS_MAX, Report
 
 _log = logging.getLogger("atoll")
@@ -40,7 +39,6 @@ class PendingStep(NamedTuple):
 
     batches: list[Batch]
     estimated_tokens: int
-    follows_update: bool
 
 
 class StepValues:
@@ -49,11 +47,10 @@ class StepValues:
     def __init__(self, scalar: Callable[[Any], Any]) -> None:
         self._scalar = scalar
         self._metrics = StepMetrics(scalar)
-        self._jumps = LossJumps()
         self._batches: list[Batch] = []
         self._pending: deque[PendingStep] = deque()
         self._loss: float | None = None
-        self._batch_tokens = self._unreported_tokens = self._updates = 0
+        self._batch_tokens = self._unreported_tokens = 0
 
     def add_batch(self, tokens: Any, loss: Any, metrics: Any = None, *, first: bool = True) -> None:
         """Record a batch. Raises ConfigError for an invalid value; for metrics only in the `first` step."""
@@ -64,14 +61,13 @@ class StepValues:
         self._metrics.add(metrics, first=first)
         self._batches.append(batch)
 
-    def end_step(self, *, skipped: bool = False, updates: int = 0) -> tuple[int, float | None]:
-        """Return the tokens and the mean loss to report for the recorded batches. updates: number applied so far."""
+    def end_step(self, *, skipped: bool = False) -> tuple[int, float | None]:
+        """Return the tokens and the mean loss to report for the recorded batches."""
         batches, self._batches = self._batches, []
         estimate = sum(tokens if isinstance(tokens, int) else self._batch_tokens for tokens, _ in batches)
         if skipped or not estimate:
             return 0, None
-        self._pending.append(PendingStep(batches, estimate, updates != self._updates))
-        self._updates = updates
+        self._pending.append(PendingStep(batches, estimate))
         has_loss = any(batch.loss is not None for batch in batches)
         self._receive(wait=(has_loss and self._loss is None) or len(self._pending) > PENDING_STEPS_MAX)
         tokens = max(1, estimate + self._unreported_tokens)
@@ -80,7 +76,7 @@ class StepValues:
 
     def add_to(self, report: Report) -> Report:
         """Return the report with the newest metrics."""
-        return replace(report, metrics=self._metrics.pop(), loss_jump=self._jumps.ratio)
+        return replace(report, metrics=self._metrics.pop())
 
     def _receive(self, *, wait: bool) -> None:
         """Process the steps whose values have arrived."""
@@ -90,7 +86,6 @@ class StepValues:
             batches = [(self._count(tokens), loss) for tokens, loss in step.batches]
             self._unreported_tokens += sum(tokens for tokens, _ in batches) - step.estimated_tokens
             losses = [(tokens, float(_get(loss))) for tokens, loss in batches if tokens and loss is not None]
-            self._jumps.stepped(mean_loss(losses), follows_update=step.follows_update)
             arrived += losses
         if arrived:
             self._loss = mean_loss(arrived)

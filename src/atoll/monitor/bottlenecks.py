@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from atoll.common.units import format_quantity
 from atoll.monitor.counters import SessionView
-from atoll.monitor.history import Part, SlotRow
+from atoll.monitor.history import Contributor, SlotRow
 from atoll.monitor.recent import Window, window
 from atoll.monitor.run_view import RunView
 from atoll.protocol.config import RunConfig
@@ -40,7 +40,7 @@ def bottlenecks(view: RunView) -> list[Bottleneck]:
     """Return the learners that were left out of many recent merges while they trained, sorted by name."""
     length = max(SLOTS_LEAST, ROUNDS * view.fragments)
     recent, found = window(view, length), []
-    merged: defaultdict[str, list[tuple[SlotRow, Part]]] = defaultdict(list)
+    merged: defaultdict[str, list[tuple[SlotRow, Contributor]]] = defaultdict(list)
     for row in recent.rows:
         for part in row.merged:
             merged[part.name].append((row, part))
@@ -66,7 +66,7 @@ def _training_since_ns(view: RunView, name: str, session: SessionView) -> int | 
     return spans[-1].start_ns if (stayed or session.state == "ready") and spans and spans[-1].state == "ready" else None
 
 
-def _cause(view: RunView, name: str, session: SessionView, parts: list[Part], recent: Window) -> tuple[str, str]:
+def _cause(view: RunView, name: str, session: SessionView, parts: list[Contributor], recent: Window) -> tuple[str, str]:
     """Return the cause, and the evidence with a remedy if there is one."""
     assert view.config is not None
     slot_ns = recent.slot_ns or 0.0

@@ -13,7 +13,7 @@ from atoll.monitor.status import left_s
 from atoll.monitor.summary import weighted
 from atoll.protocol.notice_rules import LOST_SHARE_MIN
 from atoll.protocol.reasons import GOOD_ENDS, ReasonCode
-from atoll.storage.records import (
+from atoll.storage.tape.records import (
     MemberLine,
     NoticeLine,
     PhaseLine,

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from itertools import zip_longest
 
 from atoll.protocol.reasons import Reason, ReasonCode
-from atoll.storage.records import SessionEndLine
+from atoll.storage.tape.records import SessionEndLine
 
 TRAIN_LOSS_SHARE = 0.1
 POINTS_MAX = 800
@@ -17,7 +17,7 @@ PACE_SHARE = 0.3
 
 
 @dataclass(slots=True)
-class Share:
+class Participation:
     """Mean of contributors / ready over slots."""
 
     total: float = 0.0

@@ -18,9 +18,9 @@ from atoll.monitor.page_data import page_data
 from atoll.monitor.reader import Follower, not_begun
 from atoll.monitor.run_view import RunView
 from atoll.monitor.web import Answer, Route
-from atoll.storage.evaluations import read_evals
-from atoll.storage.run_directory import TAPE_FOLDER
-from atoll.storage.tape import printable
+from atoll.storage.directory.run_directory import TAPE_FOLDER
+from atoll.storage.logs.evaluations import read_evals
+from atoll.storage.tape.files import printable
 
 READING_S = 0.15
 """The tape of a long run is read in parts of this length. Until the end, the page shows figures of some slots."""

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from atoll.monitor.counters import LossCurve
 from atoll.protocol.reasons import NO_REASON, Reason, ReasonCode
-from atoll.storage.records import (
+from atoll.storage.tape.records import (
     ClosedLine,
     MemberLine,
     MergedContribution,
@@ -29,7 +29,7 @@ GONE = ("ended", YIELDED)
 PRESENT = ("joining", "ready", "excluded", "idle")
 
 
-class Part(NamedTuple):
+class Contributor(NamedTuple):
     """One learner's contribution to a merge."""
 
     name: str
@@ -60,7 +60,7 @@ class SlotRow:
     held_ns: int = 0
     """Time for which a contribution waited for free memory in the syncer."""
     settled_ns: int = 0
-    merged: tuple[Part, ...] = ()
+    merged: tuple[Contributor, ...] = ()
     progress: float = 0.0
     received_bytes: int = 0
     sent_bytes: int = 0
@@ -197,5 +197,5 @@ class History:
         return found
 
 
-def _part(merge: MergedContribution) -> Part:
-    return Part(merge.id.session.name, merge.c_tokens, merge.upload_ns)
+def _part(merge: MergedContribution) -> Contributor:
+    return Contributor(merge.id.session.name, merge.c_tokens, merge.upload_ns)

@@ -15,7 +15,7 @@ from atoll.common.units import count, duration
 from atoll.monitor.console_lines import ConsoleLines
 from atoll.monitor.run_view import RunView
 from atoll.monitor.status import LearnerStatus, ShardStatus, Status, recent_waits, status
-from atoll.storage.records import Record
+from atoll.storage.tape.records import Record
 
 REDRAW_S = 0.25
 NARROW = 120

@@ -17,7 +17,7 @@ from atoll.monitor.status import LearnerStatus, Status, status
 from atoll.monitor.summary import fragment_ledgers, weighted_tokens
 from atoll.protocol.config import AUTO_RATE
 from atoll.protocol.reasons import GOOD_ENDS, ReasonCode
-from atoll.storage.evaluations import EvalLine
+from atoll.storage.logs.evaluations import EvalLine
 
 BINS_MAX = 160
 """Parts into which the time of a run is divided."""

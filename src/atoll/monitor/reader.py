@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterator
 from atoll.common.bucket import Location
 from atoll.errors import RunError
 from atoll.monitor.run_view import RunView
-from atoll.storage.evaluations import read_evals
-from atoll.storage.records import Record
-from atoll.storage.run_directory import TAPE_FOLDER, check_version, read_settings
-from atoll.storage.tape import TapeReader, is_closed, is_written, newest_file
-from atoll.storage.tape_skim import skim_tape
+from atoll.storage.directory.run_directory import TAPE_FOLDER, check_version, read_settings
+from atoll.storage.logs.evaluations import read_evals
+from atoll.storage.tape.files import TapeReader, is_closed, is_written, newest_file
+from atoll.storage.tape.records import Record
+from atoll.storage.tape.skim import skim_tape
 
 CHECKED_EVERY = 256
 """Records between two looks at the clock."""

@@ -38,8 +38,8 @@ from atoll.protocol.config import PAYLOADS
 from atoll.protocol.messages import PROTOCOL_VERSION
 from atoll.protocol.ticket import access_to
 from atoll.protocol.validation import WireError
-from atoll.storage.merged_model import MergedModel
-from atoll.storage.tensor_file import write_at
+from atoll.storage.checkpoints.merged_model import MergedModel
+from atoll.storage.models.tensor_file import write_at
 from atoll.tensors.hashing import payload_identity
 from atoll.tensors.layout import Layout, make_layout
 from atoll.tensors.ranges import Grid, Part

@@ -10,13 +10,13 @@ from collections import Counter, defaultdict
 from typing import NamedTuple, get_args
 
 from atoll.common.units import format_quantity
-from atoll.monitor.counters import IntervalUnion, RecentLoss, SessionView, Settled, Share
+from atoll.monitor.counters import IntervalUnion, Participation, RecentLoss, SessionView, Settled
 from atoll.monitor.history import History
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import LOCAL_STATE, WASTED, SessionId, Version
 from atoll.protocol.reasons import ReasonCode
-from atoll.storage.evaluations import EvalLine
-from atoll.storage.records import (
+from atoll.storage.logs.evaluations import EvalLine
+from atoll.storage.tape.records import (
     NO_FLEET,
     SEEDING,
     AgreementLine,
@@ -132,9 +132,9 @@ class RunView:
         self.steps = 0
         self.reached = 0
         """T: newest slot that reached its quorum."""
-        self.participation = Share()
-        self.by_fragment: dict[int, Share] = {}
-        self.by_learner: defaultdict[str, Share] = defaultdict(Share)
+        self.participation = Participation()
+        self.by_fragment: dict[int, Participation] = {}
+        self.by_learner: defaultdict[str, Participation] = defaultdict(Participation)
         self.settled_slots = 0
         self.last_settled: Settled | None = None
         self.notices = 0
@@ -462,7 +462,7 @@ class RunView:
         share = min(1.0, len(names) / closed.ready) if closed.ready else None
         if share is not None:
             self.participation.add(share)
-            self.by_fragment.setdefault(line.fragment, Share()).add(share)
+            self.by_fragment.setdefault(line.fragment, Participation()).add(share)
         for name in ready.union(names):
             self.by_learner[name].add(name in names)
         self.settled_slots += 1

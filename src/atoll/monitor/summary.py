@@ -13,7 +13,7 @@ from typing import Any
 from atoll.monitor.counters import SessionView
 from atoll.monitor.run_view import RunView
 from atoll.protocol.messages import Version
-from atoll.storage.records import Record
+from atoll.storage.tape.records import Record
 
 SUMMARY_SCHEMA = 1
 SECOND_NS = 1e9

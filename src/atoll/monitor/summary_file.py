@@ -9,7 +9,7 @@ from typing import Any
 from atoll.common.atomic_files import END_WAIT_S, retry_write, write_atomic
 from atoll.common.bucket import Location
 from atoll.errors import RunError
-from atoll.storage.run_directory import SUMMARY_FILE
+from atoll.storage.directory.run_directory import SUMMARY_FILE
 
 
 def write_summary(run_dir: Location, summary: Mapping[str, Any], show: Callable[[str], object]) -> Location:

@@ -1,6 +1,6 @@
 """How many bits, and how long an interval, a link allows (R36).
 
-Learners, the syncer, `atoll doctor` and `atoll plan` all use these functions. Fewer bits come first, because they cost
+Learners, the syncer and `atoll doctor` all use these functions. Fewer bits come first, because they cost
 far less loss than a longer interval (docs/reference/quality.md).
 """
 
@@ -46,7 +46,7 @@ class LinkFit(NamedTuple):
     @classmethod
     def of_size(cls, parameters: float, fragments: int, bits: int) -> LinkFit:
         """Return the sizes for a model of which only the number of parameters is known. bits: as in RunConfig."""
-        config = RunConfig(run_id="plan", steps=1, fragments=1, interval=1, bits=bits)
+        config = RunConfig(run_id="sizes", steps=1, fragments=1, interval=1, bits=bits)
         layout = make_layout([TensorSpec("all", (max(1, int(parameters)),), "float32")], 1)
         return cls.of(config, layout)._replace(fragments=fragments)
 

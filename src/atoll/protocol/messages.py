@@ -212,14 +212,10 @@ class Report:
     timings: Timings = Timings()
     sent_ns: int = 0
     """The agent's monotonic clock at sending. The syncer returns it in Pace, which measures the delay."""
-    batches: Annotated[tuple[Count, ...], Meta(max_length=64)] = ()
-    """Checksums of the session's first batches; empty while unknown. Equal ones show that learners read alike."""
     frozen: Annotated[tuple[float, ...], Meta(max_length=64)] = ()
     """Which frozen parameters the model uses, then pairs of a signature and its tolerance. Empty: none."""
     metrics: Metrics = ()
     """Newest values of the script's own metrics since the previous report, by name."""
-    loss_jump: float = 0.0
-    """Factor by which recent updates raised the learner's loss; 0 if they did not."""
     link: LinkSpeed = NO_LINK
     passes: float = 0.0
     """Batches that this session has read, in passes over the data (R37)."""

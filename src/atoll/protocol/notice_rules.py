@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from statistics import median_low
 
 from atoll.protocol.reasons import ReasonCode
 
@@ -11,10 +10,6 @@ LOST_SHARE_MIN = 0.01
 """Share of a session's work whose loss is worth a notice: the end of any run leaves a little."""
 FROZEN_DISTANCE = 0.1
 """The same weights in fp16 and in bf16 differ by less than 0.03, other ones by about 1."""
-IDLE_SHARE = 0.01
-"""Share of the others' change of the model below which a learner's work is as good as none."""
-LOSS_JUMP_MIN = 1.1
-"""Factor by which updates must raise a learner's loss to suggest private data."""
 
 
 def is_power_of_two(count: int) -> bool:
@@ -32,15 +27,6 @@ def other_weights(one: Sequence[float], other: Sequence[float]) -> bool:
     return one[:1] == other[:1] and any(abs(a - b) > FROZEN_DISTANCE + u + v for a, u, b, v in pairs)
 
 
-def same_order(one: Sequence[int], other: Sequence[int]) -> bool:
-    """Whether two learners read the same batches in the same order, given checksums of their first batches.
-
-    Most must be equal, since a first batch may be special. Data that never changes says nothing about the order.
-    """
-    equal = {a for a, b in zip(one, other, strict=False) if a == b}
-    return len(equal) > len(one) // 2
-
-
 def fault_text(name: str, fault: str, agreement: float, expected: float | None, length: float, excluded: bool) -> str:
     """Describe a learner's persistent fault (R42), with its likely causes and what the syncer does about it."""
     if fault == "length":
@@ -54,8 +40,3 @@ def fault_text(name: str, fault: str, agreement: float, expected: float | None, 
         f"learner {name} disagrees with the other sites ({figures}), and its work "
         f"{action if excluded else 'may harm the model'}; {ReasonCode.DISAGREES.remedy}"
     )
-
-
-def is_idle(norm: float, others: Sequence[float]) -> bool:
-    """Whether a contribution hardly changes the model, given the norms of the others in its merge."""
-    return norm <= IDLE_SHARE * (median_low(others) if others else 0.0)

@@ -32,13 +32,13 @@ from atoll.protocol import channel as wire_channel
 from atoll.protocol.messages import Refuse, SessionId, ShardsAt, Welcome
 from atoll.protocol.reasons import ReasonCode
 from atoll.protocol.validation import one_line
-from atoll.storage import operator_requests, terms
-from atoll.storage.checkpoints import CheckpointReader
-from atoll.storage.records import Checkpoint, NoticeLine, PhaseLine, Record, SessionEndLine
-from atoll.storage.reopening import reopening_lines
-from atoll.storage.run_directory import gone_text, is_gone
-from atoll.storage.site_tickets import SiteTicket
-from atoll.storage.tape import Tape
+from atoll.storage.checkpoints.reader import CheckpointReader
+from atoll.storage.checkpoints.reopening import reopening_lines
+from atoll.storage.directory import operator_requests, terms
+from atoll.storage.directory.run_directory import gone_text, is_gone
+from atoll.storage.directory.site_tickets import SiteTicket
+from atoll.storage.tape.files import Tape
+from atoll.storage.tape.records import Checkpoint, NoticeLine, PhaseLine, Record, SessionEndLine
 from atoll.syncer.machine.events import (
     ClockJumped,
     CloseStream,
@@ -62,8 +62,8 @@ from atoll.syncer.machine.events import (
     SyncerEvent,
     Write,
 )
+from atoll.syncer.machine.slots.tuning import in_force
 from atoll.syncer.machine.syncer import Syncer
-from atoll.syncer.machine.tuning import in_force
 from atoll.syncer.memory_budget import memory_for_contributions
 from atoll.syncer.open_files import DescriptorReserve, raise_limit, reason_of
 from atoll.syncer.options import Listening, SyncerOptions

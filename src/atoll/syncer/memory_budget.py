@@ -3,15 +3,25 @@
 from __future__ import annotations
 
 import os
+from math import ceil
 from pathlib import Path
 
-from atoll.common.bucket import Location, local_folder
-from atoll.common.memory_limits import CHECKPOINTS_BYTES, MODEL_BYTES, SYNCER_BYTES, free_memory, gib
-from atoll.errors import ConfigError, RunError
-from atoll.protocol.config import RunConfig
-from atoll.syncer.machine.admission import memory_bytes_min
-from atoll.tensors.layout import Layout
+import psutil
 
+from atoll.common.bucket import Location, local_folder
+from atoll.common.memory_limits import free_memory, gib
+from atoll.errors import ConfigError, RunError
+from atoll.protocol.config import SHARDS_MAX, RunConfig
+from atoll.syncer.machine.learners.admission import memory_bytes_min
+from atoll.tensors.layout import Layout
+from atoll.tensors.shard_parts import layout_of, parts_of
+
+SYNCER_BYTES = 13
+"""Memory of a syncer per value: parameters and momentum in fp32, the update in bf16, and working space."""
+CHECKPOINTS_BYTES = 20
+"""Bytes per value on disk for one checkpoint and the next. Further ones make room when the disk is full."""
+MODEL_BYTES = 4
+"""Bytes per value of the final model."""
 SHARE = 4
 """Contributions may use one part in this many of the free memory."""
 
@@ -35,15 +45,25 @@ def memory_for_contributions(memory_bytes: int | None, config: RunConfig, layout
     return memory_bytes
 
 
-def scratch_notice(layout: Layout, folder: Path) -> str:
-    """Return a notice if the values of a shard do not fit into memory, and go to unnamed files in `folder`."""
-    needed_bytes, memory = SYNCER_BYTES * sum(fragment.size for fragment in layout.fragments), free_memory()
-    if memory is None or memory.free_bytes >= needed_bytes:
-        return ""
-    return (
-        f"the model needs {gib(needed_bytes)} of memory, and {memory.where} has {gib(memory.free_bytes)} left, so its "
-        f"values go to scratch files in {folder}, which every round rewrites; add memory, or use --shards"
-    )
+def check_memory(config: RunConfig, layout: Layout, *, shard: int | None = None) -> None:
+    """Raise RunError if this process cannot hold its values and the contributions to one slot.
+
+    shard: the number of this shard process, or None for the syncer, which holds no values if it has several shards.
+    """
+    if (memory := free_memory()) is None or (shard is None and config.shards > 1):
+        return
+    own = layout if shard is None else layout_of(layout, parts_of(layout, config.shards)[shard])
+    values = sum(fragment.size for fragment in own.fragments)
+    needed_bytes = SYNCER_BYTES * values + memory_bytes_min(config.learners, own.payload_sizes(config.payload))
+    # A standby or a shard that has served the run before may not have released the old values yet.
+    available_bytes = memory.free_bytes + psutil.Process().memory_info().rss
+    if available_bytes < needed_bytes:
+        shards = min(SHARDS_MAX, ceil(config.shards * needed_bytes / available_bytes))
+        raise RunError(
+            f"{'the syncer' if shard is None else f'shard {shard}'} needs {gib(needed_bytes)} of memory, but "
+            f"{memory.where} leaves only {gib(available_bytes)}; give it more, or start a new run with `atoll syncer "
+            f"--shards {shards}` and run `atoll shard` on {shards} machines like this one"
+        )
 
 
 def check_disk(run: Location, layout: Layout) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 from atoll.common.bucket import Location
 from atoll.common.thread_pool import THREADS_MAX
 from atoll.protocol.config import LEARNERS_MAX, Length, RunConfig, between
-from atoll.storage.records import Record
+from atoll.storage.tape.records import Record
 from atoll.syncer.serving.credentials import Credentials
 
 DEFAULT_PORT = 7700

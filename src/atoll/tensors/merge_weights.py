@@ -1,4 +1,4 @@
-"""Normalizes the weights of a merge. syncer/machine/weighting.py chooses them."""
+"""Normalizes the weights of a merge. syncer/machine/weights/weighting.py chooses them."""
 
 from __future__ import annotations
 

@@ -27,9 +27,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, cast
 
 from atoll.protocol.messages import Announce, ContributionId, SessionId
-from atoll.simulator.agent import SimAgent
-from atoll.simulator.environment import Unchecked
-from atoll.storage.records import Checkpoint, Record, RecoveredLine, ReopenedLine, SlotLine
+from atoll.storage.tape.records import Checkpoint, Record, RecoveredLine, ReopenedLine, SlotLine
 from atoll.syncer.machine.events import (
     Accept,
     CommitDone,
@@ -41,6 +39,8 @@ from atoll.syncer.machine.events import (
     StopRequested,
     SyncerEvent,
 )
+from simulator.agent import SimAgent
+from simulator.environment import Unchecked
 from tests.simulation.checkers.budget import Budget
 from tests.simulation.checkers.exclusion import Exclusion
 from tests.simulation.checkers.memory import Room
@@ -58,8 +58,8 @@ from tests.simulation.checkers.values import Values
 from tests.simulation.checkers.waits import Waits
 
 if TYPE_CHECKING:
-    from atoll.simulator.learner import SimLearner
-    from atoll.simulator.shard import Published
+    from simulator.learner import SimLearner
+    from simulator.shard import Published
     from tests.simulation.world import World
 
 

@@ -8,11 +8,19 @@ from typing import TYPE_CHECKING
 
 from atoll.protocol.config import Length
 from atoll.protocol.messages import SessionId
-from atoll.storage.records import FleetLine, QuorumLine, Record, RecoveredLine, SessionEndLine, SettingsLine, SlotLine
-from atoll.syncer.machine.tuning import in_force
+from atoll.storage.tape.records import (
+    FleetLine,
+    QuorumLine,
+    Record,
+    RecoveredLine,
+    SessionEndLine,
+    SettingsLine,
+    SlotLine,
+)
+from atoll.syncer.machine.slots.tuning import in_force
 
 if TYPE_CHECKING:
-    from atoll.simulator.learner import SimLearner
+    from simulator.learner import SimLearner
     from tests.simulation.world import World
 
 

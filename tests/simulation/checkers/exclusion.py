@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from atoll.protocol.reasons import ReasonCode
-from atoll.storage.records import FleetLine, OutcomeLine, Record, ReportLine
+from atoll.storage.tape.records import FleetLine, OutcomeLine, Record, ReportLine
 from atoll.syncer.machine.events import Merge
 
 if TYPE_CHECKING:

@@ -24,11 +24,10 @@ class Room:
         self._inside[action.id] = action
         if memory_bytes is None:
             return
-        inside = [each.announce.size_bytes for each in self._inside.values() if not each.aside]
-        assert sum(inside) <= memory_bytes, f"{len(inside)} contributions are in memory, which has {memory_bytes} bytes"
-        if action.aside:
-            others = [each.announce.slot for each in self._inside.values()]
-            assert action.announce.slot == min(others), "only the lowest slot may go beyond the memory"
+        inside = [each.announce for each in self._inside.values()]
+        if sum(each.size_bytes for each in inside) > memory_bytes:
+            slots = {each.slot for each in inside}
+            assert len(slots) == 1, f"slots {slots} exceed the memory of {memory_bytes} bytes, which only one slot may"
 
     def restart(self) -> None:
         """Nothing is in memory."""

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 from atoll.protocol.messages import SessionId
 from atoll.protocol.reasons import ReasonCode
-from atoll.simulator.specs import TAIL_FACTOR, LearnerSpec
-from atoll.storage.records import ClosedLine, MemberLine, OutcomeLine, SessionEndLine, SlotLine
+from atoll.storage.tape.records import ClosedLine, MemberLine, OutcomeLine, SessionEndLine, SlotLine
+from simulator.specs import TAIL_FACTOR, LearnerSpec
 
 if TYPE_CHECKING:
     from tests.simulation.world import World

@@ -8,10 +8,10 @@ from atoll.learner.machine.events import End, LearnerEvent
 from atoll.protocol.agent_messages import MessageReceived, StreamLost
 from atoll.protocol.messages import SessionId, Welcome
 from atoll.protocol.reasons import ReasonCode
-from atoll.storage.records import MemberLine, Record
+from atoll.storage.tape.records import MemberLine, Record
 
 if TYPE_CHECKING:
-    from atoll.simulator.learner import SimLearner
+    from simulator.learner import SimLearner
     from tests.simulation.world import World
 
 

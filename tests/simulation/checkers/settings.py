@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 from atoll.protocol.config import AUTO_RATE
 from atoll.protocol.messages import SessionId
-from atoll.storage.records import ClosedLine, MemberLine, Record, ResumedLine, SettingsLine, SlotLine
+from atoll.storage.tape.records import ClosedLine, MemberLine, Record, ResumedLine, SettingsLine, SlotLine
 from atoll.syncer.machine.events import Merge, OuterRates, SettingsRequested
-from atoll.syncer.machine.tuning import TUNABLE
+from atoll.syncer.machine.slots.tuning import TUNABLE
 
 if TYPE_CHECKING:
     from tests.simulation.world import World

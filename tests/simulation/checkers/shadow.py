@@ -25,7 +25,7 @@ from atoll.protocol.messages import (
     Welcome,
 )
 from atoll.protocol.reasons import ReasonCode
-from atoll.storage.records import (
+from atoll.storage.tape.records import (
     ClockJumpLine,
     ClosedLine,
     FleetLine,

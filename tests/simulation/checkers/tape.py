@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from atoll.protocol.messages import ContributionId, SessionId, Version
 from atoll.protocol.reasons import ReasonCode
-from atoll.storage.records import (
+from atoll.storage.tape.records import (
     CheckpointLine,
     GrantLine,
     MemberLine,
@@ -25,7 +25,7 @@ from atoll.storage.records import (
 from atoll.syncer.machine.events import Merge
 
 if TYPE_CHECKING:
-    from atoll.simulator.shard import Published
+    from simulator.shard import Published
     from tests.simulation.world import World
 
 NORMS_KEPT = 64

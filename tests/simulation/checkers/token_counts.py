@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from atoll.syncer.machine.holders import WINDOW
+from atoll.syncer.machine.recovery.holders import WINDOW
 
 if TYPE_CHECKING:
-    from atoll.simulator.learner import SimLearner
+    from simulator.learner import SimLearner
     from tests.simulation.world import World
 
 CHECK_ALL_EVERY = 64

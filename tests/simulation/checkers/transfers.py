@@ -10,7 +10,7 @@ from atoll.protocol.agent_messages import AgentHistory, UpdateArrived
 from atoll.protocol.messages import Admitted, AnchorQuery, Announce, UpdateReady, Version
 
 if TYPE_CHECKING:
-    from atoll.simulator.agent import SimAgent
+    from simulator.agent import SimAgent
     from tests.simulation.world import World
 
 LEFT_MAX = 2

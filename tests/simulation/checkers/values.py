@@ -7,8 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from atoll.protocol.messages import ContributionId, SessionId, Version
 from atoll.protocol.reasons import ReasonCode
-from atoll.simulator.fake_models import FakeModel
-from atoll.storage.records import (
+from atoll.storage.tape.records import (
     MemberLine,
     Record,
     RecoveredLine,
@@ -16,10 +15,11 @@ from atoll.storage.records import (
     SeedLine,
     SlotLine,
 )
+from simulator.fake_models import FakeModel
 
 if TYPE_CHECKING:
-    from atoll.simulator.learner import SimLearner
-    from atoll.simulator.shard import Published
+    from simulator.learner import SimLearner
+    from simulator.shard import Published
     from tests.simulation.world import World
 
 

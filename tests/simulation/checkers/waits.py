@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from atoll.protocol.messages import Announce, SessionId
-from atoll.simulator.agent import SimAgent
+from simulator.agent import SimAgent
 
 if TYPE_CHECKING:
-    from atoll.simulator.learner import SimLearner
+    from simulator.learner import SimLearner
     from tests.simulation.checkers.tape import Tape
     from tests.simulation.world import World
 

@@ -17,7 +17,7 @@ from atoll.protocol.messages import DATA_WEIGHT_MAX, DATA_WEIGHT_MIN, RowsGrante
 FIRST_ROWS_S = 20.0
 """Longest wait of the first batch for its rows."""
 NEXT_LEASE_S = 1.0
-"""Longest wait for a lease of shards, which is late only if the last one was over within a step or two."""
+"""Longest wait for a lease of files, which is late only if the last one was over within a step or two."""
 WAKE_S = 0.25
 
 
@@ -61,7 +61,7 @@ class Leases:
         self.loader_passes: float | None = None
         """Batches from `batches` since the last step, in passes over the loader; None without a loader."""
         self.surplus = False
-        """Whether the learner reads shards from beyond the run's last epoch."""
+        """Whether the learner reads files from beyond the run's last epoch."""
         self.steps = 0
         """Number of calls of `stepped`."""
         self._taken_rows = 0

@@ -19,7 +19,7 @@ from atoll.learner.join import JoinArguments, check_framework, join_run
 from atoll.learner.notes import note_local_state
 from atoll.learner.options import DEFAULTS, JoinOptions
 from atoll.protocol.config import length_of
-from atoll.storage.weight_files import open_weights
+from atoll.storage.models.weight_files import open_weights
 from atoll.tensors.layout import Fragment
 
 Params = TypeVar("Params")

@@ -32,7 +32,7 @@ from atoll.learner.machine.final_round import FinalRoundState
 from atoll.learner.machine.fragment_state import LearnerFragment
 from atoll.learner.machine.incoming import IncomingUpdates
 from atoll.learner.machine.ledger import LearnerLedger
-from atoll.learner.machine.link import Link
+from atoll.learner.machine.link import LinkEstimate
 from atoll.learner.machine.offline import OfflineProgress
 from atoll.learner.machine.outgoing import OutgoingContributions
 from atoll.learner.machine.shutdown import Shutdown
@@ -128,7 +128,7 @@ class LearnerMachine:
             LearnerFragment({bits: wire_bytes(fragment, config.payload, bits) for bits in BITS}, ledger)
             for fragment, ledger in zip(layout.fragments, self.ledger.fragments, strict=True)
         ]
-        self._link = Link(LinkFit.of(config, layout))
+        self._link = LinkEstimate(LinkFit.of(config, layout))
         self._out = OutgoingContributions(
             config, self.fragments, self.ledger, self._link, self._actions.append, async_copies=async_copies
         )

@@ -43,7 +43,7 @@ class Direction:
             self.bytes_per_s = median_low(self._samples)
 
 
-class Link:
+class LinkEstimate:
     """The link of one session."""
 
     def __init__(self, fit: LinkFit) -> None:

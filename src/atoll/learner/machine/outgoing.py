@@ -14,7 +14,7 @@ from atoll.learner.machine.capture import CapturePlanner
 from atoll.learner.machine.events import Capture, Divert, LearnerAction, SendMessage
 from atoll.learner.machine.fragment_state import LearnerFragment, Unsettled
 from atoll.learner.machine.ledger import LearnerLedger
-from atoll.learner.machine.link import Link
+from atoll.learner.machine.link import LinkEstimate
 from atoll.protocol.agent_messages import UploadDone
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Announce
@@ -30,7 +30,7 @@ class OutgoingContributions:
         config: RunConfig,
         fragments: list[LearnerFragment],
         ledger: LearnerLedger,
-        link: Link,
+        link: LinkEstimate,
         act: Callable[[LearnerAction], None],
         *,
         async_copies: bool,

@@ -121,7 +121,7 @@ class Learner(BaseLearner):
         further loop gets one batch, so that averages over an epoch exist, and `step` undoes its update.
 
         The learners of a run share the rows of a `DataLoader`: each row is read once per epoch, by one of them. All
-        must have the same data set. They divide the shards of a WebDataset or a Hugging Face stream in the same way.
+        must have the same data set. They divide the files of a WebDataset or a Hugging Face stream in the same way.
         Each learner reads loaders with a custom sampler in its own order.
 
         Args:

@@ -17,10 +17,10 @@ from torch.utils.data.distributed import DistributedSampler
 
 from atoll.learner.api import SEED_MAX
 from atoll.learner.data.sampler import DataReader, Sampler
-from atoll.learner.data.shard_leases import ShardStream, units_of
+from atoll.learner.data.stream_leases import LeasedStream, units_of
 from atoll.learner.data.streams import Stream, batch_count, no_batches
 from atoll.learner.pytorch.data_fingerprint import data_fingerprint
-from atoll.learner.pytorch.shards import chain_of, reorder_web, shards_of, web_shuffles
+from atoll.learner.pytorch.stream_files import chain_of, files_of, reorder_web, web_shuffles
 
 Batch = TypeVar("Batch")
 ORDERS = (RandomSampler, SequentialSampler, DistributedSampler)
@@ -46,7 +46,7 @@ class DataOrder:
         self._sharing = self._by_epoch = False
         self._loops: WeakValueDictionary[int, Generator[Any, None, None]] = WeakValueDictionary()
         """The newest loop over each loader, by the loader's id."""
-        self._streams: deque[Stream | ShardStream] = deque(maxlen=STREAMS_MAX)
+        self._streams: deque[Stream | LeasedStream] = deque(maxlen=STREAMS_MAX)
         self._uncounted = 0
         """Batches of a stream whose length is not known yet."""
         self.batch_count = self.batches_per_pass = 0
@@ -88,7 +88,7 @@ class DataOrder:
         try:
             for batch in source if stream is None else stream.batches:
                 if counts:
-                    batches = 0 if isinstance(stream, ShardStream) else ranks if restore else 1
+                    batches = 0 if isinstance(stream, LeasedStream) else ranks if restore else 1
                     self._count(length if stream is None else stream.length, batches)
                 yield batch
         finally:
@@ -102,7 +102,7 @@ class DataOrder:
         self._reader.add_passes(self._uncounted / length if length else 0.0)
         self._uncounted = 0 if length else self._uncounted
 
-    def _stream(self, loader: Any, *, may_share: bool) -> Stream | ShardStream:
+    def _stream(self, loader: Any, *, may_share: bool) -> Stream | LeasedStream:
         """Return the stream of an earlier epoch, or begin one."""
         for stream in self._streams:
             if _identity(stream.loader) == _identity(loader):
@@ -113,11 +113,11 @@ class DataOrder:
             stream.length = stream.length or self.batches_per_pass
         return stream
 
-    def _new_stream(self, loader: Any, reader: Any) -> Stream | ShardStream:
+    def _new_stream(self, loader: Any, reader: Any) -> Stream | LeasedStream:
         """Create a stream for this loader. `reader` is None if it is not shared."""
-        shards = reader and shards_of(loader, getattr(reader, "rank", 0), reader.ranks)
-        if shards and reader.rows.dataset_rows in (0, units_of(shards.count)):
-            return ShardStream(loader, shards, batch_count(loader), self._next_seed(), reader, self._epochs)
+        files = reader and files_of(loader, getattr(reader, "rank", 0), reader.ranks)
+        if files and reader.rows.dataset_rows in (0, units_of(files.count)):
+            return LeasedStream(loader, files, batch_count(loader), self._next_seed(), reader, self._epochs)
         if web_shuffles(dataset := chain_of(loader)[-1]):
             reorder_web(dataset, self._next_seed())
             reader = None  # skipping in a random order divides nothing

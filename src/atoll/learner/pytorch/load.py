@@ -18,7 +18,7 @@ from atoll.errors import DOWNLOAD_FIRST, ConfigError, LayoutError, RunError, che
 from atoll.learner.pytorch.held_blocks import HeldBlocks
 from atoll.learner.pytorch.names import ModelTensors
 from atoll.learner.pytorch.parallelism import KEEP_NAMES, GlobalNames, module_of
-from atoll.storage.weight_files import WeightFiles, open_weights
+from atoll.storage.models.weight_files import WeightFiles, open_weights
 
 _log = logging.getLogger("atoll")
 

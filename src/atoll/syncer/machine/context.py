@@ -6,9 +6,9 @@ from itertools import count
 
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import RowsRead, SessionId, SyncerMessage
-from atoll.storage.committed import Committed
-from atoll.storage.data_ledger import DataLedger
-from atoll.storage.records import NO_FLEET, DataReadLine, NoticeLine, Record, TrafficLine
+from atoll.storage.tape.committed import Committed
+from atoll.storage.tape.data_ledger import DataLedger
+from atoll.storage.tape.records import NO_FLEET, DataReadLine, NoticeLine, Record, TrafficLine
 from atoll.syncer.machine.events import Commit, Notice, Send, SyncerAction, Write
 from atoll.tensors.layout import Layout
 

@@ -12,7 +12,7 @@ from atoll.common.state_machine import SetTimer, Wake
 from atoll.protocol.config import SHARDS_MAX
 from atoll.protocol.messages import Announce, ContributionId, SessionId, SyncerMessage, Version
 from atoll.protocol.messages import Hello as HelloMessage
-from atoll.storage.records import Checkpoint, CommittedFragment, Record, RunState
+from atoll.storage.tape.records import Checkpoint, CommittedFragment, Record, RunState
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.sketches import SKETCH_BYTES
 
@@ -398,8 +398,6 @@ class Accept:
 
     id: ContributionId
     announce: Announce
-    aside: bool = False
-    """Whether its bytes go to a file, because memory is full (R27)."""
     admission: int = 0
     """Number of times its bytes were requested again, after it was held or a shard lost them."""
 

@@ -28,8 +28,8 @@ from atoll.protocol.messages import (
 )
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.sites import site_of_name
-from atoll.storage.committed import Committed
-from atoll.storage.records import (
+from atoll.storage.tape.committed import Committed
+from atoll.storage.tape.records import (
     CheckpointLine,
     ClockJumpLine,
     GrantLine,
@@ -42,11 +42,7 @@ from atoll.storage.records import (
     SeedLine,
     SlotLine,
 )
-from atoll.syncer.machine.admission import Admission
-from atoll.syncer.machine.checkpoints import Checkpoints
 from atoll.syncer.machine.context import Context
-from atoll.syncer.machine.data import SharedData
-from atoll.syncer.machine.early_end import EarlyEnd
 from atoll.syncer.machine.events import (
     BulkProgress,
     ClockJumped,
@@ -73,19 +69,26 @@ from atoll.syncer.machine.events import (
     SyncerEvent,
     ValuesArrived,
 )
-from atoll.syncer.machine.finish import Finish
-from atoll.syncer.machine.fleet import Fleet
-from atoll.syncer.machine.fragments import CommittedFragments
-from atoll.syncer.machine.handshake import Handshake
-from atoll.syncer.machine.incoming import IncomingContributions
-from atoll.syncer.machine.members import Member, Roster
-from atoll.syncer.machine.notices import show_notes, warn_of_another_base, warn_of_loss_jumps, warn_of_same_data
-from atoll.syncer.machine.outcomes import Outcomes, outcome_of
-from atoll.syncer.machine.recovery import Recovery
-from atoll.syncer.machine.screening import Screening
-from atoll.syncer.machine.seeding import Seeding
-from atoll.syncer.machine.shards import Join, Shards, only
-from atoll.syncer.machine.slots import SlotEngine
+from atoll.syncer.machine.intake.handshake import Handshake
+from atoll.syncer.machine.intake.incoming import IncomingContributions
+from atoll.syncer.machine.learners.admission import Admission
+from atoll.syncer.machine.learners.data import SharedData
+from atoll.syncer.machine.learners.fleet import Fleet
+from atoll.syncer.machine.learners.members import Member, Roster
+from atoll.syncer.machine.learners.notices import (
+    show_notes,
+    warn_of_another_base,
+)
+from atoll.syncer.machine.learners.outcomes import Outcomes, outcome_of
+from atoll.syncer.machine.lifecycle.checkpoints import Checkpoints
+from atoll.syncer.machine.lifecycle.early_end import EarlyEnd
+from atoll.syncer.machine.lifecycle.finish import Finish
+from atoll.syncer.machine.lifecycle.seeding import Seeding
+from atoll.syncer.machine.model.fragments import CommittedFragments
+from atoll.syncer.machine.model.shards import Join, Shards, only
+from atoll.syncer.machine.recovery.restore import Recovery
+from atoll.syncer.machine.slots.engine import SlotEngine
+from atoll.syncer.machine.weights.screening import Screening
 from atoll.tensors.layout import Layout
 
 UPLOADERS_PER_NAME = 2
@@ -491,10 +494,8 @@ class Syncer:
         self._ctx.write_rows(member.session, message.counters.rows)
         if message.metrics:
             self._ctx.write(MetricsLine(self._ctx.now_ns, member.session, dict(message.metrics)))
-        member.batches, member.frozen = message.batches, message.frozen
+        member.frozen = message.frozen
         show_notes(self._ctx, member, message.notes, self._shown_notes)
-        warn_of_loss_jumps(self._ctx, self.roster, member, message.loss_jump)
-        warn_of_same_data(self._ctx, self.roster, member)
         warn_of_another_base(self._ctx, self.roster, member)
 
     def _write_report(self, member: Member) -> None:

@@ -19,10 +19,8 @@ from atoll.errors import CANNOT_START, AtollError, ConfigError, RunError
 from atoll.protocol.config import Length, RunConfig, downloads_max_of
 from atoll.protocol.messages import Hello, Refuse, protocol_fault
 from atoll.protocol.wire_limits import check_layout_fits
-from atoll.storage.filesystem_check import look_at
-from atoll.storage.initial_model import check_fits, check_model_file, unused_names, with_constants_of
-from atoll.storage.records import RunLine
-from atoll.storage.run_directory import (
+from atoll.storage.directory.filesystem_check import look_at
+from atoll.storage.directory.run_directory import (
     CHECKPOINTS_FOLDER,
     TAPE_FOLDER,
     RunDir,
@@ -31,9 +29,11 @@ from atoll.storage.run_directory import (
     read_layout,
     read_settings,
 )
-from atoll.storage.tape import Past, is_closed, outage_ns, past_of
-from atoll.storage.terms import Term, release
-from atoll.syncer.memory_budget import check_disk, memory_for_contributions
+from atoll.storage.directory.terms import Term, release
+from atoll.storage.models.initial_model import check_fits, check_model_file, unused_names, with_constants_of
+from atoll.storage.tape.files import Past, is_closed, outage_ns, past_of
+from atoll.storage.tape.records import RunLine
+from atoll.syncer.memory_budget import check_disk, check_memory, memory_for_contributions
 from atoll.syncer.options import SyncerOptions
 from atoll.tensors.flatten import matrix_shape
 from atoll.tensors.layout import Layout, balance_warning, check_tensors, fragments_of, make_layout
@@ -91,6 +91,9 @@ class Bootstrap:
             raise ConfigError(f"run_id={self.run_id[:80]!r} must be {NAME_RULE}")
         if options.init is not None:
             check_model_file(options.init)
+        if self.resumed is not None:  # before the term is taken, so that a syncer that cannot serve deposes nobody
+            check_memory(self.resumed.config, self.resumed.layout)
+            memory_for_contributions(options.memory_bytes, self.resumed.config, self.resumed.layout)
 
     @property
     def shards(self) -> int:
@@ -147,6 +150,7 @@ class Bootstrap:
             if self._options.init is not None:
                 layout = with_constants_of(self._options.init, layout)
                 check_fits(self._options.init, layout)
+            check_memory(config, layout)
             check_disk(self._options.run_dir, layout)
             memory_for_contributions(self._options.memory_bytes, config, layout)
             self.rundir.write_settings(config.to_dict())

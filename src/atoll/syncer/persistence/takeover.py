@@ -15,9 +15,9 @@ from atoll.common.atomic_files import QUIET_S, is_claimed
 from atoll.common.bucket import BucketPath, Location, poll_s
 from atoll.common.limits import COUNT_MAX
 from atoll.errors import FencedError, RunError
-from atoll.storage.run_directory import TAPE_FOLDER
-from atoll.storage.tape import is_written, lock_of, past_of
-from atoll.storage.terms import TERMS_FOLDER, Term, newest_term, take_term
+from atoll.storage.directory.run_directory import TAPE_FOLDER
+from atoll.storage.directory.terms import TERMS_FOLDER, Term, newest_term, take_term
+from atoll.storage.tape.files import is_written, lock_of, past_of
 from atoll.syncer.persistence.log_once import LogOnce
 
 BEAT_S = 2.0

@@ -12,8 +12,8 @@ from collections import deque
 from collections.abc import Callable
 
 from atoll.errors import RunError
-from atoll.storage.records import Record
-from atoll.storage.tape import Tape
+from atoll.storage.tape.files import Tape
+from atoll.storage.tape.records import Record
 from atoll.syncer.open_files import reason_of
 from atoll.syncer.shard.merge_thread import MergeThread
 

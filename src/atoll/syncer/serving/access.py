@@ -18,7 +18,7 @@ from atoll.protocol import channel as wire_channel
 from atoll.protocol.messages import SessionId
 from atoll.protocol.sites import OWNER, name_at, site_of_token
 from atoll.protocol.validation import WireError
-from atoll.storage.site_tickets import EXPIRED, REVOKED, VALID, SiteTicket, digest_of
+from atoll.storage.directory.site_tickets import EXPIRED, REVOKED, VALID, SiteTicket, digest_of
 
 OBSERVERS_CALLS = ("Observe", "Fetch", "Measure")
 LIMITED_CALLS = (*OBSERVERS_CALLS, "Watch")

@@ -19,7 +19,7 @@ from atoll.common.bucket import Location, local_folder
 from atoll.protocol.channel import addresses_in, format_address, is_loopback, load_token, parse_address, parse_url
 from atoll.protocol.ticket import TICKET_FILE, Ticket, ticket_in
 from atoll.protocol.tls import NAME, Tls, load_tls
-from atoll.storage.run_directory import KEY_FILE
+from atoll.storage.directory.run_directory import KEY_FILE
 
 TOKEN_BYTES = 18
 VALID_DAYS = 3650

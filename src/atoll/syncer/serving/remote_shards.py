@@ -22,10 +22,10 @@ from atoll.protocol import channel as wire_channel
 from atoll.protocol import codec
 from atoll.protocol.messages import SessionId
 from atoll.protocol.validation import WireError
-from atoll.storage.run_directory import RunDir
-from atoll.storage.site_tickets import SiteTicket
+from atoll.storage.directory.run_directory import RunDir
+from atoll.storage.directory.site_tickets import SiteTicket
 from atoll.syncer.machine.events import BulkProgress, FromShard, RunOver, ShardAction, ShardBack, ShardLost, SyncerEvent
-from atoll.syncer.machine.shards import Join, only
+from atoll.syncer.machine.model.shards import Join, only
 from atoll.syncer.persistence.bootstrap import Opened
 from atoll.syncer.serving.outbox import Outbox
 from atoll.syncer.shard.bulk_service import Published

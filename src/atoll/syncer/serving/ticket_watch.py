@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 
 from atoll.common.bucket import Location
-from atoll.storage.site_tickets import VALID, SiteTicket, read_site_ticket, read_site_tickets
+from atoll.storage.directory.site_tickets import VALID, SiteTicket, read_site_ticket, read_site_tickets
 from atoll.syncer.open_files import DescriptorReserve
 from atoll.syncer.serving.access import invalid_text
 

@@ -11,11 +11,9 @@ import asyncio
 import contextlib
 import math
 import mmap
-import tempfile
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
@@ -25,8 +23,6 @@ from atoll.common.thread_pool import ThreadPool
 from atoll.protocol.messages import Announce, ContributionId
 from atoll.protocol.quantized import decode
 from atoll.protocol.validation import WireError
-from atoll.storage.mapped_file import mapped
-from atoll.storage.tensor_file import reserve
 from atoll.tensors import kernels
 from atoll.tensors.hashing import DIGEST_BYTES, digest, identity
 from atoll.tensors.ranges import Grid, Range
@@ -50,20 +46,16 @@ def values_of(payload: np.ndarray, grid: Grid, index: int, kind: str) -> np.ndar
     return np.require(part.view(np.uint16 if narrow else np.float32), requirements="A")
 
 
-def allocate(size_bytes: int, folder: Path | None) -> np.ndarray:
-    """Allocate a buffer in memory, or in an unnamed file in `folder`. Raises OSError if the disk is full."""
-    if folder is None and size_bytes < OWN_PAGES_BYTES:
+def allocate(size_bytes: int) -> np.ndarray:
+    """Return an uninitialized buffer, uint8 [size_bytes]. Raises OSError if the system refuses the memory."""
+    if size_bytes < OWN_PAGES_BYTES:
         return np.empty(size_bytes, dtype=np.uint8)
-    if folder is None:
-        pages = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
-        if hasattr(mmap, "MADV_HUGEPAGE"):
-            # Small pages work too, although their first use takes five times as long.
-            with contextlib.suppress(OSError):
-                pages.madvise(mmap.MADV_HUGEPAGE)
-        return np.frombuffer(pages, dtype=np.uint8)
-    with tempfile.TemporaryFile(dir=folder) as file:
-        reserve(file.fileno(), size_bytes)
-        return mapped(file.fileno(), size_bytes, write=True)
+    pages = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    if hasattr(mmap, "MADV_HUGEPAGE"):
+        # Small pages work too, although their first use takes five times as long.
+        with contextlib.suppress(OSError):
+            pages.madvise(mmap.MADV_HUGEPAGE)
+    return np.frombuffer(pages, dtype=np.uint8)
 
 
 async def _finish(job: asyncio.Future[None]) -> None:
@@ -131,8 +123,6 @@ class Arrival:
     grid: Grid
     kind: str
     """Payload format: bf16 | fp32."""
-    folder: Path | None = None
-    """Folder for an unnamed file that holds the bytes, because memory is full (R27)."""
     admission: int = 0
     """Copied from its Accept, or the turn of its ExpectValues."""
     payload: np.ndarray | None = None
@@ -190,7 +180,7 @@ class Arrival:
 
     def _memory(self) -> np.ndarray:
         if self.payload is None:
-            self.payload = allocate(self.size_bytes, self.folder)
+            self.payload = allocate(self.size_bytes)
         return self.payload
 
     def _mark_received(self, start: int, stop: int, pool: ThreadPool) -> None:
@@ -206,7 +196,7 @@ class Arrival:
 
     def _decode(self, code: np.ndarray) -> tuple[np.ndarray, tuple[InspectedRange, ...]]:
         """Return the payload with its digests and norms, which are empty if the code is invalid."""
-        payload = allocate(self.grid.cuts[-1], self.folder)
+        payload = allocate(self.grid.cuts[-1])
         try:
             decode(code.data, None, self.grid, payload.data)
         except WireError:

@@ -14,9 +14,10 @@ from pathlib import Path
 from atoll.common.bucket import Location
 from atoll.errors import DamagedError
 from atoll.protocol.validation import one_line
-from atoll.storage.checkpoint_files import Tensors, file_of, prune, read_tensors, remove_files, write_tensors
+from atoll.storage.checkpoints.files import Tensors, file_of, prune, read_tensors, remove_files, write_tensors
 from atoll.syncer.machine.events import CheckpointFiles, Load, Loaded, Prune, Save, Saved, SaveFailed
 from atoll.syncer.open_files import reason_of
+from atoll.syncer.shard.arrivals import allocate
 from atoll.syncer.shard.merge_thread import MergeThread
 from atoll.syncer.shard.merger import Merger
 from atoll.syncer.shard.versions import State
@@ -136,7 +137,7 @@ class Checkpointer:
             file_of(self._run, checkpoint.name, fragment, self._shard),
             self._merger.grids[fragment].ranges[-1].stop,
         )
-        tensors = read_tensors(path, checkpoint.hashes[self._shard][fragment], size, self._merger.allocate)
+        tensors = read_tensors(path, checkpoint.hashes[self._shard][fragment], size, allocate)
         tensors = tensors if momentum is None else tensors._replace(momentum=momentum)
         if (state := self._merger.restore(fragment, tensors, exact=checkpoint.exact[fragment])) is None:
             raise DamagedError(f"{path} has values that are not finite")

@@ -15,13 +15,12 @@ from typing import assert_never
 
 import numpy as np
 
-from atoll.common.bucket import local_folder
 from atoll.common.thread_pool import ThreadPool
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import ContributionId
-from atoll.storage.checkpoint_files import Tensors
-from atoll.storage.kept_contributions import Share, keep_base, keep_contribution, keep_delta
-from atoll.storage.run_directory import RunDir
+from atoll.storage.checkpoints.files import Tensors
+from atoll.storage.directory.run_directory import RunDir
+from atoll.storage.logs.kept_contributions import KeptPart, keep_base, keep_contribution, keep_delta
 from atoll.syncer.machine.events import (
     Accept,
     ContributionArrived,
@@ -40,7 +39,6 @@ from atoll.syncer.machine.events import (
     SyncerEvent,
     ValuesArrived,
 )
-from atoll.syncer.memory_budget import scratch_notice
 from atoll.syncer.open_files import DescriptorReserve
 from atoll.syncer.persistence.log_once import LogOnce
 from atoll.syncer.shard.arrivals import Arrival, InspectedRange, norm, sketch_of, tensor_norms
@@ -86,11 +84,8 @@ class Shard:
     ) -> None:
         self._config, self._layout, self._rundir, self._service = config, layout, rundir, service
         self._init, self._dispatch, self._keeps, self._part = init, dispatch, keep, part
-        self._log_once, self._folder = LogOnce(notice), local_folder(rundir.path)
-        if short := scratch_notice(layout, self._folder):
-            notice(short)
-        self._scratch = self._folder if short else None
-        self._merger = Merger(config, layout, pool, digest_text if part is None else bytes.hex, self._scratch)
+        self._log_once = LogOnce(notice)
+        self._merger = Merger(config, layout, pool, digest_text if part is None else bytes.hex)
         self._threads = self._merging, self._keeping, saving = [MergeThread(reserve, fail) for _ in range(3)]
         self._checkpointer = Checkpointer(rundir.path, part or 0, self._merger, saving, dispatch)
         self._states: dict[int, State] = {}
@@ -134,12 +129,11 @@ class Shard:
         return bool(self._merger.grids[fragment].ranges)
 
     def _accept(self, action: Accept) -> None:
-        folder = self._folder if action.aside else None
         grid, kind = self._merger.grids[action.id.fragment], self._config.payload
         if not self._stores(action.id.fragment):
             self._dispatch(ContributionArrived(action.id, "", True, True, 0.0, action.admission))
             return
-        self._service.accept(Arrival(action.id, action.announce, grid, kind, folder, admission=action.admission))
+        self._service.accept(Arrival(action.id, action.announce, grid, kind, admission=action.admission))
 
     def _failed(self, what: str, result: object, retry: Callable[[], None]) -> bool:
         """Return whether a job has failed with an OSError. If so, it is reported once, and repeated later."""
@@ -163,7 +157,7 @@ class Shard:
                 ContributionId(action.session, fragment, 0),
                 self._merger.format_of(fragment, exact=action.exact),
             )
-            self._service.accept(Arrival(key, None, grid, kind, self._scratch, admission=action.turn))
+            self._service.accept(Arrival(key, None, grid, kind, admission=action.turn))
 
     def _drop_values(self, fragment: int) -> State | None:
         """End a request for values; return the version that is waiting for its commit, if any."""
@@ -177,7 +171,7 @@ class Shard:
         fragment, loaded = action.fragment, self._loaded.get(action.fragment)
 
         def work() -> State | None:
-            theta = self._merger.stored(self._init(fragment)) if payload is None and self._init is not None else None
+            theta = self._init(fragment) if payload is None and self._init is not None else None
             state = self._merger.restore(fragment, Tensors(theta, None, payload), exact=action.exact)
             if state is not None and loaded is not None:
                 self._merger.estimate_momentum(fragment, state, loaded, action.momentum)
@@ -185,7 +179,7 @@ class Shard:
 
         def done(made: State | OSError | None) -> None:
             wanted = self._wanted.get(fragment) is action
-            if not wanted or self._failed("values cannot be stored", made, lambda: self._restore(action, payload)):
+            if not wanted or self._failed("values cannot be loaded", made, lambda: self._restore(action, payload)):
                 return
             if isinstance(made, State):
                 self._made[fragment] = made
@@ -245,7 +239,7 @@ class Shard:
         delta = np.empty(self._layout.fragments[action.fragment].parameters.size, np.float32) if keeps_delta else None
 
         def merged(result: tuple[MergeDone, State | None] | OSError) -> None:
-            if self._failed("a merge cannot be stored", result, lambda: self._merge(action)):
+            if self._failed("a merge gets no memory", result, lambda: self._merge(action)):
                 return
             assert not isinstance(result, OSError)
             done, made = result
@@ -261,7 +255,7 @@ class Shard:
     def _keep(self, action: Merge, base: State, arrivals: Sequence[Arrival], delta: np.ndarray | None) -> None:
         """Keep the inputs of a merge for an audit."""
         folder, fragment = self._rundir.contributions, self._layout.fragments[action.fragment]
-        share = None if self._part is None else Share(self._part, values_of(fragment))
+        share = None if self._part is None else KeptPart(self._part, values_of(fragment))
         if not base.merged:
             keep_base(folder, action.slot, base.theta, base.momentum, share)
         if delta is not None:

@@ -14,8 +14,8 @@ from threadpoolctl import threadpool_limits
 
 from atoll.common.thread_pool import ThreadPool, default_threads
 from atoll.protocol.messages import SessionId
-from atoll.storage.initial_model import load_fragment
-from atoll.storage.run_directory import RunDir
+from atoll.storage.directory.run_directory import RunDir
+from atoll.storage.models.initial_model import load_fragment
 from atoll.syncer.machine.events import BulkProgress, ShardAction, SyncerEvent
 from atoll.syncer.open_files import DescriptorReserve
 from atoll.syncer.persistence.bootstrap import Opened

@@ -12,7 +12,6 @@ import threading
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from operator import mul
-from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
@@ -20,7 +19,7 @@ import numpy as np
 from atoll.common.thread_pool import ThreadPool
 from atoll.protocol.config import RunConfig
 from atoll.protocol.quantized import encode_range
-from atoll.storage.checkpoint_files import Tensors
+from atoll.storage.checkpoints.files import Tensors
 from atoll.syncer.machine.events import Estimate, Merge, MergeDone, OuterRates
 from atoll.syncer.shard.arrivals import allocate, norm, values_of
 from atoll.syncer.shard.versions import State, Update
@@ -77,19 +76,13 @@ class _Scratch(threading.local):
 class Merger:
     """Computes the versions of one run. Methods may run in any thread.
 
-    hash_text: turns the digests of an update's ranges into its hash for the state machine. folder: holds the values in
-    unnamed files if memory is short; methods then raise OSError if that disk is full.
+    hash_text: turns the digests of an update's ranges into its hash for the state machine.
     """
 
     def __init__(
-        self,
-        config: RunConfig,
-        layout: Layout,
-        pool: ThreadPool,
-        hash_text: Callable[[bytes], str] = digest_text,
-        folder: Path | None = None,
+        self, config: RunConfig, layout: Layout, pool: ThreadPool, hash_text: Callable[[bytes], str] = digest_text
     ) -> None:
-        self._config, self._layout, self._pool, self._folder = config, layout, pool, folder
+        self._config, self._layout, self._pool = config, layout, pool
         self.hash_text = hash_text
         self._scratch = _Scratch()
         self.grids = grids(layout.fragments, config.payload)
@@ -99,20 +92,10 @@ class Merger:
         """Return the grid and the payload format of an update."""
         return (self._exact_grids[fragment], "fp32") if exact else (self.grids[fragment], self._config.payload)
 
-    def allocate(self, size_bytes: int) -> np.ndarray:
-        """Return uint8 [size_bytes] for a part of a version."""
-        return allocate(size_bytes, self._folder)
-
     def _allocate_values(self, fragment: int) -> np.ndarray:
-        return self.allocate(4 * self._layout.fragments[fragment].size).view(np.float32)
+        return allocate(4 * self._layout.fragments[fragment].size).view(np.float32)
 
     # ------------------------------------------------------------ values from a file, a learner or a checkpoint
-
-    def stored(self, values: np.ndarray) -> np.ndarray:
-        """Return a copy of fp32 values in memory from `allocate`, which is a scratch file if the model is too large."""
-        copy = self.allocate(values.nbytes).view(np.float32)
-        copy[:] = values
-        return copy
 
     def restore(self, fragment: int, tensors: Tensors, *, exact: bool = False) -> State | None:
         """Return the version with these tensors, completed as in a checkpoint; None if its update is not finite."""
@@ -122,7 +105,7 @@ class Merger:
             theta, update = update.view(np.float32), None
         derived = "theta" if theta is None else "update" if update is None else ""
         values = self._allocate_values(fragment) if theta is None else theta
-        payload = self.allocate(grid.cuts[-1]) if update is None else update
+        payload = allocate(grid.cuts[-1]) if update is None else update
         zeros = self._allocate_values(fragment) if momentum is None else momentum
 
         def complete(index: int) -> _Row:
@@ -161,7 +144,7 @@ class Merger:
         shares = normalised([each.weight for each in sent])
         mixes = self._mixes(fragment, sent, shares, action.rates)
         theta, momentum = self._allocate_values(fragment), self._allocate_values(fragment)
-        payload = theta.view(np.uint8) if action.exact else self.allocate(grid.cuts[-1])
+        payload = theta.view(np.uint8) if action.exact else allocate(grid.cuts[-1])
 
         def step(index: int) -> _Row:
             found = grid.ranges[index]

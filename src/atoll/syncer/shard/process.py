@@ -33,8 +33,9 @@ from atoll.protocol.config import SYNCER_WAIT_NS, RunConfig
 from atoll.protocol.ticket import Access
 from atoll.protocol.tls import Tls
 from atoll.protocol.validation import WireError
-from atoll.storage.shard_files import ShardFiles
+from atoll.storage.directory.shard_files import ShardFiles
 from atoll.syncer.machine.events import Publish, RunOver
+from atoll.syncer.memory_budget import check_memory
 from atoll.syncer.open_files import DescriptorReserve, raise_limit
 from atoll.syncer.persistence.bootstrap import Opened
 from atoll.syncer.serving.access import AccessControl
@@ -329,6 +330,7 @@ class _Stay:
     async def _begin(self, welcome: ShardWelcome) -> None:
         config = RunConfig.from_dict(dict(welcome.settings))
         layout = make_layout(welcome.tensors, config.fragments, welcome.extra)
+        check_memory(config, layout, shard=welcome.shard)
         rundir = self._files.lock(welcome.run_id, welcome.shard, welcome.term)
         served = self._served = ShardHost(
             welcome.run_id,

@@ -15,7 +15,7 @@ from atoll.common.limits import Name, Word
 from atoll.protocol.codec import Kinds
 from atoll.protocol.config import SHARDS_MAX
 from atoll.protocol.messages import Address, SessionId, Setting
-from atoll.storage.site_tickets import SITES_MAX, SiteTicket
+from atoll.storage.directory.site_tickets import SITES_MAX, SiteTicket
 from atoll.syncer.machine.events import BulkProgress, RunOver, ShardAction, ShardAnswer
 from atoll.tensors.layout import EXTRA_LENGTH_MAX, TENSORS_MAX, TensorSpec
 

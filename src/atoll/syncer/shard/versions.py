@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from atoll.storage.checkpoint_files import Tensors
+from atoll.storage.checkpoints.files import Tensors
 from atoll.tensors.bits import CHAIN_MAX
 from atoll.tensors.hashing import identity
 

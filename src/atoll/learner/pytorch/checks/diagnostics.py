@@ -10,7 +10,7 @@ from typing import Any, Generic, TypeVar
 
 from atoll.errors import ConfigError
 from atoll.learner.pytorch.backend import TorchBackend
-from atoll.learner.pytorch.checks.checksums import BatchChecksums, FrozenChecksums
+from atoll.learner.pytorch.checks.checksums import FrozenChecksums
 from atoll.learner.pytorch.checks.early_copies import EarlyCopies
 from atoll.learner.pytorch.checks.model_monitor import ModelMonitor
 from atoll.learner.pytorch.checks.optimizer_weights import OptimizerWeights
@@ -64,7 +64,6 @@ class Diagnostics:
         self._samples = samples = leads and backend.reads_without_waiting
         plain = samples and not backend.tensors.has_masters
         self._monitor = Guarded("changes to the model", lambda: ModelMonitor(model, layout, optimizers))
-        self._batches = Guarded("repeated data", lambda: BatchChecksums(model), enabled=samples)
         self._frozen = Guarded("different frozen weights", lambda: FrozenChecksums(model), enabled=samples)
         self._optimizer = Guarded("weights in the optimizer", lambda: OptimizerWeights(optimizers), enabled=plain)
         self._copies = Guarded("copies of the model", lambda: EarlyCopies(model))
@@ -74,8 +73,7 @@ class Diagnostics:
         self._copies(lambda check: check.joined(at_the_start=not progress))
 
     def after_batch(self) -> None:
-        self._batches(BatchChecksums.stepped)
-        self._frozen(lambda check: check.stepped(compiled=bool(self._batches(lambda batches: batches.compiled))))
+        self._frozen(FrozenChecksums.stepped)
 
     def after_optimizer_step(self, step: int) -> None:
         self._optimizer(OptimizerWeights.stepped)
@@ -91,12 +89,10 @@ class Diagnostics:
 
     def add_to(self, report: Report) -> Report:
         """Return the report with the checksums that the syncer compares between learners."""
-        batches, frozen = self._batches(lambda check: check.checksums), self._frozen(lambda check: check.checksums)
-        return replace(report, batches=batches or (), frozen=frozen or ())
+        return replace(report, frozen=self._frozen(lambda check: check.checksums) or ())
 
     def close(self) -> None:
         """Remove all hooks from the model."""
         self._monitor.close()
-        self._batches.close()
         self._frozen.close()
         self._copies.close()

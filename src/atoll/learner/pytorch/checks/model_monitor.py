@@ -28,9 +28,6 @@ SAMPLE_VALUES = 64
 UPDATES_WATCHED = 50
 UPDATES_UNDONE_MAX = 3
 NEAR = 0.5
-EVALS_SEEN = 2
-MODE_DEPENDENT = (nn.modules.batchnorm._NormBase, nn.modules.dropout._DropoutNd)
-"""Modules that behave differently in eval mode."""
 
 
 class FragmentSamples:
@@ -76,7 +73,7 @@ class ModelMonitor:
         self._before: AsyncHostCopy | None = None
         self._updated: tuple[int, AsyncHostCopy, AsyncHostCopy] | None = None
         self._stepped_on: deque[tuple[AsyncHostCopy, AsyncHostCopy, AsyncHostCopy]] = deque()
-        self._updates = self._undone = self._evals = 0
+        self._updates = self._undone = 0
 
     def stepped(self, step: int) -> None:
         """Run the checks that are due. Called at the start of `step`."""
@@ -93,7 +90,6 @@ class ModelMonitor:
     def _check_model(self) -> None:
         self._tensors.refresh()
         now = {name: tensor for name, tensor in self._tensors.items() if tensor.requires_grad and tensor.is_leaf}
-        self._check_mode()
         self._check_placements(now)
         if not self._has_masters:
             self._check_optimizers(now)
@@ -102,18 +98,6 @@ class ModelMonitor:
         warn_of_coarse_dtypes(dtypes - self._dtypes)
         self._dtypes |= dtypes
         self._check_ties({name: identity_of(tensor) for name, tensor in now.items()})
-
-    def _check_mode(self) -> None:
-        """Warn about a model that was left in eval mode. Seen twice in a row, because `step` may be called in an
-        evaluation."""
-        self._evals = 0 if self._model.training else self._evals + 1
-        if self._evals == EVALS_SEEN and any(isinstance(module, MODE_DEPENDENT) for module in self._model.modules()):
-            self._warn_once(
-                "eval",
-                "the model is in eval mode while it trains, so dropout is off and batch norms keep old statistics; "
-                "call model.train() before training and after each evaluation (from_pretrained returns a model in eval "
-                "mode)",
-            )
 
     def _check_placements(self, now: dict[str, Tensor]) -> None:
         """Raise if a parameter's sharding changed: nothing can be exchanged any more."""

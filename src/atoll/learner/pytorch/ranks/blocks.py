@@ -17,7 +17,7 @@ from atoll.learner.pytorch.regions import Region
 from atoll.tensors.layout import PARAMETER, PAYLOAD_BYTES, Fragment, Layout, RowSlice, TensorSpec
 
 
-class Part(NamedTuple):
+class BlockSlice(NamedTuple):
     """The values of one block in one fragment."""
 
     block: Block
@@ -61,12 +61,12 @@ class Share:
         return uploaded == sum(fragment.size for fragment in self.whole.fragments)
 
 
-def _parts(fragment: Fragment, by_name: dict[str, list[Block]]) -> Iterator[Part]:
+def _parts(fragment: Fragment, by_name: dict[str, list[Block]]) -> Iterator[BlockSlice]:
     for spec, start, _ in fragment.offsets():
         for block in by_name.get(spec.name, ()):
             region = block.region.within(spec.rows) if isinstance(spec, RowSlice) else block.region
             if region.size:
-                yield Part(block, spec, start, region)
+                yield BlockSlice(block, spec, start, region)
 
 
 class _Followed:

@@ -26,11 +26,11 @@ from atoll.learner.pytorch.ranks.messages import (
     EndCopies,
     Failed,
     FirstRows,
-    Link,
     LinkLostError,
     NextStep,
     Over,
     Progress,
+    RankSocket,
     ReportProgress,
     Stepped,
     frame_of,
@@ -82,7 +82,7 @@ class RankGroup:
             link.close()
 
 
-def _answer(link: Link, rank: int) -> Any:
+def _answer(link: RankSocket, rank: int) -> Any:
     try:
         [answer] = link.receive()
     except LinkLostError as error:

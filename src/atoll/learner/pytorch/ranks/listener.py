@@ -15,7 +15,7 @@ from types import TracebackType
 import msgspec
 
 from atoll.errors import JoinError
-from atoll.learner.pytorch.ranks.messages import Link, LinkLostError, RankHello
+from atoll.learner.pytorch.ranks.messages import LinkLostError, RankHello, RankSocket
 
 WAIT_S = 60.0
 FIRST_WORD_S = 5.0
@@ -57,11 +57,11 @@ class Listener:
         self.key = msgspec.structs.replace(self.key, host=own_address(), port=sock.getsockname()[1])
         return self.key
 
-    def admit(self, count: int, far: list[int]) -> tuple[list[Link], dict[int, Link]]:
+    def admit(self, count: int, far: list[int]) -> tuple[list[RankSocket], dict[int, RankSocket]]:
         """Return links to ranks 1 to `count`, and block links to the `far` ones. Raises JoinError if a rank does not
         connect."""
         wanted = [(rank, False) for rank in range(1, count + 1)] + [(rank, True) for rank in far]
-        links: dict[tuple[int, bool], Link] = {}
+        links: dict[tuple[int, bool], RankSocket] = {}
         deadline = time.monotonic() + WAIT_S
         with selectors.DefaultSelector() as selector:
             for sock in self._socks:
@@ -75,9 +75,9 @@ class Listener:
                     self._receive(key.fileobj.accept()[0], links)
         return [links[key] for key in wanted[:count]], {rank: links[rank, True] for rank in far}
 
-    def _receive(self, sock: socket.socket, links: dict[tuple[int, bool], Link]) -> None:
+    def _receive(self, sock: socket.socket, links: dict[tuple[int, bool], RankSocket]) -> None:
         """Accept one connection. Peers without the secret are rejected."""
-        link = Link(sock)
+        link = RankSocket(sock)
         sock.settimeout(FIRST_WORD_S)
         try:
             here = next(iter(link.receive(FIRST_WORD_BYTES)), None)
@@ -112,7 +112,7 @@ def own_address() -> str:
     return master if source == target[0] else source
 
 
-def connect(key: Key, rank: int, *, far: bool = False, blocks: bool = False) -> Link:
+def connect(key: Key, rank: int, *, far: bool = False, blocks: bool = False) -> RankSocket:
     """Connect this rank to the leader."""
     where = f"{key.host}:{key.port}" if far else key.path
     try:
@@ -124,6 +124,6 @@ def connect(key: Key, rank: int, *, far: bool = False, blocks: bool = False) -> 
     except OSError as error:
         hint = "open ports between the machines of this learner" if far else "ranks on one machine must share /tmp"
         raise JoinError(f"rank {rank} cannot reach rank 0 at {where} ({error.strerror or error}); {hint}") from error
-    link = Link(sock)
+    link = RankSocket(sock)
     link.send(RankHello(rank, key.secret, blocks))
     return link

@@ -178,7 +178,7 @@ _KINDS = Kinds(
     GetBlocks,
 )
 _FRAME = Shape(list[tuple[str, msgspec.Raw]])
-_links: weakref.WeakSet[Link] = weakref.WeakSet()
+_links: weakref.WeakSet[RankSocket] = weakref.WeakSet()
 
 
 class LinkLostError(AtollError):
@@ -192,7 +192,7 @@ def frame_of(messages: Sequence[Any]) -> bytes:
     return _LENGTH.pack(len(body)) + body
 
 
-class Link:
+class RankSocket:
     """One end of the socket between the leader and another rank. Calls block."""
 
     def __init__(self, sock: socket.socket) -> None:

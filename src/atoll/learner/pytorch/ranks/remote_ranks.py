@@ -18,7 +18,7 @@ from atoll.errors import RunError
 from atoll.learner.action_executor import Event, PendingCopy
 from atoll.learner.model_fragments import Buffers
 from atoll.learner.pytorch.ranks.blocks import Blocks, Share
-from atoll.learner.pytorch.ranks.messages import GetBlocks, Link, LinkLostError, PutBlocks
+from atoll.learner.pytorch.ranks.messages import GetBlocks, LinkLostError, PutBlocks, RankSocket
 
 _log = logging.getLogger("atoll")
 SERVER_THREADS = 4
@@ -51,7 +51,7 @@ class TransferEvent:
 class RemoteBlocks:
     """Transfers the blocks of a rank on another machine, one after another, while it trains."""
 
-    def __init__(self, link: Link) -> None:
+    def __init__(self, link: RankSocket) -> None:
         self._link = link
         self._worker = ThreadPoolExecutor(1, "atoll-porter")
 
@@ -84,7 +84,7 @@ class RemoteBlocks:
         self._worker.shutdown(wait=False, cancel_futures=True)
 
 
-def serve(shares: Mapping[Link, Share], payload: str, buffers: Buffers) -> None:
+def serve(shares: Mapping[RankSocket, Share], payload: str, buffers: Buffers) -> None:
     """Start the threads of rank 0 that serve each link's `RemoteBlocks`, until its rank is gone."""
     links = list(shares)
     for first in range(min(SERVER_THREADS, len(links))):
@@ -92,7 +92,7 @@ def serve(shares: Mapping[Link, Share], payload: str, buffers: Buffers) -> None:
         threading.Thread(target=_serve, args=(own, payload, buffers), name="atoll-far-ranks", daemon=True).start()
 
 
-def _serve(shares: Mapping[Link, Share], payload: str, buffers: Buffers) -> None:
+def _serve(shares: Mapping[RankSocket, Share], payload: str, buffers: Buffers) -> None:
     # Unlike epoll, poll notices that the training thread has closed a link.
     with selectors.PollSelector() as selector:
         for link, share in shares.items():
@@ -105,7 +105,7 @@ def _serve(shares: Mapping[Link, Share], payload: str, buffers: Buffers) -> None
                     selector.unregister(key.fd)
 
 
-def _answer_next(link: Link, share: Share, blocks: Blocks, payload: str) -> bool:
+def _answer_next(link: RankSocket, share: Share, blocks: Blocks, payload: str) -> bool:
     """Answer one request. Returns False once the link is closed, which ends its rank."""
     try:
         _answer(link, share, blocks, payload)
@@ -117,7 +117,7 @@ def _answer_next(link: Link, share: Share, blocks: Blocks, payload: str) -> bool
     return True
 
 
-def _answer(link: Link, share: Share, blocks: Blocks, payload: str) -> None:
+def _answer(link: RankSocket, share: Share, blocks: Blocks, payload: str) -> None:
     [asked] = link.receive()
     code = (asked.copy or payload) if isinstance(asked, PutBlocks) else asked.payload
     own = np.empty(share.own.fragments[asked.fragment].payload_bytes(code), dtype=np.uint8)

@@ -22,7 +22,7 @@ from atoll.errors import ConfigError
 from atoll.learner.join import JoinArguments, Prepared
 from atoll.learner.pytorch.parallelism import place_in, process_group_of
 from atoll.learner.pytorch.ranks.listener import Key, Listener, connect
-from atoll.learner.pytorch.ranks.messages import Link
+from atoll.learner.pytorch.ranks.messages import RankSocket
 
 INFO_BYTES = 4096
 MACHINE = "ATOLL_MACHINE"
@@ -124,9 +124,9 @@ def check_agreement(options: Sequence[dict[str, str]]) -> None:
 class Connections(NamedTuple):
     """Connections of this rank."""
 
-    links: list[Link]
+    links: list[RankSocket]
     """The leader's links to all others in order, or another rank's link to the leader."""
-    far: dict[int, Link]
+    far: dict[int, RankSocket]
     """Links for blocks that cross between machines, by the rank at their other end."""
 
 

@@ -1,0 +1,115 @@
+"""The clock, settings, faults and checkers that all simulated processes share. `World` adds the processes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from math import sqrt
+from typing import Any
+
+from atoll.protocol.agent_messages import AgentHistory
+from atoll.protocol.config import RunConfig
+from atoll.protocol.messages import Announce, ContributionId, LearnerMessage, SessionId, SyncerMessage
+from atoll.syncer.machine.events import SyncerEvent
+from atoll.tensors.bits import wire_bytes
+from atoll.tensors.layout import Layout
+from simulator.clock import Clock
+from simulator.links import Rate
+from simulator.specs import LearnerSpec, Site
+
+
+class Unchecked:
+    """Null object in place of checkers: ignores every call."""
+
+    def __init__(self, world: object = None) -> None:
+        pass
+
+    def __getattr__(self, name: str) -> Unchecked:
+        return self
+
+    def __call__(self, *args: object, **kwargs: object) -> None:
+        return None
+
+
+class Environment:
+    """The part of a world that its processes use."""
+
+    checkers: Any
+    make_body: Callable[[Any, SessionId], Any]
+    make_merger: Callable[[Any], Any]
+    linger_ns: int
+    lossy: bool
+    dataset_rows: int
+    """Length of the shared data set; 0: learners have data of their own."""
+
+    def __init__(self, seed: int, config: RunConfig, layout: Layout, sites: Sequence[Site]) -> None:
+        self.seed, self.config, self.layout = seed, config, layout
+        self.fragment_bytes = list(self.layout.payload_sizes(self.config.payload))
+        self.clock = Clock()
+        self.sessions: list[Any] = []
+        self.agents: dict[str, Any] = {}
+        """Newest process of each name."""
+        self.processes: list[Any] = []
+        self._sites = {s.name: (Rate(s.up_bytes_per_s), Rate(s.down_bytes_per_s)) for s in sites}
+        self._streams = 0
+
+    def new_stream(self) -> int:
+        self._streams += 1
+        return self._streams
+
+    def wire_bytes(self, fragment: int, bits: int) -> int:
+        """Return the size of a contribution or a difference."""
+        return wire_bytes(self.layout.fragments[fragment], self.config.payload, bits)
+
+    def site_rates(self, spec: LearnerSpec, *, up: bool) -> list[Rate]:
+        """Return the shared link of a learner's site, if it has one."""
+        return [self._sites[spec.site][0 if up else 1]] if spec.site else []
+
+    def replace_agent(self, old: Any, new: Any, past: AgentHistory) -> None:
+        """Register the new agent of an existing session."""
+        if self.agents.get(new.name) is old:
+            self.agents[new.name] = new
+        self.processes.append(new)
+        self.checkers.transfers.replace_agent(new, past)
+
+    # ------------------------------------------------------------ faults, overridden by tests
+
+    def fault_of(self, announce: Announce) -> tuple[bool, bool, float]:
+        """Return (hash ok, finite, norm) of an arriving contribution."""
+        return True, True, sqrt(announce.c_steps)
+
+    def sketch_of(self, key: ContributionId) -> bytes:
+        """Return the sketch of a contribution without tensors; empty: its direction is unknown."""
+        return b""
+
+    def as_sent(self, agent: Any, message: LearnerMessage) -> LearnerMessage:
+        """Return the message that leaves an agent."""
+        return message
+
+    def after_delivery(self, agent: Any, message: SyncerMessage) -> None:
+        """Called after an agent has handled a message of the syncer."""
+
+    def merge_is_finite(self) -> bool:
+        """Whether a merge of finite inputs is finite."""
+        return True
+
+    def download_is_whole(self) -> bool:
+        """Whether a download's bytes match their hash."""
+        return True
+
+    def calm_from(self, name: str) -> int | None:
+        """Return the time from which on nothing disturbs this learner (empty: the syncer), or None if unknown."""
+        return None
+
+    def was_disturbed(self, name: str) -> bool:
+        """Whether anything has disturbed this learner or the syncer."""
+        return True
+
+    # ------------------------------------------------------------ called by the drivers
+
+    def after_syncer(self, event: SyncerEvent) -> None:
+        """Called after the syncer has handled an event and executed its actions."""
+        self.checkers.after_syncer(event)
+
+    def after_learner(self, learner: Any) -> None:
+        """Called after a learner has passed a step boundary."""
+        self.checkers.after_learner(learner)

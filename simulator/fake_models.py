@@ -1,0 +1,146 @@
+"""Token counts in place of tensors.
+
+The displacement r = theta - A of each fragment is a number of tokens: a step adds its tokens, a capture must match the
+learner's token counts, and a rebase subtracts what was sent. The syncer's side counts the tokens in each version, and a
+learner that applies it must find what was committed. This immediately reveals weights that do not match the delta,
+work that is merged twice and parameters that were never committed.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any, Protocol
+
+from atoll.protocol.messages import Announce, SessionId
+from atoll.syncer.machine.events import ContributionArrived, Estimate, Merge
+from simulator.environment import Environment
+
+OWN_WEIGHTS = 10**15
+
+
+class SimulatedModel(Protocol):
+    """Parameters of one learner."""
+
+    def step(self, tokens: int) -> None:
+        """Perform one inner step."""
+
+    def capture(self, announce: Announce) -> Any:
+        """Return a fragment's contribution."""
+
+    def subtract(self, fragment: int, whole: Any, sent: Any) -> Any:
+        """Return the contribution that a later capture adds to an earlier one."""
+
+    def capture_seed(self) -> list[Any]:
+        """Return version 0 of every fragment."""
+
+    def copy_anchor(self, fragment: int) -> Any:
+        """Return the payload of a fragment's anchor."""
+
+    def apply(self, fragment: int, payload: Any, how: str, *, subtract_sent: bool) -> None:
+        """Apply an update. how: adopt | overwrite | rebase | damped."""
+
+    def revert(self, fragment: int) -> None:
+        """Reset a fragment to its anchor."""
+
+    def check(self, fragment: int, tokens: int, *, over: bool) -> None:
+        """Assert that theta contains the work of exactly this many tokens."""
+
+    def check_end(self) -> None:
+        """Assert that theta equals the final version."""
+
+
+class Merger(Protocol):
+    """Arithmetic of the syncer. A *state* is one version of a fragment, and never changes."""
+
+    def state_of(self, fragment: int, payload: Any, loaded: Any, how: Estimate) -> Any:
+        """Return the state with these published values, and a momentum estimated from `loaded` unless that is None."""
+
+    def measured(self, found: ContributionArrived, payload: Any) -> ContributionArrived:
+        """Return the result of a contribution's check, with what its values add to it."""
+
+    def merge(self, action: Merge, state: Any, payloads: list[Any]) -> Any:
+        """Return the state after a merge."""
+
+    def payload(self, state: Any) -> Any:
+        """Return the values that learners receive."""
+
+    def hash(self, state: Any) -> str:
+        """Return the hash of the payload."""
+
+
+class FakeModel:
+    """Represents displacements as token counts, and each anchor as the token count of its version."""
+
+    def __init__(self, world: Environment, session: SessionId) -> None:
+        fragments = world.config.fragments
+        self.displacement = [OWN_WEIGHTS] * fragments
+        """OWN_WEIGHTS stands for the learner's initial weights, which must never be sent."""
+        self.rounding = [False] * fragments
+        """Whether r contains a rounding error of the codec."""
+        self.anchors: list[int | None] = [None] * fragments
+        self._sent = [0] * fragments
+
+    def step(self, tokens: int) -> None:
+        assert None not in self.anchors, "a learner trained before it had all first parameters"
+        self.displacement = [r + tokens for r in self.displacement]
+
+    def capture(self, announce: Announce) -> int:
+        assert self.displacement[announce.fragment] == announce.c_tokens, "the weight does not match the delta"
+        self._sent[announce.fragment] = announce.c_tokens
+        self.rounding[announce.fragment] = True
+        return announce.c_tokens
+
+    def subtract(self, fragment: int, whole: Any, sent: Any) -> Any:
+        return whole - sent
+
+    def copy_anchor(self, fragment: int) -> int | None:
+        return self.anchors[fragment]
+
+    def capture_seed(self) -> list[Any]:
+        assert set(self.displacement) <= {0, OWN_WEIGHTS}, "version 0 must come from an untrained learner"
+        return [0] * len(self.displacement)
+
+    def apply(self, fragment: int, payload: Any, how: str, *, subtract_sent: bool) -> None:
+        self.anchors[fragment] = payload
+        if how in ("adopt", "overwrite"):
+            self.displacement[fragment] = 0
+            self.rounding[fragment] = False
+        elif subtract_sent:
+            self.displacement[fragment] -= self._sent[fragment]
+        assert self.displacement[fragment] >= 0, "subtracted more work than there was"
+
+    def revert(self, fragment: int) -> None:
+        self.displacement[fragment] = 0
+        self.rounding[fragment] = False
+
+    def check(self, fragment: int, tokens: int, *, over: bool) -> None:
+        if not over and self.anchors[fragment] is not None:
+            found = self.displacement[fragment]
+            assert found == tokens, f"theta holds {found} tokens of fragment {fragment}, the ledger says {tokens}"
+
+    def check_end(self) -> None:
+        assert not any(self.displacement), "theta is not the final version"
+        assert not any(self.rounding), "rounding of the codec is left in theta"
+
+
+class FakeMerger:
+    """Represents Theta of a fragment as the number of tokens merged into it."""
+
+    def __init__(self, world: Environment) -> None:
+        self._world = world
+
+    def state_of(self, fragment: int, payload: Any, loaded: Any, how: Estimate) -> int:
+        return int(payload)
+
+    def measured(self, found: ContributionArrived, payload: Any) -> ContributionArrived:
+        return replace(found, sketch=self._world.sketch_of(found.id))
+
+    def merge(self, action: Merge, state: int, payloads: list[int]) -> int:
+        assert all(each.weight > 0 and 0 < each.shrink <= 1 for each in action.inputs)
+        return state + sum(payloads)
+
+    def payload(self, state: int) -> int:
+        return state
+
+    def hash(self, state: int) -> str:
+        return str(state)

@@ -1,0 +1,341 @@
+"""Runs the real `LearnerCore` in virtual time, with a simulated model, agent and training loop."""
+
+from __future__ import annotations
+
+import random
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple, Protocol, assert_never
+
+from atoll.common.state_machine import Wake
+from atoll.learner.action_executor import DONE, ActionExecutor, PendingCopy
+from atoll.learner.core import LearnerCore, ToAgent
+from atoll.learner.machine.events import (
+    AgentRestarted,
+    ApplyUpdate,
+    Capture,
+    CaptureSeed,
+    CopyOut,
+    End,
+    LearnerEvent,
+    ModelAction,
+    Revert,
+    ShutdownRequested,
+)
+from atoll.learner.machine.learner import LearnerMachine
+from atoll.learner.step_timers import Timers
+from atoll.protocol.agent_messages import (
+    AgentHistory,
+    FromLearner,
+    StreamLost,
+)
+from atoll.protocol.messages import Announce, SessionId, Timings
+from simulator.clock import Clock
+from simulator.environment import Environment
+from simulator.fake_models import SimulatedModel
+from simulator.reader import SimReader
+from simulator.specs import MS, TAIL_FACTOR, LearnerSpec
+
+SHUTDOWN_TIMEOUT_NS = 8_000 * MS
+"""Time from SIGTERM to the kill."""
+WAKE_NS = 250 * MS
+"""Interval at which a waiting thread checks for events, as in the real driver."""
+
+
+class Agent(Protocol):
+    """The simulated agent, as its learner uses it."""
+
+    spec: LearnerSpec
+    learner: SimLearner | None
+    uploads: dict[int, Any]
+    spares: dict[int, Any]
+    copies: dict[int, Any]
+    inboxes: dict[int, Any]
+
+    def feed(self, event: ToAgent, /) -> None: ...
+    def awake(self, action: Callable[[], None], /) -> None: ...
+    def heir(self, past: AgentHistory, /) -> Agent: ...
+    def die(self) -> None: ...
+
+
+class CopyEvent(NamedTuple):
+    """The end of a copy on a simulated accelerator."""
+
+    clock: Clock
+    at_ns: int
+
+    def query(self) -> bool:
+        return self.clock.now_ns >= self.at_ns
+
+    def synchronize(self) -> None:
+        """Take no time. The core waits for an unfinished copy only when its session is replaced."""
+
+
+class SimLearner:
+    """One session of a learner, and the `Host` of its core during that session."""
+
+    def __init__(self, world: Environment, agent: Agent, session: SessionId, before: SimLearner | None = None) -> None:
+        """before: the previous session, which the syncer no longer accepts; this one takes over its core (R28)."""
+        self._world = world
+        self.agent = agent
+        self.session = session
+        self.body: SimulatedModel = world.make_body(world, session)
+        spec = agent.spec
+        self.reader: SimReader = (
+            before.reader if before else SimReader(world.dataset_rows, spec.rows, spec.batches_ahead)
+        )
+        self.reader.private, self.reader.weight = spec.private, spec.data_weight
+        executor = ActionExecutor(self._begin, Timers(), async_copies=spec.copy_ns > 0)
+        self._core: LearnerCore
+        if before is None:
+            self._core = LearnerCore(self, world.config, world.layout, session, executor, self.reader)
+        else:
+            self._core = before._core
+            self._core.host, self._core.executor = self, executor
+        self.machine = self._core.machine
+        self._heir: SimLearner | None = None
+        self.held: list[tuple[int, int]] = [(-1, -1)] * len(world.fragment_bytes)
+        self.blocked_ns: dict[str, int] = {}
+        self.hung_until_ns = 0
+        self.slow = 1.0
+        self.alive = True
+        self._chance = random.Random(f"{world.seed}/{session.name}/{session.generation}")
+        self._queue: deque[LearnerEvent] = deque()
+        self._blocked_since_ns: int | None = world.clock.now_ns
+        self._cause = "parameters"
+        self._terminated_ns: int | None = None
+        """Time at which the process is killed, after SIGTERM."""
+        self._yielding = False
+        self._diverted: set[int] = set()
+        self._busy = False
+        self._agent_died = False
+
+    @property
+    def blocked(self) -> bool:
+        """Whether the training thread is waiting (R9)."""
+        return self._blocked_since_ns is not None
+
+    @property
+    def terminated(self) -> bool:
+        """Whether it has received SIGTERM."""
+        return self._terminated_ns is not None
+
+    @property
+    def queued(self) -> Iterable[LearnerEvent]:
+        """Events to be handled at the next step boundary."""
+        return self._queue
+
+    @property
+    def cause(self) -> str:
+        """Cause of the newest wait."""
+        return self._cause
+
+    def push(self, event: LearnerEvent) -> None:
+        """Add an event from the agent. It is handled at the next step boundary, or now if the thread is waiting."""
+        if not self.alive:
+            return
+        self._queue.append(event)
+        if self.blocked and not self._busy:
+            self._drain()
+            self._continue()
+
+    def die(self) -> None:
+        self.alive = False
+
+    def terminate(self, *, yielding: bool = False) -> None:
+        """Simulate SIGTERM: the learner hands over its work at its next step boundary, or now if it is waiting."""
+        self._yielding = yielding
+        self._terminated_ns = self._world.clock.now_ns + SHUTDOWN_TIMEOUT_NS
+        if self.blocked:
+            self.agent.awake(self._shut_down)
+
+    def _shut_down(self) -> None:
+        if self._terminated_ns is not None and self.alive and not self.machine.over:
+            self._handle(ShutdownRequested(self._terminated_ns, self._yielding))
+
+    def _handle(self, event: LearnerEvent) -> None:
+        self._world.checkers.sessions.receives(self, event)
+        self._call_core(self._core.handle, event)
+
+    def _call_core(self, method: Callable[..., None], *arguments: object) -> None:
+        self._world.checkers.touched(self)
+        self._busy = True
+        method(*arguments)
+        self._busy = False
+        if self.machine.ended is not None and self.alive:
+            self._end(self.machine.ended)
+        if self._heir is not None:
+            heir, self._heir = self._heir, None
+            heir._busy = False
+            heir._drain()
+            heir._continue()
+
+    def _drain(self) -> None:
+        while self._queue and self.alive:
+            self._handle(self._queue.popleft())
+        if self._agent_died and self.alive:
+            self._agent_died = False
+            self.agent = self.agent.heir(self.machine.past())
+            self._handle(AgentRestarted())
+
+    def agent_died(self) -> None:
+        self._agent_died = True
+        self.push(StreamLost("the agent ended"))
+
+    # ------------------------------------------------------------ called by the core
+
+    def now_ns(self) -> int:
+        return self._world.clock.now_ns
+
+    def send(self, item: ToAgent) -> None:
+        self.agent.feed(item)
+
+    def divert(self, fragment: int) -> None:
+        self._diverted.add(fragment)
+
+    def timings(self) -> Timings:
+        return Timings(tuple(sorted(self.blocked_ns.items())))
+
+    def session_replaced(self, old: LearnerMachine) -> None:
+        self.alive = False
+        self._world.checkers.sessions.succeeded(self.session)
+        heir = self._heir = self.agent.learner = SimLearner(self._world, self.agent, self._core.session, self)
+        self._world.sessions.append(heir)
+        heir.hung_until_ns, heir.slow, heir._terminated_ns = self.hung_until_ns, self.slow, self._terminated_ns
+        heir._queue, heir._busy, heir._yielding = self._queue, True, self._yielding
+
+    def _begin(self, action: ModelAction) -> PendingCopy:
+        match action:
+            case Capture():
+                return self._capture(action.announce)
+            case ApplyUpdate():
+                return self._apply(action)
+            case Revert():
+                self.body.revert(action.fragment)
+            case CaptureSeed():
+                self.agent.uploads.update(enumerate(self.body.capture_seed()))
+            case CopyOut():
+                self.agent.copies[action.fragment] = self.body.copy_anchor(action.fragment)
+            case _:
+                assert_never(action)
+        return DONE
+
+    # ------------------------------------------------------------ the model
+
+    def _capture(self, announce: Announce) -> PendingCopy:
+        self._world.checkers.captured(self, announce)
+        payload = self.body.capture(announce)
+        buffers = self.agent.spares if announce.fragment in self._diverted else self.agent.uploads
+        return self._copy(lambda: buffers.update({announce.fragment: payload}))
+
+    def _copy(self, end: Callable[[], None]) -> PendingCopy:
+        """Simulate a copy, which takes time only with an accelerator."""
+        clock, copy_ns = self._world.clock, self.agent.spec.copy_ns
+        if not copy_ns:
+            return PendingCopy(None, end)
+        until_ns = clock.now_ns + int(self._chance.uniform(0.5, 1.5) * copy_ns)
+        clock.call_at(until_ns, lambda: self.agent.awake(self._check_copies))
+        return PendingCopy(CopyEvent(clock, until_ns), end)
+
+    def _check_copies(self) -> None:
+        """Finish copies if the thread is waiting, without delaying them to the next step."""
+        if self.blocked and self.alive and not self._busy:
+            self._end_copies()
+            self._continue()
+
+    def _end_copies(self) -> None:
+        if ready := self._core.executor.ready:
+            self._call_core(self._core.end_copies, ready)
+
+    def _apply(self, action: ApplyUpdate) -> PendingCopy:
+        assert tuple(action.version) > self.held[action.fragment], "updates are applied once, and versions only grow"
+        payload = self.agent.inboxes[action.inbox]
+
+        def applied() -> None:
+            self.held[action.fragment] = (action.version.term, action.version.n)
+            self.body.apply(action.fragment, payload, action.how, subtract_sent=action.subtract_sent)
+
+        return self._copy(applied)
+
+    def _end(self, action: End) -> None:
+        self._world.checkers.sessions.ends(self, action)
+        self.alive = False
+        if not action.ok:
+            self.agent.die()
+
+    # ------------------------------------------------------------ steps and waits
+
+    def _continue(self) -> None:
+        """Train the next step, or keep waiting."""
+        if not self.alive or self.machine.over:
+            return
+        now_ns = self._world.clock.now_ns
+        cause = self.machine.waiting
+        if cause is not None:
+            self._world.checkers.waits_for(self, cause)
+            if self._blocked_since_ns is None:
+                self._world.clock.call_after(WAKE_NS, self._wake)
+            elif cause != self._cause:
+                self._record_wait(self._blocked_since_ns)
+            if self._blocked_since_ns is None or cause != self._cause:
+                self._blocked_since_ns, self._cause = now_ns, cause
+            return
+        if self._blocked_since_ns is not None:
+            self._record_wait(self._blocked_since_ns)
+            self._blocked_since_ns = None
+        self._world.checkers.waits.begins(self)
+        self._world.clock.call_after(self._step_ns(), self._stepped)
+
+    def _read_batch(self) -> None:
+        self._world.checkers.received_rows(self, self.reader.next_batch())
+        request = self.reader.stepped(self._world.clock.now_ns)
+        if request is not None:
+            self.agent.feed(FromLearner(request))
+
+    def _record_wait(self, since_ns: int) -> None:
+        spent_ns = self._world.clock.now_ns - since_ns
+        self.blocked_ns[self._cause] = self.blocked_ns.get(self._cause, 0) + spent_ns
+
+    def _step_ns(self) -> float:
+        spec = self.agent.spec
+        factor = self.slow * (1 + spec.jitter * self._chance.uniform(-1, 1))
+        if spec.tail and self._chance.random() < spec.tail:
+            factor *= TAIL_FACTOR
+        return spec.step_ns * factor
+
+    def _wake(self) -> None:
+        self.agent.awake(self._check_events)
+
+    def _check_events(self) -> None:
+        if self.blocked and self.alive:
+            self._end_copies()
+            self._handle(Wake())
+            self._drain()
+            self._continue()
+            self._world.clock.call_after(WAKE_NS, self._wake)
+
+    def _stepped(self) -> None:
+        self.agent.awake(self._boundary)
+
+    def _boundary(self) -> None:
+        if not self.alive:
+            return
+        now_ns = self._world.clock.now_ns
+        if now_ns < self.hung_until_ns:
+            self._world.clock.call_at(self.hung_until_ns, self._stepped)
+            return
+        self._drain()
+        self._shut_down()
+        if not self.alive:
+            return
+        tokens = self.agent.spec.tokens
+        if self.machine.counts:
+            self._world.checkers.steps(self)
+            self.body.step(tokens)
+            self.reader.loader_passes = 1 / self.agent.spec.batches if self.agent.spec.batches else None
+            self._read_batch()
+        self._call_core(self._core.step, tokens, 1.0)
+        self._world.after_learner(self)
+        if self.machine.waiting is not None:
+            self._drain()
+        self._continue()

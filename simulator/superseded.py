@@ -1,0 +1,35 @@
+"""A syncer that has lost the run to another one, and does not know it yet (R13)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from atoll.common.state_machine import SetTimer, Wake
+from atoll.syncer.machine.events import Commit, Send, SyncerEvent, Write
+from atoll.syncer.machine.syncer import Syncer
+from simulator.clock import Clock, Timer
+
+
+class Superseded:
+    """Keeps its learners, and sends them what needs no stored line. Nothing that it writes counts."""
+
+    def __init__(self, clock: Clock, core: Syncer, streams: dict[int, Any], *, blocked: bool) -> None:
+        """blocked: its messages already wait for a line."""
+        self._clock, self._core, self.streams, self._blocked = clock, core, streams, blocked
+        self._timer = Timer(clock, lambda: self.feed(Wake()))
+
+    def feed(self, event: SyncerEvent) -> None:
+        """Handle an event."""
+        for action in () if self._blocked else self._core.handle(event, now_ns=self._clock.now_ns):
+            if isinstance(action, Commit) or (isinstance(action, Write) and action.sync):
+                self._blocked = True
+            elif isinstance(action, SetTimer):
+                self._timer.set(action.at_ns)
+            elif isinstance(action, Send) and action.stream in self.streams and not self._blocked:
+                self.streams[action.stream].receive(action.stream, action.message)
+
+    def exit(self) -> None:
+        """End the process, which has noticed the other syncer."""
+        streams, self.streams, self._blocked = self.streams, {}, True
+        for stream, peer in streams.items():
+            peer.syncer_died(stream)

@@ -1,0 +1,229 @@
+"""Reads pieces of a WebDataset or of a Hugging Face stream through a copy of the script's loader.
+
+Samples of other learners are dropped right after the file is read, before anything decodes or tokenizes them.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import re
+import zlib
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import Any
+
+import numpy as np
+from torch.utils.data import DataLoader, IterableDataset, get_worker_info
+
+from atoll.learner.data.stream_leases import Piece, share_of
+
+WEB_SPLITTERS = {"split_by_node", "single_node_only", "split_by_worker"}
+WEB_SHUFFLERS = {"_shuffle", "detshuffle"}
+WEB_READERS = {"StreamingOpen", "FileCache", "tar_file_expander", "group_by_keys", "tarfile_samples"}
+"""Stages of a WebDataset that turn URLs into samples."""
+HUB_SOURCES = {"ExamplesIterable", "ArrowExamplesIterable"}
+HUB_STAGES = re.compile(r"RebatchedArrow|SelectColumns|Mapped|Filtered|Formatted|InterleavedShards|BufferShuffled")
+"""Stages of a Hugging Face stream that work on any part of it. Others, such as `skip`, need all of it."""
+
+
+class WebSource:
+    """A WebDataset over a list of files."""
+
+    mixes = False
+
+    def __init__(self, dataset: Any, first: int, stop: int) -> None:
+        """The stages from `first` to below `stop` turn URLs into samples."""
+        self._dataset, self._stages = dataset, dataset.pipeline[first:stop]
+        self._later = [each for each in dataset.pipeline[stop:] if _name(each) != "check_empty"]
+        self._urls = sorted(dataset.pipeline[0].urls) if web_shuffles(dataset) else dataset.pipeline[0].urls
+        self.count, self.shuffles = len(self._urls), web_shuffles(dataset)
+
+    @classmethod
+    def of(cls, dataset: Any) -> WebSource | None:
+        """Return None for other data sets, for endless ones, and for pipelines that choose files or positions."""
+        names = [_name(stage) for stage in getattr(dataset, "pipeline", ())] if _is_web(dataset) else []
+        reading = [index for index, name in enumerate(names) if name in WEB_READERS]
+        if not reading or names[0] != "SimpleShardList" or dataset.repetitions != 1:
+            return None
+        known = set(names[1 : reading[-1]]) <= WEB_SPLITTERS | WEB_SHUFFLERS | WEB_READERS and "islice" not in names
+        return cls(dataset, reading[0], reading[-1] + 1) if known else None
+
+    def samples(self, pieces: list[Piece], seed: int) -> Iterator[Any]:
+        return iter(_copy(self._dataset, pipeline=[partial(self._raw, pieces), *self._later]))
+
+    def _raw(self, pieces: list[Piece]) -> Iterator[Any]:
+        for piece in pieces:
+            file = _copy(self._dataset, pipeline=[[{"url": self._urls[piece.file]}], *self._stages])
+            yield from (sample for index, sample in enumerate(file) if piece.holds(index))
+
+
+class HubSource:
+    """An `IterableDataset` of Hugging Face with a single source."""
+
+    def __init__(self, dataset: Any, stages: list[Any], source: Any) -> None:
+        self._dataset, self._stages, self._source = dataset, stages, source
+        self.count = source.num_shards
+        self.shuffles = self.mixes = any("Shuffled" in type(stage).__name__ for stage in stages)
+        self._order = list(range(self.count))
+        if self.shuffles:  # `shuffle` has reordered the files, perhaps differently on each learner
+            lists = [each for each in source.kwargs.values() if isinstance(each, list) and len(each) == self.count]
+            self._order.sort(key=lambda index: [_label(each[index]) for each in lists])
+
+    @classmethod
+    def of(cls, dataset: Any) -> HubSource | None:
+        """Return None for other data sets, and for streams that cannot be read in pieces."""
+        stages, stage = [], getattr(dataset, "_ex_iterable", None)
+        while HUB_STAGES.match(type(stage).__name__) and not getattr(stage, "with_indices", False):
+            stages.append(stage)
+            stage = getattr(stage, "ex_iterable", None)
+        return cls(dataset, stages, stage) if type(stage).__name__ in HUB_SOURCES else None
+
+    def samples(self, pieces: list[Piece], seed: int) -> Iterator[Any]:
+        # In a worker, the library reads only every n-th file. So each piece is listed n times.
+        workers = worker.num_workers if (worker := get_worker_info()) else 1
+        listed = [piece for piece in pieces for _ in range(workers)]
+        stage = type(self._source)(self._tables if self._source.iter_arrow else self._examples, {"pieces": listed})
+        for outer in reversed(self._stages):
+            stage = _copy(outer, ex_iterable=stage, _state_dict=None)
+            if hasattr(stage, "generator"):
+                stage.generator = np.random.default_rng(seed)
+        return iter(_copy(self._dataset, _ex_iterable=stage, _distributed=None, _epoch=0, _starting_state_dict=None))
+
+    def _file(self, piece: Piece) -> Any:
+        return self._source.shard_data_sources(self.count, self._order[piece.file])
+
+    def _examples(self, pieces: list[Piece]) -> Iterator[Any]:
+        for piece in pieces:
+            yield from (pair for index, pair in enumerate(self._file(piece)) if piece.holds(index))
+
+    def _tables(self, pieces: list[Piece]) -> Iterator[Any]:
+        for piece in pieces:
+            first = 0
+            for key, table in self._file(piece).iter_arrow():
+                if (mask := piece.holds(np.arange(first, first := first + len(table)))).any():
+                    yield key, table.filter(mask)
+
+
+class _Pieces(IterableDataset):  # type: ignore[misc]
+    """Some pieces of a source, divided among the ranks and their workers."""
+
+    def __init__(
+        self, read: Callable[[list[Piece]], Iterator[Any]], pieces: list[Piece], loader: Any, rest: list[Any]
+    ) -> None:
+        """rest: samples that the last pass has left over, which this pass replaces."""
+        self._read, self._pieces, self._rest = read, pieces, rest
+        self._batch_size, self._drop_last = getattr(loader, "batch_size", None), getattr(loader, "drop_last", False)
+
+    def __iter__(self) -> Iterator[Any]:
+        worker = get_worker_info()
+        pieces = share_of(self._pieces, worker.id, worker.num_workers) if worker else self._pieces
+        samples = self._read(pieces) if pieces else iter(())
+        if self._batch_size and self._drop_last and worker is None:
+            return self._in_whole_batches(samples, self._batch_size)
+        return self._filled(samples, self._batch_size) if self._batch_size else samples
+
+    def _in_whole_batches(self, samples: Iterator[Any], size: int) -> Iterator[Any]:
+        """Keep a last batch that the loader would drop for the next pass. A worker cannot, because it ends."""
+        for sample in samples:
+            self._rest.append(sample)
+            if len(self._rest) == size:
+                batch, self._rest[:] = self._rest[:], []
+                yield from batch
+
+    def _filled(self, samples: Iterator[Any], size: int) -> Iterator[Any]:
+        """Repeat samples in a last batch that the loader would drop, or whose single sample BatchNorm would refuse."""
+        first, count = [], 0
+        for count, sample in enumerate(samples, 1):
+            first += [dict(sample) if isinstance(sample, dict) else sample] * (count < size)
+            yield sample
+        yield from itertools.islice(
+            itertools.cycle(first), -count % size if self._drop_last else int(count % size == 1)
+        )
+
+
+class LoaderFiles:
+    """The `Files` of a loader."""
+
+    def __init__(self, chain: list[Any], source: WebSource | HubSource, rank: int, ranks: int) -> None:
+        """chain: the loader, and each object inside it down to the data set."""
+        self._chain, self._source, self._rank, self._ranks = chain, source, rank, ranks
+        self._loader = next((each for each in reversed(chain) if isinstance(each, DataLoader)), None)
+        self.count, self.shuffles, self.mixes = source.count, source.shuffles, source.mixes
+        self.readers = ranks * max(1, getattr(self._loader, "num_workers", 0))
+        self._rest: list[Any] = []
+
+    def read(self, pieces: list[Piece], seed: int) -> Iterable[Any]:
+        own = share_of(pieces, self._rank, self._ranks)
+        part: Any = _Pieces(partial(self._source.samples, seed=seed), own, self._loader, self._rest)
+        for outer in reversed(self._chain[:-1]):
+            name = _inner_name(outer)
+            part = _copy(outer, **{name: [part, *outer.pipeline[1:]] if name == "pipeline" else part})
+            if "persistent_workers" in vars(part):
+                vars(part).update(persistent_workers=False, _iterator=None)
+        return part  # type: ignore[no-any-return]
+
+
+def files_of(loader: Any, rank: int, ranks: int) -> LoaderFiles | None:
+    """Return the files of a loader; None if it has none that Atoll can divide."""
+    chain = chain_of(loader)
+    source, names = WebSource.of(chain[-1]) or HubSource.of(chain[-1]), {type(each).__name__ for each in chain}
+    if source is None or any(_is_web(each) and each.repetitions != 1 for each in chain):
+        return None
+    if names & {"DataLoaderDispatcher", "IterableDatasetShard"}:  # Accelerate divides the samples among the ranks
+        return LoaderFiles(chain, source, 0, 1)
+    if "DataLoaderShard" in names and ranks > 1:  # Accelerate has left this rank only some of the files
+        return None
+    return LoaderFiles(chain, source, rank, ranks)
+
+
+def chain_of(loader: Any) -> list[Any]:
+    """Return the loader, and each object inside it down to the data set."""
+    name = _inner_name(loader)
+    return [loader, *chain_of(loader.pipeline[0] if name == "pipeline" else vars(loader)[name])] if name else [loader]
+
+
+def web_shuffles(dataset: Any) -> bool:
+    """Return whether this is a WebDataset with a random order."""
+    stages = dataset.pipeline if _is_web(dataset) else ()
+    shufflers = (stage for stage in stages if _name(stage) in WEB_SHUFFLERS | {"ResampledShards"})
+    return any(all(getattr(stage, "args", ())[:1]) and getattr(stage, "bufsize", True) for stage in shufflers)
+
+
+def reorder_web(dataset: Any, seed: int) -> None:
+    """Give a shuffled WebDataset a file order of this seed. Its own seeds may be equal on all learners."""
+    if hasattr(dataset.pipeline[0], "seed"):
+        dataset.pipeline[0].seed = seed
+
+
+def _label(file: Any) -> str:
+    """Return a text by which a file of Hugging Face sorts alike on all learners; empty if there is none."""
+    if hasattr(file, "with_format"):  # `to_iterable_dataset` has made it
+        return str(zlib.crc32(ascii(file.with_format("arrow")[:1].to_pylist()).encode()))
+    return str(file) if isinstance(file, str | int | tuple | os.PathLike) else ""
+
+
+def _inner_name(part: Any) -> str:
+    """Return the attribute in which a loader, or a wrapper of Accelerate or WebDataset, keeps what it reads."""
+    if _is_web(part):
+        return "pipeline" if isinstance(part.pipeline[0], DataLoader) else ""
+    if isinstance(part, DataLoader) or type(part).__module__.startswith("accelerate."):
+        return next((name for name in ("base_dataloader", "dataset") if name in vars(part)), "")
+    return ""
+
+
+def _is_web(part: Any) -> bool:
+    return any(kind.__module__.startswith("webdataset.") for kind in type(part).__mro__) and hasattr(part, "pipeline")
+
+
+def _name(stage: Any) -> str:
+    """Return the name of the function or the class of a WebDataset's stage."""
+    function = getattr(stage, "f", stage)
+    return str(getattr(function, "__name__", type(function).__name__))
+
+
+def _copy(original: Any, **changes: Any) -> Any:
+    """Return a shallow copy with other attributes. DataLoader forbids assignments, and Accelerate's `copy.copy`."""
+    copy = object.__new__(type(original))
+    vars(copy).update(vars(original), **changes)
+    return copy

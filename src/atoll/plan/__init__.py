@@ -1,1 +1,0 @@
-"""`atoll plan`: speed, cost and settings for your own sites."""

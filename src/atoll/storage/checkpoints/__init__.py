@@ -1,0 +1,1 @@
+"""Checkpoints: their files, the models that are read from them, and rollbacks."""

@@ -1,0 +1,74 @@
+"""Checks that a file system can create, sync and lock files.
+
+Each check uses a temporary file. A missing feature that a run depends on is an error; for the others there is a
+fallback, and a warning states its cost.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import secrets
+from collections.abc import Iterator
+from pathlib import Path
+
+from atoll.common.atomic_files import CANNOT, sync_directory, write_all
+from atoll.errors import RunError
+
+
+def look_at(folder: Path) -> list[str]:
+    """Return warnings for the user. Raises RunError if `folder` cannot hold a run."""
+    with _probe_file(folder) as path:
+        _check_required(folder, path)
+        warnings = []
+        if not _locks(path):
+            warnings.append("it has no locks, so a second syncer of this run is detected only when it merges")
+        if not sync_directory(folder):
+            warnings.append("it cannot sync new files at once, so a power failure may lose the newest merges")
+    return [f"the file system of {folder}: {'; '.join(warnings)}"] if warnings else []
+
+
+@contextlib.contextmanager
+def _probe_file(folder: Path) -> Iterator[Path]:
+    path = folder / f".probe.{secrets.token_hex(4)}.aside"
+    try:
+        yield path
+    finally:
+        with contextlib.suppress(OSError):
+            path.unlink(missing_ok=True)
+
+
+def _check_required(folder: Path, path: Path) -> None:
+    """Check exclusive creation and sync, on which the tape and the terms depend."""
+    try:
+        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o644)
+        try:
+            write_all(fd, b"1")
+            os.fsync(fd)
+        finally:
+            os.close(fd)
+    except OSError as error:
+        if error.errno not in CANNOT:
+            raise
+        raise RunError(
+            f"the file system of {folder} cannot hold a run: creating or syncing a file failed "
+            f"({error.strerror or error}); choose a directory on another file system"
+        ) from error
+    try:
+        os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644))
+    except FileExistsError:
+        return
+    raise RunError(
+        f"the file system of {folder} cannot hold a run: it allows exclusive creation of a file that exists, so two "
+        "syncers could take the same term; choose a directory on another file system"
+    )
+
+
+def _locks(path: Path) -> bool:
+    with path.open("rb") as file:
+        try:
+            fcntl.flock(file.fileno(), fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            return error.errno not in CANNOT
+    return True

@@ -1,0 +1,290 @@
+"""Creates and reads a run's store: a directory, or a prefix in a bucket.
+
+run.toml             resolved settings
+layout.json          the tensors of the model: names, shapes, dtypes (the split into fragments follows from them)
+tape/                every decision (storage/tape/files.py)
+terms/               which syncer holds the run (storage/directory/terms.py)
+checkpoints/         parameters and momentum at some instants (storage/checkpoints/files.py)
+contributions/       merged contributions, if they are kept (storage/logs/kept_contributions.py)
+model/               the final model (storage/models/final_model.py)
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import stat
+import tomllib
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from atoll.common.atomic_files import (
+    is_vacant,
+    remove_asides,
+    remove_tree,
+    sync_directory,
+    write_atomic,
+    write_first,
+)
+from atoll.common.bucket import Location, local_folder
+from atoll.errors import AtollError, RunError
+from atoll.protocol.ticket import TICKET_FILE
+from atoll.storage.directory.terms import TERMS_FOLDER, Term, newest_number, take_term
+from atoll.tensors.layout import Layout, TensorSpec, make_layout
+
+Value = str | int | float | bool | tuple[str, ...]
+SETTINGS_BYTES_MAX = 1024 * 1024
+LAYOUT_BYTES_MAX = 256 * 1024 * 1024
+LAYOUT_SCHEMA = 1
+SITES_FOLDER = "sites"
+KEY_FILE = "key.pem"
+"""Key of the syncer's certificate. Only its owner can read it."""
+TAPE_FOLDER = "tape"
+SUMMARY_FILE = "summary.json"
+CONTRIBUTIONS_FOLDER = "contributions"
+EVALUATED_FOLDER = "evaluated"
+"""A copy of the model while `--eval` runs."""
+CHECKPOINTS_FOLDER = "checkpoints"
+SHARDS_FOLDER = "shards"
+OLDER_FILES = ("epochs", "tape.jsonl")
+"""Only runs of versions before 0.5 have one of these."""
+
+
+class LayoutFile(msgspec.Struct, frozen=True, kw_only=True):
+    """layout.json. New fields must have defaults."""
+
+    schema: int = LAYOUT_SCHEMA
+    fingerprint: str
+    fragments: int
+    tensors: tuple[TensorSpec, ...]
+    extra: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class RunDir:
+    """The open directory of one run."""
+
+    path: Location
+    run_id: str
+
+    @property
+    def tape(self) -> Location:
+        return self.path / TAPE_FOLDER
+
+    @property
+    def contributions(self) -> Location:
+        return self.path / CONTRIBUTIONS_FOLDER
+
+    @property
+    def model(self) -> Location:
+        return self.path / "model"
+
+    @property
+    def settings_file(self) -> Location:
+        return self.path / "run.toml"
+
+    def write_settings(self, settings: Mapping[str, Value]) -> None:
+        """Write run.toml; its `run_id` must match."""
+        if settings.get("run_id") != self.run_id:
+            raise RunError(
+                f"settings of run {settings.get('run_id')!r} do not belong in {self.path} of {self.run_id!r}"
+            )
+        write_atomic(self.settings_file, toml_bytes(settings))
+
+    def write_layout(self, layout: Layout) -> None:
+        """Write layout.json, the only record of names and shapes: checkpoints hold flat fragments."""
+        file = LayoutFile(
+            fingerprint=layout.fingerprint,
+            fragments=len(layout.fragments),
+            tensors=layout.tensors(),
+            extra=layout.extra,
+        )
+        write_atomic(layout_file(self.path), msgspec.json.encode(file) + b"\n")
+
+    def take_term(self, after: int | None = None, *, released: bool = False) -> Term:
+        """Take the term after this one, or after the newest. Raises FencedError if another process was faster."""
+        after = newest_number(self.path) if after is None else after
+        # The folder of terms may have lost files.
+        on_tape = (int(path.name[:10]) for path in self.tape.glob("*.jsonl") if path.name[:10].isdigit())
+        return take_term(self.path, 1 + (after or max(on_tape, default=0)), released=released)
+
+
+def open_rundir(path: Location, run_id: str) -> RunDir:
+    """Create `path` for this run, or open it again.
+
+    Raises RunError if it holds another run or other files, or if another process claimed it first.
+    """
+    try:
+        path.mkdir(parents=True, exist_ok=True)
+        owner = owner_of(path)
+        if owner is not None and owner != run_id:
+            raise RunError(f"directory {path} holds run {owner!r}, not {run_id!r}; choose another directory")
+        if owner is None:
+            _claim(path, {"run_id": run_id})
+        for name in (CHECKPOINTS_FOLDER, CONTRIBUTIONS_FOLDER, TERMS_FOLDER):
+            (path / name).mkdir(exist_ok=True)
+        local_folder(path).mkdir(parents=True, exist_ok=True)
+        for folder in (path, path / TERMS_FOLDER, path / "model"):
+            remove_asides(local_folder(folder))
+        sync_directory(path)
+    except OSError as error:
+        raise RunError(f"directory {path} cannot be used: {error}; choose another") from error
+    return RunDir(path, run_id)
+
+
+def keeps_contributions(path: Location) -> bool:
+    """Return whether the run in `path` has kept contributions so far. In most runs, their folder is empty."""
+    folder = path / CONTRIBUTIONS_FOLDER
+    return folder.is_dir() and any(folder.iterdir())
+
+
+def _claim(path: Location, settings: Mapping[str, Value]) -> None:
+    if not is_vacant(path):
+        owner = owner_of(path)  # another run may have started here since the first check
+        holds = "is not empty and holds no run" if owner is None else f"holds run {owner!r}"
+        raise RunError(f"directory {path} {holds}; choose another directory")
+    if not write_first(path / "run.toml", toml_bytes(settings)):
+        raise RunError(f"another run just started in directory {path}; choose another directory")
+
+
+RUN_FILES = (
+    "run.toml", "layout.json", TAPE_FOLDER, "listening.json", "processes.json", TICKET_FILE, KEY_FILE,
+    "request.json", "evals.jsonl", SHARDS_FOLDER, CONTRIBUTIONS_FOLDER, TERMS_FOLDER, "steps", "logs",
+    "model", SUMMARY_FILE, EVALUATED_FOLDER, SITES_FOLDER, CHECKPOINTS_FOLDER,
+)  # fmt: skip
+"""Everything that a run creates in its directory."""
+
+
+def remove_run(path: Location, *, keep: bool) -> None:
+    """Remove the files of a run that failed to start; only its owner may call this.
+
+    keep: leave the directory itself, because it existed before. Foreign files stay, and with them the directory.
+    run.toml is removed last, so that no other run can start here before.
+    """
+    if not path.is_dir():
+        return
+    remove_asides(local_folder(path), age_s=0.0)
+    for name in (*RUN_FILES[1:], RUN_FILES[0]):
+        found = path / name
+        remove_tree(found)
+        with contextlib.suppress(OSError):
+            found.unlink(missing_ok=True)
+    if not keep:
+        with contextlib.suppress(OSError):
+            path.rmdir()
+
+
+def is_gone(path: Path, inode: int) -> bool:
+    """Whether the directory with this inode was removed or moved away."""
+    try:
+        return path.stat().st_ino != inode
+    except (FileNotFoundError, NotADirectoryError):
+        return True
+    except OSError:
+        return False  # the file system does not respond
+
+
+def gone_text(path: Location) -> str:
+    """Return the error text for a missing run directory."""
+    return f"the run directory {path} was removed or moved: nothing can be merged or written"
+
+
+def _check_file(file: Location, bytes_max: int) -> None:
+    """Raise RunError if reading might not end: a pipe, a device, or a huge file."""
+    found = file.stat()
+    if isinstance(found, os.stat_result) and not stat.S_ISREG(found.st_mode):
+        raise RunError(f"{file} is not a regular file; give the directory of a run")
+    if found.st_size > bytes_max:
+        raise RunError(f"{file} has {found.st_size} bytes; the limit is {bytes_max}")
+
+
+def check_version(path: Location) -> None:
+    """Raise RunError if a version before 0.5 created the run. Those versions did not support buckets."""
+    if not isinstance(path, Path) or os.path.exists(path / TERMS_FOLDER) or not os.path.exists(path / "run.toml"):
+        return
+    if any(os.path.exists(path / name) for name in OLDER_FILES):
+        raise RunError(
+            f"run {path} is from Atoll 0.4 or older, which this version cannot read. If it is paused or over, start a "
+            f"new run with `--init {path}/model/model.safetensors`; otherwise get its newest model with the old "
+            f"`atoll pull {path} --to DIR`"
+        )
+
+
+def read_settings(path: Location) -> dict[str, Value]:
+    """Read run.toml of the run in `path`. Raises RunError if it is missing, damaged or of an older version."""
+    file = path / "run.toml"
+    try:
+        _check_file(file, SETTINGS_BYTES_MAX)
+        check_version(path)
+        return read_toml(file)
+    except FileNotFoundError as error:
+        if not path.exists():
+            raise RunError(f"directory '{path}' does not exist; give the directory of a run") from error
+        raise RunError(
+            f"directory {path} holds no run: run.toml is missing; give the directory that was passed to `--run`"
+        ) from error
+    except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
+        raise RunError(f"{file} cannot be read: {' '.join(str(error).split())}") from error
+
+
+def layout_file(path: Location) -> Location:
+    """Return the path of layout.json of the run in `path`."""
+    return path / "layout.json"
+
+
+def read_layout(path: Location) -> Layout | None:
+    """Read the layout of the run in `path`; None before the first learner joined. Raises RunError if it is damaged."""
+    file = layout_file(path)
+    try:
+        _check_file(file, LAYOUT_BYTES_MAX)
+        found = msgspec.json.decode(file.read_bytes(), type=LayoutFile)
+        layout = make_layout(found.tensors, found.fragments, found.extra)
+    except FileNotFoundError:
+        return None
+    except RunError:
+        raise
+    except (OSError, msgspec.DecodeError, AtollError) as error:
+        raise RunError(f"{file} cannot be read: {' '.join(str(error).split())}") from error
+    if layout.fingerprint != found.fingerprint:
+        raise RunError(f"{file} is damaged: its fingerprint does not match its tensors")
+    return layout
+
+
+def owner_of(path: Location) -> str | None:
+    """Return the run id of the run in `path`, or None without one."""
+    if not (path / "run.toml").exists():
+        return None
+    run_id = read_settings(path).get("run_id")
+    if not isinstance(run_id, str):
+        raise RunError(f"{path / 'run.toml'} has no run_id; choose another directory")
+    return run_id
+
+
+def toml_bytes(values: Mapping[str, Value]) -> bytes:
+    """Encode as TOML. File names keep their bytes, whatever their encoding."""
+    return os.fsencode(to_toml(values))
+
+
+def read_toml(file: Location) -> dict[str, Any]:
+    """Read a TOML file. Raises OSError or tomllib.TOMLDecodeError."""
+    return tomllib.loads(os.fsdecode(file.read_bytes()))
+
+
+def to_toml(values: Mapping[str, Value]) -> str:
+    """Return flat TOML: one `name = value` per line."""
+    return "".join(f"{name} = {_toml_value(value)}\n" for name, value in values.items())
+
+
+def _toml_value(value: Value) -> str:
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    if isinstance(value, tuple):
+        return f"[{', '.join(map(_toml_value, value))}]"
+    if isinstance(value, str):
+        return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
+    return repr(value)

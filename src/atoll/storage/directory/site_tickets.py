@@ -1,0 +1,90 @@
+"""The tickets that `atoll ticket` has issued: one file per site in the run's directory (R35).
+
+A file holds only the digest of the token, so it cannot be used to join. The syncer reads the files every second.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from atoll.common.atomic_files import sync_directory, write_atomic
+from atoll.common.bucket import Location
+from atoll.common.limits import SITE_PATTERN, Word
+from atoll.protocol.validation import WireError, check
+from atoll.storage.directory.run_directory import SITES_FOLDER
+
+SITES_MAX = 4096
+FILE_BYTES_MAX = 4096
+EXPIRES_MAX_S = 2**35
+VALID, REVOKED, EXPIRED, DAMAGED = "valid", "revoked", "expired", "damaged"
+
+
+@dataclass(frozen=True, slots=True)
+class SiteTicket:
+    """What the syncer needs to check the ticket of one site."""
+
+    site: Word
+    digest: Annotated[str, Meta(max_length=64)]
+    read_only: bool
+    expires_s: float
+    """Unix time; 0: never."""
+    state: Word
+    """valid, revoked, expired, or damaged for a file that cannot be read."""
+
+    def at(self, now_s: float) -> SiteTicket:
+        """Return the ticket with its state at this Unix time."""
+        return replace(self, state=EXPIRED) if self.state == VALID and 0 < self.expires_s <= now_s else self
+
+
+def digest_of(token: str) -> str:
+    """Return the digest of a token. Tokens are random, so a fast hash is enough."""
+    return hashlib.sha256(token.encode(errors="replace")).hexdigest()
+
+
+def write_site_ticket(run_dir: Location, ticket: SiteTicket) -> None:
+    """Create or replace the file of a site, durably."""
+    (run_dir / SITES_FOLDER).mkdir(exist_ok=True)
+    write_atomic(run_dir / SITES_FOLDER / f"{ticket.site}.json", msgspec.json.encode(ticket) + b"\n")
+    sync_directory(run_dir)
+
+
+def read_site_ticket(run_dir: Location, site: str, now_s: float, known: SiteTicket | None = None) -> SiteTicket | None:
+    """Return a site's ticket with its state at Unix time `now_s`, or None if it has none.
+
+    known: the ticket as last read. It stands in during an I/O error, which must not lock a site out. Without it,
+    an unreachable store raises BlockingIOError.
+    """
+    damaged = SiteTicket(site, "", True, 0.0, DAMAGED)
+    path = run_dir / SITES_FOLDER / f"{site}.json"
+    try:
+        if not re.fullmatch(SITE_PATTERN, site) or not path.is_file():
+            return None
+        with path.open("rb") as file:
+            ticket = replace(msgspec.json.decode(file.read(FILE_BYTES_MAX), type=SiteTicket), site=site)
+        check(ticket)
+    except (msgspec.DecodeError, WireError, RecursionError, PermissionError):
+        return damaged
+    except OSError as error:
+        if known is None and isinstance(error, BlockingIOError):
+            raise
+        ticket = known or damaged
+    return ticket.at(now_s) if 0 <= ticket.expires_s <= EXPIRES_MAX_S else damaged
+
+
+def read_site_tickets(run_dir: Location, now_s: float, known: Mapping[str, SiteTicket] = {}) -> tuple[SiteTicket, ...]:
+    """Return all tickets, sorted by site. Raises OSError, also if the run's directory is gone."""
+    folder = run_dir / SITES_FOLDER
+    names = [each.name for each in folder.iterdir()] if folder.is_dir() else []
+    sites = sorted(name.removesuffix(".json") for name in names if name.endswith(".json"))
+    tickets = [read_site_ticket(run_dir, site, now_s, known.get(site)) for site in sites[:SITES_MAX]]
+    if isinstance(run_dir, Path):
+        run_dir.stat()  # if the directory was moved meanwhile, the files only seemed to be deleted
+    return tuple(filter(None, tickets))

@@ -1,0 +1,102 @@
+"""Contributions that are kept for an audit.
+
+contributions/slot-00000007/<name>-<generation>-<seq>.safetensors   "sent": [n] in its wire dtype; "buffers": fp32 [k]
+contributions/slot-00000007/flattened.safetensors                   "delta": fp32 [n]
+contributions/slot-00000007/base.safetensors                        "theta", "momentum": fp32 [n + k]
+
+The base is kept for the first merge into values that came from a file, a learner or a checkpoint.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import msgspec
+import numpy as np
+
+from atoll.common.atomic_files import Data, replacing
+from atoll.common.bucket import Location
+from atoll.protocol.messages import Announce, ContributionId
+from atoll.storage.models.tensor_file import Entry, TensorFile
+
+TYPES = {"bf16": ("bfloat16", 2), "fp32": ("float32", 4)}
+"""Payload format to safetensors dtype and bytes per value."""
+
+
+class KeptPart(NamedTuple):
+    """The part of each fragment that one of several shards stores, in a file of its own."""
+
+    shard: int
+    values: tuple[tuple[int, int], ...]
+    """Value ranges within the fragment: (start, stop)."""
+
+
+def _file(stem: str, share: KeptPart | None) -> str:
+    return f"{stem}.safetensors" if share is None else f"{stem}.{share.shard}.safetensors"
+
+
+def contribution_path(directory: Location, slot: int, key: ContributionId, share: KeptPart | None = None) -> Location:
+    """Return the path of a contribution. Its name is safe: common/limits.py allows only A-Za-z0-9._@- in names."""
+    return directory / f"slot-{slot:08d}" / _file(f"{key.session.name}-{key.session.generation}-{key.seq}", share)
+
+
+def keep_contribution(
+    directory: Location,
+    key: ContributionId,
+    announce: Announce,
+    payload: Data,
+    kind: str,
+    payload_hash: str,
+    trained_bytes: int,
+    share: KeptPart | None = None,
+) -> Location:
+    """Write one contribution as received.
+
+    kind: bf16 | fp32, the format of the first `trained_bytes`; fp32 buffers follow, if there are any. Atomic but not
+    synced, so an audit may lack the newest ones.
+    """
+    path = contribution_path(directory, announce.slot, key, share)
+    path.parent.mkdir(exist_ok=True)
+    tensors = {"sent": (kind, payload[:trained_bytes])}
+    if len(payload) > trained_bytes:
+        tensors["buffers"] = ("fp32", payload[trained_bytes:])
+    header = {"id": key, "announce": announce, "payload": kind, "hash": payload_hash, "values": _values(share)}
+    _write(path, tensors, {"contribution": msgspec.json.encode(header).decode()})
+    return path
+
+
+def keep_delta(directory: Location, slot: int, delta: np.ndarray, share: KeptPart | None = None) -> None:
+    """Write the flattened delta of a merge, fp32. Atomic but not synced."""
+    path = directory / f"slot-{slot:08d}" / _file("flattened", share)
+    path.parent.mkdir(exist_ok=True)
+    metadata = {"flattened": msgspec.json.encode({"values": _values(share)}).decode()}
+    _write(path, {"delta": ("fp32", delta.view(np.uint8).data)}, metadata)
+
+
+def _values(share: KeptPart | None) -> tuple[tuple[int, int], ...]:
+    """Return the shard's value ranges; empty means the whole fragment."""
+    return () if share is None else share.values
+
+
+def _write(path: Location, tensors: Mapping[str, tuple[str, Data]], metadata: Mapping[str, str]) -> None:
+    """Write flat tensors, given as name -> (kind, bytes)."""
+    entries = {}
+    for name, (kind, data) in tensors.items():
+        dtype, width = TYPES[kind]
+        entries[name] = Entry(dtype, (len(data) // width,), len(data))
+    memory_bytes = sum(len(text) for text in metadata.values()) * 2
+    with replacing(path, sync=False) as aside, TensorFile(aside, entries, memory_bytes) as file:
+        for name, (_, data) in tensors.items():
+            file.write(name, data)
+        file.finish(metadata, sync=False)
+
+
+def keep_base(
+    directory: Location, slot: int, theta: np.ndarray, momentum: np.ndarray, share: KeptPart | None = None
+) -> None:
+    """Write the state from which a merge started, fp32. Atomic but not synced."""
+    path = directory / f"slot-{slot:08d}" / _file("base", share)
+    path.parent.mkdir(exist_ok=True)
+    tensors = {"theta": ("fp32", theta.data.cast("B")), "momentum": ("fp32", momentum.data.cast("B"))}
+    _write(path, tensors, {"base": msgspec.json.encode({"values": _values(share)}).decode()})

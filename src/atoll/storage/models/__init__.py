@@ -1,0 +1,1 @@
+"""Model files in the safetensors format: the initial model, the final model and exports."""

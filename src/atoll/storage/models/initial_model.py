@@ -1,0 +1,104 @@
+"""Reads the model file that a run starts from (`--init`)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+from safetensors import SafetensorError
+
+from atoll.errors import RunError
+from atoll.storage.models.final_model import final_model_of
+from atoll.storage.models.tensor_file import CODES
+from atoll.storage.models.weight_files import WeightFiles, open_weights
+from atoll.tensors.layout import BUFFER, Fragment, Layout, RowSlice, TensorSpec
+
+REMEDY = (
+    "; write the learner's model with safetensors.torch.save_model(model, FILE), because save_pretrained can rename "
+    "tensors, or join with the model that the file was saved from"
+)
+
+
+@contextmanager
+def _reading(path: Path) -> Iterator[WeightFiles]:
+    """Open a safetensors file, or a folder with some; raise RunError if it cannot be read."""
+    if path.is_dir() and not any(path.glob("*.safetensors")):
+        remedy = "give a folder that save_pretrained wrote"
+        if model := final_model_of(path):
+            remedy = f"it holds a run, so for the model of its last pause or its end, give {model}"
+        raise RunError(f"init folder {path} has no *.safetensors file; {remedy}")
+    try:
+        with open_weights(path) as files:
+            yield files
+    except (OSError, SafetensorError) as error:
+        if path.is_dir():
+            raise RunError(f"init folder {path} cannot be read: {' '.join(str(error).split())}") from error
+        raise RunError(
+            f"init file {path} cannot be read ({' '.join(str(error).split())}); it must be a safetensors file: write "
+            "one with safetensors.torch.save_model(model, FILE)"
+        ) from error
+
+
+def check_fits(path: Path, layout: Layout) -> None:
+    """Raise RunError for the first tensor of the layout that is missing from the file or has another shape there."""
+    with _reading(path) as file:
+        for fragment in layout.fragments:
+            for spec in fragment.tensors:
+                _name_of(file, spec.whole, path)
+
+
+def load_fragment(path: Path, fragment: Fragment) -> np.ndarray:
+    """Read one fragment of a model file as fp32, shape [fragment.size]. Raises RunError if it does not fit."""
+    values = np.empty(fragment.size, dtype=np.float32)
+    with _reading(path) as file:
+        for spec, start, stop in fragment.offsets():
+            values[start:stop] = _values(file, _name_of(file, spec.whole, path), spec).reshape(-1)
+    return values
+
+
+def _values(file: WeightFiles, name: str, spec: TensorSpec) -> np.ndarray:
+    return np.asarray(file.get_slice(name)[spec.rows] if isinstance(spec, RowSlice) else file.get_tensor(name))
+
+
+def unused_names(path: Path, layout: Layout) -> list[str]:
+    """Return the sorted names of the file's tensors that the layout does not use."""
+    used = {name for spec in layout.tensors() for name in (spec.name, *spec.aliases)}
+    with _reading(path) as file:
+        return sorted(set(file.names()) - used)
+
+
+def with_constants_of(path: Path, layout: Layout) -> Layout:
+    """Return the layout with integer tensors from the file where shape and dtype match."""
+    with _reading(path) as file:
+        return replace(layout, constants=tuple(_constant(file, spec) for spec in layout.constants))
+
+
+def _constant(file: WeightFiles, spec: TensorSpec) -> TensorSpec:
+    matches = [name for name in (spec.name, *spec.aliases) if name in file]
+    found = file.get_tensor(matches[0]) if matches else None
+    if found is None or tuple(found.shape) != spec.shape or str(found.dtype) != spec.dtype:
+        return spec
+    return replace(spec, value=found.tobytes())
+
+
+def check_model_file(path: Path) -> None:
+    """Raise RunError if `path` is not a safetensors file, before any learner waits for it."""
+    with _reading(path):
+        pass
+
+
+def _name_of(file: WeightFiles, spec: TensorSpec, path: Path) -> str:
+    """Return the name under which the file holds this tensor: its own or an alias."""
+    matches = [name for name in (spec.name, *spec.aliases) if name in file]
+    if not matches:
+        remedy = "; save it too, or join with buffers='local'" if spec.kind == BUFFER else ""
+        raise RunError(f"init file {path} lacks tensor {spec.describe()}, which the learner has{remedy or REMEDY}")
+    shape = file.shape(matches[0])
+    if shape != spec.shape:
+        raise RunError(f"init file {path} has {matches[0]!r} as {list(shape)}, the learner {spec.describe()}{REMEDY}")
+    if (dtype := file.dtype(matches[0])) not in CODES.values():
+        raise RunError(f"init file {path} has {matches[0]!r} as {dtype}; save it in float32, bfloat16 or float16")
+    return matches[0]

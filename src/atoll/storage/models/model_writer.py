@@ -1,0 +1,167 @@
+"""Writes every model file: the final model, exports, the models for `--eval`, and a learner's rescued model.
+
+Callers name a model by its file, `NAME.safetensors`. A model above FILE_BYTES_MAX becomes the folder `NAME` instead,
+with numbered files and an index as `from_pretrained` reads them. The files of `model.safetensors` stay in the
+folder of that file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import msgspec
+import numpy as np
+
+from atoll.common.atomic_files import link_or_copy, remove_tree, replacing, sync_directory, write_large
+from atoll.common.bucket import Location
+from atoll.storage.models.tensor_file import HEADER_BYTES, Entry, TensorFile
+from atoll.storage.models.weight_files import FILE, INDEX_FILE, NUMBERED_FILE, files_of
+from atoll.tensors.hashing import file_digest
+from atoll.tensors.layout import CONSTANT, CONSTANT_BYTES, Fragment, Layout, TensorSpec
+
+FILE_BYTES_MAX = 5 * 10**9
+"""Tensor bytes per file. A larger tensor gets a file of its own."""
+VALUE_BYTES = {"float64": 8, "float32": 4, "float16": 2, "bfloat16": 2, **CONSTANT_BYTES}
+
+
+class ModelWriter:
+    """The temporary files of a model; see `writing_model`. Methods raise OSError."""
+
+    def __init__(self, path: Location, files: Mapping[str, TensorFile], metadata: Mapping[str, str]) -> None:
+        self.path = path
+        """The file or folder that the model will be in."""
+        self._files, self._metadata = files, metadata
+        self._file_of = {name: file for file in files.values() for name in file.entries}
+
+    def write(self, fragment: Fragment, values: np.ndarray) -> None:
+        """Write the values of a fragment, fp32 [fragment.size]."""
+        for spec, start, stop in fragment.offsets():
+            file = self._file_of[spec.name]
+            converted = values[start:stop].astype(file.entries[spec.name].dtype, copy=False)
+            file.write(spec.name, converted.view(np.uint8).data, spec.start * converted.itemsize)
+
+    def write_constant(self, spec: TensorSpec) -> None:
+        self._file_of[spec.name].write(spec.name, spec.value)
+
+    def finish(self, model_hash: str = "") -> None:
+        """Complete the files. model_hash: lets readers detect files of different versions."""
+        for file in self._files.values():
+            file.finish({**self._metadata, "hash": model_hash})
+
+    def digests(self) -> dict[str, str]:
+        """Return the digest of each finished file, by name."""
+        return {name: file_digest(file.path) for name, file in self._files.items()}
+
+
+@contextmanager
+def writing_model(file: Location, layout: Layout, metadata: Mapping[str, str], *, fp32: bool) -> Iterator[ModelWriter]:
+    """Yield a writer whose files replace the model `file` if the block succeeds. The block must call `finish`.
+
+    Tensors have their canonical names and shapes, and tied ones are stored once.
+
+    Args:
+        file: The model's name.
+        layout: Its tensors.
+        metadata: Goes into the header of each file.
+        fp32: Store floating-point tensors in fp32 instead of their own dtypes.
+
+    Raises:
+        OSError: The model cannot be written.
+    """
+    if not fp32:
+        import ml_dtypes  # noqa: F401  (it adds bfloat16 to numpy, and is too slow to import in every process)
+
+    groups = _split([(spec.name, _entry(spec, fp32=fp32)) for spec in layout.tensors()])
+    is_split = len(groups) > 1
+    names = [f"model-{i + 1:05d}-of-{len(groups):05d}.safetensors" for i in range(len(groups))]
+    entries_of = dict(zip(names if is_split else [file.name], groups, strict=True))
+    metadata = {"format": "pt", "fingerprint": layout.fingerprint, **metadata}
+    metadata_bytes = len(msgspec.json.encode(metadata)) + HEADER_BYTES
+    with _replacing_model(file, names if is_split else ()) as asides, ExitStack() as stack:
+        files = {
+            name: stack.enter_context(TensorFile(asides[name], entries, metadata_bytes))
+            for name, entries in entries_of.items()
+        }
+        if is_split:
+            _write_index(asides[INDEX_FILE], entries_of)
+        writer = ModelWriter(_folder_of(file) if is_split else file, files, metadata)
+        for spec in layout.constants:
+            writer.write_constant(spec)
+        yield writer
+
+
+def copy_model(source: Path, file: Location) -> None:
+    """Replace the model `file` with a file or folder that `writing_model` wrote, by hard links where possible."""
+    numbered = [each.name for each in files_of(source)] if source.is_dir() else []
+    with _replacing_model(file, numbered) as asides:
+        for name, aside in asides.items():
+            link_or_copy(source / name if numbered else source, aside)
+    if not numbered and file.name != FILE:  # a model can need several files in fp32 and only one in bf16
+        remove_tree(_folder_of(file))
+
+
+def find_model(file: Location) -> Location | None:
+    """Return the file or folder that holds the model `file`; None if there is no complete one."""
+    if file.exists():
+        return file
+    return _folder_of(file) if (_folder_of(file) / INDEX_FILE).exists() else None
+
+
+def _folder_of(file: Location) -> Location:
+    return file.parent if file.name == FILE else file.parent / file.name.removesuffix(".safetensors")
+
+
+def _entry(spec: TensorSpec, *, fp32: bool) -> Entry:
+    dtype = "float32" if fp32 and spec.kind != CONSTANT else spec.dtype
+    return Entry(dtype, spec.shape, spec.size * VALUE_BYTES[dtype])
+
+
+def _split(entries: Sequence[tuple[str, Entry]]) -> list[dict[str, Entry]]:
+    """Split tensors into files. Within a file, wider dtypes come first, so that every tensor is aligned."""
+    groups, size_bytes = [list[tuple[str, Entry]]()], 0
+    for name, entry in entries:
+        if size_bytes and size_bytes + entry.size_bytes > FILE_BYTES_MAX:
+            groups.append([])
+            size_bytes = 0
+        groups[-1].append((name, entry))
+        size_bytes += entry.size_bytes
+    return [dict(sorted(group, key=lambda row: -VALUE_BYTES[row[1].dtype])) for group in groups]
+
+
+def _write_index(path: Path, groups: Mapping[str, Mapping[str, Entry]]) -> None:
+    total_bytes = sum(entry.size_bytes for entries in groups.values() for entry in entries.values())
+    weight_map = {name: file for file, entries in groups.items() for name in entries}
+    index = msgspec.json.encode({"metadata": {"total_size": total_bytes}, "weight_map": weight_map})
+    write_large(path, [msgspec.json.format(index, indent=1) + b"\n"])
+
+
+@contextmanager
+def _replacing_model(file: Location, numbered: Sequence[str]) -> Iterator[dict[str, Path]]:
+    """Yield a temporary path for each file name: the index and the `numbered` files, or else `file` itself.
+
+    Several files cannot be replaced at once. So the old index is removed before the first file is replaced, and the
+    new index arrives last: a crash in between leaves a folder that no reader accepts.
+    """
+    folder = _folder_of(file)
+    targets = [folder / name for name in (INDEX_FILE, *numbered)] if numbered else [file]
+    with ExitStack() as stack:  # it exits in reverse order
+        yield {target.name: stack.enter_context(replacing(target, beside=file)) for target in targets}
+        if numbered:
+            folder.mkdir(parents=True, exist_ok=True)
+            _remove_numbered(folder)
+            file.unlink(missing_ok=True)
+            sync_directory(file.parent)
+    if not numbered and (folder / INDEX_FILE).exists():  # readers would prefer the older index
+        _remove_numbered(folder)
+
+
+def _remove_numbered(folder: Location) -> None:
+    """Remove a model of several files, index first. Other files stay."""
+    (folder / INDEX_FILE).unlink(missing_ok=True)
+    sync_directory(folder)
+    found: list[Location] = list(folder.glob("model-*"))
+    for each in found:
+        if NUMBERED_FILE.fullmatch(each.name):
+            each.unlink(missing_ok=True)

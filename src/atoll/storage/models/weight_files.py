@@ -1,0 +1,127 @@
+"""Reads a model tensor by tensor, from one safetensors file or from a folder as `from_pretrained` reads it."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from math import prod
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+from safetensors import safe_open
+
+FILE = "model.safetensors"
+INDEX_FILE = "model.safetensors.index.json"
+BEST_FILE = "best.safetensors"
+"""The model with the lowest number of `--eval`."""
+NUMBERED_FILE = re.compile(r"model-\d{5}-of-\d{5}\.safetensors")
+MAPPED_VALUES_MAX = 2**24
+"""Values after which a file is opened again. Pages that were read count as the process's memory until it is closed."""
+
+
+class _Index(msgspec.Struct):
+    weight_map: dict[str, str]
+
+
+class _Tensor(NamedTuple):
+    path: Path
+    shape: tuple[int, ...]
+    dtype: str
+
+
+class WeightFiles:
+    """Tensors by name. Methods raise OSError or SafetensorError. framework: numpy | pt, as for `safe_open`."""
+
+    def __init__(self, paths: list[Path], framework: str) -> None:
+        self._framework = framework
+        self._tensors: dict[str, _Tensor] = {}
+        self._file: Any = None
+        self._path: Path | None = None
+        self._mapped_values = 0
+        self.metadata: dict[str, str] = {}
+        for path in paths:
+            file = self._open(path)
+            for name in file.keys():  # noqa: SIM118
+                found = file.get_slice(name)
+                self._tensors[name] = _Tensor(path, tuple(found.get_shape()), found.get_dtype())
+
+    def names(self) -> list[str]:
+        """Return the names of all tensors, file by file."""
+        return list(self._tensors)
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._tensors
+
+    def shape(self, name: str) -> tuple[int, ...]:
+        return self._tensors[name].shape
+
+    def dtype(self, name: str) -> str:
+        """Return the dtype as safetensors spells it, such as F32."""
+        return self._tensors[name].dtype
+
+    def get_tensor(self, name: str) -> Any:
+        return self._file_of(name).get_tensor(name)
+
+    def get_slice(self, name: str) -> Any:
+        """Return an object that reads only the values that it is indexed with."""
+        return self._file_of(name).get_slice(name)
+
+    def close(self) -> None:
+        self._file = self._path = None
+
+    def _file_of(self, name: str) -> Any:
+        tensor = self._tensors[name]
+        if tensor.path != self._path or self._mapped_values > MAPPED_VALUES_MAX:
+            self._open(tensor.path)
+        self._mapped_values += prod(tensor.shape)
+        return self._file
+
+    def _open(self, path: Path) -> Any:
+        file: Any = safe_open(os.fspath(path), framework=self._framework)
+        metadata = dict(file.metadata() or {})
+        # All files of one of our models have equal metadata, which includes the model's hash.
+        if self._tensors and "run_id" in self.metadata | metadata and metadata != self.metadata:
+            raise OSError(f"{path.name} is from another version of the model; read it again, or export it again")
+        self._file, self._path, self._mapped_values, self.metadata = file, path, 0, metadata
+        return file
+
+
+@contextmanager
+def open_weights(path: Path, framework: str = "numpy") -> Iterator[WeightFiles]:
+    """Open a model's file or folder. Raises OSError or SafetensorError if that is impossible."""
+    import ml_dtypes  # noqa: F401  (it adds bfloat16 to numpy, and is too slow to import in every process)
+
+    weights = WeightFiles(files_of(path), framework)
+    try:
+        yield weights
+    finally:
+        weights.close()
+
+
+def files_of(path: Path) -> list[Path]:
+    """Return the safetensors files of a model. Raises OSError if a folder does not hold one complete model."""
+    if not path.is_dir():
+        return [path]
+    if (path / INDEX_FILE).exists():
+        return _indexed(path / INDEX_FILE)
+    if (path / FILE).exists():
+        return [path / FILE]
+    if len(indexes := list(path.glob("*.safetensors.index.json"))) == 1:
+        return _indexed(indexes[0])
+    found = [each for each in path.glob("*.safetensors") if each.name != BEST_FILE]
+    if len(found) != 1 or NUMBERED_FILE.fullmatch(found[0].name):
+        raise OSError(f"it has neither {FILE} nor {INDEX_FILE}; give the file or folder of one complete model")
+    return found
+
+
+def _indexed(index: Path) -> list[Path]:
+    try:
+        names = sorted(set(msgspec.json.decode(index.read_bytes(), type=_Index).weight_map.values()))
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise OSError(f"{index.name} is damaged; copy the whole folder again") from error
+    if missing := [name for name in names if not (index.parent / name).exists()]:
+        raise OSError(f"{missing[0]} is missing; copy the whole folder again")
+    return [index.parent / name for name in names]

@@ -1,0 +1,673 @@
+"""The line types of the tape.
+
+Compatibility: new fields must have defaults, a kind never changes its meaning, and readers skip unknown kinds and
+fields. Times are `now_ns` of the syncer's monotonic clock. The tape writer adds `i` (line number, without gaps) and
+`kind` (the class name in lower case).
+
+A merge is committed by exactly one line (R11): SlotLine, or SeedLine for version 0. It has the hash of the update. The
+tensors are in memory, and from time to time in a checkpoint.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from math import sqrt
+from typing import NamedTuple
+
+from atoll.protocol.config import Length
+from atoll.protocol.messages import ContributionId, RowRange, RowsRead, SessionId, Version
+from atoll.protocol.reasons import Reason
+from atoll.storage.tape.data_state import NO_DATA, DataState
+from atoll.tensors.bits import PLAIN
+
+TAPE_SCHEMA = 7
+VERSION_HISTORY = 64
+"""Number of versions of a fragment that a syncer can take from a learner (R12)."""
+TIMED, ABANDONED, UNDO, BEST = "timed", "abandoned", "undo", "best"
+"""Kinds of checkpoints. Only the first leads to the present model; the others hold merges that were undone."""
+
+
+NORM_HISTORY = 64
+SEEDING = "seeding"
+"""Notice topic: a learner does not upload version 0."""
+
+
+class TapeFile(NamedTuple):
+    """An earlier tape file; anything beyond its first `size_bytes` is void (R13)."""
+
+    name: str
+    size_bytes: int
+
+
+class FragmentVersion(NamedTuple):
+    """One committed version of a fragment."""
+
+    version: Version
+    slot: int
+    """Newest slot that has merged something into the fragment."""
+    update_hash: str
+    exact: bool = False
+    """Whether its update is in fp32 (R22)."""
+    merges: int = 0
+    tokens: int = 0
+    """Totals of the merges that lead to its values. Unlike the version, they fall when merges are undone."""
+
+
+class MergedWork(NamedTuple):
+    """A session's newest merged contribution to a fragment."""
+
+    session: SessionId
+    seq: int
+    slot: int
+    tokens: int
+    version: Version
+    merges: int
+    """These two describe the first version that contains it."""
+
+
+@dataclass(frozen=True, slots=True)
+class CommittedFragment:
+    """The commits of a fragment up to this line."""
+
+    versions: tuple[FragmentVersion, ...]
+    """The newest version and those that lead to it, oldest first."""
+    merged: tuple[MergedWork, ...] = ()
+    """One for each open session that was merged."""
+
+
+def checkpoint_name(term: int, number: int) -> str:
+    """Return the name of a checkpoint. Its term keeps a syncer that wakes up late from overwriting another's (R13)."""
+    return f"{term:010d}-{number:06d}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Checkpoint:
+    """The state of a run at one instant: everything that goes back in a rollback (R39)."""
+
+    name: str
+    """Name of its folder. Names grow, and none is used twice."""
+    kind: str = TIMED
+    full: bool = True
+    """False: it has only the published values, because a pause may leave no time for more."""
+    now_ns: int
+    slot: int
+    """Newest slot that is part of the model."""
+    fragments: tuple[FragmentVersion, ...]
+    length: Length
+    progress: float
+    """Progress toward `length`."""
+    epochs: float
+    tokens: float
+    """Tokens that count toward a budget (R33)."""
+    data: DataState
+    hashes: tuple[tuple[str, ...], ...] = ()
+    """Hash of each shard's file of each fragment; empty if the shard stores no part of it."""
+    size_bytes: int = 0
+    time_s: float = 0.0
+    """Unix time, for display only."""
+    loss: float | None = None
+    """Number of `--eval` for exactly this model."""
+
+
+@dataclass(frozen=True, slots=True)
+class KnownSession:
+    """A session whose token counts are not final up to this line."""
+
+    session: SessionId
+    state: str
+    reason: Reason
+    """Reason for `state`."""
+    adopted: bool
+    """Whether the learner has loaded its first parameters."""
+    reported_steps: int
+    computed: Computed
+    """Totals from the newest report or merged contribution."""
+    merged: tuple[int, ...]
+    """Merged tokens per fragment."""
+    outcomes: tuple[OutcomeLine, ...]
+    """Newest contribution that was not merged, for each fragment that has one."""
+    passes: float = 0.0
+    """Its passes over the data, from the newest report (R37)."""
+
+
+def step_norm(norm: float, steps: int, steps_max: int) -> float:
+    """Return |Delta| / sqrt(steps), which is comparable between contributions of different length (R25).
+
+    Above `steps_max` steps, after an outage, the norm may have grown in proportion to the steps, and no faster, so it
+    is scaled down accordingly.
+    """
+    return norm / sqrt(steps) if steps <= steps_max else norm * sqrt(steps_max) / steps
+
+
+class SeenNorms(NamedTuple):
+    """Norms of a fragment's merged contributions, kept for a restarted syncer (R25)."""
+
+    norms: tuple[float, ...]
+    """Norms divided by the square root of their steps, newest last."""
+    usual_most: float
+    """Largest value that ever counted as usual."""
+
+
+@dataclass(frozen=True, slots=True)
+class FleetLine:
+    """The run's batch (R32), its kind of data (R34) or its excluded learners (R42) changed. Empty at first."""
+
+    now_ns: int
+    lead: str = ""
+    """Learner whose batch is the run's."""
+    batch_tokens: float = 0.0
+    """Mean tokens per step of the lead. The setting of this name overrides it."""
+    data: str = ""
+    """shared | private | weighted (private, with data weights)"""
+    excluded: tuple[str, ...] = ()
+    """Names of the learners whose work is not merged, whether they are online or not."""
+
+    @property
+    def private(self) -> bool:
+        """Whether the learners have private data."""
+        return self.data in ("private", "weighted")
+
+
+NO_FLEET = FleetLine(0)
+
+
+@dataclass(frozen=True, slots=True)
+class TrafficLine:
+    """The syncer has fitted the traffic to the links, from `slot` on (R36)."""
+
+    now_ns: int
+    slot: int
+    bits: int
+    """Bits per parameter of updates."""
+    stretch: int = 1
+    """Factor of the interval."""
+    bits_reason: str = ""
+    stretch_reason: str = ""
+    """The link that each value follows; empty if the value is the initial one."""
+
+
+@dataclass(frozen=True, slots=True)
+class RunState:
+    """State of the run up to this line, except for the committed fragments."""
+
+    phase: str = "waiting"
+    reached: int = 0
+    """T: the newest slot that any line names (R11)."""
+    last: int = -1
+    """N, the last slot, if the run was stopped or is ending; -1: determined by the settings."""
+    unsettled: tuple[int, ...] = ()
+    """Slots that began and have no result yet."""
+    settled: tuple[int, ...] = ()
+    """Newest settled slot of each fragment."""
+    sessions: tuple[KnownSession, ...] = ()
+    seen: tuple[SeenNorms, ...] = ()
+    """Norm history per fragment."""
+    changes: tuple[tuple[str, int | float], ...] = ()
+    """Settings in force that operators changed during the run."""
+    data: DataState = NO_DATA
+    fleet: FleetLine = NO_FLEET
+    progress: float = 0.0
+    """Progress at the newest quorum (R33)."""
+    ended_tokens: float = 0.0
+    """Sum of `budget_tokens` over all ended sessions."""
+    traffic: TrafficLine | None = None
+    epochs: float = 0.0
+    """Passes of the whole fleet over the data, at the newest report (R37)."""
+
+
+@dataclass(frozen=True, slots=True)
+class HeadLine:
+    """First line of every tape file. Its number is that of the line after it, so heads do not affect numbering."""
+
+    schema: int
+    now_ns: int
+    term: int
+    holder: str
+    """Random name of the syncer that holds the term (R13)."""
+    earlier: tuple[TapeFile, ...] = ()
+    """Earlier tape files, in order."""
+    committed: tuple[CommittedFragment, ...] = ()
+    standing: RunState | None = None
+    checkpoints: tuple[Checkpoint, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class RunLine:
+    """First line of a run after its head."""
+
+    now_ns: int
+    wall_time: str
+    """UTC in ISO 8601, for display only. Filled in by the driver."""
+    settings: dict[str, str | int | float]
+    fingerprint: str
+    fragment_sizes: tuple[int, ...]
+    """Trained values per fragment."""
+    versions: dict[str, str]
+    """Versions of Atoll, numpy and Python. Filled in by the driver."""
+    layout: tuple[tuple[tuple[str, int, bool], ...], ...]
+    """Tensors of each fragment in order: (name or name[first row:end], number of values, averaged)."""
+    buffer_sizes: tuple[int, ...] = ()
+    """Number of buffer values at the end of each fragment (R29); empty: no buffers."""
+    shard_shares: tuple[float, ...] = ()
+    """Share of the model's values that each of several shards holds (R21)."""
+    matrices: tuple[tuple[tuple[int, int, int], ...], ...] = ()
+    """For each tensor of `layout`: rows and columns of its matrices (0: not flattened), and where a slice begins."""
+
+
+@dataclass(frozen=True, slots=True)
+class ResumedLine:
+    """A syncer continues the run of an earlier one (R11). All clocks are set to `slot`, the newest one reached."""
+
+    now_ns: int
+    term: int
+    slot: int
+
+
+@dataclass(frozen=True, slots=True)
+class ShardLine:
+    """One of several shards connected or disconnected; nothing is merged until all are connected (R21)."""
+
+    now_ns: int
+    shard: int
+    there: bool
+
+
+@dataclass(frozen=True, slots=True)
+class GrantLine:
+    """A generation was granted; synced to disk before the grant is sent (R11)."""
+
+    now_ns: int
+    session: SessionId
+
+
+@dataclass(frozen=True, slots=True)
+class MemberLine:
+    """A learner's session changed state (R10)."""
+
+    now_ns: int
+    session: SessionId
+    before: str
+    state: str
+    reason: Reason
+
+
+@dataclass(frozen=True, slots=True)
+class SeedLine:
+    """The commit of version 0, with the checkpoint that holds it. source: a learner's name, or `file`."""
+
+    now_ns: int
+    source: str
+    checkpoint: Checkpoint
+    wait_ns: int = 0
+    """As in CheckpointLine."""
+
+
+@dataclass(frozen=True, slots=True)
+class CheckpointLine:
+    """Commits a checkpoint whose files are stored, and gives up others (R39)."""
+
+    now_ns: int
+    checkpoint: Checkpoint | None
+    """None if older ones only make room for it."""
+    removed: tuple[str, ...]
+    wait_ns: int
+    """Time from its instant to that of the next one, if a round is merged by then."""
+
+
+@dataclass(frozen=True, slots=True)
+class RecoveredLine:
+    """A fragment is in memory again, after the loss of a syncer or a shard (R12).
+
+    If nobody had its newest values, older ones get a new version, and the merges in between are undone.
+    """
+
+    now_ns: int
+    fragment: int
+    continues: FragmentVersion
+    source: Version
+    """The version whose values it has."""
+    learner: str = ""
+    """The learner that uploaded them; empty: they come from a checkpoint."""
+    undone_merges: int = 0
+    undone_tokens: int = 0
+    """Tokens that are lost from the model, although the token counts keep them as merged."""
+    returned: tuple[OutcomeLine, ...] = ()
+    """Undone contributions whose learners still have the work. They count as missed from now on."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReopenedLine:
+    """The run was rolled back (R40), or continues after its end (R38). This line commits all of it at once.
+
+    No session is open. Slot numbers and token counts do not go back.
+    """
+
+    now_ns: int
+    slot: int
+    """The newest slot that any earlier line names."""
+    checkpoint: int | None
+    """Slot of the checkpoint; None if the model stays as it is."""
+    sources: tuple[Version, ...]
+    """The version whose values each fragment has from now on."""
+    fragments: tuple[FragmentVersion, ...]
+    checkpoints: tuple[Checkpoint, ...]
+    """All checkpoints, with their new kinds."""
+    progress: float
+    epochs: float
+    ended_tokens: float
+    data: DataState
+    """These four replace the fields of RunState."""
+
+    @property
+    def phase(self) -> str:
+        """The phase in which the run continues."""
+        return "running" if self.slot else "waiting"
+
+
+@dataclass(frozen=True, slots=True)
+class StartLine:
+    """Slots begin (R22). ready: the learners that are ready."""
+
+    now_ns: int
+    ready: tuple[str, ...]
+    reason: Reason
+
+
+@dataclass(frozen=True, slots=True)
+class ReportLine:
+    """A report with a learner's cumulative counters (R2), and the clock that the syncer assigned to it."""
+
+    now_ns: int
+    session: SessionId
+    steps: int
+    tokens: int
+    loss_sum: float
+    clock: int
+    stride: int = 1
+    """Steps of this learner that advance its clock by one (R32)."""
+    passes: float = 0.0
+    epochs: float = 0.0
+    """This session's passes over the data, and the run's epochs with them (R37)."""
+
+
+@dataclass(frozen=True, slots=True)
+class MetricsLine:
+    """A report with metrics of the learner's script. Nothing is decided by them."""
+
+    now_ns: int
+    session: SessionId
+    values: dict[str, float]
+
+
+@dataclass(frozen=True, slots=True)
+class QuorumLine:
+    """A slot reached its quorum: T is now `slot` (R2)."""
+
+    now_ns: int
+    slot: int
+    needed: int
+    ready: int
+    first_ns: int
+    """Time at which the first clock reached slot * s."""
+    grace_ns: int
+    step_ns: int
+    """Moving average of the step time of the K-th fastest ready learner."""
+    quorum_wait_ns: int
+    """Moving average of xi_quorum."""
+    sync_ns: int
+    """Moving average of xi_sync."""
+    progress: float = 0.0
+    """Progress of the run, from 0 to 1. At 1, this slot is the last (R33)."""
+    stretch: int = 1
+    """Factor by which this slot was longer than the settings say (R36). It is included in `step_ns`."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClosedLine:
+    """A slot closed: its participants are final (R5). waited_ns: the part of the grace window that was used."""
+
+    now_ns: int
+    slot: int
+    fragment: int
+    reason: Reason
+    waited_ns: int
+    ready: int
+    live: int
+    participants: tuple[ContributionId, ...]
+
+
+class Computed(NamedTuple):
+    """Cumulative totals of a session."""
+
+    steps: int = 0
+    tokens: int = 0
+    loss_sum: float = 0.0
+
+
+NOTHING = Computed()
+
+
+@dataclass(frozen=True, slots=True)
+class MergedContribution:
+    """One contribution of a merge."""
+
+    id: ContributionId
+    anchor: Version
+    c_steps: int
+    c_tokens: int
+    own_step: int
+    weight: float
+    hash: str
+    norm: float
+    shrink: float = 1.0
+    """Factor of this delta, below 1 if it was far longer than the others' (R42)."""
+    computed: Computed = NOTHING
+    """The learner's totals at the announcement, since its next report may never arrive."""
+    data_weight: float = 0.0
+    """Weight of the learner's private data; 0: shared data (R34)."""
+    upload_ns: int = 0
+    """Time from the request for its bytes to their arrival."""
+    wire_bytes: int = 0
+    """Its size as it was uploaded."""
+
+
+@dataclass(frozen=True, slots=True)
+class SlotLine:
+    """A slot is settled; this line commits its merge (R11). With an empty `merged` there is no new version."""
+
+    now_ns: int
+    slot: int
+    fragment: int
+    base: Version
+    version: Version
+    merged: tuple[MergedContribution, ...]
+    update_hash: str
+    delta_norm: float
+    collect_ns: int
+    """Time from closing the slot to the end of collecting."""
+    merge_ns: int
+    follows: float | None = None
+    """Cosine between the merged delta and the previous momentum."""
+    step_norm: float = 0.0
+    """|Theta' - Theta|; divided by delta_norm it is the effective outer step."""
+    held_ns: int = 0
+    """Time for which a contribution waited for free memory in the syncer (R27)."""
+    exact: bool = False
+    """Whether the update is in fp32, as the last one is (R22)."""
+    usual_norm: float = 0.0
+    """Usual norm of a contribution per root step when this slot was checked (R25); 0: not known yet."""
+    scale: float = 1.0
+    """Factor of the merged delta (R17)."""
+    lr: float = 0.0
+    momentum: float = 0.0
+    """Rate and momentum of its outer step."""
+    batch_tokens: float = 0.0
+    """The run's batch when the weights were computed (R32)."""
+    bits: int = PLAIN
+    """Bits per parameter to which the update was quantized (R19)."""
+    wire_bytes: int = 0
+    """Size of the update for a learner that holds the version before."""
+
+
+@dataclass(frozen=True, slots=True)
+class OutcomeLine:
+    """A contribution was not merged. outcome: missed | refused."""
+
+    now_ns: int
+    slot: int
+    id: ContributionId
+    c_tokens: int
+    outcome: str
+    reason: Reason
+
+
+@dataclass(frozen=True, slots=True)
+class AgreementLine:
+    """A learner's work of about one round was compared with that of the other sites (R42)."""
+
+    now_ns: int
+    session: SessionId
+    agreement: float
+    """Mean cosine between its deltas and those of the other sites."""
+    expected: float | None = None
+    """Mean cosine of the other sites with each other, reduced if its tokens differ; None without two of them."""
+    length: float = 1.0
+    """Norm of its deltas over the norm that the other sites suggest."""
+    fault: str = ""
+    """direction | length: its persistent fault; empty if there is none."""
+
+
+@dataclass(frozen=True, slots=True)
+class PhaseLine:
+    """The run changed its phase: waiting | running | draining | final | finished | over."""
+
+    now_ns: int
+    phase: str
+    slot: int
+    reason: Reason
+
+
+@dataclass(frozen=True, slots=True)
+class StopLine:
+    """The run was asked to end early; `slot` is its last one (R22)."""
+
+    now_ns: int
+    slot: int
+
+
+@dataclass(frozen=True, slots=True)
+class SettingsLine:
+    """An operator requested other settings: they apply from `slot` on, or were refused."""
+
+    now_ns: int
+    slot: int
+    changes: tuple[tuple[str, int | float], ...]
+    request: str
+    """Random name of the request."""
+    refused: str = ""
+    """Reason for the refusal; empty: accepted."""
+    progress: float | None = None
+    """Progress toward the new length, if the run was extended (R38)."""
+
+
+@dataclass(frozen=True, slots=True)
+class SessionEndLine:
+    """The token counts of a session are final (R8). Per fragment: computed = merged + overwritten + lost."""
+
+    now_ns: int
+    session: SessionId
+    reason: Reason
+    steps: int
+    tokens: int
+    loss_sum: float
+    merged: tuple[int, ...]
+    overwritten: tuple[int, ...]
+    lost: tuple[int, ...]
+    blocked_ns: tuple[tuple[str, int], ...]
+    step_ns: int
+    step_ns_max: int
+    gap_ns_max: int
+    budget_tokens: float = 0.0
+    """Tokens of this session that count toward a token budget (R33)."""
+
+
+@dataclass(frozen=True, slots=True)
+class DataLine:
+    """A learner may read these rows (R16). Positions count over all epochs."""
+
+    now_ns: int
+    session: SessionId
+    number: int
+    """Number of the request."""
+    rows: int
+    """Length of the data set."""
+    ranges: tuple[RowRange, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class DataReadLine:
+    """What the training loop of a session has received so far, by a report or at the session's end."""
+
+    now_ns: int
+    session: SessionId
+    rows: RowsRead
+
+
+@dataclass(frozen=True, slots=True)
+class DataReturnLine:
+    """The unread rows of a learner that is away go to others, as far as they lie below position `before`."""
+
+    now_ns: int
+    session: SessionId
+    before: int
+
+
+@dataclass(frozen=True, slots=True)
+class ClockJumpLine:
+    """The syncer itself was suspended: timeouts are extended, and steps reported soon after count for no slot (R2)."""
+
+    now_ns: int
+    gap_ns: int
+
+
+@dataclass(frozen=True, slots=True)
+class NoticeLine:
+    """A warning that was shown to the user."""
+
+    now_ns: int
+    text: str
+    about: str = ""
+    """Topic for programs that react to it: SEEDING, WASTED, LOCAL_STATE or empty."""
+
+
+Record = (
+    HeadLine
+    | RunLine
+    | ResumedLine
+    | ShardLine
+    | GrantLine
+    | MemberLine
+    | SeedLine
+    | CheckpointLine
+    | RecoveredLine
+    | ReopenedLine
+    | StartLine
+    | FleetLine
+    | TrafficLine
+    | ReportLine
+    | MetricsLine
+    | QuorumLine
+    | ClosedLine
+    | SlotLine
+    | OutcomeLine
+    | AgreementLine
+    | PhaseLine
+    | StopLine
+    | SettingsLine
+    | SessionEndLine
+    | DataLine
+    | DataReadLine
+    | DataReturnLine
+    | ClockJumpLine
+    | NoticeLine
+)

@@ -1,0 +1,1 @@
+"""Accepts or refuses new learners and their contributions."""

@@ -1,0 +1,59 @@
+"""Decides who may join."""
+
+from __future__ import annotations
+
+from atoll.protocol.config import RunConfig
+from atoll.protocol.messages import Hello, Refuse, SessionId, protocol_fault
+from atoll.syncer.machine.learners.members import Member, Roster
+from atoll.syncer.machine.lifecycle.finish import Finish
+from atoll.tensors.layout import Layout, first_difference
+
+OTHER_NAME = "choose another name, or after a crash wait for this one with JoinOptions(name_wait_s=60)"
+
+
+class Handshake:
+    """Checks the Hello of a learner."""
+
+    def __init__(self, config: RunConfig, layout: Layout, roster: Roster, finish: Finish, learners_max: int) -> None:
+        self._config = config
+        self._layout = layout
+        self._roster = roster
+        self._finish = finish
+        self.learners_max = learners_max
+
+    def resumed(self, hello: Hello) -> Member | None:
+        """Return the session that this Hello resumes. Any other Hello asks for a new one (R28)."""
+        member = self._roster.by_session(SessionId(hello.name, hello.generation))
+        return member if member is not None and (member.state != "ended" or member.uploading) else None
+
+    def refusal(self, hello: Hello) -> Refuse | None:
+        """Return why this Hello is refused, or None if it is answered with Welcome."""
+        fault = protocol_fault(hello.protocol)
+        if fault:
+            return Refuse("protocol", fault)
+        if hello.run_id and hello.run_id != self._config.run_id:
+            return Refuse(
+                "run", f"the learner asks for run {hello.run_id!r}, the syncer serves {self._config.run_id!r}"
+            )
+        if hello.fingerprint != self._layout.fingerprint:
+            difference = first_difference(self._layout.tensors(), hello.tensors)
+            if difference is None and hello.extra != self._layout.extra:
+                ours, theirs = self._layout.extra, hello.extra
+                difference = f"compatibility_tag is {ours!r} in the run and {theirs!r} in the learner"
+            if difference is None:
+                return Refuse("layout", "the models' fingerprints differ; install the same version")
+            return Refuse("layout", f"{difference}; join with the model of the run")
+        member = self._roster.by_name(hello.name)
+        if self.resumed(hello) is not None:
+            return None
+        if hello.resume_only:
+            return Refuse("replaced", f"this session of learner {hello.name!r} has ended")
+        if self._roster.newest_generation(hello.name) > hello.generation > 0:
+            return Refuse("replaced", f"a newer session of learner {hello.name!r} replaced this one")
+        if not self._finish.joinable:
+            return Refuse("finished", "the run is over")
+        if member is not None and member.present and member.stream is not None:
+            return Refuse("name", f"the name {hello.name!r} is in use by a live learner; {OTHER_NAME}")
+        if member is None and len(self._roster.present()) >= self.learners_max:
+            return Refuse("settings", f"the syncer already has {self.learners_max} learners, its limit")
+        return None

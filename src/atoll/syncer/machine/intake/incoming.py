@@ -1,0 +1,187 @@
+"""Handles contributions from their announcement until all their bytes have arrived."""
+
+from __future__ import annotations
+
+from collections.abc import Container
+
+from atoll.protocol.messages import Announce, ContributionId
+from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.syncer.machine.context import Context
+from atoll.syncer.machine.events import ContributionArrived, Discard
+from atoll.syncer.machine.learners.admission import Admission
+from atoll.syncer.machine.learners.contributions import Contribution, weight_is_valid
+from atoll.syncer.machine.learners.members import Member, Roster
+from atoll.syncer.machine.learners.outcomes import Outcomes
+from atoll.syncer.machine.lifecycle.finish import Finish
+from atoll.syncer.machine.model.fragments import CommittedFragments
+from atoll.syncer.machine.model.shards import Shards, arrived
+from atoll.syncer.machine.slots.engine import SlotEngine
+
+
+class IncomingContributions:
+    """Accepts one contribution per learner and fragment at a time."""
+
+    def __init__(
+        self,
+        ctx: Context,
+        roster: Roster,
+        fragments: CommittedFragments,
+        admission: Admission,
+        outcomes: Outcomes,
+        shards: Shards,
+        slots: SlotEngine,
+        finish: Finish,
+    ) -> None:
+        self._ctx = ctx
+        self._roster = roster
+        self._fragments = fragments
+        self._admission = admission
+        self._outcomes = outcomes
+        self._shards = shards
+        self._slots = slots
+        self._finish = finish
+
+    # ------------------------------------------------------------ announced
+
+    def announced(self, member: Member, message: Announce) -> str | None:
+        """Expect the contribution, or send its outcome at once. Return the fault if the peer broke the protocol."""
+        newest_seq = member.newest_seq.get(message.fragment, 0)
+        if message.seq <= newest_seq:
+            self._repeat(member, message)
+            return None
+        fault = self._fault(member, message) or member.account.receive(message.counters)
+        if fault:
+            return fault
+        unsettled = member.account.unsettled(message.fragment)
+        # A claim above the computed tokens is refused below.
+        if unsettled < message.c_tokens <= message.counters.tokens:
+            return (
+                f"it sent {message.c_tokens} tokens for fragment {message.fragment}, but only {unsettled} have no "
+                "outcome yet"
+            )
+        self._roster.adopt(member)
+        self._roster.advance(member, message.own_step, waiting=False)
+        member.newest_seq[message.fragment] = message.seq
+        refusal = self._refusal(member, message)
+        if refusal is not None:
+            # Its first pieces are on their way, and would block their connections while they wait for an Accept.
+            self._ctx.act(Discard(ContributionId(member.session, message.fragment, message.seq)))
+            self._outcomes.send(member, message, refusal)
+            return None
+        now_ns = self._ctx.now_ns
+        contribution = member.open[message.fragment] = Contribution(member.session, message, now_ns, now_ns)
+        self._admission.offer(contribution)
+        return None
+
+    def _fault(self, member: Member, message: Announce) -> str | None:
+        """Return what is malformed, or None."""
+        config = self._ctx.config
+        if not 0 <= message.fragment < config.fragments:
+            return f"fragment {message.fragment} does not exist"
+        expected = self._ctx.layout.fragments[message.fragment].payload_bytes(config.payload)
+        if message.size_bytes != expected:
+            return f"fragment {message.fragment} has {message.size_bytes} bytes instead of {expected}"
+        if message.slot < 1 or config.fragment_of(message.slot) != message.fragment:
+            return f"slot {message.slot} does not serve fragment {message.fragment}"
+        newest = self._fragments.version(message.fragment) if self._fragments.seeded else None
+        if newest is None or message.anchor.term > newest.term or message.anchor.n > newest.n:
+            return f"it holds version {tuple(message.anchor)} of fragment {message.fragment}, which was never published"
+        if message.fragment in member.open:
+            return f"it announced fragment {message.fragment} twice at once"
+        return None
+
+    def _refusal(self, member: Member, message: Announce) -> Reason | None:
+        """Return why a well-formed contribution cannot be merged, or None if it can."""
+        if not weight_is_valid(message):
+            return Reason(ReasonCode.INVALID_WEIGHT, f"{message.c_tokens} tokens in {message.c_steps} steps")
+        slots = self._slots
+        if message.slot > slots.last:
+            slot = slots.live.get(message.slot)
+            if slot is None or slot.state != "final" or not message.final:
+                return Reason(ReasonCode.RUN_ENDING)
+            return None
+        if message.slot <= slots.closed:
+            return Reason(ReasonCode.SLOT_CLOSED, f"slot {message.slot}")
+        if self._finish.phase not in ("waiting", "running"):
+            return Reason(ReasonCode.RUN_ENDING)
+        if not member.training and not member.uploading:
+            return Reason(ReasonCode.NOT_READY, member.state)
+        return None
+
+    def _repeat(self, member: Member, message: Announce) -> None:
+        """Answer an announcement repeated after a reconnect: expect the bytes, or send the outcome again."""
+        current = member.open.get(message.fragment)
+        if current is not None and current.announce.seq == message.seq:
+            if current.state == "announced":
+                self._admission.repeat(current)
+            return
+        self._ctx.act(Discard(ContributionId(member.session, message.fragment, message.seq)))
+        outcome = member.last_outcome.get(message.fragment)
+        if outcome is not None and outcome.seq == message.seq:
+            self._ctx.send(member.stream, outcome)
+
+    # ------------------------------------------------------------ on its way
+
+    def moved(self, member: Member) -> None:
+        """Record that some of its bytes arrived."""
+        for contribution in member.open.values():
+            if not contribution.complete:
+                contribution.progress_at_ns = self._ctx.now_ns
+
+    def arrived(self, event: ContributionArrived, shard: int = 0) -> None:
+        """Record that one shard has its whole part of a contribution."""
+        member = self._roster.by_session(event.id.session)
+        contribution = member.open.get(event.id.fragment) if member is not None else None
+        if member is None or contribution is None or contribution.id != event.id:
+            return
+        if contribution.state != "announced" or event.admission != contribution.admission:
+            return
+        if not event.hash_ok:
+            self._outcomes.settle(contribution, Reason(ReasonCode.DAMAGED))
+        elif not event.finite:
+            self._outcomes.settle(contribution, Reason(ReasonCode.NOT_FINITE))
+        else:
+            contribution.parts[shard] = event
+            self._finish.moved()
+            if len(contribution.parts) == self._shards.count:
+                arrived(contribution, self._shards.join)
+                requested_ns = contribution.announced_at_ns + contribution.kept_back_ns
+                contribution.upload_ns = self._ctx.now_ns - requested_ns
+                member.transfer_ns.add(contribution.upload_ns)
+
+    def abandon(self, member: Member, reason: Reason) -> None:
+        """End the incomplete contributions of a learner that left. Complete ones are still merged (R6, R14)."""
+        for contribution in list(member.open.values()):
+            if not contribution.complete:
+                self._outcomes.settle(contribution, Reason(ReasonCode.LEARNER_GONE, str(reason)))
+
+    def drop(self, member: Member, reason: Reason) -> None:
+        """End all contributions of a learner, except those whose merge has already begun."""
+        for contribution in list(member.open.values()):
+            if not contribution.merging:
+                self._outcomes.settle(contribution, reason)
+
+    # ------------------------------------------------------------ shards (R21)
+
+    def shard_lost(self, shard: int, kept: Container[ContributionId]) -> None:
+        """Forget the bytes that a shard lost, except for those that are merged.
+
+        If its agent has left, a contribution cannot be sent again, so it is missed.
+        """
+        for member in self._roster.with_open():
+            for contribution in list(member.open.values()):
+                if contribution.id in kept:
+                    continue
+                contribution.parts.pop(shard, None)
+                if not contribution.complete:
+                    continue
+                contribution.move("bytes lost")
+                if member.state == "ended" and not member.uploading:
+                    self._outcomes.settle(contribution, Reason(ReasonCode.BYTES_LOST))
+
+    def request_again(self) -> None:
+        """Request all incomplete contributions again once all shards are online."""
+        for member in self._roster.with_open():
+            for contribution in member.open.values():
+                if contribution.state == "announced":
+                    self._admission.request(contribution)

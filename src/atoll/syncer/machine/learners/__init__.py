@@ -1,0 +1,1 @@
+"""The state of each learner: its session, data, token counts and open contributions."""

@@ -1,0 +1,102 @@
+"""Decides which contributions may be in memory.
+
+A contribution that does not fit is *held*: its learner waits until the syncer requests the bytes, and no deadline runs
+against it. If a lower slot lacks memory, contributions to the highest slots are dropped and requested again later;
+otherwise higher slots could fill the budget and starve the lowest for good. The slot that is merged next is always
+admitted whole, even beyond the budget, because a merge needs all its inputs at once: one fragment per learner.
+"""
+
+from __future__ import annotations
+
+from atoll.protocol.messages import Admitted, ContributionId
+from atoll.syncer.machine.context import Context
+from atoll.syncer.machine.events import Accept, Hold
+from atoll.syncer.machine.learners.contributions import Contribution
+from atoll.syncer.machine.learners.members import Roster
+
+
+def memory_bytes_min(learners: int, fragment_bytes: tuple[int, ...]) -> int:
+    """Return the memory for a slot with this many learners, plus one contribution to the next slot."""
+    return (learners + 1) * max(fragment_bytes)
+
+
+class Admission:
+    """Admits open contributions to memory. memory_bytes: the budget for their bytes; None means unlimited."""
+
+    def __init__(self, ctx: Context, roster: Roster, memory_bytes: int | None) -> None:
+        self._ctx = ctx
+        self._roster = roster
+        self._memory_bytes = memory_bytes
+        self._open: dict[ContributionId, Contribution] = {}
+        self._open_bytes = 0
+        self._held: set[ContributionId] = set()
+
+    def offer(self, contribution: Contribution) -> None:
+        """Request an announced contribution, or hold it while memory is full."""
+        self._open[contribution.id] = contribution
+        self._open_bytes += contribution.announce.size_bytes
+        if self._has_memory:
+            self._ctx.act(Accept(contribution.id, contribution.announce))
+        else:
+            self._hold(contribution)
+            self.review()
+
+    def remove(self, contribution: Contribution) -> None:
+        """Remove a contribution that has an outcome and whose bytes are free."""
+        del self._open[contribution.id]
+        self._held.discard(contribution.id)
+        self._open_bytes -= contribution.announce.size_bytes
+
+    @property
+    def _has_memory(self) -> bool:
+        return self._memory_bytes is None or self._open_bytes <= self._memory_bytes
+
+    def review(self) -> bool:
+        """Admit what fits now, and drop what a lower slot needs the space of. Return whether anything changed."""
+        if self._has_memory and not self._held:
+            return False
+        assert self._memory_bytes is not None
+        # Within a slot, contributions stay in order of arrival, so the latest ones are held.
+        ordered = sorted(self._open.values(), key=lambda c: (not c.merging, c.announce.slot))
+        lowest = ordered[0].announce.slot
+        total_bytes, changed, admitted = 0, False, list[Contribution]()
+        for each in ordered:
+            total_bytes += each.announce.size_bytes
+            fits = total_bytes <= self._memory_bytes or each.merging or each.announce.slot == lowest
+            if fits and each.state == "held":
+                admitted.append(each)
+            elif not fits and each.state != "held":
+                self._hold(each)
+                changed = True
+        for each in admitted:  # only now is the memory of the dropped contributions free
+            self._admit(each)
+        return changed or bool(admitted)
+
+    def _hold(self, contribution: Contribution) -> None:
+        contribution.move("no memory")
+        self._held.add(contribution.id)
+        contribution.held_since_ns = self._ctx.now_ns
+        contribution.parts.clear()
+        self._ctx.act(Hold(contribution.id, contribution.announce, contribution.admission))
+
+    def _admit(self, contribution: Contribution) -> None:
+        contribution.move("memory")
+        self._held.discard(contribution.id)
+        contribution.held_ns += self._ctx.now_ns - contribution.held_since_ns
+        self.request(contribution)
+
+    def request(self, contribution: Contribution) -> None:
+        """Request the bytes again: memory has space for them (R27), or a shard lost them (R21)."""
+        contribution.parts.clear()
+        contribution.admission += 1
+        contribution.admitted_at_ns = contribution.progress_at_ns = self._ctx.now_ns
+        self.repeat(contribution)
+
+    def repeat(self, contribution: Contribution) -> None:
+        """Expect the bytes, and ask the learner to send them. Repeated if the first message may have been lost."""
+        admission = contribution.admission
+        self._ctx.act(Accept(contribution.id, contribution.announce, admission))
+        member = self._roster.by_session(contribution.session)
+        if member is not None and admission:
+            message = Admitted(contribution.announce.fragment, contribution.announce.seq, admission)
+            self._ctx.send(member.stream, message)

@@ -1,0 +1,159 @@
+"""The states of a contribution, from announced to merged, missed or refused.
+
+An announced contribution becomes complete and is merged. It can be missed or refused at any point before that. It is
+held while memory has no space for its bytes (R27), and announced again if a shard loses them (R21). A contribution
+counts once, in the slot that it names, or never.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from math import isfinite
+from statistics import median
+from typing import NamedTuple
+
+from atoll.common.state_machine import Table
+from atoll.protocol.messages import Announce, ContributionId, SessionId
+from atoll.storage.tape.records import NORM_HISTORY, step_norm
+from atoll.syncer.machine.events import ContributionArrived
+
+NORM_HISTORY_MIN = 16
+"""Norms that the history must have before one is refused."""
+NORM_MEDIAN_MIN = 4
+"""Norms that it must have before their median counts as usual. Small, because norms are largest early in training."""
+NORM_FACTOR_MAX = 10.0
+
+CONTRIBUTION = Table(
+    name="contribution",
+    initial="announced",
+    final=frozenset({"merged", "missed", "refused"}),
+    rows={
+        ("announced", "arrived"): "complete",
+        ("announced", "no memory"): "held",
+        ("complete", "no memory"): "held",
+        ("complete", "bytes lost"): "announced",
+        ("held", "memory"): "announced",
+        ("held", "missed"): "missed",
+        ("announced", "missed"): "missed",
+        ("announced", "refused"): "refused",
+        ("complete", "missed"): "missed",
+        ("complete", "refused"): "refused",
+        ("complete", "merged"): "merged",
+    },
+)
+
+
+class Work(NamedTuple):
+    """The size of one contribution."""
+
+    steps: int
+    tokens: int
+    rounds: float
+    """Rounds since its learner was last merged into this fragment, or joined; at least 1."""
+    data_weight: float = 0.0
+    """Weight of its private data; 0: shared data."""
+    norm: float = 1.0
+    """Norm of its delta, after any shrinking (R42)."""
+
+
+@dataclass(slots=True)
+class Contribution:
+    """One announced delta."""
+
+    session: SessionId
+    announce: Announce
+    announced_at_ns: int
+    progress_at_ns: int
+    state: str = CONTRIBUTION.initial
+    hash: str = ""
+    norm: float = 0.0
+    """|Delta|, set when the contribution is complete."""
+    shrink: float = 1.0
+    """Factor of its delta in the merge (R42)."""
+    upload_ns: int = 0
+    """Time from the request for its bytes to their arrival."""
+    merging: bool = False
+    """Whether a merge is reading its bytes."""
+    held_since_ns: int = 0
+    held_ns: int = 0
+    """Total time for which it was held."""
+    admitted_at_ns: int | None = None
+    """When its bytes were last requested again; None if they were requested only once."""
+    admission: int = 0
+    """Number of times its bytes were requested again, after it was held or a shard lost them."""
+    parts: dict[int, ContributionArrived] = field(default_factory=dict)
+    """The parts that have arrived, by shard."""
+
+    @property
+    def id(self) -> ContributionId:
+        return ContributionId(self.session, self.announce.fragment, self.announce.seq)
+
+    @property
+    def complete(self) -> bool:
+        return self.state == "complete"
+
+    @property
+    def kept_back_ns(self) -> int:
+        """Time that is added to its deadlines because it waited for memory (R27) or for a shard (R21)."""
+        return 0 if self.admitted_at_ns is None else self.admitted_at_ns - self.announced_at_ns
+
+    def step_norm(self, steps_max: int) -> float:
+        return step_norm(self.norm, self.announce.c_steps, steps_max)
+
+    def move(self, cause: str) -> None:
+        self.state = CONTRIBUTION.move(self.state, cause)
+
+
+def weight_is_valid(announce: Announce) -> bool:
+    """Return whether the weight is finite and positive and the learner computed at least what it claims."""
+    steps, tokens = announce.c_steps, announce.c_tokens
+    if steps < 1 or tokens < 1 or steps > announce.counters.steps or tokens > announce.counters.tokens:
+        return False
+    return isfinite(tokens * (tokens / steps))
+
+
+class NormCheck(NamedTuple):
+    """The result of comparing the contributions to one slot with the norm history."""
+
+    refused: list[Contribution]
+    raised: list[Contribution]
+    """Contributions far above the usual norm that are merged, because this run once had norms as large."""
+    overruled: bool
+    """Whether more than half would be refused, so that none is."""
+    usual: float
+    """Norm per root step that is usual now; 0 while unknown."""
+
+
+class NormHistory:
+    """The last 64 norms *seen* for a fragment, including refused ones.
+
+    A history of accepted norms alone would lock up: after honest norms rise, it would refuse them forever.
+    """
+
+    def __init__(self, norms: Iterable[float] = (), usual_max: float = 0.0) -> None:
+        """norms: norms per root step from before a restart, newest last."""
+        self._seen: deque[float] = deque(norms, maxlen=NORM_HISTORY)
+        self._usual_max = usual_max
+
+    def check(self, candidates: Sequence[Contribution], *, steps_max: int, stretch: int = 1) -> NormCheck:
+        """Decide which candidates are refused, then add those of up to `steps_max * stretch` steps to the history.
+
+        A candidate is far if its step norm exceeds 10 times the median of the history, which must have at least 16
+        entries. It is refused if it is far and also exceeds the largest such median of this run. Late in training
+        honest norms are small, and an occasional one is as large as all of them once were; training has survived those
+        before.
+
+        If more than half of the candidates would be refused, none is, because then the history is wrong. A single
+        learner is no majority: one that is alone in its slot (with K = 1 most are) is refused until the history has
+        seen enough of its norms.
+        """
+        usual = median(self._seen) if len(self._seen) >= NORM_MEDIAN_MIN else 0.0
+        self._usual_max = max(self._usual_max, usual)
+        known = usual > 0 and len(self._seen) >= NORM_HISTORY_MIN
+        far = [c for c in candidates if known and c.step_norm(steps_max) > NORM_FACTOR_MAX * usual]
+        outside = [c for c in far if c.step_norm(steps_max) > self._usual_max]
+        overruled = len(outside) > max(1, len(candidates) // 2)
+        self._seen.extend(c.step_norm(steps_max) for c in candidates if c.announce.c_steps <= steps_max * stretch)
+        return NormCheck([] if overruled else outside, [c for c in far if c not in outside], overruled, usual)

@@ -1,0 +1,105 @@
+"""Makes unequal learners comparable: the run's batch (R32) and its kind of data (R34).
+
+The run's batch is that of one learner, the *lead*, which is elected among the learners that start the run. Learners
+that join later are measured against it, so they cannot change the meaning of `--steps` or `--tokens`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from statistics import median_low
+
+from atoll.protocol.messages import Advice, Counters
+from atoll.protocol.token_units import UNITS_FACTOR, units_problem
+from atoll.storage.tape.records import FleetLine
+from atoll.syncer.machine.context import Context
+from atoll.syncer.machine.learners.data import free_rows
+from atoll.syncer.machine.learners.members import NAMES_MAX, Member, Roster
+
+STRONG_SHARE = 2 / 3
+"""Share of the highest throughput that a learner needs to become the lead."""
+DECLARED_BY = {
+    "shared": "neither shared=False nor data_weight",
+    "private": "shared=False and no data_weight",
+    "weighted": "shared=False and a data_weight",
+}
+"""Arguments that select each kind of data."""
+
+
+def elect(candidates: Sequence[Member]) -> Member:
+    """Return the lead: the strong learner with the quickest steps. All candidates must have a measured speed.
+
+    A learner whose batch is far above the median probably counts another unit, and is not eligible.
+    """
+    batch_max = UNITS_FACTOR * median_low(m.batch_tokens for m in candidates)
+    eligible = [m for m in candidates if m.batch_tokens <= batch_max]
+    strong = STRONG_SHARE * max(m.tokens_per_ns for m in eligible)
+    return min((m for m in eligible if m.tokens_per_ns >= strong), key=lambda m: m.mean_step_ns.get())
+
+
+class Fleet:
+    """Decides the lead, the run's batch and its kind of data, and lists excluded learners on the tape."""
+
+    def __init__(self, ctx: Context, roster: Roster) -> None:
+        self._ctx = ctx
+        self._roster = roster
+
+    def data_fault(self, name: str, counters: Counters) -> str:
+        """Return why a learner's kind of data does not fit the run, or "". The first learner that trains sets it."""
+        if not counters.steps or self._ctx.config.weighting == "paper":
+            return ""
+        kind = "weighted" if counters.data_weight else "private" if counters.private else "shared"
+        self._change(replace(self._ctx.fleet, data=self._ctx.fleet.data or kind))
+        if kind == self._ctx.fleet.data:
+            return ""
+        return (
+            f"learner {name} passes {DECLARED_BY[kind]}, but this run began with "
+            f"{DECLARED_BY[self._ctx.fleet.data]}; correct this learner's script, or correct the others and start a "
+            "new run"
+        )
+
+    def reported(self, member: Member, new_steps: int) -> None:
+        """Update the lead and the run's batch after a report."""
+        if not new_steps or not member.tokens_per_ns or self._roster.is_excluded(member):
+            return
+        lead, before = self._ctx.fleet.lead, member.reported_steps - new_steps
+        # First steps include compilation and warm-up, so each founder is compared once more after an interval.
+        due = before == 0 or before < self._ctx.config.interval <= member.reported_steps
+        if not lead or (member.founder and due):
+            timed = [m for m in self._roster if m.tokens_per_ns and not self._roster.is_excluded(m)]
+            self._elect([m for m in timed if m.founder or not lead])
+        self._warn_of_units(member)
+
+    def evicted(self, member: Member) -> None:
+        """Elect another lead at the next report if this one broke the protocol: its batch cannot be trusted."""
+        if member.session.name == self._ctx.fleet.lead:
+            self._change(replace(self._ctx.fleet, lead=""))
+
+    def exclude(self, names: Sequence[str]) -> None:
+        """Replace the list of excluded learners. They count toward no quorum, lead, budget or epoch (R42)."""
+        fleet = self._ctx.fleet
+        self._change(replace(fleet, excluded=tuple(names[-NAMES_MAX:]), lead="" if fleet.lead in names else fleet.lead))
+        for member in self._roster:
+            self._roster.follow_exclusion(member)
+            if self._roster.is_excluded(member):
+                free_rows(self._ctx, member)
+
+    def _elect(self, candidates: Sequence[Member]) -> None:
+        """Elect the lead, unless the present one is away and so cannot be compared."""
+        fleet = self._ctx.fleet
+        if not fleet.lead or any(m.session.name == fleet.lead for m in candidates):
+            lead = elect(candidates)
+            self._change(replace(fleet, lead=lead.session.name, batch_tokens=lead.batch_tokens))
+
+    def _change(self, fleet: FleetLine) -> None:
+        if fleet != self._ctx.fleet:
+            self._ctx.fleet = replace(fleet, now_ns=self._ctx.now_ns)
+            self._ctx.write(self._ctx.fleet)
+
+    def _warn_of_units(self, member: Member) -> None:
+        text = units_problem(member.session.name, member.batch_tokens, self._ctx.batch_tokens)
+        if text and not member.units_warned:
+            member.units_warned = True
+            self._ctx.notice(text)
+            self._ctx.send(member.stream, Advice(text))

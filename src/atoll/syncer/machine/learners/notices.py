@@ -1,0 +1,36 @@
+"""Warnings about learners whose work would be wasted, or would harm the model."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from atoll.protocol.messages import WASTED, Advice
+from atoll.protocol.notice_rules import other_weights
+from atoll.syncer.machine.context import Context
+from atoll.syncer.machine.learners.members import Member, Roster
+
+SHOWN_MAX = 64
+
+
+def show_notes(ctx: Context, member: Member, notes: Sequence[tuple[str, str]], shown: set[str]) -> None:
+    """Show a learner's new notes. shown: texts that hold for the whole run, and so appear only once."""
+    for about, text in notes[member.notes :]:
+        if about == WASTED or (text not in shown and len(shown) < SHOWN_MAX):
+            shown.update(() if about == WASTED else (text,))
+            ctx.notice(f"learner {member.session.name} reports: {text}", about)
+    member.notes = max(member.notes, len(notes))
+
+
+def warn_of_another_base(ctx: Context, roster: Roster, member: Member) -> None:
+    """Warn two learners whose frozen parameters differ: what one has trained does not fit the other."""
+    for other in roster.present():
+        if not member.base_warned and other_weights(member.frozen, other.frozen):
+            member.base_warned = other.base_warned = True
+            names = " and ".join(sorted((member.session.name, other.session.name)))
+            text = (
+                f"learners {names} differ in their frozen parameters, so what one trains does not fit the other; load "
+                "the same pretrained model, and give new layers the same seed"
+            )
+            ctx.notice(text, WASTED)
+            for each in (member, other):
+                ctx.send(each.stream, Advice(text))

@@ -1,0 +1,108 @@
+"""Ends contributions and notifies their learners.
+
+An update names the contributions that it contains. Missed and refused ones are recorded on the tape and sent to the
+learner, again whenever it repeats the announcement.
+"""
+
+from __future__ import annotations
+
+from atoll.protocol.messages import Announce, ContributionId, Outcome
+from atoll.protocol.notice_rules import is_power_of_two
+from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.storage.tape.records import OutcomeLine
+from atoll.syncer.machine.context import Context
+from atoll.syncer.machine.events import Discard
+from atoll.syncer.machine.learners.admission import Admission
+from atoll.syncer.machine.learners.contributions import Contribution
+from atoll.syncer.machine.learners.members import Member, Roster
+
+EXPECTED = (ReasonCode.RUN_ENDING, ReasonCode.LOCKED_OUT)
+"""Reasons that no learner can avoid, so they cause no notice."""
+
+
+def outcome_of(line: OutcomeLine) -> Outcome:
+    """Return the message that a line of the tape stands for."""
+    return Outcome(line.id.fragment, line.id.seq, line.slot, line.outcome, line.reason)
+
+
+class Outcomes:
+    """Ends contributions; each gets exactly one outcome."""
+
+    def __init__(self, ctx: Context, roster: Roster, admission: Admission) -> None:
+        self._ctx = ctx
+        self._roster = roster
+        self._admission = admission
+
+    def settle(self, contribution: Contribution, reason: Reason) -> None:
+        """End a contribution that is not merged: record it, send it to the learner, free its bytes."""
+        contribution.move(reason.outcome)
+        member = self._close(contribution)
+        self.send(member, contribution.announce, reason)
+        self._roster.close_ledger(member)
+
+    def raised(self, contribution: Contribution, times: float) -> None:
+        """Log a notice if a contribution is merged although its norm is `times` the usual one (R25)."""
+        member = self._roster.by_session(contribution.session)
+        assert member is not None, "a session outlives its open contributions"
+        member.raised += 1
+        if is_power_of_two(member.raised):
+            self._ctx.notice(
+                f"work of learner {member.session.name} on fragment {contribution.announce.fragment} has {times:.0f} "
+                f"times the usual norm; it was merged, because earlier norms were as large; {member.raised} "
+                f"so far ({ReasonCode.NORM_TOO_LARGE.remedy})"
+            )
+
+    def merged(self, contribution: Contribution) -> None:
+        """End a contribution whose slot is committed."""
+        contribution.move("merged")
+        member = self._close(contribution)
+        member.account.merged[contribution.announce.fragment] += contribution.announce.c_tokens
+        member.missed_fragments.clear()
+        self._roster.close_ledger(member)
+
+    def send(self, member: Member, announce: Announce, reason: Reason) -> None:
+        """Record an outcome and send it to the learner; keep it in case the learner repeats the announcement."""
+        key = ContributionId(member.session, announce.fragment, announce.seq)
+        line = OutcomeLine(self._ctx.now_ns, announce.slot, key, announce.c_tokens, reason.outcome, reason)
+        self._ctx.write(line)
+        self._notify(member, announce, reason)
+        message = member.last_outcome[announce.fragment] = outcome_of(line)
+        self._ctx.send(member.stream, message)
+
+    def send_undone(self, line: OutcomeLine) -> None:
+        """Send the outcome of a contribution whose merge is undone (R12)."""
+        if (member := self._roster.by_session(line.id.session)) is not None:
+            member.last_outcome[line.id.fragment] = outcome_of(line)
+            self._ctx.send(member.stream, outcome_of(line))
+
+    def _notify(self, member: Member, announce: Announce, reason: Reason) -> None:
+        """Log a notice when a session's refusals have doubled, and when it has missed a whole round."""
+        name, fragments = member.session.name, self._ctx.config.fragments
+        if self._roster.is_excluded(member):  # the exclusion has a notice of its own
+            return
+        if reason.outcome == "refused":
+            member.refusals += 1
+            if is_power_of_two(member.refusals):
+                self._ctx.notice(
+                    f"work of learner {name} was refused: {announce.c_tokens} tokens on fragment {announce.fragment}, "
+                    f"{member.refusals} so far: {reason.with_remedy()}"
+                )
+        elif reason.code not in EXPECTED and member.state != "ended":
+            before = len(member.missed_fragments)
+            member.missed_fragments.add(announce.fragment)
+            if before < len(member.missed_fragments) == fragments and fragments > 1:
+                self._ctx.notice(
+                    f"learner {name} missed a whole round: none of its work on the {fragments} fragments was merged; "
+                    f"last reason: {reason.with_remedy()}"
+                )
+
+    def _close(self, contribution: Contribution) -> Member:
+        """Free a contribution and remove it from its member, which is returned."""
+        fragment = contribution.announce.fragment
+        self._ctx.act(Discard(contribution.id))
+        self._admission.remove(contribution)
+        member = self._roster.by_session(contribution.session)
+        assert member is not None, "a session outlives its open contributions"
+        found = member.open.pop(fragment, None)
+        assert found is contribution, "one contribution per fragment has no outcome"
+        return member

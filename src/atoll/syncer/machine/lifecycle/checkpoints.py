@@ -1,0 +1,197 @@
+"""Decides when to save a checkpoint, and which ones to keep (R39)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from atoll.protocol.config import SECOND_NS
+from atoll.protocol.notice_rules import is_power_of_two
+from atoll.storage.tape.data_ledger import DataLedger
+from atoll.storage.tape.records import UNDO, Checkpoint, CheckpointLine, FragmentVersion, SeedLine, checkpoint_name
+from atoll.syncer.machine.context import Context
+from atoll.syncer.machine.events import Prune, Save, Saved, SaveFailed
+from atoll.syncer.machine.learners.members import Roster
+from atoll.syncer.machine.model.shards import Shards
+from atoll.syncer.machine.slots.engine import SlotEngine
+
+KEPT = 5
+"""Number of checkpoints, besides the undo of a rollback."""
+BUDGET_BYTES_PER_S = 20_000_000
+STATE_BYTES = 8
+"""Bytes per value of parameters and momentum."""
+WAIT_MIN_NS, WAIT_SMALL_NS, WAIT_MAX_NS = 2 * SECOND_NS, 30 * SECOND_NS, 900 * SECOND_NS
+WAIT_SHARE = 10
+RETRY_NS = 2 * SECOND_NS
+
+
+def wait_ns(size_bytes: int, uptime_ns: int) -> int:
+    """Return the time between two checkpoints. For a small model it grows with the syncer's uptime."""
+    least_ns = min(max(WAIT_MIN_NS, uptime_ns // WAIT_SHARE), WAIT_SMALL_NS)
+    return min(max(least_ns, size_bytes * SECOND_NS // BUDGET_BYTES_PER_S), WAIT_MAX_NS)
+
+
+def least_useful(slots: Sequence[int]) -> int:
+    """Return the index of the checkpoint to remove. slots: in ascending order.
+
+    One from the first half of the run always stays, and so does its successor, which is at least twice as far into the
+    run. Of the others, the one goes whose neighbors have the most similar ages, so that gaps grow with age.
+    """
+    if len(slots) < 4 or 2 * slots[1] <= slots[-1]:
+        return 0
+    ages = [slots[-1] - slot + max(1, slots[-1] - slots[-2]) for slot in slots]
+    first = 2 if slots[1] >= 2 * slots[0] else 1
+    return min(range(first, len(slots) - 1), key=lambda index: ages[index - 1] / ages[index + 1])
+
+
+def thinned(checkpoints: Sequence[Checkpoint], count: int) -> list[Checkpoint]:
+    """Return at most `count` of these checkpoints, at least 1, by slot."""
+    kept = sorted(checkpoints, key=lambda each: each.slot)
+    while len(kept) > count:
+        del kept[least_useful([each.slot for each in kept])]
+    return kept
+
+
+class Checkpoints:
+    """Saves one checkpoint at a time: the shards store their files, and then a line commits them."""
+
+    def __init__(self, ctx: Context, roster: Roster, slots: SlotEngine, shards: Shards) -> None:
+        self._ctx, self._roster, self._slots, self._shards = ctx, roster, slots, shards
+        self.damaged: set[str] = set()
+        """Names of the checkpoints that could not be loaded."""
+        self._number = 0
+        self._saving: Checkpoint | None = None
+        self._seeder = ""
+        """Source of version 0, while that is being saved."""
+        self._answers: dict[int, Saved] = {}
+        self._committing = False
+        self._failures = self._retry_ns = 0
+        self._started_ns: int | None = None
+        self._due_ns: int | None = None
+        self._values = sum(fragment.size for fragment in ctx.layout.fragments)
+
+    def usable(self) -> list[Checkpoint]:
+        """Return the checkpoints from which the run can continue, oldest first."""
+        return [each for each in self._ctx.committed.ancestors() if each.name not in self.damaged]
+
+    def _is_current(self, *, full: bool) -> bool:
+        return any(each.full >= full and not self._ctx.committed.merges_since(each) for each in self.usable()[-1:])
+
+    def _wait_ns(self, after: Checkpoint) -> int:
+        self._started_ns = self._ctx.now_ns if self._started_ns is None else self._started_ns
+        return wait_ns(max(after.size_bytes, STATE_BYTES * self._values), after.now_ns - self._started_ns)
+
+    # ------------------------------------------------------------ when
+
+    def advance(self) -> None:
+        """Begin a timed checkpoint if one is due. All values must be in memory."""
+        if self._due_ns is not None and self._ctx.now_ns < self._due_ns:
+            return
+        if self._saving is None and self._may_begin and self._is_due():
+            self._begin(self._ctx.committed.model(), full=True)
+
+    def _is_due(self) -> bool:
+        if not (usable := self.usable()):
+            return True
+        newest, now_ns = usable[-1], self._ctx.now_ns
+        self._due_ns = newest.now_ns + self._wait_ns(newest)
+        merges = self._ctx.committed.merges_since(newest)
+        if now_ns < self._due_ns or not merges:
+            return False
+        unheld = not self._roster.present()
+        return merges >= self._ctx.config.fragments or unheld or now_ns >= newest.now_ns + WAIT_MAX_NS
+
+    def demand(self, *, hurry: bool = False) -> bool:
+        """Return whether the newest versions are in a checkpoint; if not, see that they will be.
+
+        hurry: save the published values first, because the process may be killed soon.
+        """
+        if self._is_current(full=True):
+            return True
+        model, full = self._ctx.committed.model(), not hurry or self._is_current(full=False)
+        saving = self._saving
+        if self._may_begin and (saving is None or saving.fragments != model or saving.full > full):
+            self._begin(model, full=full)
+        return False
+
+    def seed(self, source: str, fragments: tuple[FragmentVersion, ...]) -> None:
+        """See that version 0, which the shards hold, is saved and then committed."""
+        if self._saving is None and self._may_begin:
+            self._seeder = source
+            self._begin(fragments, full=True)
+
+    def cancel(self) -> None:
+        """Give up the checkpoint in progress, because its values are lost. A commit goes on."""
+        self._saving = self._due_ns = None
+
+    @property
+    def _may_begin(self) -> bool:
+        return not self._committing and self._ctx.now_ns >= self._retry_ns
+
+    def next_deadline_ns(self) -> int | None:
+        """Return when a checkpoint may be due because of time alone."""
+        return self._retry_ns if self._retry_ns > self._ctx.now_ns else self._due_ns
+
+    # ------------------------------------------------------------ how
+
+    def _begin(self, fragments: tuple[FragmentVersion, ...], *, full: bool) -> None:
+        ctx, progress, slot = self._ctx, self._slots.progress, max(each.slot for each in fragments)
+        self._number += 1
+        self._answers = {}
+        self._saving = Checkpoint(
+            name=checkpoint_name(self._roster.term, self._number),
+            full=full,
+            now_ns=ctx.now_ns,
+            slot=slot,
+            fragments=fragments,
+            length=ctx.tuned.length,
+            progress=progress.done,
+            epochs=progress.epochs,
+            tokens=max(self._roster.ended_tokens, progress.done * ctx.tuned.length.tokens),
+            data=DataLedger(ctx.data.state()).release(),
+        )
+        ctx.act(Save(self._saving.name, full, ctx.config.fragment_of(slot + 1)))
+
+    def saved(self, event: Saved, shard: int = 0) -> None:
+        """Record that a shard has stored its files. Once all have, commit the checkpoint."""
+        if self._saving is None or event.name != self._saving.name:
+            return
+        self._answers[shard] = event
+        if len(self._answers) < self._shards.count:
+            return
+        parts = [answer for _, answer in sorted(self._answers.items())]
+        hashes, size_bytes = tuple(part.hashes for part in parts), sum(part.size_bytes for part in parts)
+        new = replace(self._saving, hashes=hashes, size_bytes=size_bytes, time_s=event.time_s)
+        self._saving, self._committing, self._failures = None, True, 0
+        if self._ctx.committed.model():
+            self._ctx.commit(CheckpointLine(self._ctx.now_ns, new, self._replaced_by(new), self._wait_ns(new)))
+        else:
+            self._ctx.commit(SeedLine(self._ctx.now_ns, self._seeder, new, self._wait_ns(new)))
+
+    def _replaced_by(self, new: Checkpoint) -> tuple[str, ...]:
+        """Return the checkpoints to remove. The one before always stays, in case the new one is damaged."""
+        others = [each for each in self._ctx.committed.checkpoints if each.kind != UNDO]
+        sound = [each for each in others if each.full and each.name not in self.damaged]
+        kept = thinned(sound, KEPT - 1) if new.full else sound
+        kept += [each for each in self.usable() if each.full][-1:]
+        return tuple(each.name for each in others if each not in kept)
+
+    def failed(self, event: SaveFailed) -> None:
+        """Schedule another attempt. If the disk is full, an older checkpoint makes room."""
+        if self._saving is None or event.name != self._saving.name:
+            return
+        self._saving, self._retry_ns = None, self._ctx.now_ns + RETRY_NS
+        self._failures += 1
+        if is_power_of_two(self._failures):
+            self._ctx.notice(f"a checkpoint could not be saved ({event.reason}); the syncer keeps trying")
+        needed = [each for each in self.usable() if each.full][-1:] + self.usable()[-1:]
+        spare = [each for each in self._ctx.committed.checkpoints if each not in needed]
+        if event.no_space and spare and needed:
+            self._committing = True
+            self._ctx.commit(CheckpointLine(self._ctx.now_ns, None, (spare[0].name,), self._wait_ns(needed[-1])))
+
+    def commit_done(self) -> None:
+        """Remove the files that the tape no longer names."""
+        self._committing, self._due_ns = False, None
+        kept = tuple(each.name for each in self._ctx.committed.checkpoints)
+        self._ctx.act(Prune(checkpoint_name(self._roster.term, self._number), kept))

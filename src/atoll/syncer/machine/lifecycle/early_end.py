@@ -1,0 +1,82 @@
+"""Pauses the run when the syncer is asked to exit, and ends it when all scripts have ended (R31)."""
+
+from __future__ import annotations
+
+from atoll.syncer.machine.context import Context
+from atoll.syncer.machine.events import Paused
+from atoll.syncer.machine.learners.members import Roster
+from atoll.syncer.machine.lifecycle.checkpoints import Checkpoints
+from atoll.syncer.machine.lifecycle.finish import Finish
+from atoll.syncer.machine.model.fragments import CommittedFragments
+from atoll.syncer.machine.slots.engine import SlotEngine
+
+PAUSE_MAX_NS = 5_000_000_000
+"""Longest wait for the slots in progress. A container is killed 10 s after SIGTERM, and the model must be written."""
+JOIN_WAIT_NS = 5_000_000_000
+"""Time for the last script to join again, if it has only closed one learner to begin another."""
+
+
+class EarlyEnd:
+    """Decides whether the run stops before its last slot."""
+
+    def __init__(
+        self,
+        ctx: Context,
+        roster: Roster,
+        slots: SlotEngine,
+        finish: Finish,
+        fragments: CommittedFragments,
+        checkpoints: Checkpoints,
+    ) -> None:
+        self._fragments = fragments
+        self._checkpoints = checkpoints
+        self._ctx = ctx
+        self._roster = roster
+        self._slots = slots
+        self._finish = finish
+        self._pause_by_ns: int | None = None
+        self._end_at_ns: int | None = None
+        self.paused = False
+        """Whether the syncer is about to exit. Nothing is decided any more."""
+
+    def pause(self) -> None:
+        """Pause once the slots in progress and the work of learners that have left are merged."""
+        self._slots.pausing = True
+        self._pause_by_ns = self._ctx.now_ns + PAUSE_MAX_NS
+
+    def advance(self) -> bool:
+        """Pause or end the run if that is due. Return whether anything changed."""
+        if self._pause_by_ns is None:
+            return self._end_without_learners()
+        merging = self._slots.merging
+        if self._finish.phase == "running" and not merging.frozen and self._slots.merge_departed():
+            self._pause_by_ns = self._ctx.now_ns + PAUSE_MAX_NS
+            return True
+        merging.frozen |= self._slots.settled or self._ctx.now_ns >= self._pause_by_ns
+        if merging.frozen and not merging.busy and self._is_saved():
+            self.paused = True
+            self._ctx.act(Paused())
+        return False
+
+    def _is_saved(self) -> bool:
+        """Return whether the model is in a checkpoint, or cannot be saved because it is not in memory."""
+        return not self._fragments.seeded or bool(self._fragments.lost) or self._checkpoints.demand(hurry=True)
+
+    def _end_without_learners(self) -> bool:
+        if self._finish.phase != "running" or self._finish.stopping or not self._roster.scripts_ended:
+            self._end_at_ns = None
+            return False
+        if self._end_at_ns is None and self._slots.settled:
+            self._end_at_ns = self._ctx.now_ns + JOIN_WAIT_NS
+        if self._end_at_ns is None or self._ctx.now_ns < self._end_at_ns:
+            return False
+        self._ctx.notice(
+            "all scripts have ended early, so the run ends. The model file holds the last merged model, which may not "
+            "be the best; any best checkpoint that a script saved is in that learner's folder"
+        )
+        self._finish.stop()
+        return True
+
+    def next_deadline_ns(self) -> int | None:
+        """Return when the run may pause or end because of time alone."""
+        return self._end_at_ns if self._pause_by_ns is None else self._pause_by_ns

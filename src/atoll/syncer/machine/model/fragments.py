@@ -1,0 +1,114 @@
+"""The committed version of every fragment, and the messages that announce it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from atoll.protocol.messages import Merged, SessionId, UpdateReady, Version
+from atoll.storage.tape.records import RunState
+from atoll.syncer.machine.context import Context
+from atoll.syncer.machine.events import Publish
+from atoll.syncer.machine.learners.contributions import NormHistory
+from atoll.syncer.machine.learners.members import Member, Roster
+from atoll.tensors.bits import PLAIN
+
+
+@dataclass(slots=True)
+class FragmentState:
+    """What the tape does not say about a fragment's newest version."""
+
+    settled_slot: int = 0
+    """The newest settled slot, including empty ones."""
+    coded_bytes: int = 0
+    bits: int = PLAIN
+    history: NormHistory = field(default_factory=NormHistory)
+
+
+class CommittedFragments:
+    """All fragments of the model, by index."""
+
+    def __init__(self, ctx: Context, roster: Roster) -> None:
+        self._ctx = ctx
+        self._roster = roster
+        self._states = [FragmentState() for _ in range(ctx.config.fragments)]
+        self.seeded = False
+        """Whether version 0 is committed."""
+        self.lost: set[int] = set()
+        """Fragments whose values are not in memory (R12). They are neither merged nor announced."""
+
+    def restore(self, standing: RunState, reached: int) -> None:
+        """Restore the fragments after a restart of the syncer. reached: the newest regular slot."""
+        self.seeded = True
+        for index, (history, settled) in enumerate(zip(standing.seen, standing.settled, strict=True)):
+            settled = max(settled, self._ctx.config.newest_slot_of(index, reached))
+            self._states[index] = FragmentState(settled, history=NormHistory(*history))
+
+    def __getitem__(self, index: int) -> FragmentState:
+        return self._states[index]
+
+    def is_served(self, index: int) -> bool:
+        """Return whether learners can download the fragment."""
+        return self.seeded and index not in self.lost
+
+    def version(self, index: int) -> Version:
+        """Return the newest committed version of a fragment."""
+        return self._ctx.committed.newest(index).version
+
+    def versions(self) -> tuple[Version, ...]:
+        """Return the newest committed version of every fragment."""
+        return tuple(each.version for each in self._ctx.committed.model())
+
+    def next_version(self, index: int) -> Version:
+        """Return the version that the next merge of a fragment will make."""
+        return Version(self._roster.term, self.version(index).n + 1)
+
+    def publish(self, index: int, coded_bytes: int = 0, bits: int = PLAIN) -> None:
+        """Let learners download the committed version (R11), and announce it. The arguments describe its difference."""
+        if not self.is_served(index):
+            return
+        newest, state = self._ctx.committed.newest(index), self._states[index]
+        state.coded_bytes, state.bits = coded_bytes, bits
+        merged = tuple(sorted((work.session, work.seq) for work in self._ctx.committed.merged(index).values()))
+        self._ctx.act(Publish(index, newest.version, newest.slot, merged))
+        self.send_everyone(index)
+
+    def newest_merged(self, session: SessionId) -> tuple[Merged, ...]:
+        """Return the newest seq of this session that each fragment's current version contains."""
+        return tuple(self._merged_of(session, index) for index in range(len(self._states)))
+
+    def _merged_of(self, session: SessionId, index: int) -> Merged:
+        work = self._ctx.committed.merged(index).get(session) if self.is_served(index) else None
+        return Merged() if work is None else Merged(session.generation, work.seq)
+
+    def send(self, member: Member, index: int) -> None:
+        """Send the newest committed version of a fragment, with the newest merged seq of the receiver."""
+        if not self.is_served(index):
+            return
+        newest, state = self._ctx.committed.newest(index), self._states[index]
+        size_bytes = self._ctx.layout.fragments[index].payload_bytes(
+            "fp32" if newest.exact else self._ctx.config.payload
+        )
+        self._ctx.send(
+            member.stream,
+            UpdateReady(
+                index,
+                newest.version,
+                state.settled_slot,
+                size_bytes,
+                newest.update_hash,
+                self._merged_of(member.session, index),
+                state.coded_bytes,
+                newest.exact,
+                state.bits,
+            ),
+        )
+
+    def send_all(self, member: Member) -> None:
+        """Send every fragment's version to a member that may have missed them."""
+        for index in range(len(self._states)):
+            self.send(member, index)
+
+    def send_everyone(self, index: int) -> None:
+        """Send one fragment's version to all connected members."""
+        for member in self._roster.reachable():
+            self.send(member, index)

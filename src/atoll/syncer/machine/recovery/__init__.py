@@ -1,0 +1,1 @@
+"""Restores the model after the loss of a syncer or a shard."""

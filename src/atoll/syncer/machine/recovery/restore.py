@@ -1,0 +1,343 @@
+"""Brings the model back into memory, after the loss of a syncer or a shard (R12).
+
+    load the newest intact checkpoint -> fetch what the tape has newer from learners -> commit each fragment
+
+A fragment's merges resume as soon as its line is stored. If nobody holds its newest version, it continues from the
+newest that somebody holds. If no learner has survived, the whole run returns to the checkpoint.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+from atoll.protocol.messages import AnchorRequest, Anchors, ContributionId, SeedProgress, SessionId
+from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.storage.tape.records import Checkpoint, FragmentVersion, OutcomeLine, RecoveredLine
+from atoll.syncer.machine.context import Context
+from atoll.syncer.machine.events import CheckpointFiles, DropValues, ExpectValues, Load, Loaded, RollBack, ValuesArrived
+from atoll.syncer.machine.learners.members import Member, Roster
+from atoll.syncer.machine.learners.outcomes import Outcomes
+from atoll.syncer.machine.lifecycle.checkpoints import Checkpoints
+from atoll.syncer.machine.lifecycle.finish import Finish
+from atoll.syncer.machine.lifecycle.seeding import PROGRESS_NS, STALLS_MAX
+from atoll.syncer.machine.model.fragments import CommittedFragments
+from atoll.syncer.machine.model.shards import Shards
+from atoll.syncer.machine.recovery.holders import Holder, Holders, quickest
+from atoll.syncer.machine.slots.engine import SlotEngine
+from atoll.syncer.machine.weights.weighting import estimate_momentum
+
+REVIEW_NS = 250_000_000
+"""Time between two looks at all learners, if no answer arrives. A look after every event would be too slow."""
+
+
+@dataclass(slots=True)
+class _Transfer:
+    """A fragment that a learner is asked for."""
+
+    holder: Holder
+    source: FragmentVersion
+    turn: int
+    asked_ns: int
+    parts: dict[int, str] = field(default_factory=dict)
+    """Hashes of the parts that have arrived, by shard."""
+
+
+class Recovery:
+    """One loss of the values, until all fragments are back. Another loss replaces it."""
+
+    def __init__(
+        self,
+        ctx: Context,
+        roster: Roster,
+        fragments: CommittedFragments,
+        checkpoints: Checkpoints,
+        shards: Shards,
+        slots: SlotEngine,
+        finish: Finish,
+        outcomes: Outcomes,
+    ) -> None:
+        self._ctx, self._roster, self._fragments, self._checkpoints = ctx, roster, fragments, checkpoints
+        self._shards, self._slots, self._finish, self._outcomes = shards, slots, finish, outcomes
+        fragments.lost = set(range(ctx.config.fragments))
+        checkpoints.cancel()
+        self._holders = Holders(ctx, roster, fragments.lost)
+        self._began_ns = self._finish_from_ns = self._review_ns = self._progress_ns = ctx.now_ns
+        self._load_turn: int | None = None
+        self._loaded: set[int] = set()
+        """Shards that have answered the newest Load."""
+        self._base: Checkpoint | None = None
+        self._base_slot = 0
+        """Newest merged slot when the checkpoint was loaded."""
+        self._transfers: dict[int, _Transfer] = {}
+        self._stolen: dict[int, int] = {}
+        """How often each fragment was taken from a slow learner."""
+        self._lines: dict[int, RecoveredLine] = {}
+        self._waits = False
+        self.rolled_back = False
+        """Whether the machine has asked for a rollback. It decides nothing after that."""
+
+    def advance(self) -> None:
+        """Load a checkpoint, or decide where the lost fragments come from, in the order of their slots."""
+        if self._load_turn is None and not (self._shards.away or self._ctx.commits or self._slots.merging.busy):
+            self._load()
+        if self._ctx.now_ns < self._review_ns:
+            return
+        self._review_ns = self._ctx.now_ns + REVIEW_NS
+        self._holders.look(stopping=self._finish.stopping)
+        config = self._ctx.config
+        for ahead in range(1, config.fragments + 1) if len(self._loaded) == self._shards.count else ():
+            fragment = config.fragment_of(self._slots.reached + ahead)
+            if fragment not in self._lines and not self.rolled_back:
+                self._review(fragment)
+
+    def next_deadline_ns(self) -> int:
+        """Return when `advance` must be called next."""
+        return self._review_ns
+
+    def clock_jumped(self, gap_ns: int) -> None:
+        """Extend all waits after the syncer was suspended."""
+        self._holders.clock_jumped(gap_ns)
+        self._finish_from_ns += gap_ns
+
+    def end(self) -> None:
+        """Extend the finish by the time in which nobody could upload or download."""
+        self._finish.clock_jumped(self._ctx.now_ns - self._finish_from_ns)
+
+    # ------------------------------------------------------------ the checkpoint
+
+    def _load(self) -> None:
+        usable = self._checkpoints.usable()
+        self._base = usable[-1] if usable else None
+        self._base_slot = self._newest_slot
+        # A checkpoint with only the published values takes its momentum from the one before.
+        before = [each for each in usable if each.full][-1:] if usable and not usable[-1].full else []
+        files = [
+            CheckpointFiles(each.name, each.hashes, tuple(row.exact for row in each.fragments))
+            for each in (*before, *usable[-1:])
+        ]
+        self._load_turn, self._loaded = self._ctx.next_turn(), set()
+        self._ctx.act(Load(self._load_turn, tuple(files)))
+
+    @property
+    def _newest_slot(self) -> int:
+        return max(each.slot for each in self._ctx.committed.model())
+
+    def loaded(self, event: Loaded, shard: int = 0) -> None:
+        """Record that a shard has loaded its files, or skip a checkpoint that is damaged."""
+        if event.turn != self._load_turn:
+            return
+        self._review_ns = self._ctx.now_ns
+        if not event.damaged:
+            self._loaded.add(shard)
+            return
+        self._checkpoints.damaged.add(event.damaged)
+        self._load_turn, self._loaded = None, set()
+        instead = "the one before is used" if self._checkpoints.usable() else "only learners can bring the model back"
+        self._ctx.notice(f"checkpoint {event.damaged} is skipped ({event.reason}); {instead}")
+
+    # ------------------------------------------------------------ choosing a source
+
+    def _review(self, fragment: int) -> None:
+        saved = None if self._base is None else self._base.fragments[fragment]
+        offers = [each for each in self._holders.offers(fragment) if saved is None or each[1].merges > saved.merges]
+        best = max((version for _, version in offers), key=lambda each: each.merges, default=saved)
+        transfer = self._transfers.get(fragment)
+        if transfer is not None and best is not None and self._goes_on(fragment, transfer, offers, best):
+            return
+        self._drop(fragment)
+        if best is None or self._expects_better(fragment, best):
+            self._tell_of_waiting()
+        elif offers:
+            self._request(fragment, [each for each in offers if each[1].merges == best.merges])
+        elif best.merges < self._ctx.committed.newest(fragment).merges and self._nobody_survived():
+            self._roll_back()
+        else:
+            self._commit(fragment, best)
+
+    def _expects_better(self, fragment: int, best: FragmentVersion) -> bool:
+        if best.merges == self._ctx.committed.newest(fragment).merges:
+            return False
+        return self._holders.expects_more(patient=not self._has_survivor())
+
+    def _has_survivor(self) -> bool:
+        """Return whether a learner holds a fragment that is at least as new as the checkpoint."""
+        return any(
+            self._base is None or version.merges >= self._base.fragments[fragment].merges
+            for fragment in range(self._ctx.config.fragments)
+            for _, version in self._holders.offers(fragment)
+        )
+
+    def _nobody_survived(self) -> bool:
+        """Return whether the run has to go back. From a checkpoint of its final round, it only finishes."""
+        assert self._base is not None
+        continued = self._newest_slot > self._base_slot or any(line.learner for line in self._lines.values())
+        return not (continued or self._has_survivor() or any(row.exact for row in self._base.fragments))
+
+    def _tell_of_waiting(self) -> None:
+        if not self._waits and self._holders.has_passed(1, self._began_ns):
+            self._waits = True
+            without = "" if self._base is None else f"; if none has survived, the run returns to slot {self._base.slot}"
+            self._ctx.notice(f"waiting for a learner that holds the newest model{without}")
+
+    def _roll_back(self) -> None:
+        assert self._base is not None
+        lost = [
+            now.tokens - then.tokens
+            for now, then in zip(self._ctx.committed.model(), self._base.fragments, strict=True)
+        ]
+        self._ctx.notice(
+            f"no learner holds the newest model, so the run returns to the checkpoint of slot {self._base.slot}; "
+            f"{self._weighted(lost):,.0f} merged tokens are lost, and will be trained again"
+        )
+        self.rolled_back = True
+        self._ctx.act(RollBack(self._base))
+
+    def _weighted(self, tokens: list[int]) -> float:
+        """Return the mean over the fragments, weighted by their sizes."""
+        sizes = [fragment.size for fragment in self._ctx.layout.fragments]
+        return sum(size * each for size, each in zip(sizes, tokens, strict=True)) / sum(sizes)
+
+    # ------------------------------------------------------------ uploads of learners
+
+    def connected(self, member: Member) -> None:
+        """Ask a learner that has connected what it holds. Its agent has dropped any uploads of values."""
+        for fragment in [each for each, transfer in self._transfers.items() if transfer.holder.member is member]:
+            self._drop(fragment)
+        self._holders.ask(member)
+
+    def answered(self, member: Member, message: Anchors) -> None:
+        """Record what a learner holds."""
+        holder = self._holders.get(member.session)
+        if holder is not None and holder.versions is None:
+            self._holders.answered(member, message)
+            self._review_ns = self._ctx.now_ns
+
+    def _request(self, fragment: int, offers: list[tuple[Holder, FragmentVersion]]) -> None:
+        idle = [holder for holder, _ in offers if not holder.uploads and fragment in self._stolen]
+        holder, now_ns = quickest(idle or [holder for holder, _ in offers]), self._ctx.now_ns
+        if holder is None or self._holders.get(holder.member.session) is None:
+            return
+        source = next(version for each, version in offers if each is holder)
+        if not holder.uploads:
+            holder.moved_ns = holder.delivered_ns = now_ns
+        holder.uploads.add(fragment)
+        transfer = self._transfers[fragment] = _Transfer(holder, source, self._ctx.next_turn(), now_ns)
+        ahead = 1 if self._base is None else source.merges - self._base.fragments[fragment].merges
+        momentum = estimate_momentum(ahead, self._slots.rates())
+        self._ctx.act(ExpectValues(fragment, holder.member.session, transfer.turn, source.exact, momentum))
+        self._ctx.send(holder.member.stream, AnchorRequest(fragment, source.version, transfer.turn, source.exact))
+
+    def _goes_on(
+        self, fragment: int, transfer: _Transfer, offers: list[tuple[Holder, FragmentVersion]], best: FragmentVersion
+    ) -> bool:
+        """Return whether an upload should continue. If it is slow, a learner that has nothing to do takes it over."""
+        holder, stolen = transfer.holder, self._stolen.get(fragment, 0)
+        others = [(each, version) for each, version in offers if each is not holder]
+        if len(others) == len(offers) or transfer.source.merges < best.merges:
+            return False
+        if self._holders.is_stuck(holder, replaceable=len(self._holders.offers(fragment)) > 1):
+            self._ctx.notice(
+                f"learner {holder.member.session.name} is not uploading its copy of the model; skipping it"
+            )
+            self._holders.pass_over(holder)
+            return False
+        # The patience doubles, so that equally slow learners do not keep each other from finishing.
+        late = self._holders.has_passed(1 << min(stolen, STALLS_MAX), transfer.asked_ns)
+        idle = [each for each, version in others if not each.uploads and version.merges == best.merges]
+        if any(late or each.is_far_quicker_than(holder) for each in idle):
+            self._stolen[fragment] = stolen + 1
+            return False
+        return True
+
+    def _drop(self, fragment: int) -> None:
+        if (transfer := self._transfers.pop(fragment, None)) is not None:
+            transfer.holder.uploads.remove(fragment)
+            self._ctx.act(DropValues(fragment))
+
+    def moved(self, session: SessionId) -> None:
+        """Record that bytes of this session arrived, and let the learners know that wait for their first values."""
+        holder, now_ns = self._holders.get(session), self._ctx.now_ns
+        if holder is None or not holder.uploads:
+            return
+        holder.moved_ns = now_ns
+        if now_ns >= self._progress_ns + PROGRESS_NS:
+            self._progress_ns = now_ns
+            for member in self._roster.present():
+                if not member.adopted:
+                    self._ctx.send(member.stream, SeedProgress(session.name, len(self._lines)))
+
+    def arrived(self, event: ValuesArrived, shard: int = 0) -> None:
+        """Record that a shard has its part of a fragment. Once all have, compare it with the tape."""
+        fragment, transfer = event.fragment, self._transfers.get(event.fragment)
+        if transfer is None or transfer.turn != event.turn:
+            return
+        transfer.parts[shard], holder = event.update_hash, transfer.holder
+        found = self._shards.whole_hash(fragment, transfer.parts) if event.sound else ""
+        if found is None:
+            return
+        self._review_ns = holder.delivered_ns = holder.moved_ns = self._ctx.now_ns
+        name = holder.member.session.name
+        if found == transfer.source.update_hash:
+            holder.uploads.remove(fragment)
+            self._commit(fragment, self._transfers.pop(fragment).source, name)
+            return
+        if not holder.wrong:
+            self._ctx.notice(
+                f"learner {name} uploaded a damaged copy of the model; check its machine for faulty memory"
+            )
+        holder.wrong.add(fragment)
+        self._drop(fragment)
+
+    # ------------------------------------------------------------ commits
+
+    def _commit(self, fragment: int, source: FragmentVersion, learner: str = "") -> None:
+        newest = continues = self._ctx.committed.newest(fragment)
+        if source.merges < newest.merges:
+            continues = source._replace(version=self._fragments.next_version(fragment), slot=newest.slot)
+        returned = tuple(self._return_work(fragment, source))
+        tokens = newest.tokens - source.tokens - sum(line.c_tokens for line in returned)
+        self._lines[fragment] = RecoveredLine(
+            self._ctx.now_ns,
+            fragment,
+            continues,
+            source.version,
+            learner,
+            newest.merges - source.merges,
+            tokens,
+            returned,
+        )
+        self._ctx.commit(self._lines[fragment])
+
+    def _return_work(self, fragment: int, source: FragmentVersion) -> Iterator[OutcomeLine]:
+        """Take back the undone contributions of learners that never saw their merge, and so still have the work."""
+        for work in sorted(self._ctx.committed.merged(fragment).values()):
+            holder = self._holders.get(work.session)
+            if work.merges > source.merges and holder and holder.versions and holder.versions[fragment] < work.version:
+                holder.member.account.merged[fragment] -= work.tokens
+                key = ContributionId(work.session, fragment, work.seq)
+                yield OutcomeLine(self._ctx.now_ns, work.slot, key, work.tokens, "missed", Reason(ReasonCode.UNDONE))
+
+    def commit_done(self, line: RecoveredLine) -> None:
+        """Send the outcomes of a stored line, and serve its fragment unless the values are lost again."""
+        for outcome in line.returned:
+            self._outcomes.send_undone(outcome)
+        if self._lines.get(line.fragment) is not line:
+            return
+        self._fragments.lost.remove(line.fragment)
+        self._fragments.publish(line.fragment)
+        if not self._fragments.lost:
+            self._ctx.notice(self._result())
+
+    def _result(self) -> str:
+        lines = [line for _, line in sorted(self._lines.items())]
+        fetched, merges = sum(bool(line.learner) for line in lines), sum(line.undone_merges for line in lines)
+        tokens = self._weighted([line.undone_tokens for line in lines])
+        lost = f"{tokens:,.0f} merged tokens are lost" if tokens else "no work is lost"
+        undone = (
+            f"{lost} (merges undone because no reachable learner had them: {merges})" if merges else "no merge is lost"
+        )
+        return (
+            f"the model is back after {(self._ctx.now_ns - self._began_ns) / 1e9:.1f} s, with {fetched} of "
+            f"{len(lines)} fragments from learners; {undone}"
+        )

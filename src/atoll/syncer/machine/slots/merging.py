@@ -1,0 +1,220 @@
+"""Turns a closed slot into a new version of its fragment: merge, then commit.
+
+Merges and commits of one fragment happen in slot order. The answers of shards arrive here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from atoll.protocol.messages import ContributionId
+from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.syncer.machine.context import Context
+from atoll.syncer.machine.events import Input, Merge, MergeDone
+from atoll.syncer.machine.learners.contributions import Contribution, Work
+from atoll.syncer.machine.learners.members import Member, Roster
+from atoll.syncer.machine.learners.outcomes import Outcomes
+from atoll.syncer.machine.model.fragments import CommittedFragments
+from atoll.syncer.machine.model.shards import Shards, merged
+from atoll.syncer.machine.slots.slot import Slot, slot_line
+from atoll.syncer.machine.weights.screening import Screening
+from atoll.syncer.machine.weights.weighting import Absent, Weighted, weigh, weigh_as_paper
+from atoll.tensors.merge_rules import MERGE_RULES
+
+
+class Merging:
+    """Merges slots. live: unsettled slots by number, from which settled ones are removed."""
+
+    def __init__(
+        self,
+        ctx: Context,
+        live: dict[int, Slot],
+        roster: Roster,
+        fragments: CommittedFragments,
+        outcomes: Outcomes,
+        shards: Shards,
+        screening: Screening,
+    ) -> None:
+        self._ctx = ctx
+        self._config = ctx.config
+        self._live = live
+        self._roster = roster
+        self._fragments = fragments
+        self._outcomes = outcomes
+        self._shards = shards
+        self._screening = screening
+        self.frozen = False
+        """Whether no merge may begin, because the checkpoint of a pause must hold the last one."""
+
+    @property
+    def busy(self) -> bool:
+        """Whether a merge has begun and is not settled."""
+        return any(slot.state in ("merging", "committing") for slot in self._live.values())
+
+    def try_merge(self, slot: Slot) -> bool:
+        """Start the merge of a collected slot when all earlier slots of its fragment are settled."""
+        earlier = any(s.fragment == slot.fragment and s.number < slot.number for s in self._live.values())
+        if slot.state != "waiting" or earlier or self.frozen or not self._fragments.is_served(slot.fragment):
+            return False
+        slot.inputs = self._fresh(slot, slot.inputs) if slot.norms_checked else self._check_norms(slot)
+        slot.norms_checked = True
+        if not slot.inputs:
+            slot.move("empty")
+            self._record_empty(slot)
+            return True
+        slot.move("inputs")
+        self._merge(slot)
+        return True
+
+    def _merge(self, slot: Slot) -> None:
+        """Request the merge. Its result does not count until its line is stored (R11)."""
+        slot.merge_started_ns = self._ctx.now_ns
+        fragment, base = slot.fragment, self._fragments.version(slot.fragment)
+        for contribution in slot.inputs:
+            contribution.merging = True
+        assert slot.rates is not None
+        weights, rates = self._weigh(slot).with_settings(slot.rates)
+        # A delta that is too long is also mostly noise.
+        weights = [weight * c.shrink * c.shrink for c, weight in zip(slot.inputs, weights, strict=True)]
+        slot.weighted = Weighted(weights, rates)
+        inputs = tuple(Input(c.id, weight, c.shrink) for c, weight in zip(slot.inputs, weights, strict=True))
+        version = self._fragments.next_version(fragment)
+        self._ctx.act(Merge(slot.number, fragment, base, version, inputs, rates, slot.exact, slot.bits))
+
+    def _weigh(self, slot: Slot) -> Weighted:
+        """Weight the inputs, beside the ready learners that are missing and were merged into this fragment before."""
+        slot.works, slot.batch_tokens = [self._work(c, slot) for c in slot.inputs], self._ctx.batch_tokens
+        present = {c.session for c in slot.inputs}
+        absent = [
+            Absent(member.last_work[slot.fragment][1], self._rounds(member, slot) + 1)
+            for member in slot.ready
+            if member.session not in present and slot.fragment in member.last_work
+        ]
+        if self._config.weighting == "paper":
+            return weigh_as_paper(slot.works, absent)
+        rounds, flattened = slot.number / self._config.fragments, MERGE_RULES[self._config.merge].flattens
+        return weigh(slot.works, absent, slot.batch_tokens, rounds, flattened=flattened)
+
+    def _work(self, contribution: Contribution, slot: Slot) -> Work:
+        announce, member = contribution.announce, self._member(contribution)
+        rounds = self._rounds(member, slot)
+        if slot.exact and rounds == 1 and slot.fragment in member.last_work and self._config.weighting == "auto":
+            # Only a few steps are left in the final round. By their size, old work of others would outweigh them.
+            return member.last_work[slot.fragment][1]
+        data_weight = (announce.counters.data_weight or 1.0) if self._ctx.fleet.private else 0.0
+        return Work(announce.c_steps, announce.c_tokens, rounds, data_weight, contribution.norm * contribution.shrink)
+
+    def _rounds(self, member: Member, slot: Slot) -> float:
+        since, _ = member.last_work.get(slot.fragment, (member.first_slot, None))
+        return max(1.0, (slot.number - since) / self._config.fragments)
+
+    def _member(self, contribution: Contribution) -> Member:
+        member = self._roster.by_session(contribution.session)
+        assert member is not None, "a session outlives its open contributions"
+        return member
+
+    def _fresh(self, slot: Slot, contributions: Sequence[Contribution]) -> list[Contribution]:
+        """Return the complete contributions whose anchors are new enough, and end the stale ones."""
+        for contribution in contributions:
+            age = self._fragments.version(slot.fragment).n - contribution.announce.anchor.n
+            assert age >= 0, "anchors were checked on arrival"
+            if contribution.complete and age > self._config.stale_max:
+                self._outcomes.settle(contribution, Reason(ReasonCode.STALE, f"{age} versions"))
+        return [c for c in contributions if c.complete]
+
+    def _check_norms(self, slot: Slot) -> list[Contribution]:
+        """Return the contributions that may be merged, in id order, and end the others."""
+        fresh, steps_max = self._without_excluded(self._fresh(slot, slot.participants)), self._config.norm_steps_max
+        check = self._fragments[slot.fragment].history.check(fresh, steps_max=steps_max, stretch=slot.stretch)
+        slot.usual_norm = check.usual
+        if check.overruled:
+            self._ctx.notice(
+                f"slot {slot.number}: more than half of the contributions have norms far above the history of "
+                f"fragment {slot.fragment}; none is refused. If the loss rises, lower the inner learning rate"
+            )
+        for contribution in check.raised:
+            self._outcomes.raised(contribution, contribution.step_norm(steps_max) / check.usual)
+        for contribution in check.refused:
+            times = contribution.step_norm(steps_max) / check.usual
+            self._outcomes.settle(contribution, Reason(ReasonCode.NORM_TOO_LARGE, f"{times:.3g} times"))
+        inputs = [c for c in fresh if c not in check.refused]
+        self._screening.bound(inputs)
+        return inputs
+
+    def _without_excluded(self, contributions: Sequence[Contribution]) -> list[Contribution]:
+        """Compare the directions of a slot's contributions, and refuse those of excluded learners (R42)."""
+        self._screening.compare(contributions)
+        for contribution in contributions:
+            if contribution.session.name in self._ctx.fleet.excluded:
+                self._outcomes.settle(contribution, Reason(ReasonCode.DISAGREES))
+        return [c for c in contributions if c.complete]
+
+    def answered(self, event: MergeDone, shard: int = 0) -> None:
+        """Handle the answer of one shard. The slot moves on once all shards have answered."""
+        slot = self._live[event.slot]
+        slot.answers[shard] = event
+        self._check_answers(slot)
+
+    def _check_answers(self, slot: Slot) -> None:
+        if len(slot.answers) < self._shards.count:
+            return
+        merges, slot.answers = {shard: each for shard, each in slot.answers.items() if each is not None}, {}
+        if len(merges) < self._shards.count:
+            self._collect_again(slot)
+        else:
+            self._merged(slot, merged(slot.fragment, merges, self._shards.join))
+
+    def _merged(self, slot: Slot, event: MergeDone) -> None:
+        if not event.finite:
+            slot.move("not finite")
+            self._ctx.notice(f"slot {slot.number}: the merged fragment {slot.fragment} is not finite and was dropped")
+            for contribution in slot.inputs:
+                self._outcomes.settle(contribution, Reason(ReasonCode.MERGE_NOT_FINITE))
+            self._record_empty(slot)
+            return
+        slot.merge, slot.merge_ns = event, self._ctx.now_ns - slot.merge_started_ns
+        slot.move("merged")
+        base, version = self._fragments.version(slot.fragment), self._fragments.next_version(slot.fragment)
+        self._ctx.commit(slot_line(slot, base, version, self._ctx.now_ns))
+
+    def _collect_again(self, slot: Slot) -> None:
+        """Collect the inputs again, because a shard lost some of them (R21)."""
+        for contribution in slot.inputs:
+            contribution.merging = False
+        slot.move("bytes lost")
+
+    def shard_lost(self, shard: int) -> set[ContributionId]:
+        """Stop waiting for a lost shard; return the contributions that are merged and no longer need their bytes."""
+        kept = set[ContributionId]()
+        for slot in list(self._live.values()):
+            if slot.state == "committing":
+                kept |= {c.id for c in slot.inputs}
+            elif slot.state == "waiting":
+                slot.move("bytes lost")
+            elif slot.state == "merging":
+                slot.answers[shard] = None
+                self._check_answers(slot)
+        return kept
+
+    def commit_done(self, number: int) -> Slot:
+        """Apply a commit: the fragment has a new version, which all learners are sent. Return the slot."""
+        slot = self._live.pop(number)
+        assert slot.merge is not None
+        slot.move("committed")
+        self._fragments[slot.fragment].settled_slot = slot.number
+        for contribution, work in zip(slot.inputs, slot.works, strict=True):
+            self._member(contribution).last_work[slot.fragment] = slot.number, work
+            self._outcomes.merged(contribution)
+        self._fragments.publish(slot.fragment, slot.merge.coded_bytes, slot.bits)
+        return slot
+
+    def _record_empty(self, slot: Slot) -> None:
+        """Record an empty slot, which changes nothing and makes no version.
+
+        Learners are notified: with stale_max = 0 they would otherwise wait for its version before they capture again.
+        """
+        del self._live[slot.number]
+        version = self._fragments.version(slot.fragment)
+        self._ctx.write(slot_line(slot, version, version, self._ctx.now_ns))
+        self._fragments[slot.fragment].settled_slot = slot.number
+        self._fragments.send_everyone(slot.fragment)

@@ -1,0 +1,117 @@
+"""Fits the bits of updates, and the interval, to the learners' links (R36).
+
+The finest grid costs no loss, so it is used at once. Anything coarser waits for a round, in which the agents may find
+that more connections help. Traffic rises again after two rounds with spare bandwidth. This wait doubles whenever an
+increase is soon reverted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import ceil, inf
+
+from atoll.protocol.link_fit import LinkFit, decisive, describe
+from atoll.protocol.messages import LinkSpeed
+from atoll.storage.tape.records import TrafficLine
+from atoll.syncer.machine.context import Context
+from atoll.syncer.machine.learners.members import Member, Roster
+from atoll.tensors.bits import PLAIN, UPDATE_BITS_HARMLESS
+
+SPARE, PLAIN_SPARE = 1.3, 3.0
+"""Factor by which the links must be faster than necessary before the traffic rises. Ending the quantization needs
+more: it gains little, and TCP may move large updates at a far lower rate than small ones."""
+CALM_ROUNDS, CALM_ROUNDS_MAX = 2, 64
+RUN_ROUNDS_MIN = 8
+"""The interval never grows so long that the run has fewer rounds."""
+
+
+class Hysteresis:
+    """Keeps a setting from oscillating. Higher values mean less traffic; it rises after a round of overload."""
+
+    def __init__(self, round_slots: int) -> None:
+        self._round_slots = round_slots
+        self._calm_rounds = CALM_ROUNDS
+        self._above: list[int] = []
+        self._below: list[int] = []
+        self._slots_since_fall: int | None = None
+
+    def next(self, value: int, needed: int, ample: int, *, at_once: bool = False) -> int:
+        """Return the value for the next slot. needed: the least that works. ample: the least with room to spare."""
+        self._above = [*self._above, needed] if needed > value else []
+        self._below = [*self._below, ample] if ample < value else []
+        since = self._slots_since_fall = None if self._slots_since_fall is None else self._slots_since_fall + 1
+        if len(self._above) >= (1 if at_once else self._round_slots):
+            if since is not None:
+                soon = since < CALM_ROUNDS_MAX * self._round_slots
+                self._calm_rounds = min(2 * self._calm_rounds, CALM_ROUNDS_MAX) if soon else CALM_ROUNDS
+            value, self._above, self._slots_since_fall = min(self._above), [], None
+        elif len(self._below) >= self._calm_rounds * self._round_slots:
+            value, self._below, self._slots_since_fall = max(self._below), [], 0
+        return value
+
+
+class TrafficControl:
+    """Keeps `Context.traffic` up to date, and records each change with its reason."""
+
+    def __init__(self, ctx: Context, roster: Roster) -> None:
+        config = self._config = ctx.config
+        self._ctx, self._roster = ctx, roster
+        self._fit = LinkFit.of(config, ctx.layout)
+        self._stretch = Hysteresis(config.fragments)
+        self._fewer_bits = Hysteresis(config.fragments)
+
+    def review(self, slot: int, step_ns: float) -> None:
+        """Decide the traffic from `slot` on. step_ns: the duration of one step of the run."""
+        ready, before = self._roster.ready(), self._ctx.traffic
+        round_ns = self._config.interval * max(1.0, step_ns)
+        stretch, stretch_cause = self._next_stretch(ready, round_ns)
+        bits, bits_cause = self._next_bits(ready, stretch * round_ns)
+        if (stretch, bits) != (before.stretch, before.bits):
+            reasons = bits_cause if bits < self._config.update_bits[0] else "", stretch_cause if stretch > 1 else ""
+            self._ctx.traffic = TrafficLine(self._ctx.now_ns, slot, bits, stretch, *reasons)
+            self._ctx.write(self._ctx.traffic)
+
+    def _next_stretch(self, ready: list[Member], round_ns: float) -> tuple[int, str]:
+        if self._config.stretch_max == 1:
+            return 1, ""
+        member = self._decisive(ready, lambda link: self._fit.shortest_round(link)[0])
+        shortest_ns, limit = self._fit.shortest_round(member.link)
+        most = max(1, int(min(self._config.stretch_max, self._run_rounds(ready, round_ns) / RUN_ROUNDS_MIN)))
+        needed, ample = (min(max(1, ceil(spare * shortest_ns / round_ns)), most) for spare in (1, SPARE))
+        return self._stretch.next(self._ctx.traffic.stretch, needed, ample), _cause(member, limit)
+
+    def _run_rounds(self, ready: list[Member], round_ns: float) -> float:
+        """Return the length of the run in rounds of the usual interval."""
+        config, round_tokens = self._ctx.tuned, round_ns * sum(map(self._roster.throughput, ready))
+        if config.epochs:
+            speeds = [m.passes_per_ns for m in ready]
+            round_epochs = round_ns * (min(speeds) if self._ctx.fleet.private else sum(speeds))
+            return config.epochs / round_epochs if round_epochs else inf
+        return config.tokens / max(1.0, round_tokens) if config.tokens else config.steps / config.interval
+
+    def _next_bits(self, ready: list[Member], round_ns: float) -> tuple[int, str]:
+        main, weakest = self._decisive(ready, _download_s), max(ready, key=lambda m: _download_s(m.link))
+
+        def fitting(round_ns: float) -> int:
+            for_weakest = max(self._fit.update_bits(weakest.link, round_ns), UPDATE_BITS_HARMLESS)
+            return min(self._fit.update_bits(main.link, round_ns), for_weakest)
+
+        ample = min(fitting(round_ns / SPARE), max(fitting(round_ns / PLAIN_SPARE), UPDATE_BITS_HARMLESS))
+        current = self._ctx.traffic.bits
+        needed = max(fitting(round_ns), UPDATE_BITS_HARMLESS) if current == PLAIN else fitting(round_ns)
+        # The bits are negated, because fewer of them mean less traffic.
+        bits = -self._fewer_bits.next(-current, -needed, -ample, at_once=current == PLAIN)
+        return bits, _cause(main if bits < UPDATE_BITS_HARMLESS else weakest, "downlink")
+
+    def _decisive(self, ready: list[Member], need: Callable[[LinkSpeed], float]) -> Member:
+        """With private data, no site may fall behind: the model would not learn its data."""
+        needs = [(need(m.link), self._roster.throughput(m)) for m in ready]
+        return ready[decisive(needs, everyone=self._ctx.fleet.private)]
+
+
+def _download_s(link: LinkSpeed) -> float:
+    return link.down_ppm / link.down_bytes_per_s if link.down_bytes_per_s else 0.0
+
+
+def _cause(member: Member, limit: str) -> str:
+    return f"{member.session.name} has {describe(member.link, limit)}"

@@ -1,0 +1,202 @@
+"""Finds learners that are wrong rather than dead, and keeps their work from harming the model (R42).
+
+syncer.machine.agreement compares the contributions to each slot. Once per round of a learner, the mean results go to
+the tape and count as evidence. A fault begins and ends only after several such rounds in a row.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from math import sqrt
+from statistics import fmean, median
+
+from atoll.protocol.messages import Advice
+from atoll.protocol.notice_rules import fault_text
+from atoll.protocol.sites import voter_of
+from atoll.storage.tape.records import AgreementLine
+from atoll.syncer.machine.context import Context
+from atoll.syncer.machine.learners.contributions import Contribution
+from atoll.syncer.machine.learners.fleet import Fleet
+from atoll.syncer.machine.learners.members import NAMES_MAX, Member, Roster
+from atoll.syncer.machine.weights.agreement import (
+    LENGTH_MAX,
+    SITES_MIN,
+    Agreement,
+    Direction,
+    Length,
+    agreements,
+    length_ratios,
+    shrink_of,
+)
+from atoll.tensors.kernels_numpy import SKETCH_VALUES
+from atoll.tensors.sketches import direction
+
+ROUNDS = 3
+"""Rounds of evidence in a row that begin or end a fault."""
+EVIDENCE_MIN = 0.6
+"""Sum of the expected agreement in the rounds that begin a fault. Weak agreement is noisy, and takes more rounds."""
+DOUBLINGS_MAX = 4
+"""A recovery takes at most 48 rounds."""
+DISAGREES_BELOW, AGREES_ABOVE = 0.25, 0.6
+"""Shares of the expected agreement."""
+NOISE_FACTOR = 4
+"""The others must agree this many times as much as random deltas typically do."""
+OPPOSED = 0.1
+"""Two sites work against each other if their agreement is below -OPPOSED."""
+DECIMALS = 4
+
+
+@dataclass(slots=True)
+class Verdict:
+    """Whether a learner has a fault of one kind."""
+
+    faulty: bool = False
+    against: int = 0
+    """Rounds in a row whose evidence contradicts `faulty`."""
+    weight: float = 0.0
+    """Sum of the weights of these rounds."""
+    recoveries: int = 0
+    """Number of recoveries. Each doubles the rounds for the next: a faulty learner can look sound while excluded."""
+
+    @property
+    def suspect(self) -> bool:
+        """Whether it has the fault, or its newest round suggests so."""
+        return self.faulty or self.against > 0
+
+    def add(self, contradicts: bool, weight: float = EVIDENCE_MIN) -> None:
+        """Count the evidence of one round."""
+        self.against, self.weight = (self.against + 1, self.weight + weight) if contradicts else (0, 0.0)
+        rounds = ROUNDS << (min(self.recoveries, DOUBLINGS_MAX) if self.faulty else 0)
+        if self.against >= rounds and self.weight >= EVIDENCE_MIN:
+            self.recoveries += self.faulty
+            self.faulty, self.against, self.weight = not self.faulty, 0, 0.0
+
+
+@dataclass(slots=True)
+class Evidence:
+    """The comparisons of one learner's current round, and the verdicts so far."""
+
+    direction: Verdict
+    length: Verdict = field(default_factory=Verdict)
+    comparisons: list[tuple[Agreement, float]] = field(default_factory=list)
+    """Agreement and relative length in each slot."""
+    announced: tuple[str, bool] = ("", False)
+    """The fault, and whether the learner was excluded, at the last notice."""
+
+    @property
+    def fault(self) -> str:
+        return "direction" if self.direction.faulty else "length" if self.length.faulty else ""
+
+
+def _length_ratios(contributions: Sequence[Contribution]) -> list[float]:
+    return length_ratios(
+        [Length(voter_of(c.session.name), c.norm, c.announce.c_steps, c.announce.c_tokens) for c in contributions]
+    )
+
+
+class Screening:
+    """Collects evidence by name, so that a learner that keeps restarting is judged too."""
+
+    def __init__(self, ctx: Context, roster: Roster, fleet: Fleet) -> None:
+        self._ctx = ctx
+        self._roster = roster
+        self._fleet = fleet
+        self._evidence: OrderedDict[str, Evidence] = OrderedDict()
+        self._noise = sqrt(sum(1 / min(max(1, size), SKETCH_VALUES) for size in ctx.layout.fragment_sizes))
+        self._noise /= ctx.config.fragments
+        """Standard deviation of the mean cosine of random deltas over one round."""
+
+    def compare(self, contributions: Sequence[Contribution]) -> None:
+        """Compare a slot's contributions with each other. This may exclude or readmit their learners."""
+        members, directions = [], []
+        for contribution, ratio in zip(contributions, _length_ratios(contributions), strict=True):
+            member = self._roster.by_session(contribution.session)
+            unit = direction(part.sketch for _, part in sorted(contribution.parts.items()))
+            if member is not None and unit is not None:
+                tokens = self._roster.token_worth(member) * contribution.announce.c_tokens
+                votes = not self._roster.is_excluded(member)
+                members.append((member, ratio))
+                directions.append(Direction(voter_of(member.session.name), unit, tokens, votes))
+        for (member, ratio), agreement in zip(members, agreements(directions), strict=True):
+            if agreement is not None:
+                evidence = self._evidence_of(member.session.name)
+                evidence.comparisons.append((agreement, ratio))
+                if len(evidence.comparisons) == self._ctx.config.fragments:
+                    self._judge(member, evidence)
+
+    def bound(self, inputs: Sequence[Contribution]) -> None:
+        """Shorten the inputs of a merge that are far longer than the others, unless the run uses a paper's method."""
+        if not self._ctx.config.locked and self._ctx.config.weighting != "paper":
+            for contribution, ratio in zip(inputs, _length_ratios(inputs), strict=True):
+                contribution.shrink = shrink_of(ratio)
+
+    def follow_settings(self) -> None:
+        """Readmit all learners if an operator has turned exclusion off."""
+        self._fleet.exclude(self._ctx.fleet.excluded if self._ctx.tuned.exclusion else ())
+
+    def _evidence_of(self, name: str) -> Evidence:
+        if name not in self._evidence:
+            excluded = name in self._ctx.fleet.excluded  # before a restart of the syncer
+            self._evidence[name] = Evidence(Verdict(excluded), announced=("direction" * excluded, excluded))
+            if len(self._evidence) > NAMES_MAX:
+                self._evidence.popitem(last=False)
+        self._evidence.move_to_end(name)
+        return self._evidence[name]
+
+    def _judge(self, member: Member, evidence: Evidence) -> None:
+        """Weigh the evidence of a round. Only slots of three or more sites count, if there were any."""
+        found, evidence.comparisons = evidence.comparisons, []
+        counted = [each for each in found if each[0].expected is not None] or found
+        own, ratio = fmean(each.own for each, _ in counted), median(ratio for _, ratio in counted)
+        expected = None if counted[0][0].expected is None else fmean(each.expected or 0.0 for each, _ in counted)
+        clear = NOISE_FACTOR * self._noise * sqrt(len(found) / len(counted))
+        disagrees = expected is not None and expected > clear and own < DISAGREES_BELOW * expected
+        if evidence.direction.faulty:
+            agrees = own > (clear if expected is None else max(clear / 2, AGREES_ABOVE * expected))
+            evidence.direction.add(agrees and ratio <= LENGTH_MAX)
+        elif expected is not None:
+            evidence.direction.add(disagrees, expected)
+        elif self._is_shared_by_two_sites():
+            evidence.direction.add(own < -max(clear, OPPOSED), -own)
+        if expected is not None:
+            evidence.length.add((ratio > LENGTH_MAX) != evidence.length.faulty)
+        self._decide(member, faulty=evidence.direction.faulty, disagrees=disagrees)
+        figures = round(own, DECIMALS), expected and round(expected, DECIMALS), round(ratio, DECIMALS)
+        line = AgreementLine(self._ctx.now_ns, member.session, *figures, evidence.fault)
+        self._ctx.write(line)
+        self._announce(member, evidence, line)
+
+    def _is_shared_by_two_sites(self) -> bool:
+        """Return whether exactly two sites train on shared data. If their work is opposed, both get a warning."""
+        sites = {voter_of(m.session.name) for m in self._roster if m.training}
+        return len(sites) == SITES_MIN - 1 and not self._ctx.fleet.private
+
+    def _decide(self, member: Member, *, faulty: bool, disagrees: bool) -> None:
+        """Exclude or readmit a learner. faulty: the verdict. disagrees: this round's evidence."""
+        name, excluded = member.session.name, self._ctx.fleet.excluded
+        if name in excluded and not faulty:
+            self._fleet.exclude([each for each in excluded if each != name])
+        elif faulty and disagrees and name not in excluded and self._may_exclude():
+            self._fleet.exclude([*excluded, name])
+
+    def _may_exclude(self) -> bool:
+        """Return whether the data is shared, and the learners that agree have most of the throughput."""
+        if self._ctx.config.locked or self._ctx.fleet.private or not self._ctx.tuned.exclusion:
+            return False
+        training = [m for m in self._roster if m.training]
+        sound = [m for m in training if not self._evidence_of(m.session.name).direction.suspect]
+        return 2 * sum(map(self._roster.throughput, sound)) > sum(map(self._roster.throughput, training))
+
+    def _announce(self, member: Member, evidence: Evidence, line: AgreementLine) -> None:
+        """Notify the operator and the learner if its fault or its exclusion has changed."""
+        name, excluded = member.session.name, self._roster.is_excluded(member)
+        if evidence.announced == (line.fault, excluded):
+            return
+        evidence.announced = line.fault, excluded
+        text = f"learner {name} is in line with the other sites again"
+        if line.fault:
+            text = fault_text(name, line.fault, line.agreement, line.expected, line.length, excluded)
+        self._ctx.notice(text)
+        self._ctx.send(member.stream, Advice(text))
