@@ -86,9 +86,9 @@ from atoll.syncer.shard.merge_thread import MergeThread
 
 POLL_S = 1.0
 CUT_OFF_S = 20.0
-"""Time without a heartbeat after which learners are sent to look for a standby."""
+"""Seconds without a stored heartbeat after which the syncer disconnects its learners, so that they try a standby."""
 AGAIN = -1
-"""Result of a syncer that has rolled its run back, and starts again."""
+"""Exit code that makes `serve` restart the syncer after a rollback."""
 TICKS = 5
 """Number of checks within the gap that counts as a suspension of this process."""
 CLOCK_JUMP_MIN_NS = 1_250_000_000
@@ -204,7 +204,7 @@ class SyncerServer:
         self._tape_writer = TapeWriter(tape, MergeThread(self._reserve, self._fail), self._show)
 
     def _end_term(self) -> None:
-        """Close the tape. After a pause or the end, release the run first: a free lock would call a standby."""
+        """Close the tape. After a pause or the end, release the run first, or a standby would take it over."""
         run = self._options.run_dir
         try:
             if self._done.done() and not self._done.exception() and self._done.result() != AGAIN:
@@ -286,7 +286,7 @@ class SyncerServer:
         self._pause(number, signal.Signals(number).name)
 
     def _pause(self, number: int, cause: str) -> None:
-        """Begin to pause the run. number: of the signal that the exit status stands for."""
+        """Begin to pause the run. number: the signal to report in the exit status."""
         self._exit_status = 128 + number
         if self._done.done():
             self._observers.give_up()
@@ -444,7 +444,7 @@ class SyncerServer:
         delay_s = max(0, action.at_ns - self._now_ns()) / 1e9
         self._timer = self._loop.call_later(delay_s, self.dispatch, Wake())
 
-    # ------------------------------------------------------------ tape and people
+    # ------------------------------------------------------------ tape and notices
 
     def _write(self, record: Record, *, sync: bool = False) -> None:
         self._tape_writer.write(record, sync=sync)
@@ -497,7 +497,7 @@ class SyncerServer:
         self.dispatch(Started(self.term.number, self._options.init is not None, missing_shards=self._shards.missing))
 
     def _resume(self, opened: Opened) -> None:
-        """Resume a run whose syncer has ended. Everything that its tape calls committed stays committed (R11)."""
+        """Resume a run whose syncer has ended, starting from the state on its tape."""
         past = self._bootstrap.past.standing
         self._clock_offset_ns = self._bootstrap.resumes_ns - time.monotonic_ns()
         self._awake_ns = self._now_ns()

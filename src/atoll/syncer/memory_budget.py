@@ -19,11 +19,11 @@ from atoll.tensors.shard_parts import layout_of, parts_of
 SYNCER_BYTES = 13
 """Memory of a syncer per value: parameters and momentum in fp32, the update in bf16, and working space."""
 CHECKPOINTS_BYTES = 20
-"""Bytes per value on disk for one checkpoint and the next. Further ones make room when the disk is full."""
+"""Disk bytes per value for two checkpoints. Any older ones are removed when the disk is full."""
 MODEL_BYTES = 4
 """Bytes per value of the final model."""
 SHARE = 4
-"""Contributions may use one part in this many of the free memory."""
+"""By default, contributions may use 1/SHARE of the free memory."""
 
 
 def memory_for_contributions(memory_bytes: int | None, config: RunConfig, layout: Layout) -> int:

@@ -30,7 +30,7 @@ def raise_limit() -> int:
 
 
 def reason_of(error: OSError) -> str:
-    """Return a description that names what is short: too many open files do not mean a full disk."""
+    """Describe an error and name the exhausted resource, so that a file limit is not mistaken for a full disk."""
     if error.errno in (errno.EMFILE, errno.ENFILE):
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         own = error.errno == errno.EMFILE

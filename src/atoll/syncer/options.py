@@ -42,7 +42,7 @@ class SyncerOptions:
     run_dir: Location
     """Directory or bucket of the run: missing, empty, or that of a run to resume."""
     resume: bool = False
-    """Resume the run in the directory, whose syncer has ended (R16).
+    """Resume the run in the directory, whose syncer has ended.
 
     Its settings come from run.toml. `settings` applies only if no learner had joined.
     """
@@ -54,7 +54,7 @@ class SyncerOptions:
     config: RunConfig = field(init=False)
     """The checked `settings`, with one fragment and one step if the first learner is to decide these."""
     after_term: int | None = None
-    """The term that was seen to end. Only the next one is taken, so that one of several standbys wins. None: any."""
+    """The term known to have ended. Only its successor is claimed, so that just one standby wins. None: the newest."""
     has_standby: bool = False
     """Whether learners have another address to try, if this syncer cannot reach its store."""
     host: str = "127.0.0.1"
@@ -66,11 +66,11 @@ class SyncerOptions:
     websocket: bool = False
     """Also accept connections inside WebSocket, on the next port."""
     init: Path | None = None
-    """Safetensors file with version 0 (R22). Without it, the first learner uploads version 0."""
+    """Safetensors file with version 0. Without it, the first learner uploads version 0."""
     memory_bytes: int | None = None
-    """Memory for contributions in bytes (R27); None for a quarter of the free memory."""
+    """Memory for contributions in bytes; None for a quarter of the free memory."""
     shard_threads: int | None = None
-    """Threads for checking and merging; None: one per core. Results do not depend on it (R17)."""
+    """Threads for checking and merging; None: one per core. Results do not depend on it."""
     bytes_s: float | None = None
     """Bandwidth limit in bytes per second of its own shard for both directions together, or None."""
     keep_contributions: bool = True
@@ -84,7 +84,7 @@ class SyncerOptions:
     on_record: Callable[[Record], None] | None = None
     """Called with each tape record in the event loop, so it must return quickly."""
     on_notice: Callable[[str], None] | None = None
-    """Called with each line for people, which otherwise goes to stderr."""
+    """Called with each message for the user, which otherwise goes to stderr."""
     versions: Mapping[str, str] = field(default_factory=dict)
     """Further versions for the first tape line, besides those of Atoll, Python and numpy."""
 

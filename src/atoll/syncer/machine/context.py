@@ -19,14 +19,14 @@ class Context:
     def __init__(self, config: RunConfig, layout: Layout) -> None:
         self.config = config
         self.tuned = config
-        """The settings with the operators' changes, for slots without a quorum so far."""
+        """The settings including operators' changes. They apply to slots that have not reached their quorum yet."""
         self.fleet = NO_FLEET
         self.traffic = TrafficLine(0, 1, config.update_bits[0])
         self.layout = layout
         self.now_ns = 0
         self.data = DataLedger()
         self.committed = Committed()
-        """These two follow the tape. A commit counts once it is stored."""
+        """`data` and `committed` mirror the tape. A commit is applied only once it is stored."""
         self.commits = 0
         """Number of commits that are not stored yet."""
         self._turns = count()
@@ -34,7 +34,7 @@ class Context:
 
     @property
     def batch_tokens(self) -> float:
-        """Tokens in one step of the run (R32); 0 before the first report."""
+        """Tokens in one step of the run: the user's setting, or else the lead learner's batch; 0 while unknown."""
         return self.tuned.batch_tokens or self.fleet.batch_tokens
 
     def begin(self, now_ns: int) -> None:
@@ -59,11 +59,11 @@ class Context:
         self.committed.feed(record)
 
     def next_turn(self) -> int:
-        """Return a new number for a request, by which late answers to earlier ones are recognized."""
+        """Return a new request number, so that late answers to earlier requests can be ignored."""
         return next(self._turns)
 
     def write_rows(self, session: SessionId, rows: RowsRead) -> None:
-        """Record how much of the shared data a session has read (R16)."""
+        """Record how much of the shared data a session has read."""
         if rows != self.data.seen(session):
             self.write(DataReadLine(self.now_ns, session, rows))
 
@@ -73,7 +73,7 @@ class Context:
             self.act(Send(stream, message))
 
     def notice(self, text: str, about: str = "") -> None:
-        """Show a line to people and record it on the tape."""
+        """Show a notice to the user and record it on the tape."""
         self.act(Notice(text))
         self.write(NoticeLine(self.now_ns, text, about))
 

@@ -31,9 +31,9 @@ class Started:
     """
 
     term: int
-    """Claimed by exclusive creation of a file, so that no two syncers share it (R13)."""
+    """Claimed by exclusive creation of a file, so that no two syncers share it."""
     has_init: bool
-    """Whether version 0 is read from a file (R22)."""
+    """Whether version 0 is read from a file."""
     standing: RunState | None = None
     committed: tuple[CommittedFragment, ...] = ()
     checkpoints: tuple[Checkpoint, ...] = ()
@@ -100,7 +100,7 @@ class ValuesArrived:
 
 @dataclass(frozen=True, slots=True)
 class MergeDone:
-    """The new parameters and momentum are in memory. They count only once a tape line commits them (R11)."""
+    """The new parameters and momentum are in memory. They count only once a tape line commits them."""
 
     slot: int
     finite: bool
@@ -109,7 +109,7 @@ class MergeDone:
     update_bytes: int
     delta_norm: float
     follows: float | None = None
-    """Cosine between the merged delta and the momentum before it; None without momentum. For people, as below."""
+    """Cosine between the merged delta and the previous momentum, if any. For display only, like the norms below."""
     step_norm: float = 0.0
     """Norm of the change of the parameters."""
     momentum_norm: float = 0.0
@@ -120,7 +120,7 @@ class MergeDone:
 
 @dataclass(frozen=True, slots=True)
 class CommitDone:
-    """The line of a Commit is stored, and this syncer still held the run then (R13)."""
+    """The line of a Commit is stored, and no other syncer had taken over the run by then."""
 
     record: Record
 
@@ -147,7 +147,7 @@ class SaveFailed:
 
 @dataclass(frozen=True, slots=True)
 class Loaded:
-    """Answer to Load. damaged: the name of a checkpoint that is not intact, for this reason; empty if all are."""
+    """Answer to Load. If a checkpoint is damaged, `damaged` is its name and `reason` describes the damage."""
 
     turn: int
     damaged: str = ""
@@ -159,7 +159,7 @@ ShardAnswer = ContributionArrived | ValuesArrived | MergeDone | Saved | SaveFail
 
 @dataclass(frozen=True, slots=True)
 class FromShard:
-    """An answer of one of several shards, about its own part only (R21).
+    """An answer of one of several shards, about its own part only.
 
     Its hashes are the digests of the part's ranges, one after the other. With a single shard, answers arrive unwrapped.
     """
@@ -184,7 +184,7 @@ class ShardBack:
 
 @dataclass(frozen=True, slots=True)
 class SiteLockedOut:
-    """The ticket of a site was revoked or has expired (R35). message: the reason for its learners."""
+    """The ticket of a site was revoked or has expired. message: the reason for its learners."""
 
     site: str
     message: str
@@ -197,7 +197,7 @@ class StopRequested:
 
 @dataclass(frozen=True, slots=True)
 class PauseRequested:
-    """The syncer is asked to exit: settle the slots in progress. Another syncer will continue the run (R31)."""
+    """The syncer is asked to exit: settle the slots in progress. Another syncer will continue the run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -260,7 +260,7 @@ class CloseStream:
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """Append a line to the tape. With `sync`, later messages to learners wait until it is stored (R11)."""
+    """Append a line to the tape. With `sync`, later messages to learners wait until it is stored."""
 
     record: Record
     sync: bool = False
@@ -273,7 +273,7 @@ class Input:
     id: ContributionId
     weight: float
     shrink: float = 1.0
-    """Factor of its delta, below 1 if it is far longer than the others' (R42)."""
+    """Factor applied to the delta; below 1 if its norm is far larger than the others'."""
 
 
 class OuterRates(NamedTuple):
@@ -282,7 +282,7 @@ class OuterRates(NamedTuple):
     lr: float
     momentum: float
     scale: float = 1.0
-    """Factor of the merged delta. It is below 1 if learners are missing (R17)."""
+    """Factor applied to the merged delta, to correct for missing and slow learners (weights/weighting.py)."""
     embedding_gain: float = 1.0
     """Further factor under RDA for embedding-like tensors, whose plain mean shrinks with the number of learners."""
 
@@ -298,9 +298,9 @@ class Merge:
     inputs: Annotated[tuple[Input, ...], Meta(max_length=SESSIONS_MAX)]
     rates: OuterRates
     exact: bool = False
-    """Whether the update is sent in fp32, because it is the last one (R22)."""
+    """Whether the update is sent in fp32, because it is the last one."""
     bits: int = PLAIN
-    """Bits per parameter to which the update is quantized (R19)."""
+    """Bits per parameter to which the update is quantized."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -311,7 +311,7 @@ class Commit:
 
 
 class Estimate(NamedTuple):
-    """The momentum of recovered values: kept * the checkpoint's + moved * (the checkpoint's theta - theirs)."""
+    """Momentum estimate after a recovery: kept * saved momentum + moved * (saved theta - recovered theta)."""
 
     kept: float = 1.0
     moved: float = 0.0
@@ -334,7 +334,7 @@ class ExpectValues:
 
 @dataclass(frozen=True, slots=True)
 class DropValues:
-    """Withdraw ExpectValues, and discard what it has brought."""
+    """Cancel ExpectValues, and discard any values that have arrived."""
 
     fragment: FragmentIndex
 
@@ -350,12 +350,12 @@ class Publish:
     version: Version
     slot: int
     merged: Annotated[tuple[tuple[SessionId, int], ...], Meta(max_length=SESSIONS_MAX)]
-    """Newest merged seq of each session, for the headers of downloads (R6)."""
+    """Newest merged seq of each session. Downloads include it, so that learners do not send merged work again."""
 
 
 @dataclass(frozen=True, slots=True)
 class Save:
-    """Store the present versions in the background, instead of any earlier Save. The answer is Saved or SaveFailed."""
+    """Save the current versions in the background, canceling any earlier Save. The answer is Saved or SaveFailed."""
 
     name: CheckpointName
     full: bool
@@ -404,7 +404,7 @@ class Accept:
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """Free the bytes of this contribution and make its sender wait, because memory is full (R27).
+    """Free the bytes of this contribution and make its sender wait, because memory is full.
 
     A sender that already uses a later admission is not stopped: its Accept is on the way.
     """
@@ -423,7 +423,7 @@ class Discard:
 
 @dataclass(frozen=True, slots=True)
 class Notice:
-    """A line for people, on stderr and in the log."""
+    """A message for the user, on stderr and in the log."""
 
     text: str
 
@@ -440,7 +440,7 @@ class Paused:
 
 @dataclass(frozen=True, slots=True)
 class RollBack:
-    """Nobody holds the newest model: write the `reopening_lines` for this checkpoint, and start again (R12).
+    """Nobody holds the newest model: write the `reopening_lines` for this checkpoint, and start again.
 
     The machine ignores later events.
     """

@@ -1,10 +1,9 @@
 """The syncer's state machine: dispatches every event to the parts below.
 
-The parts are members (members.py), contributions and their outcomes (incoming.py, outcomes.py), fragments
-(fragments.py), version 0 (seeding.py), slots (slots.py, merging.py) and the phases of the run (finish.py).
-checkpoints.py saves the model, and recovery.py brings it back. handshake.py decides who may join, fleet.py compares
-unequal learners, and screening.py finds faulty ones. This file handles sessions and the remaining messages of learners,
-and has the loop that advances every part until nothing changes.
+intake/ accepts learners and contributions, and learners/ tracks their state. slots/ schedules merges, and weights/
+weights their inputs and finds faulty learners. model/ tracks committed versions and shards. lifecycle/ handles version
+0, checkpoints and the end of the run, and recovery/ restores a lost model. This file handles sessions and the remaining
+messages of learners, and has the loop that advances every part until nothing changes.
 """
 
 from __future__ import annotations
@@ -99,8 +98,8 @@ PASSES_PER_TOKEN_MAX = 1000
 class Syncer:
     """The state machine of a syncer. `handle` is its only entry point.
 
-    memory_bytes: the memory for contributions (R27); None means unlimited. shards: the number of shards that store the
-    run's bytes (R21). join: combines the hashes of a fragment's parts into one.
+    memory_bytes: the memory for contributions; None means unlimited. shards: the number of shards that store the
+    run's bytes. join: combines the hashes of a fragment's parts into one.
     """
 
     def __init__(
@@ -147,7 +146,7 @@ class Syncer:
 
     @property
     def ended(self) -> bool:
-        """Whether the machine decides nothing anymore: the run is over, paused, or about to be rolled back."""
+        """Whether the machine ignores all events: the run is over, paused, or about to be rolled back."""
         rolled_back = self._recovery is not None and self._recovery.rolled_back
         return self.finish.phase == "over" or self._early_end.paused or rolled_back
 
@@ -249,7 +248,7 @@ class Syncer:
             self._recovery.clock_jumped(event.gap_ns)
         self.finish.clock_jumped(event.gap_ns)
 
-    # ------------------------------------------------------------ start, commits and recovery (R11, R12)
+    # ------------------------------------------------------------ start, commits and recovery
 
     def _on_started(self, event: Started) -> None:
         self.roster.term, self._seeding.from_file = event.term, event.has_init
@@ -280,7 +279,7 @@ class Syncer:
         self._lose_values()
 
     def _lose_values(self) -> None:
-        """Start over with whatever brings values into memory."""
+        """Start a new recovery, or restart the seeding if version 0 is not committed yet."""
         if not self.fragments.seeded:
             self._checkpoints.cancel()
             self._seeding.drop()
@@ -319,7 +318,7 @@ class Syncer:
             for member in self.roster.present():
                 self.finish.send_phase(member)
 
-    # ------------------------------------------------------------ joining (R13, R14)
+    # ------------------------------------------------------------ joining
 
     def _on_stream_opened(self, event: StreamOpened) -> None:
         refusal = self._handshake.refusal(event.hello)
@@ -375,7 +374,7 @@ class Syncer:
         self.finish.send_phase(member)
 
     def _end_session(self, member: Member, reason: Reason, message: Replaced | Refuse | None = None) -> None:
-        """End a session and its incomplete contributions. Complete ones are still merged (R6, R14)."""
+        """End a session and its incomplete contributions. Complete ones are still merged."""
         stream = member.stream
         self._incoming.abandon(member, reason)
         if stream is not None:
@@ -385,7 +384,7 @@ class Syncer:
         self.roster.end(member, reason)
 
     def _lock_out(self, event: SiteLockedOut) -> None:
-        """End a site's sessions and drop its contributions, also those of learners that have already left (R35)."""
+        """End the sessions of a site without a valid ticket. Drop its contributions, even of ended sessions (R35)."""
         reason = Reason(ReasonCode.LOCKED_OUT)
         for member in self.roster.with_open():
             if site_of_name(member.session.name) == event.site:
@@ -467,7 +466,7 @@ class Syncer:
         return not fault
 
     def _check_data(self, member: Member, counters: Counters) -> bool:
-        """Refuse a learner for good if its kind of data is not the run's (R34). Return whether it may stay."""
+        """Refuse a learner for good if its kind of data is not the run's. Return whether it may stay."""
         fault = self._fleet.data_fault(member.session.name, counters)
         if fault:
             self._ctx.notice(fault)
@@ -526,7 +525,7 @@ class Syncer:
             )
 
     def _may_upload(self, member: Member) -> bool:
-        """Return whether the agent of a session that ends now may stay (R41)."""
+        """Return whether the agent of an ending session may stay connected to upload the last work."""
         names = [each.session.name for each in self.roster.uploaders()]
         has_place = names.count(member.session.name) < UPLOADERS_PER_NAME and len(names) < self._handshake.learners_max
         return has_place and self.finish.phase in ("waiting", "running", "draining")
@@ -539,7 +538,7 @@ class Syncer:
         elif is_new:
             self._check_data(member, message.counters)
 
-    # ------------------------------------------------------------ shards (R21)
+    # ------------------------------------------------------------ shards
 
     def _on_shard_answer(self, answer: ShardAnswer, shard: int = 0) -> None:
         match answer:
@@ -560,7 +559,7 @@ class Syncer:
                 assert_never(answer)
 
     def _on_shard_lost(self, event: ShardLost) -> None:
-        """Forget the bytes of a shard. The parts of a version must fit, so all shards recover together."""
+        """Handle the loss of a shard. All parts of a fragment must have one version, so all shards recover together."""
         self.shards.lost(event.shard)
         self._incoming.shard_lost(event.shard, self.slots.merging.shard_lost(event.shard))
         self._lose_values()

@@ -108,7 +108,7 @@ class Bootstrap:
         if self.rundir.tape.exists() and not self._options.resume:
             raise RunError(f"directory {path} already holds a run; choose another")
         paused = is_closed(self.rundir.tape)
-        # The term comes first: a line that the last syncer stores after it can no longer count (R13).
+        # Take the term before reading the tape, so that the previous syncer cannot commit a line that we miss (R13).
         term = self.rundir.take_term(self._options.after_term)
         self.resumed = resumed_run(path) if self._options.resume else None
         self.past = past_of(self.rundir.tape, (self.resumed or self._options).config.norm_steps_max)

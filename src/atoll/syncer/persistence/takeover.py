@@ -1,4 +1,4 @@
-"""Waits until the syncer of a run is gone (R13).
+"""Waits until the syncer of a run is gone.
 
 There is no election. A new term makes the next commit of the old syncer fail, so a false takeover is safe.
 """
@@ -28,7 +28,7 @@ RACES, RACERS = 3, 4
 
 
 class TermWatch:
-    """Follows the newest term of a run. Silence is timed here, because the store's clock may differ from ours."""
+    """Polls the newest term of a run. Timeouts use the local clock, because the store's clock may differ."""
 
     def __init__(self, run: Location) -> None:
         self._run = run
@@ -103,7 +103,7 @@ def wait_for_last_syncer(run: Location, warn: Callable[[str], None]) -> int:
 def stand_by(run: Location, is_over: Callable[[], bool], show: Callable[[str], None]) -> int | None:
     """Wait until the run's syncer has failed, and return its term; None once the run is over.
 
-    A run that is paused, or has no model yet, is left to the command that starts it: only that knows its options.
+    A run that is paused or has no model yet is not taken over, because only its start command has its options.
     Raises RunError for a store on which two syncers could take the same term.
     """
     watch, log, shown, had_failed = TermWatch(run), LogOnce(show), None, False

@@ -1,4 +1,4 @@
-"""Writes the tape, and holds back what must not happen before a line is stored (R11).
+"""Writes the tape, and delays actions until their lines are stored, so that a crash cannot contradict them (R11).
 
 While the store is full or unreachable, lines wait in memory, and learners train on.
 """
@@ -22,13 +22,13 @@ FLUSH_INTERVAL_S = 1.0
 
 
 class TapeWriter:
-    """Writes lines in order, and stores them in a thread. show: shows a line to people."""
+    """Writes lines in order, and stores them in a thread. show: logs a user message."""
 
     def __init__(self, tape: Tape, thread: MergeThread, show: Callable[[str], None]) -> None:
         self.tape, self._thread, self._show = tape, thread, show
         self._unwritten: deque[Record] = deque()
         self._count = self._stored = self._needed = 0
-        """Number of lines so far, of those that are stored, and of those that `when_safe` waits for."""
+        """Line counts: written so far, stored, and required by `when_safe`."""
         self._held: deque[tuple[int, Callable[[], object]]] = deque()
         self._commits: deque[tuple[int, Callable[[], object]]] = deque()
         self._wanted = asyncio.Event()

@@ -26,7 +26,7 @@ LINGER_S = 60.0
 """Seconds for which a learner may transfer bytes after its control stream ended: it may notice that late."""
 LINGERING_MAX = 8192
 OBSERVER_CALLS_MAX = 256
-"""Number of calls of each of the LIMITED_CALLS that a site may have open."""
+"""Maximum number of open calls per site for each method in LIMITED_CALLS."""
 _caller_site: ContextVar[str] = ContextVar("caller_site", default=OWNER)
 
 

@@ -1,4 +1,4 @@
-"""What learners need to trust a syncer and to be trusted: a certificate and a token.
+"""The certificate that authenticates a syncer, and the token that authenticates its learners.
 
 They are drawn at the start of a run and kept in its directory, readable by its owner only, so that a join ticket stays
 valid when the syncer restarts or moves to another host.
@@ -29,7 +29,7 @@ ANYWHERE = ("0.0.0.0", "::")
 
 
 class Credentials(NamedTuple):
-    """Empty: anyone who can connect may join, without encryption."""
+    """A token and a certificate. If both are empty, anyone who can connect may join, without encryption."""
 
     token: str = ""
     tls: Tls = Tls()

@@ -56,7 +56,7 @@ STALL_S = 60.0
 """Seconds after which a fetch ends if its receiver reads nothing."""
 LEARNERS_BUSY_NS = 300_000_000
 FREE_NS = 5_000_000
-"""A faster write did not wait for the link."""
+"""A write that is faster than this did not have to wait for the link."""
 YIELD_TIMES = 9
 """Pause after a chunk, in multiples of its duration, while learners need the link."""
 

@@ -70,7 +70,7 @@ def _address_for_learners(peer: str, address: str) -> str:
 
 
 def joined_by(layout: Layout, shards: int) -> Join:
-    """Return the function that computes a fragment's hash from the range digests of each shard (R26)."""
+    """Return the function that computes a fragment's hash from the range digests of each shard."""
     if shards == 1:
         return only
     parts = parts_of(layout, shards)
@@ -89,7 +89,7 @@ def joined_by(layout: Layout, shards: int) -> Join:
 class RemoteShards:
     """The `count` shards of one run.
 
-    dispatch: receives the events for the state machine. notice: shows a line to people. moved: called when `addresses`
+    dispatch: receives the events for the state machine. notice: logs a user message. moved: called when `addresses`
     has changed.
     """
 

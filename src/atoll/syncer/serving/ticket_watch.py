@@ -1,4 +1,4 @@
-"""Follows the sites' tickets in the run's directory, so that `atoll ticket` takes effect during a run (R35)."""
+"""Follows the sites' tickets in the run's directory, so that `atoll ticket` takes effect during a run."""
 
 from __future__ import annotations
 

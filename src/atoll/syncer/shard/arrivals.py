@@ -31,7 +31,7 @@ from atoll.tensors.sketches import combined
 DAMAGED_MAX = 3
 """Number of damaged uploads of one contribution after which the sender is at fault, not the network."""
 OWN_PAGES_BYTES = 1024 * 1024
-"""Larger buffers get pages of their own, which return to the system at once; an allocator would keep them (R27)."""
+"""Larger buffers get pages of their own, which return to the system at once; an allocator would keep them."""
 COPY_BYTES = 128 * 1024
 """Larger chunks are copied in a thread instead of the event loop."""
 
@@ -89,7 +89,7 @@ def inspect_range(payload: np.ndarray, grid: Grid, index: int, kind: str) -> Ins
 
 
 def sketch_of(inspected: Sequence[InspectedRange]) -> bytes:
-    """Return the sketch of a whole upload, by which the state machine compares its direction with others (R42)."""
+    """Return the sketch of a whole upload, by which the state machine compares its direction with others."""
     return combined(each.sketch for each in inspected if each.sketch is not None).tobytes()
 
 
@@ -154,7 +154,7 @@ class Arrival:
     async def place(self, start: int, data: memoryview, pool: ThreadPool, coded_bytes: int = 0) -> None:
         """Store a piece, which must fit. Bytes that have arrived before stay, because they may be checked already.
 
-        Another `coded_bytes` starts the upload anew: a learner's next agent does not have the code of the one before.
+        A different `coded_bytes` restarts the upload, because a restarted agent lacks its predecessor's quantized data.
         """
         async with self._copying:
             if self.complete:
@@ -238,7 +238,7 @@ class Arrival:
             raise
 
     def _forget(self, damaged: Sequence[int]) -> None:
-        """Count these ranges as missing, or all of a code."""
+        """Mark these ranges as missing. A quantized upload must be repeated in full."""
         if self.coded_bytes:
             self._restart(self.coded_bytes)
             return

@@ -1,8 +1,8 @@
 """The gRPC bulk service: accepts uploads and serves updates.
 
-It allocates memory only for contributions that the state machine has admitted, and only as much as the layout requires
-(R27). A partial upload is kept until its contribution is discarded; the learner asks what is missing and resumes.
-Each stream handles one piece at a time.
+It allocates memory only for contributions that the state machine has admitted, and only as much as the layout requires.
+A partial upload is kept until its contribution is discarded; the learner asks what is missing and resumes. Each stream
+handles one piece at a time.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class Published:
     version: Version
     slot: int
     data: memoryview
-    """Stays in memory until its last download ends (R27)."""
+    """Stays in memory until its last download ends."""
     hash: str
     digests: bytes
     """Digests of all ranges, one after the other."""
@@ -78,7 +78,7 @@ class Published:
     chain: tuple[Difference, ...] = ()
 
     def download(self, base: str) -> list[memoryview]:
-        """Return what a receiver with these values lacks: nothing, differences, or the whole payload."""
+        """Return the data for a receiver whose values have the hash `base`: nothing, differences, or the payload."""
         if base == self.hash:
             return []
         first = {each.base: index for index, each in enumerate(self.chain)}.get(base)
@@ -163,7 +163,7 @@ class BulkService:
         self._wake(arrival.id)
 
     def hold(self, key: ContributionId, admission: int = 0) -> None:
-        """Drop the bytes of a contribution that does not fit into memory yet, and make its sender wait (R27)."""
+        """Drop the bytes of a contribution that does not fit into memory yet, and make its sender wait."""
         self._incoming.pop(key, None)
         self._held[key] = admission
         self._wake(key)
@@ -208,7 +208,7 @@ class BulkService:
             published_event.set()
 
     def withdraw(self) -> None:
-        """Serve nothing until it is published again, because the newest merges may be undone (R12)."""
+        """Stop serving all fragments until they are published again, because a recovery may undo the newest merges."""
         self._published.clear()
         for pinned in self._pinned.values():
             if pinned.expiry is not None:
@@ -403,7 +403,7 @@ class BulkService:
         return encoded
 
     def _pin(self, session: SessionId, piece: DownloadPiece, newest: Published) -> Published:
-        """Return the version with which this attempt began, or a thin link might never complete one."""
+        """Return the version that this download began with. A slow link might never finish if the version changed."""
         key = session, piece.fragment
         pinned = self._pinned.pop(key, None)
         if pinned is not None and pinned.expiry is not None:

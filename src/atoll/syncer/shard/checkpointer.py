@@ -47,7 +47,7 @@ class _Saving:
 
 
 class Checkpointer:
-    """Belongs to one shard. answer: receives the result of each Save."""
+    """Saves and loads the checkpoint files of one shard. answer: receives the result of each Save."""
 
     def __init__(
         self,
@@ -61,7 +61,7 @@ class Checkpointer:
         self._saving: _Saving | None = None
 
     def save(self, action: Save, states: Mapping[int, State]) -> None:
-        """Begin to store these versions, instead of those of an earlier call."""
+        """Start saving these versions, and abandon any save in progress."""
         count = len(self._merger.grids)
         ordered = dict(sorted(states.items(), key=lambda item: (item[0] - action.first) % count))
         saving = self._saving = _Saving(action, ordered, [""] * count)
@@ -69,9 +69,9 @@ class Checkpointer:
         self._thread.write(partial(self._check_space, size_bytes), partial(self._write_next, saving))
 
     def replaced(self, fragment: int, new: State) -> None:
-        """Limit the memory of a slow checkpoint, which a merge has overtaken.
+        """Limit the memory that a slow checkpoint holds when a merge replaces a fragment that it has not written yet.
 
-        It then stores what a learner could give: the published values of its instant, with the newer momentum.
+        Beyond HELD_BYTES_MAX, it saves the old published weights (usually bf16) with the newer momentum.
         """
         saving = self._saving
         if saving is None or (old := saving.unwritten.get(fragment)) is None or saving.held_bytes.get(fragment):

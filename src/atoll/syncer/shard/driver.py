@@ -62,7 +62,7 @@ class Shard:
     """Stores all bytes of a run, or one part of every fragment.
 
     part: the shard's number if the run has several; `layout` then describes only its part. Such a shard reports the
-    digests of its ranges instead of a single hash. dispatch: receives the events. notice: shows a line to people.
+    digests of its ranges instead of a single hash. dispatch: receives the events. notice: logs a user message.
     keep: keep contributions for an audit.
     """
 
@@ -167,7 +167,7 @@ class Shard:
         return self._made.pop(fragment, None)
 
     def _restore(self, action: ExpectValues, payload: np.ndarray | None) -> None:
-        """Make a version of an uploaded payload or, if that is None, of the initial model file."""
+        """Build a version from an uploaded payload or, if that is None, from the initial model file."""
         fragment, loaded = action.fragment, self._loaded.get(action.fragment)
 
         def work() -> State | None:
@@ -223,7 +223,7 @@ class Shard:
         else:
             self._dispatch(ValuesArrived(key.fragment, arrival.admission, False))
 
-    # ------------------------------------------------------------ merge and serve (R11)
+    # ------------------------------------------------------------ merge and serve
 
     def _merge(self, action: Merge) -> None:
         if not self._stores(action.fragment):
@@ -267,7 +267,7 @@ class Shard:
             keep_contribution(folder, each.id, each.announce, each.payload.data, each.kind, each.hash, trained, share)
 
     def _keep_then_answer(self, keep: Callable[[], None], done: MergeDone) -> None:
-        """On a full disk the audit loses a merge. A store that is away is waited for, as the commit would have to."""
+        """Save the audit files, then answer. Retry if the store is unreachable; skip them if it is full."""
 
         def kept(error: OSError | None) -> None:
             what = "a contribution cannot be kept for the audit"

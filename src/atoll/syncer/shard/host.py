@@ -32,7 +32,7 @@ class ShardHost:
     """Owns the threads, the bulk service and the `Shard` of one process.
 
     dispatch: receives the events for the state machine. fail: receives exceptions that only a bug can cause. notice:
-    shows a line to people. bytes_s: the bandwidth limit for both directions together, or None.
+    logs a user message. bytes_s: the bandwidth limit for both directions together, or None.
     """
 
     def __init__(

@@ -42,7 +42,7 @@ class Sent(NamedTuple):
     """Norm of each parameter, computed when the bytes arrived."""
     weight: float
     shrink: float = 1.0
-    """Factor of its delta (R42)."""
+    """Factor applied to the delta; below 1 if its norm is far larger than the others'."""
 
 
 class Mix(NamedTuple):
@@ -51,18 +51,18 @@ class Mix(NamedTuple):
     coefficients: tuple[float, ...]
     scale: float
     gain: float = 1.0
-    """Further factor of an average, which shrinks with the number of learners."""
+    """Extra factor for averaged tensors, because an average shrinks with the number of learners."""
 
 
 class _Row(NamedTuple):
-    """What the merge of one range has found."""
+    """The result of merging one range."""
 
     digest: bytes
     finite: bool
     figures: np.ndarray | None = None
     """Statistics of the outer step (tensors/kernels_numpy.py: Stepped)."""
     code: bytes = b""
-    """The quantized difference that leads to its update (R19)."""
+    """The quantized difference that leads to its update."""
 
 
 class _Scratch(threading.local):
@@ -98,7 +98,7 @@ class Merger:
     # ------------------------------------------------------------ values from a file, a learner or a checkpoint
 
     def restore(self, fragment: int, tensors: Tensors, *, exact: bool = False) -> State | None:
-        """Return the version with these tensors, completed as in a checkpoint; None if its update is not finite."""
+        """Build a version from these tensors, deriving any missing ones; return None if its update is not finite."""
         theta, momentum, update = tensors
         grid, kind = self.format_of(fragment, exact=exact)
         if update is not None and len(update) != grid.cuts[-1]:  # the run was reopened after its last update in fp32
@@ -125,7 +125,7 @@ class Merger:
         return State(values, zeros, _update_of(payload, rows), derived) if all(row.finite for row in rows) else None
 
     def estimate_momentum(self, fragment: int, state: State, loaded: State, how: Estimate) -> None:
-        """Fill in the momentum of values from a learner, from how far they have moved since a checkpoint (R12)."""
+        """Estimate the momentum, which learners do not hold, from how far the values have moved since a checkpoint."""
         for here in (slice(each.start, each.stop) for each in self.grids[fragment].ranges if each.trained):
             moved = loaded.theta[here] - state.theta[here]
             state.momentum[here] = how.kept * loaded.momentum[here] + how.moved * moved
@@ -137,8 +137,8 @@ class Merger:
     ) -> tuple[MergeDone, State | None]:
         """Merge into `state` and take the outer step. Return the answer, and the new version if it is finite.
 
-        Buffers are averaged with the same weights, without an outer step (R29). kept: receives the merged delta of the
-        parameters, for an audit.
+        Buffers are not trained by gradients, so they are averaged with the same weights and get no outer step (R29).
+        kept: receives the merged delta of the parameters, for an audit.
         """
         fragment, grid, kind = action.fragment, self.grids[action.fragment], self._config.payload
         shares = normalised([each.weight for each in sent])
@@ -244,7 +244,7 @@ def _update_of(payload: np.ndarray, rows: Sequence[_Row]) -> Update:
 
 
 def _gain_needed(inputs: Sequence[np.ndarray], mix: Mix) -> float:
-    """Return as much of the gain as restores the inputs' mean length.
+    """Return the gain that restores the inputs' mean norm, capped at `mix.gain`.
 
     Learners nearly agree on the rare words of an output embedding, and the whole gain would overshoot there.
     """
@@ -256,7 +256,8 @@ def _gain_needed(inputs: Sequence[np.ndarray], mix: Mix) -> float:
 def _encode(update: np.ndarray, shadow: memoryview, out: np.ndarray, found: Range, bits: int) -> bytes | None:
     """Write the published values of a range to `out`, and return their code; None if they cannot be quantized.
 
-    With fewer bits, they are the old shadow plus a quantized step toward the update. The rest follows in later ones.
+    With quantization, they are the previously published values (`shadow`) plus a quantized step toward `update`. The
+    rounding error is not lost: later steps make up for it (R19).
     """
     data = update.data.cast("B")
     coded = (b"", data) if bits == PLAIN else encode_range(data, shadow, found, bits)
@@ -271,7 +272,7 @@ def _cut(payloads: Sequence[np.ndarray], found: Range, segment: Segment) -> list
 
 
 def _figures(done: MergeDone, rows: Sequence[_Row]) -> MergeDone:
-    """Return the answer with its statistics for people."""
+    """Return the answer with the statistics of the outer step filled in."""
     total = sum((row.figures for row in rows if row.figures is not None), np.zeros(4))
     length, before, step = (math.sqrt(total[index]) for index in (0, 2, 3))
     along = float(total[1]) / (length * before) if length * before else None

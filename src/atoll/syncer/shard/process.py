@@ -96,7 +96,7 @@ class ShardOptions:
     on_listening: Callable[[str], None] | None = None
     """Called with HOST:PORT once the port is open."""
     on_notice: Callable[[str], None] | None = None
-    """Called with each line for people, which otherwise goes to stderr."""
+    """Called with each message for the user, which otherwise goes to stderr."""
 
 
 def serve_shard(options: ShardOptions) -> int:
@@ -141,7 +141,7 @@ class ShardServer:
         return 0
 
     def _on_signal(self, serving: asyncio.Future[None]) -> None:
-        """End soon. The syncer may have got the same signal, and then needs this shard for its last checkpoint."""
+        """Exit soon. If the syncer received the same signal, it still needs this shard for its last checkpoint."""
         lingers = not self._leaving and self._stay is not None and self._stay.begun
         self._leaving = True
         asyncio.get_running_loop().call_later(LINGER_S if lingers else 0, serving.cancel)

@@ -42,7 +42,7 @@ class ShardWelcome:
 
     run_id: Name
     term: int
-    """Term of the syncer (R13)."""
+    """Term of the syncer, so that the shard can refuse one that has been replaced."""
     shard: Annotated[int, Meta(le=SHARDS_MAX)]
     settings: Annotated[tuple[Setting, ...], Meta(max_length=256)]
     tensors: Annotated[tuple[TensorSpec, ...], Meta(max_length=TENSORS_MAX)]
@@ -93,7 +93,7 @@ class SiteTickets:
 
 @dataclass(frozen=True, slots=True)
 class ShardNotice:
-    """A line for people at the syncer."""
+    """A message for the user, shown by the syncer."""
 
     text: str
 

@@ -13,7 +13,7 @@ from atoll.tensors.hashing import identity
 
 
 class Difference(NamedTuple):
-    """The code that turns one version into the next (R19)."""
+    """The quantized difference that turns one published version into the next."""
 
     base: str
     """Hash of the older one."""
@@ -32,7 +32,7 @@ class Update:
     """The differences that led to it, oldest first. They are not kept over a restart."""
 
     def chain_with(self, code: memoryview) -> tuple[Difference, ...]:
-        """Return the chain of the next version, as far back as it is smaller than the whole fragment."""
+        """Return the next version's chain, without its oldest differences if it would be as large as the fragment."""
         chain = (*self.chain, Difference(self.hash, code))[-CHAIN_MAX:]
         while sum(len(each.code) for each in chain) >= len(self.data):
             chain = chain[1:]
@@ -52,7 +52,7 @@ class State:
     momentum: np.ndarray
     update: Update
     derived: str = ""
-    """theta | update: the one that follows from the other; empty if they differ by more than rounding (R19)."""
+    """The field that a checkpoint omits and derives from the other: theta, update, or empty if it needs both."""
     merged: bool = False
     """Whether a merge of this process has made it."""
 

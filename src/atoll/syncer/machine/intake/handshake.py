@@ -22,7 +22,7 @@ class Handshake:
         self.learners_max = learners_max
 
     def resumed(self, hello: Hello) -> Member | None:
-        """Return the session that this Hello resumes. Any other Hello asks for a new one (R28)."""
+        """Return the session that this Hello resumes, or None if the learner needs a new session."""
         member = self._roster.by_session(SessionId(hello.name, hello.generation))
         return member if member is not None and (member.state != "ended" or member.uploading) else None
 

@@ -19,7 +19,7 @@ from atoll.syncer.machine.slots.engine import SlotEngine
 
 
 class IncomingContributions:
-    """Accepts one contribution per learner and fragment at a time."""
+    """Accepts one contribution per learner and fragment at a time, so that no work is merged twice (R6)."""
 
     def __init__(
         self,
@@ -150,7 +150,7 @@ class IncomingContributions:
                 member.transfer_ns.add(contribution.upload_ns)
 
     def abandon(self, member: Member, reason: Reason) -> None:
-        """End the incomplete contributions of a learner that left. Complete ones are still merged (R6, R14)."""
+        """End the incomplete contributions of a learner that left. Complete ones are still merged."""
         for contribution in list(member.open.values()):
             if not contribution.complete:
                 self._outcomes.settle(contribution, Reason(ReasonCode.LEARNER_GONE, str(reason)))
@@ -161,10 +161,10 @@ class IncomingContributions:
             if not contribution.merging:
                 self._outcomes.settle(contribution, reason)
 
-    # ------------------------------------------------------------ shards (R21)
+    # ------------------------------------------------------------ shards
 
     def shard_lost(self, shard: int, kept: Container[ContributionId]) -> None:
-        """Forget the bytes that a shard lost, except for those that are merged.
+        """Mark the parts on a lost shard as missing. kept: contributions that are merged and need no bytes.
 
         If its agent has left, a contribution cannot be sent again, so it is missed.
         """

@@ -1,4 +1,4 @@
-"""Decides which contributions may be in memory.
+"""Decides which contributions may be in memory, so that uploads cannot exhaust it (R27).
 
 A contribution that does not fit is *held*: its learner waits until the syncer requests the bytes, and no deadline runs
 against it. If a lower slot lacks memory, contributions to the highest slots are dropped and requested again later;
@@ -52,7 +52,7 @@ class Admission:
         return self._memory_bytes is None or self._open_bytes <= self._memory_bytes
 
     def review(self) -> bool:
-        """Admit what fits now, and drop what a lower slot needs the space of. Return whether anything changed."""
+        """Admit the contributions that fit, lowest slot first, and hold the rest. Return whether anything changed."""
         if self._has_memory and not self._held:
             return False
         assert self._memory_bytes is not None
@@ -86,7 +86,7 @@ class Admission:
         self.request(contribution)
 
     def request(self, contribution: Contribution) -> None:
-        """Request the bytes again: memory has space for them (R27), or a shard lost them (R21)."""
+        """Request the bytes again: memory has space for them, or a shard lost them."""
         contribution.parts.clear()
         contribution.admission += 1
         contribution.admitted_at_ns = contribution.progress_at_ns = self._ctx.now_ns

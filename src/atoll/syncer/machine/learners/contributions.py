@@ -1,7 +1,7 @@
 """The states of a contribution, from announced to merged, missed or refused.
 
 An announced contribution becomes complete and is merged. It can be missed or refused at any point before that. It is
-held while memory has no space for its bytes (R27), and announced again if a shard loses them (R21). A contribution
+held while memory has no space for its bytes, and announced again if a shard loses them. A contribution
 counts once, in the slot that it names, or never.
 """
 
@@ -20,9 +20,9 @@ from atoll.storage.tape.records import NORM_HISTORY, step_norm
 from atoll.syncer.machine.events import ContributionArrived
 
 NORM_HISTORY_MIN = 16
-"""Norms that the history must have before one is refused."""
+"""Minimum size of the norm history before any contribution is refused for its norm."""
 NORM_MEDIAN_MIN = 4
-"""Norms that it must have before their median counts as usual. Small, because norms are largest early in training."""
+"""Minimum size of the history before its median counts as the usual norm. Small, to capture the large early norms."""
 NORM_FACTOR_MAX = 10.0
 
 CONTRIBUTION = Table(
@@ -55,7 +55,7 @@ class Work(NamedTuple):
     data_weight: float = 0.0
     """Weight of its private data; 0: shared data."""
     norm: float = 1.0
-    """Norm of its delta, after any shrinking (R42)."""
+    """Norm of the delta, multiplied by `Contribution.shrink`."""
 
 
 @dataclass(slots=True)
@@ -71,7 +71,7 @@ class Contribution:
     norm: float = 0.0
     """|Delta|, set when the contribution is complete."""
     shrink: float = 1.0
-    """Factor of its delta in the merge (R42)."""
+    """Factor applied to the delta in the merge; below 1 if its norm is far larger than the others'."""
     upload_ns: int = 0
     """Time from the request for its bytes to their arrival."""
     merging: bool = False
@@ -96,7 +96,7 @@ class Contribution:
 
     @property
     def kept_back_ns(self) -> int:
-        """Time that is added to its deadlines because it waited for memory (R27) or for a shard (R21)."""
+        """Time that is added to its deadlines because it waited for memory or for a shard."""
         return 0 if self.admitted_at_ns is None else self.admitted_at_ns - self.announced_at_ns
 
     def step_norm(self, steps_max: int) -> float:
@@ -123,17 +123,17 @@ class NormCheck(NamedTuple):
     overruled: bool
     """Whether more than half would be refused, so that none is."""
     usual: float
-    """Norm per root step that is usual now; 0 while unknown."""
+    """Median of norm / sqrt(steps) over the history; 0 while unknown."""
 
 
 class NormHistory:
-    """The last 64 norms *seen* for a fragment, including refused ones.
+    """Detects exploding deltas from the last 64 norms *seen* for a fragment, including refused ones (R25).
 
     A history of accepted norms alone would lock up: after honest norms rise, it would refuse them forever.
     """
 
     def __init__(self, norms: Iterable[float] = (), usual_max: float = 0.0) -> None:
-        """norms: norms per root step from before a restart, newest last."""
+        """norms: values of norm / sqrt(steps) from before a restart, newest last."""
         self._seen: deque[float] = deque(norms, maxlen=NORM_HISTORY)
         self._usual_max = usual_max
 

@@ -1,4 +1,4 @@
-"""Shares the rows of the data set among the learners (R16): decides what the ledger records."""
+"""Leases the rows of a shared data set to learners, so that each trains on different rows (R16)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from atoll.syncer.machine.learners.members import Member, Roster
 RETURN_NS = 60_000_000_000
 """Time from the end of an epoch until unread rows of offline learners go to others."""
 LEAST_MAX = 2**22
-"""Rows that a learner gets at most when less is left of the epoch. Keeps positions within 64 bits."""
+"""Cap on the minimum lease size that a learner may request. Keeps positions within 64 bits."""
 DIFFERENT_MAX = 0.25
 """Share of a fingerprint's rows that may differ, because a learner can overlook a rare random augmentation."""
 UNREAD_MAX = 2**14
@@ -20,7 +20,7 @@ UNREAD_MAX = 2**14
 
 
 def free_rows(ctx: Context, member: Member) -> None:
-    """Free an excluded learner's unread rows for the others. It still reads them, so that it can recover (R42)."""
+    """Free an excluded learner's unread rows for the others. It still reads them, so that it can recover."""
     if ctx.data.has_unread(member.session, ctx.data.next):
         ctx.write(DataReturnLine(ctx.now_ns, member.session, ctx.data.next), sync=True)
 
@@ -94,7 +94,7 @@ class SharedData:
         return ""
 
     def _reader(self) -> Member | None:
-        """Return a learner that reads the data set; none that was last heard before a restart of the syncer."""
+        """Return a learner that reads the data set and has been in contact since this syncer started."""
         shares = self.ledger.shares
         return next((m for m in self._roster if m.session in shares and (m.stream is not None or m.echo_at_ns)), None)
 

@@ -1,4 +1,4 @@
-"""Makes unequal learners comparable: the run's batch (R32) and its kind of data (R34).
+"""Makes unequal learners comparable by choosing one reference batch and one kind of data for the run (R32).
 
 The run's batch is that of one learner, the *lead*, which is elected among the learners that start the run. Learners
 that join later are measured against it, so they cannot change the meaning of `--steps` or `--tokens`.
@@ -46,7 +46,10 @@ class Fleet:
         self._roster = roster
 
     def data_fault(self, name: str, counters: Counters) -> str:
-        """Return why a learner's kind of data does not fit the run, or "". The first learner that trains sets it."""
+        """Return why a learner's kind of data does not fit the run, or "". The first learner that trains sets it.
+
+        Shared and private data are weighted differently in a merge, so a run cannot mix them (R34).
+        """
         if not counters.steps or self._ctx.config.weighting == "paper":
             return ""
         kind = "weighted" if counters.data_weight else "private" if counters.private else "shared"

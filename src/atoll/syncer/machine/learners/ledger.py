@@ -1,6 +1,6 @@
 """The syncer's token counts of one session, as far as the learner has reported.
 
-The unit is the token-fragment: one token's work on one fragment. Every token-fragment has one outcome:
+The unit is one token's work on one fragment. Each has exactly one outcome, so that no work is lost silently (R8):
 
     computed = merged + overwritten + lost + pending          per fragment, always
     pending  = local + in flight                              a sum of the learner's two, never a remainder
@@ -21,7 +21,7 @@ class SessionAccount:
     merged: list[int] = field(default_factory=list)
     excluded: bool = False
     counted_overwritten: int = 0
-    """Overwritten tokens of all fragments, without those of times in which the learner was `excluded` (R42)."""
+    """Overwritten tokens, summed over fragments, except those reported while the learner was excluded."""
 
     @classmethod
     def empty(cls, fragments: int) -> SessionAccount:

@@ -1,4 +1,4 @@
-"""The learners that are online, idle, away or gone.
+"""Tracks which learners are ready, idle, away or gone, so that slots wait only for those that train (R10).
 
     joining --reported--> ready <--stalled/stepped--> idle
     ready <--disagreed/readmitted--> excluded --stalled--> idle
@@ -31,13 +31,13 @@ GENERATION_SHIFT = 32
 NAMES_MAX = 2 * LEARNERS_MAX
 """Number of names whose newest session is remembered, so that an older one that reconnects can be refused."""
 IDLE_STEPS = 4
-"""A learner is idle after this many of its own steps, and at least the liveness timeout, without a new one (R10)."""
+"""A learner is idle after this many of its own steps, and at least the liveness timeout, without a new one."""
 KEEPING_UP = 1.04
-"""Largest ratio of a learner's step time to the fastest one's at which slots wait for it by default (R3)."""
+"""A learner affects the default quorum size only if its step time is at most this multiple of the fastest one's."""
 MEAN_REPORTS = 100
 """Number of reports over which step times are averaged to compare learners."""
 UPLOADER_WAIT_NS = 60 * SECOND_NS
-"""Time for which a silent agent of an ended session may return to upload its last work (R41)."""
+"""Time to wait for a silent agent that still has to upload the last work of an ended session."""
 
 MEMBER = Table(
     name="member",
@@ -85,17 +85,17 @@ class Member:
     adopted: bool = False
     """True once it has reported with its first parameters."""
     first_slot: int = 0
-    """T when it joined, or when the syncer restarted."""
+    """Newest slot with a quorum when the learner joined, or when the syncer restarted."""
     last_work: dict[int, tuple[int, Work]] = field(default_factory=dict)
     """Slot and size of its newest merged contribution to each fragment since then."""
     stride: int = 1
-    """Number of its steps that make one step of the run (R32)."""
+    """Number of its steps that count as one step of the run; above 1 if its batch is much smaller than the run's."""
     mean_step_ns: Average = field(default_factory=lambda: Average(1.0))
     """Long-term step time, which jitter hardly changes."""
     data_fingerprint: tuple[int, ...] = ()
-    """Checksums of a few rows of its shared data set (R16)."""
+    """Checksums of a few rows of its shared data set, to detect learners with different data."""
     passes: float = 0.0
-    """Its passes over the data that the run has counted (R37)."""
+    """Its passes over the data that the run has counted."""
     epochs: float = 0.0
     """With private data: the run's epochs when it joined or returned, plus its passes since then."""
     steps_seen: int = 0
@@ -105,7 +105,7 @@ class Member:
     waiting: bool = False
     clock: int = 0
     clock_restarts: bool = False
-    """Whether it was away: steps that it reports right after its return are surplus and do not count (R2)."""
+    """Whether it just returned from an absence. Its next reports count no steps, to avoid a burst of slots."""
     returned_ns: int = 0
     echo_ns: int = 0
     echo_at_ns: int = 0
@@ -114,7 +114,7 @@ class Member:
     declared: bool = False
     timings: Timings = field(default_factory=Timings)
     open: dict[int, Contribution] = field(default_factory=dict)
-    """The contribution without an outcome of each fragment (at most one, R6)."""
+    """Contributions without an outcome, by fragment."""
     newest_seq: dict[int, int] = field(default_factory=dict)
     last_outcome: dict[int, Outcome] = field(default_factory=dict)
     frozen: tuple[float, ...] = ()
@@ -129,7 +129,7 @@ class Member:
     missed_fragments: set[int] = field(default_factory=set)
     """Fragments of which a contribution was missed since the last merge."""
     uploading: bool = False
-    """Whether the session has ended, but its agent may still announce and upload its last work (R41)."""
+    """Whether the session has ended, but its agent may still announce and upload its last work."""
     ended_ns: int = 0
     ledger_closed: bool = False
     end_reason: Reason = NO_REASON
@@ -155,12 +155,12 @@ class Member:
 
     @property
     def training(self) -> bool:
-        """Whether it is ready, or would be if it were not excluded (R42)."""
+        """Whether it is ready, or would be if it were not excluded."""
         return self.state in ("ready", "excluded")
 
     @property
     def founder(self) -> bool:
-        """Whether it joined before the first slot, and so may become the lead (R32)."""
+        """Whether it joined before the first slot, and so may become the lead, which sets the run's batch."""
         return self.first_slot == 0
 
     @property
@@ -214,7 +214,7 @@ class Roster:
         """Earliest time at which a member can be silent or stalled. With many learners, most events come before it."""
         self.term = 0
         self.ended_tokens = 0.0
-        """Tokens of ended sessions that count toward a token budget (R33)."""
+        """Tokens of ended sessions that count toward a token budget."""
 
     # ------------------------------------------------------------ look-ups
 
@@ -239,7 +239,7 @@ class Roster:
         return [m for m in self.with_open() if m.reachable]
 
     def uploaders(self) -> list[Member]:
-        """Return the ended sessions whose agents may still upload (R41)."""
+        """Return the ended sessions whose agents may still upload."""
         return [m for m in self._settling.values() if m.uploading]
 
     def overdue_uploaders(self) -> list[Member]:
@@ -252,11 +252,11 @@ class Roster:
         return member.present or (member.state == "away" and self._ctx.now_ns < alive_until_ns)
 
     def returning(self) -> list[Member]:
-        """Return members that are connected or not timed out yet: a broken connection is not a dead learner (R22)."""
+        """Return members that are connected or not timed out yet: a broken connection is not a dead learner."""
         return [m for m in self._ordered if self.within_timeout(m)]
 
     def ready(self) -> list[Member]:
-        """Return the members that count for quorum, grace and "all" (R10)."""
+        """Return the members that count toward the quorum and that slots wait for."""
         if self._ready is None:
             self._ready = [m for m in self._ordered if m.ready]
         return self._ready
@@ -297,19 +297,19 @@ class Roster:
         return min((m for m in self if not m.present), key=lambda m: (m.last_sign_ns, m.session))
 
     def kth_step_ns(self, k: int) -> float | None:
-        """Return the time that the k-th fastest ready learner needs for a step of the run, if any is timed (R5)."""
+        """Return the time that the k-th fastest ready learner needs for a step of the run, if any is timed."""
         steps = sorted(m.step_ns.value * m.stride for m in self.ready() if m.step_ns.value is not None)
         return steps[min(k, len(steps)) - 1] if steps else None
 
     def behind(self) -> int:
-        """Return the number of ready learners that are slower than the fastest, or not timed yet (R3)."""
+        """Return the number of ready learners that are slower than the fastest, or not timed yet."""
         ready = self.ready()
         steps = [m.mean_step_ns.value * m.stride for m in ready if m.mean_step_ns.value is not None]
         slowest_ns = KEEPING_UP * min(steps, default=0.0)
         return len(ready) - sum(step_ns <= slowest_ns for step_ns in steps)
 
     def token_worth(self, member: Member) -> float:
-        """Return the factor of a member's tokens in weights and budget (R32)."""
+        """Return the factor applied to a member's tokens in weights and budget; below 1 for an implausible batch."""
         return token_worth(member.batch_tokens, self._ctx.batch_tokens)
 
     def throughput(self, member: Member) -> float:
@@ -317,14 +317,14 @@ class Roster:
         return self.token_worth(member) * member.tokens_per_ns
 
     def budget_tokens(self, member: Member) -> float:
-        """Return a member's merged and overwritten tokens as a budget counts them, averaged over fragments (R33)."""
+        """Return a member's merged and overwritten tokens as a budget counts them, averaged over fragments."""
         settled = sum(member.account.merged) + member.account.counted_overwritten
         return self.token_worth(member) * settled / self._config.fragments
 
     # ------------------------------------------------------------ session cycle
 
     def grant(self, name: str, stream: int, clock: int) -> Member:
-        """Start a new session under a free name: generation = term * 2^32 + n (R13)."""
+        """Start a session under a free name. Its generation, term * 2^32 + n, is unique across syncers (R13)."""
         assert name not in self._current
         self._granted += 1
         session = SessionId(name, (self.term << GENERATION_SHIFT) + self._granted)
@@ -356,7 +356,7 @@ class Roster:
     ) -> None:
         """Restore a session from before the syncer's restart. It must return within the liveness timeout.
 
-        Both mappings go by fragment. merged: the newest seq that was merged. outcomes: the newest that was not.
+        Both mappings are keyed by fragment. merged: the newest merged seq. outcomes: the newest missed or refused work.
         """
         zeros, excluded = (0,) * self._config.fragments, self._ctx.fleet.excluded
         received = Counters(*previous.computed, zeros, zeros, self._ctx.data.seen(previous.session))
@@ -392,7 +392,7 @@ class Roster:
         self._watch(member)
 
     def expects_returns(self) -> bool:
-        """Return whether a member that was ready before the syncer's restart may still return in time (R5)."""
+        """Return whether a member that was ready before the syncer's restart may still return in time."""
         return any(member.stream is None for member in self.ready())
 
     def attach(self, member: Member, stream: int) -> None:
@@ -416,7 +416,7 @@ class Roster:
     def end(self, member: Member, reason: Reason, *, uploading: bool = False) -> None:
         """End a session. Its complete contributions stay, and its ledger closes when the last one has an outcome.
 
-        uploading: its agent keeps its stream until this is called again (R41).
+        uploading: keep the stream open until the next call, so that the agent can upload the learner's last work (R41).
         """
         if member.state != "ended":
             self.move(member, "gone", reason)
@@ -431,7 +431,7 @@ class Roster:
         self.close_ledger(member)
 
     def close_ledger(self, member: Member) -> None:
-        """Record the final token counts of an ended session once it has no open contributions (R14)."""
+        """Record the final token counts of an ended session once it has no open contributions."""
         if member.open or member.uploading or member.state != "ended" or member.ledger_closed:
             return
         member.ledger_closed = True
@@ -469,7 +469,7 @@ class Roster:
         self.follow_exclusion(member)
 
     def is_excluded(self, member: Member) -> bool:
-        """Return whether its work is refused. An exclusion belongs to the name, so a restart does not end it (R42)."""
+        """Return whether its work is refused. An exclusion belongs to the name, so a restart does not end it."""
         return member.session.name in self._ctx.fleet.excluded
 
     def follow_exclusion(self, member: Member) -> None:
@@ -513,7 +513,7 @@ class Roster:
         return new
 
     def adopt(self, member: Member) -> None:
-        """Mark that it holds its first parameters, shown by its first report or an announcement after a reconnect."""
+        """Record that a member has loaded its first parameters, as any report or announcement proves."""
         if member.adopted:
             return
         member.adopted = True
@@ -530,7 +530,7 @@ class Roster:
         return max(int(IDLE_STEPS * member.step_ns.get()), self._config.liveness_timeout_ns)
 
     def clock_jumped(self, gap_ns: int) -> None:
-        """Extend all liveness timeouts after the syncer was suspended. Steps made in that time are surplus (R2)."""
+        """Extend all liveness timeouts after the syncer was suspended. Steps made meanwhile advance no clock."""
         for member in self:
             member.last_sign_ns += gap_ns
             member.last_advance_ns += gap_ns

@@ -13,7 +13,7 @@ SHOWN_MAX = 64
 
 
 def show_notes(ctx: Context, member: Member, notes: Sequence[tuple[str, str]], shown: set[str]) -> None:
-    """Show a learner's new notes. shown: texts that hold for the whole run, and so appear only once."""
+    """Show a learner's new notes. shown: run-wide notes that were already shown and are not repeated."""
     for about, text in notes[member.notes :]:
         if about == WASTED or (text not in shown and len(shown) < SHOWN_MAX):
             shown.update(() if about == WASTED else (text,))
@@ -22,7 +22,7 @@ def show_notes(ctx: Context, member: Member, notes: Sequence[tuple[str, str]], s
 
 
 def warn_of_another_base(ctx: Context, roster: Roster, member: Member) -> None:
-    """Warn two learners whose frozen parameters differ: what one has trained does not fit the other."""
+    """Warn two learners whose frozen parameters differ, because their updates are incompatible."""
     for other in roster.present():
         if not member.base_warned and other_weights(member.frozen, other.frozen):
             member.base_warned = other.base_warned = True

@@ -41,7 +41,7 @@ class Outcomes:
         self._roster.close_ledger(member)
 
     def raised(self, contribution: Contribution, times: float) -> None:
-        """Log a notice if a contribution is merged although its norm is `times` the usual one (R25)."""
+        """Log a notice if a contribution is merged although its norm is `times` the usual one."""
         member = self._roster.by_session(contribution.session)
         assert member is not None, "a session outlives its open contributions"
         member.raised += 1
@@ -70,7 +70,7 @@ class Outcomes:
         self._ctx.send(member.stream, message)
 
     def send_undone(self, line: OutcomeLine) -> None:
-        """Send the outcome of a contribution whose merge is undone (R12)."""
+        """Send the outcome of a contribution whose merge is undone."""
         if (member := self._roster.by_session(line.id.session)) is not None:
             member.last_outcome[line.id.fragment] = outcome_of(line)
             self._ctx.send(member.stream, outcome_of(line))

@@ -34,8 +34,8 @@ def wait_ns(size_bytes: int, uptime_ns: int) -> int:
 def least_useful(slots: Sequence[int]) -> int:
     """Return the index of the checkpoint to remove. slots: in ascending order.
 
-    One from the first half of the run always stays, and so does its successor, which is at least twice as far into the
-    run. Of the others, the one goes whose neighbors have the most similar ages, so that gaps grow with age.
+    One checkpoint from the first half of the run is always kept, and so is its successor, which is at least twice as
+    far into the run. Of the rest, remove the one whose neighbors are closest in age, so that gaps grow with age.
     """
     if len(slots) < 4 or 2 * slots[1] <= slots[-1]:
         return 0
@@ -45,7 +45,7 @@ def least_useful(slots: Sequence[int]) -> int:
 
 
 def thinned(checkpoints: Sequence[Checkpoint], count: int) -> list[Checkpoint]:
-    """Return at most `count` of these checkpoints, at least 1, by slot."""
+    """Thin the checkpoints out to at most `count`, which must be positive; return them sorted by slot."""
     kept = sorted(checkpoints, key=lambda each: each.slot)
     while len(kept) > count:
         del kept[least_useful([each.slot for each in kept])]
@@ -102,7 +102,7 @@ class Checkpoints:
         return merges >= self._ctx.config.fragments or unheld or now_ns >= newest.now_ns + WAIT_MAX_NS
 
     def demand(self, *, hurry: bool = False) -> bool:
-        """Return whether the newest versions are in a checkpoint; if not, see that they will be.
+        """Return whether the newest versions are in a checkpoint; if not, start saving one when possible.
 
         hurry: save the published values first, because the process may be killed soon.
         """
@@ -115,13 +115,13 @@ class Checkpoints:
         return False
 
     def seed(self, source: str, fragments: tuple[FragmentVersion, ...]) -> None:
-        """See that version 0, which the shards hold, is saved and then committed."""
+        """Start saving version 0, which the shards hold in memory. It is committed once it is saved."""
         if self._saving is None and self._may_begin:
             self._seeder = source
             self._begin(fragments, full=True)
 
     def cancel(self) -> None:
-        """Give up the checkpoint in progress, because its values are lost. A commit goes on."""
+        """Abandon the checkpoint in progress, because its values are lost. A commit that has begun still completes."""
         self._saving = self._due_ns = None
 
     @property

@@ -3,6 +3,8 @@
     waiting --start--> running --last slot closed--> draining --all settled--> final --all settled--> finished
 
 An operator's stop makes the newest slot the last one, and the run goes through the same phases.
+
+In the final round, each learner uploads its remaining work once, so that all end with the same model (R22).
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from atoll.syncer.machine.weights.weighting import FRESH_ROUNDS
 FINISH_TRANSFERS = 4
 DOWNLOAD_MAX_NS = 3600 * SECOND_NS
 PATIENCE = 10
-"""Moving bytes extend the finish, but to at most this many times its regular limit."""
+"""Transfers in progress can extend a final phase to at most this multiple of its regular timeout."""
 STRAGGLER_ROUND_TRIPS = 24
 """Round trips for the last download and upload, with TCP's slow start. Matters behind a full queue in a router."""
 
@@ -193,7 +195,7 @@ class Finish:
                     self._outcomes.settle(contribution, Reason(ReasonCode.RUN_ENDING))
 
     def _dismiss_uploaders(self) -> None:
-        """Stop waiting for the agents of ended sessions, because no slot is left for their work (R41)."""
+        """Stop waiting for the agents of ended sessions, because no slot is left for their work."""
         for member in self._roster.uploaders():
             self._ctx.send(member.stream, Refuse("finished", "the run is over"))
             self._roster.end(member, member.end_reason)

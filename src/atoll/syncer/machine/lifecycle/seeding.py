@@ -18,7 +18,7 @@ from atoll.syncer.machine.lifecycle.checkpoints import Checkpoints
 from atoll.syncer.machine.model.shards import Shards
 
 STALLS_MAX = 10
-"""The seeder's time stops growing after this many stalls."""
+"""The seeder's timeout stops doubling after this many stalls."""
 PROGRESS_NS = 1_000_000_000
 
 
@@ -115,7 +115,7 @@ class Seeding:
             self._ctx.send(member.stream, SeedRequest(self._turn))
 
     def moved(self, session: SessionId) -> None:
-        """Record that bytes of this session arrived, and let the waiting learners know."""
+        """Record that bytes arrived from this session, and send the progress to the waiting learners."""
         if session != self._seeder:
             return
         self._moved_ns = self._ctx.now_ns

@@ -15,7 +15,7 @@ from atoll.tensors.bits import PLAIN
 
 @dataclass(slots=True)
 class FragmentState:
-    """What the tape does not say about a fragment's newest version."""
+    """State of a fragment's newest version beyond the data in `Committed`."""
 
     settled_slot: int = 0
     """The newest settled slot, including empty ones."""
@@ -34,7 +34,7 @@ class CommittedFragments:
         self.seeded = False
         """Whether version 0 is committed."""
         self.lost: set[int] = set()
-        """Fragments whose values are not in memory (R12). They are neither merged nor announced."""
+        """Fragments whose values await recovery into memory. They are neither merged nor announced."""
 
     def restore(self, standing: RunState, reached: int) -> None:
         """Restore the fragments after a restart of the syncer. reached: the newest regular slot."""
@@ -63,7 +63,7 @@ class CommittedFragments:
         return Version(self._roster.term, self.version(index).n + 1)
 
     def publish(self, index: int, coded_bytes: int = 0, bits: int = PLAIN) -> None:
-        """Let learners download the committed version (R11), and announce it. The arguments describe its difference."""
+        """Serve and announce the committed version. `coded_bytes` and `bits` describe its quantized difference."""
         if not self.is_served(index):
             return
         newest, state = self._ctx.committed.newest(index), self._states[index]

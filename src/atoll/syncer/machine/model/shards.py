@@ -1,8 +1,8 @@
-"""Tracks which shards are online, and combines their answers.
+"""Tracks which shards are online, and combines their answers so that they act as one (R21).
 
 Each shard stores a part of every fragment and answers for that part. A contribution has arrived when all its parts
 have, and a merge is done when all shards have merged. While a shard is offline, no slot begins and none is merged;
-learners keep training. When it is back, the model is recovered (R12), and contributions are requested again.
+learners keep training. When it is back, the model is recovered, and contributions are requested again.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def arrived(contribution: Contribution, join: Join) -> None:
 
 
 def merged(fragment: int, answers: Mapping[int, MergeDone], join: Join) -> MergeDone:
-    """Combine the merges of all parts into one. Statistics for people are computed from those of the parts."""
+    """Combine the merge results of all shards, including their statistics, into one."""
     if len(answers) == 1:
         return next(iter(answers.values()))
     shards = sorted(answers)

@@ -1,4 +1,4 @@
-"""The learners that may hold values which the syncer has lost, and which of them is asked for a fragment (R12)."""
+"""Tracks which learners hold values that the syncer has lost, and chooses the one that uploads each fragment."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
 
 ABSENT_TIMEOUTS, ALL_ABSENT_TIMEOUTS = 1, 6
-"""Liveness timeouts for which a learner that has not answered is expected, and if no other holds the model."""
+"""Liveness timeouts to wait for a learner's answer: normally, and when no other learner holds the model."""
 SILENT_TIMEOUTS = 12
 """Liveness timeouts after which a learner that sends nothing is passed over for one with older values."""
 WAIT_MAX_TIMEOUTS = 120
-"""Liveness timeouts that a learner gets at most, for its answer or for its next fragment."""
+"""Longest wait for a learner's answer or its next fragment, in liveness timeouts."""
 FAR_QUICKER = 8
 WINDOW = 4
 """Number of fragments that one learner is asked for at a time. Each takes a copy in its memory."""
@@ -26,16 +26,16 @@ class Holder:
 
     member: Member
     seen_ns: int
-    """When it was last asked, or last seen with an answer."""
+    """When it was last queried, or last seen online after answering."""
     versions: tuple[Version, ...] | None = None
-    """Its answer."""
+    """The version of each fragment that it holds; None until it answers."""
     wrong: set[int] = field(default_factory=set)
     """Fragments for which it has uploaded other values than it claimed."""
     uploads: set[int] = field(default_factory=set)
     """Fragments that it is asked for."""
     moved_ns: int = 0
     delivered_ns: int = 0
-    """When its bytes last moved, and when it last completed a fragment; at least when its uploads began."""
+    """When it last sent bytes, and when it last completed a fragment. Both are reset when its uploads begin."""
 
     @property
     def online(self) -> bool:
@@ -43,12 +43,12 @@ class Holder:
         return self.versions is not None and self.member.present and self.member.stream is not None
 
     def is_far_quicker_than(self, other: Holder) -> bool:
-        """Return whether it is worth starting an upload of `other` again from here."""
+        """Return whether this learner's uplink is fast enough to justify taking over an upload from `other`."""
         return self.member.link.up_bytes_per_s > FAR_QUICKER * other.member.link.up_bytes_per_s > 0
 
 
 class Holders:
-    """The holders of one loss. lost: the fragments that are still missing."""
+    """The learners that may hold values during one recovery. lost: the fragments that are still missing."""
 
     def __init__(self, ctx: Context, roster: Roster, lost: set[int]) -> None:
         self._ctx, self._roster, self._lost = ctx, roster, lost
@@ -96,7 +96,7 @@ class Holders:
             holder.delivered_ns += gap_ns
 
     def offers(self, fragment: int) -> list[tuple[Holder, FragmentVersion]]:
-        """Return the learners that are online with a version that leads to the newest one."""
+        """Return the online learners that hold the fragment's newest version or one of its ancestors."""
         known = {each.version: each for each in self._ctx.committed.history(fragment)}
         return [
             (holder, known[holder.versions[fragment]])
@@ -105,7 +105,7 @@ class Holders:
         ]
 
     def expects_more(self, *, patient: bool) -> bool:
-        """Return whether a learner may still come with newer values. patient: none that has come holds the model."""
+        """Return whether to wait for absent learners. patient: wait longer, as no online learner has the model."""
         absent = [each for each in self._holders.values() if not each.online and each.member.state != "ended"]
         if not absent or self._since_ns is None:
             return bool(absent)

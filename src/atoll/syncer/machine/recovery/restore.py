@@ -28,7 +28,7 @@ from atoll.syncer.machine.slots.engine import SlotEngine
 from atoll.syncer.machine.weights.weighting import estimate_momentum
 
 REVIEW_NS = 250_000_000
-"""Time between two looks at all learners, if no answer arrives. A look after every event would be too slow."""
+"""Time between reviews of all learners while no answer arrives. Reviewing after every event would be too slow."""
 
 
 @dataclass(slots=True)
@@ -44,7 +44,7 @@ class _Transfer:
 
 
 class Recovery:
-    """One loss of the values, until all fragments are back. Another loss replaces it."""
+    """Recovers all fragments after their values were lost. A further loss starts a new Recovery."""
 
     def __init__(
         self,
@@ -169,7 +169,7 @@ class Recovery:
         )
 
     def _nobody_survived(self) -> bool:
-        """Return whether the run has to go back. From a checkpoint of its final round, it only finishes."""
+        """Return whether the run must roll back. It never does if the checkpoint is from the final round."""
         assert self._base is not None
         continued = self._newest_slot > self._base_slot or any(line.learner for line in self._lines.values())
         return not (continued or self._has_survivor() or any(row.exact for row in self._base.fragments))
@@ -242,7 +242,7 @@ class Recovery:
             )
             self._holders.pass_over(holder)
             return False
-        # The patience doubles, so that equally slow learners do not keep each other from finishing.
+        # The timeout doubles, so that equally slow learners do not keep each other from finishing.
         late = self._holders.has_passed(1 << min(stolen, STALLS_MAX), transfer.asked_ns)
         idle = [each for each, version in others if not each.uploads and version.merges == best.merges]
         if any(late or each.is_far_quicker_than(holder) for each in idle):
@@ -256,7 +256,7 @@ class Recovery:
             self._ctx.act(DropValues(fragment))
 
     def moved(self, session: SessionId) -> None:
-        """Record that bytes of this session arrived, and let the learners know that wait for their first values."""
+        """Record that bytes arrived from this session, and send the progress to learners that are still joining."""
         holder, now_ns = self._holders.get(session), self._ctx.now_ns
         if holder is None or not holder.uploads:
             return
@@ -310,7 +310,7 @@ class Recovery:
         self._ctx.commit(self._lines[fragment])
 
     def _return_work(self, fragment: int, source: FragmentVersion) -> Iterator[OutcomeLine]:
-        """Take back the undone contributions of learners that never saw their merge, and so still have the work."""
+        """Mark undone contributions as missed if their learners never applied the merge, and so still have the work."""
         for work in sorted(self._ctx.committed.merged(fragment).values()):
             holder = self._holders.get(work.session)
             if work.merges > source.merges and holder and holder.versions and holder.versions[fragment] < work.version:

@@ -1,7 +1,7 @@
 """Opens and closes slots: pace, quorum, grace.
 
-Later slots proceed while earlier ones collect bytes. syncer.machine.slot defines a slot and its tape lines;
-syncer.machine.merging takes over once the bytes have arrived.
+Later slots proceed while earlier ones collect bytes. slot.py defines a slot and its tape lines; merging.py takes over
+once the bytes have arrived.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class SlotEngine:
         self._outcomes = outcomes
         self._shards = shards
         self.reached = 0
-        """T: the newest slot that reached its quorum (R2)."""
+        """T: the newest slot that reached its quorum."""
         self._trained_slot = 0
         """The newest slot that had a quorum of learners."""
         self.closed = 0
@@ -86,7 +86,7 @@ class SlotEngine:
     def restore(self, standing: RunState) -> None:
         """Restore the slots after a restart of the syncer.
 
-        Slots that had begun are recorded as empty, and no slot number is used twice (R11).
+        Slots that had begun were never committed, so they are recorded as empty. Their numbers are not reused.
         """
         self._ctx.tuned = in_force(self._config, standing.changes)
         limit = self._config.slot_limit(standing.reached, standing.progress, self._ctx.tuned.length)
@@ -102,7 +102,7 @@ class SlotEngine:
                 self._ctx.write(slot_line(slot, version, version, self._ctx.now_ns))
 
     def tune(self, changes: Mapping[str, int | float]) -> None:
-        """Change the settings of slots without a quorum so far. Raises ConfigError if they contradict each other."""
+        """Change the settings for slots that have no quorum yet. Raises ConfigError for invalid changes."""
         old = self._ctx.tuned.length
         self._ctx.tuned, self._without_quorum = tuned(self._ctx.tuned, changes), None
         if (length := self._ctx.tuned.length) != old:
@@ -134,16 +134,16 @@ class SlotEngine:
         step_ns = self._roster.kth_step_ns(self.quorum_size())
         return int(step_ns * self._ctx.traffic.stretch) if step_ns is not None else self._config.liveness_timeout_ns
 
-    # ------------------------------------------------------------ pace and quorum (R2, R3)
+    # ------------------------------------------------------------ pace and quorum
 
     def tick(self, member: Member, new_steps: int) -> None:
         """Advance a learner's clock by a report: c = min(max(c + n, T*s), (T+1)*s).
 
-        n counts steps of the run, so that quick steps on small batches do not shorten the run (R32). With an
-        explicit quorum, every step counts. A longer interval slows all clocks (R36).
+        T is `reached`, and s is the steps per slot. n counts steps of the run, so that quick steps on small batches do
+        not shorten the run (R32). With an explicit quorum, every step counts. A longer interval slows all clocks.
 
-        The first reports after an absence set it to T*s, like a newcomer's. While few learners are back K_eff is small,
-        and the surplus of each one that returns would otherwise fill a slot of its own.
+        The first reports after an absence set the clock to T*s, like a newcomer's. While few learners are back, the
+        quorum is small, so each returning learner's backlog of steps would otherwise trigger a slot of its own.
         """
         steps, self._without_quorum = self._config.slot_steps, None
         stride = member.stride = 1 if self._ctx.tuned.quorum else stride_of(member.batch_tokens, self._ctx.batch_tokens)
@@ -187,17 +187,18 @@ class SlotEngine:
         return True
 
     def merge_departed(self) -> bool:
-        """Open and close the next slot if a learner that has left contributed to it, or to a later one (R31).
+        """Open and close the next slot if a learner that has left contributed to it, or to a later one.
 
-        For the syncer that pauses: nobody else would merge that work. Returns whether it did.
+        Called during a pause, because that work would otherwise be lost. Returns whether a slot closed.
         """
         left = [member for member in self._roster.with_open() if member.state == "ended"]
         return self._close_next_for(c for member in left for c in member.open.values())
 
     def merge_handed_over(self) -> bool:
-        """Open and close the next slot for work that was handed over, if nobody trains (R31). Returns whether it did.
+        """If nobody trains, open and close the next slot for the last work of learners that have exited.
 
-        While agents still upload, it closes only the slots whose outcome they need, or their other work would be late.
+        While agents still upload, only slots whose outcome they wait for are closed; closing more would make their
+        remaining uploads late. Returns whether a slot closed.
         """
         if self._config.locked or self._roster.ready():
             return False
@@ -211,7 +212,7 @@ class SlotEngine:
         )
 
     def _close_next_for(self, contributions: Iterable[Contribution]) -> bool:
-        """Close the next slot without a quorum if one of these is complete, and names it or a later one."""
+        """Close the next slot without a quorum if any of these is complete and targets that slot or a later one."""
         number, previous = self.reached + 1, self.live.get(self.reached)
         highest = self._trained_slot + WITHOUT_QUORUM_ROUNDS * self._config.fragments
         newest = max((c.announce.slot for c in contributions if c.complete and c.announce.slot <= highest), default=0)
@@ -227,7 +228,7 @@ class SlotEngine:
         """Return whether this fragment is lost or still being merged, because merges are slow or the store fails.
 
         Its next slot then waits, which limits the number of slots in progress. The learners' surplus steps are dropped,
-        as after any outage (R2).
+        as after any outage.
         """
         states = {slot.state for slot in self.live.values() if slot.fragment == fragment}
         return not self._fragments.is_served(fragment) or not states.isdisjoint(("waiting", "merging", "committing"))
@@ -240,7 +241,7 @@ class SlotEngine:
         slot = Slot(number, fragment, first_ns=first_ns, quorum_ns=now_ns, needed=needed, rates=rates)
         slot.move("quorum")
         slot.grace_ns, slot.bits = self._grace_ns(), self._ctx.traffic.bits
-        slot.stretch = self.progress.stretch if needed else 1  # nobody trains the steps of a slot that a pause opens
+        slot.stretch = self.progress.stretch if needed else 1  # slots opened by a pause contain no steps
         self.live[number] = slot
         self.reached = number
         self._first_clock_ns = None
@@ -268,7 +269,7 @@ class SlotEngine:
             self._traffic.review(number + 1, step_ns)
 
     def _grace_ns(self) -> int:
-        """Return the grace window, gamma * [tau * xi_step - (xi_quorum + xi_sync)], below one step (Eq. 3, R5)."""
+        """Return how long a slot with a quorum waits for more learners; see `rules.grace_ns`."""
         config = self._config
         step_ns = self._roster.kth_step_ns(self.quorum_size())
         if config.locked or step_ns is None:
@@ -301,10 +302,10 @@ class SlotEngine:
             return True
         return False
 
-    # ------------------------------------------------------------ closing and collecting (R5)
+    # ------------------------------------------------------------ closing and collecting
 
     def open_final(self) -> None:
-        """Open the P slots of the final round at once (R22), except those that were settled before a restart."""
+        """Open the P slots of the final round at once, except those that were settled before a restart."""
         for number in range(self.last + 1, self.last + self._config.fragments + 1):
             if self._fragments[self._config.fragment_of(number)].settled_slot >= number:
                 continue
@@ -388,7 +389,11 @@ class SlotEngine:
         return start_ns + self._config.overlap * step_ns, start_ns + max(self._config.interval * step_ns // 2, 1)
 
     def try_collect(self, slot: Slot) -> bool:
-        """Stop collecting if enough has arrived or time is over (R5). Return whether the slot moved on."""
+        """Stop collecting if enough has arrived or time is up. Return whether the slot moved on.
+
+        Uploads get `overlap` steps if a quorum of them is complete, and half an interval otherwise, so that one slow
+        link cannot stall the merge (R5). The lock modes have no such deadline, and the final round has its own.
+        """
         if slot.state != "collecting" or self._shards.away:
             return False
         if self._still_expected(slot):
@@ -412,7 +417,7 @@ class SlotEngine:
         return True
 
     def _watch_memory(self, slot: Slot) -> None:
-        """Notify if the slot waited for memory: nobody would find the cause in late slots alone (R27)."""
+        """Warn if the slot waited for memory, because late slots alone would not reveal the cause."""
         slot.held_ns = max((c.held_ns for c in slot.participants), default=0)
         if slot.held_ns > self._step_ns():
             self._memory_waits += 1

@@ -1,6 +1,8 @@
 """Turns a closed slot into a new version of its fragment: merge, then commit.
 
 Merges and commits of one fragment happen in slot order. The answers of shards arrive here.
+
+A version is published only after its tape line is stored, so no learner ever holds an unrecorded version (R11).
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ class Merging:
         self._shards = shards
         self._screening = screening
         self.frozen = False
-        """Whether no merge may begin, because the checkpoint of a pause must hold the last one."""
+        """Whether new merges are blocked, so that the checkpoint of a pause contains the last merge."""
 
     @property
     def busy(self) -> bool:
@@ -67,7 +69,7 @@ class Merging:
         return True
 
     def _merge(self, slot: Slot) -> None:
-        """Request the merge. Its result does not count until its line is stored (R11)."""
+        """Request the merge. Its result does not count until its line is stored."""
         slot.merge_started_ns = self._ctx.now_ns
         fragment, base = slot.fragment, self._fragments.version(slot.fragment)
         for contribution in slot.inputs:
@@ -82,7 +84,7 @@ class Merging:
         self._ctx.act(Merge(slot.number, fragment, base, version, inputs, rates, slot.exact, slot.bits))
 
     def _weigh(self, slot: Slot) -> Weighted:
-        """Weight the inputs, beside the ready learners that are missing and were merged into this fragment before."""
+        """Weight the inputs, accounting for ready learners that contributed to this fragment before but not now."""
         slot.works, slot.batch_tokens = [self._work(c, slot) for c in slot.inputs], self._ctx.batch_tokens
         present = {c.session for c in slot.inputs}
         absent = [
@@ -99,7 +101,7 @@ class Merging:
         announce, member = contribution.announce, self._member(contribution)
         rounds = self._rounds(member, slot)
         if slot.exact and rounds == 1 and slot.fragment in member.last_work and self._config.weighting == "auto":
-            # Only a few steps are left in the final round. By their size, old work of others would outweigh them.
+            # Final contributions have few steps. Reuse the previous size, or other learners' old work would dominate.
             return member.last_work[slot.fragment][1]
         data_weight = (announce.counters.data_weight or 1.0) if self._ctx.fleet.private else 0.0
         return Work(announce.c_steps, announce.c_tokens, rounds, data_weight, contribution.norm * contribution.shrink)
@@ -142,7 +144,7 @@ class Merging:
         return inputs
 
     def _without_excluded(self, contributions: Sequence[Contribution]) -> list[Contribution]:
-        """Compare the directions of a slot's contributions, and refuse those of excluded learners (R42)."""
+        """Compare the directions of a slot's contributions, and refuse those of excluded learners."""
         self._screening.compare(contributions)
         for contribution in contributions:
             if contribution.session.name in self._ctx.fleet.excluded:
@@ -178,7 +180,7 @@ class Merging:
         self._ctx.commit(slot_line(slot, base, version, self._ctx.now_ns))
 
     def _collect_again(self, slot: Slot) -> None:
-        """Collect the inputs again, because a shard lost some of them (R21)."""
+        """Collect the inputs again, because a shard lost some of them."""
         for contribution in slot.inputs:
             contribution.merging = False
         slot.move("bytes lost")

@@ -11,7 +11,7 @@ from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
 
 UNELECTED_PER_STEP, UNELECTED_MAX = 1 / 300, 0.25
-"""Limits of the progress until all founders have reported, because the first one may count another unit."""
+"""Caps on progress until all initial learners have reported, because the first may count tokens in another unit."""
 UNMERGED_ROUNDS = 2
 """Rounds of a learner's unmerged work that count toward a budget. Uploads of older work may never arrive."""
 
@@ -23,7 +23,7 @@ class RunProgress:
         self._ctx = ctx
         self._roster = roster
         self.done = 0.0
-        """From 0 to 1. Decreases only when the run is extended (R38)."""
+        """From 0 to 1. Decreases only when the run is extended."""
         self.epochs = 0.0
         """Passes of the whole fleet over the data. Counted in every run, because scripts may loop over epochs."""
         self._first_slot_ns = 0
@@ -35,12 +35,12 @@ class RunProgress:
 
     @property
     def _covered(self) -> int:
-        """Length of the run so far in slots of the usual length, if steps set its length."""
+        """Progress in unstretched slots, for a run whose length is given in steps."""
         return round(self.done * self._config.slots)
 
     @property
     def stretch(self) -> int:
-        """Factor by which the open slot is longer than usual (R36). The last slot ends with the run's steps."""
+        """Factor by which slow links lengthen the open slot, capped so that the run ends at its last step."""
         left = self._config.slots - self._covered if self._config.steps else 0
         return min(self._ctx.traffic.stretch, left) if left else self._ctx.traffic.stretch
 
@@ -50,7 +50,7 @@ class RunProgress:
         return 0 < self._config.epochs <= round(self.epochs, EPOCH_DECIMALS)
 
     def count_passes(self, member: Member, passes: float) -> None:
-        """Count a learner's passes over the data. Those over shared data add up; private data needs every site's."""
+        """Count a learner's passes over the data. With shared data they add up; otherwise the slowest one counts."""
         new, member.passes = max(0.0, passes - member.passes), max(passes, member.passes)
         epochs = self.epochs + (0.0 if self._roster.is_excluded(member) else new)
         if self._ctx.fleet.private:

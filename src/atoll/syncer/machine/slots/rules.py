@@ -1,6 +1,6 @@
 """Clock, quorum and grace as pure functions.
 
-They serve the syncer, for one run (syncer.machine.slots), and the goodput simulator, for many runs at once
+They serve the syncer, for one run (engine.py), and the goodput simulator, for many runs at once
 (benchmarks.paper.goodput). A `Number` is therefore one number or an array; a caller that passes arrays also passes the
 functions that compare two of them (`least=numpy.minimum, most=numpy.maximum`). `RunConfig.quorum_of` returns the size
 of the quorum.
@@ -28,7 +28,7 @@ def clock_after(
 
 
 def votes_for(clock: Number, slot: Number, slot_steps: Number) -> Number:
-    """Return whether a ready learner with this clock counts for the quorum of `slot` (R3)."""
+    """Return whether a ready learner has trained enough steps to count toward the quorum of `slot` (R3)."""
     return clock >= slot * slot_steps
 
 
@@ -46,5 +46,5 @@ def grace_ns(
 
 
 def takes_part(named_slot: Number, slot: Number) -> Number:
-    """Return whether a contribution announced before `slot` closed takes part in it (R5, R6)."""
+    """Return whether a contribution takes part in `slot`. It is merged in the slot that it names, or never."""
     return named_slot == slot

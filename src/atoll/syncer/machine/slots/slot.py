@@ -3,7 +3,7 @@ r"""The states of one slot.
     open -> grace -> collecting -> waiting -> merging -> committing -> settled
                                        \---------- empty -------------/
 
-`open` is implicit: it is the one slot above T. A slot of the final round (R22) starts in `final` and closes when all
+`open` is implicit: it is the one slot above T. A slot of the final round starts in `final` and closes when all
 learners have declared that they sent everything.
 """
 
@@ -63,21 +63,21 @@ class Slot:
     participants: list[Contribution] = field(default_factory=list)
     inputs: list[Contribution] = field(default_factory=list)
     norms_checked: bool = False
-    """Whether the norms of its participants were checked. `inputs` are then those that may be merged (R25)."""
+    """Whether the norms of its participants were checked. `inputs` are then those that may be merged."""
     answers: dict[int, MergeDone | None] = field(default_factory=dict)
     """Answers to its merge, by shard; None if the shard was lost."""
     merge: MergeDone | None = None
     usual_norm: float = 0.0
-    """Usual norm when its participants were checked (R25)."""
+    """Median of the fragment's norm history when the participants were checked."""
     held_ns: int = 0
     """Time for which its bytes waited for memory."""
     exact: bool = False
-    """Whether it belongs to the final round, whose updates are in fp32 (R22)."""
+    """Whether it belongs to the final round, whose updates are in fp32."""
     rates: OuterRates | None = None
     """Rates that were set when the slot reached its quorum."""
     bits: int = PLAIN
     stretch: int = 1
-    """Bits of its update, and the factor of its length (R36)."""
+    """Bits per parameter of its update, and the factor by which slow links lengthen the slot."""
     ready: tuple[Member, ...] = ()
     """Learners that were ready when it closed."""
     works: list[Work] = field(default_factory=list)

@@ -1,8 +1,8 @@
-"""Fits the bits of updates, and the interval, to the learners' links (R36).
+"""Quantizes updates and lengthens the interval when the learners' links are too slow for the traffic (R36).
 
-The finest grid costs no loss, so it is used at once. Anything coarser waits for a round, in which the agents may find
-that more connections help. Traffic rises again after two rounds with spare bandwidth. This wait doubles whenever an
-increase is soon reverted.
+The finest quantization does not hurt the loss, so it applies at once. Coarser levels wait for a round, in which the
+agents may speed up by opening more connections. Traffic rises again after two rounds with spare bandwidth. This wait
+doubles whenever an increase is soon reverted.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ class TrafficControl:
         return bits, _cause(main if bits < UPDATE_BITS_HARMLESS else weakest, "downlink")
 
     def _decisive(self, ready: list[Member], need: Callable[[LinkSpeed], float]) -> Member:
-        """With private data, no site may fall behind: the model would not learn its data."""
+        """Return the learner whose link sets the traffic: with private data the slowest, so no site falls behind."""
         needs = [(need(m.link), self._roster.throughput(m)) for m in ready]
         return ready[decisive(needs, everyone=self._ctx.fleet.private)]
 

@@ -1,7 +1,7 @@
 """Settings that an operator may change during a run.
 
-A change applies from the next slot without a quorum on, whose number is recorded on the tape. Learners never use these
-settings; they follow the pace and the length that the syncer sends.
+A change applies from the first slot that has no quorum yet. The tape records that slot, so that an audit can repeat the
+merges (R18). Learners never use these settings; they follow the pace and the length that the syncer sends.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Compares the contributions to one slot with each other, in direction and in length (R42).
+"""Compares the contributions to one slot with each other, in direction and in length.
 
 Sound learners agree less as models grow and training goes on, so a learner is compared with its peers, never with a
 constant. All learners of a site share one vote, and none of them is compared with its own site.
@@ -15,7 +15,7 @@ from typing import NamedTuple
 import numpy as np
 
 SITES_MIN = 3
-"""Of two sites that differ, either may be the faulty one."""
+"""Sites needed to single out a faulty one. If only two differ, either may be at fault."""
 LENGTH_MAX = 1.5
 """A delta that is longer than this many times its expected length is shortened to that length."""
 
@@ -34,9 +34,9 @@ class Agreement(NamedTuple):
     """Mean cosines of one contribution."""
 
     own: float
-    """With the other sites."""
+    """Mean cosine with the other sites."""
     expected: float | None
-    """Of the other sites with each other, reduced if its tokens differ from theirs; None without two of them."""
+    """Mean cosine among the other sites, reduced if its token count differs from theirs; None with fewer than two."""
 
 
 def agreements(directions: Sequence[Direction]) -> list[Agreement | None]:
@@ -47,7 +47,7 @@ def agreements(directions: Sequence[Direction]) -> list[Agreement | None]:
             by_voter[each.voter].append(each)
     votes = {voter: np.mean([each.unit for each in own], axis=0) for voter, own in by_voter.items()}
     squares = {voter: _dot(vote, vote) for voter, vote in votes.items()}
-    # Few tokens make a delta noisy, and many steps take it beyond the others'. Both lower its cosines with them.
+    # A delta with few tokens is noisy, and one with many steps travels farther. Both lower its cosines with the others.
     strengths = {voter: fmean(sqrt(each.tokens) for each in own) for voter, own in by_voter.items()}
     total = np.sum([*votes.values()], axis=0)
     all_squares, all_strengths = sum(squares.values()), sum(strengths.values())
@@ -86,7 +86,7 @@ GROWTHS: tuple[Callable[[Length], float], ...] = (
 
 
 def length_ratios(lengths: Sequence[Length]) -> list[float]:
-    """Return each norm over the one that the other sites suggest for its steps; 1 with fewer than three sites.
+    """Return each norm divided by the norm expected from the other sites; 1 with fewer than three sites.
 
     Each contribution gets the largest estimate of GROWTHS, so that a strong learner among slow ones is not cut, and
     neither is one with another batch size.

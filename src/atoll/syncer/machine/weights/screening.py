@@ -1,7 +1,7 @@
-"""Finds learners that are wrong rather than dead, and keeps their work from harming the model (R42).
+"""Finds learners that upload faulty work, and keeps that work from harming the model (R42).
 
-syncer.machine.agreement compares the contributions to each slot. Once per round of a learner, the mean results go to
-the tape and count as evidence. A fault begins and ends only after several such rounds in a row.
+agreement.py compares the contributions to each slot. Once per round, a learner's mean results go to the tape and count
+as evidence. A fault begins and ends only after several such rounds in a row.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ from atoll.tensors.sketches import direction
 ROUNDS = 3
 """Rounds of evidence in a row that begin or end a fault."""
 EVIDENCE_MIN = 0.6
-"""Sum of the expected agreement in the rounds that begin a fault. Weak agreement is noisy, and takes more rounds."""
+"""Expected agreement, summed over rounds, needed to declare a fault. Weak agreement is noisy, so it takes longer."""
 DOUBLINGS_MAX = 4
-"""A recovery takes at most 48 rounds."""
+"""Limit on how often the rounds needed to clear a fault can double: from 3 up to 48."""
 DISAGREES_BELOW, AGREES_ABOVE = 0.25, 0.6
-"""Shares of the expected agreement."""
+"""Thresholds for disagreeing and for agreeing again, as fractions of the expected agreement."""
 NOISE_FACTOR = 4
-"""The others must agree this many times as much as random deltas typically do."""
+"""Agreement counts as evidence only if the other sites agree by this many standard deviations above chance."""
 OPPOSED = 0.1
 """Two sites work against each other if their agreement is below -OPPOSED."""
 DECIMALS = 4

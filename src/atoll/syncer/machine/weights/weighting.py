@@ -36,7 +36,7 @@ from atoll.syncer.machine.events import Estimate, OuterRates
 from atoll.syncer.machine.learners.contributions import Work
 
 FRESH_ROUNDS = 6
-"""Work of more rounds loses weight, so that a learner that was offline does not repeat the others' progress."""
+"""Work that spans more rounds is down-weighted, so that a returning learner does not repeat the others' progress."""
 WARMUP_ROUNDS = 8
 """Rounds in which the outer momentum grows from 0. The first deltas are large, and momentum would overshoot."""
 LR_FIRST, LR = 0.8, 0.6
@@ -60,7 +60,7 @@ class Absent(NamedTuple):
 
 
 class Weighted(NamedTuple):
-    """The numbers of one merge."""
+    """The weights and outer rates of one merge."""
 
     weights: list[float]
     rates: OuterRates
