@@ -1,10 +1,10 @@
 """The files of a checkpoint: `checkpoints/<name>/<fragment>-<shard>.safetensors`, with flat tensors.
 
-The tape has the hash of each file, and a file that no line names is void. What can be derived is left out:
+The tape has the hash of each file, and files that it does not list are ignored. Derivable tensors are omitted:
 
     theta      fp32; without it, the parameters are the published values
     momentum   fp32; without it, zero
-    update     the published payload, as bytes; without it, the rounded parameters. Quantized ones lag behind (R19).
+    update     the published payload, as bytes; without it, the rounded parameters. Quantized updates lag behind theta.
 """
 
 from __future__ import annotations

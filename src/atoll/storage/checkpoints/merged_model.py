@@ -1,6 +1,6 @@
 """Reads the merged model during a run.
 
-The model is that of the newest checkpoint (R39). Reading takes no lock and writes nothing.
+The model is that of the newest checkpoint. Reading takes no lock and writes nothing.
 
 The values are those that learners receive: encoded as on the wire (often bf16), decoded, and converted to the model's
 dtype. A model read here and one downloaded from the syncer therefore have the same bits and the same hash.
@@ -49,7 +49,7 @@ class MergedModel:
     """Version of each fragment."""
     layout: Layout
     payload: str
-    """bf16 | fp32, the run's format. The last updates of a run are always fp32 (R22)."""
+    """bf16 | fp32, the run's format. The last updates of a run are always fp32."""
     read_payload: Callable[[int], memoryview]
     """Reads one fragment, as on the wire. Raises DamagedError or OSError."""
     damage: tuple[str, ...] = ()

@@ -1,4 +1,4 @@
-"""Reads whole fragments from checkpoints, and keeps a copy of the best one (R39).
+"""Reads whole fragments from checkpoints, and keeps a copy of the best one.
 
 The tape names all checkpoints except the best, which the evaluation keeps by itself: `checkpoints/best.json` describes
 it, and its files are hard links where that is possible.
@@ -61,7 +61,7 @@ class CheckpointReader:
         return encode_fragment(values, self._layout.fragments[fragment], "fp32" if exact else self._config.payload).data
 
     def for_training(self, checkpoint: Checkpoint) -> Checkpoint:
-        """Check all files, and return the checkpoint with updates in the run's payload format instead of fp32 (R22)."""
+        """Check all files, and return the checkpoint with updates in the run's payload format instead of fp32."""
         rows = []
         for row, fragment in zip(checkpoint.fragments, self._layout.fragments, strict=True):
             update, cuts = (
@@ -94,7 +94,7 @@ def copy_checkpoint(run: Location, checkpoint: Checkpoint, name: str) -> Checkpo
 
 
 def read_best(run: Location) -> Checkpoint | None:
-    """Return the checkpoint with the lowest number of `--eval`; None without one, or if its manifest is damaged."""
+    """Return the checkpoint with the lowest `--eval` loss; None without one, or if its manifest is damaged."""
     try:
         with (run / CHECKPOINTS_FOLDER / BEST_MANIFEST).open("rb") as file:
             return msgspec.json.decode(file.read(MANIFEST_BYTES_MAX), type=Checkpoint)
@@ -104,7 +104,7 @@ def read_best(run: Location) -> Checkpoint | None:
 
 @contextlib.contextmanager
 def candidate(run: Location, checkpoint: Checkpoint) -> Iterator[Checkpoint]:
-    """Yield a copy that the syncer does not remove. It goes after the block, unless `keep_best` was called."""
+    """Yield a copy that the syncer does not prune. It is removed after the block, unless `keep_best` was called."""
     try:
         yield replace(copy_checkpoint(run, checkpoint, f"{BEST}-{secrets.token_hex(4)}"), kind=BEST)
     finally:

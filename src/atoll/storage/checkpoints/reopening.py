@@ -1,7 +1,7 @@
 """The tape lines that return a run to a checkpoint (R40), or reopen it after its end (R38).
 
-Old values are published as new versions. One line commits the change, so a crash leaves the run as it was or as it
-should be.
+Old values are published as new versions, because version numbers may only grow. A single line commits the change, so a
+crash cannot leave it half done.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def reopening_lines(
 
 
 def _others(committed: Committed, target: Checkpoint, *, undo: bool) -> Iterator[Checkpoint]:
-    """Yield the other checkpoints with their new kinds. undo: keep the present state under that name."""
+    """Yield the other checkpoints with their new kinds. undo: mark the current state as the UNDO checkpoint."""
     ancestors = [each.name for each in committed.ancestors()]
     earlier = ancestors[: ancestors.index(target.name)] if target.name in ancestors else []
     present = _present(committed.ancestors(), target) if undo else ""
@@ -79,7 +79,7 @@ def _others(committed: Committed, target: Checkpoint, *, undo: bool) -> Iterator
 
 
 def _present(ancestors: Sequence[Checkpoint], target: Checkpoint) -> str:
-    """Return the name of the newest checkpoint, unless the last rollback returned to it: that undo is worth more."""
+    """Return the name of the newest checkpoint, or "" if it is a rollback's target, so that the older undo is kept."""
     for newest in ancestors[-1:]:
         if newest.name != target.name and newest.slot == max(row.slot for row in newest.fragments):
             return newest.name
@@ -87,7 +87,7 @@ def _present(ancestors: Sequence[Checkpoint], target: Checkpoint) -> str:
 
 
 def end_sessions(standing: RunState, now_ns: int, code: ReasonCode) -> Iterator[Record]:
-    """End all sessions, so that a learner that returns must drop its work and download the model (R28)."""
+    """End all sessions, so that a learner that returns must drop its work and download the model."""
     for each in standing.sessions:
         if each.state != "ended":
             yield MemberLine(now_ns, each.session, each.state, "ended", Reason(code))

@@ -1,4 +1,4 @@
-"""Returns a run to a checkpoint (R40), and extends a run that has no syncer (R38).
+"""Returns a run to a checkpoint, and extends a run that has no syncer.
 
 Both write a tape file in a term of their own. The caller must have checked that no syncer is running.
 """
@@ -95,7 +95,7 @@ class IdleRun:
             raise RunError(f"{error.damage}; {remedy}") from error
 
     def _take_term(self) -> Term:
-        """Take the next term, and read the tape again: only now can no line be added (R13)."""
+        """Take the next term, then reread the tape, because an old syncer could commit lines until now."""
         term = self._dir.take_term(self._last_term, released=True)
         self._past = past_of(self._dir.tape, self._config.norm_steps_max)
         return term

@@ -63,7 +63,7 @@ def asked(run_dir: Location) -> Request | None:
     try:
         with (run_dir / REQUEST_FILE).open("rb") as file:
             return msgspec.json.decode(file.read(REQUEST_BYTES_MAX), type=Request)
-    except (FileNotFoundError, BlockingIOError):  # the second: the store does not answer
+    except (FileNotFoundError, BlockingIOError):  # BlockingIOError: the store is unreachable
         return None
     except (OSError, msgspec.DecodeError):
         answered(run_dir)

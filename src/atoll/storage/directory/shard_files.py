@@ -1,7 +1,6 @@
 """The directory of one of several shards.
 
-A shard locks it, and records the newest term that it has accepted, so that it can refuse requests of an older syncer
-(R13).
+A shard locks it and records the newest term that it has accepted, so that it can refuse an older syncer (R13).
 """
 
 from __future__ import annotations

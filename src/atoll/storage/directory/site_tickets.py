@@ -1,4 +1,4 @@
-"""The tickets that `atoll ticket` has issued: one file per site in the run's directory (R35).
+"""The tickets that `atoll ticket` has issued: one file per site in the run's directory.
 
 A file holds only the digest of the token, so it cannot be used to join. The syncer reads the files every second.
 """
@@ -29,7 +29,7 @@ VALID, REVOKED, EXPIRED, DAMAGED = "valid", "revoked", "expired", "damaged"
 
 @dataclass(frozen=True, slots=True)
 class SiteTicket:
-    """What the syncer needs to check the ticket of one site."""
+    """The data that the syncer needs to check one site's ticket."""
 
     site: Word
     digest: Annotated[str, Meta(max_length=64)]

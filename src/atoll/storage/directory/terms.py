@@ -1,4 +1,4 @@
-"""The terms of a run's syncers (R13): one file each in `terms/`, created exclusively.
+"""Term files in `terms/`. Each is created exclusively, so that only one syncer can hold a term (R13).
 
 The syncer with the highest term holds the run. It touches its file as a heartbeat, and marks it when it pauses or ends
 the run.
@@ -24,7 +24,7 @@ FILE_BYTES_MAX = 4096
 
 
 class Term(msgspec.Struct, frozen=True):
-    """One session of a syncer. holder: its random name."""
+    """The period in which one syncer process holds the run. holder: a random name for that process."""
 
     number: int
     holder: str = "unknown"

@@ -16,10 +16,10 @@ from safetensors import safe_open
 FILE = "model.safetensors"
 INDEX_FILE = "model.safetensors.index.json"
 BEST_FILE = "best.safetensors"
-"""The model with the lowest number of `--eval`."""
+"""The model with the lowest `--eval` loss."""
 NUMBERED_FILE = re.compile(r"model-\d{5}-of-\d{5}\.safetensors")
 MAPPED_VALUES_MAX = 2**24
-"""Values after which a file is opened again. Pages that were read count as the process's memory until it is closed."""
+"""Values to read before reopening a file, because its mapped pages count as process memory until it is closed."""
 
 
 class _Index(msgspec.Struct):

@@ -30,7 +30,7 @@ from atoll.storage.tape.records import (
 
 
 class Committed:
-    """Folds the commits; `feed` it the records in tape order. It has no fragments before version 0."""
+    """Tracks the commits; `feed` it the records in tape order. It has no fragments before version 0."""
 
     def __init__(self, rows: Iterable[CommittedFragment] = (), checkpoints: Iterable[Checkpoint] = ()) -> None:
         self._begin(rows, checkpoints)

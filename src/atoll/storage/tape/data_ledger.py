@@ -1,6 +1,6 @@
-"""Records which learner reads which rows of the data set, from the lines of the tape (R16).
+"""Records which learner reads which rows of the data set, from the lines of the tape.
 
-Rows are counted over all epochs: position `p` belongs to epoch `p // rows`. `learner.permutation` maps it to a row.
+Positions count over all epochs: `p` belongs to epoch `p // rows`. learner/data/permutation.py maps it to a row.
 
     free -> leased -> read                     or: leased -> free, when a session ends or is offline for too long
 
@@ -65,7 +65,7 @@ class DataLedger:
         return self.state()
 
     def use(self, rows: int, name: str) -> None:
-        """Share a data set of this length. If it is another one, a new epoch begins."""
+        """Set the length of the shared data set. A different length starts a new epoch."""
         if rows != self.rows:
             self.rows, self.named_by, self.free = rows, name, []
             self.next = -(-self.next // rows) * rows

@@ -1,4 +1,4 @@
-"""The state of `storage.tape.data_ledger`, as the head of a tape file holds it (R16)."""
+"""The state of `storage.tape.data_ledger`, as the head of a tape file holds it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from atoll.protocol.messages import RowRange, RowsRead, SessionId
 
 
 class LeasedRows(NamedTuple):
-    """Positions that a session may read (R16). withdrawn: others may read them too."""
+    """Positions that a session may read. withdrawn: others may read them too."""
 
     start: int
     stop: int
@@ -16,7 +16,7 @@ class LeasedRows(NamedTuple):
 
 
 class HeldRows(NamedTuple):
-    """What a session may read and has read."""
+    """The leases of one session, and the rows that it has read."""
 
     session: SessionId
     number: int

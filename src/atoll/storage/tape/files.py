@@ -1,7 +1,7 @@
 """Writes and reads the tape, one JSON line per decision.
 
 A line is {"i": number without gaps, "kind": class name in lower case, ...fields}. The tape is a folder of files named
-`<term>-<part>.jsonl`. Each begins with a head (storage.records.HeadLine) that lists the earlier files and how much of
+`<term>-<part>.jsonl`. Each begins with a head (HeadLine in records.py) that lists the earlier files and how much of
 each is valid. A new file begins with each term of a syncer, when a file has grown large, and after a failed sync:
 unsynced lines are then written again to the new file, since a second sync of the old one may falsely succeed (R11).
 
@@ -57,7 +57,7 @@ _head_decoder = msgspec.json.Decoder(_Head)
 _HEAD = re.compile(rb'\{"i":(\d{1,18}),"kind":"([a-z0-9]+)",')
 """Start of a line as `encode_line` writes it; avoids parsing the line twice."""
 NEWEST_BYTES = 2 * 1024 * 1024
-"""Bytes at the end of a long tape that its fastest readers read in full."""
+"""Bytes at the end of a long tape that are read in full, even by readers that sample the rest."""
 REPORTED_SLOTS = 16
 """`TapeReader(thin=True)` reads the reports of two old slots out of this many. Each learner reports that often."""
 
@@ -82,7 +82,7 @@ def encode_line(i: int, record: Record) -> bytes:
 
 
 def printable(value: Any) -> Any:
-    """Escape what no encoding can represent as `\\udcff` in plain data: file names may hold any bytes."""
+    """Recursively escape characters that UTF-8 cannot encode, as in `\\udcff`. File names may hold any bytes."""
     if isinstance(value, dict):
         return {name: printable(each) for name, each in value.items()}
     if isinstance(value, list | tuple):
@@ -217,7 +217,7 @@ class TapeReader:
 def read_lines(path: Location, start_bytes: int = 0, size_bytes: int = -1, thin_bytes: int = 0) -> Iterator[Entry]:
     """Yield complete lines of one file from `start_bytes` to `size_bytes` (-1: its end).
 
-    thin_bytes: up to there, most reports have no record (`TapeReader`).
+    thin_bytes: offset before which most reports are yielded without being decoded (see `TapeReader`).
     """
     stop, quorums = start_bytes, 0
     with path.open("rb") as file:
@@ -374,8 +374,7 @@ class Tape:
         self._stop_bytes = self._flushed_bytes = 0
         self._part = self._newest_part = -1
         self._suspect = False
-        """Whether a sync of the current file has failed. Retrying may falsely succeed, so a new file is needed (R11).
-        """
+        """Whether a sync of the current file has failed. Retrying may falsely succeed, so a new file is needed."""
         self._next = past.lines
         self._last_ns = past.last_ns
         """Time of the run's last line."""
@@ -458,7 +457,9 @@ class Tape:
             self.flush()
 
     def flush(self) -> None:
-        """Store all lines. They count if this returns, because a later syncer takes its term before it reads (R13).
+        """Store all lines, then check that no other syncer has taken over.
+
+        If this returns, the lines are committed: a later syncer takes its term before it reads, so it sees them (R13).
 
         Raises FencedError, or OSError: unsynced lines may then be lost, and the next call writes them again.
         """

@@ -4,7 +4,7 @@ Compatibility: new fields must have defaults, a kind never changes its meaning, 
 fields. Times are `now_ns` of the syncer's monotonic clock. The tape writer adds `i` (line number, without gaps) and
 `kind` (the class name in lower case).
 
-A merge is committed by exactly one line (R11): SlotLine, or SeedLine for version 0. It has the hash of the update. The
+A merge is committed by exactly one line: SlotLine, or SeedLine for version 0. It has the hash of the update. The
 tensors are in memory, and from time to time in a checkpoint.
 """
 
@@ -22,7 +22,7 @@ from atoll.tensors.bits import PLAIN
 
 TAPE_SCHEMA = 7
 VERSION_HISTORY = 64
-"""Number of versions of a fragment that a syncer can take from a learner (R12)."""
+"""Number of recent versions per fragment whose hashes are kept, so that a recovery can verify a learner's copy."""
 TIMED, ABANDONED, UNDO, BEST = "timed", "abandoned", "undo", "best"
 """Kinds of checkpoints. Only the first leads to the present model; the others hold merges that were undone."""
 
@@ -33,7 +33,7 @@ SEEDING = "seeding"
 
 
 class TapeFile(NamedTuple):
-    """An earlier tape file; anything beyond its first `size_bytes` is void (R13)."""
+    """An earlier tape file. Only its first `size_bytes` count, because a replaced syncer may have appended more."""
 
     name: str
     size_bytes: int
@@ -47,10 +47,10 @@ class FragmentVersion(NamedTuple):
     """Newest slot that has merged something into the fragment."""
     update_hash: str
     exact: bool = False
-    """Whether its update is in fp32 (R22)."""
+    """Whether its update is in fp32, as in the final round."""
     merges: int = 0
     tokens: int = 0
-    """Totals of the merges that lead to its values. Unlike the version, they fall when merges are undone."""
+    """Cumulative merges and tokens in these values. Unlike the version, they decrease when merges are undone."""
 
 
 class MergedWork(NamedTuple):
@@ -62,7 +62,7 @@ class MergedWork(NamedTuple):
     tokens: int
     version: Version
     merges: int
-    """These two describe the first version that contains it."""
+    """`version` and `merges` describe the first version that contains this contribution."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,17 +72,17 @@ class CommittedFragment:
     versions: tuple[FragmentVersion, ...]
     """The newest version and those that lead to it, oldest first."""
     merged: tuple[MergedWork, ...] = ()
-    """One for each open session that was merged."""
+    """The newest merged contribution of each open session."""
 
 
 def checkpoint_name(term: int, number: int) -> str:
-    """Return the name of a checkpoint. Its term keeps a syncer that wakes up late from overwriting another's (R13)."""
+    """Return the name of a checkpoint. Its term keeps a syncer that wakes up late from overwriting another's."""
     return f"{term:010d}-{number:06d}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Checkpoint:
-    """The state of a run at one instant: everything that goes back in a rollback (R39)."""
+    """The state of a run at one instant: everything that a rollback restores."""
 
     name: str
     """Name of its folder. Names grow, and none is used twice."""
@@ -98,7 +98,7 @@ class Checkpoint:
     """Progress toward `length`."""
     epochs: float
     tokens: float
-    """Tokens that count toward a budget (R33)."""
+    """Tokens that count toward a budget."""
     data: DataState
     hashes: tuple[tuple[str, ...], ...] = ()
     """Hash of each shard's file of each fragment; empty if the shard stores no part of it."""
@@ -106,7 +106,7 @@ class Checkpoint:
     time_s: float = 0.0
     """Unix time, for display only."""
     loss: float | None = None
-    """Number of `--eval` for exactly this model."""
+    """The `--eval` loss of exactly this model."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,11 +127,11 @@ class KnownSession:
     outcomes: tuple[OutcomeLine, ...]
     """Newest contribution that was not merged, for each fragment that has one."""
     passes: float = 0.0
-    """Its passes over the data, from the newest report (R37)."""
+    """Its passes over the data, from the newest report."""
 
 
 def step_norm(norm: float, steps: int, steps_max: int) -> float:
-    """Return |Delta| / sqrt(steps), which is comparable between contributions of different length (R25).
+    """Return |Delta| / sqrt(steps), which is comparable between contributions of different length.
 
     Above `steps_max` steps, after an outage, the norm may have grown in proportion to the steps, and no faster, so it
     is scaled down accordingly.
@@ -140,7 +140,7 @@ def step_norm(norm: float, steps: int, steps_max: int) -> float:
 
 
 class SeenNorms(NamedTuple):
-    """Norms of a fragment's merged contributions, kept for a restarted syncer (R25)."""
+    """Norms of a fragment's merged contributions, kept for a restarted syncer."""
 
     norms: tuple[float, ...]
     """Norms divided by the square root of their steps, newest last."""
@@ -150,7 +150,7 @@ class SeenNorms(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class FleetLine:
-    """The run's batch (R32), its kind of data (R34) or its excluded learners (R42) changed. Empty at first."""
+    """The run's batch, its kind of data or its excluded learners changed. Empty at first."""
 
     now_ns: int
     lead: str = ""
@@ -173,17 +173,17 @@ NO_FLEET = FleetLine(0)
 
 @dataclass(frozen=True, slots=True)
 class TrafficLine:
-    """The syncer has fitted the traffic to the links, from `slot` on (R36)."""
+    """The syncer has adapted the quantization or the interval to the learners' links, from `slot` on."""
 
     now_ns: int
     slot: int
     bits: int
     """Bits per parameter of updates."""
     stretch: int = 1
-    """Factor of the interval."""
+    """Multiplier for the interval."""
     bits_reason: str = ""
     stretch_reason: str = ""
-    """The link that each value follows; empty if the value is the initial one."""
+    """The link that limits `bits`, and the one that limits `stretch`; empty while the value is the initial one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,7 +192,7 @@ class RunState:
 
     phase: str = "waiting"
     reached: int = 0
-    """T: the newest slot that any line names (R11)."""
+    """T: the newest slot that any line names."""
     last: int = -1
     """N, the last slot, if the run was stopped or is ending; -1: determined by the settings."""
     unsettled: tuple[int, ...] = ()
@@ -207,12 +207,12 @@ class RunState:
     data: DataState = NO_DATA
     fleet: FleetLine = NO_FLEET
     progress: float = 0.0
-    """Progress at the newest quorum (R33)."""
+    """Progress at the newest quorum."""
     ended_tokens: float = 0.0
     """Sum of `budget_tokens` over all ended sessions."""
     traffic: TrafficLine | None = None
     epochs: float = 0.0
-    """Passes of the whole fleet over the data, at the newest report (R37)."""
+    """Passes of the whole fleet over the data, at the newest report."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,7 +223,7 @@ class HeadLine:
     now_ns: int
     term: int
     holder: str
-    """Random name of the syncer that holds the term (R13)."""
+    """Random name of the syncer that holds the term."""
     earlier: tuple[TapeFile, ...] = ()
     """Earlier tape files, in order."""
     committed: tuple[CommittedFragment, ...] = ()
@@ -247,16 +247,16 @@ class RunLine:
     layout: tuple[tuple[tuple[str, int, bool], ...], ...]
     """Tensors of each fragment in order: (name or name[first row:end], number of values, averaged)."""
     buffer_sizes: tuple[int, ...] = ()
-    """Number of buffer values at the end of each fragment (R29); empty: no buffers."""
+    """Number of buffer values at the end of each fragment; empty: no buffers."""
     shard_shares: tuple[float, ...] = ()
-    """Share of the model's values that each of several shards holds (R21)."""
+    """Share of the model's values that each of several shards holds."""
     matrices: tuple[tuple[tuple[int, int, int], ...], ...] = ()
     """For each tensor of `layout`: rows and columns of its matrices (0: not flattened), and where a slice begins."""
 
 
 @dataclass(frozen=True, slots=True)
 class ResumedLine:
-    """A syncer continues the run of an earlier one (R11). All clocks are set to `slot`, the newest one reached."""
+    """A syncer continues the run of an earlier one. All clocks are set to `slot`, the newest one reached."""
 
     now_ns: int
     term: int
@@ -265,7 +265,7 @@ class ResumedLine:
 
 @dataclass(frozen=True, slots=True)
 class ShardLine:
-    """One of several shards connected or disconnected; nothing is merged until all are connected (R21)."""
+    """One of several shards connected or disconnected; nothing is merged until all are connected."""
 
     now_ns: int
     shard: int
@@ -274,7 +274,7 @@ class ShardLine:
 
 @dataclass(frozen=True, slots=True)
 class GrantLine:
-    """A generation was granted; synced to disk before the grant is sent (R11)."""
+    """A generation was granted; synced to disk before the grant is sent."""
 
     now_ns: int
     session: SessionId
@@ -282,7 +282,7 @@ class GrantLine:
 
 @dataclass(frozen=True, slots=True)
 class MemberLine:
-    """A learner's session changed state (R10)."""
+    """A learner's session changed state."""
 
     now_ns: int
     session: SessionId
@@ -299,24 +299,24 @@ class SeedLine:
     source: str
     checkpoint: Checkpoint
     wait_ns: int = 0
-    """As in CheckpointLine."""
+    """Planned time until the next checkpoint."""
 
 
 @dataclass(frozen=True, slots=True)
 class CheckpointLine:
-    """Commits a checkpoint whose files are stored, and gives up others (R39)."""
+    """Commits a checkpoint whose files are stored, and removes others."""
 
     now_ns: int
     checkpoint: Checkpoint | None
-    """None if older ones only make room for it."""
+    """None if the line only removes older checkpoints to free disk space."""
     removed: tuple[str, ...]
     wait_ns: int
-    """Time from its instant to that of the next one, if a round is merged by then."""
+    """Planned time until the next checkpoint, provided that a full round is merged by then."""
 
 
 @dataclass(frozen=True, slots=True)
 class RecoveredLine:
-    """A fragment is in memory again, after the loss of a syncer or a shard (R12).
+    """A fragment is in memory again, after the loss of a syncer or a shard.
 
     If nobody had its newest values, older ones get a new version, and the merges in between are undone.
     """
@@ -337,7 +337,7 @@ class RecoveredLine:
 
 @dataclass(frozen=True, slots=True)
 class ReopenedLine:
-    """The run was rolled back (R40), or continues after its end (R38). This line commits all of it at once.
+    """The run was rolled back, or continues after its end. This line commits all of it at once.
 
     No session is open. Slot numbers and token counts do not go back.
     """
@@ -366,7 +366,7 @@ class ReopenedLine:
 
 @dataclass(frozen=True, slots=True)
 class StartLine:
-    """Slots begin (R22). ready: the learners that are ready."""
+    """Slots begin. ready: the learners that are ready."""
 
     now_ns: int
     ready: tuple[str, ...]
@@ -375,7 +375,7 @@ class StartLine:
 
 @dataclass(frozen=True, slots=True)
 class ReportLine:
-    """A report with a learner's cumulative counters (R2), and the clock that the syncer assigned to it."""
+    """A report with a learner's cumulative counters, and the clock that the syncer assigned to it."""
 
     now_ns: int
     session: SessionId
@@ -384,15 +384,15 @@ class ReportLine:
     loss_sum: float
     clock: int
     stride: int = 1
-    """Steps of this learner that advance its clock by one (R32)."""
+    """Steps of this learner that advance its clock by one."""
     passes: float = 0.0
     epochs: float = 0.0
-    """This session's passes over the data, and the run's epochs with them (R37)."""
+    """This session's passes over the data, and the run's epochs after counting them."""
 
 
 @dataclass(frozen=True, slots=True)
 class MetricsLine:
-    """A report with metrics of the learner's script. Nothing is decided by them."""
+    """Metrics from the learner's script. They affect no decision."""
 
     now_ns: int
     session: SessionId
@@ -401,7 +401,7 @@ class MetricsLine:
 
 @dataclass(frozen=True, slots=True)
 class QuorumLine:
-    """A slot reached its quorum: T is now `slot` (R2)."""
+    """A slot reached its quorum: T is now `slot`."""
 
     now_ns: int
     slot: int
@@ -413,18 +413,18 @@ class QuorumLine:
     step_ns: int
     """Moving average of the step time of the K-th fastest ready learner."""
     quorum_wait_ns: int
-    """Moving average of xi_quorum."""
+    """Moving average of the time from a slot's first vote to its quorum (xi_quorum)."""
     sync_ns: int
-    """Moving average of xi_sync."""
+    """Moving average of the time from closing a slot to its commit (xi_sync)."""
     progress: float = 0.0
-    """Progress of the run, from 0 to 1. At 1, this slot is the last (R33)."""
+    """Progress of the run, from 0 to 1. At 1, this slot is the last."""
     stretch: int = 1
-    """Factor by which this slot was longer than the settings say (R36). It is included in `step_ns`."""
+    """Factor by which this slot was longer than the settings say. It is included in `step_ns`."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClosedLine:
-    """A slot closed: its participants are final (R5). waited_ns: the part of the grace window that was used."""
+    """A slot closed: its participants are final. waited_ns: the part of the grace window that was used."""
 
     now_ns: int
     slot: int
@@ -460,11 +460,11 @@ class MergedContribution:
     hash: str
     norm: float
     shrink: float = 1.0
-    """Factor of this delta, below 1 if it was far longer than the others' (R42)."""
+    """Factor applied to the delta; below 1 if its norm was far larger than the others'."""
     computed: Computed = NOTHING
     """The learner's totals at the announcement, since its next report may never arrive."""
     data_weight: float = 0.0
-    """Weight of the learner's private data; 0: shared data (R34)."""
+    """Weight of the learner's private data; 0: shared data."""
     upload_ns: int = 0
     """Time from the request for its bytes to their arrival."""
     wire_bytes: int = 0
@@ -473,7 +473,7 @@ class MergedContribution:
 
 @dataclass(frozen=True, slots=True)
 class SlotLine:
-    """A slot is settled; this line commits its merge (R11). With an empty `merged` there is no new version."""
+    """A slot is settled; this line commits its merge. With an empty `merged` there is no new version."""
 
     now_ns: int
     slot: int
@@ -491,20 +491,20 @@ class SlotLine:
     step_norm: float = 0.0
     """|Theta' - Theta|; divided by delta_norm it is the effective outer step."""
     held_ns: int = 0
-    """Time for which a contribution waited for free memory in the syncer (R27)."""
+    """Time for which a contribution waited for free memory in the syncer."""
     exact: bool = False
-    """Whether the update is in fp32, as the last one is (R22)."""
+    """Whether the update is in fp32, as the last one is."""
     usual_norm: float = 0.0
-    """Usual norm of a contribution per root step when this slot was checked (R25); 0: not known yet."""
+    """Median of norm / sqrt(steps) over recent contributions when this slot was checked; 0: not known yet."""
     scale: float = 1.0
-    """Factor of the merged delta (R17)."""
+    """Factor applied to the merged delta, to correct for missing and slow learners."""
     lr: float = 0.0
     momentum: float = 0.0
     """Rate and momentum of its outer step."""
     batch_tokens: float = 0.0
-    """The run's batch when the weights were computed (R32)."""
+    """The run's batch when the weights were computed."""
     bits: int = PLAIN
-    """Bits per parameter to which the update was quantized (R19)."""
+    """Bits per parameter to which the update was quantized."""
     wire_bytes: int = 0
     """Size of the update for a learner that holds the version before."""
 
@@ -523,7 +523,7 @@ class OutcomeLine:
 
 @dataclass(frozen=True, slots=True)
 class AgreementLine:
-    """A learner's work of about one round was compared with that of the other sites (R42)."""
+    """A learner's work of about one round was compared with that of the other sites."""
 
     now_ns: int
     session: SessionId
@@ -532,7 +532,7 @@ class AgreementLine:
     expected: float | None = None
     """Mean cosine of the other sites with each other, reduced if its tokens differ; None without two of them."""
     length: float = 1.0
-    """Norm of its deltas over the norm that the other sites suggest."""
+    """Norm of its deltas divided by the norm expected from the other sites."""
     fault: str = ""
     """direction | length: its persistent fault; empty if there is none."""
 
@@ -549,7 +549,7 @@ class PhaseLine:
 
 @dataclass(frozen=True, slots=True)
 class StopLine:
-    """The run was asked to end early; `slot` is its last one (R22)."""
+    """The run was asked to end early; `slot` is its last one."""
 
     now_ns: int
     slot: int
@@ -567,12 +567,12 @@ class SettingsLine:
     refused: str = ""
     """Reason for the refusal; empty: accepted."""
     progress: float | None = None
-    """Progress toward the new length, if the run was extended (R38)."""
+    """Progress toward the new length, if the run was extended."""
 
 
 @dataclass(frozen=True, slots=True)
 class SessionEndLine:
-    """The token counts of a session are final (R8). Per fragment: computed = merged + overwritten + lost."""
+    """The token counts of a session are final. Per fragment: computed = merged + overwritten + lost."""
 
     now_ns: int
     session: SessionId
@@ -588,12 +588,12 @@ class SessionEndLine:
     step_ns_max: int
     gap_ns_max: int
     budget_tokens: float = 0.0
-    """Tokens of this session that count toward a token budget (R33)."""
+    """Tokens of this session that count toward a token budget."""
 
 
 @dataclass(frozen=True, slots=True)
 class DataLine:
-    """A learner may read these rows (R16). Positions count over all epochs."""
+    """A learner may read these rows. Positions count over all epochs."""
 
     now_ns: int
     session: SessionId
@@ -606,7 +606,7 @@ class DataLine:
 
 @dataclass(frozen=True, slots=True)
 class DataReadLine:
-    """What the training loop of a session has received so far, by a report or at the session's end."""
+    """The rows that a session's training loop has received so far. Written after a report or at the session's end."""
 
     now_ns: int
     session: SessionId
@@ -615,7 +615,7 @@ class DataReadLine:
 
 @dataclass(frozen=True, slots=True)
 class DataReturnLine:
-    """The unread rows of a learner that is away go to others, as far as they lie below position `before`."""
+    """Frees an offline or excluded learner's unread rows below position `before` for other learners."""
 
     now_ns: int
     session: SessionId
@@ -624,7 +624,7 @@ class DataReturnLine:
 
 @dataclass(frozen=True, slots=True)
 class ClockJumpLine:
-    """The syncer itself was suspended: timeouts are extended, and steps reported soon after count for no slot (R2)."""
+    """The syncer itself was suspended: timeouts are extended, and steps reported soon after count for no slot."""
 
     now_ns: int
     gap_ns: int

@@ -65,7 +65,7 @@ class RunSnapshot:
     """Folds the lines of a tape into the state of the run."""
 
     def __init__(self, steps_max: int = COUNT_MAX) -> None:
-        """steps_max: norms of contributions with more steps are not kept (R25)."""
+        """steps_max: longer contributions, as after an outage, are atypical and stay out of the norm history."""
         self._steps_max = steps_max
         self.committed = Committed()
         self._phase, self._reached, self._last = INITIAL.phase, 0, -1
