@@ -1,7 +1,7 @@
 """Converts fragments between fp32 values and payload bytes.
 
 A payload holds the fragment's parameters in the run's format (bf16 or fp32), followed by its buffers, which are always
-fp32 (R29). It is little-endian and has no header. bf16 rounds to nearest, ties to even.
+fp32. It is little-endian and has no header. bf16 rounds to nearest, ties to even.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def encode_fragment(values: np.ndarray, fragment: Fragment, payload: str, out: n
     """Encode fp32 [fragment.size] as uint8 [fragment.payload_bytes(payload)], into `out` if given."""
     raw = np.empty(fragment.payload_bytes(payload), dtype=np.uint8) if out is None else out
     parameters, buffers = split_payload(raw, fragment, payload)
-    with np.errstate(all="ignore"):  # the receiver refuses values that are not finite (R25)
+    with np.errstate(all="ignore"):  # the receiver refuses values that are not finite
         parameters[:], buffers[:] = values[: len(parameters)], values[len(parameters) :]
     return raw
 
@@ -39,9 +39,11 @@ def decode_fragment(data: np.ndarray | bytes | memoryview, fragment: Fragment, p
 
 
 def refill(upload: np.ndarray, spare: np.ndarray, fragment: Fragment, payload: str, *, subtract: bool) -> None:
-    """Replace the contribution `upload` with the later capture `spare`, or with what `spare` adds to it (R41).
+    """Replace the contribution `upload` with the later capture `spare`; with `subtract`, with their difference.
 
-    Both are uint8 [fragment.payload_bytes(payload)]. Buffers travel as values, so they are never subtracted (R29).
+    An exiting learner's last capture includes the work in `upload`, which must not be merged twice (R41).
+
+    Both are uint8 [fragment.payload_bytes(payload)]. Buffers travel as values, so they are never subtracted.
     """
     if not subtract:
         upload[:] = spare

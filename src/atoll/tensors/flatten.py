@@ -19,7 +19,7 @@ from atoll.tensors.layout import PARAMETER, PYTORCH, TensorSpec
 NOISE_FLOOR = 0.01
 """Singular values far below this share of the largest are not amplified. Rounding to bf16 stays below 0.002."""
 MOMENTUM_MIN = 1e-12
-"""Norm below which momentum counts as zero. That of an idle expert decays until its squares underflow."""
+"""Norm below which momentum counts as zero. An idle expert's momentum decays until its squares underflow."""
 VECTOR_NAMES = ("bias", "scale")
 """Flax gives these vectors a dimension for heads or stacked layers."""
 

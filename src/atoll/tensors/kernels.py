@@ -1,6 +1,6 @@
 """Loads the compiled kernels, or falls back to numpy.
 
-Both give the same bits (docs/internals/numerics.md, R17). A payload is a numpy array over its bytes, whose dtype says
+Both give the same bits (docs/internals/numerics.md). A payload is a numpy array over its bytes, whose dtype says
 what it is: uint16 holds bf16, float32 is fp32. No torch here: the syncer works without it.
 
 The library is an optional extension that is compiled when Atoll is installed. It is loaded with ctypes, which releases
@@ -42,7 +42,7 @@ _SIGNATURES: dict[str, tuple[list[Any], Any]] = {
 
 @functools.cache
 def _load() -> ctypes.CDLL | str:
-    """The library, or why there is none."""
+    """Return the library, or the reason why it cannot be loaded."""
     paths = [Path(__file__).with_name(LIBRARY + suffix) for suffix in EXTENSION_SUFFIXES]
     path = next((each for each in paths if each.exists()), None)
     if path is None:
@@ -72,7 +72,7 @@ def blocks(values: int) -> int:
 
 
 def address(array: np.ndarray) -> int:
-    """Address of its first value."""
+    """Return the address of the array's first value."""
     assert array.flags.c_contiguous
     return int(array.__array_interface__["data"][0])
 
@@ -93,7 +93,7 @@ def _checked(result: int) -> int:
 
 
 def squares(payload: Payload) -> np.ndarray:
-    """Sum of squares of each block of 65,536 values, fp64. Finite exactly where all values of the block are."""
+    """Return the fp64 sum of squares of each block of 65,536 values. It is finite only if the whole block is."""
     library = _load()
     if isinstance(library, str):
         return kernels_numpy.squares(payload)
@@ -161,9 +161,9 @@ def capture(theta: np.ndarray, anchor: Payload, sent: Payload) -> None:
 
 
 def rebase(theta: np.ndarray, anchor: Payload, update: Payload, sent: Payload | None, keep: float = 1.0) -> None:
-    """theta' = update + ((theta - anchor) - sent) * keep and anchor' = update, in place (R7).
+    """theta' = update + ((theta - anchor) - sent) * keep and anchor' = update, in place.
 
-    sent None: nothing that was sent is in the update.
+    This keeps the learner's unmerged work on top of the update (R7). `sent` is None if the update does not contain it.
     """
     library = _load()
     if isinstance(library, str):
@@ -213,7 +213,7 @@ def pack(levels: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
 
 
 def unpack(symbols: np.ndarray, overflow: np.ndarray, size: int) -> np.ndarray | None:
-    """The inverse: int8 [size]. None if the overflow has another length than the symbols need."""
+    """Invert `pack`, and return int8 [size]; None if the length of `overflow` does not match the symbols."""
     library = _load()
     if isinstance(library, str):
         return kernels_numpy.unpack(symbols, overflow, size)

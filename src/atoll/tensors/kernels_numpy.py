@@ -1,4 +1,4 @@
-"""The same kernels in numpy: the readable reference."""
+"""The kernels of kernels.py in numpy: the fallback, and the readable reference."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import numpy as np
 
 BLOCK_VALUES = 65_536
 CANCELLED_BELOW = 2.0**-20
-"""Unit vectors that cancel leave the rounding of fp32 deltas, about 2**-24; phi would blow it up to full length."""
+"""Norm below which a sum of unit vectors counts as zero. Rescaling it would amplify fp32 rounding (about 2**-24)."""
 
 SKETCH_VALUES = 2039
 """A prime, so that the columns of a matrix spread over the whole sketch."""
@@ -20,7 +20,7 @@ SIGNS = np.where(np.frombuffer(shake_128(b"atoll").digest(1024), dtype=np.uint8)
 
 LEVEL_MAX = 127
 FINE = 64
-"""The least-squares scale is computed from integers, in this many parts of a step, so that no order of sums matters."""
+"""Subdivisions of a quantization step. Computing the least-squares scale in integers makes the sum order irrelevant."""
 ESCAPE = 3
 SHIFTS = np.array([0, 2, 4, 6], dtype=np.uint8)
 
@@ -34,7 +34,7 @@ class State:
     theta_new: np.ndarray
     momentum_new: np.ndarray
     update: np.ndarray
-    """uint16 (bf16) or float32: as it travels."""
+    """The update in its wire format: uint16 (bf16) or float32."""
     lr: float
     mu: float
 
@@ -44,18 +44,18 @@ class Stepped(NamedTuple):
 
     finite: bool
     figures: np.ndarray
-    """For people: |Delta|^2, Delta.momentum, |momentum|^2, |Theta' - Theta|^2."""
+    """For display: |Delta|^2, Delta.momentum, |momentum|^2, |Theta' - Theta|^2."""
 
 
 def widened(payload: np.ndarray) -> np.ndarray:
-    """fp32 of a payload (uint16 holds bf16), in memory of its own."""
+    """Return an fp32 copy of a payload (uint16 holds bf16)."""
     if payload.dtype == np.float32:
         return payload.copy()
     return (payload.astype(np.uint32) << 16).view(np.float32)
 
 
 def narrowed(values: np.ndarray, dtype: np.dtype) -> np.ndarray:
-    """fp32 as a payload: to nearest, ties to even; NaN stays one."""
+    """Convert fp32 values to a payload, rounding to nearest with ties to even. NaN stays NaN."""
     if dtype == np.float32:
         return values
     bits = np.ascontiguousarray(values).view(np.uint32)
@@ -65,7 +65,7 @@ def narrowed(values: np.ndarray, dtype: np.dtype) -> np.ndarray:
 
 
 def block_sums(values: np.ndarray) -> np.ndarray:
-    """Sum of each block of fp64 values, by halving; the last one padded with zeros."""
+    """Return the pairwise sum of each block of fp64 values. The last block is padded with zeros."""
     padded = np.zeros((-(-len(values) // BLOCK_VALUES), BLOCK_VALUES))
     padded.reshape(-1)[: len(values)] = values
     while (half := padded.shape[1] // 2) > 0:
@@ -108,7 +108,7 @@ def delta(sent: Sequence[np.ndarray], coefficients: Sequence[float], scale: floa
 
 
 def outer(delta: np.ndarray, state: State) -> Stepped:
-    """Six fp32 operations, each rounded, in the order of docs/internals/numerics.md, section 7."""
+    """Take the outer Nesterov step in six rounded fp32 operations (docs/internals/numerics.md, section 7)."""
     lr, mu = np.float32(state.lr), np.float32(state.mu)
     with np.errstate(over="ignore", invalid="ignore"):
         before = state.momentum.copy()
@@ -161,13 +161,13 @@ def dequantize(levels: np.ndarray, scales: np.ndarray, base: np.ndarray | None) 
 
 
 def pack(levels: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Symbols and overflow of a multiple of four levels."""
+    """Return the 2-bit symbols and the overflow bytes of `levels`, whose length must be a multiple of four."""
     codes = ((levels << 1) ^ (levels >> 7)).view(np.uint8)  # 0, -1, 1, -2, 2 ... become 0, 1, 2, 3, 4 ...
     return np.bitwise_or.reduce(np.minimum(codes, ESCAPE).reshape(-1, 4) << SHIFTS, axis=1), codes[codes >= ESCAPE]
 
 
 def unpack(symbols: np.ndarray, overflow: np.ndarray, size: int) -> np.ndarray | None:
-    """The inverse, or None."""
+    """Invert `pack`; return None if the length of `overflow` does not match the symbols."""
     codes = (symbols[:, None] >> SHIFTS & ESCAPE).reshape(-1)
     if np.count_nonzero(codes == ESCAPE) != len(overflow):
         return None

@@ -1,9 +1,9 @@
 """Which tensor belongs to which fragment, and the fingerprint of a model.
 
 Tensors are distributed over P fragments, largest first, each to the fragment that is smallest so far (greedy "longest
-processing time", within 4/3 of the best possible peak); parameters first, then buffers (R29). A parameter that is too
+processing time", within 4/3 of the best possible peak); parameters first, then buffers. A parameter that is too
 large for a fragment is cut into slices of rows. Ties are broken by name, so the result does not depend on the order of
-the tensors. Several shards divide each fragment further (R21).
+the tensors. Several shards divide each fragment further.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class TensorSpec:
     averaged: bool = False
     aliases: Annotated[tuple[TensorName, ...], Meta(max_length=ALIASES_MAX)] = ()
     kind: Word = PARAMETER
-    """parameter: trained and merged. buffer: floating-point, averaged (R29). constant: integers, which keep their
+    """parameter: trained and merged. buffer: floating-point, averaged. constant: integers, which keep their
     values of version 0 everywhere."""
     value: Annotated[bytes, Meta(max_length=CONSTANTS_BYTES_MAX)] = b""
     """Values of a constant, row-major and little-endian. They may differ between learners when they join."""
@@ -170,7 +170,7 @@ class Fragment:
 
     @cached_property
     def buffers(self) -> Fragment:
-        """The second part, which is averaged (R29). Often empty."""
+        """The second part, which is averaged. Often empty."""
         return Fragment(self.index, tuple(t for t in self.tensors if t.kind == BUFFER))
 
     def payload_bytes(self, payload: str) -> int:
@@ -183,7 +183,7 @@ class Fragment:
         return trained * width + (self.size - trained) * exact
 
     def payload_of(self, size_bytes: int, usual: str) -> str:
-        """Return the format of an update of this size: the run's usual one, or fp32 for the last updates (R22)."""
+        """Return the format of an update of this size: the run's usual one, or fp32 for the last updates."""
         return usual if size_bytes == self.payload_bytes(usual) else "fp32"
 
     def offsets(self) -> tuple[tuple[TensorSpec, int, int], ...]:

@@ -1,9 +1,9 @@
-"""Splits a fragment into ranges, the unit of all work on bytes.
+"""Splits a fragment into ranges, so that its bytes can be processed, and resent if damaged, in small units (R26).
 
 Decisions apply to whole fragments; their bytes are checked, merged, written and hashed range by range, in bounded
 memory and in parallel. Large tensors are cut at multiples of 1,048,576 values from their first value, so that the
-blocks of their norms (R17) are never cut; small tensors share a range. Parameters and buffers never share one, because
-their payload formats differ (R29).
+blocks of their norms are never cut; small tensors share a range. Parameters and buffers never share one, because
+their payload formats differ.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Range(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Part(Fragment):
-    """One shard's part of a fragment: whole ranges of its grid, end to end (R21). May be everything or nothing.
+    """One shard's part of a fragment: whole ranges of its grid, end to end. May be everything or nothing.
 
     Its tensors are the ones with values in the part, shortened to these values.
     """

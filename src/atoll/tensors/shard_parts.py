@@ -1,4 +1,4 @@
-"""Which shard has which ranges.
+"""Assigns the ranges of each fragment to the syncer's shards.
 
 Each shard holds whole ranges. The ranges of a tensor that merges by direction stay together, because its norm covers
 the whole tensor; those of embedding-like tensors and buffers can be separated. Bundles are assigned largest first, each
