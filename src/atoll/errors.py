@@ -123,7 +123,7 @@ END_ERRORS = {"syncer lost": SyncerLostError, "evicted": EvictedError, "refused"
 
 
 def literal(value: Any) -> str:
-    """A value as TOML has it: text, flag or number."""
+    """Format a string, boolean or number as in TOML."""
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, str):
@@ -132,7 +132,7 @@ def literal(value: Any) -> str:
 
 
 def shown(value: Any) -> str:
-    """A value of a file for a message of one line."""
+    """Format a value from a file for a one-line message."""
     if isinstance(value, bool | str):
         text = literal(value)
     elif isinstance(value, dict | list):
@@ -151,7 +151,7 @@ def check_local(name: str, path: object, remedy: str = "give a path on this mach
 
 
 def check_assertions() -> None:
-    """ConfigError under `python -O`: the core's rules are assertions, and what breaks one must stop."""
+    """Raise ConfigError under `python -O`, which would disable the assertions that enforce the protocol."""
     if not __debug__:
         raise ConfigError("python -O leaves out Atoll's checks; start it without -O and PYTHONOPTIMIZE")
 

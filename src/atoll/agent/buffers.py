@@ -33,7 +33,7 @@ async def off_loop(work: Callable[[], Result], size_bytes: int) -> Result:
 
 
 class Buffers:
-    """Buffers of a run with one shard: a fragment is one piece."""
+    """Buffers of a run with a single shard, which exchanges whole fragments."""
 
     def __init__(self, memory: SharedMemory) -> None:
         self._memory = memory
@@ -43,7 +43,7 @@ class Buffers:
         return self._memory.outgoing(fragment)
 
     def anchor(self, fragment: int, size_bytes: int, *, exact: bool) -> Writable:
-        """Return the shard's bytes of the anchor in a copy buffer. size_bytes: size of the whole."""
+        """Return the shard's part of the anchor in a copy buffer. size_bytes: size of the whole fragment."""
         return self._memory.copy(fragment, size_bytes)
 
     def inbox(self, inbox: int, fragment: int, size_bytes: int, *, exact: bool) -> Writable:
@@ -56,7 +56,7 @@ class Buffers:
 
 
 class PartBuffers(Buffers):
-    """Buffers of one of several shards. whole, exact: grids of the fragments in the usual format, and in fp32 (R22)."""
+    """Buffers of one of several shards. whole, exact: the fragments' grids in the run's format and in fp32."""
 
     def __init__(
         self, memory: SharedMemory, parts: Sequence[Part], whole: Sequence[Grid], exact: Sequence[Grid]

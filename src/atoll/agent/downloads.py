@@ -1,6 +1,6 @@
 """Downloads from one shard into inboxes, resumed after a broken connection.
 
-A quantized update arrives as a chain of differences to an older version (R19), of which a copy is kept here.
+A quantized update arrives as a chain of differences to an older version, so the agent keeps a copy of it (R19).
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ from atoll.tensors.ranges import Grid
 ROUNDS_MAX = 4
 """Number of times that one attempt requests the missing bytes. A resumed download may find a newer version."""
 MARGIN = 1.1
-"""Factor of a download's estimated size. Asking for too little costs another round trip."""
+"""Safety factor on a download's estimated size. Requesting too little costs another round trip."""
 ROOM_TIMES = 10
-"""Free memory must be this many times the size of what is kept for differences."""
+"""A base for differences is kept only if free memory exceeds this multiple of its size."""
 
 
 @dataclass(slots=True)
@@ -85,7 +85,7 @@ class _Incoming:
         return Request(download=replace(self._first, start=start, size_bytes=stop - start))
 
     async def receive(self, start: int, stop: int, answer: Answer) -> None:
-        """Store a piece. One of another version than the pieces before it starts the download anew."""
+        """Store a piece. If its version differs from that of the earlier pieces, start the download over."""
         header, progress, fragment = answer.download, self._progress, self._first.fragment
         if header is None:
             raise WireError(f"version {self._first.version} of fragment {fragment} is not published")
@@ -108,7 +108,7 @@ class _Incoming:
 
 
 class Downloads:
-    """Downloads from one shard. grids: of every fragment's payload. exact_grids: of the last updates, in fp32."""
+    """Downloads from one shard. grids, exact_grids: the fragments' grids in the run's format and in fp32."""
 
     def __init__(
         self,
@@ -156,7 +156,7 @@ class Downloads:
         return DownloadEnded(action.fragment, action.inbox, header.version, header.slot, header.merged, True, rate)
 
     def _failed(self, fragment: int, progress: _Partial, error: WireError) -> None:
-        """Keep what is sound. After anything but a broken connection, the next attempt asks for the whole fragment."""
+        """Keep the usable bytes for a retry. Unless only the connection broke, the retry requests no differences."""
         broken = isinstance(error, BrokenError)
         if not broken:
             self._bases[fragment] = None
@@ -176,7 +176,7 @@ class Downloads:
         return self._buffers.inbox(inbox, action.fragment, action.size_bytes, exact=action.exact)
 
     def _resume(self, action: StartDownload) -> _Partial:
-        """Return what an earlier attempt left, moved to this buffer. Other remains in this buffer are lost."""
+        """Return an earlier attempt's progress, moved to this inbox. Drops other partial downloads in the inbox."""
         old = self._partials.pop(action.fragment, None)
         self.forget_partial(action.inbox)
         if not (old and old.header and old.size_bytes == action.size_bytes and not (action.exact and old.code)):
@@ -220,7 +220,7 @@ class Downloads:
 
 
 def _expected_bytes(action: StartDownload, base: _Base | None, share: float) -> int:
-    """Return the size to ask for until the first answer tells it. share: of the fragment that this shard holds."""
+    """Estimate the download's size until the first answer reports it. share: this shard's part of the fragment."""
     if base is not None and base.hash == action.hash:
         return 1
     if base is None or not action.coded_bytes:

@@ -122,7 +122,7 @@ class AgentDriver:
         return await self._result
 
     def _end_with(self, pid: int) -> None:
-        """Exit when this process does, and no longer with the one before."""
+        """Exit when process `pid` exits, and stop watching the previous process."""
         # Data loader workers of a killed training process may keep its end of the socket open for seconds.
         if self._pidfd >= 0:
             self._loop.remove_reader(self._pidfd)
@@ -218,7 +218,7 @@ class AgentDriver:
                 self._detach(self._setup.lender_pid)
 
     def _detach(self, lender_pid: int) -> None:
-        """Let the learner exit. From now on this process ends with the launcher instead (R30)."""
+        """Let the learner exit. From now on this process ends with the launcher instead."""
         mark_as_uploader()
         self._end_with(lender_pid)
         self._loop.remove_reader(self._pipe.sock)
@@ -306,7 +306,7 @@ class AgentDriver:
         return one_line(str(failure))
 
     async def _probe_status(self, channel: grpc.aio.Channel) -> tuple[grpc.StatusCode, str] | None:
-        """Return how a stream ends on which nothing is written; None if it continues.
+        """Open a stream without writing to it, and return its final status; None if it stays open.
 
         A write that fails because the peer ended the stream hides the peer's status behind INTERNAL (grpc issue 36066).
         """

@@ -35,7 +35,7 @@ class _Code(NamedTuple):
 
 
 class _Upload:
-    """One attempt to send a buffer. codes: the newest code of each fragment."""
+    """One attempt to send a buffer. codes: the newest quantized contribution of each fragment."""
 
     def __init__(
         self,
@@ -55,7 +55,7 @@ class _Upload:
         )
         self._code = b""
         self._writing = threading.Lock()
-        """Held while a range of the buffer is changed. After a stop, the learner writes there."""
+        """Held while quantization writes to the buffer. No write may follow `stop`, because the learner reuses it."""
         self.result = "broken"
         self.task = asyncio.create_task(self._run())
 
@@ -83,7 +83,7 @@ class _Upload:
         await self._pool.move(self, self._spans)
 
     async def _coded(self) -> bytes:
-        """Return the code of the buffer; empty if it is sent as it is. A buffer is never quantized twice."""
+        """Return the quantized bytes; empty if the buffer is sent as it is. A buffer is never quantized twice."""
         action = self._action
         kept = self._codes.get(action.fragment)
         if kept is None or kept.seq < action.seq:
@@ -116,7 +116,7 @@ class _Upload:
         self._send(UploadSent(self._action.fragment, self._action.seq, *self.rate(), self._action.shard))
 
     def rate(self) -> tuple[int, int]:
-        """Return the link's rate as the bytes and ns of a whole upload. No bytes: the rate is not known yet."""
+        """Return (bytes, duration in ns) of the whole upload at the measured rate; (0, 0) if the rate is unknown."""
         takes_ns = self._pool.flow.takes_ns(self._size_bytes)
         return self._size_bytes if takes_ns else 0, takes_ns
 
@@ -137,7 +137,7 @@ class _Upload:
 
 
 class Uploads:
-    """Uploads to one shard. grids, exact_grids: as in `Downloads`. send: is called when the next may begin."""
+    """Uploads to one shard. grids, exact_grids: see `Downloads`. send: reports that the next upload may begin."""
 
     def __init__(
         self,

@@ -183,7 +183,7 @@ def _link(reader: NetworkReader, observed: Observed) -> Iterator[Check]:
 
 
 def judge_link(text: str, link: LinkSpeed, fit: LinkFit, round_ns: int) -> Check:
-    """Apply the rule of the run (R36) to a link. text: describes the link."""
+    """Check whether a link can keep up with every merge, and at how many bits. text: describes the link."""
     shortest_ns, limit = fit.shortest_round(link)
     if shortest_ns > round_ns:
         need = f"an interval {shortest_ns / round_ns:.1f} times as long as the current one"

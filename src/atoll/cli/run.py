@@ -161,7 +161,7 @@ def default_run_dir(command: Sequence[str]) -> Path:
 
 
 def join_run(options: Run, learners: int, run_dir: Location, command: Sequence[str]) -> int:
-    """Be the restart loop for learners of a run elsewhere."""
+    """Start learners for a run whose syncer is elsewhere, and restart them if they fail."""
     elsewhere = [*forwarded(options), *(f"--{name}" for name in ("eval", "track") if getattr(options, name))]
     if elsewhere:
         raise ConfigError(f"{elsewhere[0]} applies only on the machine that starts the run; omit it, or unset {JOIN}")

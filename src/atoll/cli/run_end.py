@@ -23,7 +23,7 @@ from atoll.storage.models.weight_files import BEST_FILE
 from atoll.storage.tape.files import read_past
 
 UNMERGED = "not merged"
-"""Of learners that have left, this is lost. Others still hand it in."""
+"""Label of unmerged work. It is lost if its learner has left; other learners can still upload it."""
 LIKE = "for a Hugging Face folder, add --like with a learner's output folder"
 
 
@@ -75,7 +75,7 @@ def _state(summary: Mapping[str, Any], view: RunView) -> str:
 
 
 def _shares(summary: Mapping[str, Any]) -> str:
-    """Return what became of the tokens, as far as there is something to say."""
+    """Describe the outcomes of the computed tokens, where they are worth reporting."""
     tokens, refused = summary["tokens"], summary["contributions"]["refused"]
     found = [
         f"{100 * tokens[name] / tokens['computed']:.1f}% {UNMERGED if name == 'pending' else name}"

@@ -1,6 +1,6 @@
 """glibc settings for processes that move large buffers.
 
-By default, glibc keeps one heap per thread, each at its peak size, which a syncer's memory budget (R27) does not
+By default, glibc keeps one heap per thread, each at its peak size, which a syncer's memory budget does not
 include. It also maps memory anew for each two-megabyte message, which takes five times as long as copying it. These
 settings use a single heap that retains memory for a few messages.
 """

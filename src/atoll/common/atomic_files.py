@@ -21,7 +21,7 @@ QUIET_S = 10.0
 CLAIM_S = 1.0
 """How long `claim` retries, because `is_claimed` holds the lock for an instant."""
 PASSING = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EAGAIN, errno.EINTR, errno.ESTALE})
-"""Disk errors that may pass."""
+"""Disk errors that may be temporary."""
 END_WAIT_S = 300.0
 """How long the last files of a run wait for disk space."""
 RETRY_S = 1.0
@@ -70,7 +70,7 @@ def retry_write(work: Callable[[], object], warn: Callable[[OSError], object], *
 
 
 def sync_directory(path: Location) -> bool:
-    """Make new names in `path` durable. Returns False if the file system cannot (see filesystem_check.py)."""
+    """Make new names in `path` durable. Returns False if the file system does not support that."""
     if isinstance(path, BucketPath):
         return True
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)

@@ -315,5 +315,5 @@ def is_unreachable(error: BaseException) -> bool:
 
 
 def poll_s(path: Location, usual_s: float) -> float:
-    """Return the time between two looks at a store. Each request to a bucket costs money."""
+    """Return the polling interval for a store. Each request to a bucket costs money."""
     return usual_s if isinstance(path, Path) else max(usual_s, POLL_MIN_S)

@@ -70,7 +70,7 @@ def ignore_signals() -> None:
 
 
 def mark_as_uploader() -> None:
-    """Keep this process alive when its learner's are ended. launcher/keeper.py recognizes it by its name (R41)."""
+    """Let this agent outlive its learner to finish uploading. launcher/keeper.py spares processes with this name."""
     with contextlib.suppress(OSError):
         Path("/proc/self/comm").write_text("atoll-upload")
         os.setsid()  # torchrun kills a worker's whole process group

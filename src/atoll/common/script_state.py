@@ -10,7 +10,7 @@ from pathlib import Path
 STATE_FILE = "ATOLL_STATE_FILE"
 """Environment variable with the path of the file."""
 JOINED, TRAINED, OVER = "joined", "trained", "over"
-"""It has called `atoll.join`; it has made a step; its run is over."""
+"""States of a script: it has called `atoll.join`, it has made a step, or its run is over."""
 ATTACH = "ATOLL_ATTACH"
 """Environment variable that lets trainers join by themselves. `atoll.join` removes it."""
 PRIVATE_DATA, DATA_WEIGHT = "ATOLL_PRIVATE_DATA", "ATOLL_DATA_WEIGHT"

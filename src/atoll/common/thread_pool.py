@@ -20,7 +20,7 @@ def default_threads() -> int:
 
 
 class ThreadPool:
-    """A fixed number of threads. Results do not depend on it, down to the last bit (R17)."""
+    """A fixed number of threads. Results keep the order of their items, so the thread count never changes a merge."""
 
     def __init__(self, threads: int) -> None:
         self._running_max = threads + 1

@@ -2,7 +2,7 @@
 
 The command gets a model's file, or a large model's folder, as its last argument and prints a number as its last word.
 Nothing in the run waits for it. The model with the lowest number is kept as model/best.safetensors (or model/best/),
-and as a checkpoint (R39).
+and as a checkpoint that `atoll rollback` can return to.
 Started as `python -m atoll.launcher.evaluation RUN COMMAND...`.
 """
 

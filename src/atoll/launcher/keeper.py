@@ -23,7 +23,7 @@ REST_S = 3.0
 POLL_S = 0.05
 SHELLS = ("sh", "bash", "dash", "zsh", "ksh", "fish", "busybox")
 UPLOADER = b"atoll-upload\n"
-"""Process name of an agent that uploads after its learner has yielded. It ends with the launcher by itself (R41)."""
+"""Process name of an agent that uploads after its learner has yielded. It ends with the launcher by itself."""
 
 
 def become_subreaper() -> None:

@@ -238,7 +238,7 @@ class LocalRun:
         return True
 
     def _end_orphans(self) -> None:
-        """End what a keeper has left that was killed itself: its processes are children of this one now."""
+        """End the processes that a killed keeper left behind, which are now children of this process."""
         for orphan in set(keeper.all_children().get(os.getpid(), [])) - self._started_pids - self._strangers:
             for pid in () if keeper.is_uploader(orphan) else (orphan, *keeper.descendants(orphan)):
                 with contextlib.suppress(ProcessLookupError):

@@ -94,7 +94,7 @@ class BaseLearner:
 
     @property
     def generation(self) -> int:
-        """Number of this name's session. Changes if the syncer loses the session and grants another (R28)."""
+        """Number of this name's session. Changes if the syncer loses the session and grants another."""
         return self._rank.status.session.generation
 
     @property

@@ -1,4 +1,4 @@
-"""Runs the core in a training process, with the real clock, the agent's pipe, signals, and the few waits (R9)."""
+"""Runs the core in a training process: provides the clock, the agent's pipe and signals, and blocks during waits."""
 
 from __future__ import annotations
 
@@ -255,7 +255,7 @@ class Driver:
                 f"the first {EMPTY_STEPS_MAX} steps had tokens=0, so none of them counts; pass the number of tokens or "
                 "examples of each batch to step()"
             )
-            self._core.report()  # only steps that count bring reports
+            self._core.report()  # the machine itself reports only after steps that count
             self.client.flush()
 
     def _feed(self, items: list[Any]) -> None:
@@ -268,7 +268,7 @@ class Driver:
                 self.client.memory.free_copy(message.fragment)
 
     def _wait(self, deadline_s: float) -> None:
-        """Block while the machine waits, and time each wait by its cause (R9)."""
+        """Block while the machine waits, and time each wait by its cause."""
         if self._machine.waiting is None:
             return
         memory = self.client.memory

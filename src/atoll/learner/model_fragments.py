@@ -124,7 +124,7 @@ class ModelFragments:
         self._anchors: dict[int, np.ndarray] = {}
         self._anchor_written: dict[int, Event | None] = {}
         self.fetches_sent: dict[int, bool] = {}
-        """Whether only the agent's buffer has the newest contribution of a fragment, as after quantization (R20)."""
+        """Whether the sent values must be read back from the agent's buffer, because the agent quantizes them there."""
 
     def begin(self, action: ModelAction) -> PendingCopy:
         """Start an action of the state machine."""
@@ -210,7 +210,7 @@ class ModelFragments:
         self._anchors[fragment][:] = raw
 
     def _unmerged(self, whole: Fragment, sent: np.ndarray | None) -> np.ndarray:
-        """Return theta - anchor - sent. The kernels need one format, but a run's last update is in fp32 (R22)."""
+        """Return theta - anchor - sent. The kernels need one format, but a run's last update is in fp32."""
         rest = self.theta(whole.index)
         rest -= self.anchor(whole.index)
         rest -= 0 if sent is None else self._decode(sent, whole)

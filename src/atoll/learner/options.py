@@ -14,7 +14,7 @@ from atoll.protocol.config import SYNCER_WAIT_NS, choice
 from atoll.tensors.layout import EXTRA_LENGTH_MAX
 
 BUFFERS = ("average", "local")
-"""Ways to handle buffers (R29)."""
+"""Ways to handle a model's buffers: average them across learners, or let each learner keep its own."""
 SAMPLES = re.compile(r"(^|_)(queue|bank|memory)(_|$)")
 """Names of buffers that store samples, as in MoCo. The average of two learners' samples is not a sample."""
 SITE_LENGTH_MAX = 32

@@ -1,4 +1,4 @@
-"""Saves the model of a learner that ends without a syncer, because it may hold the only copy (R28)."""
+"""Saves the model of a learner that ends without a syncer, because it may hold the only copy."""
 
 from __future__ import annotations
 

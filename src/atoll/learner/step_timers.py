@@ -44,7 +44,7 @@ class Timers:
 
     @contextmanager
     def timed(self, cause: str) -> Iterator[None]:
-        """Measure a wait (excluded from step_ns, R9) or a local copy (included)."""
+        """Measure a wait (excluded from step_ns) or a local copy (included)."""
         before_ns = time.perf_counter_ns()
         try:
             yield

@@ -23,7 +23,7 @@ from atoll.protocol.messages import METRICS_MAX, Report
 
 _log = logging.getLogger("atoll")
 TOKENS_MAX = 2**48
-"""Per step. Sums over a session stay far below 2**63."""
+"""Limit per step, which keeps sums over a session far below 2**63."""
 METRIC_NAME = re.compile(METRIC_PATTERN)
 PENDING_STEPS_MAX = 1024
 NOT_A_NUMBER = (TypeError, ValueError, OverflowError, RuntimeError)

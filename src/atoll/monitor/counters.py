@@ -46,7 +46,7 @@ class SessionView:
     end: SessionEndLine | None = None
     stepped_ns: int | None = None
     clock: int = 0
-    """Steps that count toward the current slot, as assigned by the syncer (R2)."""
+    """Steps that count toward the current slot, as assigned by the syncer."""
     step_ns: float = 0.0
     """Moving average of the step time; 0 while unknown."""
     tokens_per_s: float = 0.0

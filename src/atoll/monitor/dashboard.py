@@ -25,7 +25,7 @@ from atoll.storage.tape.files import printable
 READING_S = 0.15
 """The tape of a long run is read in parts of this length. Until the end, the page shows figures of some slots."""
 REST = 20
-"""The data is computed anew after this many times as long as that takes, so that it costs at most 5% of a core."""
+"""Time between refreshes, as a multiple of their duration, so that they use at most 5% of a core."""
 
 
 class Dashboard:

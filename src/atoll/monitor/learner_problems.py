@@ -29,7 +29,7 @@ def refused(view: RunView) -> Iterator[str]:
 
 
 def other_data(view: RunView) -> Iterator[str]:
-    """Report learners that were refused because of their kind of data, and have not come back (R34)."""
+    """Report learners that were refused because of their kind of data, and have not come back."""
     for name, spans in sorted(view.history.spans.items()):
         if spans[-1].reason.code == ReasonCode.OTHER_DATA:
             yield f"{name} was {spans[-1].reason.with_remedy()}"
@@ -70,7 +70,7 @@ def off_pace(view: RunView) -> Iterator[str]:
 
 
 def faulty(view: RunView) -> Iterator[str]:
-    """Report learners whose work persistently differs from the other sites' (R42)."""
+    """Report learners whose work persistently differs from the other sites'."""
     for name, line in sorted(view.agreements.items()):
         if line.fault:
             yield fault_text(name, line.fault, line.agreement, line.expected, line.length, name in view.fleet.excluded)

@@ -107,17 +107,17 @@ class RunView:
         self.slots_last: int | None = None
         self.slots_closed = 0
         self.progress = 0.0
-        """Progress at the newest quorum, from 0 to 1 (R33)."""
+        """Progress at the newest quorum, from 0 to 1."""
         self.fleet = NO_FLEET
         self.traffic: TrafficLine | None = None
         self.extra_slots = 0
-        """Number of usual slots that longer ones have replaced so far (R36)."""
+        """Extra progress from lengthened intervals, in slots: a slot that is k times as long adds k - 1."""
         self._undone_slots = 0
-        """Number of usual slots that rollbacks have undone (R40)."""
+        """Progress that rollbacks have undone, in slots of normal length."""
         self.weights: defaultdict[str, float] = defaultdict(float)
         """Each learner's share of the weight, summed over all merges."""
         self.agreements: dict[str, AgreementLine] = {}
-        """Newest comparison of each learner with the other sites (R42)."""
+        """Newest comparison of each learner with the other sites."""
         self.sessions: dict[SessionId, SessionView] = {}
         self.merged_ns = array("q")
         self.versions: dict[int, Version] = {}
@@ -253,12 +253,12 @@ class RunView:
 
     @property
     def batch_tokens(self) -> float:
-        """Tokens in one step of the run (R32); 0 while unknown."""
+        """Tokens in one step of the run; 0 while unknown."""
         return (self.config.batch_tokens if self.config is not None else 0) or self.fleet.batch_tokens
 
     @property
     def stretch(self) -> int:
-        """Current factor of the interval (R36)."""
+        """Factor by which the syncer currently lengthens the interval for slow links."""
         return 1 if self.traffic is None else self.traffic.stretch
 
     @property

@@ -250,7 +250,7 @@ def _grace(row: SlotRow) -> str:
 
 
 def _open(view: RunView, slot: int) -> str:
-    """Describe how many steps each learner needs to reach the slot (R2)."""
+    """Describe how many steps each learner needs to reach the slot."""
     assert view.config is not None
     goal = slot * view.config.slot_steps
     ready: list[tuple[str, SessionView]] = [

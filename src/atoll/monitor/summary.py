@@ -172,7 +172,7 @@ def participation(view: RunView) -> dict[str, Any]:
 def timers_s(view: RunView, always: tuple[str, ...], without: tuple[str, ...] | None) -> dict[str, float]:
     """Return SessionEndLine.blocked_ns by cause in seconds, summed over all sessions. `always` are included even if 0.
 
-    Local copies (capture, take) use the same timers but are not waits (R9); they are reported as copy_s. without:
+    Local copies (capture, apply) use the same timers but are not waits (R9); they are reported as copy_s. without:
     causes to exclude; None: return only `always`.
     """
     sums = dict.fromkeys(always, 0)

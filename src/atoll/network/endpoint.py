@@ -44,7 +44,7 @@ class Endpoint:
 
     @property
     def _reached(self) -> str:
-        """The one of its addresses that has answered, or else the first."""
+        """The address that has answered, or else the first one."""
         search = self._search
         found = search is not None and search.done() and search.exception() is None
         return search.result()[0].address if search is not None and found else addresses_in(self.address)[0]

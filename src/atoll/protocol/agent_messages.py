@@ -20,7 +20,7 @@ class MessageReceived:
 
 @dataclass(frozen=True, slots=True)
 class StreamLost:
-    """The agent lost the syncer, or could not reach it. It keeps trying, and the learner trains on (R9, R28)."""
+    """The agent lost the syncer, or could not reach it. It keeps trying, and the learner trains on."""
 
     reason: str = ""
     refusal: str = ""
@@ -47,7 +47,7 @@ class UpdateArrived:
 class UploadDone:
     """An upload has left the uplink, or broke off. moved_bytes and duration_ns give the link's rate; 0 bytes give none.
 
-    left: all its bytes have left, or the syncer has no memory for them yet (R27).
+    left: all its bytes have left, or the syncer has no memory for them yet.
     """
 
     fragment: int
@@ -69,7 +69,7 @@ class FromLearner:
 
 @dataclass(frozen=True, slots=True)
 class Handover:
-    """The learner exits, and its agent uploads the unmerged work (R41)."""
+    """The learner exits, and its agent uploads the unmerged work."""
 
     leave: Leave
     unsettled: tuple[Announce, ...]
@@ -84,7 +84,7 @@ class Handover:
 
 @dataclass(frozen=True, slots=True)
 class AgentHistory:
-    """What a new agent of a running session needs (R28)."""
+    """The session state that a replacement agent needs after the previous one died or hung."""
 
     generation: int
     held: tuple[tuple[int, Version], ...]
@@ -92,15 +92,14 @@ class AgentHistory:
     inboxes: tuple[int, ...]
     """Free inboxes."""
     term: int = 0
-    """Highest syncer term seen (R13)."""
+    """Highest syncer term seen. The agent rejects syncers with a lower one, because they have been replaced."""
     holder: str = ""
     """Holder of that term."""
 
 
 @dataclass(frozen=True, slots=True)
 class SessionBegun:
-    """The training thread has begun the session that the newest Welcome granted. Earlier messages belong to the one
-    before."""
+    """The training thread has switched to the newly granted session. Its earlier messages belong to the old one."""
 
     generation: int
 
@@ -114,7 +113,7 @@ class SeedOffered:
 
 @dataclass(frozen=True, slots=True)
 class AnchorOffered:
-    """The copy buffer of the request's fragment holds the anchor that the syncer asked for (R12)."""
+    """The copy buffer of the request's fragment holds the anchor that the syncer asked for."""
 
     request: AnchorRequest
     size_bytes: int

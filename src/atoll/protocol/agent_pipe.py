@@ -65,7 +65,7 @@ class Setup:
     source: str = field(default="", repr=False)
     """The join ticket, if the learner has one (protocol.ticket). A secret."""
     lender_pid: int = 0
-    """PID of `atoll run --when-idle`. After a yield the agent outlives its learner, but not that process (R30)."""
+    """PID of `atoll run --when-idle`. After a yield the agent outlives its learner, but not that process."""
     protocol: int = 0
     """For tests: use another protocol version."""
 
@@ -77,15 +77,15 @@ class AgentCost:
     cpu_ns: int
     """CPU time since the process began, user and system."""
     start_cpu_ns: int
-    """Part of it before the first Welcome: interpreter, imports, connecting. Independent of the run's length."""
+    """CPU time before the first Welcome: interpreter, imports, connecting. Independent of the run's length."""
     bulk_bytes: int
     stays: bool = False
-    """The agent goes on without its learner, to upload the last work (R41)."""
+    """The agent goes on without its learner, to upload the last work."""
 
 
 @dataclass(frozen=True, slots=True)
 class BulkTrouble:
-    """Since when transfers have found no connection. reason empty: a transfer has succeeded again."""
+    """The shard at `target` has been unreachable for `lasted_s`. An empty `reason` means that it is back."""
 
     target: str
     reason: str

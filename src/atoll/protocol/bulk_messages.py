@@ -1,7 +1,7 @@
 """Requests and answers of bulk transfers and observers.
 
-A transfer is cut into pieces, which may travel on different connections and arrive in any order (R26). Offsets and
-sizes count bytes as they are sent: those of the code, if the payload is quantized.
+A transfer is cut into pieces, which may travel on different connections and arrive in any order. Offsets and
+sizes count bytes as they are sent: after encoding, if the payload is quantized.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class UploadPiece:
     seal: Digests = b""
     """Digests of all ranges, in the last piece of each attempt. They cover the decoded payload."""
     coded_bytes: int = 0
-    """Size of the whole code if the payload is quantized (R20); otherwise 0."""
+    """Size of the whole code if the payload is quantized; otherwise 0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,14 +84,14 @@ class UploadState:
     unwanted: bool = False
     """Not needed: its slot is settled, or it was never announced."""
     held: bool = False
-    """Not admitted yet (R27)."""
+    """The syncer has no memory for it yet. An Admitted message follows when it does."""
     missing: Annotated[tuple[Interval, ...], Meta(max_length=INTERVALS_MAX)] = ()
     """Bytes that have not arrived or were damaged. Only in the answer to a piece without data."""
 
 
 @dataclass(frozen=True, slots=True)
 class DownloadPiece:
-    """Requests bytes of a fragment's newest version, which must be at least `version`. Its end cuts them short."""
+    """Requests bytes of a fragment's newest version, at least `version`. Bytes past its end are omitted."""
 
     fragment: FragmentIndex
     version: Version
@@ -100,7 +100,7 @@ class DownloadPiece:
     attempt: int = 0
     """Pieces with the same number come from the same version, even if a newer one is published meanwhile."""
     base: Hash = ""
-    """Hash of values that the receiver holds. It accepts differences to them (R19)."""
+    """Hash of the values that the receiver holds. The shard may answer with quantized differences from them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,7 +166,7 @@ class Observed:
     shards: Addresses = ()
     """Addresses of several shards, as in ShardsAt. Each answers Fetch with its part of every fragment."""
     settings: Annotated[tuple[Setting, ...], Meta(max_length=SETTINGS_MAX)] = ()
-    """As in Welcome."""
+    """The run's settings."""
     slot_interval_ns: int = 0
     """Time between two slots; 0 while unknown."""
 
@@ -209,7 +209,7 @@ class PublishedFragment:
 
 @dataclass(frozen=True, slots=True)
 class FetchHeader:
-    """What is published. fragments empty: version 0 does not exist yet."""
+    """The published fragments; empty if version 0 does not exist yet."""
 
     fragments: PerFragment[PublishedFragment] = ()
     over: bool = False

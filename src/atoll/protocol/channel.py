@@ -69,7 +69,7 @@ SERVER_OPTIONS: Options = (
 
 
 def check_text(name: str, address: object) -> None:
-    """Raise ConfigError if an address is no text."""
+    """Raise ConfigError if an address is not a string."""
     if not isinstance(address, str):
         raise ConfigError(f"{name}={address!r:.60} must be text like 127.0.0.1:7700")
 
@@ -102,7 +102,7 @@ def parse_target(address: str, name: str = "address") -> tuple[str, int]:
 
 
 def addresses_in(text: str) -> list[str]:
-    """Return the addresses of a syncer and its standbys, which commas separate. Raises ConfigError for too many."""
+    """Split the comma-separated addresses of a syncer and its standbys. Raises ConfigError if there are too many."""
     addresses = list(dict.fromkeys(each.strip() for each in text.split(",")))
     if len(addresses) > ADDRESSES_MAX:
         raise ConfigError(f"address lists {len(addresses)} places; give at most {ADDRESSES_MAX}")
@@ -126,7 +126,7 @@ def format_address(host: str, port: int) -> str:
 
 
 def on_host_of(syncer: str, address: str) -> str:
-    """Complete an address from the syncer at `syncer`: one without a host is on the syncer's own."""
+    """Return `address`, with the syncer's host filled in if it has only a port."""
     host, _ = parse_target(syncer)
     return format_address(host, int(address[1:])) if address.startswith(":") else address
 

@@ -33,23 +33,23 @@ SHARDS_MAX = 1024
 STEPS_MAX = 10**12
 EPOCHS_MAX = 10**9
 EPOCH_DECIMALS = 9
-"""Epochs are sums of fractions. Rounded to this many decimals, the last batch of one reaches a whole number."""
+"""Decimals to which epochs are rounded, so that the fractions of all batches add up to a whole number."""
 SEED_MAX = 2**63 - 1
 SECOND_NS = 1_000_000_000
 WAIT_MAX_NS = 366 * 86_400 * SECOND_NS
 OUTER_LR_MAX = 100.0
 """Far above useful values (about 1). Catches a typing error that would spoil the model at the first merge."""
 AUTO_RATE = -1.0
-"""Value of `outer_lr` or `outer_momentum` with which the syncer chooses it for each merge (R17)."""
+"""Value of `outer_lr` or `outer_momentum` that lets the syncer choose the setting for each merge."""
 INBOXES = 4
 INBOXES_BYTES = 128 * 2**20
 JUDGED_INTERVALS = 4
 
 
 SYNCER_WAIT_NS = 24 * 3600 * SECOND_NS
-"""How long a learner trains on without a syncer, unless its own steps reach the end of the run first (R28)."""
+"""How long a learner trains on without a syncer, unless its own steps reach the end of the run first."""
 LAST_UPLOAD_NS = 15 * 60 * SECOND_NS
-"""Longest time for which an agent uploads after its learner has yielded (R41)."""
+"""Time limit for an agent's last upload, after its learner has given a borrowed machine back to its owner."""
 
 
 BULK_SHARE_PERCENT = 90
@@ -75,7 +75,7 @@ def explicit_fields(options: Any, kind: type) -> dict[str, Any]:
 
 
 class Length(NamedTuple):
-    """[steps, tokens, epochs]: the length of a run (R33). At most one is above 0."""
+    """[steps, tokens, epochs]: the length of a run. At most one is above 0."""
 
     steps: int = 0
     tokens: int = 0
@@ -86,7 +86,7 @@ class Length(NamedTuple):
         return " and ".join(f"{round(value, 3):,.16g} {unit}" for unit, value in given.items())
 
     def rescaled(self, progress: float, length: Length) -> float:
-        """Convert progress toward this length to progress toward another one of the same unit (R38)."""
+        """Convert progress toward this length to progress toward another one of the same unit."""
         return progress if length == self else progress * sum(self) / sum(length)
 
 
@@ -218,7 +218,7 @@ class RunConfig(Method):
     outer_momentum: float = AUTO_RATE
     # The remaining settings are not part of Method.
     shards: int = 1
-    """Processes that hold the run's bytes (R21). With 1 it is the syncer itself."""
+    """Number of processes that each store and merge a part of every fragment. With 1, the syncer does it itself."""
     payload: str = "bf16"
     """Format of contributions and updates on the wire."""
     downloads_max: int = INBOXES
@@ -228,9 +228,9 @@ class RunConfig(Method):
     flatten_power: float = 1.0
     """Largest power p in flattening, which replaces each singular value s with s ** (1 - p). 0: no flattening."""
     exclusion: int = 1
-    """1: a learner that persistently disagrees with the others is not merged (R42); 0: it only causes a warning."""
+    """1: a learner that persistently disagrees with the others is not merged; 0: it only causes a warning."""
     stretch_max: int = 1
-    """Largest factor by which the syncer may lengthen the interval (R36)."""
+    """Largest factor by which the syncer may lengthen the interval for slow links."""
     stale_max: int = 6
     """Largest age of a contribution's anchor at the merge, in versions."""
     grace_factor: float = 0.8
@@ -352,7 +352,7 @@ class RunConfig(Method):
 
     @property
     def clock_jump_min_ns(self) -> int:
-        """A syncer that did nothing for longer was suspended itself, so the learners' silence does not count (R10)."""
+        """Gap after which the syncer assumes that it was suspended itself, and does not blame learners for silence."""
         return self.liveness_timeout_ns // 4
 
     @property
@@ -362,7 +362,7 @@ class RunConfig(Method):
 
     @property
     def norm_steps_max(self) -> int:
-        """Steps up to which norms are comparable. Norms of longer work may grow in proportion to its steps (R25)."""
+        """Steps up to which norms are comparable. Norms of longer work may grow in proportion to its steps."""
         return JUDGED_INTERVALS * self.interval
 
     @property
@@ -371,7 +371,7 @@ class RunConfig(Method):
         return (self.steps or STEPS_MAX) // self.slot_steps
 
     def slot_limit(self, slot: int, progress: float, length: Length) -> int:
-        """Return `slots` for a run that has this progress at `slot`, and may be extended or rolled back (R38, R40)."""
+        """Return `slots` for a run that has this progress at `slot`, and may be extended or rolled back."""
         return max(self.slots, slot + round((1 - progress) * length.steps / self.slot_steps))
 
     def fragment_of(self, slot: int) -> int:
@@ -387,7 +387,10 @@ class RunConfig(Method):
         return max(0, reached - (reached - fragment) % self.fragments)
 
     def quorum_of(self, ready: int, behind: int = 0) -> int:
-        """Return max(1, min(K, ready)). The default of K is half of the ready learners that are not `behind` (R3)."""
+        """Return how many learners a slot needs: max(1, min(K, ready)), or all ready ones in the lock modes.
+
+        By default, K is half of the ready learners that are not `behind`, so slow learners never set the pace (R3).
+        """
         if self.locked:
             return max(1, ready)
         wanted = self.quorum if self.quorum else (ready - behind + 1) // 2

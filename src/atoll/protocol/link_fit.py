@@ -29,7 +29,7 @@ MAJORITY = 0.4
 
 
 class LinkFit(NamedTuple):
-    """The sizes between which a run can choose."""
+    """The model's transfer sizes at each precision that the run allows."""
 
     fragments: int
     upload_bytes: dict[int, int]

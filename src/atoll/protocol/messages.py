@@ -3,7 +3,7 @@
 A new field is optional and has a neutral default. If the meaning of a field changes, PROTOCOL_VERSION must be raised. A
 NamedTuple is an array on the wire and keeps its length. Limits are part of the types (`common/limits.py`).
 
-Names (R13): a *session* is (learner name, generation); a restart is a new session. A *version* is (term, n). A
+Names: a *session* is (learner name, generation); a restart is a new session. A *version* is (term, n). A
 contribution is identified by its `ContributionId` and described by its `Announce`.
 """
 
@@ -75,14 +75,14 @@ class SessionId(NamedTuple):
 
 
 class Version(NamedTuple):
-    """[term, n], with the term of its commit. Only grows."""
+    """[term, n]: a fragment's version, which only grows. term: that of the syncer that committed it."""
 
     term: int
     n: int
 
 
 class ContributionId(NamedTuple):
-    """[session, fragment, seq]: what a session computed on a fragment. `seq` counts in the session; 0: the values."""
+    """[session, fragment, seq]: identifies an upload. `seq` counts per session; 0 means weights instead of a delta."""
 
     session: SessionId
     fragment: FragmentIndex
@@ -90,14 +90,14 @@ class ContributionId(NamedTuple):
 
 
 class RowRange(NamedTuple):
-    """[start, stop]: positions in the shared data (R16), from `start` to before `stop`. They count over all epochs."""
+    """[start, stop]: positions in the shared data, from `start` to before `stop`. They count over all epochs."""
 
     start: int
     stop: int
 
 
 class RowsRead(NamedTuple):
-    """[leased, repeated]: how many rows the training loop of a session has received, of its leases and once more."""
+    """[leased, repeated]: rows that a session's training loop has received, with and without a lease."""
 
     leased: Count = 0
     repeated: Count = 0
@@ -107,10 +107,11 @@ NO_ROWS = RowsRead()
 
 
 class Progress(NamedTuple):
-    """[done, per_slot, per_step, length, epochs, passes, slowest]: how far the run is.
+    """[done, per_slot, per_step, length, epochs, passes, slowest]: the progress of the run.
 
-    done: from 0 to 1, with its growth per slot and per step of the receiver (R33). epochs: the fleet's passes over the
-    data, which include these `passes` of the receiver; slowest: private epochs wait for the receiver (R37).
+    `done` goes from 0 to 1. It grows by `per_slot` with each slot, and by `per_step` with each step of the receiver.
+    `epochs` counts the fleet's passes over the data, and already includes `passes` of the receiver. With private data,
+    epochs follow the learner with the fewest passes, and `slowest` is True if that is the receiver.
     """
 
     done: float = 0.0
@@ -143,18 +144,18 @@ NO_LINK = LinkSpeed()
 
 @dataclass(frozen=True, slots=True)
 class Counters:
-    """Counters since the session began. Per fragment: tokens that were overwritten and lost (R8)."""
+    """Counters since the session began. Per fragment: tokens that were overwritten and lost."""
 
     steps: Count = 0
     tokens: Count = 0
     loss_sum: float = 0.0
     """Sum of tokens * loss. The difference of two reports gives a mean loss."""
     overwritten: PerFragment[int] = ()
-    """Empty means 0 for every fragment; so for `lost`."""
+    """Like `lost`, this may be empty, which means 0 for every fragment."""
     lost: PerFragment[int] = ()
     rows: RowsRead = NO_ROWS
     private: bool = False
-    """Whether these steps read private data (R34). Must not change after the first step."""
+    """Whether these steps read private data. Must not change after the first step."""
     data_weight: float = 0.0
     """Weight of the private data; 0: all sites have equal weights."""
 
@@ -165,12 +166,11 @@ class Timings:
     empty."""
 
     blocked_ns: Annotated[tuple[tuple[Word, int], ...], Meta(max_length=32)] = ()
-    """(cause, ns) of the waits that R9 allows (parameters, lock, finish, ranks) and of local copies (capture,
-    apply)."""
+    """(cause, ns) of waits (parameters, lock, finish, shutdown, ranks) and of local copies (capture, apply)."""
     step_ns: int = 0
-    """Total time inside step(), without the waits of R9."""
+    """Total time inside step(), including local copies but not waits."""
     step_ns_max: int = 0
-    """Longest single step(), without the waits of R9."""
+    """Longest single step(), excluding waits."""
     gap_ns_max: int = 0
     """Longest time between the ends of two consecutive calls of step()."""
 
@@ -182,7 +182,7 @@ class Timings:
 class Hello:
     """First message of a control stream. generation 0 requests a new session; otherwise the same session reconnects.
 
-    If the syncer no longer has that session, it answers with the Welcome of a new one (R28).
+    If the syncer no longer has that session, it answers with the Welcome of a new one.
     """
 
     protocol: int
@@ -199,9 +199,9 @@ class Hello:
     bytes_s: float = 0.0
     """Bandwidth limit of this learner or its site in bytes per second, both directions together; 0: none."""
     length: Length = NO_LENGTH
-    """The script's length. It becomes that of a new run without one."""
+    """The run length that the script requests. A new run uses it if the command line sets none."""
     resume_only: bool = False
-    """The learner has exited, so a new session would be of no use (R41)."""
+    """The learner has exited, so a new session would be of no use."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,7 +218,7 @@ class Report:
     """Newest values of the script's own metrics since the previous report, by name."""
     link: LinkSpeed = NO_LINK
     passes: float = 0.0
-    """Batches that this session has read, in passes over the data (R37)."""
+    """Batches that this session has read, in passes over the data."""
     notes: Annotated[tuple[Note, ...], Meta(max_length=NOTES_MAX)] = ()
     """Topic and text of the learner's warnings for the run's operator. The list only grows."""
 
@@ -231,14 +231,14 @@ class Heartbeat:
     steps: Count
     """Steps of the learner, read from shared memory."""
     waiting: bool
-    """The training thread waits as R9 allows. Such a learner counts as ready."""
+    """The training thread is waiting for the run. The learner stays ready although it makes no steps."""
     progress_bytes: int = 0
     """Bulk bytes moved in this session. Progress counts as a sign of life."""
 
 
 @dataclass(frozen=True, slots=True)
 class Announce:
-    """Announces a contribution (R6): a delta of `fragment`, to be merged in `slot` or never."""
+    """Announces a contribution: a delta of `fragment`, to be merged in `slot` or never."""
 
     seq: int
     fragment: FragmentIndex
@@ -251,14 +251,14 @@ class Announce:
     counters: Counters
     size_bytes: int
     final: bool = False
-    """Part of the final round (R22). A regular contribution may name the same slot if a stop shortened the run."""
+    """Part of the final round. A regular contribution may name the same slot if a stop shortened the run."""
     bits: Annotated[int, Meta(le=PLAIN)] = PLAIN
-    """Bits per parameter to which the agent quantizes it (R20). `size_bytes` is the size before that."""
+    """Bits per parameter to which the agent quantizes it. `size_bytes` is the size before that."""
 
 
 @dataclass(frozen=True, slots=True)
 class Declare:
-    """In the finish: all contributions of the last P slots are announced (R22)."""
+    """In the finish: all contributions of the last P slots are announced."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -270,12 +270,12 @@ class Leave:
     counters: Counters
     timings: Timings
     uploading: bool = False
-    """The agent still announces and uploads the learner's last work, until it sends another Leave (R41)."""
+    """The agent still announces and uploads the learner's last work, until it sends another Leave."""
 
 
 @dataclass(frozen=True, slots=True)
 class RowsRequest:
-    """Asks for rows to read (R16)."""
+    """Asks for rows to read."""
 
     number: int
     """Counts from 1 in each session. The same number gets the same answer."""
@@ -326,19 +326,19 @@ class Welcome:
     phase: Word
     """waiting | running | draining | final | finished"""
     merged: PerFragment[Merged]
-    """Newest merged contributions of the receiver, per fragment (R6)."""
+    """The receiver's newest merged contribution per fragment, because it may have missed merges while offline."""
     constants: Annotated[tuple[Constant, ...], Meta(max_length=TENSORS_MAX)] = ()
-    """Integer tensors of version 0 by name (R29), for a new session."""
+    """Integer tensors by name, for a new session. They are never merged, so these are the values of version 0."""
     shards: Annotated[int, Meta(le=SHARDS_MAX)] = 1
-    """Number of processes that hold the run's bytes (R21)."""
+    """Number of processes that each store and merge a part of every fragment."""
     holder: Word = ""
-    """Random name of the term's holder (R13). Set by the driver."""
+    """Random name of this syncer, which distinguishes two that claim the same term. Set by the driver."""
     progress: Progress = NO_PROGRESS
 
 
 @dataclass(frozen=True, slots=True)
 class ShardsAt:
-    """Addresses of the Bulk service of each shard, if a run has several (R21). Sent again when one changes.
+    """Addresses of the Bulk service of each shard, if a run has several. Sent again when one changes.
 
     HOST:PORT. Without a host: on that of the control connection. Empty: the shard is away. For the drivers; the state
     machines ignore it.
@@ -353,8 +353,8 @@ class Refuse:
 
     kind: run | protocol | layout | name | token | settings | finished | replaced (a newer session has its name) |
     length (neither the run nor the script has one) |
-    evicted (this session was ended; a new one may be requested) | data (its kind of data is not the run's, R34) |
-    ticket (its site is locked out, or its name belongs to another site, R35).
+    evicted (this session was ended; a new one may be requested) | data (its kind of data is not the run's) |
+    ticket (its site is locked out, or its name belongs to another site).
     """
 
     kind: Word
@@ -363,7 +363,7 @@ class Refuse:
 
 @dataclass(frozen=True, slots=True)
 class SeedRequest:
-    """Asks this learner to upload version 0: the parameters of every fragment, with `seq` 0 (R22)."""
+    """Asks this learner to upload version 0: the parameters of every fragment, with `seq` 0."""
 
     turn: int = 0
     """Grows with each request. These uploads name it as their `admission`."""
@@ -371,7 +371,7 @@ class SeedRequest:
 
 @dataclass(frozen=True, slots=True)
 class AnchorQuery:
-    """The syncer has lost the values of these fragments (R12). Drop their downloads, and answer with Anchors."""
+    """The syncer has lost the values of these fragments. Drop their downloads, and answer with Anchors."""
 
     turn: int
     lost: PerFragment[bool]
@@ -411,12 +411,12 @@ class Pace:
     echo_age_ns: int = 0
     progress: Progress = NO_PROGRESS
     stretch: Annotated[int, Meta(le=STRETCH_MAX)] = 1
-    """Factor by which the next slot is longer than the settings say (R36)."""
+    """Factor by which the next slot is longer than the settings say."""
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """A contribution will not be merged. (Updates say which contributions are merged, R6.)
+    """A contribution will not be merged. Merged contributions are reported in UpdateReady instead.
 
     outcome: missed (the learner keeps the work) | refused (it drops the work).
     """
@@ -430,13 +430,12 @@ class Outcome:
 
 @dataclass(frozen=True, slots=True)
 class Admitted:
-    """Send a contribution, again if it was sent before: there is memory for it now (R27), or a shard has lost it
-    (R21)."""
+    """Asks the agent to send or resend a contribution: the syncer now has memory for it, or a shard has lost it."""
 
     fragment: FragmentIndex
     seq: int
     admission: int = 0
-    """Grows each time. Uploads name it."""
+    """Number that grows with each admission. The upload's pieces carry it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -451,9 +450,9 @@ class UpdateReady:
     hash: Hash
     merged: Merged
     coded_bytes: int = 0
-    """Size of its quantized difference to the version before (R19); 0: there is none."""
+    """Size of its quantized difference to the version before; 0: there is none."""
     exact: bool = False
-    """In fp32 whatever the run's format: the last update (R22)."""
+    """Whether the update is in fp32 regardless of the run's format, as the final one is."""
     bits: int = PLAIN
     """Bits of the difference."""
 
@@ -482,7 +481,7 @@ class Finished:
 
 @dataclass(frozen=True, slots=True)
 class Advice:
-    """Something that makes the receiver's work worthless. Show it to the user."""
+    """A warning for the user about a problem that wastes the receiver's work."""
 
     text: str
 

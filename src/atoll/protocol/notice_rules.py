@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from atoll.protocol.reasons import ReasonCode
 
 LOST_SHARE_MIN = 0.01
-"""Share of a session's work whose loss is worth a notice: the end of any run leaves a little."""
+"""Smallest share of lost work that causes a notice. Sessions lose a little at the end of any run."""
 FROZEN_DISTANCE = 0.1
 """The same weights in fp16 and in bf16 differ by less than 0.03, other ones by about 1."""
 
@@ -18,9 +18,9 @@ def is_power_of_two(count: int) -> bool:
 
 
 def other_weights(one: Sequence[float], other: Sequence[float]) -> bool:
-    """Whether the frozen parameters of two learners differ by more than their precision, given figures of both.
+    """Whether the frozen parameters of two learners differ by more than rounding, given their `Report.frozen`.
 
-    The first figure says which parameters they use: figures of others cannot be compared. Pairs of a
+    The first value identifies the parameters in use; learners that use different ones cannot be compared. Pairs of a
     signature and its tolerance for quantization follow.
     """
     pairs = zip(one[1::2], one[2::2], other[1::2], other[2::2], strict=False)
@@ -28,7 +28,7 @@ def other_weights(one: Sequence[float], other: Sequence[float]) -> bool:
 
 
 def fault_text(name: str, fault: str, agreement: float, expected: float | None, length: float, excluded: bool) -> str:
-    """Describe a learner's persistent fault (R42), with its likely causes and what the syncer does about it."""
+    """Describe a learner's persistent fault, with its likely causes and what the syncer does about it."""
     if fault == "length":
         return (
             f"learner {name} changes the model {length:.1f} times as much as the other sites do; check that it "

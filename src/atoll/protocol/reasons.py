@@ -138,11 +138,11 @@ REFUSALS = frozenset(
         ReasonCode.DISAGREES,
     }
 )
-"""The contribution itself is at fault. All others could not be merged in time: they are missed."""
+"""Reasons for which the contribution itself is at fault. With any other reason, it counts as missed."""
 GOOD_ENDS = frozenset({ReasonCode.FINISHED, ReasonCode.RUN_OVER})
 """Ends of a session that stayed to the end of the run."""
 HANDOVERS = frozenset({ReasonCode.INTERRUPTED, ReasonCode.YIELDED})
-"""Ends of a session after which its agent may still upload (R41)."""
+"""Reasons for leaving after which the agent may still upload the learner's last work."""
 
 
 class Reason(NamedTuple):

@@ -1,12 +1,12 @@
 """The memory that a learner and its agent share: upload buffers and inboxes.
 
-    page 0            four int64: own steps (training process), waiting by R9 (training process),
+    page 0            four int64: own steps (training process), waiting flag (training process),
                       bulk bytes moved (agent), heartbeats (agent)
     upload buffers    one per fragment: the contribution that is unsettled, or the fragment of version 0
     inboxes           each as large as the largest fragment: updates that arrived and wait for a step boundary
     spare buffers     one per fragment, after one flag per fragment: the last capture of a learner that exits, if the
-                      upload buffer is in use (R41). They take no memory until then.
-    copy buffers      one per fragment: its values for a syncer that has lost them (R12), or for a file. They take
+                      upload buffer is in use. They take no memory until then.
+    copy buffers      one per fragment: its values for a syncer that has lost them, or for a file. They take
                       memory only while they are in use.
 
 Without torch: both sides see flat memoryviews. An anonymous file (memfd, else an unlinked temporary one) is inherited
@@ -73,7 +73,7 @@ def make_plan(upload_bytes: Sequence[int], update_bytes: Sequence[int], inboxes:
 
 
 def plan_of(layout: Layout, config: RunConfig) -> MemoryLayout:
-    """Return a learner's memory layout in this run. The last updates are in fp32 (R22)."""
+    """Return a learner's memory layout. Inboxes are sized for fp32, the format of a run's final updates."""
     return make_plan(layout.payload_sizes(config.payload), layout.payload_sizes("fp32"), config.inboxes)
 
 
@@ -202,7 +202,7 @@ class SharedMemory:
 
     @property
     def waiting(self) -> bool:
-        """Whether the training thread waits as R9 allows."""
+        """Whether the training thread is waiting for the run, so that the syncer does not mistake it for stalled."""
         return bool(self._numbers[_WAITING])
 
     @waiting.setter

@@ -32,7 +32,10 @@ def name_at(name: str, site: str) -> str:
 
 
 def voter_of(name: str) -> str:
-    """Return whose vote a learner shares when work is compared (R42). The owner's learners have one vote each."""
+    """Return the voter that a learner belongs to when the syncer looks for faulty work.
+
+    A site's learners share one vote, so it cannot outvote others by adding learners (R42). The owner's have one each.
+    """
     return name[name.find("@") :] if "@" in name else name
 
 

@@ -33,7 +33,7 @@ JOIN = "ATOLL_JOIN"
 PREFIX = "atoll1:"
 WITH_TICKET = re.compile(rf"{PREFIX}[\w-]+")
 WITHOUT_PREFIX = re.compile(r"[\w-]{80,}")
-"""What a double click on a ticket selects."""
+"""A ticket without its prefix, which is the part that a double click selects."""
 SECRET = re.compile(r"[\w-]{64,}")
 """A part of a ticket. No part of a host name is as long."""
 TICKET_FILE = "ticket"
@@ -72,7 +72,7 @@ class Ticket:
 
     @property
     def access(self) -> Access:
-        """Return the same as `access_to`."""
+        """The address and credentials with which to reach the syncer."""
         pem = ssl.DER_cert_to_PEM_cert(self.certificate).encode() if self.certificate else b""
         return Access(self.address, self.token, Tls(pem), self.run_id)
 

@@ -1,4 +1,7 @@
-"""Compares a learner's tokens per step with the run's batch (R32). A batch of 0 is not known yet."""
+"""Compares a learner's tokens per step with the run's batch, which is 0 while unknown.
+
+Steps are measured in the run's batch, so that a learner with small, quick steps does not shorten the run (R32).
+"""
 
 from __future__ import annotations
 

@@ -1,13 +1,12 @@
 """The agent's state machine: connection, heartbeats, and which bytes move next.
 
 Uploads go in the order of capture (agent.machine.upload_queues). Downloads go one after the other, and the next one is
-requested while the last pieces are still on their way. Updates coalesce to the newest version of a fragment, which
-keeps its place in the queue. After a reconnect, everything without an outcome is announced again, so that no lost
-message blocks the learner.
+requested while the last pieces are still on their way. A newer version of a queued fragment replaces the older one, and
+keeps its place in the queue. After a reconnect, every contribution without an outcome is announced again, so that no
+lost message blocks the learner.
 
-Once the agent has had a session, only the refusals in FINAL_REFUSALS end it (R28). After any other
-answer it tries again. If the syncer no longer has the session, it grants another one, and the learner continues in
-that. A syncer of another run, or an outdated one that woke up (R13), is not obeyed.
+Training must survive the syncer's failures. So once the agent has had a session, it retries after every refusal except
+those in FINAL_REFUSALS (R28). If the syncer no longer has the session, the learner continues in a new one.
 """
 
 from __future__ import annotations
@@ -97,7 +96,7 @@ class _Download:
 
 
 def _contains(welcome: Welcome, announce: Announce) -> bool:
-    """Whether the contribution is already committed (R6)."""
+    """Whether the contribution is already committed."""
     merged = welcome.merged[announce.fragment] if welcome.merged else Merged()
     return merged.generation == welcome.generation and merged.seq >= announce.seq
 
@@ -144,7 +143,7 @@ class Agent:
         self._last_upload = LastUpload(self.uploads, self._actions.append)
         self._seed_turn: int | None = None
         self._anchor_requests: dict[int, AnchorRequest] = {}
-        """Requests for values that are in force, by fragment (R12)."""
+        """The syncer's open requests for anchors, from which it restores lost fragments."""
         self._downloads: dict[int, UpdateReady] = {}
         self._asked: dict[int, _Download] = {}
         """Downloads in progress, by fragment."""
@@ -220,9 +219,10 @@ class Agent:
     # ------------------------------------------------------------ control
 
     def refusal_of(self, welcome: Welcome) -> Refuse | None:
-        """Return why this syncer is not obeyed (R13, R28). None: it is, and `Connected` follows.
+        """Return a refusal if the agent must not follow this syncer, or None to accept it.
 
-        The driver then handles the Refuse as if the syncer had sent it, and ends the stream. The agent tries again.
+        A syncer with a lower term has been replaced, and can no longer commit merges (R13). One with other settings
+        belongs to another run. The driver handles the refusal as if the syncer had sent it, and the agent retries.
         """
         if welcome.term < self._term:
             text = f"an older syncer of the run answers there: its term is {welcome.term}, the newest {self._term}"
@@ -261,7 +261,7 @@ class Agent:
         self._actions.append(ToLearner(MessageReceived(event.welcome, self._now_ns)))
         self._last_upload.receive(event.welcome)
         if self._leave is not None and self._leave.uploading:
-            # Leave goes first, because a learner that returns is not ready (R10).
+            # Leave goes first, or the syncer would reject the announcements because their learner is not ready.
             self._actions.append(ToSyncer(self._leave))
         report, newest = self._report, self._newest
         for announce in sorted(self._announced.values(), key=lambda a: a.seq):
@@ -337,7 +337,7 @@ class Agent:
             self._actions.append(ToSyncer(message))
 
     def _on_handover(self, handover: Handover) -> None:
-        """End the session for the syncer, and go on to upload its work (R41)."""
+        """End the session for the syncer, and go on to upload its work."""
         if self._between_sessions:
             self._finish()
             return
@@ -386,7 +386,7 @@ class Agent:
             self._finish()
 
     def _refused(self, refusal: Refuse) -> None:
-        """Handle a refusal. Before the first session it is final; afterwards only some kinds are (R28)."""
+        """Handle a refusal. Before the first session it is final; afterwards only some kinds are."""
         assert self._started_ns is not None
         self._connected = False
         waits_for_name = refusal.kind == "name" and self._now_ns < self._started_ns + self._name_wait_ns
@@ -417,7 +417,7 @@ class Agent:
         self.uploads.drop_values()
 
     def _answer(self, query: AnchorQuery) -> None:
-        """Name the versions on this machine. No newer one of a lost fragment may arrive afterwards (R12)."""
+        """Report the versions on this machine. Discard downloads of lost fragments, which would outdate the report."""
         self._drop_values()
         for fragment in (index for index, lost in enumerate(query.lost) if lost):
             self._downloads.pop(fragment, None)

@@ -54,10 +54,10 @@ class UploadSent:
 
 @dataclass(frozen=True, slots=True)
 class UploadEnded:
-    """An upload finished (ok), is not needed (unwanted), must wait for memory (held, R27), or broke off (broken; it is
-    retried).
+    """An upload has ended.
 
-    `moved_bytes` in `duration_ns` give the link's rate if the upload ended before its last byte had left.
+    result: ok | unwanted | held (it must wait until the shard has memory for it) | broken (it is retried).
+    `moved_bytes` and `duration_ns` give the link's rate if the upload ended before its last byte was sent.
     """
 
     fragment: int
@@ -174,12 +174,12 @@ class StartUpload:
     again: bool = False
     """It was tried before: ask the syncer first which bytes it has."""
     admission: int = 0
-    """Admission under which it is sent (R27); see Admitted."""
+    """Number from the newest Admitted message; for version 0 or an anchor, the `turn` of the request."""
     shard: int = 0
     bits: int = PLAIN
-    """Bits to which the first attempt quantizes the buffer (R20)."""
+    """Bits to which the first attempt quantizes the buffer."""
     anchor: bool = False
-    """Send the copy buffer instead, which holds an anchor of `size_bytes` (R12)."""
+    """Send the copy buffer instead. It holds an anchor of `size_bytes`, from which the syncer restores the fragment."""
     exact: bool = False
     """That anchor is in fp32."""
 
@@ -195,7 +195,7 @@ class StopUpload:
 
 @dataclass(frozen=True, slots=True)
 class Refill:
-    """Copy a fragment's spare buffer to its upload buffer (R41). Answered by Refilled."""
+    """Copy an exiting learner's last capture from the spare buffer to the upload buffer. Answered by Refilled."""
 
     fragment: int
     subtract_sent: bool
@@ -214,10 +214,10 @@ class StartDownload:
     inbox: int
     size_bytes: int
     exact: bool = False
-    """The update is in fp32, like the last ones of a run (R22)."""
+    """The update is in fp32, like the last ones of a run."""
     coded_bytes: int = 0
     hash: str = ""
-    """As in UpdateReady."""
+    """Hash of the update. Like `coded_bytes`, it comes from UpdateReady."""
 
 
 @dataclass(frozen=True, slots=True)

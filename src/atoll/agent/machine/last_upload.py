@@ -1,4 +1,4 @@
-"""Uploads the work that a learner has handed over before it exited (R41).
+"""Uploads the unmerged work of an exiting learner, so that a preemption does not lose it (R41).
 
 Fragments are offered one after the other, each for the first slot that its bytes can reach, and again if they miss it.
 If an earlier contribution of a fragment is unsettled, its outcome decides what the next one contains: the whole last
@@ -20,7 +20,7 @@ from atoll.protocol.reasons import ReasonCode
 MARGIN = 1.5
 """Factor on the expected duration of an upload."""
 ROUNDS_MAX = 3
-"""Limit of that duration, which an outage or a burst of slots can make look huge."""
+"""Cap on the expected duration, in rounds. An outage or a burst of slots can inflate the estimate."""
 MISSES_MAX = 5
 HOPELESS = (ReasonCode.STALE, ReasonCode.RUN_ENDING)
 """Reasons for which the same contribution would be missed again."""
@@ -66,7 +66,7 @@ class LastUpload:
                 self._record_merged(message.fragment, message.merged)
             case Outcome():
                 self._outcomes[message.fragment] = message
-                if self._merged.get(message.fragment) == message.seq:  # its merge is undone (R12)
+                if self._merged.get(message.fragment) == message.seq:  # a recovery of the syncer undid the merge
                     del self._merged[message.fragment]
 
     def _record_merged(self, fragment: int, merged: Merged) -> None:
@@ -118,7 +118,7 @@ class LastUpload:
             return spare is not None
         if outcome is None or outcome.seq != sent.seq:
             return True
-        if outcome.outcome == "refused":  # later steps were trained on top of it (R7)
+        if outcome.outcome == "refused":  # later steps build on the refused work, so they are dropped too
             return False
         if spare is not None:
             self._refill(work, spare, subtract_sent=False)

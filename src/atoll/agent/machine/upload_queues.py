@@ -22,7 +22,7 @@ Key = tuple[int, int]
 
 @dataclass(slots=True)
 class _Upload:
-    """One contribution, or the values of a fragment (seq 0), for one shard."""
+    """One shard's part of a contribution or, with seq 0, of version 0 or an anchor."""
 
     fragment: int
     seq: int
@@ -46,7 +46,7 @@ class _Leaving:
     """Progress of one contribution over all shards."""
 
     here: set[int]
-    """Shards whose part has not left."""
+    """Shards whose part has not been sent completely."""
     moved_bytes: int = 0
     begun_ns: int | None = None
     """Time at which the first byte left; None: none has."""
@@ -63,9 +63,9 @@ class _Queue:
     waiting: list[_Upload] = field(default_factory=list)
     sending: _Upload | None = None
     awaited: dict[Key, _Upload] = field(default_factory=dict)
-    """All bytes have left, and the answer is still to come."""
+    """Uploads that were sent completely and wait for the shard's answer."""
     held: dict[Key, _Upload] = field(default_factory=dict)
-    """The shard has no memory for them yet (R27)."""
+    """Uploads for which the shard has no memory yet."""
     after_ns: int = 0
     """Earliest time at which the next upload may begin."""
 
@@ -99,7 +99,7 @@ class _Queue:
         self.waiting.insert(0, upload)
 
     def admitted(self, message: Admitted, announce: Announce | None) -> bool:
-        """Handle an admission. Returns whether the upload is queued again now; a running one is when it ends."""
+        """Handle an admission. Returns whether the upload was requeued; a running one is requeued when it ends."""
         key = message.fragment, message.seq
         upload = self.held.pop(key, None)
         if upload is None:
@@ -189,7 +189,7 @@ class UploadQueues:
 
     @property
     def left(self) -> int:
-        """Number of uploads that have not left, in the longest queue."""
+        """Number of uploads that are waiting or being sent, in the longest queue."""
         return max(len(queue.waiting) + (queue.sending is not None) for queue in self._queues)
 
     def is_confirmed(self, fragment: int, seq: int) -> bool:
@@ -199,14 +199,13 @@ class UploadQueues:
     def add(
         self, fragment: int, seq: int, size_bytes: int, bits: int = PLAIN, *, again: bool = False, admission: int = 0
     ) -> None:
-        """Append an upload. It replaces one of the same fragment that has not begun, whose bytes are gone from the
-        buffer."""
+        """Queue an upload. It replaces a waiting one of the same fragment, whose buffer has been overwritten."""
         for queue in self._queues:
             queue.waiting = [upload for upload in queue.waiting if upload.fragment != fragment or upload.anchor]
             queue.waiting.append(_Upload(fragment, seq, size_bytes, bits, again, admission))
 
     def add_anchor(self, request: AnchorRequest, size_bytes: int) -> None:
-        """Queue an anchor before all contributions, which cannot be merged without it (R12)."""
+        """Queue an anchor ahead of all contributions, because the syncer must restore it before it can merge."""
         for queue in self._queues:
             queue.waiting.append(
                 _Upload(
@@ -240,8 +239,7 @@ class UploadQueues:
                 self.drop(*key)
 
     def admitted(self, message: Admitted, announce: Announce | None) -> None:
-        """Send a contribution that was admitted, or of which a shard lost its part. announce: None if it has an
-        outcome."""
+        """Resend a contribution that waited for memory, or that a shard lost. announce: None if it has an outcome."""
         again = [queue.admitted(message, announce) for queue in self._queues]
         if any(again):
             self._act(ToLearner(UploadDone(message.fragment, message.seq, 0, 0, False)))

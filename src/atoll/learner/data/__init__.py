@@ -1,1 +1,1 @@
-"""Shares the rows of a data set among learners (R16)."""
+"""Shares the rows of a data set among learners."""

@@ -1,4 +1,4 @@
-"""Requests rows of the shared data set from the syncer, for the sampler (R16)."""
+"""Requests rows of the shared data set from the syncer, for the sampler."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class Leases:
         return self.loader_passes is not None or bool(self.rows.dataset_rows)
 
     def take_passes(self) -> float:
-        """Return the data that was read since the last call, in passes (R37)."""
+        """Return the data that was read since the last call, in passes."""
         rows, self._taken_rows = self.rows.received - self._taken_rows, self.rows.received
         if not self.loader_passes:  # the script may use the sampler directly
             return rows / self.rows.dataset_rows if rows and self.rows.demand is None else 0.0

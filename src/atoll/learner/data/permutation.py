@@ -1,4 +1,4 @@
-"""Shuffles the shared data set: a permutation for each epoch, the same on every learner (R16)."""
+"""Shuffles the shared data set: a permutation for each epoch, the same on every learner."""
 
 from __future__ import annotations
 

@@ -23,9 +23,9 @@ BLOCKS_MIN, BLOCK_UNITS = 96, 4
 LEASES_MIN = 32
 """Target number of leases per epoch. The samples of one lease are read again if its learner is killed."""
 LEASE_S = 600.0
-"""Training time that a lease covers at most. One that takes longer counts as read, so that restarts make progress."""
+"""Maximum training time per lease. A lease that takes longer counts as read, so that restarts make progress."""
 LEAST_STEPS = 3
-"""Steps that a lease covers in any case, because requests and answers travel only at steps."""
+"""Minimum steps per lease, because requests and answers are exchanged only at step boundaries."""
 USUAL_BATCHES = 16
 """Batches of each reader in a lease, except at the end of an epoch. The last of them may be incomplete."""
 MIXED_MIN = 4 * BLOCK_UNITS
@@ -84,7 +84,7 @@ def share_of(pieces: list[Piece], reader: int, readers: int) -> list[Piece]:
 
 
 class LeasedStream:
-    """An endless iterator over a learner's leases of a stream. It counts its own passes over the data (R37).
+    """An endless iterator over a learner's leases of a stream. It counts its own passes over the data.
 
     Args:
         loader: The script's loader.

@@ -1,7 +1,7 @@
 """Reads a stream whose files Atoll cannot lease, so that no two learners or sessions see the same batches in order.
 
 A stream with a `set_epoch` method gets a seed of this learner's own. One in a fixed order is *divided*: its batches are
-numbered, the syncer leases ranges of these numbers like rows (R16), and the learner skips the rest.
+numbered, the syncer leases ranges of these numbers like rows, and the learner skips the rest.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Distinguishes a JAX model's statistics, which are averaged, from its trained parameters (R29)."""
+"""Distinguishes a JAX model's statistics, which are averaged, from its trained parameters."""
 
 from __future__ import annotations
 

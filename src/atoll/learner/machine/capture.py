@@ -29,17 +29,16 @@ HELD_ROUNDS = 2
 OFTEN_ROUNDS = 8
 """Rounds after which a starved fragment is tried twice as often: one late contribution then costs half as much."""
 MISSES = 2
-"""Margin for wrong predictions. A closing may be early by this share of a step plus this many mean errors, or late by
-this many errors."""
+"""Margin for wrong predictions of a slot's closing time, in multiples of the mean prediction error."""
 
 
 @dataclass(slots=True)
 class FragmentView:
-    """What the planner needs from one fragment."""
+    """The state of one fragment, as input to the planner."""
 
     size_bytes: int
     settled: bool
-    """No contribution is unsettled (R6)."""
+    """No contribution is waiting for its outcome, and no copy is running."""
     worked: bool
     """There is local work to send."""
     anchor_n: int
@@ -51,7 +50,7 @@ class FragmentView:
     """Slot of the last capture that was not missed; 0: none."""
     last_merged_slot: int
     passed_slot: int
-    """Newest slot of this fragment that is over for this learner. It is not named again."""
+    """Newest slot of this fragment to which this learner can no longer contribute."""
 
     @property
     def ready(self) -> bool:
@@ -118,7 +117,7 @@ class CapturePlanner:
         return []
 
     def _candidates(self, link: _Uplink) -> Iterator[tuple[int, list[int]]]:
-        """Yield fragments with the slots that they may name, most urgent first."""
+        """Yield fragments with their possible target slots, most urgent first."""
         for fragment in self._overdue():
             yield fragment, self._slots_of(fragment, link)
         for slot in self._coming(link):
@@ -134,13 +133,12 @@ class CapturePlanner:
         return [fragment for _, _, fragment in sorted(late)]
 
     def _starves(self, fragment: int) -> bool:
-        """Whether the fragment has waited twice as long as any other. The uplink is then kept free for it for two
-        rounds.
+        """Whether to reserve the uplink for this fragment, because it has waited over twice as long as any other.
 
-        Otherwise the same chance could pass it by forever: its update arrives when the uplink is free, and overwriting
-        leaves no work to send; a step later the uplink is busy. Or the uplink is free only while its anchor is too old.
-        This happens less and less often (after 2, 4, 8, 12, 16, 24... rounds), because the link may never carry this
-        fragment in time.
+        Otherwise it could miss every round in the same way. For example, the uplink may be free only just after an
+        update has overwritten the fragment's work, or only while its anchor is too old. A reservation lasts two rounds.
+        Reservations become rarer (after 2, 4, 8, 12, 16, 24... rounds), because the link may be too slow to ever
+        deliver this fragment in time.
         """
         waits = [self._at.closed - view.last_merged_slot for view in self._fragments]
         others = max((wait for index, wait in enumerate(waits) if index != fragment), default=waits[fragment])
@@ -161,7 +159,7 @@ class CapturePlanner:
         return [s for s in range(first, first + rounds * step, step) if s <= at.last_slot]
 
     def _coming(self, link: _Uplink) -> list[int]:
-        """Return the slots above T whose fragments cannot wait for the next boundary, in order."""
+        """Return the upcoming slots whose fragments cannot wait for the next boundary, in order."""
         at = self._at
         slots = []
         for slot in range(at.closed + 1, min(at.closed + self._config.fragments, at.last_slot) + 1):
@@ -186,7 +184,7 @@ class CapturePlanner:
         return closing_ns + at.slack_ns <= at.now_ns + at.step_ns + margin_ns
 
     def _overlap_ns(self) -> float:
-        """Time that the syncer waits for bytes after closing: overlap, but at most half a round (R5)."""
+        """Time that the syncer waits for bytes after closing: overlap, but at most half a round."""
         interval_ns = self._at.slot_interval_ns or self._config.slot_steps * self._at.step_ns
         steps = min(self._config.overlap, self._config.interval / 2)
         return steps * interval_ns / self._config.slot_steps
@@ -223,7 +221,7 @@ class CapturePlanner:
 
 
 class _Uplink:
-    """The uplink's queue as this boundary leaves it."""
+    """A forecast of the uplink's queue, including the captures chosen at this boundary."""
 
     def __init__(self, at: Horizon, backlog_bytes: list[int], rate_bytes_per_s: float | None) -> None:
         self._at = at

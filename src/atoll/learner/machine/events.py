@@ -21,7 +21,7 @@ from atoll.protocol.reasons import Reason
 
 @dataclass(frozen=True, slots=True)
 class AgentRestarted:
-    """A new agent of the same session has started. Send it again what the syncer may not have received (R28)."""
+    """A new agent of the same session has started. Send it again what the syncer may not have received."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class Stepped:
     tokens: int
     loss: float
     passes: float = 0.0
-    """Its batches, in passes over the data (R37)."""
+    """Data read in this step, as a fraction of one pass over the data."""
     private: bool = False
     surplus: bool = False
     """Whether its data is from beyond the run's last epoch."""
@@ -86,7 +86,7 @@ LearnerEvent = (
 # ---------------------------------------------------------------- actions
 
 KEEP = {"rebase": 1.0, "damped": 0.5}
-"""Factor of the learner's own displacement in each kind of rebase. Powers of two, so the product is exact."""
+"""Share of the learner's unmerged change that each kind of rebase keeps. Powers of two make the product exact."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +98,7 @@ class Capture:
 
 @dataclass(frozen=True, slots=True)
 class Divert:
-    """Let the next capture of `fragment` go to its spare buffer (R41)."""
+    """Send the next capture of `fragment` to its spare buffer, because the upload buffer is still in use."""
 
     fragment: int
 
@@ -122,7 +122,7 @@ class CopyOut:
 
 @dataclass(frozen=True, slots=True)
 class ApplyUpdate:
-    """Apply a downloaded update to the model, at this boundary or a later one, and make it the anchor (R7). Answered by
+    """Apply a downloaded update to the model, at this boundary or a later one, and make it the anchor. Answered by
     UpdateApplied.
 
     how: adopt (first parameters) | overwrite | rebase | damped (a rebase that keeps half). subtract_sent: the update

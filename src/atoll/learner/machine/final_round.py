@@ -54,10 +54,9 @@ class FinalRoundState:
         return all(anchor is not None and anchor >= version for anchor, version in zip(held, versions, strict=True))
 
     def advance(self, now_ns: int) -> bool:
-        """Do what can be done now. Returns True when the model is the final one.
+        """Advance the final round as far as possible. Returns True once the model holds the final versions.
 
-        What quantization left in this learner's own work is dropped at that point, so that all learners end with the
-        same bits.
+        The learner then drops its leftover quantization error, so that all learners end with identical weights (R22).
         """
         if self._final_versions is not None:
             if not self._has_applied(self._final_versions) or any(own.copying for own in self._fragments):

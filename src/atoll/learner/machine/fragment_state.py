@@ -12,7 +12,11 @@ from atoll.protocol.messages import Announce, Merged, UpdateReady, Version
 
 @dataclass(slots=True)
 class Unsettled:
-    """A contribution from its capture to its outcome, or to the update that contains it (R6)."""
+    """A contribution from its capture until its outcome, or an update that contains it, is applied.
+
+    A capture contains the whole change since the anchor, so a second one could get the same work merged twice. A
+    fragment therefore has at most one unsettled contribution (R6).
+    """
 
     announce: Announce
     probe: bool = False
@@ -50,7 +54,7 @@ class LearnerFragment:
     """One fragment of one learner. Slots are 0 until there is one."""
 
     wire_bytes: dict[int, int]
-    """Expected size of a contribution by bits (R20)."""
+    """Expected size of a contribution, for each number of bits per parameter."""
     ledger: FragmentLedger
     anchor: Version | None = None
     newest: UpdateReady | None = None
@@ -62,7 +66,7 @@ class LearnerFragment:
     """Slot of the last capture that was not missed."""
     last_merged: int = 0
     passed: int = 0
-    """Newest slot of this fragment that is over for this learner. It is not named again."""
+    """Newest slot of this fragment to which this learner can no longer contribute."""
     capturing_since_ns: int | None = None
     """Time at which the capture into the upload buffer began; None: no capture is running."""
     applying: PendingUpdate | None = None
@@ -75,7 +79,7 @@ class LearnerFragment:
 
     @property
     def settled(self) -> bool:
-        """Whether no contribution is unsettled (R6) and no copy is running."""
+        """Whether no contribution is unsettled and no copy is running."""
         return self.unsettled is None and not self.copying
 
     @property

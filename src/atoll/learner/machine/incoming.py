@@ -1,4 +1,4 @@
-"""Updates and outcomes from the syncer, applied at step boundaries (R7).
+"""Updates and outcomes from the syncer, applied at step boundaries.
 
 An update can arrive in the middle of a step, or while its fragment is being copied, so both wait here until `apply`.
 """
@@ -16,7 +16,7 @@ from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Outcome
 
 DAMPED_FROM, DAMPED_TO = 1 / 8, 1 / 2
-"""Delays of an update at which the rebase is damped, as shares of the contribution's steps."""
+"""Range of update delays in which the rebase is damped, as fractions of the contribution's steps."""
 
 
 class IncomingUpdates:
@@ -42,7 +42,7 @@ class IncomingUpdates:
         self._async_copies = async_copies
         self._outcomes: list[Outcome] = []
         self.idle_since = 0
-        """T when a contribution was last settled."""
+        """Newest closed slot at the time when a contribution was last settled."""
 
     def receive(self, update: UpdateArrived) -> None:
         """Keep only the newest downloaded update of a fragment."""

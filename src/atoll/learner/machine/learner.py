@@ -2,8 +2,8 @@
 
     joining --all first parameters adopted--> training --last slot closed--> finishing --all applied--> over
 
-Between boundaries, events only update what the machine knows. It applies updates and captures fragments when the driver
-sends `Stepped`, or at once while the training thread waits anyway (R9). `waiting` names the cause of such a wait; the
+Between boundaries, events only update the machine's state. It applies updates and captures fragments when the driver
+sends `Stepped`, or at once while the training thread waits anyway. `waiting` names the cause of such a wait; the
 driver blocks until it is None.
 """
 
@@ -98,8 +98,8 @@ LEARNER = Table(
 class LearnerMachine:
     """State machine of one session. Settings and generation come from the syncer's Welcome.
 
-    offline_timeout_ns: how long it trains without a syncer (R28).
-    in_place: the syncer lost the session before this one. Training goes on, and its steps do not count until the first
+    offline_timeout_ns: how long it trains without a syncer.
+    in_place: the syncer lost the previous session. Training goes on, and its steps do not count until the first
         parameters have arrived.
     async_copies: captures and updates end with an event of their own, later than the action.
     """
@@ -143,7 +143,7 @@ class LearnerMachine:
         )  # fmt: skip
         self._joined_at = 0
         self._anchor_requests: dict[int, AnchorRequest] = {}
-        """Anchors that the syncer needs, because it has lost their values (R12)."""
+        """Anchors that the syncer needs, because it has lost their values."""
         self._layout = layout
         self._reported_steps = 0
         self._boundary_ns: int | None = None
@@ -157,7 +157,10 @@ class LearnerMachine:
 
     @property
     def waiting(self) -> str | None:
-        """Why the training thread must wait now (R9): parameters | lock | finish | shutdown. None: it may train."""
+        """Why the training thread must wait now: parameters | lock | finish | shutdown. None: it may train.
+
+        The machine waits for nothing else, so a slow link or syncer does not stall decoupled training (R9).
+        """
         if self._shutdown.request is not None and self.state in ("joining", "training"):
             return "shutdown"
         if self.state == "joining":
@@ -176,8 +179,7 @@ class LearnerMachine:
 
     @property
     def counts(self) -> bool:
-        """Whether the next step counts. It does not in a session that continues in place without its first
-        parameters."""
+        """Whether the next step counts. A replacement session ignores steps until it has its first parameters."""
         return self.state != "joining"
 
     @property
@@ -187,12 +189,12 @@ class LearnerMachine:
 
     @property
     def progress(self) -> float:
-        """Progress of the run, 0 to 1, for schedules (R22)."""
+        """Progress of the run, 0 to 1, for schedules."""
         return self._offline.progress
 
     @property
     def epochs(self) -> float:
-        """Passes of the whole fleet over the data (R37)."""
+        """Passes of the whole fleet over the data."""
         return self._offline.epochs
 
     @property
@@ -213,7 +215,7 @@ class LearnerMachine:
         return self._in_place or all(own.anchor is not None for own in self.fragments)
 
     def past(self) -> AgentHistory:
-        """Return the state that a new agent of this session needs (R28). `AgentRestarted` sends it the rest."""
+        """Return the state that a new agent of this session needs. `AgentRestarted` sends it the rest."""
         held = tuple((fragment, own.held) for fragment, own in enumerate(self.fragments) if own.held is not None)
         full = self.full_inboxes()
         free = tuple(inbox for inbox in range(self._config.inboxes) if inbox not in full)
@@ -385,7 +387,7 @@ class LearnerMachine:
         self._actions.append(SendMessage(Report(self.ledger.counters(), link=link, passes=self._offline.passes)))
 
     def _check_offline(self) -> None:
-        """Give up when the syncer has been away too long (R28)."""
+        """Give up when the syncer has been away too long."""
         self._offline.look(self.ledger.steps, self._now_ns)
         reason = self._offline.gave_up(self._now_ns)
         if reason:
@@ -393,8 +395,7 @@ class LearnerMachine:
             self._end(False, f"{reason}; {unmerged}", "syncer lost")
 
     def _step_uncounted(self) -> None:
-        """Handle a step before the first parameters of a session that continues in place. They replace what it
-        trained."""
+        """Handle a step of a replacement session before its first parameters, which will overwrite this work."""
         self._apply_arrived()
         self._adopt()
         self._check_offline()
@@ -413,7 +414,7 @@ class LearnerMachine:
         if self._last.declared:
             self._actions.append(SendMessage(Declare()))
 
-    # ------------------------------------------------------------ taking updates (R7)
+    # ------------------------------------------------------------ applying updates
 
     def _on_captured(self, event: Captured) -> None:
         if event.fragment in self._shutdown.captures:
@@ -453,12 +454,12 @@ class LearnerMachine:
         return CapturePlanner(self._config, horizon, views)
 
     def _lock_due(self) -> bool:
-        """Whether a contribution is `overlap` steps old and its update has not been applied (R9)."""
+        """Whether a contribution is `overlap` steps old and its update has not been applied."""
         if not self._config.locked or not self._offline.connected:
             return False
         return any(not u.passed and self._out.older_than_overlap(u) for u in self._out.unsettled)
 
-    # ------------------------------------------------------------ waits (R9, R22)
+    # ------------------------------------------------------------ waits
 
     def _while_waiting(self) -> None:
         """Apply what has arrived, and check whether the wait is over."""
@@ -477,7 +478,7 @@ class LearnerMachine:
             self._boundary_ns = self._now_ns
 
     def _stays_for_the_run(self, request: ShutdownRequested) -> bool:
-        """Whether it uses its remaining time for the final round."""
+        """Whether the learner uses the time left after SIGTERM to take part in the final round."""
         has_time = not request.yielding and self._offline.connected and self._now_ns < request.deadline_ns
         return has_time and self.state != "joining" and self._is_needed() and not self._shutdown.begun
 
@@ -485,7 +486,7 @@ class LearnerMachine:
         return self.state == "finishing" or self._may_finish()
 
     def _shut_down(self, request: ShutdownRequested) -> None:
-        """Hand the unmerged work over to the agent, unless it cannot be merged anymore, and end (R41)."""
+        """Hand the unmerged work over to the agent, unless it cannot be merged anymore, and end."""
         reason = Reason(ReasonCode.YIELDED if request.yielding else ReasonCode.INTERRUPTED)
         can_upload = request.yielding or (self._offline.connected and self._now_ns < request.deadline_ns)
         if self.state != "training" or not can_upload or (self._is_needed() and not self._shutdown.begun):

@@ -1,4 +1,7 @@
-"""The learner's token counts: computed, merged, overwritten, lost, pending."""
+"""The learner's token counts.
+
+For each fragment, computed = merged + overwritten + lost + pending at all times, so no work vanishes unnoticed (R8).
+"""
 
 from __future__ import annotations
 
@@ -43,7 +46,7 @@ class FragmentLedger:
         return self.in_flight_steps, self.in_flight_tokens
 
     def apply(self, *, contains_in_flight: bool, overwrite: bool) -> None:
-        """Count an applied update (R7)."""
+        """Count an applied update."""
         if contains_in_flight:
             assert self.in_flight_steps > 0, "an update can contain only what is in flight"
             self.merged += self.in_flight_tokens
@@ -115,6 +118,6 @@ class LearnerLedger:
         )
 
     def check(self) -> None:
-        """Assert that every token-fragment has exactly one outcome."""
+        """Assert that each fragment accounts for every token exactly once."""
         for index, ledger in enumerate(self.fragments):
             assert ledger.total == self.tokens, f"fragment {index}: {ledger} does not add up to {self.tokens}"

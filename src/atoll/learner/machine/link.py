@@ -1,4 +1,4 @@
-"""What a learner knows about its link, and the bits that it therefore uploads (R36)."""
+"""Estimates the speed of a learner's link, and chooses the bits per parameter of its uploads to fit it (R36)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from atoll.protocol.link_fit import LinkFit
 from atoll.protocol.messages import MILLION, LinkSpeed
 
 SAMPLES = 5
-"""Number of transfers whose median counts. It ignores a single stall, and follows a real change after three."""
+"""Number of transfers in the median. The median ignores a single stall, and follows a real change after three."""
 UNMEASURED_BITS = 2
 """Bits before the first transfer. Too few bits cost little, but too many cost whole merges."""
 ASYMMETRY = 8
@@ -26,7 +26,7 @@ class Direction:
         """0 while unknown."""
         self._shares: dict[int, float] = {}
         self.ppm = MILLION
-        """As in LinkSpeed."""
+        """Mean size of quantized payloads, in millionths of the usual size."""
 
     def coded(self, fragment: int, share: float) -> None:
         """Record the size of a quantized payload, as a share of the usual size."""
@@ -37,7 +37,7 @@ class Direction:
         return self._shares.get(fragment, 1.0)
 
     def add(self, fragment: int, bytes_per_s: float) -> None:
-        """Record the rate of a transfer. That of a nearly empty fragment would only measure overhead."""
+        """Record a transfer's rate, unless its payload is so small that the rate would only measure overhead."""
         if bytes_per_s and self.share(fragment) >= self.ppm / MILLION / 2:
             self._samples.append(max(1, int(min(bytes_per_s, COUNT_MAX))))
             self.bytes_per_s = median_low(self._samples)

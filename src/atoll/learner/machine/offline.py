@@ -12,7 +12,7 @@ DECIMALS = 14
 
 
 RETURN_TIMEOUTS = 12
-"""Liveness timeouts in which a syncer is expected back, on any machine. It then needs the learners' values."""
+"""Time that a restart or takeover may take, in liveness timeouts. The new syncer needs the learners' weights."""
 
 
 class OfflineProgress:
@@ -25,11 +25,11 @@ class OfflineProgress:
         self._at_end_since_ns: int | None = None
         self._received, self._received_at_step = NO_PROGRESS, 0
         self.progress = 0.0
-        """Progress of the run, 0 to 1. Decreases only when the run is extended (R38)."""
+        """Progress of the run, 0 to 1. Decreases only when the run is extended."""
         self.slot_limit = config.slots
         """Upper limit of the regular slots."""
         self.epochs = 0.0
-        """Passes of the fleet over the data (R37). Stays below the length, so the last epoch ends with the run."""
+        """Passes of the fleet over the data. Stays below the length, so the last epoch ends with the run."""
         self.passes, self.private = 0.0, False
         """This session's own passes, and whether they are over private data."""
 
@@ -81,7 +81,7 @@ class OfflineProgress:
             self._at_end_since_ns = now_ns
 
     def _estimate_epochs(self) -> float:
-        """Return the syncer's count, plus the own passes that it will add to it."""
+        """Return the syncer's epoch count, plus this learner's passes that the syncer has yet to add."""
         received = self._received
         own = max(0.0, self.passes - received.passes) if received.slowest or not self.private else 0.0
         return round(received.epochs + own, EPOCH_DECIMALS)

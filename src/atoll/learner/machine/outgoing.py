@@ -44,7 +44,7 @@ class OutgoingContributions:
         self.seq = 0
         """Number of the newest contribution."""
         self._last_in_turn = 0
-        """Step of the newest capture in turn."""
+        """Step at which `capture_in_turn` last captured a fragment."""
         self.copy_ns = Average(config.average_rate)
         """Time from a capture to its announcement."""
 
@@ -54,7 +54,7 @@ class OutgoingContributions:
         return sorted((own.unsettled for own in self._fragments if own.unsettled is not None), key=lambda u: u.seq)
 
     def older_than_overlap(self, unsettled: Unsettled) -> bool:
-        """Whether a capture is `overlap` steps old, after which the lock modes wait for it (R9)."""
+        """Whether a capture is `overlap` steps old, after which the lock modes wait for it."""
         return self._ledger.steps >= unsettled.captured_step + self._config.overlap
 
     def uploaded(self, event: UploadDone) -> None:
@@ -84,7 +84,7 @@ class OutgoingContributions:
             self.captured(fragment, now_ns)
 
     def capture_last(self, fragment: int, now_ns: int) -> Announce:
-        """Capture all unmerged work for the agent, which chooses its seq and slot (R41).
+        """Capture all unmerged work for the agent, which chooses its seq and slot.
 
         If the upload buffer still holds an unsettled contribution, the capture goes to the spare buffer.
         """
@@ -127,8 +127,11 @@ class OutgoingContributions:
             self.capture(fragment, slot, now_ns, probe=planner.probes)
 
     def _backlog_bytes(self) -> list[int]:
-        """Return the unsent bytes per transfer, in order. The first one counts in full: less was worse
-        (docs/internals/design-decisions.md)."""
+        """Return the size of each unfinished upload, in order.
+
+        The running one counts in full, because a lower estimate gave worse results
+        (docs/internals/design-decisions.md).
+        """
         return [self.expected_bytes(u.announce.fragment, u.announce.bits) for u in self.unsettled if not u.uploaded]
 
     def capture_in_turn(self, closed: int, last: int, now_ns: int) -> None:

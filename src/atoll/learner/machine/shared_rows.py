@@ -14,14 +14,14 @@ from atoll.protocol.messages import RowRange, RowsGranted, RowsRead, RowsRequest
 
 SECOND_NS = 1_000_000_000
 LEASE_NS = 60 * SECOND_NS
-"""Training time that a lease covers, if the epoch has enough rows left."""
+"""Target training time per lease, if the epoch has enough rows left."""
 LEAST_NS = SECOND_NS // 2
-"""Training time that a lease covers in any case."""
+"""Minimum training time per lease."""
 REPEAT_NS = 5 * SECOND_NS
 """Time after which a request without an answer is sent again."""
 AVERAGE_RATE = 0.1
 NEW_SESSION = RowsGranted(0)
-"""Stands between the answers of two sessions, so that all ranks begin the second one at the same answer."""
+"""Marker between the answers of two sessions, so that all ranks switch sessions at the same point."""
 
 
 class Demand(NamedTuple):
@@ -203,6 +203,6 @@ class SharedRows:
         return self._stop <= self.received and not self.fault
 
     def begin_session(self) -> None:
-        """Continue in a new session (R28). The old leases may go to others, so their rows count as repeated."""
+        """Continue in a new session. The old leases may go to others, so their rows count as repeated."""
         self._ranges = deque((each, True) for each, _ in self._ranges)
         self._number, self._asked, self.read = 0, None, RowsRead()

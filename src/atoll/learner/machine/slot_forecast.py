@@ -19,19 +19,19 @@ from atoll.protocol.reasons import ReasonCode
 CONTROL_DELAY_NS = 2_000_000
 """First guess of the round trip of a control message, until it is measured."""
 ECHOES = 16
-"""Number of round trips of which the shortest counts: longer ones waited somewhere."""
+"""Number of recent round trips to keep. Only the shortest is used, because longer ones include queuing delays."""
 LATE_MORE = 0.5
 """Growth of a margin after a miss: half a slot for announcements; for bytes half a step, or half the margin if that is
 more."""
 LATE_LESS = {ReasonCode.SLOT_CLOSED: 0.8, ReasonCode.BYTES_LATE: 0.85}
 """Factor applied to a margin after each merge."""
 LATE_ROUNDS = 0.5
-"""Largest margin in rounds. A longer one would leave no slot to name, as after an outage in which much was late."""
+"""Largest margin, in rounds. Otherwise the many misses of an outage could make every slot look unreachable."""
 
 
 @dataclass(frozen=True, slots=True)
 class Horizon:
-    """What the planner needs to know about time at one boundary, in ns of the learner's clock."""
+    """The planner's timing inputs at one boundary, in ns of the learner's clock."""
 
     now_ns: int
     step_ns: int
@@ -48,7 +48,7 @@ class Horizon:
     miss_ns: int
     """Moving average of the prediction error."""
     own_steps: int
-    """Own steps since T closed, divided by the stretch of the interval (R36)."""
+    """Own steps since T closed, divided by the factor by which the syncer has lengthened the interval."""
     last_slot: int
     """Highest slot that may be named."""
     joined_at: int
@@ -115,7 +115,7 @@ class Forecast:
             self._echoes.append(max(0, at_ns - pace.echo_ns - pace.echo_age_ns))
 
     def missed(self, reason: ReasonCode) -> None:
-        """Widen the margin whose lack made a contribution miss its slot."""
+        """Widen the margin for announcements or for bytes, depending on which arrived late."""
         if reason not in self._late_ns:
             return
         margin_ns, most_ns = self._late_ns[reason], LATE_ROUNDS * self._config.fragments * self._interval_ns

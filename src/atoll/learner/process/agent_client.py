@@ -158,7 +158,7 @@ class AgentClient:
                 self.bulk_trouble = item if item.reason else None
         return [item for item in items if not isinstance(item, AgentCost | BulkTrouble)]
 
-    # ------------------------------------------------------------ an agent that ends or hangs (R28)
+    # ------------------------------------------------------------ an agent that ends or hangs
 
     def _check_heartbeat(self) -> None:
         if self._hung.seen(self.memory.beats, time.monotonic()):
@@ -220,7 +220,7 @@ class AgentClient:
     # ------------------------------------------------------------ the end
 
     def wait_for_end(self, timeout_s: float) -> None:
-        """Wait until the agent has sent its last message or, after a yield, needs this process no longer (R41)."""
+        """Wait until the agent has sent its last message or, after a yield, needs this process no longer."""
         self._closing = True
         deadline = time.monotonic() + timeout_s
         with contextlib.suppress(ValueError, OSError):

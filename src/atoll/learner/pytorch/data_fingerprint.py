@@ -1,4 +1,4 @@
-"""Fingerprints a data set, so that the syncer notices a learner whose rows differ (R16).
+"""Fingerprints a data set, so that the syncer notices a learner whose rows differ.
 
 Only integers and text count, because floats depend on the machine. Fields that differ between two reads of a row with
 different seeds are augmented at random, and do not count either.

@@ -32,7 +32,7 @@ WINDOW_BATCHES = 2**14
 
 
 class DataOrder:
-    """Draws the batches of `Learner.batches`, and counts them in passes over the data (R37).
+    """Draws the batches of `Learner.batches`, and counts them in passes over the data.
 
     Args:
         reader: The learner's `Leases`, which are also a `DataReader`.

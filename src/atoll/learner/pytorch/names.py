@@ -147,7 +147,7 @@ def _kind_of(ref: TensorRef, tensor: Tensor) -> str | None:
         return None
     if _dtype(tensor) in CONSTANT_BYTES:
         return None if tensor.device.type == "meta" else CONSTANT
-    # Non-finite values would be refused (R25); such a buffer is a mask, not a statistic.
+    # The syncer refuses contributions with non-finite values; such a buffer is a mask, not a statistic.
     # Checking on the host spares the device's memory.
     values = tensor.cpu() if type(tensor) is Tensor and not tensor.is_meta else tensor
     finite = _dtype(tensor) in DTYPES and (tensor.device.type == "meta" or bool(torch.isfinite(values).all()))

@@ -100,7 +100,7 @@ class ModelMonitor:
         self._check_ties({name: identity_of(tensor) for name, tensor in now.items()})
 
     def _check_placements(self, now: dict[str, Tensor]) -> None:
-        """Raise if a parameter's sharding changed: nothing can be exchanged any more."""
+        """Raise if a parameter's distribution over the ranks has changed, which makes any exchange impossible."""
         if not self._has_masters and any(map(zero.has_master, now.values())):
             raise ConfigError(f"DeepSpeed took over the model after atoll.join; {zero.JOIN_AFTER}")
         sharded = sorted(name for name in self._whole & now.keys() if hasattr(now[name], "placements"))

@@ -12,7 +12,8 @@ from torch import Tensor
 def rebase(theta: Tensor, anchor: Tensor, anchor_new: Tensor, sent: Tensor | None, keep: float = 1.0) -> Tensor:
     """theta' = A' + r * keep, with r = theta - A, minus `sent` if A' contains the contribution (None otherwise).
 
-    Computed in fp32 in the order theta - A, - sent, A' + r. Rounding errors of the payload format remain in r (R20).
+    Computed in fp32 in the order theta - A, - sent, A' + r. Rounding errors of the payload format remain in r, so
+    the next contribution includes them.
     """
     rest = torch.sub(theta, anchor)
     if sent is not None:

@@ -38,7 +38,7 @@ class BlockSlice(NamedTuple):
 
 
 class Share:
-    """What one rank holds of each fragment of the layout `whole`."""
+    """The blocks that one rank holds of each fragment of the layout `whole`."""
 
     def __init__(self, whole: Layout, blocks: Iterable[Block]) -> None:
         by_name = defaultdict(list)

@@ -22,7 +22,7 @@ class Holding:
     """What one rank holds of the model."""
 
     tensors: tuple[TensorSpec, ...]
-    """With their names and shapes in the whole model."""
+    """Its tensors, with their names and shapes in the whole model."""
     blocks: tuple[Block, ...]
     peers: tuple[int, ...] = ()
     """Numbers that it has in common with the ranks that share its batch by tensor parallelism."""
