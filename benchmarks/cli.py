@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
-from typing import TypeVar
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, TypeVar
+
+import msgspec
+from rich.console import Console
+from rich.progress import track
 
 from atoll.cli.arguments import parse
 from atoll.cli.main import run_command
 
+Item = TypeVar("Item")
 Options = TypeVar("Options")
 
 
@@ -16,3 +21,15 @@ def run_module(module: str, kind: type[Options], command: Callable[[Options], in
     """Run `python -m MODULE` and return its exit status. Errors are printed in one line, as `atoll` prints them."""
     words = sys.argv[1:] if argv is None else argv
     return run_command(lambda words: command(parse(kind, module, words, program="python -m")), words)
+
+
+def as_json(found: Any) -> str:
+    """Encode as JSON on one line."""
+    return msgspec.json.encode(found, enc_hook=float).decode()
+
+
+def tracked(items: Iterable[Item], total: int, what: str, *, quiet: bool = False) -> Iterable[Item]:
+    """Return the items, with a progress bar on stderr if that is a terminal."""
+    if quiet or not sys.stderr.isatty():
+        return items
+    return track(items, what, total=total, console=Console(stderr=True), transient=True)

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from atoll.common.state_machine import SetTimer, Wake
+from atoll.protocol.config import in_force
 from atoll.protocol.messages import Announce, ContributionId, Hello, SyncerMessage
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.checkpoints.reopening import reopening_lines
@@ -34,7 +35,6 @@ from atoll.syncer.machine.events import (
     SyncerEvent,
     Write,
 )
-from atoll.syncer.machine.slots.tuning import in_force
 from atoll.syncer.machine.syncer import Syncer
 from simulator.clock import Timer
 from simulator.disk import Disk

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from atoll.cli.tables import as_json, table
+from atoll.cli.tables import table
 from atoll.common.options import option
 from atoll.common.units import format_quantity, quantity
 from atoll.errors import ConfigError
 from atoll.protocol.config import STEPS_MAX, between
 from benchmarks import charts
-from benchmarks.cli import run_module
+from benchmarks.cli import as_json, run_module
 from benchmarks.paper import bandwidth_model as sim
 from benchmarks.paper import bandwidth_table
 

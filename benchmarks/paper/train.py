@@ -9,12 +9,12 @@ from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any
 
-from atoll.cli.tables import as_json, table, tracked
+from atoll.cli.tables import table
 from atoll.common.options import option
 from atoll.errors import ConfigError
 from atoll.protocol.config import SEED_MAX, STEPS_MAX, between
 from benchmarks import charts
-from benchmarks.cli import run_module
+from benchmarks.cli import as_json, run_module, tracked
 
 SEEDS_MAX = 100
 ROWS = 8

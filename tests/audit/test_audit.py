@@ -261,6 +261,7 @@ def test_the_tolerance_of_flattening__hides_no_mistake(
         AUDIT.redo_merges(found)
 
 
+@pytest.mark.slow
 def test_it_fails_on_every_single_contribution_that_is_altered(run: Path, tmp_path: Path) -> None:
     target = tmp_path / "copy"
     shutil.copytree(run, target)

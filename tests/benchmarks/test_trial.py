@@ -95,6 +95,7 @@ def test_a_run_that_its_learning_rate_limits__loses_little_by_flattening() -> No
 
 
 @pytest.mark.parametrize("fault", ["noise", "reversed", "labels", "rate", "device"])
+@pytest.mark.slow
 def test_a_faulty_site__is_named__and_does_little_harm(fault: str) -> None:
     sound = Trial(machines=(ONE,) * 3, steps=144, lr=3e-4, settings={"interval": 8})
     faulty = decoupled(replace(sound, machines=(*sound.machines, Machine(fault=fault))), Points())
@@ -110,10 +111,12 @@ def test_a_faulty_site__is_named__and_does_little_harm(fault: str) -> None:
     ],
     ids=["a large batch among small ones", "a slow learner near convergence"],
 )
+@pytest.mark.slow
 def test_a_sound_learner_that_differs__is_not_named(trial: Trial) -> None:
     assert not decoupled(trial, Points()).named
 
 
+@pytest.mark.slow
 def test_slow_machines__do_no_harm__as_they_do_with_the_papers_weights() -> None:
     trial = Trial(machines=(ONE, *[Machine(speed=0.25)] * 3), steps=288)
     paper = decoupled(replace(trial, settings={"weighting": "paper"}), Points())

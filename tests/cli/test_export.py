@@ -172,6 +172,7 @@ def test_export__every__of_a_run_that_ended_without_a_model_ends_too(run, capsys
     assert "ended before anything was merged" in refused(capsys, "run", "--to", "to", "--every", "1s")
 
 
+@pytest.mark.slow
 def test_export__every__of_a_run_whose_syncer_was_killed_takes_what_there_is_and_ends(run, capsys) -> None:
     run.begin(5)
     run.tape.close()

@@ -16,8 +16,9 @@ SETTINGS = {"fragments": 2, "interval": 8, "steps": 10**6, "learners": 1}
 
 @pytest.mark.parametrize(
     ("how", "count", "machines"),
-    [("plain", 1, 1), *(pytest.param(*each, marks=pytest.mark.slow) for each in [("ddp", 2, 1), ("fsdp", 2, 2)])],
+    [("plain", 1, 1), ("ddp", 2, 1), ("fsdp", 2, 2)],
 )
+@pytest.mark.slow
 def test_learner_that_gives_up__saves_every_bit_of_its_model(
     start: Start, tmp_path: Path, how: str, count: int, machines: int
 ) -> None:

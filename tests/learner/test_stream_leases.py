@@ -1,4 +1,4 @@
-"""Learners divide the shards of a stream, with the syncer's own ledger, in virtual time."""
+"""Learners divide the files of a stream, with the syncer's own ledger, in virtual time."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from atoll.learner.data import stream_leases
 from atoll.learner.data.leases import Leases
 from atoll.learner.data.stream_leases import Piece, share_of
 from atoll.learner.pytorch.data_order import DataOrder
-from atoll.learner.pytorch.stream_files import shards_of
+from atoll.learner.pytorch.stream_files import files_of
 from atoll.protocol.messages import RowsGranted, SessionId
 from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.records import DataLine, DataReadLine, DataReturnLine
@@ -195,8 +195,8 @@ def test_hugging_face__one_epoch_reads_each_sample_once(shards, kind, lives, tmp
 def test_hugging_face__with_workers__and_a_stream_that_skips_its_validation_rows() -> None:
     stream = pytest.importorskip("datasets").Dataset.from_dict({"row": range(SAMPLES)}).to_iterable_dataset(SHARDS)
     assert_divided(Fleet(lambda: DataLoader(stream.shuffle(), BATCH, num_workers=2)).train(LIVES["three"]))
-    assert shards_of(DataLoader(stream.filter(lambda _, index: index > 100, with_indices=True)), 0, 1) is None
-    assert shards_of(DataLoader(stream.skip(100)), 0, 1) is None
+    assert files_of(DataLoader(stream.filter(lambda _, index: index > 100, with_indices=True)), 0, 1) is None
+    assert files_of(DataLoader(stream.skip(100)), 0, 1) is None
 
 
 @pytest.mark.slow
@@ -210,13 +210,13 @@ def test_later_epochs__have_another_order__and_other_loops_read_everything(tars:
 
 def test_ranks__divide_a_lease(tars: list[str]) -> None:
     pieces = [Piece(3, 0.5, 1.0), Piece(5, 0.0, 1.0)]
-    shares = [[*shards_of(web(tars), rank, 2).read(pieces, 0)] for rank in range(2)]
-    assert sorted(shares[0] + shares[1]) == sorted(shards_of(web(tars), 0, 1).read(pieces, 0))
+    shares = [[*files_of(web(tars), rank, 2).read(pieces, 0)] for rank in range(2)]
+    assert sorted(shares[0] + shares[1]) == sorted(files_of(web(tars), 0, 1).read(pieces, 0))
     assert [len(share) for share in shares] == pytest.approx([300, 300], abs=3)
 
 
 def test_a_last_batch__never_has_a_single_sample(tars: list[str]) -> None:
-    batches = shards_of(DataLoader(web(tars), 399), 0, 1).read([Piece(0, 0.0, 1.0)], 0)
+    batches = files_of(DataLoader(web(tars), 399), 0, 1).read([Piece(0, 0.0, 1.0)], 0)
     assert [len(batch) for batch in batches] == [399, 2]
 
 
@@ -256,7 +256,7 @@ def test_shares__hold_each_sample_once(parts: list[tuple[int, int]], readers: in
 
     def samples(found: list[Piece]) -> list[tuple[int, int]]:
         return sorted(
-            (piece.shard, int(index)) for piece in found for index in np.flatnonzero(piece.holds(np.arange(99)))
+            (piece.file, int(index)) for piece in found for index in np.flatnonzero(piece.holds(np.arange(99)))
         )
 
     assert samples([piece for reader in range(readers) for piece in share_of(pieces, reader, readers)]) == samples(

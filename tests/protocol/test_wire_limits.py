@@ -47,7 +47,9 @@ def test_parts__fit_into_the_header_of_an_export() -> None:
         wire_limits.check_layout_fits(make_layout(model_of(5000), 24), 1000)
 
 
-def test_syncer__refuses_the_first_learner(tmp_path: Path) -> None:
+def test_syncer__refuses_the_first_learner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for check in ("check_memory", "check_disk"):
+        monkeypatch.setattr(f"atoll.syncer.persistence.bootstrap.{check}", lambda *_: None)
     bootstrap = Bootstrap(
         SyncerOptions(run_dir=tmp_path / "run", settings={"run_id": "r", "fragments": 1, "interval": 4})
     )

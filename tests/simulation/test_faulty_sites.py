@@ -169,6 +169,7 @@ def test_the_others_read_every_row_of_an_epoch() -> None:
     assert world.syncer.core.data.ledger.read_once <= 4 * (sum(steps.values()) - steps["l3"] + 32)
 
 
+@pytest.mark.slow
 def test_random_runs_with_faulty_learners() -> None:
     worlds = [run_plan(draw(seed)) for seed in FAULTY_SEEDS[:6]]
     assert any(world.checkers.exclusion.ever for world in worlds)

@@ -59,6 +59,7 @@ def test_merge_that_nobody_has_received__is_undone__and_its_work_is_sent_again()
     assert has_notice(world, "no work is lost (merges undone because no reachable learner had them: 1)")
 
 
+@pytest.mark.slow
 def test_fragments__come_from_several_learners__but_not_over_a_thin_link() -> None:
     rates = {"a": 1.2e5, "b": 1.2e5, "thin": 1e4}
     learners = tuple(LearnerSpec(name=name, up_bytes_per_s=rate) for name, rate in rates.items())

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from atoll.learner.machine.events import ShutdownRequested
-from atoll.learner.machine.link import Link
+from atoll.learner.machine.link import LinkEstimate
 from atoll.monitor.console_lines import ConsoleLines
 from atoll.monitor.status import status
 from atoll.protocol.link_fit import LinkFit
@@ -171,7 +171,7 @@ def test_sparse_changes__are_not_mistaken_for_a_slow_link() -> None:
     world = world_of(line("a"))
     fit = LinkFit.of(world.config, world.layout)
     for dense in (0, 1):
-        link = Link(fit)
+        link = LinkEstimate(fit)
         for fragment in 2 * [*range(8)]:
             link.up.coded(fragment, 1.0 if fragment < dense else 0.004)
             link.up.add(fragment, 1e6 if fragment < dense else 2e4)

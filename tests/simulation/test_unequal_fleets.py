@@ -47,6 +47,7 @@ def merged_tokens(world: World) -> float:
 
 @pytest.mark.parametrize("joins_at_s", [0, pytest.param(10, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("added", ADDED)
+@pytest.mark.slow
 def test_added_machines__neither_lengthen_nor_shorten_a_run(added: str, joins_at_s: int) -> None:
     others = [LearnerSpec(name=name, joins_at_ns=joins_at_s * S, **ADDED[added]) for name in "xy"]
     world = world_of(STRONG, *others, fragments=8, fragment_values=50_000)

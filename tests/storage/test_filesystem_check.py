@@ -12,7 +12,6 @@ import pytest
 
 from atoll.common.atomic_files import write_atomic
 from atoll.errors import RunError
-from atoll.storage.directory import filesystem_check
 from atoll.storage.directory.filesystem_check import look_at
 from atoll.syncer.persistence.takeover import TermWatch
 from tests.storage.fake_run import FakeRun
@@ -63,14 +62,12 @@ def test_look__without_locks__a_syncer_is_gone_only_once_it_is_silent(tmp_path, 
 
 
 def test_look__what_no_run_can_do_without__is_refused_with_its_reason(tmp_path, monkeypatch) -> None:
-    def unmapped(fd: int, size_bytes: int) -> None:
+    def unsupported(fd: int) -> None:
         raise OSError(errno.ENODEV, "No such device")
 
     with monkeypatch.context() as patch:
-        patch.setattr(filesystem_check, "mapped", unmapped)
-        with pytest.raises(
-            RunError, match=r"creating, syncing or mapping a file failed \(No such device\); choose a directory"
-        ):
+        patch.setattr(os, "fsync", unsupported)
+        with pytest.raises(RunError, match=r"creating or syncing a file failed \(No such device\); choose a directory"):
             look_at(tmp_path)
     real = os.open
     monkeypatch.setattr(os, "open", lambda path, flags, *mode: real(path, flags & ~os.O_EXCL, *mode))

@@ -145,7 +145,8 @@ def test_one_sees_when_its_writer_is_gone__however_it_went(tmp_path) -> None:
     os.utime(path)
     assert tape.is_written(folder), "what was written to just now has a writer, perhaps on another machine"
     code = (
-        "import pathlib, sys; from atoll.storage import tape; t = tape.Tape(pathlib.Path(sys.argv[1]), 1, ''); input(1)"
+        "import pathlib, sys; from atoll.storage.tape.files import Tape; "
+        "t = Tape(pathlib.Path(sys.argv[1]), 1, ''); input(1)"
     )
     command = [sys.executable, "-c", code, tmp_path / "other"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:

@@ -65,7 +65,7 @@ EIGHT_BILLION = tuple(TensorSpec(f"t{i}", (50_000, 4000), "float32") for i in ra
 def first_join(run: Path, monkeypatch: pytest.MonkeyPatch, free_gib: int, **settings: int) -> Opened | Refuse:
     monkeypatch.setattr(memory_budget, "free_memory", lambda: FreeSpace(free_gib * GIB, "the test"))
     monkeypatch.setattr("atoll.syncer.persistence.bootstrap.check_disk", lambda *_: None)
-    bootstrap = Bootstrap(SyncerOptions(run_dir=run, settings={"steps": 240, **settings}))
+    bootstrap = Bootstrap(SyncerOptions(run_dir=run, settings={"steps": 240, "interval": 24, **settings}))
     bootstrap.open_directory()
     return bootstrap.open_run(Hello(PROTOCOL_VERSION, "", "a", 0, fingerprint(EIGHT_BILLION), EIGHT_BILLION))
 

@@ -64,7 +64,8 @@ def one_session(bench: Bench, name: str, how: str) -> None:
 
 
 @pytest.mark.parametrize("how", ["leaves", "dies", "breaks"])
-@pytest.mark.parametrize("names", [7, *(pytest.param(names, marks=pytest.mark.slow) for names in (1, SESSIONS))])
+@pytest.mark.parametrize("names", [7, 1, SESSIONS])
+@pytest.mark.slow
 def test_thousand_sessions__leave_nothing_in_the_machine(names: int, how: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(members, "NAMES_MAX", 20)
     bench = Bench(steps=10**6, liveness_timeout_ns=5 * S, learners_max=20)

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from atoll.cli.tables import as_json, table, tracked
+from atoll.cli.tables import table
 from atoll.common.options import option
 from atoll.common.units import format_quantity, quantity
 from atoll.errors import ConfigError
 from atoll.protocol.config import LEARNERS_MAX, between, choice
 from benchmarks import charts
-from benchmarks.cli import run_module
+from benchmarks.cli import as_json, run_module, tracked
 from benchmarks.paper import published
 from benchmarks.paper.goodput import compare
 from benchmarks.paper.goodput.crowd import Crowd, locked_goodput, run, with_quorum

@@ -11,12 +11,12 @@ from atoll.common.bucket import Location, poll_s
 from atoll.common.options import argument
 from atoll.common.units import quantity
 from atoll.errors import ConfigError, RunError
-from atoll.protocol.config import choice
+from atoll.protocol.config import choice, in_force
 from atoll.storage.directory.operator_requests import answered, ask
 from atoll.storage.directory.run_directory import TAPE_FOLDER
 from atoll.storage.tape.files import TapeReader, past_of
 from atoll.storage.tape.records import SettingsLine
-from atoll.syncer.machine.slots.tuning import RESCALED, SWITCH, TUNABLE, described, in_force, length_in, tuned
+from atoll.syncer.machine.slots.tuning import RESCALED, SWITCH, TUNABLE, described, length_in, tuned
 from atoll.syncer.persistence.bootstrap import resumed_run
 from atoll.syncer.persistence.takeover import is_running
 

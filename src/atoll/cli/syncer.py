@@ -22,7 +22,7 @@ from atoll.launcher.options import USUAL, RunOptions
 from atoll.launcher.preflight import check_port, check_run_dir, is_over, where_to_listen
 from atoll.launcher.process_registry import read_listening, register_syncer, report_listening, unregister_syncer
 from atoll.protocol.channel import addresses_in, format_address, is_loopback, is_url, parse_address, websocket_port
-from atoll.protocol.config import Length, Method, settings_of
+from atoll.protocol.config import Length, Method, in_force, settings_of
 from atoll.protocol.ticket import JOIN, TICKET_FILE, Ticket
 from atoll.protocol.ticket import OVER as TICKET_OVER
 from atoll.protocol.ticket import is_over as is_ticket_over
@@ -31,7 +31,7 @@ from atoll.storage.directory.run_directory import TAPE_FOLDER, keeps_contributio
 from atoll.storage.directory.terms import newest_number, newest_term
 from atoll.storage.tape.files import past_of
 from atoll.storage.tape.records import NoticeLine, Record
-from atoll.syncer.machine.slots.tuning import RESCALED, in_force, tuned
+from atoll.syncer.machine.slots.tuning import RESCALED, tuned
 from atoll.syncer.memory_budget import check_memory
 from atoll.syncer.options import Listening, SyncerOptions
 from atoll.syncer.persistence.bootstrap import resumed_run

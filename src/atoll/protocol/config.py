@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, fields, replace
 from math import ceil
 from typing import Any, NamedTuple
@@ -50,10 +50,6 @@ SYNCER_WAIT_NS = 24 * 3600 * SECOND_NS
 """How long a learner trains on without a syncer, unless its own steps reach the end of the run first."""
 LAST_UPLOAD_NS = 15 * 60 * SECOND_NS
 """Time limit for an agent's last upload, after its learner has given a borrowed machine back to its owner."""
-
-
-BULK_SHARE_PERCENT = 90
-"""Share of a link's nominal rate that plans expect for the model's bytes."""
 
 
 def choice(name: str, value: str, known: tuple[str, ...]) -> str:
@@ -424,3 +420,8 @@ def next_slot(fragment: int, after: int, fragments: int) -> int:
 def downloads_max_of(layout: Layout) -> int:
     """Return the default of `downloads_max`. On a long path, several small updates cross within one round trip."""
     return max(INBOXES, min(len(layout.fragments), INBOXES_BYTES // max(layout.payload_sizes("fp32"))))
+
+
+def in_force(config: RunConfig, changes: Iterable[tuple[str, int | float]]) -> RunConfig:
+    """Return the settings with the changes that the tape has accepted."""
+    return RunConfig.from_dict(config.to_dict() | dict(changes))

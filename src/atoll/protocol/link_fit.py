@@ -12,7 +12,7 @@ from typing import NamedTuple
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import MILLION, LinkSpeed
 from atoll.tensors.bits import PLAIN, wire_bytes
-from atoll.tensors.layout import Layout, TensorSpec, make_layout
+from atoll.tensors.layout import Layout
 
 LOAD = 0.7
 """Share of the time for which transfers may keep a link busy. The rest absorbs jitter and missed slots."""
@@ -42,13 +42,6 @@ class LinkFit(NamedTuple):
             return {bits: sum(wire_bytes(f, config.payload, bits) for f in layout.fragments) for bits in choices}
 
         return cls(config.fragments, sizes(config.upload_bits), sizes(config.update_bits))
-
-    @classmethod
-    def of_size(cls, parameters: float, fragments: int, bits: int) -> LinkFit:
-        """Return the sizes for a model of which only the number of parameters is known. bits: as in RunConfig."""
-        config = RunConfig(run_id="sizes", steps=1, fragments=1, interval=1, bits=bits)
-        layout = make_layout([TensorSpec("all", (max(1, int(parameters)),), "float32")], 1)
-        return cls.of(config, layout)._replace(fragments=fragments)
 
     def upload_bits(self, link: LinkSpeed, round_ns: float) -> int:
         """Return the most bits with which the link can upload every fragment in a round, or else the fewest."""

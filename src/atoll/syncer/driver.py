@@ -29,6 +29,7 @@ from atoll.common.stdio import EndRequests, SafeCallbacks, ending_signals
 from atoll.errors import DamagedError, RunError
 from atoll.network.endpoint import close_port, open_port
 from atoll.protocol import channel as wire_channel
+from atoll.protocol.config import in_force
 from atoll.protocol.messages import Refuse, SessionId, ShardsAt, Welcome
 from atoll.protocol.reasons import ReasonCode
 from atoll.protocol.validation import one_line
@@ -62,7 +63,6 @@ from atoll.syncer.machine.events import (
     SyncerEvent,
     Write,
 )
-from atoll.syncer.machine.slots.tuning import in_force
 from atoll.syncer.machine.syncer import Syncer
 from atoll.syncer.memory_budget import memory_for_contributions
 from atoll.syncer.open_files import DescriptorReserve, raise_limit, reason_of

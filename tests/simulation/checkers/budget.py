@@ -6,7 +6,7 @@ from collections import Counter
 from math import isclose
 from typing import TYPE_CHECKING
 
-from atoll.protocol.config import Length
+from atoll.protocol.config import Length, in_force
 from atoll.protocol.messages import SessionId
 from atoll.storage.tape.records import (
     FleetLine,
@@ -17,7 +17,6 @@ from atoll.storage.tape.records import (
     SettingsLine,
     SlotLine,
 )
-from atoll.syncer.machine.slots.tuning import in_force
 
 if TYPE_CHECKING:
     from simulator.learner import SimLearner

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from atoll.protocol.config import in_force
 from atoll.protocol.messages import SessionId
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.tape.records import ClosedLine, OutcomeLine, PhaseLine, QuorumLine, Record, SettingsLine, SlotLine
-from atoll.syncer.machine.slots.tuning import in_force
 from tests.simulation.checkers.shadow import AVERAGE_YOUNG, Shadow, ShadowContribution, ShadowMember
 
 if TYPE_CHECKING:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from atoll.protocol.config import in_force
 from atoll.storage.tape.records import QuorumLine, Record, SettingsLine, SlotLine, TrafficLine
-from atoll.syncer.machine.slots.tuning import in_force
 
 if TYPE_CHECKING:
     from tests.simulation.world import World

@@ -10,9 +10,9 @@ from collections import deque
 from typing import NamedTuple
 
 from atoll.common.state_machine import Average
+from atoll.protocol.config import SECOND_NS
 from atoll.protocol.messages import RowRange, RowsGranted, RowsRead, RowsRequest
 
-SECOND_NS = 1_000_000_000
 LEASE_NS = 60 * SECOND_NS
 """Target training time per lease, if the epoch has enough rows left."""
 LEAST_NS = SECOND_NS // 2

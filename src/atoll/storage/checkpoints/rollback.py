@@ -11,7 +11,7 @@ from functools import partial
 
 from atoll.common.bucket import Location
 from atoll.errors import DamagedError, RunError
-from atoll.protocol.config import Length, RunConfig
+from atoll.protocol.config import Length, RunConfig, in_force
 from atoll.protocol.reasons import ReasonCode
 from atoll.protocol.ticket import TICKET_FILE, is_over
 from atoll.storage.checkpoints.reader import CheckpointReader, copy_checkpoint
@@ -36,7 +36,7 @@ class IdleRun:
         self._dir, self._reader = open_rundir(run_dir, config.run_id), CheckpointReader(run_dir, config, layout)
         self._last_term = newest_number(run_dir)
         self._config, self._past = config, past_of(self._dir.tape, config.norm_steps_max)
-        self._length = RunConfig.from_dict(config.to_dict() | dict(self._past.standing.record().changes)).length
+        self._length = in_force(config, self._past.standing.record().changes).length
 
     def roll_back(self, target: Checkpoint) -> float:
         """Return the run to a checkpoint, keep its newest one for an undo, and write model/.

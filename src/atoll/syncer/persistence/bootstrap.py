@@ -17,7 +17,7 @@ from atoll.common.limits import NAME_PATTERN, NAME_RULE
 from atoll.common.version import __version__
 from atoll.errors import CANNOT_START, AtollError, ConfigError, RunError
 from atoll.protocol.config import Length, RunConfig, downloads_max_of
-from atoll.protocol.messages import Hello, Refuse, protocol_fault
+from atoll.protocol.messages import Hello, Refuse
 from atoll.protocol.wire_limits import check_layout_fits
 from atoll.storage.directory.filesystem_check import look_at
 from atoll.storage.directory.run_directory import (
@@ -33,6 +33,7 @@ from atoll.storage.directory.terms import Term, release
 from atoll.storage.models.initial_model import check_fits, check_model_file, unused_names, with_constants_of
 from atoll.storage.tape.files import Past, is_closed, outage_ns, past_of
 from atoll.storage.tape.records import RunLine
+from atoll.syncer.machine.intake.handshake import wrong_syncer
 from atoll.syncer.memory_budget import check_disk, check_memory, memory_for_contributions
 from atoll.syncer.options import SyncerOptions
 from atoll.tensors.flatten import matrix_shape
@@ -131,7 +132,7 @@ class Bootstrap:
 
     def open_run(self, hello: Hello) -> Opened | Refuse:
         """Return the run that fits this learner's model, or a refusal. Raises BlockingIOError if the store is away."""
-        refusal = self._refusal(hello)
+        refusal = wrong_syncer(hello, self.run_id)
         if refusal is not None:
             return refusal
         length = self._options.length if any(self._options.length) else hello.length
@@ -144,14 +145,14 @@ class Bootstrap:
                 config = replace(config, fragments=fragments_of(hello.tensors, config.interval))
             config = config.with_length(length)
             layout = make_layout(hello.tensors, config.fragments, hello.extra)
-            check_layout_fits(layout, config.shards)
+            check_memory(config, layout)
+            check_disk(self._options.run_dir, layout)
+            check_layout_fits(layout, config.shards)  # last, because it takes minutes for an absurdly large model
             if "downloads_max" not in self._options.settings:
                 config = replace(config, downloads_max=downloads_max_of(layout))
             if self._options.init is not None:
                 layout = with_constants_of(self._options.init, layout)
                 check_fits(self._options.init, layout)
-            check_memory(config, layout)
-            check_disk(self._options.run_dir, layout)
             memory_for_contributions(self._options.memory_bytes, config, layout)
             self.rundir.write_settings(config.to_dict())
             self.rundir.write_layout(layout)
@@ -160,14 +161,6 @@ class Bootstrap:
         except (AtollError, OSError) as error:
             return Refuse("layout", f"{CANNOT_START}{error}")
         return Opened(config, layout, self._warnings(config, layout, length))
-
-    def _refusal(self, hello: Hello) -> Refuse | None:
-        fault = protocol_fault(hello.protocol)
-        if fault:
-            return Refuse("protocol", fault)
-        if hello.run_id and hello.run_id != self.run_id:
-            return Refuse("run", f"the learner asks for run {hello.run_id!r}, the syncer serves {self.run_id!r}")
-        return None
 
     def _warnings(self, config: RunConfig, layout: Layout, asked: Length) -> tuple[str, ...]:
         lines = [balance_warning(layout)]

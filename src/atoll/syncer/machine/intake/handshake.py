@@ -11,6 +11,15 @@ from atoll.tensors.layout import Layout, first_difference
 OTHER_NAME = "choose another name, or after a crash wait for this one with JoinOptions(name_wait_s=60)"
 
 
+def wrong_syncer(hello: Hello, run_id: str) -> Refuse | None:
+    """Return a refusal if the learner speaks another protocol, or asks for another run."""
+    if fault := protocol_fault(hello.protocol):
+        return Refuse("protocol", fault)
+    if hello.run_id and hello.run_id != run_id:
+        return Refuse("run", f"the learner asks for run {hello.run_id!r}, the syncer serves {run_id!r}")
+    return None
+
+
 class Handshake:
     """Checks the Hello of a learner."""
 
@@ -28,13 +37,8 @@ class Handshake:
 
     def refusal(self, hello: Hello) -> Refuse | None:
         """Return why this Hello is refused, or None if it is answered with Welcome."""
-        fault = protocol_fault(hello.protocol)
-        if fault:
-            return Refuse("protocol", fault)
-        if hello.run_id and hello.run_id != self._config.run_id:
-            return Refuse(
-                "run", f"the learner asks for run {hello.run_id!r}, the syncer serves {self._config.run_id!r}"
-            )
+        if refusal := wrong_syncer(hello, self._config.run_id):
+            return refusal
         if hello.fingerprint != self._layout.fingerprint:
             difference = first_difference(self._layout.tensors(), hello.tensors)
             if difference is None and hello.extra != self._layout.extra:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from atoll.common.state_machine import YOUNG, Average
+from atoll.protocol.config import in_force
 from atoll.protocol.messages import Finishing, Pace, Progress, SessionId
 from atoll.protocol.notice_rules import is_power_of_two
 from atoll.protocol.reasons import HANDOVERS, Reason, ReasonCode
@@ -26,7 +27,7 @@ from atoll.syncer.machine.slots.merging import Merging
 from atoll.syncer.machine.slots.progress import RunProgress
 from atoll.syncer.machine.slots.slot import Slot, closed_line, slot_line
 from atoll.syncer.machine.slots.traffic import TrafficControl
-from atoll.syncer.machine.slots.tuning import in_force, tuned
+from atoll.syncer.machine.slots.tuning import tuned
 from atoll.syncer.machine.weights.screening import Screening
 
 SAME_LEARNER_ROUNDS = 2

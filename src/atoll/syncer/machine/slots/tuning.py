@@ -44,11 +44,6 @@ def tuned(config: RunConfig, changes: Mapping[str, int | float]) -> RunConfig:
     return changed
 
 
-def in_force(config: RunConfig, changes: Iterable[tuple[str, int | float]]) -> RunConfig:
-    """Return the settings with the changes that the tape has accepted."""
-    return RunConfig.from_dict(config.to_dict() | dict(changes))
-
-
 def length_in(changes: Mapping[str, int | float]) -> Length:
     """Return the length among these changes, or NO_LENGTH. Raises ConfigError if it is invalid."""
     return length_of(*map(changes.get, Length._fields))

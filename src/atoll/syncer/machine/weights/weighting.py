@@ -14,9 +14,9 @@ scale * delta:
     warm     = min(1, rounds of the run / 8)
     lr       = first + warm * (0.6 - first)  first is 1.1 with flattening, and 0.8 without
     momentum = warm * min(0.8, 1 - 0.45 / n^(1/4))
-    scale    = stretch * (sum of i_l over this merge) / (sum of i_l over all ready learners)
+    scale    = boost * (sum of i_l over this merge) / (sum of i_l over all ready learners)
 
-`_stretch` has the formula for stretch, which is 1 with private data. Embeddings are averaged, which shortens the rows
+`_boost` has the formula for boost, which is 1 with private data. Embeddings are averaged, which shortens the rows
 that only one learner has trained, so they get a further gain of min(1.5, sqrt(n)).
 
 Decoupled DiLoCo (arXiv 2604.21428) uses w_l = tokens_l^2 / steps_l and constant rates instead (`weigh_as_paper`).
@@ -101,7 +101,7 @@ def weigh(
     first = LR_FIRST_FLATTENED if flattened else LR_FIRST
     lr = first + warm * (LR - first)
     momentum = warm * min(MOMENTUM_MAX, 1 - (1 - MOMENTUM_ONE) / sqrt(root_n))
-    scale = share if present[0].data_weight else share * _stretch(present, weights)
+    scale = share if present[0].data_weight else share * _boost(present, weights)
     return Weighted(weights, OuterRates(lr, momentum, scale, min(EMBEDDING_GAIN_MAX, root_n)))
 
 
@@ -111,10 +111,10 @@ def freshness(work: Work) -> float:
     return ratio * ratio
 
 
-def _stretch(present: Sequence[Work], weights: Sequence[float]) -> float:
+def _boost(present: Sequence[Work], weights: Sequence[float]) -> float:
     """Return the factor that restores the length of the heaviest delta after averaging it with those of fewer steps.
 
-        stretch = max(1, min(steps_h / rounds_h / mean steps, norm_h / mean norm))
+        boost = max(1, min(steps_h / rounds_h / mean steps, norm_h / mean norm))
 
     h is the learner with the largest weight, and the means are weighted. Without this factor, adding a slow machine
     would shorten the outer step.
