@@ -88,6 +88,7 @@ def test_trials_repeat_exactly__and_four_bits_change_little() -> None:
     assert 0 < abs(packed.loss / first.loss - 1) < 0.01
 
 
+@pytest.mark.slow
 def test_a_run_that_its_learning_rate_limits__loses_little_by_flattening() -> None:
     trial = Trial(machines=(ONE, ONE), steps=192)
     flattened, plain = (decoupled(replace(trial, settings={"merge": rule}), Points()) for rule in ("flatten", "rda"))

@@ -54,6 +54,7 @@ def test_every_command_has_help(capsys) -> None:
         assert capsys.readouterr().out.startswith(f"Usage: atoll {name} ")
 
 
+@pytest.mark.slow
 def test_bash__completes_commands_options_and_choices() -> None:
     lines = {
         "atoll exp": "export",

@@ -143,6 +143,7 @@ def attacked_run(start: Start, run: Path) -> Iterator[Liar]:
     summarise_run(run)
 
 
+@pytest.mark.slow
 def test_any_lies__leave_the_run_unharmed(start: Start, tmp_path: Path) -> None:
     with attacked_run(start, tmp_path / "run") as liar:
 

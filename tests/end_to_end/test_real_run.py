@@ -260,6 +260,7 @@ def test_serve__where_it_cannot__says_so(start, tmp_path) -> None:
         ("atoll.learner.driver", "grpc"),
     ],
 )
+@pytest.mark.slow
 def test_imports__stay_out_of(modules: str, absent: str) -> None:
     code = f"import sys, {modules}; sys.exit({absent!r} in sys.modules)"
     env = {**os.environ, "PYTHONPATH": str(Path(atoll.__file__).parent.parent)}

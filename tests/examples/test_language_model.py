@@ -104,6 +104,7 @@ def test_learning_rate__follows_progress_and_warms_up_late_learners() -> None:
     assert late[-1] == lr_factor(0.5, 1000)
 
 
+@pytest.mark.slow
 def test_evaluate_and_sample__read_a_model_file(
     text: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

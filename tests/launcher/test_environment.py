@@ -10,6 +10,7 @@ from atoll.launcher.child import Backoff, Child
 from atoll.launcher.environment import gpus_of, learner_environment, share_of, sharing_notice
 
 
+@pytest.mark.slow
 def test_gpus__those_of_the_environment_or_all(tmp_path: Path) -> None:
     for name in ("nvidia0", "nvidia1", "nvidiactl", "nvidia-uvm", "null"):
         (tmp_path / name).touch()

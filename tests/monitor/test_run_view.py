@@ -242,6 +242,7 @@ def test_live__redraws_now_and_then_and_says_lines_above() -> None:
     assert live.view.phase == "over"
 
 
+@pytest.mark.slow
 def test_live__keeps_a_window_and_shows_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its memory does not grow with slots, nor with sessions that are over."""
     monkeypatch.setattr(view_module, "LIVE_SLOTS", 32)

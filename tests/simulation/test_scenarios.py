@@ -214,7 +214,8 @@ def test_disk_full__merges_stop_learners_go_on_and_all_is_merged_later() -> None
 # ---------------------------------------------------------------- thin links (R4)
 
 
-@pytest.mark.parametrize("share", [pytest.param(0.9, marks=pytest.mark.slow), 0.4])
+@pytest.mark.parametrize("share", [0.9, 0.4])
+@pytest.mark.slow
 def test_thin_uplink__every_fragment_is_merged_within_the_bound(share: float) -> None:
     thin = LearnerSpec(name="thin", up_bytes_per_s=share * NEED)
     world = World(seed=15, learners=[replace(spec, private=True) for spec in (*equal(3), thin)], steps=960)
@@ -443,7 +444,8 @@ def test_link__a_cut_near_the_end_is_no_reason_to_give_up() -> None:
     assert yield_of(world) == 1.0
 
 
-@pytest.mark.parametrize("overlap", [2, pytest.param(4, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("overlap", [2, 4])
+@pytest.mark.slow
 def test_far__a_round_trip_longer_than_a_slot_costs_no_participation(overlap: int) -> None:
     """400 ms there and back, a slot every 300 ms: a transfer that waited for the answer to the one before halved it."""
     learners = [LearnerSpec(name=f"l{i}", step_ns=100 * MS, latency_ns=200 * MS) for i in range(3)]

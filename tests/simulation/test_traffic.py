@@ -84,8 +84,9 @@ def test_round_trips__lengthen_the_interval() -> None:
 
 @pytest.mark.parametrize(
     ("up", "down"),
-    [pytest.param(0.3, 0, marks=pytest.mark.slow), pytest.param(0, 2, marks=pytest.mark.slow), (0.07, 0), (0, 0.8)],
+    [(0.3, 0), (0, 2), (0.07, 0), (0, 0.8)],
 )
+@pytest.mark.slow
 def test_one_weak_link__does_not_degrade_the_others__and_is_still_merged(up: float, down: float) -> None:
     world = ran(line("a"), line("weak", up, down), steps=1440)
     assert changes(world) == ([(4, 24)] if down else [])

@@ -45,7 +45,7 @@ def merged_tokens(world: World) -> float:
     return sum(each.c_tokens for line in world.records(SlotLine) for each in line.merged) / world.config.fragments
 
 
-@pytest.mark.parametrize("joins_at_s", [0, pytest.param(10, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("joins_at_s", [0, 10])
 @pytest.mark.parametrize("added", ADDED)
 @pytest.mark.slow
 def test_added_machines__neither_lengthen_nor_shorten_a_run(added: str, joins_at_s: int) -> None:

@@ -84,6 +84,7 @@ def test_thousand_sessions__leave_nothing_in_the_machine(names: int, how: str, m
     assert merged > SESSIONS / 2, "it was work that was merged"
 
 
+@pytest.mark.slow
 def test_thousands_of_slots__leave_nothing_in_the_machine() -> None:
     bench, marks = Bench(steps=10**6, liveness_timeout_ns=5 * S), []
     bench.join("a")

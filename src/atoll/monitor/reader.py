@@ -69,7 +69,7 @@ class Follower:
         return True
 
     def glance(self) -> RunView:
-        """Return a read model of some slots of a long tape (`skim_tape`)."""
+        """Return an approximate view of a long run from a sample of its slots (`skim_tape`)."""
         view, unread = RunView(), self._unread
         self._unread = skim_tape(self._path)
         self.follow_into(view.feed, view)

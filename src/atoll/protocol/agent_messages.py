@@ -106,7 +106,7 @@ class SessionBegun:
 
 @dataclass(frozen=True, slots=True)
 class SeedOffered:
-    """The upload buffers hold version 0. Size of each fragment."""
+    """The upload buffers hold the initial model (version 0). sizes_bytes: the size of each fragment."""
 
     sizes_bytes: tuple[int, ...]
 

@@ -48,7 +48,7 @@ def memory_for_contributions(memory_bytes: int | None, config: RunConfig, layout
 def check_memory(config: RunConfig, layout: Layout, *, shard: int | None = None) -> None:
     """Raise RunError if this process cannot hold its values and the contributions to one slot.
 
-    shard: the number of this shard process, or None for the syncer, which holds no values if it has several shards.
+    shard: this shard's index, or None for the syncer. A syncer with several shards holds no parameters itself.
     """
     if (memory := free_memory()) is None or (shard is None and config.shards > 1):
         return

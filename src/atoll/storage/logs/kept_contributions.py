@@ -32,13 +32,13 @@ class KeptPart(NamedTuple):
     """Value ranges within the fragment: (start, stop)."""
 
 
-def _file(stem: str, share: KeptPart | None) -> str:
-    return f"{stem}.safetensors" if share is None else f"{stem}.{share.shard}.safetensors"
+def _file(stem: str, part: KeptPart | None) -> str:
+    return f"{stem}.safetensors" if part is None else f"{stem}.{part.shard}.safetensors"
 
 
-def contribution_path(directory: Location, slot: int, key: ContributionId, share: KeptPart | None = None) -> Location:
+def contribution_path(directory: Location, slot: int, key: ContributionId, part: KeptPart | None = None) -> Location:
     """Return the path of a contribution. Its name is safe: common/limits.py allows only A-Za-z0-9._@- in names."""
-    return directory / f"slot-{slot:08d}" / _file(f"{key.session.name}-{key.session.generation}-{key.seq}", share)
+    return directory / f"slot-{slot:08d}" / _file(f"{key.session.name}-{key.session.generation}-{key.seq}", part)
 
 
 def keep_contribution(
@@ -49,34 +49,34 @@ def keep_contribution(
     kind: str,
     payload_hash: str,
     trained_bytes: int,
-    share: KeptPart | None = None,
+    part: KeptPart | None = None,
 ) -> Location:
     """Write one contribution as received.
 
     kind: bf16 | fp32, the format of the first `trained_bytes`; fp32 buffers follow, if there are any. Atomic but not
     synced, so an audit may lack the newest ones.
     """
-    path = contribution_path(directory, announce.slot, key, share)
+    path = contribution_path(directory, announce.slot, key, part)
     path.parent.mkdir(exist_ok=True)
     tensors = {"sent": (kind, payload[:trained_bytes])}
     if len(payload) > trained_bytes:
         tensors["buffers"] = ("fp32", payload[trained_bytes:])
-    header = {"id": key, "announce": announce, "payload": kind, "hash": payload_hash, "values": _values(share)}
+    header = {"id": key, "announce": announce, "payload": kind, "hash": payload_hash, "values": _values(part)}
     _write(path, tensors, {"contribution": msgspec.json.encode(header).decode()})
     return path
 
 
-def keep_delta(directory: Location, slot: int, delta: np.ndarray, share: KeptPart | None = None) -> None:
+def keep_delta(directory: Location, slot: int, delta: np.ndarray, part: KeptPart | None = None) -> None:
     """Write the flattened delta of a merge, fp32. Atomic but not synced."""
-    path = directory / f"slot-{slot:08d}" / _file("flattened", share)
+    path = directory / f"slot-{slot:08d}" / _file("flattened", part)
     path.parent.mkdir(exist_ok=True)
-    metadata = {"flattened": msgspec.json.encode({"values": _values(share)}).decode()}
+    metadata = {"flattened": msgspec.json.encode({"values": _values(part)}).decode()}
     _write(path, {"delta": ("fp32", delta.view(np.uint8).data)}, metadata)
 
 
-def _values(share: KeptPart | None) -> tuple[tuple[int, int], ...]:
+def _values(part: KeptPart | None) -> tuple[tuple[int, int], ...]:
     """Return the shard's value ranges; empty means the whole fragment."""
-    return () if share is None else share.values
+    return () if part is None else part.values
 
 
 def _write(path: Location, tensors: Mapping[str, tuple[str, Data]], metadata: Mapping[str, str]) -> None:
@@ -93,10 +93,10 @@ def _write(path: Location, tensors: Mapping[str, tuple[str, Data]], metadata: Ma
 
 
 def keep_base(
-    directory: Location, slot: int, theta: np.ndarray, momentum: np.ndarray, share: KeptPart | None = None
+    directory: Location, slot: int, theta: np.ndarray, momentum: np.ndarray, part: KeptPart | None = None
 ) -> None:
     """Write the state from which a merge started, fp32. Atomic but not synced."""
-    path = directory / f"slot-{slot:08d}" / _file("base", share)
+    path = directory / f"slot-{slot:08d}" / _file("base", part)
     path.parent.mkdir(exist_ok=True)
     tensors = {"theta": ("fp32", theta.data.cast("B")), "momentum": ("fp32", momentum.data.cast("B"))}
-    _write(path, tensors, {"base": msgspec.json.encode({"values": _values(share)}).decode()})
+    _write(path, tensors, {"base": msgspec.json.encode({"values": _values(part)}).decode()})

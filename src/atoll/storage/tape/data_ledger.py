@@ -24,7 +24,7 @@ from atoll.storage.tape.records import (
 
 
 @dataclass(slots=True)
-class _Share:
+class _SessionLeases:
     """Leases of one session."""
 
     number: int = 0
@@ -46,7 +46,7 @@ class DataLedger:
         self.free = list(state.free)
         self.read_once, self.repeated = state.read_once, state.repeated
         self.shares = {
-            held.session: _Share(held.number, held.granted, list(held.unread), held.seen) for held in state.held
+            held.session: _SessionLeases(held.number, held.granted, list(held.unread), held.seen) for held in state.held
         }
 
     def state(self) -> DataState:
@@ -109,7 +109,7 @@ class DataLedger:
                 self.use(record.rows, record.session.name)
                 for each in record.ranges:
                     self._take(each)
-                share = self.shares.setdefault(record.session, _Share())
+                share = self.shares.setdefault(record.session, _SessionLeases())
                 share.number, share.granted = record.number, record.ranges
                 share.unread += [LeasedRows(each.start, each.stop) for each in record.ranges]
             case DataReadLine():

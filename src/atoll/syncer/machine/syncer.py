@@ -74,10 +74,7 @@ from atoll.syncer.machine.learners.admission import Admission
 from atoll.syncer.machine.learners.data import SharedData
 from atoll.syncer.machine.learners.fleet import Fleet
 from atoll.syncer.machine.learners.members import Member, Roster
-from atoll.syncer.machine.learners.notices import (
-    show_notes,
-    warn_of_another_base,
-)
+from atoll.syncer.machine.learners.notices import show_notes, warn_of_another_base
 from atoll.syncer.machine.learners.outcomes import Outcomes, outcome_of
 from atoll.syncer.machine.lifecycle.checkpoints import Checkpoints
 from atoll.syncer.machine.lifecycle.early_end import EarlyEnd

@@ -255,16 +255,18 @@ class Shard:
     def _keep(self, action: Merge, base: State, arrivals: Sequence[Arrival], delta: np.ndarray | None) -> None:
         """Keep the inputs of a merge for an audit."""
         folder, fragment = self._rundir.contributions, self._layout.fragments[action.fragment]
-        share = None if self._part is None else KeptPart(self._part, values_of(fragment))
+        kept_part = None if self._part is None else KeptPart(self._part, values_of(fragment))
         if not base.merged:
-            keep_base(folder, action.slot, base.theta, base.momentum, share)
+            keep_base(folder, action.slot, base.theta, base.momentum, kept_part)
         if delta is not None:
-            keep_delta(folder, action.slot, delta, share)
+            keep_delta(folder, action.slot, delta, kept_part)
         for each in arrivals:
             assert each.announce is not None
             assert each.payload is not None
             trained = fragment.parameters.payload_bytes(each.kind)
-            keep_contribution(folder, each.id, each.announce, each.payload.data, each.kind, each.hash, trained, share)
+            keep_contribution(
+                folder, each.id, each.announce, each.payload.data, each.kind, each.hash, trained, kept_part
+            )
 
     def _keep_then_answer(self, keep: Callable[[], None], done: MergeDone) -> None:
         """Save the audit files, then answer. Retry if the store is unreachable; skip them if it is full."""

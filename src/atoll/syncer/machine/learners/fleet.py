@@ -75,7 +75,7 @@ class Fleet:
         self._warn_of_units(member)
 
     def evicted(self, member: Member) -> None:
-        """Elect another lead at the next report if this one broke the protocol: its batch cannot be trusted."""
+        """If the evicted learner set the run's batch, stop trusting it and elect a new lead at the next report."""
         if member.session.name == self._ctx.fleet.lead:
             self._change(replace(self._ctx.fleet, lead=""))
 

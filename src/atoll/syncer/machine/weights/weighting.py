@@ -1,16 +1,17 @@
 """Chooses the weights of the contributions in a merge, and the size of its outer step.
 
-The aim is that no machine makes the model worse. Learner l brings a delta that it trained on tokens_l tokens during
-rounds_l rounds. Its weight w_l and its influence i_l are
+The aim is that no machine makes the model worse. In one *round*, every fragment is merged once. Learner l uploads a
+delta from training on tokens_l tokens over rounds_l rounds. Its weight w_l and its influence i_l are
 
     fresh_l = min(1, 6 / rounds_l)^2
     w_l = fresh_l * tokens_l / rounds_l      i_l = (w_l / rounds_l)^2      with shared data
     w_l = fresh_l * data_weight_l            i_l = w_l                     with private data
 
-The merge rule combines the deltas with these weights. The outer optimizer then takes a Nesterov step along
-scale * delta:
+tokens_l is scaled down if the learner seems to count another unit (`token_worth`). An absent learner keeps the w_l of
+its last contribution, and its i_l falls the longer it is absent. The merge rule combines the deltas with these weights.
+The outer optimizer then takes a Nesterov step along scale * delta:
 
-    n        = (sum w_l)^2 / sum w_l^2       the effective number of learners
+    n        = (sum w_l)^2 / sum w_l^2       the effective number of learners in this merge
     warm     = min(1, rounds of the run / 8)
     lr       = first + warm * (0.6 - first)  first is 1.1 with flattening, and 0.8 without
     momentum = warm * min(0.8, 1 - 0.45 / n^(1/4))
@@ -112,7 +113,7 @@ def freshness(work: Work) -> float:
 
 
 def _boost(present: Sequence[Work], weights: Sequence[float]) -> float:
-    """Return the factor that restores the length of the heaviest delta after averaging it with those of fewer steps.
+    """Return the factor that compensates for averaging the highest-weighted delta with shorter ones.
 
         boost = max(1, min(steps_h / rounds_h / mean steps, norm_h / mean norm))
 
