@@ -75,7 +75,7 @@ def rate_of(text: str) -> float:
 
 
 def report(summary: Mapping[str, Any], count: int) -> int:
-    """Print the figures of the whole run. Return 1 if training or merging stopped for too long."""
+    """Print the run's statistics. Return 1 if training or merging stopped for too long."""
     tokens = summary["tokens"]
     decided = tokens["computed"] - tokens["pending"]
     rows = (

@@ -28,7 +28,7 @@ LIKE = "for a Hugging Face folder, add --like with a learner's output folder"
 
 
 def close_run(run_dir: Location, view: RunView, *, end: str) -> dict[str, Any]:
-    """Write summary.json and return it. view: may have dropped old slots. end: finished | paused."""
+    """Write and return summary.json. The view need not hold all slots. `end` is "finished" or "paused"."""
     whole = view if view.run is None else fold(Follower(run_dir).records())
     view.evals = read_evals(run_dir)
     summary = summarise(whole, eval_loss=view.evaluated, extra={"exit": end})

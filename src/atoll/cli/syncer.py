@@ -157,7 +157,7 @@ def over_text(run: Location) -> str:
 
 
 def report_over(run: Location) -> int:
-    """Say that a run is over. If its syncer was killed after the last line, first write what that has left out."""
+    """Print that a run is over. If its syncer was killed at the very end, first write the model and the summary."""
     from atoll.cli.run_end import close_run
     from atoll.monitor.reader import fold_run
     from atoll.storage.checkpoints.merged_model import MergedReader
@@ -268,7 +268,7 @@ def serve_metrics(options: SyncerCommand, console: Console) -> Callable[[bool], 
 
 
 def urls_in(address: str) -> list[str]:
-    """Return those of a ticket's addresses that need the WebSocket port."""
+    """Return the addresses in a ticket that need the WebSocket port."""
     return list(filter(is_url, addresses_in(address)))
 
 

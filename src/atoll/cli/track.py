@@ -24,7 +24,7 @@ from atoll.storage.tape.records import MetricsLine, Record
 
 POLL_S = 1.0
 MERGED = "merged"
-"""Name under which the tracker shows the figures of the whole run."""
+"""Name under which the tracker shows the metrics of the whole run."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,7 +57,7 @@ def main(options: Track) -> int:
 
 
 def follow(run_dir: Location, follower: Follower, tracker: Tracker, stop: threading.Event) -> None:
-    """Send the figures of a run until it and all its processes on this machine have ended, or until `stop` is set."""
+    """Send the metrics of a run until it and all its processes on this machine have ended, or until `stop` is set."""
     figures, ended = Figures(tracker), False
     while not ended:
         ended = stop.is_set()  # this check comes before the read, so that nothing is missed
@@ -75,7 +75,7 @@ def follow(run_dir: Location, follower: Follower, tracker: Tracker, stop: thread
 
 
 class Figures:
-    """Sends figures once per round of slots. The same tape always gives the same figures, so a restart adds none."""
+    """Sends metrics once per round of slots. The same tape always gives the same metrics, so a restart adds none."""
 
     def __init__(self, tracker: Tracker) -> None:
         self.view = RunView(live=True)
@@ -83,7 +83,7 @@ class Figures:
         self._tracker = tracker
         self._sent_slots = self._sent_evals = 0
         self._sent: dict[str, tuple[int, int, float]] = {}
-        """Steps, tokens and sum of losses of each learner at its previous figures."""
+        """Steps, tokens and sum of losses of each learner when its metrics were last sent."""
         self._metrics: defaultdict[str, dict[str, float]] = defaultdict(dict)
         """Newest metrics of each learner's script since then."""
 
@@ -99,7 +99,7 @@ class Figures:
             self.send()
 
     def send(self, *, last: bool = False) -> None:
-        """Send the current figures of the run, and of learners that have trained since the previous ones."""
+        """Send the metrics of the run, and of each learner that has trained since the last call."""
         now, slots = status(self.view), self.view.settled_slots + last
         for learner in now.learners:
             curve = self.view.history.curves[learner.name]

@@ -117,7 +117,7 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         iter(fit_loop._data_fetcher)
 
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, batch: Any, index: int) -> None:
-        """Report the batch, and end the epoch and the training with those of the run."""
+        """Report the batch. End the Trainer's epoch when the run's epoch ends, and stop when the run is over."""
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         if loss is not None:
             loss = loss * trainer.accumulate_grad_batches  # Lightning has divided the loss

@@ -11,10 +11,10 @@ from atoll.errors import ConfigError, RunError
 
 
 class Tracker(Protocol):
-    """Stores the figures of learners, each under its own name."""
+    """Stores the metrics of learners, each under its own name."""
 
     def log(self, name: str, slots: int, figures: Mapping[str, float]) -> None:
-        """Store figures. slots: merged slots so far, which grow from call to call."""
+        """Store metrics. slots: merged slots so far, which grow from call to call."""
 
     def close(self) -> None:
         """Write everything that is still in memory."""
@@ -69,7 +69,7 @@ class WandbTracker:
 
 
 class TensorBoardTracker:
-    """Writes one log folder per learner. A restart writes all figures again, and TensorBoard drops the older ones."""
+    """Writes one log folder per learner. A restart writes all metrics again, and TensorBoard drops the older ones."""
 
     def __init__(self, run_dir: Path, run_id: str) -> None:
         try:

@@ -191,7 +191,7 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
     def on_step_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **objects: Any
     ) -> None:
-        """Report the step, and end the epoch and the training with those of the run."""
+        """Report the step. End the Trainer's epoch when the run's epoch ends, and stop when the run is over."""
         sizes, losses = zip(*self._unreported, strict=True)
         loss = self._trainer.accelerator.reduce(sum(losses), "mean")
         skipped = getattr(objects["optimizer"], "step_was_skipped", False)

@@ -34,7 +34,7 @@ ERROR = re.compile(r"atoll: (.+)|(?:\[rank\d+\]: )?([\w.]*(?:Error|Exception): .
 WRONG_SCRIPT = re.compile(
     r"(atoll\.errors\.Config|Syntax|Indentation|Name|Attribute|Type|Import|ModuleNotFound)Error: "
 )
-"""How the last line of a traceback begins if the script is wrong, so that it would fail again."""
+"""Matches the last line of a traceback for errors that a restart cannot fix."""
 LOCKED_OUT = re.compile(
     rf"atoll\.errors\.((DataKind|Optimizer)Error: |(Evicted|Join)Error: .*(ticket: the ticket of site |{CANNOT_START}))"
 )

@@ -68,7 +68,7 @@ def _can_open(device: Path) -> bool:
 
 
 def share_of(gpus: list[str], learner: int, learners: int) -> list[str]:
-    """Return the GPUs of one learner, from 0: an equal share, or one that several learners use."""
+    """Return the GPUs of the learner with this index. If there are too few, several learners share one GPU."""
     if learners > len(gpus):
         return [gpus[learner % len(gpus)]] if gpus else []
     each = len(gpus) // learners

@@ -48,7 +48,7 @@ class Faults:
         """PIDs of stopped processes, with the time at which they continue."""
 
     def strike(self, learners: list[str]) -> str:
-        """Break something and return what; empty if nothing was found that runs. learners: those that train."""
+        """Inject a fault and return its description; empty if no target is running. learners: the active ones."""
         return next(filter(None, (self._try(learners) for _ in range(TRIES))), "") if learners else ""
 
     def _try(self, learners: list[str]) -> str:

@@ -29,12 +29,12 @@ from atoll.storage.directory.run_directory import TAPE_FOLDER, gone_text
 
 POLL_S = 0.1
 POLL_EMPTY_S = 0.25
-"""Used while no child runs. Waking up is most of what a lent machine costs its owner then."""
+"""Polling interval while no child runs. It is longer, to save CPU time on a borrowed machine."""
 REGISTER_EVERY_S = 2.0
 SYNCER_TRIES = 3
 """Restarts of a syncer that says that it cannot work. A port, for example, may be free again."""
 LAST_FIGURES_S = 30.0
-"""Seconds that the tracker has to send its last figures."""
+"""Seconds that the tracker has to send its last metrics."""
 WAITING_S = 30.0
 """A run whose learners have all left has ended by then."""
 EXIT_OVER, EXIT_FAILED, EXIT_WRONG, EXIT_SIGNAL = 0, 1, 2, 128
@@ -138,7 +138,7 @@ class LocalRun:
             return 0
 
     def _look(self) -> int | None:
-        """Look after all processes once. Returns the exit status when there is nothing more to do."""
+        """Check all processes once, and restart failed ones. Returns the exit status when the launcher should end."""
         self._follow_if_due()
         self._show_warnings()
         self._register()
@@ -294,7 +294,7 @@ class LocalRun:
         return EXIT_OVER if over else EXIT_FAILED
 
     def _tell_of_waiting(self) -> None:
-        """Say once that the run did not end with the scripts: one that ended with `os._exit` counts as disconnected."""
+        """Print once that the run is still waiting. The syncer takes a script's `os._exit` for a lost connection."""
         self._all_ended_s = self._all_ended_s or time.monotonic()
         if time.monotonic() > self._all_ended_s + WAITING_S:
             self._all_ended_s = math.inf
@@ -333,7 +333,7 @@ class LocalRun:
             child.wait(time.monotonic() + keeper.REST_S)
 
     def _end_all(self) -> None:
-        """End what still runs, without a grace period. Then the tracker may send its last figures."""
+        """End what still runs, without a grace period. Then the tracker may send its last metrics."""
         self._kill([child for child in self._children if child is not self.tracker])
         if self.tracker is not None and self.tracker.running:
             self.show(f"waiting up to {LAST_FIGURES_S:.0f} s for the last figures of --track (Ctrl-C skips this)")

@@ -51,7 +51,7 @@ class Identity(msgspec.Struct, frozen=True):
 
     @property
     def since(self) -> str:
-        """Its start time, for people."""
+        """The start time, formatted for display."""
         return datetime.fromtimestamp(time.time() - self.age_s).isoformat(" ", timespec="seconds")
 
 

@@ -34,7 +34,7 @@ class Processes:
         return Child(name=name, command=command, log=log, environ=self.environ, grace_s=SYNCER_GRACE_S, backoff=backoff)
 
     def syncer(self, options: RunOptions, learners: int) -> Child:
-        """Return the syncer, which continues the run if there is one. learners: 0 for those that the run has."""
+        """Return the syncer, which continues an existing run. learners: 0 keeps the run's number of learners."""
         first = ("--min-ready", str(learners)) if learners else ()
         words = ("--run", str(self.run_dir), *first, "--quiet", *forwarded(options))
         return self._child(SYNCER, atoll_command("syncer", *words), first_delay_s=0.05)

@@ -40,7 +40,7 @@ class JoinOptions:
     """Buffers that the run averages; all others stay with the learner. "average": all except queues and memory banks.
     "local": none. Or patterns of their names, such as `("*.running_*", "codebook")`."""
     compatibility_tag: str = ""
-    """Text that must be equal for all learners, for what shapes do not show, such as "relu, dropout 0.1"."""
+    """Text that must be equal for all learners. Use it for settings that change no shape, such as "relu"."""
     step_log_dir: str | os.PathLike[str] | None = None
     """Folder for this learner's step log, which the audit needs. Use RUN/steps if the run is on this machine."""
     gpu_buffer_limit: str = "auto"

@@ -23,13 +23,13 @@ from atoll.storage.logs.evaluations import read_evals
 from atoll.storage.tape.files import printable
 
 READING_S = 0.15
-"""The tape of a long run is read in parts of this length. Until the end, the page shows figures of some slots."""
+"""Seconds spent reading a long tape at a time. Until all of it is read, the page shows a sample of the slots."""
 REST = 20
 """Time between refreshes, as a multiple of their duration, so that they use at most 5% of a core."""
 
 
 class Dashboard:
-    """The figures of some runs, which it reads as they grow. runs: name -> directory."""
+    """Serves the metrics of one or more runs, and follows their tapes. runs: name -> directory."""
 
     def __init__(self, runs: Mapping[str, Location]) -> None:
         self._runs = {name: (run, Follower(run, thin=True), RunView()) for name, run in runs.items()}
@@ -48,7 +48,7 @@ class Dashboard:
         }
 
     def data(self) -> bytes:
-        """Return the newest figures as JSON. Browsers that ask at the same time get the same ones."""
+        """Return the newest metrics as JSON. Browsers that ask at the same time get the same ones."""
         with self._lock:
             began_s = time.monotonic()
             if began_s >= self._next_s:
@@ -76,12 +76,12 @@ class Dashboard:
         return figures
 
     def saved(self) -> bytes:
-        """Return the page with its figures, as one file."""
+        """Return the page with its metrics, as one file."""
         return page(msgspec.json.encode([self._figures(name, math.inf) for name in self._runs]))
 
 
 def page(data: bytes) -> bytes:
-    """Return the page with these figures; `null`: it fetches them."""
+    """Return the page with this JSON embedded. With `null`, the page fetches its data from the server."""
     folder = files("atoll.monitor") / "page"
     parts = {
         b"style": (folder / "uplot.css").read_bytes() + (folder / "page.css").read_bytes(),

@@ -28,7 +28,7 @@ class Window:
 
 
 def window(view: RunView, slots: int = 0) -> Window:
-    """Return the figures for the newest `slots`; 0: a few rounds of all fragments."""
+    """Return the metrics for the newest `slots`; 0: a few rounds of all fragments."""
     rows = newest(view, slots or max(SLOTS_LEAST, ROUNDS * view.fragments))
     gaps = [after.closed_ns - before.closed_ns for before, after in pairwise(rows)]
     return Window(

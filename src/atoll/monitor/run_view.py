@@ -149,7 +149,7 @@ class RunView:
         """Age of the tape's newest line when it was read."""
         self.outcomes = {"missed": 0, "refused": 0}
         self.totals: Counter[tuple[str, str | int]] = Counter()
-        """Sums by (what, learner or fragment), which never fall: also those of sessions that a live view forgets."""
+        """Totals by (metric, learner or fragment). They include sessions that a live view has dropped."""
         self.merged_fragments = 0
         """Merged tokens so far, summed over fragments."""
         self.shards_away: dict[int, int] = {}

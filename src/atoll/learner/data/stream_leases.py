@@ -145,7 +145,7 @@ class LeasedStream:
         return self._read_batches / self._read_units if self._read_units else self.length / self._units
 
     def _step_batches(self, batches: int) -> float:
-        """Return the batches in an optimizer step. batches: those of the current lease so far."""
+        """Return the mean number of batches per optimizer step. batches: the number read from the current lease."""
         return (self._read_batches + batches) / max(1, int(self._reader.steps) - self._first_step)
 
     def _demand(self, index: int, batches: int) -> Demand:

@@ -38,7 +38,7 @@ class FinalRoundState:
         self._left = set(range(len(fragments)))
         """Fragments whose remaining work is not captured yet."""
         self.declared = False
-        """It has declared that no more work will come."""
+        """Whether the learner has declared that it will upload no more work."""
 
     def receive(self, message: Finishing | FinalRound | Finished) -> None:
         """Handle the syncer's progress through the end of the run."""

@@ -20,7 +20,7 @@ class Unsettled:
 
     announce: Announce
     probe: bool = False
-    """It was not expected in time, so a miss says nothing about the margins."""
+    """Whether it was sent although it was expected to be late. If it misses its slot, the margins do not grow."""
     uploaded: bool = False
     """The uplink has finished with it."""
     passed: bool = False
@@ -46,7 +46,7 @@ class PendingUpdate:
     update: UpdateArrived
     how: str
     contains: bool
-    """It contains this learner's unsettled contribution."""
+    """Whether the update contains this learner's unsettled contribution."""
 
 
 @dataclass(slots=True)

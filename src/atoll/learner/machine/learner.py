@@ -395,7 +395,7 @@ class LearnerMachine:
             self._end(False, f"{reason}; {unmerged}", "syncer lost")
 
     def _step_uncounted(self) -> None:
-        """Handle a step of a replacement session before its first parameters, which will overwrite this work."""
+        """Handle a step made while rejoining. It does not count, because the run's parameters will overwrite it."""
         self._apply_arrived()
         self._adopt()
         self._check_offline()

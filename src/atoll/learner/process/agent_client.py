@@ -171,7 +171,7 @@ class AgentClient:
             self._lost(str(error))
 
     def _lost(self, reason: str) -> None:
-        """Give up this agent, keep what it still sent, and schedule the next one."""
+        """Abandon this agent, keep its last messages, and schedule a replacement."""
         assert self.pipe is not None
         with contextlib.suppress(PipeError):
             while message := self.pipe.receive():

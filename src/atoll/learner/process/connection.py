@@ -29,7 +29,7 @@ class Connection(NamedTuple):
     client: AgentClient
     welcome: Welcome
     events: list[Any]
-    """The Welcome and what arrived behind it, for the state machine."""
+    """The Welcome and any later messages, for the state machine."""
     settings: RunConfig
     layout: Layout
 

@@ -136,7 +136,7 @@ def pending_tokens(sizes: Sequence[int], ledger: LearnerLedger) -> float:
 def warn_of_leaving(
     name: str, sizes: Sequence[int], ledger: LearnerLedger, progress: float, reason: ReasonCode
 ) -> None:
-    """Warn about what a learner loses that leaves before the run is over."""
+    """Warn about the work that is lost when a learner leaves before the run is over."""
     if not ledger.tokens or reason == ReasonCode.DIVERGED:  # divergence raises an error, which says enough
         return
     pending = pending_tokens(sizes, ledger)

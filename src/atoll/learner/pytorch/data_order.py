@@ -154,7 +154,7 @@ class DataOrder:
 
 
 def _identity(loader: Any) -> tuple[int, int | None]:
-    """Return what is equal for loaders that a script creates again for each epoch."""
+    """Return a key that stays the same if a script creates its loader again for each epoch."""
     return id(getattr(loader, "dataset", loader)), getattr(loader, "batch_size", None)
 
 
@@ -242,7 +242,7 @@ def reorder(loader: Any, seed: int) -> bool:
 
 
 def _samplers(loader: Any) -> list[Any]:
-    """Find all samplers, each once. They may wrap each other, and either kind may make the batches."""
+    """Return the loader's `sampler` and `batch_sampler`, and any samplers nested in them, without duplicates."""
     found: dict[int, Any] = {}
 
     def search(part: Any) -> None:

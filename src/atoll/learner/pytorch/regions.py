@@ -42,7 +42,7 @@ class Region:
         return Region((first - rows.start, *self.starts[1:]), (max(0, last - first), *self.shape[1:]))
 
     def shifted(self, rows: int) -> Region:
-        """Return the region that begins so many rows later."""
+        """Return this region, moved down by `rows` rows."""
         return Region((self.starts[0] + rows, *self.starts[1:]), self.shape) if rows else self
 
     def of(self, whole: Array) -> Array:

@@ -381,7 +381,7 @@ class Syncer:
         self.roster.end(member, reason)
 
     def _lock_out(self, event: SiteLockedOut) -> None:
-        """End the sessions of a site without a valid ticket. Drop its contributions, even of ended sessions (R35)."""
+        """End the sessions of a site whose ticket is no longer valid, and drop its unmerged contributions (R35)."""
         reason = Reason(ReasonCode.LOCKED_OUT)
         for member in self.roster.with_open():
             if site_of_name(member.session.name) == event.site:

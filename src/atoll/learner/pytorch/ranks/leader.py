@@ -239,7 +239,7 @@ class Leader:
 
 
 def total_of(batches: Sequence[tuple[int, float | None]], data_ranks: Sequence[int]) -> tuple[int, float | None]:
-    """Return the tokens and the mean loss of a step, given those of each rank. Ranks with one batch count it once."""
+    """Return a step's tokens and mean loss over all ranks. A batch that several ranks share counts once."""
     tokens: dict[int, int] = {}
     losses: dict[int, list[tuple[int, float]]] = {}
     for (count, loss), data_rank in zip(batches, data_ranks, strict=True):

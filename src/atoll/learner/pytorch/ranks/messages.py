@@ -275,7 +275,7 @@ class RankSocket:
 
 @cache
 def _close_all_in_children() -> None:
-    """Close the links in forked data loader workers: one that outlives its rank must not look like it."""
+    """Close the sockets in forked loader workers, which would otherwise keep a dead rank's connection open."""
 
     def close() -> None:
         for link in list(_links):

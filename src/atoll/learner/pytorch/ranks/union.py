@@ -188,7 +188,7 @@ def _declared_data_ranks(places: list[tuple[int, int] | None]) -> list[int]:
 
 
 def _stage_marks(holding: Holding) -> list[Hashable]:
-    """Return what a rank has in common only with ranks of its own pipeline stage. Stages may share an embedding."""
+    """Return keys that a rank shares only with its own pipeline stage. Different stages may share an embedding."""
     parameters = [spec for spec in holding.tensors if spec.kind == PARAMETER]
     own = [spec.name for spec in parameters if not spec.averaged and not spec.aliases]
     return [frozenset(spec.name for spec in parameters), *own]

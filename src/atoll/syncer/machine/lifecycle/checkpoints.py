@@ -191,7 +191,7 @@ class Checkpoints:
             self._ctx.commit(CheckpointLine(self._ctx.now_ns, None, (spare[0].name,), self._wait_ns(needed[-1])))
 
     def commit_done(self) -> None:
-        """Remove the files that the tape no longer names."""
+        """Delete the files of old checkpoints, now that their removal is stored on the tape."""
         self._committing, self._due_ns = False, None
         kept = tuple(each.name for each in self._ctx.committed.checkpoints)
         self._ctx.act(Prune(checkpoint_name(self._roster.term, self._number), kept))
