@@ -111,6 +111,6 @@ def steady_gbit_per_s(network: Network, interval: int, bits: float = BITS) -> fl
     """Return the rate in Gbit/s that `decoupled` uses steadily in each direction: the model once per `interval` steps.
 
     Its learners never wait for the link. A link with a fraction of this rate delivers at most that fraction of the
-    contributions in time (R4); `atoll plan` simulates how many.
+    contributions in time.
     """
     return network.parameters * bits / (interval * network.step_s) / 1e9

@@ -7,6 +7,7 @@ import os
 import re
 import shutil
 import signal
+import sys
 import time
 from pathlib import Path
 from typing import Any
@@ -226,3 +227,16 @@ def test_a_loop_over_epochs__ends_with_the_run__and_what_fails_after_it_is_said(
     log = (tmp_path / "run/logs/l1.log").read_text()
     assert "trained\n" in log
     assert re.search(r"l1 failed after the run was over \(.*while it saves.*\); see .*l1\.log", out), out
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shards", ["1", "2"])
+def test_too_little_memory__ends_the_run_with_the_remedy(start_atoll, tmp_path: Path, shards: str) -> None:
+    (tmp_path / "site").mkdir()
+    (tmp_path / "site/sitecustomize.py").write_text("import atoll.syncer.memory_budget as m; m.SYNCER_BYTES = 2**40")
+    path = os.pathsep.join([str(tmp_path / "site"), *filter(None, sys.path)])
+    process = start_atoll("run", "--learners=1", "--steps=100", "--shards", shards, *FAST, str(SCRIPT), PYTHONPATH=path)
+    out = process.communicate()[0]
+    assert process.returncode == 2, out
+    assert re.match(r"atoll: the run cannot start: .* needs .* of memory.* --shards", out.splitlines()[-1]), out
+    assert "restarting" not in out

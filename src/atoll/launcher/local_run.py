@@ -149,8 +149,7 @@ class LocalRun:
             if code is not None:
                 return code
         for child in self.others:
-            if child.name.startswith("shard"):
-                self._end_if_refusing(child)
+            self._end_if_run_cannot_start(child)
             self._restart(child, lasting=True)
         if self.tracker is not None and not self._restart(self.tracker, lasting=True):
             self.tracker = None
@@ -207,17 +206,19 @@ class LocalRun:
         if code in {EXIT_SIGNAL + number for number in ending_signals()}:
             self.show("the syncer was stopped by a signal, which pauses the run")
             return self._pause(code)
-        self._end_if_refusing(syncer)
+        if code == EXIT_WRONG and syncer.backoff.quick >= SYNCER_TRIES:  # the syncer's last line says what to change
+            self._pause(EXIT_WRONG)
+            raise RunError(syncer.last_error())
         if self.has_model() and "--standby" not in syncer.command:
             syncer.command = [*syncer.command, "--standby"]  # a standby elsewhere may be faster than the restart
         self._restart(syncer, lasting=True)
         return None
 
-    def _end_if_refusing(self, child: Child) -> None:
-        """Pause the run and raise RunError if the syncer or a shard keeps refusing to start. Its last line says why."""
-        if not child.running and child.code == EXIT_WRONG and child.backoff.quick >= SYNCER_TRIES:
+    def _end_if_run_cannot_start(self, child: Child) -> None:
+        """Pause and raise RunError if this process reported that the run cannot start, as with too little memory."""
+        if not child.running and child.code and (cause := child.last_error().partition(CANNOT_START)[2]):
             self._pause(EXIT_WRONG)
-            raise RunError(child.last_error())
+            raise RunError(CANNOT_START + cause)
 
     def _restart(self, child: Child, *, lasting: bool = False, has_worked: bool = True) -> bool:
         """Restart a command that died, after a growing delay. Returns False if it is given up."""
@@ -285,8 +286,9 @@ class LocalRun:
         over = any(script.state == OVER for script in self.scripts)
         if not over and any(script.child.code != EXIT_OVER for script in self.scripts):
             self.show("no learner is left")
-            cannot_start = any(CANNOT_START in script.child.last_error() for script in self.scripts)
-            return self._pause(EXIT_WRONG if cannot_start else EXIT_FAILED)
+            for script in self.scripts:
+                self._end_if_run_cannot_start(script.child)
+            return self._pause(EXIT_FAILED)
         if self.syncer is not None:  # the syncer ends the run, unless other learners join
             self._tell_of_waiting()
             return None

@@ -24,7 +24,7 @@ from atoll.common.bucket import Location
 from atoll.common.priority import yield_to_training
 from atoll.common.stdio import SafeCallbacks, ending_signals
 from atoll.common.version import __version__
-from atoll.errors import FencedError, RunError, SyncerGoneError
+from atoll.errors import CANNOT_START, FencedError, RunError, SyncerGoneError
 from atoll.network.endpoint import Endpoint, close_port, open_port
 from atoll.network.route import HopError
 from atoll.protocol import channel as wire_channel
@@ -330,7 +330,10 @@ class _Stay:
     async def _begin(self, welcome: ShardWelcome) -> None:
         config = RunConfig.from_dict(dict(welcome.settings))
         layout = make_layout(welcome.tensors, config.fragments, welcome.extra)
-        check_memory(config, layout, shard=welcome.shard)
+        try:
+            check_memory(config, layout, shard=welcome.shard)
+        except RunError as error:  # the prefix keeps `atoll run` from restarting this shard
+            raise RunError(f"{CANNOT_START}{error}") from None
         rundir = self._files.lock(welcome.run_id, welcome.shard, welcome.term)
         served = self._served = ShardHost(
             welcome.run_id,
