@@ -179,7 +179,8 @@ def flattened(band, before, power):
     u, s, v = torch.linalg.svd(band.double(), full_matrices=False)
     r = (s / s[0]).clamp(min=1e-15)
     flat = s * (1 + (r**-power - 1) * r**4 / (r**4 + 0.01**4))
-    return (u * flat) @ v * (s.norm() / flat.norm())
+    mixed = (u * flat) @ v * (band != 0)
+    return mixed * (s.norm() / mixed.norm())
 
 
 def check_flattened(run, line, plain, momentum):
@@ -352,6 +353,7 @@ def redo_shrinks(run, line):
     for m in line["merged"]:
         sites[re.sub(".*@", "@", m["id"][0][0])].append(m)
     bounded = len(sites) >= 3 and (run.set["mode"], run.set["weighting"]) == ("decoupled", "auto")
+    bounded = bounded and not line["merged"][0]["data_weight"]
     for site, m in ((site, m) for site, own in sites.items() for m in own):
         others, expected = [own for other, own in sites.items() if other != site], 0.0
         for a, b in ((0.5, 0), (2, 0), (0, 0.5), (1, -0.5)) if bounded else ():

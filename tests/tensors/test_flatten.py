@@ -142,3 +142,11 @@ def test_bands__are_those_of_the_audit(stack: int, rows: int, columns: int, band
     ]
     assert ours == list(AUDIT["bands"]([("w", len(positions), False)], [(rows, columns, offset)], band_rows))
     assert all(min(band[1:]) <= band_rows for band in ours)
+
+
+@given(SIDES, SIDES, st.floats(0.01, 0.99))
+def test_a_weight_that_nobody_moved__stays__and_the_others_keep_the_norm(rows: int, columns: int, share: float) -> None:
+    mask = np.random.default_rng(0).random((rows, columns)) < share
+    values = matrix(rows, columns, np.array([1.0, 0.1])) * mask
+    assert not flattened(values)[~mask].any()
+    assert np.linalg.norm(flattened(values)) == pytest.approx(np.linalg.norm(values), rel=1e-3)

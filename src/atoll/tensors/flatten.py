@@ -57,7 +57,7 @@ def bands(values: np.ndarray, start: int, shape: tuple[int, int], band_rows: int
 
 
 def flatten(band: np.ndarray, power: float) -> None:
-    """Flatten an fp32 matrix in place. It stays as it is if it is zero, or if its decomposition fails."""
+    """Flatten an fp32 matrix in place. Zeros stay zero, and nothing changes if the decomposition fails."""
     wide = band if band.shape[0] <= band.shape[1] else band.T
     with np.errstate(all="ignore"):
         gram = wide @ wide.T
@@ -66,9 +66,12 @@ def flatten(band: np.ndarray, power: float) -> None:
         except np.linalg.LinAlgError:
             return
         mixer = (vectors * _gains(squares, power)) @ vectors.T
-    if np.isfinite(mixer).all():
-        mixer[gram.diagonal() == 0] = 0  # otherwise rounding would move a row that nobody trained
-        wide[:] = mixer @ wide
+        mixed = mixer @ wide
+        if not wide.all():  # a weight that no learner has moved may be masked or pruned
+            mixed *= wide != 0
+            mixed *= np.linalg.norm(wide) / np.linalg.norm(mixed)
+    if np.isfinite(mixed).all():
+        wide[:] = mixed
 
 
 def _gains(squares: np.ndarray, power: float) -> np.ndarray:
