@@ -84,7 +84,7 @@ class SimLearner:
         self.reader: SimReader = (
             before.reader if before else SimReader(world.dataset_rows, spec.rows, spec.batches_ahead)
         )
-        self.reader.private, self.reader.weight = spec.private, spec.data_weight
+        self.reader.private, self.reader.weight, self.reader.uneven = spec.private, spec.data_weight, spec.uneven
         executor = ActionExecutor(self._begin, Timers(), async_copies=spec.copy_ns > 0)
         self._core: LearnerCore
         if before is None:

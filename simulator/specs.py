@@ -23,6 +23,8 @@ class LearnerSpec:
     """Share of steps that take TAIL_FACTOR times as long."""
     tokens: int = 1000
     """Tokens per step."""
+    uneven: bool = False
+    """Whether it reads a stream, or unshuffled rows."""
     private: bool = False
     data_weight: float = 0.0
     """Weight of its private data; 0: not given."""

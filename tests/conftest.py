@@ -97,6 +97,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=rank)
 
 
+def pytest_collection() -> None:
+    """Spare the imports of the large libraries several seconds of garbage collection."""
+    gc.set_threshold(0)
+
+
 def pytest_collection_finish() -> None:
     """Keep the garbage collector from scanning the imported libraries, and simulated worlds, again and again."""
     gc.freeze()

@@ -27,7 +27,7 @@ ALLOWED = {
     "syncer": {"network", "storage", *BASE},
     "monitor": {"network", "storage", *BASE},
     "launcher": {"syncer", "monitor", "storage", *BASE},
-    "integrations": {"learner", "common"},
+    "integrations": {"learner", "protocol", "common"},
     "cli": {"integrations", "launcher", "learner", "syncer", "monitor", "network", "storage", *BASE},
 }
 """Besides, every folder may import `atoll.errors`."""
@@ -41,7 +41,7 @@ LAYERS = {
 """The groups inside the two largest folders. Each may import only those before it."""
 PURE = {
     "__future__", "abc", "bisect", "collections", "dataclasses", "enum", "functools", "hashlib", "heapq", "itertools",
-    "math", "msgspec", "numpy", "operator", "re", "statistics", "types", "typing",
+    "math", "msgspec", "numpy", "operator", "re", "statistics", "types", "typing", "zlib",
 }  # fmt: skip
 IMPURE_CALLS = {"open", "print", "input", "exec", "eval", "__import__"}
 IMPURE_HELPERS = {"errors.py"}

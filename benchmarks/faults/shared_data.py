@@ -16,8 +16,8 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
+from atoll.learner.data.leases import Leases
 from atoll.learner.data.sampler import Sampler
-from atoll.learner.machine.shared_rows import SharedRows
 from atoll.protocol.messages import RowRange, RowsGranted
 from simulator.learner import SimLearner
 from simulator.specs import MS, LearnerSpec, S
@@ -98,14 +98,8 @@ def epoch() -> None:
     print(f"the three remaining learners finish within {ends[-1] - ends[0]:.1f} s, after {ends[-1]:.0f} s")
 
 
-class Granted:
+class Granted(Leases):
     """A learner with leases for all rows."""
-
-    drawn, run_id, rank, ranks = 0, "r", 0, 1
-    has_one_process = True
-
-    def __init__(self) -> None:
-        self.rows = SharedRows()
 
     def wait_for_rows(self) -> None:
         """Lease everything."""

@@ -19,7 +19,7 @@ from atoll.protocol.config import Method, choice
 from benchmarks.common import ROOT, circumstances
 from benchmarks.recipe.data import load_corpus
 from benchmarks.speedup.faults import FAULTS
-from benchmarks.speedup.tasks import Example, GpuText, Images, Intents, PretrainedText, Task, Text
+from benchmarks.speedup.tasks import Example, GpuText, Images, Intents, Languages, PretrainedText, Task, Text
 from benchmarks.speedup.trial import Machine, Outcome, Trial, data_parallel, decoupled
 
 RESULTS = ROOT / "benchmarks" / "speedup" / "results.jsonl"
@@ -47,6 +47,7 @@ FLEETS: dict[str, tuple[str, tuple[Machine, ...]]] = {
     "private-slow": ("site B has a quarter of the speed", (SITE_A, replace(SITE_B, speed=0.25))),
     "private-few": ("site B has a tenth of the rows", (SITE_A, replace(SITE_B, every_row=10))),
     "private-thin": ("site B is on a thin link", (SITE_A, replace(SITE_B, thin=True))),
+    "minority": ("3 sites, one with other data", (SITE_A, SITE_A, SITE_B)),
 }
 """Title and machines of each fleet. The first machine is the strongest."""
 FEW = ("1", "4", "slow-thin")
@@ -79,6 +80,7 @@ RECIPES = {
     "gpu": Recipe("GPT, 11M parameters", lambda _: GpuText("small", load_corpus("stdlib"), rows=16), 768, 1e-3, ("4",)),
     "fine-tune": Recipe("Full fine-tuning", functools.partial(Intents, lora=False), 288, 8e-4, ("2",), False),
     "lora": Recipe("LoRA", functools.partial(Intents, lora=True), 288, 0.008, ("2",), False),
+    "languages": Recipe("Two languages", lambda _: Languages(), 300, 1e-3, ("minority",), by_speedup=False),
     "distilgpt2": Recipe(
         "distilgpt2", lambda folder: PretrainedText(load_corpus("stdlib"), folder), 192, 5e-5, ("2",), by_speedup=False
     ),

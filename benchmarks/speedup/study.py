@@ -46,7 +46,8 @@ class Options:
     """Print the speedup of each fleet. Runs the trials that are not stored yet."""
 
     recipes: tuple[str, ...] = option(
-        "Recipe to train; can be repeated. Others: gpt-long, gpt-wide, fine-tune, lora, distilgpt2, faults, gpu.",
+        "Recipe to train; can be repeated. Others: gpt-long, gpt-wide, fine-tune, lora, distilgpt2, languages, faults, "
+        "gpu.",
         ("gpt", "muon", "cnn"),
     )
     fleets: tuple[str, ...] = option("Names in FLEETS. Default: those of each recipe.", ())

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 import csv
+import functools
 import gzip
 import re
 import runpy
@@ -20,7 +22,7 @@ from atoll.errors import ConfigError, DataError
 from benchmarks.recipe import data, evaluate
 from benchmarks.recipe.model import build_model
 from benchmarks.recipe.muon import ADAMW_SHARE
-from benchmarks.recipe.training import CLIP, PRESETS, WEIGHT_DECAY, make_optimizer
+from benchmarks.recipe.training import CLIP, PRESETS, WEIGHT_DECAY, make_optimizer, train_step
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "language_model"
 EVAL_BYTES, EVAL_ROWS = 65_536, 32
@@ -303,6 +305,63 @@ class _Tied(nn.Module):
     def forward(self, ids_BT: Tensor) -> Tensor:
         hidden_BTC = self.decoder(ids_BT, use_cache=False).last_hidden_state
         return F.linear(hidden_BTC, self.decoder.get_input_embeddings().weight)
+
+
+class Languages(Task):
+    """Teaches a tiny pretrained Llama two languages without a common word. Each site has one; the second is "other".
+
+    Every word has two possible successors, so the best loss is ln 2.
+    """
+
+    rows, row_tokens, clip = 8, 15, CLIP
+    WORDS, SITE_ROWS, HELDOUT_ROWS = 30, 3200, 256
+
+    def __init__(self) -> None:
+        self._random = torch.Generator().manual_seed(0)
+        self._train, self._heldout = (
+            torch.cat([self._text(rows, self.WORDS, shift=7), self.WORDS + self._text(rows, self.WORDS, shift=13)])
+            for rows in (self.SITE_ROWS, self.HELDOUT_ROWS)
+        )
+        self._earlier = self._text(1600, 2 * self.WORDS, shift=1)
+        self._pretrained = functools.cache(self._pretrain)
+
+    def _text(self, rows: int, words: int, shift: int) -> Tensor:
+        columns = [torch.randint(words, (rows,), generator=self._random)]
+        for choice in torch.randint(2, (self.row_tokens, rows), generator=self._random):
+            columns.append((7 * columns[-1] + shift + words // 3 * choice) % words)
+        return torch.stack(columns, 1)
+
+    def _pretrain(self, seed: int) -> nn.Module:
+        from transformers import LlamaConfig, LlamaForCausalLM
+
+        torch.manual_seed(seed)
+        sizes = {"hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": 1, "num_attention_heads": 2}
+        model = LlamaForCausalLM(LlamaConfig(vocab_size=2 * self.WORDS, use_cache=False, **sizes))
+        model.register_forward_hook(lambda module, inputs, output: output.logits)
+        optimizer = self.optimizer(model, 3e-3)
+        for ids in self._earlier.split(16):
+            train_step(model, optimizer, ids[:, :-1], ids[:, 1:].contiguous(), clip=self.clip, who="pretraining")
+        return model
+
+    def build(self, seed: int) -> nn.Module:
+        return copy.deepcopy(self._pretrained(seed))
+
+    def row_ids(self, site: int | None) -> range:
+        return range(len(self._train)) if site is None else range(site * self.SITE_ROWS, (site + 1) * self.SITE_ROWS)
+
+    def batch(self, row_ids: np.ndarray) -> Batch:
+        return self._train[row_ids, :-1], self._train[row_ids, 1:]
+
+    def _loss(self, model: nn.Module, site: int) -> float:
+        ids = self._heldout.chunk(2)[site]
+        with torch.no_grad():
+            return float(F.cross_entropy(model(ids[:, :-1]).transpose(1, 2), ids[:, 1:]))
+
+    def loss(self, model: nn.Module) -> float:
+        return self._loss(model, 0)
+
+    def other_loss(self, model: nn.Module) -> float:
+        return round(self._loss(model, 1), 5)
 
 
 def _banking77(folder: Path, split: str) -> tuple[tuple[str, ...], tuple[str, ...]]:

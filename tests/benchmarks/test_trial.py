@@ -12,7 +12,7 @@ from torch import nn
 
 from atoll.errors import ConfigError
 from benchmarks.recipe.data import Corpus
-from benchmarks.speedup.tasks import Batch, Classification, Example, GpuText, Text
+from benchmarks.speedup.tasks import Batch, Classification, Example, GpuText, Languages, Text
 from benchmarks.speedup.trial import Machine, Trial, data_parallel, decoupled
 from tests.devices import stand_in
 from tests.forked import run_forked
@@ -137,3 +137,12 @@ def test_borrowed_machines__train_half_of_the_tokens__and_shorten_the_run() -> N
     ours, parallel = decoupled(trial, Points()), data_parallel(trial, Points())
     assert parallel.time == pytest.approx(360, abs=2)
     assert (ours.time, ours.steps) == pytest.approx((360, 480), rel=0.1)
+
+
+@pytest.mark.slow
+def test_a_private_site_with_its_own_language__is_learned__and_not_blamed() -> None:
+    trial, task = Trial(machines=(Machine(site=0), Machine(site=0), Machine(site=1)), steps=300), Languages()
+    ours, pooled = decoupled(trial, task), data_parallel(trial, task)
+    assert not ours.named
+    assert ours.loss < 1.03 * pooled.loss
+    assert ours.other_loss < 1.1 * pooled.other_loss

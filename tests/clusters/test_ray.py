@@ -20,6 +20,7 @@ EXAMPLE = Path(__file__).parent.parent.parent / "examples" / "clusters" / "ray_l
 
 
 @pytest.mark.slow
+@pytest.mark.alone  # Ray's own requests time out on a busy machine
 @pytest.mark.filterwarnings("ignore")
 def test_a_lost_node__its_learner_comes_back_on_another(start_python, tmp_path: Path, monkeypatch) -> None:
     ray = pytest.importorskip("ray")

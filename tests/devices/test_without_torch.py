@@ -121,6 +121,7 @@ def test_two_jax_learners__one_is_killed__and_pytorch_is_refused(install, tmp_pa
     assert float(loss) < 3, "it begins at 4"
 
 
+@pytest.mark.slow
 def test_jax__with_donated_sharded_and_stacked_arrays__never_recompiles(start, start_python) -> None:  # noqa: F811
     address = address_of(start("syncer", settings={"steps": 240, "interval": 24, "fragments": 3}))
     output_of(start_python("-m", "tests.devices.jax_checks", "run/model/model.safetensors", ATOLL_JOIN=address))

@@ -28,8 +28,8 @@ SCALAR_CHANGE_MIN = 0.03
 needs_deepspeed = pytest.mark.skipif(importlib.util.find_spec("deepspeed") is None, reason="needs atoll[slow]")
 
 
-def case(how: str, ranks: int, data_ranks: int, machines: int = 1, *, slow: bool = True) -> Any:
-    marks = [pytest.mark.slow] * slow + [needs_deepspeed] * how.startswith("zero")
+def case(how: str, ranks: int, data_ranks: int, machines: int = 1) -> Any:
+    marks = [pytest.mark.slow] + [needs_deepspeed] * how.startswith("zero")
     return pytest.param(how, ranks, data_ranks, machines, marks=marks, id=f"{how}, {ranks} on {machines}")
 
 
@@ -46,7 +46,7 @@ JOBS = [
     case("fsdp tp declared", 4, 2),
     case("hsdp tp", 8, 4, 8),
     case("any placement", 4, 1),
-    case("pipeline", 2, 1, slow=False),
+    case("pipeline", 2, 1),
     case("pipeline interleaved", 2, 1, 2),
     case("pipeline v", 2, 1),
     case("pipeline fsdp", 4, 2),

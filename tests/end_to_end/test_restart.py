@@ -138,6 +138,7 @@ def test_syncer__its_files_lost__goes_on_with_the_values_that_a_learner_holds(st
     audit(run)
 
 
+@pytest.mark.slow
 def test_syncer__that_another_has_replaced__ends_with_both_named__and_what_it_merges_counts_for_nobody(
     start, tmp_path
 ) -> None:

@@ -55,10 +55,8 @@ def shards_of(ticket: str) -> list[Endpoint]:
     return reader.shards_of(reader.observe())
 
 
-@pytest.mark.parametrize(
-    "shards",
-    [1, pytest.param(2, marks=pytest.mark.slow)],
-)
+@pytest.mark.parametrize("shards", [1, 2])
+@pytest.mark.slow
 def test_sites__during_a_run(start, start_atoll, ticket, tmp_path: Path, shards: int) -> None:
     """With one shard, everything travels inside WebSocket."""
     run, port = tmp_path / "run", free_port_pair()

@@ -13,6 +13,7 @@ from tests.waiting import wait_for
 
 EXIT_TERMINATED = 143
 SETTINGS = {"steps": 100_000, "learners": 2, "interval": 24, "fragments": 4, "heartbeat_interval_ns": 100_000_000}
+SETTINGS["stale_max"] = 1000  # rounds are so short here that work would go stale while a busy machine holds it up
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader
 from transformers import AutoModelForCausalLM, Trainer, TrainerCallback
 
 import atoll
-from atoll.common.script_state import ATTACH
+from atoll.common.script_state import ATTACH, STATE_FILE
 from atoll.errors import ConfigError
 from atoll.integrations import attach as attaching
 from atoll.integrations.transformers import AtollCallback, attach
@@ -153,7 +153,26 @@ def test_launchers_and_wrappers(finish, command: tuple[str, ...], tmp_path: Path
 
 @pytest.mark.slow
 def test_a_second_training__fails_with_one_clear_line(finish) -> None:
-    assert re.search("l1 failed after the run was over .*trains a second time", finish(SCRIPT, "twice"))
+    assert re.search("l1 failed after the run was over .*trains a second time.*--stage N", finish(SCRIPT, "twice"))
+
+
+@pytest.mark.slow
+def test_stage__chooses_a_training__across_the_processes_of_a_shell_script(finish, tmp_path: Path) -> None:
+    out = finish("--stage", "3", "--", "sh", "-c", f"python {SCRIPT} trainer && python {SCRIPT} twice")
+    assert "atoll run --stage 3" in out
+    assert "failed" not in out
+    assert 16 <= json.loads((tmp_path / "run/summary.json").read_text())["learner_steps"] < 48
+
+
+@pytest.mark.slow
+@IGNORE_TIPS
+def test_stage__lets_a_warm_up_train_by_itself(attached, steps, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv(ATTACH, "2")
+    monkeypatch.setenv(STATE_FILE, str(tmp_path / "a.state"))
+    module = Module()
+    for epochs in (1, 2):
+        lightning.Trainer(default_root_dir=tmp_path, max_epochs=epochs, **QUIET).fit(module, DataLoader(DATA, BATCH))
+    assert [step.loss for step in steps] == pytest.approx(module.losses[len(DATA) // BATCH :])
 
 
 @pytest.mark.slow

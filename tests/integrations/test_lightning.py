@@ -49,7 +49,8 @@ class Module(lightning.LightningModule):
 
 
 def fit(module: Module, folder: Path, data: Any = None, checkpoint: Path | None = None, **arguments: Any) -> Module:
-    trainer = lightning.Trainer(default_root_dir=folder, callbacks=[AtollCallback()], **QUIET | arguments)
+    own = [AtollCallback(), *arguments.pop("callbacks", ())]
+    trainer = lightning.Trainer(default_root_dir=folder, callbacks=own, **QUIET | arguments)
     data = DataLoader(DATA, BATCH, shuffle=True) if data is None else data
     trainer.fit(module, data, DataLoader(DATA, 100), ckpt_path=checkpoint)
     return module

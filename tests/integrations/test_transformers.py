@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib.util
 import json
+import os
 import sys
 from pathlib import Path
 
 import pytest
 import torch
 from torch.optim import lr_scheduler
-from transformers import Trainer, TrainerCallback
+from transformers import AutoTokenizer, Trainer, TrainerCallback
 from transformers.trainer_utils import get_last_checkpoint
 
 import atoll
-from atoll.errors import ConfigError
+from atoll.errors import ConfigError, JoinError
 from atoll.integrations.transformers import AtollCallback
+from atoll.protocol.ticket import Ticket
 from tests.scripts.tiny_gpt2 import LENGTH, loss_of, rows, tiny_gpt2, trainer_of
 
 EPOCH_STEPS = 16
@@ -55,6 +58,7 @@ def test_epochs__end_with_those_of_the_run(run, steps, tmp_path: Path, caplog) -
     assert "this second call of train() trains nothing" in caplog.text
 
 
+@pytest.mark.slow
 def test_subclass__reports_its_own_loss(run, steps, tmp_path: Path, caplog) -> None:
     """The command line sets the length here, and the schedule of the subclass follows it."""
 
@@ -236,3 +240,71 @@ def test_learner_that_is_killed_while_it_saves__returns(start_atoll, tmp_path: P
     out = process.communicate(timeout=240)[0]
     assert (process.returncode, out.count("restarting it")) == (0, 1), out
     assert len(list(tmp_path.glob("out/*/incomplete/model.safetensors"))) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("resume", [True, "a/checkpoint-16"])
+def test_checkpoint_of_another_run__is_never_resumed(run, steps, tmp_path: Path, caplog, monkeypatch, resume) -> None:
+    monkeypatch.chdir(tmp_path)
+    trainer_of(tmp_path / "a", num_train_epochs=1, save_strategy="epoch").train()
+    (tmp_path / "a/checkpoint-16/atoll_run").write_text("earlier")
+    run()
+    with pytest.raises(ConfigError, match="checkpoint-16 is from another run"):  # only the syncer has the run's id
+        trainer_of(tmp_path, first := AtollCallback()).train(resume)
+    monkeypatch.setenv("ATOLL_JOIN", str(Ticket(os.environ["ATOLL_JOIN"], first.learner.settings.run_id)))
+    with pytest.raises(ConfigError, match="from another run"):
+        trainer_of(tmp_path / "elsewhere", AtollCallback()).train("a/checkpoint-16")
+    trainer_of(tmp_path, AtollCallback(), learning_rate=1e-4).train(resume_from_checkpoint=resume)
+    assert max(step.rate for step in steps) == pytest.approx(1e-4)
+    assert "are from another run, so none is resumed" in caplog.text
+
+
+@pytest.mark.slow
+def test_settings_that_change_what_weights_mean__are_refused_by_name(run, base: Path, tmp_path: Path) -> None:
+    peft = pytest.importorskip("peft")
+
+    class Interrupt(TrainerCallback):
+        def on_step_end(self, *_, **__):
+            raise KeyboardInterrupt  # the run waits for this learner, instead of ending
+
+    def train(config: dict, tokens: tuple[str, ...] = (), **lora) -> None:
+        (model := tiny_gpt2()).config.update(config)
+        model = peft.get_peft_model(model, peft.LoraConfig(task_type="CAUSAL_LM", fan_in_fan_out=True, **lora))
+        trainer = trainer_of(tmp_path, AtollCallback(), Interrupt(), model=model)
+        trainer.processing_class = AutoTokenizer.from_pretrained(base)
+        trainer.processing_class.add_tokens(list(tokens))
+        with contextlib.suppress(KeyboardInterrupt):
+            trainer.train()
+
+    run()
+    train({})
+    for config in ({"activation_function": "relu"}, {"n_head": 4}, {"id2label": {0: "LABEL_1", 1: "LABEL_0"}}):
+        with pytest.raises(JoinError, match=f"config.{next(iter(config))} is"):
+            train(config)
+    for name, value in {"lora_alpha": 64, "use_rslora": True, "alpha_pattern": {"c_attn": 1}}.items():
+        with pytest.raises(JoinError, match=f"{name} is .* in the run and .* in the learner"):
+            train({}, **{name: value})
+    with pytest.raises(JoinError, match="the tokenizer's vocabulary is"):
+        train({}, ("new",))
+    train({"attn_pdrop": 0.5, "_name_or_path": "elsewhere", "newer_scale": 2}, lora_alpha=8.0, lora_dropout=0.1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        {"num_train_epochs": 1.5, "warmup_steps": 5},
+        {"num_train_epochs": 2, "gradient_accumulation_steps": 2, "train_sampling_strategy": "group_by_length"},
+        {"num_train_epochs": 2, "gradient_accumulation_steps": 2, "train_sampling_strategy": "batch_rebalance"},
+        {"max_steps": 20, "num_train_epochs": 9, "lr_scheduler_type": "constant"},
+        {"lr_scheduler_type": "warmup_stable_decay", "lr_scheduler_kwargs": {"num_decay_steps": 10}},
+        {"lr_scheduler_type": "reduce_lr_on_plateau", "eval_strategy": "epoch"},
+    ],
+    ids=lambda arguments: str(list(arguments.values())[-1]),
+)
+def test_lengths_and_rates__are_those_of_the_script_alone(run, steps, tmp_path: Path, arguments: dict) -> None:
+    run()
+    trainer_of(tmp_path, AtollCallback(), **arguments).train()
+    (alone := trainer_of(tmp_path, logging_steps=1, **arguments)).train()
+    rates = logged(alone, "learning_rate")
+    assert [step.rate for step in steps[: len(rates)]] == pytest.approx(rates)

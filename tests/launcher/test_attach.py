@@ -126,9 +126,9 @@ def test_no_attach__leaves_a_trainer_alone(start_atoll) -> None:
     ("after", "problem"),
     [
         ("learner.step(0)", "had tokens=0"),
-        ("model.extra = getattr(model, 'extra', None) or torch.nn.Linear(1, 1); learner.step(1)", "is not exchanged"),
+        ("model.bias.requires_grad_(False); learner.step(1)", "is still exchanged"),
     ],
-    ids=["no tokens", "new layer"],
+    ids=["no tokens", "frozen layer"],
 )
 def test_wasted_work__reaches_both_consoles_and_the_status(after, problem, start_atoll, tmp_path, capsys) -> None:
     before = "import atoll; learner = atoll.join(model, optimizer, steps=10**6)"

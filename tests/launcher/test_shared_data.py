@@ -75,3 +75,22 @@ def test_textbook_loop__reads_its_epochs_once__and_ends_its_schedule(start_atoll
         assert all([epoch["steps"] for epoch in other] == [epoch["steps"] for epoch in first] for other in others)
         assert first[-1]["rate"] < 1e-5 < first[0]["rate"]
     assert sum(ranks * epoch["steps"] for first, *_ in results for epoch in first) == pytest.approx(800, rel=0.1)
+
+
+@pytest.mark.slow
+@pytest.mark.alone
+@pytest.mark.parametrize("sampler", ["plain", "custom"])
+def test_one_epoch__with_a_late_join_and_a_kill__reads_each_row_once(start_atoll, tmp_path: Path, sampler: str) -> None:
+    run, rows = tmp_path / "run", 32_000
+    (tmp_path / "rows").mkdir()
+    command = str(SCRIPT.with_name("rows.py")), "rows", str(rows), sampler
+    process = start_atoll("run", "--learners", "2", "--run", "run", "--epochs", "1", *FAST, *command)
+    wait_for(lambda: len(merges(run)) > 10, "the first merges", of=process)
+    start_atoll("run", *command, ATOLL_JOIN=str(run), ATOLL_NAME="late")
+    os.kill(pid_of(run, "l2"), signal.SIGKILL)
+    out = process.communicate(timeout=120)[0]
+    assert (process.returncode, sessions(run, "late")) == (0, 1), out
+    times = received(tmp_path / "rows")
+    print(f"{len(times) / rows:.2%} of the rows, {(times.total() - len(times)) / rows:.2%} twice")
+    assert len(times) >= 0.99 * rows
+    assert times.total() - len(times) <= 0.01 * rows

@@ -26,7 +26,7 @@ def said(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
 
 
-def test_unfrozen_and_frozen_later__is_said_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_frozen_later__is_said_once__and_unfrozen_is_no_news_until_it_trains(caplog: pytest.LogCaptureFixture) -> None:
     model = nn.Sequential(nn.Linear(2, 2).requires_grad_(False), nn.Linear(2, 2))
     watch = attached(model)
     watch.stepped(0)
@@ -35,8 +35,7 @@ def test_unfrozen_and_frozen_later__is_said_once(caplog: pytest.LogCaptureFixtur
     model[1].bias.requires_grad_(False)
     for step in range(3 * CHECK_EVERY_STEPS):
         watch.stepped(step)
-    unfrozen, frozen = said(caplog)
-    assert "'0.bias', '0.weight' was added or became trainable after atoll.join" in unfrozen
+    [frozen] = said(caplog)
     assert "'1.bias' was frozen after atoll.join" in frozen
 
 
@@ -142,8 +141,6 @@ def add_module(model: nn.Sequential) -> None:
 @pytest.mark.parametrize(("change", "words"), [
     (untie, "'1.weight' was tied to another parameter"),
     (tie, "'0.weight', '2.weight' became one parameter"),
-    (add, "'extra' was added"),
-    (add_module, "'3.weight' was added"),
 ])  # fmt: skip
 def test_changes_of_structure_after_join__are_said_once(change, words, caplog) -> None:
     model = nn.Sequential(*(nn.Linear(2, 2, bias=False) for _ in range(3)))
@@ -273,3 +270,12 @@ def test_two_threads__the_second_is_refused() -> None:
     assert "another thread" in str(errors[0])
     with whole:
         pass
+
+
+@pytest.mark.parametrize("change", [add, add_module, nn.Module.requires_grad_])
+def test_training_a_parameter_that_the_run_lacks__is_an_error(change) -> None:
+    watch = attached(model := nn.Sequential(nn.Linear(2, 2).requires_grad_(False), nn.Linear(2, 2)))
+    change(model)
+    torch.optim.SGD(model.parameters()).step()
+    with pytest.raises(OptimizerError, match="was unfrozen or added during training"):
+        watch.stepped(0)

@@ -112,6 +112,8 @@ def test_optimizer_state__is_saved_and_loaded__and_counts_no_step(tmp_path: Path
     new._model["used"](torch.ones(2)).sum().backward()
     assert not new._optimizer_steps.ends_step(), "its first batch waits for the optimizer"
     other.load_state_dict(torch.load(tmp_path / "a.pt"))
-    assert "that of learner a in run r, and this is b in r" in caplog.text
+    assert "that of learner a; save" in caplog.text
+    (fresh := Learner("a")).load_state_dict(old.state_dict() | {"run": "earlier"})
+    assert not fresh.optimizer.state
     with pytest.raises(ConfigError, match="no state of a learner"):
         other.load_state_dict(other.optimizer.state_dict())

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 
 import atoll
 from atoll.errors import ConfigError
-from atoll.learner.data import sampler
+from atoll.learner.data import leases, sampler
 from atoll.learner.data.leases import LeasedData, Leases
 from atoll.learner.data.permutation import rows_at
 from atoll.learner.machine.shared_rows import REPEAT_NS, SharedRows
@@ -175,7 +175,7 @@ def test_files__a_file_counts_as_read_when_the_next_begins(monkeypatch: pytest.M
 
 
 def test_sampler__without_a_learner_or_rows__says_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sampler, "_newest", {})
+    monkeypatch.setattr(leases, "_newest", {})
     with pytest.raises(ConfigError, match=r"call atoll\.join first"):
         next(iter(atoll.Sampler(range(3))))
     with pytest.raises(ConfigError, match="has no rows"):

@@ -54,16 +54,17 @@ class Learner(Leases):
         if self.answer is not None:
             self.granted(self.answer)
         self.answer = None
-        ledger.feed(DataReadLine(0, self.session, self.rows.read))
+        ledger.feed(DataReadLine(0, self.session, self.rows.read_by_all))
         if request := self.rows.request(0):
             ledger.use(request.dataset_rows, "a")
-            ranges = ledger.offer(request.wanted, request.least, self.fleet.size)
+            ranges = ledger.offer(request.wanted, request.least, self.fleet.size, int(self.fleet.epochs * ledger.rows))
             ledger.feed(DataLine(0, self.session, request.number, request.dataset_rows, ranges))
             self.answer = RowsGranted(request.number, ranges)
 
     def step(self) -> list[int]:
         batch = next(self.batches)
         self.steps += 1
+        self.rows.stepped(self.drawn, self.steps * 10**9)
         self.fleet.passes += self.take_passes()
         self.exchange()
         return [int(row) for row in (batch["row"] if isinstance(batch, dict) else batch)]
@@ -220,11 +221,31 @@ def test_a_last_batch__never_has_a_single_sample(tars: list[str]) -> None:
     assert [len(batch) for batch in batches] == [399, 2]
 
 
-def test_a_long_lease__counts_as_read__so_that_restarts_do_not_repeat_it(tars: list[str], monkeypatch) -> None:
-    monkeypatch.setattr(stream_leases, "LEASE_S", -1.0)
-    (fleet := Fleet(lambda: None)).learners.append(learner := Learner(fleet, DataLoader(web(tars), BATCH)))
-    learner.step()
-    assert fleet.ledger.read_once == 16
+def test_long_leases__lose_nothing__and_short_sessions_make_progress(tars: list[str], monkeypatch) -> None:
+    monkeypatch.setattr(stream_leases, "LEASE_S", 0.0)
+    fleet, rows = Fleet(lambda: None), set()
+    for _ in range(3):
+        fleet.learners.append(learner := Learner(fleet, DataLoader(web(tars).with_length(SAMPLES, True), BATCH)))
+        rows.update(row for _ in range(3) for row in learner.step())
+        fleet.ledger.feed(DataReturnLine(0, learner.session, 2**60))
+    assert 3 <= fleet.ledger.read_once <= len(rows) * fleet.ledger.rows / SAMPLES
+
+
+@pytest.mark.parametrize("ranks", [2, 3])
+def test_ranks__get_equal_shares_of_unequal_files(tars: list[str], ranks: int) -> None:
+    dataset, pieces = web(tars).select(lambda row: row < 440), [Piece(0, 0.0, 1.0), Piece(1, 0.0, 1.0)]
+    sizes = [len([*files_of(dataset, rank, ranks).read(pieces, 0)]) for rank in range(ranks)]
+    assert sizes == pytest.approx([440 / ranks] * ranks, abs=3)
+
+
+@pytest.mark.slow
+def test_a_rank_that_lags__keeps_its_units_unread__and_stops_further_leases(tars: list[str]) -> None:
+    learner = Learner(fleet := Fleet(lambda: None), DataLoader(web(tars), BATCH))
+    learner.rows.slowest = 1
+    for _ in range(150):
+        learner.step()
+    assert fleet.ledger.read_once == 1
+    assert fleet.ledger.next <= 64
 
 
 @pytest.mark.parametrize("stage", [("with_epoch", 100), ("repeat",), ("slice", 8000)], ids=lambda stage: stage[0])

@@ -164,7 +164,7 @@ def announce(**values: Any) -> core.Announce:
         (hello(generation=-1), "generation=-1 must be between 0 and"),
         (hello(tensors=(TensorSpec("w", (1,) * 9, "float32"),)), "length <= 8.*shape"),
         (hello(tensors=(TensorSpec("w", (2**50,), "float32"),)), "<= 281474976710656.*shape"),
-        (hello(extra="x" * 201), "length <= 200.*extra"),
+        (hello(extra="x" * 8001), "length <= 8000.*extra"),
         (core.Report(core.Counters(steps=1, tokens=2**53 + 1)), "tokens"),
         (core.Report(core.Counters(loss_sum=float("nan"))), "finite"),
         (core.Report(core.Counters(lost=(1, 2))), "lost has 2 entries; the run has 3 fragments"),

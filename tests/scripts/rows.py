@@ -1,4 +1,4 @@
-"""A learner that shares its data set, and notes each row that its loop receives: rows.py FOLDER ROWS."""
+"""A learner that shares its data set, and notes each row that its loop receives: rows.py FOLDER ROWS [custom]."""
 
 import os
 import sys
@@ -8,7 +8,7 @@ from pathlib import Path
 import no_compiler  # noqa: F401
 import torch
 from torch import nn
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, SubsetRandomSampler, TensorDataset
 
 import atoll
 
@@ -16,7 +16,8 @@ torch.set_num_threads(1)
 folder, rows = Path(sys.argv[1]), int(sys.argv[2])
 model = nn.Linear(8, 8)
 optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
-loader = DataLoader(TensorDataset(torch.arange(rows)), batch_size=8, shuffle=True)
+order = {"sampler": SubsetRandomSampler(range(rows))} if "custom" in sys.argv else {"shuffle": True}
+loader = DataLoader(TensorDataset(torch.arange(rows)), batch_size=8, **order)
 learner = atoll.join(model, optimizer)
 with open(folder / f"{learner.name}-{os.getpid()}", "w", buffering=1) as received:
     for (batch,) in learner.batches(loader):

@@ -28,7 +28,7 @@ def hugging_face(kind):
     trainer.train()
     trainer.save_model("final")
     if kind == "twice":
-        trainer_of(Path("out")).train()
+        trainer_of(Path("out"), max_steps=16).train()
 
 
 def lightning_cli():

@@ -143,7 +143,11 @@ def _unequal(
         most = 2 * settings["steps"] * min(spec.tokens for spec in learners)
         settings |= {"steps": 0, "tokens": min(tokens, most)}
     elif random.Random(f"epochs/{expected_ns}").random() < BUDGET:
-        learners = tuple(replace(spec, batches=max(1, expected_ns // spec.step_ns // 3)) for spec in learners)
+        # In a lock mode, all go at the pace of the slowest.
+        least_ns = max(spec.step_ns for spec in learners) * (settings.get("mode", "decoupled") != "decoupled")
+        learners = tuple(
+            replace(spec, batches=max(1, expected_ns // max(spec.step_ns, least_ns) // 3)) for spec in learners
+        )
         settings |= {"steps": 0, "epochs": 4.5}
     if chance.random() < 0.1:
         settings["batch_tokens"] = 2 * batch

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from atoll.storage.tape.records import ReportLine
+from atoll.storage.tape.records import NoticeLine, ReportLine
 from simulator.specs import MS, LearnerSpec, S
 from tests.simulation.test_unequal_fleets import training_s
 from tests.simulation.world import World
@@ -57,3 +57,15 @@ def test_passes__count_once__across_restarts_of_learner_and_syncer() -> None:
 
 def test_run__does_not_wait_for_a_missing_learner_once_all_epochs_are_read() -> None:
     assert training_s(world_of(A, replace(A, name="b", joins_at_ns=100 * S), expected=2)) < 62
+
+
+def skipped(world: World) -> list[str]:
+    training_s(world)
+    return [line.text for line in world.records(NoticeLine) if "of the data was skipped" in line.text]
+
+
+def test_rows_that_nobody_has_read__are_reported_at_the_end() -> None:
+    """An offline learner reads rows without a lease, and these count toward the epoch."""
+    sound, cut = (world_of(replace(A, batches=0), epochs=1.0, dataset_rows=2000) for _ in range(2))
+    cut.at(2 * S, lambda: cut.syncer.die(15 * S))
+    assert [len(skipped(each)) for each in (sound, cut)] == [0, 1]

@@ -111,7 +111,6 @@ def test_an_operator_turns_exclusion_off() -> None:
 @pytest.mark.parametrize(
     ("learners", "settings"),
     [
-        pytest.param(equal(4, private=True), {}, id="private data"),
         pytest.param(equal(4), {"mode": "streaming"}, id="a lock mode"),
         pytest.param([*equal(3), LearnerSpec(name="l3", tokens=4000)], {"quorum": 4}, id="most of the tokens"),
     ],
@@ -119,6 +118,13 @@ def test_an_operator_turns_exclusion_off() -> None:
 def test_it_is_only_named__with(learners: list[LearnerSpec], settings: dict[str, Any]) -> None:
     world = run(learners, disagrees(), **settings)
     assert named(world) == {"l3"}
+    assert not world.checkers.exclusion.ever
+
+
+@pytest.mark.parametrize("data", ["private", "uneven"])
+def test_a_site_that_may_read_other_text__is_neither_named_nor_excluded(data: str) -> None:
+    world = run(equal(4, **{data: True}), disagrees())
+    assert not named(world)
     assert not world.checkers.exclusion.ever
 
 

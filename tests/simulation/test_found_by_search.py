@@ -69,6 +69,7 @@ def test_full_disk__slots_of_a_fragment_do_not_pile_up(fragments: int) -> None:
     assert max(most) <= 2 * fragments + 1
 
 
+@pytest.mark.slow
 def test_empty_slots__with_stale_max_0_an_outage_does_not_end_all_merging() -> None:
     """Each waited for the version of a slot that had been empty, so that every later slot was empty too."""
     world = World(seed=3, learners=equal(3), stale_max=0, apply="overwrite", fragments=2, interval=12, steps=720)
@@ -162,6 +163,7 @@ def test_slow_checks__the_margin_of_a_thin_uplink_grows_by_what_the_syncer_needs
     assert in_vain < 0.3 * (in_vain + merged), (in_vain, merged)
 
 
+@pytest.mark.slow
 def test_end_of_grace__one_that_gives_the_quorum_itself_does_not_come_too_late_in_every_slot() -> None:
     """Grace is a step less 1 ns: its next announcement came 1 ns after it; in seed 631 in 63 slots of 64."""
     slow = LearnerSpec(name="slow", step_ns=400 * MS, jitter=0.0, latency_ns=80 * MS, up_bytes_per_s=86_463)
@@ -197,6 +199,7 @@ def test_thin_uplink__no_fragment_misses_its_chance_for_ever_because_it_was_just
     assert min(counts) >= 5, (seed, counts)
 
 
+@pytest.mark.slow
 def test_thin_uplink__one_contribution_that_came_too_late_does_not_cost_a_fragment_eight_rounds() -> None:
     """The uplink was kept free for it after 8 rounds and after 16. What was captured after 8 came too late."""
     thin = LearnerSpec(name="thin", latency_ns=20 * MS, up_bytes_per_s=50_823.6)
@@ -216,6 +219,7 @@ def test_short_rounds__bytes_are_waited_for_at_most_half_a_round() -> None:
     assert len(merged_slots(world, "thin")) > 0.3 * world.config.slots
 
 
+@pytest.mark.slow
 def test_thin_downlink__no_fragment_is_fetched_again_and_again_while_others_wait() -> None:
     """A download takes 2.5 slots of 2: the fragment at the head of the queue was newer again each time it had come."""
     thin = LearnerSpec(name="thin", down_bytes_per_s=50_000 * 2 / 0.75)

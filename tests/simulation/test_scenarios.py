@@ -87,6 +87,7 @@ def test_pace__slots_go_with_the_kth_fastest(quorum: int) -> None:
     assert steps / slots == pytest.approx(world.config.slot_steps, rel=0.1), "one slot per s steps of the K-th fastest"
 
 
+@pytest.mark.slow
 def test_pace__surplus_from_an_outage_is_forgotten() -> None:
     """Otherwise hundreds of slots run within a second after an outage."""
     world = World(seed=5, learners=equal(4), steps=480)

@@ -129,6 +129,7 @@ def test_link_that_drops_to_a_tenth_and_recovers__is_followed_both_ways__also_by
 
 
 @pytest.mark.parametrize("bits", [16, 2, 1])
+@pytest.mark.slow
 def test_explicit_settings_win(bits: int) -> None:
     world = ran(line("fast"), line("a", 1, 2), line("b", 1, 2), bits=bits, stretch_max=1, steps=240)
     assert not changes(world)

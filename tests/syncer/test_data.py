@@ -9,7 +9,7 @@ from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.records import DataLine, DataReturnLine, NoticeLine
 from atoll.syncer.machine.events import Send, StreamClosed, Write
-from atoll.syncer.machine.learners.data import LEAST_MAX, RETURN_NS, UNREAD_MAX
+from atoll.syncer.machine.learners.data import LEAST_MAX, UNREAD_MAX
 from tests.syncer.helpers import Bench, S
 from tests.syncer.test_resume import back, restarted
 
@@ -90,17 +90,15 @@ def test_session_that_ends__leaves_its_unread_rows_to_others() -> None:
     assert (ledger.read_once, ledger.repeated, ledger.free) == (120, 0, [])
 
 
-def test_learner_that_is_away__keeps_its_rows_until_a_minute_after_the_epoch() -> None:
+def test_learner_that_is_away__keeps_its_rows_until_the_end_of_the_epoch() -> None:
     bench = two()
     ask(bench, "a", 1)
     read(bench, "a", 2, 100)
     go_away(bench, "a")
     wait(bench, 600)
     assert not bench.written(DataReturnLine), "the epoch goes on"
-    number = take_all(bench, "b", 1)
-    wait(bench, RETURN_NS // S - 1)
+    number = take_all(bench, "b", 1, until=ROWS - 1)
     assert not bench.written(DataReturnLine)
-    wait(bench, 1)
     assert ask(bench, "b", number, wanted=200).ranges == (RowRange(100, 175),), "half of what is left"
     wait(bench, 100)
     assert len(bench.written(DataReturnLine)) == 1
@@ -218,3 +216,19 @@ def test_another_data_set__after_a_restart__is_taken_unless_somebody_still_reads
     back(bench, "a")
     back(bench, "b")
     assert "learner a has 1,000" in ask(bench, "b", 1, rows=700).fault
+
+
+def test_a_stream_with_missing_files__is_refused__although_it_has_as_many_units() -> None:
+    bench = two()
+    for name, files in (("a", 12), ("b", 8)):
+        bench.say(name, RowsRequest(1, 384, 5, 1, files=files))
+    assert "b streams 8 files, but learner a streams 12" in bench.told("b", RowsGranted)[-1].fault
+
+
+def test_samplers_that_differ__get_rows__and_a_notice_of_what_an_epoch_covers() -> None:
+    (bench := two()).join("c")
+    for name, order in (("a", 7), ("b", 7), ("c", 8)):
+        bench.say(name, RowsRequest(1, ROWS, 5, 1, order=order))
+    assert bench.told("c", RowsGranted)[-1].ranges
+    [notice] = bench.written(NoticeLine)
+    assert "learners c and a draw different batches, so an epoch may cover only 75%" in notice.text

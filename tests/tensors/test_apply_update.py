@@ -69,6 +69,7 @@ def test_one_learner_lands_on_its_own_weights(anchor, theta):
     assert bool(((landed - b).abs() <= ulp).all())
 
 
+@pytest.mark.slow
 def test_many_small_bf16_deltas_add_up_without_bias():
     steps = 4000
     delta = decode(encode(-torch.full((8,), 2.0**-12), "bf16"), "bf16", 8)

@@ -89,6 +89,11 @@ class Run(RunOptions, IdleOptions, Shown):
         "With --private-data: weight of each learner here, relative to the others, such as its number of rows. Give it "
         "on all sites or on none."
     )
+    stage: int = advanced(
+        "If the command trains several times: which call of train() or fit() joins the run. Each learner runs the "
+        "earlier ones by itself.",
+        1,
+    )
     no_attach: bool = advanced(
         "Do not attach to Trainers. The script must call atoll.join or use AtollCallback.", False
     )
@@ -100,9 +105,10 @@ class Run(RunOptions, IdleOptions, Shown):
         """Return the environment variables that bring options to the scripts. Raises ConfigError."""
         if self.data_weight is not None and not self.private_data:
             raise ConfigError(f"data_weight={self.data_weight:g} is for private data; add --private-data, or omit it")
+        between("stage", self.stage, 1, 1000)
         weight = data_choice_of(not self.private_data, self.data_weight).weight
         return {
-            ATTACH: "" if self.no_attach else "1",
+            ATTACH: "" if self.no_attach else str(self.stage),
             PRIVATE_DATA: "1" if self.private_data else "",
             DATA_WEIGHT: str(weight or ""),
         }
@@ -254,6 +260,7 @@ def start_run(options: Run, learners: int, run_dir: Location, command: Sequence[
 def joining_command(options: Run, *, anywhere: bool) -> str:
     """Return the command of another site. anywhere: False if only this machine can join, perhaps from elsewhere."""
     flags = ["--private-data"] * options.private_data + ["--no-attach"] * options.no_attach
+    flags += ["--stage", str(options.stage)] * (options.stage > 1)
     flags += [] if options.data_weight is None else ["--data-weight", "ROWS_OF_THAT_SITE"]
     words = [word if anywhere or not os.path.isfile(word) else os.path.abspath(word) for word in options.script]
     return shlex.join(["atoll", "run", *flags, *["--"] * (not words[0].endswith(".py")), *words])

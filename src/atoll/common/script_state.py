@@ -12,7 +12,7 @@ STATE_FILE = "ATOLL_STATE_FILE"
 JOINED, TRAINED, OVER = "joined", "trained", "over"
 """States of a script: it has called `atoll.join`, it has made a step, or its run is over."""
 ATTACH = "ATOLL_ATTACH"
-"""Environment variable that lets trainers join by themselves. `atoll.join` removes it."""
+"""Environment variable with the stage in which a Trainer joins, counted from 1. `atoll.join` removes it."""
 PRIVATE_DATA, DATA_WEIGHT = "ATOLL_PRIVATE_DATA", "ATOLL_DATA_WEIGHT"
 """Environment variables with the options of these names."""
 LENDER = "ATOLL_LENDER"
@@ -41,6 +41,11 @@ def warnings_file(state_file: Path) -> Path:
 def advice_file(state_file: Path) -> Path:
     """Return the file in which integrations/hook says how a script that trains could join."""
     return state_file.with_suffix(".advice")
+
+
+def stages_file(state_file: Path) -> Path:
+    """Return the file whose size is the number of trainings that a command has completed without joining."""
+    return state_file.with_suffix(".stages")
 
 
 def report_line(text: str) -> None:

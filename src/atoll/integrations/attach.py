@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from atoll.common.script_state import ATTACH, OVER, STATE_FILE, read_state
+from atoll.common.script_state import ATTACH, OVER, STATE_FILE, read_state, stages_file
 from atoll.errors import ConfigError
 
 HELPERS_DEEP = 3
@@ -37,10 +37,27 @@ def attaches(parts: Iterable[Any]) -> bool:
         return False
     if os.getpid() in _trained_in or read_state(Path(os.environ.get(STATE_FILE, ""))) == OVER:
         raise ConfigError(
-            "the command trains a second time, but a run supports only one call of train() or fit(); start each stage "
-            "with its own `atoll run`, or pass --no-attach and give AtollCallback to one trainer"
+            "the command trains a second time, but a run has only one stage; give each stage its own `atoll run`, or "
+            f"start a new run with `--stage N` to share only the N-th training (this is number {stages_done() + 2})"
         )
     return sys.modules["torch"].utils.data.get_worker_info() is None
+
+
+def stages_done() -> int:
+    """Return how often the command has trained without joining, in any of its processes."""
+    return len(read_state(stages_file(Path(os.environ[STATE_FILE])))) if STATE_FILE in os.environ else 0
+
+
+def early_stage() -> int:
+    """Return the number of the next training if it comes before the one that joins, and otherwise 0."""
+    stage = stages_done() + 1
+    return stage if stage < int(os.environ.get(ATTACH) or 1) else 0
+
+
+def end_early_stage(stage: int) -> None:
+    """Record that this stage is done. All ranks may do so at once."""
+    with stages_file(Path(os.environ[STATE_FILE])).open("ab") as file:
+        file.truncate(stage)
 
 
 def has_trained() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import importlib.util
 import math
@@ -11,17 +12,30 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import atoll
-from atoll.integrations.attach import attaches, calling_trainer, has_trained, is_wanted, may_train_again
+from atoll.errors import ConfigError
+from atoll.integrations.attach import (
+    attaches,
+    calling_trainer,
+    early_stage,
+    end_early_stage,
+    has_trained,
+    is_wanted,
+    may_train_again,
+)
 from atoll.integrations.trainers import (
     ENDLESS,
+    RUN_MARK,
     RunBatches,
     batch_size,
+    check_checkpoint,
+    expected_run,
     has_schedule,
     join_arguments,
     learner_name,
     name_tracker_runs,
     own_folder,
     own_name,
+    thaws_layers,
     wrap,
 )
 from atoll.learner.data.streams import batch_count
@@ -58,8 +72,17 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         self._arguments = {"address": address, **join_arguments}
         self._epoch_passes = 1.0
         """Share of the data in one epoch. It is below 1 with `limit_train_batches`."""
+        self._early_stage = 0
+        """Number of this call of `fit` if it comes before the one that joins, and otherwise 0."""
+        self._resumed_run: str | None = None
+        self._patches, self._loaders = contextlib.ExitStack(), contextlib.ExitStack()
+        """Undo stacks: `_patches` restores the whole Trainer, and `_loaders` only its loaders."""
         self._is_attached = False
         """Whether `atoll run` has added this callback."""
+
+    @property
+    def _is_running(self) -> bool:
+        return self.learner is not None and self.learner.running
 
     def setup(self, trainer: Any, module: Any, stage: str) -> None:
         """Give the learner its own folder of checkpoints."""
@@ -68,56 +91,110 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
             if trainer.fast_dev_run or not attaches([trainer, module, *others]):
                 trainer.callbacks = others
                 return
+        self._early_stage = early_stage() if self._is_attached else 0
+        if self._early_stage:
+            return
+        if stage == "fit" and any(_is_a(each, "ModelPruning") for each in trainer.callbacks):
+            raise ConfigError("ModelPruning would give each learner a different mask; prune before or after the run")
+        self._max_epochs = trainer.max_epochs
         self._name = learner_name(self._arguments.get("name"))
         for callback in trainer.checkpoint_callbacks:
             folder = getattr(callback, "dirpath", None) or os.path.join(trainer.default_root_dir, "checkpoints")
             callback.dirpath = own_folder(folder, self._name)
 
+    def on_save_checkpoint(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
+        """Mark the checkpoint as this run's."""
+        checkpoint[RUN_MARK] = self.learner.settings.run_id if self.learner else expected_run(self._arguments)
+
+    def on_load_checkpoint(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
+        """Refuse to resume a checkpoint of another run."""
+        if trainer.state.fn == "fit" and not self._early_stage:
+            self._resumed_run = checkpoint.get(RUN_MARK, "none")
+            check_checkpoint(trainer.ckpt_path, str(self._resumed_run), expected_run(self._arguments))
+
     def on_train_start(self, trainer: Any, module: Any) -> None:
         """Join the run. The module then holds the run's parameters."""
-        batches = max(map(batch_count, trainer.fit_loop._combined_loader.flattened))
-        self._epoch_passes = min(1.0, trainer.num_training_batches / batches) if batches else 1.0
-        epochs = _script_epochs(trainer)
-        length = {"epochs": epochs * self._epoch_passes} if epochs else {"steps": trainer.max_steps}
-        arguments = join_arguments(self._arguments, self._name, {unit: n for unit, n in length.items() if n > 0})
-        self.learner = atoll.join(module, trainer.optimizers, **arguments)
-        if self._is_attached and trainer.is_global_zero:
-            note(f"attached to Lightning's Trainer of {type(module).__name__}; each learner saves to its own folder")
-        for config in trainer.lr_scheduler_configs:
-            if has_schedule(config.scheduler):
-                self.learner.follow(config.scheduler, _schedule_length(trainer, config))
+        if self._early_stage:
+            return
+        # Stochastic weight averaging appends an epoch that recomputes BatchNorm's statistics after the run ends.
+        has_swa = any(_is_a(each, "StochasticWeightAveraging") for each in trainer.callbacks)
+        self._epochs_after = trainer.max_epochs - self._max_epochs if has_swa else 0
+        trainer.fit_loop.max_epochs -= self._epochs_after
+        self._join(trainer, module)
+        self._followed = [config for config in trainer.lr_scheduler_configs if has_schedule(config.scheduler)]
+        for config in self._followed:
+            self.learner.follow(config.scheduler, _schedule_length(trainer, config))
         loop = trainer.fit_loop.epoch_loop
         loop._num_ready_batches_reached = lambda: loop.batch_progress.is_last_batch
         wrap(loop, "_should_check_val_fx", lambda check, fetcher: _validates(trainer, check, fetcher))
+        for name in ("_num_ready_batches_reached", "_should_check_val_fx"):
+            self._patches.callback(delattr, loop, name)
+        self._patches.callback(self._loaders.close)
         # Lightning skips this hook after a checkpoint from the middle of an epoch.
         self.on_train_epoch_start(trainer, module)
 
+    def _join(self, trainer: Any, module: Any) -> None:
+        batches = max(map(batch_count, trainer.fit_loop._combined_loader.flattened))
+        self._epoch_passes = min(1.0, trainer.num_training_batches / batches) if batches else 1.0
+        steps = math.ceil(trainer.max_steps / len(trainer.optimizers))  # Lightning counts the steps of each optimizer
+        length = {"epochs": epochs * self._epoch_passes} if (epochs := _script_epochs(trainer)) else {"steps": steps}
+        length = {unit: count for unit, count in length.items() if count > 0}
+        arguments = join_arguments(self._arguments, self._name, length, [*trainer.callbacks, module])
+        self.learner = atoll.join(module, trainer.optimizers, **arguments)
+        if self._resumed_run:
+            check_checkpoint(trainer.ckpt_path, self._resumed_run, self.learner.settings.run_id)
+        if self._is_attached and trainer.is_global_zero:
+            note(f"attached to Lightning's Trainer of {type(module).__name__}; each learner saves to its own folder")
+        if any(_is_a(each, "StochasticWeightAveraging", "WeightAveraging") for each in trainer.callbacks):
+            note("each learner ends with its own average of the weights; the run's model file is not averaged")
+
     def on_train_epoch_start(self, trainer: Any, module: Any) -> None:
         """Enter the run's current epoch."""
+        if not self._is_running:
+            self._patches.close()
+            return
         progress = trainer.fit_loop.epoch_progress.current
+        for skipped in range(trainer.current_epoch, self._epoch()):  # a late learner must unfreeze the same layers
+            progress.completed = skipped
+            for part in filter(thaws_layers, [*trainer.callbacks, module]):
+                part.on_train_epoch_start(*() if part is module else (trainer, module))
         progress.processed = progress.completed = self._epoch()
         if not any(isinstance(each, RunBatches) for each in trainer.fit_loop._combined_loader.flattened):
-            self._share_data(trainer.fit_loop)
+            self._share_data(trainer)
         _postpone_limits(trainer, epochs=trainer.current_epoch + 1)
+
+    def on_train_batch_start(self, trainer: Any, module: Any, batch: Any, index: int) -> None:
+        """Stop moving a scheduler that another callback has replaced, as stochastic weight averaging does."""
+        for config in self._followed if self._is_running else ():
+            if config not in trainer.lr_scheduler_configs:
+                self.learner._schedules.release(config.scheduler)
 
     def _epoch(self) -> int:
         """Return the run's epoch. The last one lasts until the run is over."""
         passes, length = self.learner.passes + ROUNDING, self.learner.length.epochs
         return int(min(passes, length - ROUNDING if length else passes) / self._epoch_passes)
 
-    def _share_data(self, fit_loop: Any) -> None:
+    def _share_data(self, trainer: Any) -> None:
         """Draw the longest loader's batches from the learner, and shuffle any others with its seed."""
-        combined = fit_loop._combined_loader
-        self._batches = RunBatches(self.learner, longest := max(combined.flattened, key=batch_count))
-        for loader in combined.flattened:
+        self._loaders.close()  # the Trainer may have reloaded them
+        combined = trainer.fit_loop._combined_loader
+        longest = max(combined.flattened, key=batch_count)
+        self._batches = RunBatches(self.learner, longest, trainer.accumulate_grad_batches)
+        self._loaders.callback(self._batches.end_pass)
+        for index, loader in enumerate(combined.flattened):
             if loader is not longest:
-                reorder(loader, self.learner.data_seed)
+                seed = self.learner.data_seed + index
+                self._loaders.callback(reorder(loader, seed, trainer.world_size, epoch=trainer.current_epoch))
+        for name in ("flattened", "limits"):
+            self._loaders.callback(setattr, combined, name, getattr(combined, name))
         combined.flattened = [self._batches if each is longest else each for each in combined.flattened]
         combined.limits = ENDLESS
-        iter(fit_loop._data_fetcher)
+        iter(trainer.fit_loop._data_fetcher)
 
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, batch: Any, index: int) -> None:
         """Report the batch. End the Trainer's epoch when the run's epoch ends, and stop when the run is over."""
+        if self._early_stage or (self._epochs_after and not self._is_running):
+            return
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         if loss is not None:
             loss = loss * trainer.accumulate_grad_batches  # Lightning has divided the loss
@@ -126,24 +203,30 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         if epoch_ends:
             trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
             self._batches.end_pass()
+            for config in trainer.lr_scheduler_configs if module.automatic_optimization else ():
+                if config not in self._followed and config.interval == "epoch" and not config.reduce_on_plateau:
+                    module.lr_scheduler_step(config.scheduler, None)  # Lightning did not expect the epoch to end here
         if running:
             _postpone_limits(trainer, epochs=trainer.current_epoch + 1 + epoch_ends)
+        elif self._epochs_after and trainer.current_epoch + 1 == self._max_epochs:
+            trainer.fit_loop.max_epochs += self._epochs_after
         else:
             trainer.should_stop, trainer.fit_loop.min_epochs, trainer.fit_loop.epoch_loop.min_steps = True, 0, None
 
     def on_train_end(self, trainer: Any, module: Any) -> None:
         """Leave the run, if another callback ended training early, and give the Trainer its own loader back."""
-        loop, combined = trainer.fit_loop.epoch_loop, trainer.fit_loop._combined_loader
-        del loop._num_ready_batches_reached, loop._should_check_val_fx
-        combined.flattened = [each.loader if each is self._batches else each for each in combined.flattened]
-        self._batches.end_pass()
+        if self._early_stage:
+            end_early_stage(self._early_stage)
+            return
+        self._patches.close()
         self.learner.close()
         if self._is_attached:
             has_trained()
 
     def on_exception(self, trainer: Any, module: Any, exception: BaseException) -> None:
         """Leave the run."""
-        if self.learner is not None and self.learner.running:
+        self._patches.close()
+        if self._is_running:
             self.learner.close(exception)
             if self._is_attached:
                 may_train_again()
@@ -173,7 +256,7 @@ def _separate_logs(trainer: Any, name: str) -> None:
     """Give the learner its own folder in each logger, its own runs in trackers, and its own copy of the config."""
     name_tracker_runs(name)
     for logger in trainer.loggers:
-        if _has_folder(logger):
+        if _is_a(logger, *FOLDER_LOGGERS):
             logger._name = own_folder(logger._name, name)
         for key in ("name", "id"):
             if (settings := getattr(logger, "_wandb_init", {})).get(key):
@@ -181,18 +264,21 @@ def _separate_logs(trainer: Any, name: str) -> None:
     for callback in trainer.callbacks:
         if hasattr(callback, "config_filename"):  # LightningCLI would refuse to start a learner for the second time
             callback.overwrite = True
-            if not _has_folder(trainer.logger):
+            if not _is_a(trainer.logger, *FOLDER_LOGGERS):
                 stem, suffix = os.path.splitext(callback.config_filename)
                 callback.config_filename = own_name(stem, name) + suffix
 
 
-def _has_folder(logger: Any) -> bool:
-    return any(kind.__name__ in FOLDER_LOGGERS for kind in type(logger).__mro__)
+def _is_a(part: Any, *names: str) -> bool:
+    """Test a class by its name, which is the same in both of Lightning's packages."""
+    return any(kind.__name__ in names for kind in type(part).__mro__)
 
 
 def _script_epochs(trainer: Any) -> int:
     """Return `max_epochs`, or 0 if it is not the limit that the script would reach first."""
-    by_steps = trainer.max_steps > 0 and trainer.estimated_stepping_batches == trainer.max_steps
+    by_steps = (
+        trainer.max_steps > 0 and trainer.estimated_stepping_batches * len(trainer.optimizers) >= trainer.max_steps
+    )
     return 0 if by_steps else max(0, trainer.max_epochs)
 
 

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import dis
 import fcntl
 import functools
+import inspect
 import os
-from collections.abc import Callable, Generator, Iterator, Mapping
+import re
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -14,12 +18,18 @@ import torch
 from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
+from atoll.errors import ConfigError, JoinError
+from atoll.learner.options import DEFAULTS
 from atoll.learner.process.default_name import NAME_LENGTH_MAX, process_name
 from atoll.learner.pytorch import zero
 from atoll.learner.pytorch.ranks.rendezvous import collective_device
+from atoll.protocol.model_settings import with_settings
+from atoll.protocol.ticket import access_to, source_of
 
 ENDLESS = 10**12
 """Given to a trainer as the length of an epoch, because the run decides when it ends."""
+RUN_MARK = "atoll_run"
+"""Name of the file or the key in which a checkpoint holds the id of its run."""
 
 
 def learner_name(given: str | None) -> str:
@@ -63,10 +73,52 @@ def one_writer(folder: Path | None) -> Iterator[None]:
         yield
 
 
-def join_arguments(given: dict[str, Any], name: str, length: dict[str, float]) -> dict[str, Any]:
-    """Return the arguments of `atoll.join`. A length that was given to the callback replaces the trainer's."""
+def join_arguments(
+    given: dict[str, Any], name: str, length: dict[str, float], parts: Iterable[Any], **settings: object
+) -> dict[str, Any]:
+    """Return the arguments of `atoll.join`.
+
+    Args:
+        given: Arguments of the callback. A length among them replaces the trainer's.
+        name: The learner's name.
+        length: The trainer's length.
+        parts: The objects whose hooks the trainer calls.
+        **settings: Settings that must be equal on all learners, besides those of the model.
+    """
     has_length = any(given.get(unit) for unit in ("epochs", "steps", "tokens"))
-    return given | {"name": name} | ({} if has_length else length)
+    options = given.get("options", DEFAULTS)
+    options = replace(options, exchange_frozen=options.exchange_frozen or any(map(thaws_layers, parts)))
+    options = replace(options, compatibility_tag=with_settings(options.compatibility_tag, settings))
+    return given | {"name": name, "options": options} | ({} if has_length else length)
+
+
+def thaws_layers(part: Any) -> bool:
+    """Return whether a callback or a module seems to unfreeze parameters at some epoch or step.
+
+    A run's tensors are fixed when it begins. If this guess misses, `step` raises an error that has the remedy.
+    """
+    methods = (each for kind in type(part).__mro__ for each in vars(kind).values() if inspect.isfunction(each))
+    hooks = (each for each in methods if re.fullmatch(r"on_(train_)?(epoch|step|batch)_\w+", each.__name__))
+    steps = (f"{each.opname} {each.argrepr}" for hook in hooks for each in dis.get_instructions(hook))
+    pattern = r"STORE_ATTR requires_grad|LOAD_(?!CONST).*(requires_grad_|unfreeze|finetune_function)"
+    return any(re.match(pattern, each) for each in steps)
+
+
+def expected_run(given: dict[str, Any]) -> str:
+    """Return the id of the run that a callback with these arguments will join; empty if only the syncer has it."""
+    try:
+        return access_to(source_of(given.get("address"))).run_id
+    except (ConfigError, JoinError):  # `atoll.join` waits for the run, or explains the error
+        return ""
+
+
+def check_checkpoint(path: object, its_run: str, run: str) -> None:
+    """Raise ConfigError if a checkpoint is not from this run. It would bring another learning rate and schedule."""
+    if run and its_run != run:
+        raise ConfigError(
+            f"checkpoint {path} is from another run, so it cannot be resumed; turn off resuming, or use a new "
+            "folder. To start from its weights, load them as the model"
+        )
 
 
 def has_schedule(scheduler: Any) -> bool:
@@ -84,8 +136,8 @@ def wrap(owner: Any, method: str, wrapper: Callable[..., Any]) -> None:
 class RunBatches:
     """Iterates over `learner.batches(loader)`, epoch after epoch, until the run is over."""
 
-    def __init__(self, learner: Any, loader: Any) -> None:
-        self._learner, self.loader = learner, loader
+    def __init__(self, learner: Any, loader: Any, accumulation: int) -> None:
+        self._learner, self.loader, self._accumulation = learner, loader, accumulation
         self._batches = self._draw()
 
     def __getattr__(self, name: str) -> Any:
@@ -107,7 +159,7 @@ class RunBatches:
 
     def _draw(self) -> Generator[Any, None, None]:
         while self._learner.running:
-            yield from self._learner.batches(self.loader, verify=True)
+            yield from self._learner.batches(self.loader, verify=True, accumulation=self._accumulation)
 
 
 def batch_size(batch: Any) -> int | Tensor:

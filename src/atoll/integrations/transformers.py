@@ -20,13 +20,26 @@ from transformers import __version__ as transformers_version
 from transformers.trainer_utils import get_last_checkpoint
 
 import atoll
+from atoll.common.script_state import read_state
 from atoll.errors import ConfigError
-from atoll.integrations.attach import attaches, calling_trainer, calls_join, has_trained, is_wanted, may_train_again
+from atoll.integrations.attach import (
+    attaches,
+    calling_trainer,
+    calls_join,
+    early_stage,
+    end_early_stage,
+    has_trained,
+    is_wanted,
+    may_train_again,
+)
 from atoll.integrations.reference_model import ReferenceModel
 from atoll.integrations.trainers import (
     ENDLESS,
+    RUN_MARK,
     RunBatches,
     batch_size,
+    check_checkpoint,
+    expected_run,
     has_schedule,
     join_arguments,
     learner_name,
@@ -64,6 +77,7 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         """The learner that `atoll.join` returned; None before training."""
         self._arguments = {"address": address, **join_arguments}
         self._trainer: Any = None
+        self._resumed: str | None = None
         self._over = self._scheduler_given = False
         self._steps = self._epoch = 0
         """Steps that one learner would need for the whole run, and the epoch that the Trainer is in."""
@@ -105,17 +119,31 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
             _log.warning("saved %s to %s", which, output_dir or self._trainer.args.output_dir)
 
     def _train(self, train: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Let `resume_from_checkpoint=True` work for a new learner, which has none. Leave the run after an error."""
-        if args and args[0] is True:
-            args = (get_last_checkpoint(self._trainer.args.output_dir), *args[1:])
-        elif kwargs.get("resume_from_checkpoint") is True:
-            kwargs["resume_from_checkpoint"] = get_last_checkpoint(self._trainer.args.output_dir)
+        """Resume only a checkpoint of this run, if there is one. Leave the run after an error."""
+        self._resumed = None
+        if args and args[0]:
+            self._resumed = self._checkpoint(args[0])
+            args = (self._resumed, *args[1:])
+        elif kwargs.get("resume_from_checkpoint"):
+            self._resumed = kwargs["resume_from_checkpoint"] = self._checkpoint(kwargs["resume_from_checkpoint"])
         try:
             return train(*args, **kwargs)
         except BaseException as error:
             if self.learner is not None:
                 self.learner.close(error)
             raise
+
+    def _checkpoint(self, wanted: Any) -> str | None:
+        """Return the checkpoint to resume. In the learner's own folder, this run's newest one replaces any other."""
+        folder, run = Path(self._trainer.args.output_dir), expected_run(self._arguments)
+        if wanted is not True and (_run_of(wanted) == run or Path(wanted).resolve().parent != folder.resolve()):
+            check_checkpoint(wanted, _run_of(wanted), run)
+            return str(wanted)
+        found = sorted(folder.glob("checkpoint-[0-9]*"), key=lambda path: (len(path.name), path.name), reverse=True)
+        own = [each for each in found if _run_of(each) == run or not run]
+        if found and not own:
+            _log.warning("the checkpoints in %s are from another run, so none is resumed", folder)
+        return next(map(str, filter(_is_whole, own)), None)
 
     def _remove_limits(self, compute: Callable[..., Any], *args: Any, **kwargs: Any) -> tuple[Any, ...]:
         """Make the Trainer's loops over epochs and batches endless. `max_steps` remains the script's length."""
@@ -146,7 +174,7 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
             control.should_training_stop = True
             return
         learner, loader = self._join(args, objects["model"], objects["optimizer"]), objects["train_dataloader"]
-        self._batches, self._unreported = RunBatches(learner, loader), []
+        self._batches, self._unreported = RunBatches(learner, loader, args.gradient_accumulation_steps), []
         epoch_steps = math.ceil(batch_count(loader) / args.gradient_accumulation_steps)
         self._steps = learner.length.steps or math.ceil(learner.length.epochs * epoch_steps) or state.max_steps
         self._follow_schedule(script_steps=state.max_steps)
@@ -159,7 +187,13 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
             self.learner.close()
         length = {"steps": args.max_steps} if args.max_steps > 0 else {"epochs": args.num_train_epochs}
         reference = ReferenceModel(self._trainer)
-        self.learner = atoll.join(model, optimizer, **join_arguments(self._arguments, self._name, length))
+        # A guess must not make the run exchange the whole base model of an adapter.
+        callbacks = [] if hasattr(model, "peft_config") or args.deepspeed else self._trainer.callback_handler.callbacks
+        settings = _vocabulary(self._trainer.processing_class)
+        arguments = join_arguments(self._arguments, self._name, length, callbacks, **settings)
+        self.learner = atoll.join(model, optimizer, **arguments)
+        if self._resumed:
+            check_checkpoint(self._resumed, _run_of(self._resumed), self.learner.settings.run_id)
         if self._is_attached and args.process_index == 0:
             folder = os.path.dirname(args.output_dir)
             note(f"attached to {type(self._trainer).__name__}; each learner saves to its own subfolder of {folder}")
@@ -224,6 +258,11 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
             step_rows = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
             logs["train_samples_per_second"] = logs["train_steps_per_second"] * step_rows
 
+    def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
+        """Mark the checkpoint as this run's."""
+        if args.should_save and (folder := Path(args.output_dir, f"checkpoint-{state.global_step}")).is_dir():
+            (folder / RUN_MARK).write_text(self.learner.settings.run_id)
+
     def on_train_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         """Leave the run, if another callback ended training early."""
         self._batches.end_pass()
@@ -241,6 +280,10 @@ def attach(trainer: Any) -> None:
     def train(inner: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if not attaches(parts()):
             return inner(*args, **kwargs)
+        if stage := early_stage():
+            result = inner(*args, **kwargs)
+            end_early_stage(stage)
+            return result
         if callback._trainer is None:
             _check_version()
             trainer.add_callback(callback)
@@ -257,7 +300,8 @@ def attach(trainer: Any) -> None:
         return result
 
     if is_wanted() and not any(map(calls_join, parts())):
-        if trainer.train_dataset is not None:  # the constructor of a subclass may already write to the folder
+        # The constructor of a subclass may already write to the folder. A later stage expects it in the usual place.
+        if trainer.train_dataset is not None and not early_stage():
             _separate_outputs(trainer, learner_name(None))
         wrap(trainer, "train", train)
 
@@ -272,6 +316,17 @@ def _separate_outputs(trainer: Any, name: str) -> None:
     for callback in trainer.callback_handler.callbacks:
         if getattr(callback, "logging_dir", None):  # TensorBoard's comes from the environment
             callback.logging_dir = own_folder(callback.logging_dir, name)
+
+
+def _vocabulary(processor: Any) -> dict[str, Any]:
+    """Return the tokens in the order of their ids, as a setting that all learners must share."""
+    tokenizer = getattr(processor, "tokenizer", processor)
+    ids = tokenizer.get_vocab() if hasattr(tokenizer, "get_vocab") else {}
+    return {"the tokenizer's vocabulary": sorted(ids, key=lambda token: (ids[token], token))} if ids else {}
+
+
+def _run_of(checkpoint: str | Path) -> str:
+    return read_state(Path(checkpoint, RUN_MARK))
 
 
 def _check_version() -> None:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO
 
-from atoll.common.script_state import advice_file, read_state, warnings_file
+from atoll.common.script_state import STATE_FILE, advice_file, read_state, stages_file, warnings_file
 from atoll.common.units import duration
 from atoll.errors import CANNOT_START
 from atoll.launcher import keeper
@@ -85,6 +85,8 @@ class Child:
     def start(self) -> None:
         """Start the command with an empty stdin and its output in the log. Ctrl-C reaches only the launcher."""
         self.restart_at_s, self.started_s = None, time.monotonic()
+        if STATE_FILE in self.environ:
+            stages_file(Path(self.environ[STATE_FILE])).unlink(missing_ok=True)
         theirs, self._pipe = os.pipe()
         watched = [sys.executable, "-I", "-S", keeper.__file__, str(theirs), str(self.grace_s), *self.command]
         try:

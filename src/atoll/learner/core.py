@@ -161,11 +161,14 @@ class LearnerCore:
         """Fill in the fields that the machine does not track."""
         if isinstance(message, Report | Announce | Leave):
             data = self._data
-            counters = replace(message.counters, rows=data.rows.read, private=data.private, data_weight=data.weight)
+            counters = replace(
+                message.counters, rows=data.rows.read_by_all, private=data.private, data_weight=data.weight
+            )
             message = replace(message, counters=counters)
         if isinstance(message, Report | Leave):
             message = replace(message, timings=self.host.timings())
         if isinstance(message, Report):
+            message = replace(message, uneven=self._data.uneven)
             for hook in self.report_hooks:
                 message = hook(message)
         return message

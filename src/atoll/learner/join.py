@@ -9,8 +9,8 @@ import os
 import re
 import sys
 import time
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
@@ -41,6 +41,7 @@ from atoll.learner.process.signals import load_shutdown_timeout_s
 from atoll.learner.step_timers import Timers
 from atoll.protocol.agent_pipe import Setup
 from atoll.protocol.config import NO_LENGTH, Length
+from atoll.protocol.model_settings import with_settings
 from atoll.protocol.shared_memory import plan_of
 from atoll.protocol.sites import name_at
 from atoll.protocol.ticket import OVER, Access, access_to, is_over, is_path, is_ticket, site_of, source_of
@@ -72,6 +73,8 @@ class JoinArguments:
     timeout_s: float = 60.0
     options: JoinOptions = DEFAULTS
     length: Length = NO_LENGTH
+    settings: Mapping[str, object] = field(default_factory=dict)
+    """Settings of the model that must be equal on all learners."""
 
     def __post_init__(self) -> None:
         if not isinstance(self.options, JoinOptions):
@@ -134,13 +137,14 @@ def prepare(tensors: tuple[TensorSpec, ...], arguments: JoinArguments, *, leads:
     folder = check_folder(options.step_log_dir or os.environ.get("ATOLL_STEP_LOGS"))
     restarted = os.environ.get(RESTARTS, "0") != "0"
     name_wait_s = options.name_wait_s if options.name_wait_s is not None else NAME_WAIT_S * restarted
+    extra = with_settings(options.compatibility_tag, arguments.settings)
     setup = Setup(
         address=access.address,
         run_id=options.run_id or access.run_id,
         name=_name(arguments.name, source, leads=leads),
-        fingerprint=fingerprint(tensors, options.compatibility_tag),
+        fingerprint=fingerprint(tensors, extra),
         tensors=tensors,
-        extra=options.compatibility_tag,
+        extra=extra,
         name_wait_ns=int(name_wait_s * 1e9),
         site=options.site,
         bytes_s=options.bytes_s,

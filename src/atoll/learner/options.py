@@ -39,6 +39,8 @@ class JoinOptions:
     buffers: str | tuple[str, ...] = "average"
     """Buffers that the run averages; all others stay with the learner. "average": all except queues and memory banks.
     "local": none. Or patterns of their names, such as `("*.running_*", "codebook")`."""
+    exchange_frozen: bool = False
+    """Also exchange frozen parameters, because the script unfreezes some during training. Only for PyTorch."""
     compatibility_tag: str = ""
     """Text that must be equal for all learners. Use it for settings that change no shape, such as "relu"."""
     step_log_dir: str | os.PathLike[str] | None = None

@@ -30,7 +30,7 @@ from atoll.protocol.reasons import Reason
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import CONSTANTS_BYTES_MAX, EXTRA_LENGTH_MAX, TENSORS_MAX, TensorName, TensorSpec
 
-PROTOCOL_VERSION = 11
+PROTOCOL_VERSION = 12
 ADDRESS_LENGTH_MAX = 300
 FINGERPRINT_ROWS = 32
 ROWS_MAX = 2**40
@@ -193,7 +193,7 @@ class Hello:
     fingerprint: Hash
     tensors: Annotated[tuple[TensorSpec, ...], Meta(max_length=TENSORS_MAX)]
     extra: Annotated[str, Meta(max_length=EXTRA_LENGTH_MAX)] = ""
-    """JoinOptions.compatibility_tag. Part of the fingerprint."""
+    """Compatibility tag and model settings, encoded by protocol/model_settings.py. Part of the fingerprint."""
     site: Word = ""
     """Learners with the same site share a bandwidth limit."""
     bytes_s: float = 0.0
@@ -221,6 +221,8 @@ class Report:
     """Batches that this session has read, in passes over the data."""
     notes: Annotated[tuple[Note, ...], Meta(max_length=NOTES_MAX)] = ()
     """Topic and text of the learner's warnings for the run's operator. The list only grows."""
+    uneven: bool = False
+    """Whether its data is not shuffled row by row, so that it may read another kind than the others do."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -287,6 +289,10 @@ class RowsRequest:
     """Checksums of a few rows; empty if the learner's data is not compared."""
     strict: bool = False
     """Whether to refuse the request if its checksums differ from another learner's. Otherwise the syncer warns."""
+    files: Count = 0
+    """Number of files of a stream, which must be equal for all learners."""
+    order: Count = 0
+    """Checksum of the first batches of a custom sampler. Learners that differ in it draw independently."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -40,7 +40,7 @@ CONSTANT_BYTES = {"int64": 8, "int32": 4, "int16": 2, "int8": 1, "uint8": 1, "bo
 """Supported dtypes of constants, with bytes per value."""
 CONSTANTS_BYTES_MAX = 1024 * 1024
 """Total size of a model's constants, which are part of the Hello message."""
-EXTRA_LENGTH_MAX = 200
+EXTRA_LENGTH_MAX = 8000
 PARAMETER, BUFFER, CONSTANT = "parameter", "buffer", "constant"
 KINDS = (PARAMETER, BUFFER, CONSTANT)
 PYTORCH = "pytorch"

@@ -98,6 +98,8 @@ def advice_for(frame):
     package, file = str(frame.f_globals.get("__name__")).partition(".")[0], frame.f_code.co_filename
     if package in TRAINERS and not os.environ.get(ATTACH):
         return f"omit --no-attach, or give its Trainer the AtollCallback of atoll.integrations.{TRAINERS[package]}"
+    if package in TRAINERS and (stage := os.environ[ATTACH]) != "1":
+        return f"with --stage {stage}, only call number {stage} of train() or fit() joins"
     if package in TRAINERS:
         return f"install Atoll for {sys.executable}, or give its Trainer the AtollCallback"
     if {"site-packages", "dist-packages"} & set(file.split(os.sep)):

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import numbers
+import os
 import time
+import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, cast
 
 from atoll.errors import ConfigError
-from atoll.learner.data.sampler import register_reader
 from atoll.learner.machine.shared_rows import NEW_SESSION, SharedRows
 from atoll.learner.process.agent_client import AgentClient
 from atoll.protocol.agent_messages import FromLearner, MessageReceived
@@ -19,6 +20,8 @@ FIRST_ROWS_S = 20.0
 NEXT_LEASE_S = 1.0
 """Longest wait for a lease of files, which is late only if the last one was over within a step or two."""
 WAKE_S = 0.25
+_newest: weakref.WeakValueDictionary[int, Leases] = weakref.WeakValueDictionary()
+"""The learner that joined last, by process id: a forked loader worker has none."""
 
 
 class DataChoice(NamedTuple):
@@ -48,12 +51,16 @@ def data_choice_of(shared: object, weight: object) -> DataChoice:
 class Leases:
     """The rows that a learner may read, and the kind of data that it reports to the syncer."""
 
-    ranks = 1
-    """Number of ranks that read different batches."""
+    run_id, rank, ranks = "", 0, 1
+    """`rank` and `ranks` count only ranks that read different batches."""
+    has_one_process = True
 
     def __init__(self) -> None:
         self.rows = SharedRows()
         self.drawn = 0
+        """Index after the newest row that the sampler has drawn, counted over all ranks."""
+        self.uneven = False
+        """Whether the data is not shuffled row by row, so that this learner may read one kind of it for a while."""
         self.choice = DataChoice()
         self.has_private_loader = False
         """Whether `batches` was called with shared=False."""
@@ -83,6 +90,22 @@ class Leases:
         """Count data that the training loop receives from a loader."""
         self.loader_passes = (self.loader_passes or 0.0) + passes
 
+    def share(self, dataset_rows: int) -> None:
+        """Return when rows of a data set of this length are leased. Raises ConfigError if it is not the run's."""
+        if self.rows.dataset_rows not in (0, dataset_rows):
+            raise ConfigError(
+                f"this learner already shares a data set of {self.rows.dataset_rows:,} rows, and this one has "
+                f"{dataset_rows:,}; a run shares one data set, so loop over the other loader directly"
+            )
+        self.rows.dataset_rows = dataset_rows
+        if self.rows.waiting:
+            self.wait_for_rows()
+        if self.rows.fault:
+            raise ConfigError(self.rows.fault)
+
+    def wait_for_rows(self) -> None:
+        """Return when the first rows are leased, or after some seconds without an answer."""
+
     def wait_for_lease(self) -> None:
         """Wait a moment for more rows if none is left. Several ranks cannot, because they talk only at steps."""
 
@@ -101,7 +124,7 @@ class Leases:
 
 
 class FollowerData(Leases):
-    """The DataReader of the other ranks, which receive their leases from rank 0."""
+    """The leases of a follower rank, which receives them from rank 0."""
 
     has_one_process = False
 
@@ -110,7 +133,7 @@ class FollowerData(Leases):
         super().__init__()
         self.run_id, self.rank, self.ranks = run_id, rank, ranks
         self._receive = receive
-        register_reader(self)
+        _newest[os.getpid()] = self
 
     def stepped(self) -> None:
         """Count the rows that the training loop has received."""
@@ -118,15 +141,12 @@ class FollowerData(Leases):
         self.rows.stepped(self.drawn, time.monotonic_ns())
 
     def wait_for_rows(self) -> None:
-        """Return when the first rows are leased."""
         for answer in self._receive():
             self.rows.granted(answer)
 
 
 class LeasedData(Leases):
-    """The DataReader of a learner with one process, or of rank 0."""
-
-    rank = 0
+    """The leases of a learner with one process, or of rank 0."""
 
     def __init__(self, run_id: str, client: AgentClient) -> None:
         super().__init__()
@@ -135,12 +155,7 @@ class LeasedData(Leases):
         """Sends the first leases to the other ranks; None without other ranks."""
         self._answers: list[RowsGranted] = []
         self._client = client
-        register_reader(self)
-
-    @property
-    def has_one_process(self) -> bool:
-        """Whether the learner is a single process."""
-        return self.send_first is None
+        _newest[os.getpid()] = self
 
     def stepped(self) -> None:
         """Count the rows that the training loop has received, and request more in time."""
@@ -186,3 +201,14 @@ class LeasedData(Leases):
                 else:
                     others.append(item)
         self._client.put_back(others)
+
+
+def newest_reader() -> Leases:
+    """Return the learner that joined last. Raises ConfigError if none has."""
+    reader = _newest.get(os.getpid())
+    if reader is None:
+        raise ConfigError(
+            "the data is shared among learners, but this process has none; call atoll.join first, and read the data in "
+            "the training process, not in a loader's workers"
+        )
+    return reader

@@ -2,41 +2,17 @@
 
 from __future__ import annotations
 
-import os
 import sys
-import weakref
 from collections.abc import Iterator, Sequence, Sized
-from typing import Any, Protocol, TypeVar
+from typing import TypeVar
 
 from atoll.errors import ConfigError
+from atoll.learner.data.leases import Leases, newest_reader
 from atoll.learner.data.permutation import rows_at
-from atoll.learner.machine.shared_rows import SharedRows
 
 CHUNK_ROWS = 1024
 FIRST_ROWS = 1024
 Item = TypeVar("Item")
-
-
-class DataReader(Protocol):
-    """The part of a learner that a sampler uses, on each rank."""
-
-    rows: SharedRows
-    drawn: int
-    """Index after the newest row that the sampler has drawn, counted over all ranks."""
-    run_id: str
-    rank: int
-    ranks: int
-
-    @property
-    def has_one_process(self) -> bool:
-        """Whether the learner is a single process."""
-
-    def wait_for_rows(self) -> None:
-        """Return when the first rows are leased, or after some seconds without an answer."""
-
-
-_newest: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-"""The learner that joined last, by process id: a forked loader worker has none."""
 
 
 class Sampler:
@@ -52,7 +28,7 @@ class Sampler:
     def __init__(self, dataset: Sized, *, shuffle: bool = True) -> None:
         """shuffle: False keeps the order of the data set within the ranges that a learner receives."""
         self._rows, self._shuffle = len(dataset), shuffle
-        self.reader: DataReader | None = None
+        self.reader: Leases | None = None
         """The learner whose rows it draws. None: the one that joined last in this process."""
         self.split_again: bool | None = None
         """Whether Accelerate divides the rows among the ranks. None: it does if it is in use."""
@@ -66,65 +42,41 @@ class Sampler:
     def __iter__(self) -> Iterator[int]:
         return self.draw(FIRST_ROWS)
 
-    def _rows_at(self, start: int, stop: int, run_id: str) -> list[int]:
-        """Return the rows at these positions, which count over all epochs."""
-        if not self._shuffle:
-            return [position % self._rows for position in range(start, stop)]
-        shuffled: list[int] = rows_at(start, stop, self._rows, run_id).tolist()
-        return shuffled
-
-    def draw(self, first_rows: int, ahead: int | None = None, *, among_ranks: bool = True) -> Iterator[int]:
-        """Yield rows without end.
-
-        first_rows: how many to lease while the learner's speed is unknown. ahead: see SharedRows.begin_pass.
-        among_ranks: False gives every rank all of the learner's rows.
-        """
-        reader = self.reader or newest_reader()
-        rows = reader.rows
-        if rows.dataset_rows not in (0, self._rows):
-            raise ConfigError(
-                f"this learner already shares a data set of {rows.dataset_rows:,} rows, and this one has "
-                f"{self._rows:,}; a run shares one data set, so loop over the other loader directly"
-            )
-        rows.dataset_rows, rows.first_rows = self._rows, first_rows
-        if rows.waiting:
-            reader.wait_for_rows()
-        if rows.fault:
-            raise ConfigError(rows.fault)
-        processes = _accelerated_processes() if among_ranks else 0
+    def draw(self, first_rows: int, ahead: int | None = None) -> Iterator[int]:
+        """Yield this rank's rows without end. The arguments are those of `leased_positions`."""
+        reader, processes = self.reader or newest_reader(), _accelerated_processes()
         split_again = processes > 0 if self.split_again is None else self.split_again
         if split_again and reader.has_one_process and processes > 1:
             raise ConfigError(
                 f"Accelerate divides the batches of this loader among {processes} processes, but each of them is a "
                 "learner of its own, so most rows would never be read; do not give the loader to accelerator.prepare"
             )
-        rank, ranks = (0, 1) if split_again or not among_ranks else (reader.rank, reader.ranks)
-        index = reader.drawn = rows.begin_pass(ahead)
-        while True:
-            index = max(index, rows.received)  # another pass over the same data may be ahead of this one
-            found = rows.at(index)
-            stop = min(found.stop, found.start + CHUNK_ROWS)
-            for row in self._rows_at(found.start, stop, reader.run_id):
-                index += 1
-                if (index - 1) % ranks == rank:
-                    reader.drawn = -(-index // ranks) * ranks
-                    yield row
+        rank, ranks = (0, 1) if split_again else (reader.rank, reader.ranks)
+        reader.uneven |= not self._shuffle or ahead is not None
+        for index, row in leased_positions(reader, self._rows, first_rows, ahead, shuffle=self._shuffle):
+            if index % ranks == rank:
+                reader.drawn = (index // ranks + 1) * ranks
+                yield row % self._rows
 
 
-def register_reader(reader: DataReader) -> None:
-    """Make this the learner of samplers that have none."""
-    _newest[os.getpid()] = reader
+def leased_positions(
+    reader: Leases, dataset_rows: int, first_rows: int, ahead: int | None = None, *, shuffle: bool = False
+) -> Iterator[tuple[int, int]]:
+    """Yield each index of a learner's stream of rows with its position or, with `shuffle`, the row at that position.
 
-
-def newest_reader() -> DataReader:
-    """Return the learner that joined last. Raises ConfigError if none has."""
-    reader: DataReader | None = _newest.get(os.getpid())
-    if reader is None:
-        raise ConfigError(
-            "the data is shared among learners, but this process has none; call atoll.join first, and read the data in "
-            "the training process, not in a loader's workers"
-        )
-    return reader
+    first_rows: how many to lease while the learner's speed is unknown. ahead: see SharedRows.begin_pass.
+    """
+    rows = reader.rows
+    rows.first_rows = first_rows
+    reader.share(dataset_rows)
+    index = reader.drawn = rows.begin_pass(ahead)
+    while True:
+        index = max(index, rows.received)  # another pass over the same data may be ahead of this one
+        start, stop = rows.at(index)
+        stop = min(stop, start + CHUNK_ROWS)
+        found = rows_at(start, stop, dataset_rows, reader.run_id).tolist() if shuffle else range(start, stop)
+        yield from enumerate(found, index)
+        index += stop - start
 
 
 def _accelerated_processes() -> int:

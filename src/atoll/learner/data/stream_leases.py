@@ -14,6 +14,7 @@ from collections.abc import Callable, Generator, Iterable
 from typing import Any, NamedTuple, Protocol
 
 from atoll.errors import ConfigError
+from atoll.learner.data.leases import Leases
 from atoll.learner.data.permutation import rows_at
 from atoll.learner.machine.shared_rows import Demand
 from atoll.protocol.messages import RowRange
@@ -23,7 +24,9 @@ BLOCKS_MIN, BLOCK_UNITS = 96, 4
 LEASES_MIN = 32
 """Target number of leases per epoch. The samples of one lease are read again if its learner is killed."""
 LEASE_S = 600.0
-"""Maximum training time per lease. A lease that takes longer counts as read, so that restarts make progress."""
+"""Maximum training time per lease, unless one unit or LEAST_STEPS steps take longer."""
+GROWTH = 4
+"""Cap on the units read at once, as a multiple of those read so far, so that short sessions also make progress."""
 LEAST_STEPS = 3
 """Minimum steps per lease, because requests and answers are exchanged only at step boundaries."""
 USUAL_BATCHES = 16
@@ -91,32 +94,30 @@ class LeasedStream:
         files: Reads pieces of it.
         length: Batches of this rank in a whole pass; 0 if that is unknown.
         seed: This learner's seed.
-        reader: The learner's `Leases`.
+        reader: The learner's leases.
         epochs: Returns the length of the run in epochs, or 0.
     """
 
     def __init__(
-        self, loader: Any, files: Files, length: int, seed: int, reader: Any, epochs: Callable[[], float]
+        self, loader: Any, files: Files, length: int, seed: int, reader: Leases, epochs: Callable[[], float]
     ) -> None:
-        self.loader, self.length = loader, length
+        self.loader, self.length, self._given_length = loader, length, length
         self._files, self._seed, self._reader, self._epochs = files, seed, reader, epochs
         self._units = units_of(files.count)
         self._parts = self._units // files.count
         self._read_units = self._read_batches = 0
-        self._read_s, self._first_step = 0.0, int(reader.steps)
+        self._read_s, self._first_step = 0.0, reader.steps
         self.batches = self._leased()
 
     def _leased(self) -> Generator[Any, None, None]:
         rows = self._reader.rows
-        rows.dataset_rows, rows.demand = self._units, self._demand(rows.received, batches=0)
-        if rows.waiting:
-            self._reader.wait_for_rows()
-        while not rows.fault:
+        rows.files, rows.demand = self._files.count, self._demand(rows.received, batches=0)
+        while self._read_batches or self._read_units < 2 * self._units:
+            self._reader.share(self._units)
             self._reader.wait_for_lease()
-            yield from self._read(rows.at(rows.received))
-            if self._read_units >= 2 * self._units and not self._read_batches:
-                raise ConfigError("the loader has no batches; check its files and filters")
-        raise ConfigError(f"{rows.fault} (a row of a stream is one of {self._units} equal parts of its files)")
+            start, stop = rows.at(rows.received)
+            yield from self._read(RowRange(start, min(stop, start + (GROWTH * self._read_units or 1))))
+        raise ConfigError("the loader has no batches; check its files and filters")
 
     def _read(self, lease: RowRange) -> Generator[Any, None, None]:
         rows, units, begun_s = self._reader.rows, lease.stop - lease.start, time.monotonic()
@@ -124,8 +125,6 @@ class LeasedStream:
         worth, counted, count = self._worth(lease), 0.0, 0
         self._reader.surplus = worth < units / self._units
         for count, batch in enumerate(self._files.read(self._pieces(lease), self._seed + end), 1):
-            if time.monotonic() > begun_s + LEASE_S:
-                rows.receive(end)
             if expected - count <= max(expected / 2, (LEAST_STEPS - 1) * self._step_batches(count)):
                 rows.demand = self._demand(end, count)
             done = EARLY_SHARE * min(1.0, count / expected) if expected else 0.0
@@ -137,7 +136,7 @@ class LeasedStream:
         self._reader.add_passes(worth * (1 - counted))
         self._read_units, self._read_batches = self._read_units + units, self._read_batches + count
         self._read_s += time.monotonic() - begun_s
-        self.length = self.length or round(self._units * self._unit_batches)
+        self.length = self._given_length or round(self._units * self._unit_batches)
 
     @property
     def _unit_batches(self) -> float:
@@ -146,17 +145,17 @@ class LeasedStream:
 
     def _step_batches(self, batches: int) -> float:
         """Return the mean number of batches per optimizer step. batches: the number read from the current lease."""
-        return (self._read_batches + batches) / max(1, int(self._reader.steps) - self._first_step)
+        return (self._read_batches + batches) / max(1, self._reader.steps - self._first_step)
 
     def _demand(self, index: int, batches: int) -> Demand:
         most = math.ceil(self._units / LEASES_MIN)
         most = self._parts if most <= self._parts <= 2 * most else most  # a part costs as much I/O as its file
         usual = max(min(most, self._parts) * self._files.readers, MIXED_MIN * self._files.mixes)
-        timed = int(LEASE_S / 2 * self._read_units / self._read_s) if self._read_s else 0
+        timed = int(LEASE_S * self._read_units / self._read_s) if self._read_s else usual
         least = math.ceil(LEAST_STEPS * self._step_batches(batches) / self._unit_batches) if self._unit_batches else 1
         least = min(max(1, least), self._units)
         usual = max(usual, math.ceil(USUAL_BATCHES * self._files.readers / (self._unit_batches or math.inf)))
-        return Demand(index, max(least, usual, min(most, timed)), least)
+        return Demand(index, max(least, min(max(usual, most), timed)), least)
 
     def _worth(self, lease: RowRange) -> float:
         """Return the size of a lease, in passes over the data."""

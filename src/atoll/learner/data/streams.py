@@ -13,7 +13,7 @@ from collections.abc import Generator, Iterable, Iterator
 from typing import Any
 
 from atoll.errors import ConfigError
-from atoll.learner.data.sampler import Sampler
+from atoll.learner.data.sampler import leased_positions
 from atoll.protocol.messages import ROWS_MAX
 
 _log = logging.getLogger("atoll")
@@ -71,8 +71,8 @@ class Stream:
         self.loader, self.length = loader, batch_count(loader)
         self._by_epoch, self._warned = by_epoch, False
         dataset = getattr(loader, "dataset", loader)
-        divides = reader is not None and not isinstance(loader, Iterator) and not can_reseed(dataset)
-        self.batches = self._divided(self._repeated(0), reader) if divides else self._repeated(seed % SEEDS)
+        self.divides = reader is not None and not isinstance(loader, Iterator) and not can_reseed(dataset)
+        self.batches = self._divided(reader) if self.divides else self._repeated(seed % SEEDS)
 
     def _repeated(self, seed: int) -> Generator[Any, None, None]:
         for turn in itertools.count():
@@ -97,18 +97,19 @@ class Stream:
             if self._by_epoch and isinstance(self.loader, Iterator):
                 return
 
-    def _divided(self, batches: Iterator[Any], reader: Any) -> Generator[Any, None, None]:
+    def _divided(self, reader: Any) -> Generator[Any, None, None]:
+        batches: Iterator[Any] = self._repeated(0)
         batches = itertools.chain([next(batches)], batches)
         if reader.rows.dataset_rows not in (0, ROWS_MAX):  # the stream itself draws from `atoll.files`
             yield from batches
-        numbers = Sampler(range(ROWS_MAX), shuffle=False)
-        numbers.reader, here = reader, 0
-        for number in numbers.draw(FIRST_BATCHES, ahead=0, among_ranks=False):
-            # Returned leases lie behind, and the numbers of an offline learner far ahead. Both just read on.
-            if here < number < ROWS_MAX // 2:
-                self._skip(batches, number - here)
-                here = number
-            here += 1
+        here = newest = 0
+        for index, number in leased_positions(reader, ROWS_MAX, FIRST_BATCHES, ahead=0):
+            if number < newest:  # another learner has left this lease unread
+                batches, here = self._repeated(0), 0
+            if number < ROWS_MAX // 2:  # the numbers of an offline learner lie far ahead, and it just reads on
+                self._skip(batches, max(0, number - here))
+                here, newest = max(here, number), number
+            here, reader.drawn = here + 1, index + 1
             yield next(batches)
 
     def _skip(self, batches: Iterator[Any], count: int) -> None:

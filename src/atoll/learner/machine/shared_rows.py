@@ -42,8 +42,12 @@ class SharedRows:
         """Checksums of a few rows, which the syncer compares with those of other learners; None: not computed."""
         self.strict = False
         """Whether a difference in these rows is an error instead of a warning."""
-        self.first_rows = 1
-        """Size of the first request, before the learner's speed is known."""
+        self.files = self.order = 0
+        """Number of a stream's files, and checksum of a custom sampler's batches. The syncer compares them too."""
+        self.slowest: int | None = None
+        """Leased rows that the slowest other rank has read. None if ranks keep pace by themselves."""
+        self.first_rows = self.first_least = 1
+        """Wanted and smallest size of the first request, before the learner's speed is known."""
         self.received = 0
         """Number of rows that the training loop has received, which is also the index of the next one."""
         self.read = RowsRead()
@@ -145,6 +149,11 @@ class SharedRows:
             self.received += count
         self.read = RowsRead(leased, repeated)
 
+    @property
+    def read_by_all(self) -> RowsRead:
+        """Rows that every rank has read. Only these are reported, so that a kill loses no rank's share."""
+        return self.read if self.slowest is None else self.read._replace(leased=min(self.read.leased, self.slowest))
+
     # ------------------------------------------------------------ leases
 
     def request(self, now_ns: int) -> RowsRequest | None:
@@ -154,10 +163,8 @@ class SharedRows:
         if self._asked is None:
             if (need := self._next_lease()) is None:
                 return None
-            wanted, least = need
-            fingerprint = self.fingerprint or ()
-            request = RowsRequest(self._number + 1, self.dataset_rows, wanted, least, fingerprint, self.strict)
-            self._asked = request, now_ns
+            identity = self.fingerprint or (), self.strict, self.files, self.order
+            self._asked = RowsRequest(self._number + 1, self.dataset_rows, need[0], need[1], *identity), now_ns
         elif now_ns < self._asked[1] + REPEAT_NS:
             return None
         self._asked = self._asked[0], now_ns
@@ -166,7 +173,8 @@ class SharedRows:
     def _next_lease(self) -> tuple[int, int] | None:
         """Return the wanted and the smallest number of rows for a lease; None if it is too early."""
         if self.demand is not None:
-            return self.demand[1:] if self._stop <= self.demand.start else None
+            is_ahead = self.read.leased - self.read_by_all.leased > 2 * self.demand.wanted  # then it repeats rows
+            return self.demand[1:] if self._stop <= self.demand.start and not is_ahead else None
         wanted, least = self._need()
         left = sum(each.stop - each.start for each, again in self._ranges if not again)
         enough = left - (self._drawn - self.received) >= max(self._granted_rows // 2, least) and self._newest.stop
@@ -176,8 +184,8 @@ class SharedRows:
         """Return the wanted and the smallest number of rows for a lease."""
         row_ns = self._row_ns.value
         if row_ns is None:
-            return self.first_rows, 1
-        least = max(2 * self._per_step + (self._ahead or 0), int(LEAST_NS / max(row_ns, 1)))
+            return max(self.first_rows, self.first_least), self.first_least
+        least = max(2 * self._per_step + (self._ahead or 0), self.first_least // 2, int(LEAST_NS / max(row_ns, 1)))
         return max(least, int(LEASE_NS / max(row_ns, 1))), least
 
     def granted(self, message: RowsGranted) -> None:

@@ -19,7 +19,7 @@ from atoll.learner.pytorch.data_order import Batch, DataOrder
 from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.pytorch.optimizers import OptimizerState, OptimizerSteps
 from atoll.learner.pytorch.schedules import Schedules
-from atoll.protocol.config import NO_LENGTH, Length
+from atoll.protocol.config import NO_LENGTH, Length, between
 
 _log = logging.getLogger("atoll")
 
@@ -114,7 +114,9 @@ class Learner(BaseLearner):
         """
         self._schedules.follow(scheduler, total)
 
-    def batches(self, loader: Iterable[Batch], *, shared: bool = True, verify: bool | None = None) -> Iterator[Batch]:
+    def batches(
+        self, loader: Iterable[Batch], *, shared: bool = True, verify: bool | None = None, accumulation: int = 1
+    ) -> Iterator[Batch]:
         """Yield batches of the loader until the run's epoch ends or, in a script without epochs, until the run is over.
 
         A script has epochs if it passes `epochs=` to `join` or calls `learner.epochs()`. After the end of the run, each
@@ -122,7 +124,7 @@ class Learner(BaseLearner):
 
         The learners of a run share the rows of a `DataLoader`: each row is read once per epoch, by one of them. All
         must have the same data set. They divide the files of a WebDataset or a Hugging Face stream in the same way.
-        Each learner reads loaders with a custom sampler in its own order.
+        With a custom sampler, they all draw the same batches, and divide those.
 
         Args:
             loader: A `DataLoader`, or anything else that yields batches.
@@ -130,16 +132,21 @@ class Learner(BaseLearner):
                 effect as `shared=False` in `atoll.join`.
             verify: By default, Atoll reads a few rows and warns if they differ from another learner's. With True it
                 raises an error instead, and with False it reads none.
+            accumulation: Batches per optimizer step. Pass it if a custom sampler composes whole steps, so that each
+                goes to one learner.
 
         Raises:
             ConfigError: The other learners share a different data set.
         """
+        between("accumulation", accumulation, 1, 2**20)
         if not self.running:
             yield from self._after_the_run(loader)
             return
         data, epoch = self._rank.data, self.epoch
         calls, passes, length = self._optimizer_steps.batches, data.loader_passes, batch_count(loader)
-        batches = self._data_order.batches(loader, shared=shared, by_epoch=self._by_epoch, verify=verify)
+        batches = self._data_order.batches(
+            loader, shared=shared, by_epoch=self._by_epoch, verify=verify, accumulation=accumulation
+        )
         with contextlib.closing(batches):
             for count, batch in enumerate(batches, 1):
                 yield batch
@@ -167,7 +174,7 @@ class Learner(BaseLearner):
         return self._state.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load the result of `state_dict`. Call on all ranks. Warns if it comes from another learner or run."""
+        """Load the result of `state_dict`. Call on all ranks. The state of another run is skipped, with a warning."""
         self._state.load_state_dict(state)
 
     def close(self, error: BaseException | None = None) -> None:

@@ -39,14 +39,19 @@ class _LateScalar:
 
 
 class TorchBackend(ModelBackend):
-    """The values of `model` that this rank holds. buffers: see `JoinOptions.buffers`."""
+    """The values of `model` that this rank holds. See `JoinOptions` for `buffers` and `frozen` (`exchange_frozen`)."""
 
     def __init__(
-        self, model: nn.Module, buffers: str | tuple[str, ...] = "average", names: GlobalNames | None = None
+        self,
+        model: nn.Module,
+        buffers: str | tuple[str, ...] = "average",
+        names: GlobalNames | None = None,
+        *,
+        frozen: bool = False,
     ) -> None:
-        self.model = model
+        self.model, self.has_frozen = model, frozen
         self.tensors = HeldBlocks(model, names)
-        self.devices = {local_of(parameter).device for parameter in model.parameters() if parameter.requires_grad}
+        self.devices = {local_of(each).device for each in model.parameters() if each.requires_grad or frozen}
         self.gpu_copies: GpuCopies | None = None
         """Set if copies run beside training."""
         self._buffers = buffers
@@ -58,7 +63,7 @@ class TorchBackend(ModelBackend):
         return self.gpu_copies is not None or all(device.type == "cpu" for device in self.devices)
 
     def specs(self) -> tuple[TensorSpec, ...]:
-        return specs_of(self.model, self._buffers, self.tensors.names.name)
+        return specs_of(self.model, self._buffers, self.tensors.names.name, frozen=self.has_frozen)
 
     def read(self, part: Fragment) -> np.ndarray:
         self._before_copy()

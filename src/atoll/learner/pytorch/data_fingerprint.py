@@ -6,17 +6,16 @@ different seeds are augmented at random, and do not count either.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import random
 import zlib
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-import numpy as np
 import torch
 from torch.utils.data import DataLoader
 
+from atoll.learner.pytorch.replay import global_seed
 from atoll.protocol.messages import FINGERPRINT_ROWS
 
 VALUES_MAX = 4096
@@ -40,7 +39,7 @@ def data_fingerprint(loader: Any) -> tuple[int, ...]:
         **workers,
     )
     try:
-        with _random_state_kept():
+        with global_seed(0):
             reads = list(reader)
     except Exception:  # it may only accept batches of indices; a real fault shows when the script reads it
         return ()
@@ -48,17 +47,6 @@ def data_fingerprint(loader: Any) -> tuple[int, ...]:
     pairs = list(zip(first, second, strict=True))
     stable = sorted(name for name in first[0] if all(one.get(name) == other.get(name) for one, other in pairs))
     return tuple(zlib.crc32(repr([row.get(name) for name in stable]).encode()) for row in first) if stable else ()
-
-
-@contextlib.contextmanager
-def _random_state_kept() -> Iterator[None]:
-    python_state, numpy_state = random.getstate(), np.random.get_state()
-    try:
-        with torch.random.fork_rng(devices=[]):
-            yield
-    finally:
-        random.setstate(python_state)
-        np.random.set_state(numpy_state)
 
 
 def _checksums(row: Any) -> dict[str, int]:

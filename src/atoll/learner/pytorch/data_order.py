@@ -1,4 +1,12 @@
-"""Goes over a loader's data: shared with the other learners, or in an order of this learner's own."""
+"""Chooses how the learners divide a loader's data.
+
+    data with random access    a plain sampler    they lease rows of one shuffled order (data/sampler.py)
+                               any other          they lease batches of the script's own sampler (replay.py)
+    a stream                   of known files     they lease parts of the files (data/stream_leases.py)
+                               any other          they lease batch numbers, or use different seeds (data/streams.py)
+
+A learner reads private data, and any second loader, by itself with its own seed.
+"""
 
 from __future__ import annotations
 
@@ -6,47 +14,55 @@ import itertools
 import random
 import zlib
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
+from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
-import numpy as np
-import torch
-from torch.utils.data import BatchSampler, IterableDataset, RandomSampler, SequentialSampler
+from torch.utils.data import BatchSampler, IterableDataset, SequentialSampler
 from torch.utils.data.distributed import DistributedSampler
 
 from atoll.learner.api import SEED_MAX
-from atoll.learner.data.sampler import DataReader, Sampler
-from atoll.learner.data.stream_leases import LeasedStream, units_of
+from atoll.learner.data.leases import Leases
+from atoll.learner.data.sampler import Sampler
+from atoll.learner.data.stream_leases import LEAST_STEPS, LeasedStream, units_of
 from atoll.learner.data.streams import Stream, batch_count, no_batches
+from atoll.learner.notes import note
 from atoll.learner.pytorch.data_fingerprint import data_fingerprint
+from atoll.learner.pytorch.replay import Replay, rotated, samplers_of
 from atoll.learner.pytorch.stream_files import chain_of, files_of, reorder_web, web_shuffles
 
 Batch = TypeVar("Batch")
-ORDERS = (RandomSampler, SequentialSampler, DistributedSampler)
-"""Samplers that draw each row once."""
+Counted = tuple[Any, int, int]
+"""A batch, and the arguments of `DataOrder._count` for it."""
+PLAIN = {"RandomSampler", "SeedableRandomSampler", "SequentialSampler", "DistributedSampler"}
+"""Samplers of PyTorch and Accelerate that can draw each row once. Their subclasses may do anything."""
+UNDIVIDED = (
+    "Atoll cannot divide this loader, so each learner draws from it independently: an epoch covers about 75% of the "
+    "data with two learners, and 63% with many. Use a DataLoader over a map-style data set"
+)
 STREAMS_MAX = 4
 """Streams that keep their place between epochs. A script may create a new one for each."""
-WINDOW_BATCHES = 2**14
-"""Batches that are shuffled together if a sampler has no length."""
 
 
 class DataOrder:
     """Draws the batches of `Learner.batches`, and counts them in passes over the data.
 
     Args:
-        reader: The learner's `Leases`, which are also a `DataReader`.
+        reader: The learner's leases.
         seed: Returns the learner's seed.
         epochs: Returns the length of the run in epochs, or 0.
     """
 
-    def __init__(self, reader: Any, *, seed: Callable[[], int], epochs: Callable[[], float] = float) -> None:
+    def __init__(self, reader: Leases, *, seed: Callable[[], int], epochs: Callable[[], float] = float) -> None:
         self._reader, self._seed, self._epochs = reader, seed, epochs
         self._open_loops = self._turns = 0
         self._sharing = self._by_epoch = False
         self._loops: WeakValueDictionary[int, Generator[Any, None, None]] = WeakValueDictionary()
         """The newest loop over each loader, by the loader's id."""
         self._streams: deque[Stream | LeasedStream] = deque(maxlen=STREAMS_MAX)
+        self._replay: Replay | None = None
+        """The custom sampler that the learners share. It outlasts loaders that are created for each epoch."""
         self._uncounted = 0
         """Batches of a stream whose length is not known yet."""
         self.batch_count = self.batches_per_pass = 0
@@ -58,7 +74,13 @@ class DataOrder:
         return self._by_epoch and not self._open_loops
 
     def batches(
-        self, loader: Any, *, shared: bool = True, by_epoch: bool = False, verify: bool | None = None
+        self,
+        loader: Any,
+        *,
+        shared: bool = True,
+        by_epoch: bool = False,
+        verify: bool | None = None,
+        accumulation: int = 1,
     ) -> Generator[Any, None, None]:
         """Yield batches without end. Of several loaders at the same time, only the first is shared and counted.
 
@@ -66,34 +88,69 @@ class DataOrder:
         """
         if (older := self._loops.pop(id(loader), None)) is not None:
             older.close()
-        self._loops[id(loader)] = loop = self._loop(loader, shared, by_epoch, verify)
+        self._loops[id(loader)] = loop = self._loop(loader, shared, by_epoch, verify, accumulation)
         yield from loop
         if self._loops.get(id(loader)) is not loop:
-            yield from self._loop(loader, shared, by_epoch, verify)
+            yield from self._loop(loader, shared, by_epoch, verify, accumulation)
 
-    def _loop(self, loader: Any, shared: bool, by_epoch: bool, verify: bool | None) -> Generator[Any, None, None]:
+    def _loop(
+        self, loader: Any, shared: bool, by_epoch: bool, verify: bool | None, accumulation: int
+    ) -> Generator[Any, None, None]:
         self._reader.has_private_loader |= not shared
         self._by_epoch, counts = by_epoch, not self._open_loops
         may_share = shared and self._reader.choice.shared and not self._sharing
-        length, ranks = batch_count(loader), 1 if _has_own_rows(loader) else self._reader.ranks
-        stream, restore = None, None
         if _is_stream(loader):
-            stream = self._stream(loader, may_share=may_share)
-        elif may_share:
-            restore = share(loader, self._reader)
-        if restore and verify is not False and self._reader.rows.fingerprint is None:
-            self._reader.rows.fingerprint, self._reader.rows.strict = data_fingerprint(loader), bool(verify)
-        source = self._shared(loader, restore) if restore else self._in_own_order(loader)
+            stream, self._reader.uneven = self._stream(loader, may_share=may_share), True
+            source = ((batch, stream.length, int(isinstance(stream, Stream))) for batch in stream.batches)
+        elif may_share and _rows_of(loader):
+            source = self._shared(loader, verify, accumulation)
+        else:
+            if may_share and self._epochs() and not self.batch_count:
+                note(UNDIVIDED)
+            source = self._in_own_order(loader, accumulation)
         self._open_loops += 1
         try:
-            for batch in source if stream is None else stream.batches:
+            for batch, length, batches in source:
                 if counts:
-                    batches = 0 if isinstance(stream, LeasedStream) else ranks if restore else 1
-                    self._count(length if stream is None else stream.length, batches)
+                    self._count(length, batches)
                 yield batch
         finally:
             self._open_loops -= 1
             source.close()
+
+    def _shared(self, loader: Any, verify: bool | None, accumulation: int) -> Generator[Counted, None, None]:
+        reader, rows, self._sharing = self._reader, _rows_of(loader), True
+        if verify is not False and reader.rows.fingerprint is None:
+            reader.rows.fingerprint, reader.rows.strict = data_fingerprint(loader), bool(verify)
+        length, ranks = batch_count(loader), 1 if _has_own_rows(loader) else reader.ranks
+        prefetched = getattr(loader, "num_workers", 0) * (getattr(loader, "prefetch_factor", 0) or 0) + 1
+        reader.rows.first_least = -(-rows // (length or rows)) * ranks * (LEAST_STEPS * accumulation + prefetched)
+        try:
+            while restore := share(loader, reader):  # another loop over persistent workers can end a pass
+                yield from ((batch, length, ranks) for batch in _one_pass(loader, restore))
+            # Ranks may differ only in their seeds, unless a known sampler divides the batches among them.
+            replay = self._replay = self._replay or Replay(reader.run_id if ranks == 1 else "", rows, accumulation)
+            reader.uneven = True
+            while True:
+                restore = replay.install(loader, partial(replay.leased, reader))
+                yield from ((batch, replay.length, 1) for batch in _one_pass(loader, restore))
+        finally:
+            self._sharing = False
+
+    def _in_own_order(self, loader: Any, accumulation: int) -> Generator[Counted, None, None]:
+        while True:
+            seed, count, length = self._next_seed(), 0, batch_count(loader)
+            if hasattr(getattr(loader, "dataset", None), "set_epoch"):
+                loader.dataset.set_epoch(self._turns - 1)
+            if isinstance(loader, Sequence):
+                batches, self._reader.uneven = rotated(loader, random.Random(seed)), True
+            else:
+                batches = _one_pass(loader, reorder(loader, seed, self._reader.ranks, accumulation, self._turns - 1))
+            for batch in batches:
+                count += 1
+                yield batch, length, 1
+            if not count:
+                raise no_batches(loader)
 
     def _count(self, length: int, batches: int) -> None:
         """Count a batch. batches: how many of the loader's it stands for; 0 if its stream counts passes itself."""
@@ -109,13 +166,15 @@ class DataOrder:
                 return stream
         reader = self._reader if may_share and not self._open_loops else None
         self._streams.append(stream := self._new_stream(loader, reader))
+        if reader and self._epochs() and not getattr(stream, "divides", True) and not isinstance(loader, Iterator):
+            note(UNDIVIDED)
         if isinstance(loader, Iterator) and not self._open_loops:  # the script creates an iterator for each epoch
             stream.length = stream.length or self.batches_per_pass
         return stream
 
     def _new_stream(self, loader: Any, reader: Any) -> Stream | LeasedStream:
         """Create a stream for this loader. `reader` is None if it is not shared."""
-        files = reader and files_of(loader, getattr(reader, "rank", 0), reader.ranks)
+        files = reader and files_of(loader, reader.rank, reader.ranks)
         if files and reader.rows.dataset_rows in (0, units_of(files.count)):
             return LeasedStream(loader, files, batch_count(loader), self._next_seed(), reader, self._epochs)
         if web_shuffles(dataset := chain_of(loader)[-1]):
@@ -127,31 +186,6 @@ class DataOrder:
         self._turns += 1
         return zlib.crc32(f"{self._seed()} {self._turns}".encode()) % SEED_MAX
 
-    def _shared(self, loader: Iterable[Batch], restore: Callable[[], None]) -> Generator[Batch, None, None]:
-        self._sharing = True
-        try:
-            while True:
-                for batch in loader:
-                    restore()  # other loops over this loader still end
-                    yield batch
-                # Another loop over persistent workers has ended our pass, and removed the sampler.
-                share(loader, self._reader)
-        finally:
-            restore()
-            self._sharing = False
-
-    def _in_own_order(self, loader: Any) -> Generator[Any, None, None]:
-        while True:
-            for part in (loader, getattr(loader, "dataset", None), *_samplers(loader)):
-                if hasattr(part, "set_epoch"):
-                    part.set_epoch(self._turns)
-            seed, count = self._next_seed(), 0
-            for batch in loader if reorder(loader, seed) else _rearranged(loader, seed):
-                count += 1
-                yield batch
-            if not count:
-                raise no_batches(loader)
-
 
 def _identity(loader: Any) -> tuple[int, int | None]:
     """Return a key that stays the same if a script creates its loader again for each epoch."""
@@ -161,126 +195,45 @@ def _identity(loader: Any) -> tuple[int, int | None]:
 def _is_stream(loader: Any) -> bool:
     if isinstance(loader, Sequence):
         return False
-    return not _samplers(loader) or isinstance(getattr(loader, "dataset", None), IterableDataset)
+    return not samplers_of(loader) or isinstance(getattr(loader, "dataset", None), IterableDataset)
 
 
 def _has_own_rows(loader: Any) -> bool:
     """Return whether a loader's length counts only this rank's batches."""
-    distributed = any(isinstance(sampler, DistributedSampler) for sampler in _samplers(loader))
+    distributed = any(isinstance(sampler, DistributedSampler) for sampler in samplers_of(loader))
     return distributed or type(loader).__module__.startswith("accelerate.")
 
 
-class Rearranged:
-    """Wraps a sampler without a seed. While `order_seed` is set, new passes yield its batches in another order."""
-
-    def __init__(self, inner: Any) -> None:
-        self.inner = inner
-        self.order_seed: int | None = None
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(object.__getattribute__(self, "inner"), name)
-
-    def __len__(self) -> int:
-        return len(self.inner)
-
-    def __iter__(self) -> Iterator[Any]:
-        return iter(self.inner) if self.order_seed is None else self._draw(random.Random(self.order_seed))
-
-    def _draw(self, chance: random.Random) -> Iterator[Any]:
-        """Begin anywhere in a sequential order, and shuffle any other."""
-        sequential = isinstance(getattr(self.inner, "sampler", self.inner), SequentialSampler | DistributedSampler)
-        batches, size = iter(self.inner), batch_count(self.inner) or WINDOW_BATCHES
-        while window := list(itertools.islice(batches, size)):
-            yield from _rotated(window, chance) if sequential else chance.sample(window, len(window))
+def _rows_of(loader: Any) -> int:
+    return batch_count(getattr(loader, "dataset", None))
 
 
-def _rotated(items: Sequence[Batch], chance: random.Random) -> Iterator[Batch]:
-    first = chance.randrange(len(items) or 1)
-    return (items[(first + index) % len(items)] for index in range(len(items)))
+def _one_pass(loader: Any, restore: Callable[[], None]) -> Iterator[Any]:
+    """Begin a pass, and then restore the loader's sampler so that other loops over it still end."""
+    try:
+        first = list(itertools.islice(batches := iter(loader), 1))
+    finally:
+        restore()
+    return itertools.chain(first, batches)
 
 
-def _rearranged(loader: Any, seed: int) -> Iterator[Any]:
-    """Yield one pass over a loader that cannot be reseeded, in an order of this seed."""
-    if isinstance(loader, Sequence):
-        yield from _rotated(loader, random.Random(seed))
-        return
-    fields = vars(getattr(loader, "base_dataloader", loader))  # DataLoader forbids assignments; Accelerate wraps it
-    name = "sampler" if fields.get("batch_sampler") is None else "batch_sampler"
-    if not isinstance(wrapper := fields.get(name), Rearranged):  # the wrapper stays, because persistent workers keep it
-        wrapper = fields[name] = Rearranged(wrapper)
-    wrapper.order_seed = seed
-    for batch in loader:
-        wrapper.order_seed = None
-        yield batch
-
-
-def share(loader: Any, reader: DataReader) -> Callable[[], None] | None:
-    """Let the next pass over the loader draw the rows that this learner shall read.
-
-    Returns a function that gives the loader its own sampler back, which has no effect on a pass that has begun; None if
-    the loader has no rows, or an order of its own.
-    """
-    for outer in _samplers(loader):
-        own = inner = getattr(outer, "sampler", None)
-        plain = getattr(type(outer), "__iter__", None) is BatchSampler.__iter__
-        if plain and isinstance(own, ORDERS) and not getattr(own, "replacement", False):
-            inner = outer.sampler = Sampler(
-                loader.dataset, shuffle=getattr(own, "shuffle", type(own) is not SequentialSampler)
-            )
-        if isinstance(inner, Sampler):
+def share(loader: Any, reader: Leases) -> Callable[[], None] | None:
+    """Let the next pass draw this learner's rows. Returns a function that undoes this; None for a custom sampler."""
+    for outer, own in itertools.pairwise([loader, *samplers_of(loader)]):
+        is_whole = isinstance(own, DistributedSampler) or batch_count(own) == _rows_of(loader)
+        is_plain = type(own).__name__ in PLAIN and is_whole and not getattr(own, "replacement", False)
+        if is_plain and type(outer).__iter__ is BatchSampler.__iter__:
+            outer.sampler = Sampler(loader.dataset, shuffle=getattr(own, "shuffle", type(own) is not SequentialSampler))
+        if isinstance(inner := getattr(outer, "sampler", None), Sampler):
             inner.reader, inner.split_again = reader, type(loader).__module__.startswith("accelerate.")
-            return lambda: setattr(outer, "sampler", own)
+            return partial(setattr, outer, "sampler", own) if is_plain else lambda: None
     return None
 
 
-def reorder(loader: Any, seed: int) -> bool:
-    """Shift the seed of a loader's shuffling. Returns False if the loader does not shuffle by a sampler.
-
-    Ranks of one learner that shuffled alike still do. Takes DataLoader, and the loaders that Accelerate makes of it.
-    """
-    return sum(_reseed(sampler, seed) for sampler in _samplers(loader)) > 0
-
-
-def _samplers(loader: Any) -> list[Any]:
-    """Return the loader's `sampler` and `batch_sampler`, and any samplers nested in them, without duplicates."""
-    found: dict[int, Any] = {}
-
-    def search(part: Any) -> None:
-        for inner in (getattr(part, "batch_sampler", None), getattr(part, "sampler", None)):
-            if inner is not None and id(inner) not in found:
-                found[id(inner)] = inner
-                search(inner)
-
-    search(loader)
-    return list(found.values())
-
-
-def _reseed(sampler: Any, seed: int) -> bool:
-    if isinstance(sampler, Sampler):
-        return True  # this sampler gives each learner rows of its own
-    found = False
-    # Accelerate's sampler has an initial seed, and DistributedSampler a seed. They seed a generator before each epoch.
-    for name in ("initial_seed", "seed"):
-        if isinstance(getattr(sampler, name, None), int) and getattr(sampler, "shuffle", True):
-            setattr(sampler, name, (getattr(sampler, name) + seed) % SEED_MAX)
-            found = True
-    if not found and getattr(sampler, "generator", True) is None:
-        # Without a generator, the sampler takes its seed from torch's global one; so do we.
-        drawn = torch.empty((), dtype=torch.int64, device="cpu").random_()
-        sampler.generator = torch.Generator(device="cpu").manual_seed(int(drawn))
-    for name, value in list(getattr(sampler, "__dict__", {}).items()):
-        if (generator := _shifted(value, seed)) is not None:
-            setattr(sampler, name, generator)
-            found = found or getattr(sampler, "shuffle", True)
-    return found
-
-
-def _shifted(generator: Any, seed: int) -> Any:
-    """Return a generator of the same kind with another seed; None if this is no generator."""
-    if isinstance(generator, torch.Generator):
-        return torch.Generator(device=generator.device).manual_seed((generator.initial_seed() + seed) % SEED_MAX)
-    if isinstance(generator, np.random.Generator):
-        return np.random.default_rng(int(generator.integers(SEED_MAX)) + seed)
-    if isinstance(generator, np.random.RandomState):
-        return np.random.RandomState((generator.randint(SEED_MAX) + seed) % SEED_MAX)
-    return random.Random(generator.randrange(SEED_MAX) + seed) if isinstance(generator, random.Random) else None
+def reorder(loader: Any, seed: int, ranks: int, accumulation: int = 1, epoch: int = 0) -> Callable[[], None]:
+    """Let passes over a loader follow this learner's seed, from this epoch on. Returns a function that undoes this."""
+    samplers = samplers_of(loader)
+    if not samplers or _is_stream(loader) or isinstance(samplers[-1], Sampler):
+        return lambda: None
+    replay = Replay(str(seed) if ranks == 1 or _has_own_rows(loader) else "", _rows_of(loader) or 2**20, accumulation)
+    return replay.install(loader, partial(replay.whole, itertools.count(epoch), random.Random(seed)))

@@ -19,6 +19,7 @@ from atoll.learner.driver import Rank
 from atoll.learner.join import JoinArguments, prepare, prepare_process, start_driver
 from atoll.learner.options import DEFAULTS, JoinOptions
 from atoll.learner.process.connection import Connection
+from atoll.learner.pytorch import zero
 from atoll.learner.pytorch.api import Learner
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.checks.arguments import (
@@ -31,6 +32,7 @@ from atoll.learner.pytorch.checks.arguments import (
     warn_of_local_state,
     warn_of_optimizers,
 )
+from atoll.learner.pytorch.checks.settings import settings_of
 from atoll.learner.pytorch.copy_path import copies_setting
 from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.pytorch.local_tensors import reshard
@@ -125,6 +127,7 @@ def join(
     if scheduler is not None:
         torch_scheduler(scheduler)
     model = module_of(model)
+    arguments = replace(arguments, settings=settings_of(model) if isinstance(model, nn.Module) else {})
     group = None if options.one_learner_per_rank else group_of(process_group, model)
     create = partial(_local_model, model, optimizer, options, experts=experts, tied=tied, data_group=data_group)
     learner = Learner(*_start(create, arguments, group), arguments.length)
@@ -153,7 +156,9 @@ def _local_model(
     _check_not_joined(model)
     check_optimizers(model, optimizers := optimizers_of(optimizer))
     copies_setting()
-    backend = TorchBackend(model, options.buffers, GlobalNames(model, experts, tied))
+    if options.exchange_frozen and any(map(zero.is_deepspeed, optimizers)):
+        raise ConfigError("DeepSpeed cannot train parameters that are unfrozen later; omit exchange_frozen=True")
+    backend = TorchBackend(model, options.buffers, GlobalNames(model, experts, tied), frozen=options.exchange_frozen)
     data_place = None if data_group is None else place_in("data_group", data_group)
     local = LocalModel(backend, optimizers, options.gpu_buffer_bytes, data_place)
     if leads:

@@ -105,7 +105,7 @@ class _Group:
     tensor: Tensor
 
 
-def _groups(model: nn.Module) -> dict[str, list[_Group]]:
+def _groups(model: nn.Module, *, frozen: bool = False) -> dict[str, list[_Group]]:
     """Return the tensors of each kind, sorted by first name; without buffers that are also parameters."""
     found: dict[str, dict[Hashable, _Group]] = {kind: {} for kind in KINDS}
     parameters = set()
@@ -113,7 +113,7 @@ def _groups(model: nn.Module) -> dict[str, list[_Group]]:
         tensor = ref.tensor
         if tensor is None:
             continue
-        identity, kind = identity_of(tensor), _kind_of(ref, tensor)
+        identity, kind = identity_of(tensor), _kind_of(ref, tensor, frozen=frozen)
         if not ref.buffer:
             parameters.add(identity)
         if kind is not None:
@@ -139,10 +139,10 @@ def _dtype(tensor: Tensor) -> str:
     return str(tensor.dtype).removeprefix("torch.")
 
 
-def _kind_of(ref: TensorRef, tensor: Tensor) -> str | None:
+def _kind_of(ref: TensorRef, tensor: Tensor, *, frozen: bool) -> str | None:
     """Return the kind of a tensor, or None if it remains local to the learner."""
     if not ref.buffer:
-        return PARAMETER if tensor.requires_grad else None
+        return PARAMETER if tensor.requires_grad or (frozen and _dtype(tensor) in DTYPES) else None
     if not tensor.numel() or tensor.is_sparse or tensor.is_quantized:
         return None
     if _dtype(tensor) in CONSTANT_BYTES:
@@ -160,15 +160,20 @@ def _embedding_weights(model: nn.Module) -> set[Hashable]:
 
 
 def specs_of(
-    model: nn.Module, buffers: str | tuple[str, ...] = "average", global_name: Callable[[str], str] = str
+    model: nn.Module,
+    buffers: str | tuple[str, ...] = "average",
+    global_name: Callable[[str], str] = str,
+    *,
+    frozen: bool = False,
 ) -> tuple[TensorSpec, ...]:
     """Return the tensors of `model` that take part in a run, sorted by name.
 
     Tied tensors appear once, under a name that transformers 4 finds, or else the one that sorts first.
     `averaged` marks the weights of nn.Embedding and nn.EmbeddingBag, everything tied to them, and tensors whose name
     suggests an embedding or head. buffers: see `JoinOptions.buffers`; its patterns match the `global_name`.
+    frozen: include frozen parameters.
     """
-    groups, embeddings = _groups(model), _embedding_weights(model)
+    groups, embeddings = _groups(model, frozen=frozen), _embedding_weights(model)
     specs = [
         TensorSpec(
             name=group.names[0],

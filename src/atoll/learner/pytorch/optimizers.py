@@ -126,14 +126,11 @@ class OptimizerState:
 
         if state.keys() != {"optimizer", "learner", "run"}:
             raise ConfigError("this is no state of a learner; load what learner.state_dict() returned")
-        source, here = (state["learner"], state["run"]), (self._name, self._run_id)
-        if source != here:
-            _log.warning(
-                "the optimizer's state is that of learner %s in run %s, and this is %s in %s; save it to a file of "
-                "each learner and run",
-                *source,
-                *here,
-            )
+        if state["run"] != self._run_id:
+            _log.warning("the optimizer's state is from another run (%s), so it is not loaded", state["run"])
+            return
+        if state["learner"] != self._name:
+            _log.warning("the optimizer's state is that of learner %s; save one file per learner", state["learner"])
         optimizer = state["optimizer"]
         names = (name for group in optimizer["param_groups"] for name in group["params"])
         # torch expects a state even for parameters without a gradient.

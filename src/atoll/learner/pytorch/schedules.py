@@ -164,10 +164,7 @@ class Schedules:
             raise ConfigError(f"total={total!r:.60} must be the number of scheduler steps in the whole schedule")
         if isinstance(scheduler, ReduceLROnPlateau):
             return
-        self._rates = []
-        self._schedules = [each for each in self._schedules if each.scheduler is not scheduler]
-        # The scheduler may have followed another learner.
-        scheduler.__class__ = getattr(scheduler, "_atoll_kind", type(scheduler))
+        self.release(scheduler)  # it may have followed another learner
         self._schedules.append(schedule := Schedule(scheduler, self._called))
         horizon = None if any(self._script) else getattr(scheduler, "T_max", None)
         schedule.total = total or getattr(scheduler, "total_steps", getattr(scheduler, "total_num_steps", horizon))
@@ -175,6 +172,12 @@ class Schedules:
             self._move(schedule)
         elif self._status().progress:  # a schedule's first rate would be far too high for the model of a late learner
             schedule.hold()
+
+    def release(self, scheduler: Any) -> None:
+        """Stop moving a scheduler, and let the script's calls move it again."""
+        self._rates = []
+        self._schedules = [each for each in self._schedules if each.scheduler is not scheduler]
+        scheduler.__class__ = getattr(scheduler, "_atoll_kind", type(scheduler))
 
     def stepped(self) -> None:
         """Move all schedulers after an optimizer step."""

@@ -18,6 +18,8 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from atoll.learner.data.stream_leases import Piece, share_of
 
+TEAM_MAX = 8
+"""Maximum number of ranks that split the same files. Separate files would save I/O, but give unequal shares."""
 WEB_SPLITTERS = {"split_by_node", "single_node_only", "split_by_worker"}
 WEB_SHUFFLERS = {"_shuffle", "detshuffle"}
 WEB_READERS = {"StreamingOpen", "FileCache", "tar_file_expander", "group_by_keys", "tarfile_samples"}
@@ -154,7 +156,9 @@ class LoaderFiles:
         self._rest: list[Any] = []
 
     def read(self, pieces: list[Piece], seed: int) -> Iterable[Any]:
-        own = share_of(pieces, self._rank, self._ranks)
+        size = max(each for each in range(1, TEAM_MAX + 1) if self._ranks % each == 0)
+        team, member = divmod(self._rank, size)
+        own = [part for each in share_of(pieces, team, self._ranks // size) for part in share_of([each], member, size)]
         part: Any = _Pieces(partial(self._source.samples, seed=seed), own, self._loader, self._rest)
         for outer in reversed(self._chain[:-1]):
             name = _inner_name(outer)

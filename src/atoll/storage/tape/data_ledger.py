@@ -72,16 +72,18 @@ class DataLedger:
 
     # ------------------------------------------------------------ decisions
 
-    def offer(self, wanted: int, least: int, ready: int) -> tuple[RowRange, ...]:
+    def offer(self, wanted: int, least: int, ready: int, run_end: int = 0) -> tuple[RowRange, ...]:
         """Choose rows for a learner, lowest positions first, without changing anything.
 
         Up to `wanted` rows, and at most 1/(2 * ready) of what is left of the epoch, so that all learners reach its end
-        at about the same time; but never less than `least`.
+        at about the same time; but never less than `least`. Rows that are unread at the position `run_end` stay unread,
+        so leases shrink sooner there: faster learners may yet join.
         """
         first = self.free[0].start if self.free else self.next
-        end = (first // self.rows + 1) * self.rows
-        left = max(0, end - self.next) + sum(min(each.stop, end) - each.start for each in self.free if each.start < end)
-        missing = min(wanted, max(least, left // (2 * max(1, ready))))
+        share = self._free_below((first // self.rows + 1) * self.rows) // (2 * max(1, ready))
+        if run_end:
+            share = min(share, self._free_below(run_end) // (8 * max(1, ready)))
+        missing = min(wanted, max(least, share))
         found: list[RowRange] = []
         for each in (*self.free[: RANGES_MAX - 1], RowRange(self.next, self.next + missing)):
             taken = min(missing, each.stop - each.start)
@@ -89,6 +91,14 @@ class DataLedger:
                 found.append(RowRange(each.start, each.start + taken))
             missing -= taken
         return tuple(found)
+
+    def _free_below(self, end: int) -> int:
+        return max(0, end - self.next) + sum(min(stop, end) - start for start, stop in self.free if start < end)
+
+    def unread_below(self, end: int) -> int:
+        """Return the number of positions below `end` that nobody has read."""
+        leased = (each for share in self.shares.values() for each in share.unread if not each.withdrawn)
+        return self._free_below(end) + sum(max(0, min(each.stop, end) - each.start) for each in leased)
 
     def seen(self, session: SessionId) -> RowsRead:
         """Return the rows that a session has read, according to its newest line."""

@@ -28,6 +28,7 @@ from atoll.protocol.messages import (
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.sites import site_of_name
 from atoll.storage.tape.committed import Committed
+from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.records import (
     CheckpointLine,
     ClockJumpLine,
@@ -197,7 +198,6 @@ class Syncer:
         self.roster.expire()
         for member in self.roster.overdue_uploaders():
             self._end_session(member, member.end_reason)
-        self.data.advance()
         if self._recovery is not None:
             self._recovery.advance()
         elif not self.fragments.seeded and not self.ended:
@@ -228,7 +228,6 @@ class Syncer:
             self._seeding.next_deadline_ns(),
             self._checkpoints.next_deadline_ns(),
             None if self._recovery is None else self._recovery.next_deadline_ns(),
-            self.data.next_deadline_ns(),
         ]
         wanted = min((d for d in deadlines if d is not None and d > self._ctx.now_ns), default=None)
         if wanted is not None and wanted != self._timer_ns:
@@ -257,7 +256,7 @@ class Syncer:
 
     def _resume_run(self, standing: RunState) -> None:
         """Continue the run after a restart of the syncer. Averages of waits and steps start again."""
-        self.data.restore(standing.data)
+        self._ctx.data = DataLedger(standing.data)
         self._ctx.fleet, self.roster.ended_tokens = standing.fleet, standing.ended_tokens
         self._ctx.traffic = standing.traffic or self._ctx.traffic
         reached = standing.reached if standing.last < 0 else min(standing.reached, standing.last)
@@ -490,7 +489,7 @@ class Syncer:
         self._ctx.write_rows(member.session, message.counters.rows)
         if message.metrics:
             self._ctx.write(MetricsLine(self._ctx.now_ns, member.session, dict(message.metrics)))
-        member.frozen = message.frozen
+        member.frozen, member.uneven = message.frozen, message.uneven
         show_notes(self._ctx, member, message.notes, self._shown_notes)
         warn_of_another_base(self._ctx, self.roster, member)
 

@@ -63,8 +63,9 @@ class Diagnostics:
         model = backend.model
         self._samples = samples = leads and backend.reads_without_waiting
         plain = samples and not backend.tensors.has_masters
+        has_base = samples and not backend.has_frozen
         self._monitor = Guarded("changes to the model", lambda: ModelMonitor(model, layout, optimizers))
-        self._frozen = Guarded("different frozen weights", lambda: FrozenChecksums(model), enabled=samples)
+        self._frozen = Guarded("different frozen weights", lambda: FrozenChecksums(model), enabled=has_base)
         self._optimizer = Guarded("weights in the optimizer", lambda: OptimizerWeights(optimizers), enabled=plain)
         self._copies = Guarded("copies of the model", lambda: EarlyCopies(model))
 

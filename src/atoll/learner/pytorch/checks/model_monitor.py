@@ -59,6 +59,7 @@ class ModelMonitor:
         self._check_every_steps = max(CHECK_EVERY_STEPS, len(self._tensors) // TENSORS_PER_STEP)
         specs = [spec for fragment in layout.fragments for spec in fragment.tensors]
         self._trained = {spec.name for spec in specs if spec.kind == PARAMETER}
+        self._trainable = {name for name, each in self._tensors.items() if each.requires_grad} & self._trained
         self._tied = {alias: spec.name for spec in specs for alias in spec.aliases}
         self._samples = FragmentSamples(model, layout)
         self._whole = {name for name in self._trained if not hasattr(self._tensors.get(name), "placements")}
@@ -90,10 +91,11 @@ class ModelMonitor:
     def _check_model(self) -> None:
         self._tensors.refresh()
         now = {name: tensor for name, tensor in self._tensors.items() if tensor.requires_grad and tensor.is_leaf}
+        stepping, self._stepping = self._stepping, {}
         self._check_placements(now)
         if not self._has_masters:
-            self._check_optimizers(now)
-        self._check_trained(set(now))
+            self._check_optimizers(now, stepping)
+        self._check_trained(now, stepping)
         dtypes = {str(tensor.dtype).removeprefix("torch.") for tensor in now.values()}
         warn_of_coarse_dtypes(dtypes - self._dtypes)
         self._dtypes |= dtypes
@@ -109,9 +111,8 @@ class ModelMonitor:
                 f"{_names(sharded)} was sharded after atoll.join; call fully_shard or parallelize_module before it"
             )
 
-    def _check_optimizers(self, now: dict[str, Tensor]) -> None:
+    def _check_optimizers(self, now: dict[str, Tensor], stepping: dict[int, Any]) -> None:
         """Raise if the learner's optimizer steps foreign tensors, while no optimizer holds some of the model's own."""
-        stepping, self._stepping = self._stepping, {}
         own = {identity_of(tensor) for tensor in self._tensors.values()}
         stepped = _tensors_of([each for each in self._given if id(each) in stepping])
         # FSDP2 exchanges the model's sharded tensors for whole ones during a forward pass.
@@ -124,15 +125,17 @@ class ModelMonitor:
                 "use an optimizer without master weights, and do not replace parameters after creating the optimizer"
             )
 
-    def _check_trained(self, now: set[str]) -> None:
-        new = sorted(now - self._trained - self._tied.keys())
-        frozen = sorted(self._frozen.keys() - now)
-        self._frozen = {name: self._tensors[name] for name in self._trained - now if name in self._tensors}
-        if new:
-            self._warn_once(
-                "new",
-                f"{_names(new)} was added or became trainable after atoll.join: this is not exchanged and not in the "
-                "merged model; join again with all trainable parameters",
+    def _check_trained(self, now: dict[str, Tensor], stepping: dict[int, Any]) -> None:
+        new = now.keys() - self._trained - self._tied.keys()
+        frozen = sorted(self._frozen.keys() - now.keys())
+        self._frozen = {name: self._tensors[name] for name in self._trainable - now.keys() if name in self._tensors}
+        stepped = set(map(identity_of, _tensors_of(list(stepping.values())))) if new else set()
+        stepped -= {identity_of(now[name]) for name in now.keys() - new} if new else set()
+        if trained := sorted(name for name in new if identity_of(now[name]) in stepped):
+            raise OptimizerError(
+                f"{_names(trained)} was unfrozen or added during training, so the run's model would lack it; create "
+                "all parameters first, and start a new run with options=atoll.JoinOptions(exchange_frozen=True) in "
+                "atoll.join or AtollCallback"
             )
         if frozen:
             self._warn_once(

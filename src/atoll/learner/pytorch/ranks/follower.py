@@ -81,7 +81,10 @@ class Follower:
         with self._sharing_errors():
             self.data.stepped()
             finite, progress = math.isfinite(loss or 0.0), self._executor.progress()
-            self._send(Stepped(tokens, loss if finite else None, finite, skipped, progress, self._termination.left_s))
+            units = self.data.rows.read.leased if self.data.rows.files else None
+            self._send(
+                Stepped(tokens, loss if finite else None, finite, skipped, progress, self._termination.left_s, units)
+            )
             return self._follow("ranks")
 
     def close(self, error: BaseException | None) -> None:

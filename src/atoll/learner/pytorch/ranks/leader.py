@@ -172,7 +172,7 @@ class Leader:
         driver = self._driver
         self.settings, self.timers, self.interrupt = driver.settings, driver.timers, driver.interrupt
         self.executor, self.data, self.report_hooks = driver.executor, driver.data, driver.report_hooks
-        self.data.ranks = roles[0].data_ranks
+        self.data.ranks, self.data.has_one_process = roles[0].data_ranks, False
         self.data.send_first = lambda rows: group.send(FirstRows(rows, self.data.rows.dataset_rows))
         self._executor.own.sampler.joined()
 
@@ -217,6 +217,7 @@ class Leader:
                     "skipped= differs between the ranks of this learner, and so do their models now; pass the "
                     "scaler's result after averaging the gradients"
                 )
+        self.data.rows.slowest = min((step.units for step in steps if step.units is not None), default=None)
         self._executor.receive([step.progress for step in steps])
         return steps
 

@@ -137,6 +137,8 @@ class Stepped(RankMessage, frozen=True):
     progress: Progress
     shutdown_timeout_s: float | None = None
     """Seconds until this rank is killed; None: it has received no SIGTERM."""
+    units: int | None = None
+    """Leased units of a stream that this rank has read in this session; None if it reads no stream."""
 
 
 # ---------------------------------------------------------------- of a rank on another machine

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Hello, Refuse, SessionId, protocol_fault
+from atoll.protocol.model_settings import conflict
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.lifecycle.finish import Finish
-from atoll.tensors.layout import Layout, first_difference
+from atoll.tensors.layout import Layout, fingerprint, first_difference
 
 OTHER_NAME = "choose another name, or after a crash wait for this one with JoinOptions(name_wait_s=60)"
 
@@ -41,12 +42,10 @@ class Handshake:
             return refusal
         if hello.fingerprint != self._layout.fingerprint:
             difference = first_difference(self._layout.tensors(), hello.tensors)
-            if difference is None and hello.extra != self._layout.extra:
-                ours, theirs = self._layout.extra, hello.extra
-                difference = f"compatibility_tag is {ours!r} in the run and {theirs!r} in the learner"
-            if difference is None:
+            if difference := difference or conflict(self._layout.extra, hello.extra):
+                return Refuse("layout", f"{difference}; join with the model of the run")
+            if hello.fingerprint != fingerprint(self._layout.tensors(), hello.extra):
                 return Refuse("layout", "the models' fingerprints differ; install the same version")
-            return Refuse("layout", f"{difference}; join with the model of the run")
         member = self._roster.by_name(hello.name)
         if self.resumed(hello) is not None:
             return None

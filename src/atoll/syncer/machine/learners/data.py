@@ -2,27 +2,34 @@
 
 from __future__ import annotations
 
-from atoll.protocol.messages import WASTED, Advice, RowsGranted, RowsRequest
+from atoll.protocol.messages import ROWS_MAX, WASTED, Advice, RowRange, RowsGranted, RowsRequest
 from atoll.storage.tape.data_ledger import DataLedger
-from atoll.storage.tape.data_state import DataState
 from atoll.storage.tape.records import DataLine, DataReturnLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
 
-RETURN_NS = 60_000_000_000
-"""Time from the end of an epoch until unread rows of offline learners go to others."""
 LEAST_MAX = 2**22
 """Cap on the minimum lease size that a learner may request. Keeps positions within 64 bits."""
 DIFFERENT_MAX = 0.25
 """Share of a fingerprint's rows that may differ, because a learner can overlook a rare random augmentation."""
+UNREAD_SHARE_MAX = 0.03
+"""Share of the data that may be unread at the end without a notice. The last leases never end at the same time."""
 UNREAD_MAX = 2**14
 """Ranges that a learner may hold without having reported that it read them."""
 
 
-def free_rows(ctx: Context, member: Member) -> None:
-    """Free an excluded learner's unread rows for the others. It still reads them, so that it can recover."""
-    if ctx.data.has_unread(member.session, ctx.data.next):
-        ctx.write(DataReturnLine(ctx.now_ns, member.session, ctx.data.next), sync=True)
+def free_rows(ctx: Context, member: Member, before: int | None = None) -> None:
+    """Free a learner's unread rows for the others, or only those below a position. It may still read them too."""
+    before = ctx.data.next if before is None else before
+    if ctx.data.has_unread(member.session, before):
+        ctx.write(DataReturnLine(ctx.now_ns, member.session, before), sync=True)
+
+
+def report_unread(ctx: Context) -> None:
+    """Say how much of the data a run has skipped, at the end of its last epoch."""
+    end = int(ctx.tuned.epochs * ctx.data.rows) if ctx.data.rows < ROWS_MAX else 0  # batch numbers have no epochs
+    if end and (share := ctx.data.unread_below(end) / end) > UNREAD_SHARE_MAX:
+        ctx.notice(f"up to {share:.0%} of the data was skipped, because learners were slow or offline")
 
 
 class SharedData:
@@ -31,15 +38,6 @@ class SharedData:
     def __init__(self, ctx: Context, roster: Roster) -> None:
         self._ctx = ctx
         self._roster = roster
-        self._epoch_end = 0
-        """End of an epoch whose rows are all leased, as a position."""
-        self._returns_ns: int | None = None
-        """When the unread rows of offline learners go to others."""
-
-    def restore(self, state: DataState) -> None:
-        """Continue after a restart of the syncer. The wait after an epoch starts again."""
-        self._ctx.data = DataLedger(state)
-        self._note_end()
 
     @property
     def ledger(self) -> DataLedger:
@@ -62,33 +60,54 @@ class SharedData:
                 f"{difference}; give all learners the same data set, with a fixed seed for any random split, or start "
                 "a new run with --private-data (or shared=False) on all of them"
             )
-            if message.strict or message.dataset_rows != self.ledger.rows:
+            if message.strict or message.files or message.dataset_rows != self.ledger.rows:
                 self._ctx.notice(fault)
                 self._ctx.send(member.stream, RowsGranted(message.number, fault=fault))
                 return ""
             self._ctx.notice(fault, WASTED)
             for each in filter(None, (member, self._reader())):  # either may be the wrong one
                 self._ctx.send(each.stream, Advice(fault))
-        member.data_fingerprint = message.fingerprint
+        self._compare_orders(member, message)
+        member.rows_request = message
         self.ledger.use(message.dataset_rows, member.session.name)
-        ranges = self.ledger.offer(message.wanted, min(message.least, LEAST_MAX), len(self._roster.ready()))
+        ranges = self._offer(message.wanted, min(message.least, LEAST_MAX))
         now_ns = self._ctx.now_ns
         self._ctx.write(DataLine(now_ns, member.session, message.number, message.dataset_rows, ranges), sync=True)
         if self._roster.is_excluded(member):
             free_rows(self._ctx, member)
         self._ctx.send(member.stream, RowsGranted(message.number, ranges))
-        self._note_end()
         return ""
+
+    def _offer(self, wanted: int, least: int) -> tuple[RowRange, ...]:
+        """Choose a lease. Before anybody reads past the end of an epoch, offline learners give up their part of it."""
+        rows, reached = self.ledger.rows, self.ledger.next + least
+        end = int(self._ctx.tuned.epochs * rows)
+        for member in self._roster:
+            if not member.ready:
+                free_rows(self._ctx, member, reached if 0 < end <= reached else reached // rows * rows)
+        return self.ledger.offer(wanted, least, len(self._roster.ready()), end)
+
+    def _compare_orders(self, member: Member, message: RowsRequest) -> None:
+        other = self._reader()
+        if message.number == 1 and other and (other.rows_request or message).order != message.order:
+            self._ctx.notice(
+                f"the samplers of learners {member.session.name} and {other.session.name} draw different batches, so "
+                "an epoch may cover only 75% of the rows, or 63% with many such learners; give all the same batch "
+                "size, accumulation, number of GPUs and seed"
+            )
 
     def _difference(self, member: Member, message: RowsRequest) -> str:
         """Describe how a learner's data set differs from the run's; empty if it does not."""
         if (other := self._reader()) is None:
             return ""
         name, other_name = member.session.name, other.session.name
+        known = other.rows_request or message
+        if known.files != message.files:
+            return f"learner {name} streams {message.files:,} files, but learner {other_name} streams {known.files:,}"
         if self.ledger.rows != message.dataset_rows:
             rows = f"{message.dataset_rows:,} rows of data"
             return f"learner {name} has {rows}, but learner {other_name} has {self.ledger.rows:,}"
-        same = [ours == theirs for ours, theirs in zip(message.fingerprint, other.data_fingerprint, strict=False)]
+        same = [ours == theirs for ours, theirs in zip(message.fingerprint, known.fingerprint, strict=False)]
         if message.number == 1 and same.count(False) > DIFFERENT_MAX * len(same):
             return f"learner {name} has other data than learner {other_name} in {same.count(False)} of {len(same)} rows"
         return ""
@@ -97,23 +116,3 @@ class SharedData:
         """Return a learner that reads the data set and has been in contact since this syncer started."""
         shares = self.ledger.shares
         return next((m for m in self._roster if m.session in shares and (m.stream is not None or m.echo_at_ns)), None)
-
-    def _note_end(self) -> None:
-        """Start the wait when the last row of an epoch is leased. Epochs that end during a wait begin the next one."""
-        rows = self.ledger.rows
-        if self._returns_ns is not None and self._ctx.now_ns < self._returns_ns:
-            return
-        if rows and (end := self.ledger.next // rows * rows) > self._epoch_end:
-            self._epoch_end, self._returns_ns = end, self._ctx.now_ns + RETURN_NS
-
-    def advance(self) -> None:
-        """Free the unread rows of offline learners, a minute after the end of the epoch."""
-        if self._returns_ns is None or self._ctx.now_ns < self._returns_ns:
-            return
-        for member in self._roster:
-            if not member.ready and self.ledger.has_unread(member.session, self._epoch_end):
-                self._ctx.write(DataReturnLine(self._ctx.now_ns, member.session, self._epoch_end), sync=True)
-
-    def next_deadline_ns(self) -> int | None:
-        """Return when `advance` must be called next."""
-        return self._returns_ns

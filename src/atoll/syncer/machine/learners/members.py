@@ -18,7 +18,7 @@ from statistics import fmean
 
 from atoll.common.state_machine import Average, Table
 from atoll.protocol.config import LAST_UPLOAD_NS, LEARNERS_MAX, SECOND_NS, RunConfig
-from atoll.protocol.messages import NO_LINK, Counters, LinkSpeed, Outcome, SessionId, Timings
+from atoll.protocol.messages import NO_LINK, Counters, LinkSpeed, Outcome, RowsRequest, SessionId, Timings
 from atoll.protocol.notice_rules import LOST_SHARE_MIN
 from atoll.protocol.reasons import HANDOVERS, NO_REASON, Reason, ReasonCode
 from atoll.protocol.token_units import token_worth
@@ -92,8 +92,10 @@ class Member:
     """Number of its steps that count as one step of the run; above 1 if its batch is much smaller than the run's."""
     mean_step_ns: Average = field(default_factory=lambda: Average(1.0))
     """Long-term step time, which jitter hardly changes."""
-    data_fingerprint: tuple[int, ...] = ()
-    """Checksums of a few rows of its shared data set, to detect learners with different data."""
+    rows_request: RowsRequest | None = None
+    """Its newest request for rows, with which those of other learners are compared."""
+    uneven: bool = False
+    """Whether it may read another kind of data than the others do, according to its newest report."""
     passes: float = 0.0
     """Its passes over the data that the run has counted."""
     epochs: float = 0.0

@@ -17,6 +17,7 @@ from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import PhaseLine, RunState, SettingsLine, StartLine, StopLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import RunOver, SettingsRequested
+from atoll.syncer.machine.learners.data import report_unread
 from atoll.syncer.machine.learners.fleet import STRONG_SHARE
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.outcomes import Outcomes
@@ -270,6 +271,8 @@ class Finish:
             if not self._checkpoints.demand():  # the learners are the only other copy of the model
                 return False
             self.move("settled", ReasonCode.LAST_WORK_MERGED)
+            if not self.stopping:
+                report_unread(self._ctx)
             self._set_deadline()
             for member in self._roster.present():
                 self._ctx.send(member.stream, Finished(self._fragments.versions()))

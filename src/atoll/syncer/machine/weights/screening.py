@@ -127,8 +127,11 @@ class Screening:
                     self._judge(member, evidence)
 
     def bound(self, inputs: Sequence[Contribution]) -> None:
-        """Shorten the inputs of a merge that are far longer than the others, unless the run uses a paper's method."""
-        if not self._ctx.config.locked and self._ctx.config.weighting != "paper":
+        """Shorten the inputs of a merge that are far longer than the others, unless the run uses a paper's method.
+
+        With private data, the longest delta comes from the site whose data the model fits worst, and it must count.
+        """
+        if not (self._ctx.config.locked or self._ctx.config.weighting == "paper" or self._ctx.fleet.private):
             for contribution, ratio in zip(inputs, _length_ratios(inputs), strict=True):
                 contribution.shrink = shrink_of(ratio)
 
@@ -153,12 +156,14 @@ class Screening:
         expected = None if counted[0][0].expected is None else fmean(each.expected or 0.0 for each, _ in counted)
         clear = NOISE_FACTOR * self._noise * sqrt(len(found) / len(counted))
         disagrees = expected is not None and expected > clear and own < DISAGREES_BELOW * expected
-        if evidence.direction.faulty:
+        if self._ctx.fleet.private or member.uneven:  # another language or topic looks just like a fault
+            evidence.direction, evidence.length = Verdict(), Verdict()
+        elif evidence.direction.faulty:
             agrees = own > (clear if expected is None else max(clear / 2, AGREES_ABOVE * expected))
             evidence.direction.add(agrees and ratio <= LENGTH_MAX)
         elif expected is not None:
             evidence.direction.add(disagrees, expected)
-        elif self._is_shared_by_two_sites():
+        elif self._has_two_sites():
             evidence.direction.add(own < -max(clear, OPPOSED), -own)
         if expected is not None:
             evidence.length.add((ratio > LENGTH_MAX) != evidence.length.faulty)
@@ -168,10 +173,10 @@ class Screening:
         self._ctx.write(line)
         self._announce(member, evidence, line)
 
-    def _is_shared_by_two_sites(self) -> bool:
-        """Return whether exactly two sites train on shared data. If their work is opposed, both get a warning."""
+    def _has_two_sites(self) -> bool:
+        """Return whether exactly two sites train. If their work is opposed, both get a warning."""
         sites = {voter_of(m.session.name) for m in self._roster if m.training}
-        return len(sites) == SITES_MIN - 1 and not self._ctx.fleet.private
+        return len(sites) == SITES_MIN - 1
 
     def _decide(self, member: Member, *, faulty: bool, disagrees: bool) -> None:
         """Exclude or readmit a learner. faulty: the verdict. disagrees: this round's evidence."""
@@ -182,8 +187,8 @@ class Screening:
             self._fleet.exclude([*excluded, name])
 
     def _may_exclude(self) -> bool:
-        """Return whether the data is shared, and the learners that agree have most of the throughput."""
-        if self._ctx.config.locked or self._ctx.fleet.private or not self._ctx.tuned.exclusion:
+        """Return whether exclusion is on, and the learners that agree have most of the throughput."""
+        if self._ctx.config.locked or not self._ctx.tuned.exclusion:
             return False
         training = [m for m in self._roster if m.training]
         sound = [m for m in training if not self._evidence_of(m.session.name).direction.suspect]

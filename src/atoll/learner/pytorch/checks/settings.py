@@ -1,0 +1,40 @@
+"""Finds the settings of Hugging Face's models and adapters that change what a weight means, but not its shape."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from torch import nn
+
+from atoll.learner.pytorch.names import modules_of
+
+MEANINGFUL = re.compile(
+    r"(^|_)(alpha|rslora|rope|rotary|alibi|scale|scaling|multiplier|softcapping|eps|epsilon)(_|$)"
+    r"|(^|_)(act|activation|activation_function|heads?|sliding_window|experts_per_tok|id2label|pooling_mode)$"
+)
+"""Names that count. Sites may differ in all others, such as paths, dropout, precision and attention kernels."""
+
+
+def settings_of(model: nn.Module) -> dict[str, object]:
+    """Return the settings by name, such as {"peft_config.default.lora_alpha": 16}."""
+    found: dict[int, tuple[str, Any]] = {}
+    for prefix, module in modules_of(model):
+        for name in ("peft_config", "config", "pooling_mode"):
+            value = vars(module).get(name)
+            if value is not None and (name != "config" or hasattr(value, "model_type")):
+                found.setdefault(id(value), (prefix + name, value))  # layers refer to their model's config
+    return dict(setting for name, value in found.values() for setting in _flattened(name, value))
+
+
+def _flattened(path: str, value: Any, *, counts: bool = False) -> Iterator[tuple[str, object]]:
+    name = path.rpartition(".")[2]
+    value, counts = value.to_dict() if hasattr(value, "to_dict") else value, counts or bool(MEANINGFUL.search(name))
+    if name in ("id2label", "alpha_pattern") and isinstance(value, Mapping):  # their keys matter too
+        yield path, sorted((str(key), each) for key, each in value.items())
+    elif isinstance(value, Mapping) and name != "quantization_config":
+        for key, each in value.items():
+            yield from _flattened(f"{path}.{key}", each, counts=counts)
+    elif counts and isinstance(value, str | float | int | list | tuple | None):
+        yield path, list(value) if isinstance(value, tuple) else value

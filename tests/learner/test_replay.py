@@ -1,0 +1,158 @@
+"""Learners divide the batches of a script's own sampler, with the syncer's ledger, in virtual time."""
+
+from __future__ import annotations
+
+import itertools
+import random
+from collections import Counter
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torch.utils.data import (
+    ConcatDataset,
+    DataLoader,
+    DistributedSampler,
+    RandomSampler,
+    SubsetRandomSampler,
+    WeightedRandomSampler,
+)
+
+from atoll.learner.pytorch.data_order import DataOrder
+from tests.learner.test_shared_rows import Reader
+from tests.learner.test_stream_leases import LIVES, Fleet
+
+ROWS, BATCH = range(4001), 8
+
+
+class InPlace:
+    """Shuffles its batches in place, so each epoch depends on the previous one."""
+
+    def __init__(self) -> None:
+        self.batches = [list(ROWS[start : start + BATCH]) for start in ROWS[::BATCH]]
+
+    def __iter__(self) -> Iterator[list[int]]:
+        random.shuffle(self.batches)
+        return iter(self.batches)
+
+
+class TokenBudget:
+    """Has batches of any size, another number of them in each epoch, and only an estimate of that."""
+
+    def __init__(self) -> None:
+        self.chance = np.random.default_rng()
+
+    def __len__(self) -> int:
+        return 400
+
+    def __iter__(self) -> Iterator[list[int]]:
+        rows = iter(self.chance.permutation(ROWS).tolist())
+        while batch := list(itertools.islice(rows, np.random.randint(4, 12))):
+            yield batch
+
+
+class Endless(RandomSampler):
+    def __iter__(self) -> Iterator[int]:
+        while True:
+            yield from super().__iter__()
+
+
+ONCE: dict[str, Callable[[], DataLoader]] = {
+    "plain": lambda: DataLoader(ROWS, BATCH, shuffle=True),
+    "subset": lambda: DataLoader(ROWS, BATCH, sampler=SubsetRandomSampler(ROWS)),
+    "in place": lambda: DataLoader(ROWS, batch_sampler=InPlace()),
+    "token budget": lambda: DataLoader(ROWS, batch_sampler=TokenBudget()),
+    "endless": lambda: DataLoader(ROWS, BATCH, sampler=Endless(ROWS)),
+}
+
+
+def batches_of(loader: DataLoader, count: int, reader: Reader, **arguments: Any) -> list[list[int]]:
+    batches = DataOrder(reader, seed=lambda: 1).batches(loader, **arguments)
+    return [batch.tolist() for batch in itertools.islice(batches, count)]
+
+
+@pytest.mark.parametrize("lives", [pytest.param("unequal", marks=pytest.mark.slow), "killed"])
+@pytest.mark.parametrize("kind", ONCE)
+def test_an_epoch__reads_each_row_once(kind: str, lives: str) -> None:
+    rows = Fleet(ONCE[kind]).train(LIVES[lives])
+    assert len(rows) >= 0.99 * len(ROWS)
+    assert rows.total() - len(rows) <= 0.01 * len(ROWS)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["in place", "token budget", "endless"])
+def test_a_learner_that_joins_in_a_later_epoch__has_the_same_order(kind: str) -> None:
+    rows = Fleet(ONCE[kind], epochs=3).train([(0, 1, np.inf), (1100, 1, np.inf)])
+    assert Counter(rows.values())[3] >= 0.98 * len(ROWS)
+
+
+def test_weights__keep_their_distribution__and_equal_seeds_do_not_repeat_draws() -> None:
+    def make() -> DataLoader:
+        weights, generator = [1 + 2 * (row % 2) for row in ROWS], torch.Generator().manual_seed(0)
+        return DataLoader(ROWS, BATCH, sampler=WeightedRandomSampler(weights, len(ROWS), generator=generator))
+
+    rows = Fleet(make).train(LIVES["three"])
+    assert np.mean([row % 2 for row in rows.elements()]) == pytest.approx(0.75, abs=0.03)
+    assert len(rows) == pytest.approx(len(set(make().sampler)), rel=0.05)
+
+
+def test_a_subclass_of_a_plain_sampler__keeps_its_rows() -> None:
+    class Even(DistributedSampler):
+        def __iter__(self) -> Iterator[int]:
+            return (row // 2 * 2 for row in super().__iter__())
+
+    assert not np.any(np.array(batches_of(DataLoader(ROWS, BATCH, sampler=Even(ROWS, 1, 0)), 5, Reader())) % 2)
+
+
+def test_different_batch_sizes__work__and_report_different_orders() -> None:
+    sizes = iter([4, 8, 8])
+    fleet = Fleet(lambda: DataLoader(ROWS, next(sizes), sampler=SubsetRandomSampler(ROWS)))
+    assert len(fleet.train(LIVES["three"])) > 0.9 * len(ROWS)
+    first, second, third = (learner.rows.order for learner in fleet.learners)
+    assert first != second == third
+
+
+@pytest.mark.parametrize("leased", [5, 6, 7, 8])
+def test_steps_and_repeated_batches__stay_together__wherever_a_lease_ends(leased: int) -> None:
+    steps = batches_of(DataLoader(range(40), sampler=range(40)), 20, Reader(leased), accumulation=4)
+    repeats = batches_of(DataLoader(range(40), sampler=[row // 4 for row in range(40)]), 20, Reader(leased))
+    assert [row % 4 for [row] in steps] == [0, 1, 2, 3] * 5
+    assert repeats == [batch for batch in repeats[::4] for _ in range(4)]
+
+
+def test_ranks_that_differ_only_in_their_seed__still_differ() -> None:
+    found = []
+    for rank in range(2):
+        torch.manual_seed(rank)
+        found.append(batches_of(ONCE["subset"](), 2, Reader(rank=rank, ranks=2)))
+    assert found[0] != found[1]
+
+
+def test_the_scripts_random_numbers_and_sampler__are_left_as_they_were() -> None:
+    loader, state = ONCE["in place"](), random.getstate()
+    batches_of(loader, 2, Reader())
+    assert (random.getstate(), type(loader.batch_sampler)) == (state, InPlace)
+
+
+def grouped_by_length() -> DataLoader:
+    from transformers.trainer_pt_utils import LengthGroupedSampler
+
+    return DataLoader(ROWS, BATCH, sampler=LengthGroupedSampler(BATCH, lengths=[row % 28 for row in ROWS]))
+
+
+def two_data_sets_without_duplicates() -> DataLoader:
+    samplers, generator = pytest.importorskip("sentence_transformers.base.sampler"), torch.Generator()
+    data = pytest.importorskip("datasets").Dataset.from_dict({"text": [str(row % 500) for row in ROWS]})
+    parts = [data.select(ROWS[:3000]), data.select(ROWS[3000:])]
+    inner = [samplers.NoDuplicatesBatchSampler(each, BATCH, False, generator=generator) for each in parts]
+    return DataLoader(ROWS, batch_sampler=samplers.ProportionalBatchSampler(ConcatDataset(parts), inner, generator))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("make", [grouped_by_length, two_data_sets_without_duplicates])
+def test_the_samplers_of_tools__read_each_row_once(make: Callable[[], DataLoader]) -> None:
+    rows = Fleet(make).train(LIVES["killed"])
+    assert len(rows) >= 0.99 * len(ROWS)
+    assert rows.total() - len(rows) <= 0.01 * len(ROWS)
