@@ -6,6 +6,7 @@ import itertools
 import random
 from collections import Counter
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -156,3 +157,31 @@ def test_the_samplers_of_tools__read_each_row_once(make: Callable[[], DataLoader
     rows = Fleet(make).train(LIVES["killed"])
     assert len(rows) >= 0.99 * len(ROWS)
     assert rows.total() - len(rows) <= 0.01 * len(ROWS)
+
+
+@dataclass(frozen=True)
+class Split:
+    """Chooses its rows by its seed, and counts them by iterating."""
+
+    seed: int = 3
+
+    def __iter__(self) -> Iterator[list[int]]:
+        return ([row] for row in random.Random(self.seed).sample(range(20), 10))
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+
+@pytest.mark.parametrize("shared", [True, False])
+def test_unusual_samplers__keep_their_rows(shared: bool) -> None:
+    wanted = list(Split())
+    for sampler, epochs in ((Split(), 3), (iter(Split()), 1)):
+        found = batches_of(DataLoader(range(20), batch_sampler=sampler), 10 * epochs, Reader(), shared=shared)
+        assert sorted(found) == sorted(wanted * epochs)
+
+
+def test_a_new_loader__never_gets_the_batches_of_the_old_one() -> None:
+    order = DataOrder(Reader(), seed=lambda: 1)
+    for rows, size in ((ROWS[:100], 2), (ROWS[100:200], 4)):
+        batch = next(order.batches(DataLoader(ROWS, size, sampler=SubsetRandomSampler(rows)))).tolist()
+        assert len(set(batch) & set(rows)) == size

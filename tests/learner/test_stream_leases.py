@@ -283,3 +283,19 @@ def test_shares__hold_each_sample_once(parts: list[tuple[int, int]], readers: in
     assert samples([piece for reader in range(readers) for piece in share_of(pieces, reader, readers)]) == samples(
         pieces
     )
+
+
+@pytest.mark.slow
+def test_ranks_in_lockstep__cover_an_epoch__although_their_shares_differ(tars: list[str]) -> None:
+    fleet, rows, followers = Fleet(lambda: None), Counter(), [Leases() for _ in range(3)]
+    leader = Learner(fleet, DataLoader(web(tars), 4))
+    ranks = [leader, *followers]
+    leader.granted = lambda answer: [each.rows.granted(answer) for each in ranks]
+    leader.wait_for_lease = lambda: None
+    for number, rank in enumerate(ranks):
+        rank.run_id, rank.rank, rank.ranks = "r", number, len(ranks)
+    loops = [DataOrder(each, seed=int).batches(DataLoader(web(tars), 4)) for each in followers]
+    while fleet.passes < 1 - 1e-9:
+        rows.update([*leader.step(), *(int(row) for loop in loops for row in next(loop))])
+        leader.rows.slowest = min(each.rows.read.leased for each in followers)
+    assert_divided(rows)

@@ -74,6 +74,7 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         """Share of the data in one epoch. It is below 1 with `limit_train_batches`."""
         self._early_stage = 0
         """Number of this call of `fit` if it comes before the one that joins, and otherwise 0."""
+        self._first_epoch = 0
         self._resumed_run: str | None = None
         self._patches, self._loaders = contextlib.ExitStack(), contextlib.ExitStack()
         """Undo stacks: `_patches` restores the whole Trainer, and `_loaders` only its loaders."""
@@ -123,7 +124,7 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         self._join(trainer, module)
         self._followed = [config for config in trainer.lr_scheduler_configs if has_schedule(config.scheduler)]
         for config in self._followed:
-            self.learner.follow(config.scheduler, _schedule_length(trainer, config))
+            self.learner.follow(config.scheduler, _schedule_length(trainer, config, self._first_epoch))
         loop = trainer.fit_loop.epoch_loop
         loop._num_ready_batches_reached = lambda: loop.batch_progress.is_last_batch
         wrap(loop, "_should_check_val_fx", lambda check, fetcher: _validates(trainer, check, fetcher))
@@ -136,10 +137,13 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
     def _join(self, trainer: Any, module: Any) -> None:
         batches = max(map(batch_count, trainer.fit_loop._combined_loader.flattened))
         self._epoch_passes = min(1.0, trainer.num_training_batches / batches) if batches else 1.0
-        steps = math.ceil(trainer.max_steps / len(trainer.optimizers))  # Lightning counts the steps of each optimizer
-        length = {"epochs": epochs * self._epoch_passes} if (epochs := _script_epochs(trainer)) else {"steps": steps}
+        # A Trainer that has fitted an earlier stage counts on from there.
+        self._first_epoch, done = (0, 0) if self._resumed_run else (trainer.current_epoch, trainer.global_step)
+        steps = math.ceil((trainer.max_steps - done) / len(trainer.optimizers))  # Lightning counts each optimizer's
+        epochs = _script_epochs(trainer, self._first_epoch)
+        length = {"epochs": epochs * self._epoch_passes} if epochs else {"steps": steps}
         length = {unit: count for unit, count in length.items() if count > 0}
-        arguments = join_arguments(self._arguments, self._name, length, [*trainer.callbacks, module])
+        arguments = join_arguments(self._arguments, self._name, length, module, trainer.callbacks)
         self.learner = atoll.join(module, trainer.optimizers, **arguments)
         if self._resumed_run:
             check_checkpoint(trainer.ckpt_path, self._resumed_run, self.learner.settings.run_id)
@@ -172,7 +176,7 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
     def _epoch(self) -> int:
         """Return the run's epoch. The last one lasts until the run is over."""
         passes, length = self.learner.passes + ROUNDING, self.learner.length.epochs
-        return int(min(passes, length - ROUNDING if length else passes) / self._epoch_passes)
+        return int(self._first_epoch + min(passes, length - ROUNDING if length else passes) / self._epoch_passes)
 
     def _share_data(self, trainer: Any) -> None:
         """Draw the longest loader's batches from the learner, and shuffle any others with its seed."""
@@ -274,19 +278,19 @@ def _is_a(part: Any, *names: str) -> bool:
     return any(kind.__name__ in names for kind in type(part).__mro__)
 
 
-def _script_epochs(trainer: Any) -> int:
-    """Return `max_epochs`, or 0 if it is not the limit that the script would reach first."""
+def _script_epochs(trainer: Any, first: int) -> int:
+    """Return the epochs from `first` to `max_epochs`, or 0 if the script would reach `max_steps` sooner."""
     by_steps = (
         trainer.max_steps > 0 and trainer.estimated_stepping_batches * len(trainer.optimizers) >= trainer.max_steps
     )
-    return 0 if by_steps else max(0, trainer.max_epochs)
+    return 0 if by_steps else max(0, trainer.max_epochs - first)
 
 
-def _schedule_length(trainer: Any, config: Any) -> int | None:
+def _schedule_length(trainer: Any, config: Any, first_epoch: int) -> int | None:
     """Return how often the script would step a scheduler by itself; None if `Learner.follow` must find out."""
     if hasattr(config.scheduler, "total_steps") or not trainer.lightning_module.automatic_optimization:
         return None
-    calls = trainer.estimated_stepping_batches if config.interval == "step" else _script_epochs(trainer)
+    calls = trainer.estimated_stepping_batches if config.interval == "step" else _script_epochs(trainer, first_epoch)
     return math.ceil(calls / config.frequency) if 0 < calls < math.inf else None
 
 

@@ -74,7 +74,7 @@ def one_writer(folder: Path | None) -> Iterator[None]:
 
 
 def join_arguments(
-    given: dict[str, Any], name: str, length: dict[str, float], parts: Iterable[Any], **settings: object
+    given: dict[str, Any], name: str, length: dict[str, float], model: Any, callbacks: Iterable[Any], **settings: object
 ) -> dict[str, Any]:
     """Return the arguments of `atoll.join`.
 
@@ -82,12 +82,15 @@ def join_arguments(
         given: Arguments of the callback. A length among them replaces the trainer's.
         name: The learner's name.
         length: The trainer's length.
-        parts: The objects whose hooks the trainer calls.
+        model: The model, which may have hooks too.
+        callbacks: The trainer's callbacks.
         **settings: Settings that must be equal on all learners, besides those of the model.
     """
     has_length = any(given.get(unit) for unit in ("epochs", "steps", "tokens"))
     options = given.get("options", DEFAULTS)
-    options = replace(options, exchange_frozen=options.exchange_frozen or any(map(thaws_layers, parts)))
+    # A guess must not make the run exchange the whole base model of an adapter.
+    if any(map(thaws_layers, [*callbacks, model])) and not any("peft_config" in vars(each) for each in model.modules()):
+        options = replace(options, exchange_frozen=True)
     options = replace(options, compatibility_tag=with_settings(options.compatibility_tag, settings))
     return given | {"name": name, "options": options} | ({} if has_length else length)
 
@@ -99,9 +102,11 @@ def thaws_layers(part: Any) -> bool:
     """
     methods = (each for kind in type(part).__mro__ for each in vars(kind).values() if inspect.isfunction(each))
     hooks = (each for each in methods if re.fullmatch(r"on_(train_)?(epoch|step|batch)_\w+", each.__name__))
-    steps = (f"{each.opname} {each.argrepr}" for hook in hooks for each in dis.get_instructions(hook))
-    pattern = r"STORE_ATTR requires_grad|LOAD_(?!CONST).*(requires_grad_|unfreeze|finetune_function)"
-    return any(re.match(pattern, each) for each in steps)
+    code = "\n".join(f"{each.opname} {each.argrepr}" for hook in hooks for each in dis.get_instructions(hook))
+    code = re.sub(r"LOAD_CONST False\n(LOAD.*\n)+STORE_ATTR|requires_grad_.*\nLOAD_CONST False", "", code)  # it freezes
+    return bool(
+        re.search(r"STORE_ATTR requires_grad|LOAD_(?!CONST).*(requires_grad_|unfreeze|finetune_function)", code)
+    )
 
 
 def expected_run(given: dict[str, Any]) -> str:

@@ -187,10 +187,9 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
             self.learner.close()
         length = {"steps": args.max_steps} if args.max_steps > 0 else {"epochs": args.num_train_epochs}
         reference = ReferenceModel(self._trainer)
-        # A guess must not make the run exchange the whole base model of an adapter.
-        callbacks = [] if hasattr(model, "peft_config") or args.deepspeed else self._trainer.callback_handler.callbacks
+        callbacks = [] if args.deepspeed else self._trainer.callback_handler.callbacks
         settings = _vocabulary(self._trainer.processing_class)
-        arguments = join_arguments(self._arguments, self._name, length, callbacks, **settings)
+        arguments = join_arguments(self._arguments, self._name, length, model, callbacks, **settings)
         self.learner = atoll.join(model, optimizer, **arguments)
         if self._resumed:
             check_checkpoint(self._resumed, _run_of(self._resumed), self.learner.settings.run_id)

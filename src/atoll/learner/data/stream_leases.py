@@ -116,7 +116,7 @@ class LeasedStream:
             self._reader.share(self._units)
             self._reader.wait_for_lease()
             start, stop = rows.at(rows.received)
-            yield from self._read(RowRange(start, min(stop, start + (GROWTH * self._read_units or 1))))
+            yield from self._read(RowRange(start, min(stop, start + (GROWTH * rows.read.leased or 1))))
         raise ConfigError("the loader has no batches; check its files and filters")
 
     def _read(self, lease: RowRange) -> Generator[Any, None, None]:

@@ -97,7 +97,8 @@ class SharedRows:
         if self._offset is None:
             self._offset = (offset + self.dataset_rows // 2) % self.dataset_rows
         count = max(self._per_step, self._stop - self.received)  # the count doubles while a loader fills its queue
-        count = count if self.demand is None else self.demand.wanted
+        if self.demand is not None:  # a rank that is only a little ahead must not fall a whole lease behind
+            count = min(self.demand.wanted, 1 + (self._offset - offset - self.dataset_rows // 2) % self.dataset_rows)
         start, stop = self._offset, min(self._offset + count, self.dataset_rows)
         self._append(RowRange(epoch * self.dataset_rows + start, epoch * self.dataset_rows + stop), repeated=True)
         self._offset = stop % self.dataset_rows

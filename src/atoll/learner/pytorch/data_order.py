@@ -129,7 +129,7 @@ class DataOrder:
             while restore := share(loader, reader):  # another loop over persistent workers can end a pass
                 yield from ((batch, length, ranks) for batch in _one_pass(loader, restore))
             # Ranks may differ only in their seeds, unless a known sampler divides the batches among them.
-            replay = self._replay = self._replay or Replay(reader.run_id if ranks == 1 else "", rows, accumulation)
+            replay = self._replay = self._replay or Replay(reader.run_id if ranks == 1 else "", accumulation)
             reader.uneven = True
             while True:
                 restore = replay.install(loader, partial(replay.leased, reader))
@@ -235,5 +235,5 @@ def reorder(loader: Any, seed: int, ranks: int, accumulation: int = 1, epoch: in
     samplers = samplers_of(loader)
     if not samplers or _is_stream(loader) or isinstance(samplers[-1], Sampler):
         return lambda: None
-    replay = Replay(str(seed) if ranks == 1 or _has_own_rows(loader) else "", _rows_of(loader) or 2**20, accumulation)
+    replay = Replay(str(seed) if ranks == 1 or _has_own_rows(loader) else "", accumulation)
     return replay.install(loader, partial(replay.whole, itertools.count(epoch), random.Random(seed)))

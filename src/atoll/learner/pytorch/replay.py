@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import operator
 import random
 import zlib
-from collections import UserList
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -23,6 +23,8 @@ from atoll.learner.data.streams import batch_count, no_batches
 
 LENGTH_MAX = 2**24
 """A sampler that claims more batches than this counts as endless."""
+ENDLESS_ROWS = 2**21
+"""So does one without a length, once it has drawn this many rows, and twice as many as the data set has."""
 Group = list[Any]
 """Consecutive batches that one learner must read."""
 
@@ -32,12 +34,12 @@ class Replay:
 
     Args:
         seed: Text from which the seed of each epoch is made. If it is empty, the sampler keeps its own seeds.
-        rows: Length of the data set.
         accumulation: Batches per optimizer step.
     """
 
-    def __init__(self, seed: str, rows: int, accumulation: int = 1) -> None:
-        self._seed, self._rows, self._accumulation = seed, rows, accumulation
+    def __init__(self, seed: str, accumulation: int = 1) -> None:
+        self._seed, self._accumulation, self._drawn_epochs = seed, accumulation, 0
+        self._sampler: Any = None
         self._epochs: dict[int, list[Group]] = {}
         self._unfinished: Iterator[Any] | None = None
         self.length = 0
@@ -46,16 +48,21 @@ class Replay:
     def install(self, loader: Any, draw: Callable[[], Iterator[Any]]) -> Callable[[], None]:
         """Let new passes over the loader take their batches from `draw`. Returns a function that undoes this."""
         name = "sampler" if getattr(loader, "batch_sampler", None) is None else "batch_sampler"
-        if type(sampler := getattr(loader, name)) in (list, tuple, range, np.ndarray, torch.Tensor):
-            sampler = vars(getattr(loader, "base_dataloader", loader))[name] = UserList(sampler)  # its class can change
+        if (sampler := getattr(loader, name)) is not self._sampler:  # a new one may have other rows or batch sizes
+            self._epochs, self._unfinished = {}, None
         self._loader, self._sampler, self._kind = loader, sampler, (kind := type(sampler))
-        # Wrappers of the loader and its persistent workers refer to this very object, so it cannot be replaced.
-        sampler.__class__ = type(kind.__name__, (kind,), {"__iter__": lambda _: draw()})
-        return lambda: setattr(sampler, "__class__", kind)
+        self._rows = batch_count(getattr(loader, "dataset", None))
+        try:  # wrappers of the loader and its persistent workers refer to this very object
+            _set_class(sampler, type(kind.__name__, (kind,), {"__iter__": lambda _: draw(), "__slots__": ()}))
+        except TypeError:  # the class of a list or a generator cannot change
+            methods = {"__iter__": lambda _: iter(sampler), "__len__": lambda _: len(sampler)}
+            vars(getattr(loader, "base_dataloader", loader))[name] = type("Batches", (), methods)()
+            return self.install(loader, draw)
+        return lambda: _set_class(sampler, kind)
 
     def leased(self, reader: Leases) -> Iterator[Any]:
         """Yield the batches in a learner's leases, without end."""
-        if not self._epochs:
+        if not self._drawn_epochs:
             reader.rows.order = zlib.crc32(repr([each[0] for each in self._groups(0)[:16]]).encode())
         for index, position in leased_positions(reader, self._rows, FIRST_ROWS):
             epoch, row = divmod(position, self._rows)
@@ -72,27 +79,31 @@ class Replay:
             yield from group
 
     def _groups(self, epoch: int) -> list[Group]:
-        """Return an epoch, or the oldest one that is kept. None is skipped, because samplers may shuffle in place."""
-        for each in range(max(self._epochs, default=-1) + 1, epoch + 1):
-            self._epochs.pop(each - 2, None)
-            self._epochs[each] = self._build(each)
-        return self._epochs[max(epoch, min(self._epochs))]
+        """Return an epoch. Earlier ones are drawn too, because a sampler may shuffle in place."""
+        if epoch not in self._epochs:
+            for each in range(min(self._drawn_epochs, epoch), epoch + 1):
+                self._epochs = {**dict(list(self._epochs.items())[-1:]), each: self._build(each)}
+            self._drawn_epochs = max(self._drawn_epochs, epoch + 1)
+        return self._epochs[epoch]
 
     def _build(self, epoch: int) -> list[Group]:
-        with self._seeded(epoch):
+        with self._seeded(epoch), contextlib.ExitStack() as stack:
+            stack.callback(_set_class, self._sampler, type(self._sampler))
+            _set_class(self._sampler, self._kind)
             batches = self._draw()
-        # A wrapper of the loader may make one batch of several items of the sampler.
-        self.length = len(batches) // max(1, round(batch_count(self._sampler) / (batch_count(self._loader) or 1)))
+            # A wrapper of the loader may make one batch of several items of the sampler.
+            self.length = len(batches) // max(1, round(batch_count(self._sampler) / (batch_count(self._loader) or 1)))
+        batches += random.Random(epoch).choices(batches, k=-len(batches) % self._accumulation)  # the last step is whole
         return _grouped(batches, self._accumulation)
 
     def _draw(self) -> list[Any]:
         """Return a whole pass. A sampler that has not ended at twice its length is endless, and continues later."""
         length, batches, rows = batch_count(self._sampler), [], 0
-        source, self._unfinished = self._unfinished or self._kind.__iter__(self._sampler), None
+        source, self._unfinished = self._unfinished or iter(self._sampler), None
         for batch in source:
             batches.append(batch[:] if isinstance(batch, list) else batch)  # the sampler may reuse its list
             rows += batch_count(batch) or 1
-            if len(batches) > 2 * length if 0 < length <= LENGTH_MAX else rows > 2 * self._rows:
+            if len(batches) > 2 * length if 0 < length <= LENGTH_MAX else rows > max(2 * self._rows, ENDLESS_ROWS):
                 half = len(batches) // 2 or 1
                 batches, self._unfinished = batches[:half], itertools.chain(batches[half:], source)
                 break
@@ -114,17 +125,23 @@ class Replay:
                     elif isinstance(value, random.Random | np.random.RandomState):
                         value.seed(chance.getrandbits(30))
                     elif isinstance(value, np.random.Generator):
-                        setattr(part, name, np.random.default_rng(chance.getrandbits(30)))
-                    elif name in ("seed", "initial_seed") and isinstance(value, int):
-                        setattr(part, name, chance.getrandbits(30))
+                        object.__setattr__(part, name, np.random.default_rng(chance.getrandbits(30)))
+                    elif (
+                        name == "initial_seed"
+                    ):  # Accelerate's; a `seed` stays, because it may choose the held-out rows
+                        object.__setattr__(part, name, chance.getrandbits(30))
             yield
+
+
+def _set_class(part: Any, kind: type) -> None:
+    object.__setattr__(part, "__class__", kind)  # this works for a frozen dataclass too
 
 
 def _grouped(batches: list[Any], accumulation: int) -> list[Group]:
     """Group the batches of each step, and those that repeat the previous one, as GRPO's do."""
-    batches += itertools.islice(itertools.cycle(batches[:accumulation]), -len(batches) % accumulation)
     steps = range(accumulation, len(batches), accumulation)
-    starts = [index for index in steps if not np.array_equal(batches[index - 1], batches[index])]
+    is_equal = operator.eq if isinstance(batches[0], list | int) else np.array_equal
+    starts = [index for index in steps if not is_equal(batches[index - 1], batches[index])]
     return [batches[start:stop] for start, stop in itertools.pairwise([0, *starts, len(batches)])]
 
 

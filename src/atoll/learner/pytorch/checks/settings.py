@@ -13,6 +13,7 @@ from atoll.learner.pytorch.names import modules_of
 MEANINGFUL = re.compile(
     r"(^|_)(alpha|rslora|rope|rotary|alibi|scale|scaling|multiplier|softcapping|eps|epsilon)(_|$)"
     r"|(^|_)(act|activation|activation_function|heads?|sliding_window|experts_per_tok|id2label|pooling_mode)$"
+    r"|(^|_)(parallel_residual|is_decoder|topk_prob|attn_scalar|max_distance|pooling|layer_types|model_type)$"
 )
 """Names that count. Sites may differ in all others, such as paths, dropout, precision and attention kernels."""
 
