@@ -99,7 +99,7 @@ class SimShard:
         self._world, self._syncer = world, syncer
         self.number = number
         self.alive = True
-        self._merge_ns = merge_ns
+        self._merge_ns, self._merged_ns = merge_ns, 0
         self._chance = random.Random(f"shard/{world.seed}/{number}")
         self._apart = link_ns is not None
         self._down, self._up = Line(world.clock, link_ns or 0), Line(world.clock, link_ns or 0)
@@ -252,7 +252,8 @@ class SimShard:
             1.0,
             coded_bytes=self.part_bytes(coded_bytes),
         )
-        self._later(self._merge_duration_ns(), lambda: self._answer(done))
+        self._merged_ns = max(self._merged_ns, world.clock.now_ns) + self._merge_duration_ns()  # one merge at a time
+        self._later(self._merged_ns - world.clock.now_ns, lambda: self._answer(done))
 
     def _merge_duration_ns(self) -> int:
         """Return the duration of a merge. Separate shards vary in speed."""

@@ -40,6 +40,7 @@ from simulator.clock import Timer
 from simulator.disk import Disk
 from simulator.environment import Environment
 from simulator.shard import Published, SimShard, whole_norm
+from simulator.standbys import OPERATOR_NS, SimStandbys
 from simulator.superseded import Superseded
 
 PAUSED_NS = 1_000_000_000
@@ -90,6 +91,7 @@ class SimSyncer:
         self.streams: dict[int, Peer] = {}
         self._closing: dict[int, Peer] = {}
         self.over = False
+        self.standbys: SimStandbys | None = None
         link_ns = shard_link_ns if shards > 1 else None
         self.shards = [SimShard(world, self, number, merge_ns=merge_ns, link_ns=link_ns) for number in range(shards)]
         self.published: dict[int, Published] = {}
@@ -142,8 +144,19 @@ class SimSyncer:
         if machine:
             self.disk.crash(self._chance)
             self.disk.drop_torn("tape")
-        self._world.clock.call_after(for_ns, self._restart)
+        self._world.clock.call_after(OPERATOR_NS if self.standbys else for_ns, self.living(self._restart))
         return True
+
+    def replace(self, loading_ns: int) -> None:
+        """Let a standby continue the run, after the time that it needs to load it."""
+        self.wake()
+        self.die(loading_ns, machine=True)
+        self._term += 1  # nobody else restarts it
+        self._world.clock.call_after(loading_ns, self._restart)
+
+    def _paused(self) -> None:
+        if self.die(PAUSED_NS) and self.standbys:  # the simulated pause is that of SIGTERM
+            self.standbys.sign = self.standbys.sign._replace(released=True, offered=True)
 
     def roll_back(self, target: Checkpoint, code: ReasonCode, for_ns: int = 0) -> bool:
         """End the syncer, and return the run to a checkpoint. False if the syncer cannot end now."""
@@ -173,6 +186,8 @@ class SimSyncer:
         stored, known = set(map(id, records)), set(map(id, self.tape))
         # The commit of a new line was in progress, and now counts.
         self.tape[:] = [each for each in self.tape if id(each) in stored] + [r for r in records if id(r) not in known]
+        if self.standbys:
+            self.standbys.started()
         self.alive = True
         self.core = self._machine(len(self.shards))
         self._timer = Timer(self._world.clock, self.living(lambda: self.feed(Wake())))
@@ -219,7 +234,7 @@ class SimSyncer:
             case RunOver():
                 self._outward(self._run_over)
             case Paused():
-                self._outward(lambda: self._soon(lambda: self.die(PAUSED_NS)))
+                self._outward(lambda: self._soon(self._paused))
             case RollBack():
                 self._world.checkers.rolls_back(action.checkpoint)
                 self._when_stored(lambda: self._soon(lambda: self.roll_back(action.checkpoint, ReasonCode.ALL_LOST)))

@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import contextlib
+import random
 import secrets
 import shutil
 import subprocess
+import threading
+import time
 import urllib.request
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from http.client import HTTPConnection
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from typing import ClassVar
 
 from tests.ports import free_port
 from tests.waiting import wait_for
@@ -45,3 +52,58 @@ def s3_server(folder: Path) -> Iterator[tuple[subprocess.Popen[bytes], dict[str,
             yield server, keys | {"AWS_ENDPOINT": f"http://{address}"}
         finally:
             server.kill()
+
+
+class FaultyProxy(ThreadingHTTPServer):
+    """Passes requests on to an S3 server, and spoils a `share` of them with one of `faults`. Use it with `with`."""
+
+    CODES: ClassVar = {
+        "expired": (400, "ExpiredToken"),
+        "403": (403, "AccessDenied"),
+        "409": (409, "ConditionalRequestConflict"),
+        "503": (503, "SlowDown"),
+    }
+
+    def __init__(self, endpoint: str) -> None:
+        super().__init__(("127.0.0.1", 0), _Relay)
+        self.target, self.url = endpoint.removeprefix("http://"), f"http://127.0.0.1:{self.server_address[1]}"
+        self.faults: Sequence[str] = ()
+        """Keys of CODES, "stall" for `stall_s`, or "lost": the request succeeds, but gets no answer."""
+        self.share, self.stall_s, self.chance = 1.0, 600.0, random.Random(0)
+        self.counts = Counter[str]()
+        """Requests by kind, and faults."""
+        threading.Thread(target=self.serve_forever, daemon=True).start()
+
+    def __exit__(self, *_: object) -> None:
+        self.shutdown()
+        self.server_close()
+
+
+class _Relay(BaseHTTPRequestHandler):
+    server: FaultyProxy
+
+    def relay(self) -> None:
+        proxy, body = self.server, self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        faults = [each for each in proxy.faults if each != "409" or "If-None-Match" in self.headers]
+        fault = proxy.chance.choice(faults) if faults and proxy.chance.random() < proxy.share else "sound"
+        proxy.counts.update(["LIST" if "list-type" in self.path else self.command, fault])
+        time.sleep(proxy.stall_s * (fault == "stall"))
+        with contextlib.suppress(OSError), contextlib.closing(HTTPConnection(proxy.target)) as server:
+            if fault in proxy.CODES:
+                status, code = proxy.CODES[fault]
+                self._answer(status, [], f"<Error><Code>{code}</Code></Error>".encode())
+                return
+            server.request(self.command, self.path, body, dict(self.headers))
+            with server.getresponse() as reply:
+                if fault != "lost":
+                    self._answer(reply.status, reply.getheaders(), reply.read())
+
+    def _answer(self, status: int, headers: list[tuple[str, str]], body: bytes) -> None:
+        self.send_response_only(status)
+        for name, value in headers:
+            if name.lower() not in ("transfer-encoding", "connection"):
+                self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(body)
+
+    do_GET = do_PUT = do_POST = do_HEAD = do_DELETE = relay

@@ -602,7 +602,8 @@ def check_pace(run):
             if not (locked or conf["quorum"]):  # learners that are behind do not count
                 needed = min(needed, x["needed"])
             must(x["stretch"] == (stretch if x["needed"] else 1) <= conf["stretch_max"], f"length of slot {x['slot']}")
-            covered += x["stretch"]
+            covered += x["stretch"] + x.get("waited", 0)
+            must(x.get("waited", 0) * run.s <= max(steps.values()), f"nobody trained the steps of slot {x['slot']}")
             by_steps = covered * run.s / length(run, tuned) if conf["steps"] else x["progress"]
             must(progress < 1 and progress - 1e-9 <= x["progress"] == by_steps, f"progress of slot {x['slot']}")
             progress, passed[x["slot"]] = x["progress"], x["progress"] * length(run, tuned)
@@ -670,7 +671,10 @@ def recount(run):
     out |= {"mode": run.set["mode"], "seed": run.set["seed"], "expected_learners": run.set["learners"]}
     out["learners"] = len({name for name, _ in run.ends})
     out["slots"] = max((x["slot"] for x in run.kind("closedline") if x["slot"] <= run.last), default=0)
-    out["steps"], out["work_ratio"] = sum(x["stretch"] for x in run.kind("quorumline")) * run.s, None
+    out["steps"], out["work_ratio"] = (
+        sum(x["stretch"] + x.get("waited", 0) for x in run.kind("quorumline")) * run.s,
+        None,
+    )
     out["token_fragments"] = {f: sum(row) for f, row in ledgers.items()}
     out["tokens"] = {f: sum(z * n for z, n in zip(sizes, row)) / sum(sizes) for f, row in ledgers.items()}
     out["yield"] = sum(ledgers["merged"]) / sum(ledgers["computed"])
@@ -783,7 +787,10 @@ def audit(directory):
     must(settings == run.set, "run.toml is not what the run began with, which is on the tape")
     (merged, merges), slots = redo_merges(run), check_pace(run)
     unlogged, untold = check_counts(run, merged)
-    compare(recount(run), summary := json.loads((run.dir / "summary.json").read_text()))
+    ours, summary = recount(run), json.loads((run.dir / "summary.json").read_text())
+    if (run.dir / "overview.msgpack").exists() and ours["train_loss"]:  # it keeps old losses in 1,024 sums
+        must(math.isclose(ours.pop("train_loss"), summary["train_loss"], rel_tol=0.01), "train_loss")
+    compare(ours, summary)
     known = "equal as far as it was logged" if unlogged else "all equal"
     print(f"audit: {known}: {merges} merges redone to the hash of model/, {slots} quorums, {len(run.ends)} sessions,")
     if recovered := run.kind("recoveredline"):

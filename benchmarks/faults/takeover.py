@@ -2,6 +2,7 @@
 
     python -m benchmarks.faults.takeover links    # two learners of 25M parameters on `region` links
     python -m benchmarks.faults.takeover chaos    # three takeovers during 10 minutes of `atoll chaos`, and the audit
+    python -m benchmarks.faults.takeover requests # what the bucket bills
 
 The bucket is a real S3 server beside the syncers. Each syncer has its own local files, which are deleted when it dies.
 """
@@ -29,7 +30,7 @@ from atoll.storage.tape.records import GrantLine, Record, RecoveredLine, SlotLin
 from benchmarks.common import circumstances, write
 from tests.launcher.looking import SCRIPT, pid_of
 from tests.ports import free_port
-from tests.s3 import BUCKET, s3_server
+from tests.s3 import BUCKET, FaultyProxy, s3_server
 from tests.tapes import AUDIT
 from tests.wan.links import HUB, LINKS, environment, network
 from tests.wan.runs import STAND_IN
@@ -38,6 +39,8 @@ URL = f"{BUCKET}/first"
 ATOLL = (sys.executable, "-m", "atoll")
 POLL_S, PATIENCE_S = 0.25, 180.0
 TAKEOVERS = 3
+FAULTY_SHARE = 0.01
+"""Share of the requests to the bucket that fail or stall during chaos."""
 
 
 class Run:
@@ -48,8 +51,9 @@ class Run:
         _, environ = stack.enter_context(s3_server(self.folder / "s3"))
         os.environ.update(environ, XDG_STATE_HOME=str(self.folder / "state"))
         self.path, self.lines = location_of(URL), list[Record]()
+        self.proxy = stack.enter_context(FaultyProxy(environ["AWS_ENDPOINT"]))
         self.addresses = [f"{host}:{free_port()}" for _ in range(TAKEOVERS + 1)]
-        self._tape = TapeReader(self.path / "tape")
+        self.tape = TapeReader(self.path / "tape")
 
     def start(self, *words: object, **environ: str) -> subprocess.Popen[bytes]:
         command = list(map(str, words))
@@ -59,7 +63,14 @@ class Run:
 
     def syncer(self, number: int, *words: str) -> subprocess.Popen[bytes]:
         own = "--run", URL, "--listen", self.addresses[number], "--quiet"
-        return self.start(*ATOLL, "syncer", *own, *words, XDG_STATE_HOME=str(self.folder / f"machine{number}"))
+        return self.start(
+            *ATOLL,
+            "syncer",
+            *own,
+            *words,
+            XDG_STATE_HOME=str(self.folder / f"machine{number}"),
+            AWS_ENDPOINT=self.proxy.url,
+        )
 
     def destroy(self, number: int, syncer: subprocess.Popen[bytes]) -> None:
         syncer.kill()
@@ -71,7 +82,7 @@ class Run:
         while not condition():
             assert time.monotonic() < began_s + PATIENCE_S, "the run stands still"
             time.sleep(POLL_S)
-            self.lines += [entry.record for entry in self._tape.entries() if entry.record is not None]
+            self.lines += [entry.record for entry in self.tape.entries() if entry.record is not None]
         return round(time.monotonic() - began_s, 1)
 
     def merges(self, term: int) -> int:
@@ -109,8 +120,22 @@ def in_chaos(stack: ExitStack, minutes: float) -> dict[str, Any]:
     """The launcher's syncer is frozen until a standby has the run, and gets it back when that one is destroyed."""
     run, took_s = Run(stack, "127.0.0.1"), []
     words = "--run", URL, "--listen", run.addresses[0], "--address", ",".join(run.addresses), "--keep-contributions"
-    launcher = run.start(*ATOLL, "run", *words, "--learners", 4, "--steps", 10**6, "--quiet", SCRIPT, "--step-s", 0.2)
+    launcher = run.start(
+        *ATOLL,
+        "run",
+        *words,
+        "--learners",
+        4,
+        "--steps",
+        10**6,
+        "--quiet",
+        SCRIPT,
+        "--step-s",
+        0.2,
+        AWS_ENDPOINT=run.proxy.url,
+    )
     run.wait(lambda: run.merges(1) >= 8)
+    run.proxy.share, run.proxy.stall_s, run.proxy.faults = FAULTY_SHARE, 6.0, ("stall", "403", "409", "503", "lost")
     chaos = run.start(*ATOLL, "chaos", URL, "--rate", "300/h", "--last", f"{minutes:g}m")
     for number in range(1, TAKEOVERS + 1):
         time.sleep(60 * minutes / (TAKEOVERS + 3))
@@ -124,23 +149,42 @@ def in_chaos(stack: ExitStack, minutes: float) -> dict[str, Any]:
         standby.kill()
         took_s.append(run.wait(lambda term=term: run.merges(term + 1)))  # type: ignore[misc]
     chaos.wait()
+    run.proxy.faults = ()
     run.start(*ATOLL, "stop", URL).wait()
     run.wait(lambda: launcher.poll() is not None)
     summary = json.loads((run.path / "summary.json").read_bytes())
     audit = subprocess.run([sys.executable, AUDIT, URL], capture_output=True, text=True, check=False)
     figures = {name: summary[name] for name in ("wall_s", "training_uptime", "merge_uptime", "yield")}
+    figures["requests"] = dict(run.proxy.counts)
     return {"failure_to_merge_s": took_s, **figures, **run.losses(), "audit": audit.stdout + audit.stderr}
+
+
+def requests(stack: ExitStack) -> dict[str, Any]:
+    """Count the requests per second of a slow run with a standby, once the launcher polls at its slowest."""
+    run = Run(stack, "127.0.0.1")
+    words = "--run", URL, "--listen", run.addresses[0], "--address", ",".join(run.addresses), "--steps", 10**6
+    run.start(*ATOLL, "run", *words, "--quiet", SCRIPT, "--step-s", 2, AWS_ENDPOINT=run.proxy.url)
+    run.syncer(1, "--standby")
+    counts = []
+    for wait_s in (340, 200):
+        time.sleep(wait_s)
+        counts.append(run.proxy.counts.copy())
+        run.lines = [entry.record for entry in TapeReader(run.path / "tape").entries() if entry.record is not None]
+        counts[-1]["merges"] = run.merges(1)
+    return {name: count / wait_s for name, count in (counts[1] - counts[0]).items()}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("what", choices=("links", "chaos"))
+    parser.add_argument("what", choices=("links", "chaos", "requests"))
     parser.add_argument("--minutes", type=float, default=10.0)
     parser.add_argument("--sites", nargs="+", help=argparse.SUPPRESS)
     args = parser.parse_args()
     with ExitStack() as stack:
         if args.what == "chaos":
             write("takeover-chaos", circumstances() | in_chaos(stack, args.minutes))
+        elif args.what == "requests":
+            write("bucket-requests", circumstances() | requests(stack))
         elif args.sites:
             write("takeover-links", circumstances() | on_links(stack, args.sites))
         else:

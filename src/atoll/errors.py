@@ -16,6 +16,8 @@ from typing import Any
 BITS_MAX = 63
 SHOWN_MAX = 60
 SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://")
+STORE_FAILS, STORE_WORKS = "the run's store fails", "the run's store works again"
+"""Beginnings of the syncer's warnings, by which a learner knows whether its work can be saved there."""
 CONTINUE_WITH = "if the run is lost, unset ATOLL_JOIN and continue with: "
 """Precedes the command that starts a new run from a learner's saved model."""
 DOWNLOAD_FIRST = "download the model first: atoll export URL --to DIR"

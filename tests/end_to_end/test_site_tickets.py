@@ -21,7 +21,7 @@ from atoll.protocol.messages import PROTOCOL_VERSION, Hello, SessionId
 from atoll.protocol.ticket import access_to
 from atoll.storage.directory.run_directory import open_rundir
 from atoll.storage.tape.files import is_written
-from atoll.syncer.serving.credentials import Credentials, write_ticket
+from atoll.syncer.serving.credentials import Credentials, credentials_of, write_ticket
 from tests.launcher.looking import FAST, SCRIPT, merges, pulled, sessions
 from tests.ports import free_port_pair
 from tests.waiting import wait_for
@@ -155,3 +155,15 @@ def test_command__lists_sites__and_refuses_bad_input(ticket, tmp_path: Path) -> 
     ticket("revoke", "lab")
     assert ticket("list").splitlines()[-1].split() == ["lab", "read", "revoked", "never"]
     assert ticket("add", "lab") != first
+
+
+def test_new_key__replaces_the_certificate__and_revokes_all_sites(ticket, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("atoll.cli.ticket.is_written", lambda _: False)
+    open_rundir(run := tmp_path / "run", "r")
+    write_ticket(run, "r", "example.org:7700", old := credentials_of(run, "0.0.0.0"))
+    ticket("add", "lab")
+    assert "for the whole run" in ticket("revoke", "lab", "--key", status=2)
+    assert "site lab needs a new ticket" in ticket("revoke", "owner", "--key")
+    new = credentials_of(run, "0.0.0.0")
+    assert not {new.token, new.tls.key, new.tls.certificate} & {old.token, old.tls.key, old.tls.certificate}
+    assert access_to(ticket("add", "lab")).tls.certificate == new.tls.certificate

@@ -11,7 +11,7 @@ import subprocess
 import urllib.error
 import urllib.request
 from html.parser import HTMLParser
-from itertools import accumulate, pairwise
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +19,6 @@ import pytest
 
 from atoll.cli.main import main
 from atoll.cli.run_end import close_run, closing_lines
-from atoll.monitor import dashboard
 from atoll.monitor.counters import POINTS_MAX, LossCurve
 from atoll.monitor.dashboard import Dashboard, page
 from atoll.monitor.page_data import ABSENT, BINS_MAX, OFFLINE, page_data
@@ -29,9 +28,7 @@ from atoll.monitor.web import Answer, WebServer
 from atoll.protocol.messages import WASTED, Announce, SessionId
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.logs.evaluations import EvalLine, append_eval, read_evals
-from atoll.storage.tape import files as tape
-from atoll.storage.tape import skim
-from atoll.storage.tape.records import GrantLine, MemberLine, NoticeLine, SlotLine
+from atoll.storage.tape.records import GrantLine, MemberLine, NoticeLine
 from simulator.specs import LearnerSpec, S
 from simulator.world import World
 from tests.monitor.worlds import equal, tape_of, world, write_tape
@@ -140,42 +137,6 @@ def test_names__cannot_end_the_script() -> None:
     names = [learner["name"] for learner in page_data(fold(lines))["learners"]]
     assert "</script>x" in names
     assert b"</script>x" not in page(json.dumps(names).encode())
-
-
-@pytest.mark.slow
-def test_long_run__its_first_figures_are_of_some_slots__and_the_last_ones_of_all(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    made = World(seed=5, learners=equal(3), fragments=4, interval=8, steps=600)
-    made.at(20 * S, lambda: made.crash("l1"))
-    made.run()
-    lines = [line for line in tape_of(made) if line.now_ns < 50 * S]
-    run = write_tape(tmp_path / "run", lines)
-    size = tape_path(run).stat().st_size
-    monkeypatch.setattr(skim, "SKIMMED_BYTES", size // 4)
-    for module in (tape, skim):
-        monkeypatch.setattr(module, "NEWEST_BYTES", size // 8)
-    monkeypatch.setattr(dashboard, "READING_S", 0)
-    shown = Dashboard({"run": run})
-    (first,) = json.loads(shown.data())
-    settled = sum(isinstance(line, SlotLine) for line in lines)
-    read = sum(isinstance(line, SlotLine) for line in skim.skim_tape(run / "tape"))
-    assert settled / 4 < read < settled / 2
-    while not (last := json.loads(shown.data())[0])["complete"]:
-        assert last == first
-    whole = json.loads(json.dumps(page_data(fold_run(run))))
-    assert first["verdict"].startswith("2 of 3 learners take part: l1 has been offline")
-    for key in ("verdict", "problems", "events", "slot"):
-        assert first[key] == last[key] == whole[key]
-    assert [last["kept"], last["links"]] == [pytest.approx(whole["kept"], rel=0.03), whole["links"]]
-    for figures in (first, last):
-        assert figures["tokens"] == pytest.approx(whole["tokens"], rel=0.03)
-        for one, exact in zip(figures["learners"], whole["learners"], strict=True):
-            assert one["steps"] == pytest.approx(exact["steps"], abs=0 if one["in"] else 16 * 2)
-            assert one["merged"] == pytest.approx(exact["merged"], abs=0.05)
-    length_s, slots_tokens = whole["seconds"] / len(whole["speed"]["t"]), 16 * 2 * 3 * 1000
-    sums = [[length_s * each for each in accumulate(figures["speed"]["all"])] for figures in (last, whole)]
-    assert sums[0] == pytest.approx(sums[1], abs=slots_tokens)
 
 
 def test_wasted_work__is_said_until_the_learner_is_restarted() -> None:

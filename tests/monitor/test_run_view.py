@@ -277,7 +277,7 @@ def test_live__keeps_a_window_and_shows_the_same(monkeypatch: pytest.MonkeyPatch
     for line in [*lines[:first], *came, *lines[first:]]:
         whole.feed(line)
         live.feed(line)
-        assert len(live.history.slots) <= 2 * 32 + 4
+        assert len(live.history.slots) <= 3 * 32 + 4, "the newest, and a sample of the others"
     assert len(whole.history.slots) > 300
     assert len(live.sessions) < 20
     assert len(live.history.spans) < 80

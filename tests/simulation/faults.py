@@ -29,6 +29,7 @@ from simulator.agent import SimAgent
 from simulator.learner import SimLearner
 from simulator.links import Bulk, Line, Rate
 from simulator.specs import MS, S
+from simulator.standbys import OPERATOR_NS, SimStandbys
 from tests.simulation.coverage import Coverage
 from tests.simulation.plan import CHANGES, SYNCER_FAULTS, Fault, Plan
 from tests.simulation.random_plans import LOSSES
@@ -97,6 +98,7 @@ class FaultWorld(World):
             lossy=plan.lossy,
             **settings,
         )
+        self.syncer.standbys = SimStandbys(self, self.syncer, plan.standbys) if plan.standbys else None
         for fault in plan.faults:
             self.at(fault.at_ns, lambda fault=fault: self._arm(fault))  # type: ignore[misc]
         if plan.heal_at_ns:
@@ -184,7 +186,7 @@ class FaultWorld(World):
             return
         who = "" if fault.kind in SYNCER_FAULTS else fault.learner
         if fault.kind in ("syncer dies", "shard dies", *LOSSES):  # slots may wait for a liveness timeout after that
-            until_ns += self.config.liveness_timeout_ns
+            until_ns += self.config.liveness_timeout_ns + OPERATOR_NS * bool(self.plan.standbys)
         self.disturbed[who] = max(self.disturbed.get(who, 0), until_ns)
         self.struck.append(fault)
         self.coverage.struck(fault.kind, self.slot_states())

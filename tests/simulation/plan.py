@@ -135,6 +135,7 @@ class Plan:
     """Sessions that the syncer keeps; 0: its default."""
     memory: int = 0
     """Contributions that the syncer's memory has room for; 0: all (R27)."""
+    standbys: int = 0
     shards: int = 1
     """That keep the run's bytes; several stand apart (R21)."""
     shard_link_ns: int = 0

@@ -22,6 +22,8 @@ FAULTY_SEEDS = range(500_000, 600_000)
 """Seeds whose plans all have learners that disagree with the others (R42)."""
 FAULTY, FAULTY_FROM = 0.3, 2_000_000
 """Share of such plans from this seed on. Earlier seeds keep their plans, because tests name them."""
+STANDBY_SEEDS, STANDBYS = range(600_000, 700_000), 0.2
+"""Seeds whose plans have two standbys, SIGTERMs and often a slow syncer, and their share from FAULTY_FROM on."""
 USUAL_CHANGES = 4
 """Entries of CHANGES that are not about exclusion."""
 LIMIT_FACTOR = 12
@@ -56,6 +58,16 @@ CALM = 0.2
 
 def draw(seed: int) -> Plan:
     """Everything, from the seed."""
+    plan, chance = _draw(seed), random.Random(f"standbys/{seed}")
+    if seed not in STANDBY_SEEDS and (seed < FAULTY_FROM or chance.random() > STANDBYS):
+        return plan
+    sigterms = [Fault(kind="pause", at_ns=chance.randrange(plan.heal_at_ns), for_ns=for_ns) for for_ns in (S, 30 * S)]
+    slot_ns = plan.learners[0].step_ns * plan.settings["interval"] // plan.settings["fragments"]
+    merge_ns = chance.choice((plan.merge_ns, min(3 * slot_ns, plan.settings.get("liveness_timeout_ns", S))))
+    return replace(plan, standbys=2, faults=(*plan.faults, *sigterms), merge_ns=merge_ns, limit_ns=3 * plan.limit_ns)
+
+
+def _draw(seed: int) -> Plan:
     chance = random.Random(seed)
     changing = seed >= CHANGING_LINKS_FROM
     # A separate generator keeps other seeds the same.

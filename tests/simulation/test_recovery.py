@@ -120,3 +120,21 @@ def test_checkpoints__follow_the_write_budget__and_old_files_go() -> None:
     world = ran()
     assert len(world.records(CheckpointLine)) > 2 * KEPT
     assert len([name for name in world.syncer.disk.names() if name != "tape"]) == KEPT
+
+
+@pytest.mark.slow
+def test_a_distant_learner_that_holds_the_model__is_named_and_awaited_for_minutes() -> None:
+    learners = LearnerSpec(name="far"), LearnerSpec(name="new", joins_at_ns=150 * S)
+    faults = (
+        Fault(kind="machine lost", at_ns=147 * S, for_ns=S),
+        Fault(kind="cut control", at_ns=147 * S, for_ns=120 * S, learner="far"),
+    )
+    world = ran(*faults, learners=learners, steps=2400)
+    assert has_notice(world, "holds the newest model (far)")
+    assert not world.records(ReopenedLine)
+
+
+@pytest.mark.parametrize("kind", ["pause", "machine lost", "syncer sleeps"])
+def test_one_of_two_standbys__takes_over_once(kind: str) -> None:
+    world = ran(at_8_s(kind, for_s=30), learners=THREE[:1], standbys=2)
+    assert (world.syncer.standbys.takeovers, lost_tokens(world)) == (1, 0)

@@ -235,7 +235,7 @@ def test_a_large_file__is_followed_by_another__whose_head_tells_what_is_committe
     while len(heads_of(folder)) == len(heads):
         writer.append(GRANT, sync=True)
     assert {row.merged for row in heads_of(folder)[-1].committed} == {()}, "sessions that ended leave the table"
-    newest = tape.TapeReader(folder, whole=False)
+    newest = tape.TapeReader(folder, first=-1)
     assert isinstance(next(newest.entries()).record, HeadLine)
 
 

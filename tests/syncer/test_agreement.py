@@ -12,6 +12,8 @@ from hypothesis import strategies as st
 
 from atoll.protocol.sites import voter_of
 from atoll.syncer.machine.weights.agreement import Direction, Length, agreements, length_ratios, shrink_of
+from atoll.syncer.shard.arrivals import InspectedRange, sketch_of
+from atoll.tensors import kernels
 from atoll.tensors.kernels_numpy import SKETCH_VALUES
 from atoll.tensors.sketches import direction
 
@@ -75,3 +77,14 @@ def test_nobody_is_cut__by_one_other_site__or_by_idle_ones() -> None:
 def test_a_sketch_that_is_zero_or_overflows__has_no_direction(value: float) -> None:
     part = np.full(SKETCH_VALUES, value, dtype=np.float32).tobytes()
     assert direction([part, part, b"", b"odd"]) is None
+
+
+def test_sketch_of_many_ranges__does_not_amplify_what_they_share() -> None:
+    chance = np.random.default_rng(0)
+    common = 0.1 * chance.standard_normal(8192, np.float32)  # the true cosine is 0.01
+
+    def sketch() -> np.ndarray:
+        ranges = (kernels.sketch(common + chance.standard_normal(8192, np.float32)) for _ in range(278))
+        return direction([sketch_of([InspectedRange(b"", (), each) for each in ranges])])
+
+    assert abs(sketch() @ sketch()) < 0.1

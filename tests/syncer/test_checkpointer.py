@@ -50,12 +50,13 @@ def test_checkpoint__that_merges_overtake__has_the_update_of_its_instant(tmp_pat
     before = bench.state
     for n in (1, 2):
         bench.merge([bench.sent(n, 1.0)], n)
-        saver.replaced(0, bench.adopt())
+        bench.adopt()
+        saver.replaced(0)
     thread.finish()
     loaded = bench.merger.restore(0, read_tensors(file_of(tmp_path, NAME, 0, 0), answers[0].hashes[0], 15))
     assert loaded.update.hash == before.update.hash
     assert np.array_equal(loaded.theta, before.theta) == has_memory
-    assert np.array_equal(loaded.momentum, (before if has_memory else bench.state).momentum)
+    assert np.array_equal(loaded.momentum, before.momentum * has_memory), "never a later one"
 
 
 def test_checkpoint__leaves_the_last_space_to_the_tape(tmp_path, monkeypatch) -> None:

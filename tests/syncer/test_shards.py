@@ -147,7 +147,7 @@ def test_shard_away__no_slot_begins_and_what_is_announced_waits() -> None:
     assert [line.text for line in bench.written(NoticeLine)] == [
         "shard 0 is offline; merging pauses until it is back, learners keep training",
         "shard 0 is back after 3.0 s",
-        "the model is back after 3.0 s, with 0 of 2 fragments from learners; no merge is lost",
+        "the model is back from the checkpoint of slot 0",
     ]
 
 

@@ -17,6 +17,7 @@ from atoll.monitor.run_view import RunView
 from atoll.storage.directory import terms
 from atoll.storage.directory.run_directory import open_rundir
 from atoll.storage.directory.site_tickets import SiteTicket, write_site_ticket
+from atoll.storage.tape.files import past_of
 from atoll.syncer.persistence import takeover
 from atoll.syncer.serving.ticket_watch import TicketWatch
 from tests.storage.fake_run import FakeRun
@@ -146,10 +147,27 @@ def test_paused_finished_or_missing_run__is_not_taken(run, clock, tmp_path) -> N
 
 
 def test_unreachable_store__does_not_count_as_silence(run, clock, monkeypatch) -> None:
-    def newest_term(path):
+    def newest_term(path, known):
         if 1 < clock.now_s < 30:
             raise OSError(errno.EAGAIN, "the store does not answer")
         return terms.newest_term(path)
 
     monkeypatch.setattr(takeover, "newest_term", newest_term)
     assert (stand_by(run), clock.now_s) == (1, 30 + takeover.QUIET_S)
+
+
+def test_syncer_that_recovers_while_the_standby_reads_the_tape__keeps_its_run(run, clock, monkeypatch) -> None:
+    def read_slowly(*arguments):
+        terms.os.utime(run.path / "terms/0000000001", (clock.now_s, clock.now_s))
+        return past_of(*arguments)
+
+    monkeypatch.setattr(takeover, "past_of", read_slowly)
+    with pytest.raises(RunError, match="still waiting"):
+        stand_by(run)
+
+
+def test_an_offer__is_taken_by_a_standby_that_waits__but_not_by_a_later_one(run, clock) -> None:
+    clock.on_sleep = lambda: terms.release(run.path, terms.Term(1), offered=True)
+    assert (stand_by(run), clock.now_s) == (1, 1)
+    with pytest.raises(RunError, match="still waiting"):
+        stand_by(run)

@@ -16,9 +16,9 @@ from atoll.common.units import interval_s
 from atoll.errors import ConfigError, RunError
 from atoll.launcher.faults import Faults
 from atoll.launcher.process_registry import LAUNCHER, registered
-from atoll.monitor.reader import Follower
+from atoll.monitor.reader import Follower, fold_run
 from atoll.monitor.run_view import RunView
-from atoll.monitor.summary import fold, summarise
+from atoll.monitor.summary import summarise
 from atoll.storage.directory.operator_requests import ask_to_note
 
 RATE = re.compile(r"([0-9]{1,4}(?:\.[0-9]{1,3})?)/(h|min)")
@@ -45,7 +45,7 @@ def main(options: Chaos) -> int:
     """Inject faults until the time is over, then print the results."""
     per_hour, last_s = rate_of(options.rate), interval_s("last", options.last)
     launcher = registered(options.run).get(LAUNCHER)
-    follower, view = Follower(options.run), RunView(live=True)
+    follower = Follower(options.run, view := RunView(live=True))
     if launcher is None or not launcher.alive:
         raise RunError(f"run {options.run} has no `atoll run` on this machine that would restart what fails; start it")
     faults, begun_s, count = Faults(local_folder(options.run)), time.monotonic(), 0
@@ -63,7 +63,7 @@ def main(options: Chaos) -> int:
         print(flush=True)
     finally:
         faults.mend()
-    return report(summarise(fold(Follower(options.run).records())), count)
+    return report(summarise(fold_run(options.run)), count)
 
 
 def rate_of(text: str) -> float:

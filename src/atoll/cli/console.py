@@ -14,6 +14,7 @@ import msgspec
 from atoll.common.bucket import Location
 from atoll.common.options import advanced, option
 from atoll.monitor.console_lines import ConsoleLines
+from atoll.monitor.overview import load_overview
 from atoll.monitor.run_view import RunView
 from atoll.storage.directory.run_directory import TAPE_FOLDER, read_settings
 from atoll.storage.tape.files import printable, read_past
@@ -151,7 +152,7 @@ def remember(run_dir: Location, console: Console, init: Path | None) -> int:
     """Load a resumed run's past into the console's view; return the number of tape lines. init: see `--init`."""
     read_settings(run_dir)
     lines = 0
-    for entry in read_past(run_dir / TAPE_FOLDER, warn):
+    for entry in read_past(run_dir / TAPE_FOLDER, warn, load_overview(run_dir, console.view)):
         lines = entry.i + (not isinstance(entry.record, HeadLine))
         if entry.record is not None:
             console.view.feed(entry.record)

@@ -43,9 +43,9 @@ from atoll.storage.directory.run_directory import (
     remove_run,
 )
 from atoll.storage.logs.evaluations import EvalLine, read_evals
-from atoll.storage.tape.files import TapeReader
+from atoll.storage.tape.files import TapeReader, tape_files
 from atoll.syncer.options import new_run_id
-from atoll.syncer.persistence.takeover import ended_term, wait_for_last_syncer
+from atoll.syncer.persistence.takeover import OFFERED, ended_term, wait_for_last_syncer
 from atoll.syncer.serving.credentials import local_host, write_ticket
 
 SHUTDOWN_TIMEOUT_S = 8.0
@@ -241,7 +241,8 @@ def start_run(options: Run, learners: int, run_dir: Location, command: Sequence[
         near = replace(ticket, address=",".join([here, *others[: ADDRESSES_MAX - 1]]) if len(others) > 1 else here)
         console.show(f"output of the learners: {local_folder(run_dir) / 'logs'}")
         options = replace(options, listen=format_address(host, port))
-        run = local_run(options, learners, run_dir, command, near, console, TapeReader(tape, skip=known), evaluation)
+        reader = TapeReader(tape, first=len(tape_files(tape)) - 1 if known else 0, skip=known)
+        run = local_run(options, learners, run_dir, command, near, console, reader, evaluation)
         with console.shown():
             code = run.run()
     except BaseException:
@@ -334,13 +335,16 @@ def report(run_dir: Location, console: Console, code: int, ended: set[str]) -> i
         return code
     if console.view.phase == "over":
         code = EXIT_OVER  # a signal came too late to pause it
-    if code and ended_term(run_dir) is None:
+    term = ended_term(run_dir) if code else None
+    if code and term is None:
         console.show(f"the run continues with another syncer; to pause it:  atoll stop {run_dir} --pause")
         return code
     summary = close_run(run_dir, console.view, end="paused" if code else "finished")
     console.closing(closing_lines(run_dir, summary, console.view), summary)
     if code:
         console.show(f"the run is paused; the same command with --run {run_dir} continues it")
+        if term is not None and term.offered:
+            console.show(OFFERED)
         if alone := ", ".join(name for name in console.view.ready() if name not in ended):
             console.show(f"still training elsewhere: {alone}; their work is merged when the run continues")
     return code

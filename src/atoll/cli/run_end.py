@@ -11,9 +11,9 @@ from atoll.common.units import count
 from atoll.monitor.bottlenecks import bottlenecks
 from atoll.monitor.diagnostics import evaluation_rise
 from atoll.monitor.learner_problems import first_ones, other_data
-from atoll.monitor.reader import Follower
+from atoll.monitor.overview import load_overview
 from atoll.monitor.run_view import RunView
-from atoll.monitor.summary import fold, summarise
+from atoll.monitor.summary import summarise
 from atoll.monitor.summary_file import write_summary
 from atoll.storage.directory.run_directory import TAPE_FOLDER
 from atoll.storage.logs.evaluations import read_evals
@@ -29,16 +29,24 @@ LIKE = "for a Hugging Face folder, add --like with a learner's output folder"
 
 def close_run(run_dir: Location, view: RunView, *, end: str) -> dict[str, Any]:
     """Write and return summary.json. The view need not hold all slots. `end` is "finished" or "paused"."""
-    whole = view if view.run is None else fold(Follower(run_dir).records())
+    whole = view if view.run is None else _whole_view(run_dir)
     view.evals = read_evals(run_dir)
     summary = summarise(whole, eval_loss=view.evaluated, extra={"exit": end})
     write_summary(run_dir, summary, warn)
     return summary
 
 
+def _whole_view(run_dir: Location) -> RunView:
+    view = RunView()
+    for entry in read_past(run_dir / TAPE_FOLDER, warn, load_overview(run_dir, view)):
+        if entry.record is not None:
+            view.feed(entry.record)
+    return view
+
+
 def refresh_summary(run_dir: Location) -> None:
     """Write summary.json after a change to a run without a syncer."""
-    whole = fold(read.record for read in read_past(run_dir / TAPE_FOLDER, warn) if read.record is not None)
+    whole = _whole_view(run_dir)
     whole.evals = read_evals(run_dir)
     write_summary(run_dir, summarise(whole, eval_loss=whole.evaluated, extra={"exit": "paused"}), warn)
 

@@ -59,7 +59,7 @@ def main(options: Set) -> int:
             remedy = f"to continue it for {length} in total, use `atoll run --run {run} {given} SCRIPT`"
         raise RunError(f"the run in {run} has no running syncer; {remedy}")
     tuned(in_force(opened.config, standing.changes), changes)
-    reader = TapeReader(tape, whole=False)
+    reader = TapeReader(tape, first=-1)
     request = ask(run, changes)
     deadline = time.monotonic() + ANSWER_S
     while time.monotonic() < deadline:

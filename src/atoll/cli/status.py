@@ -33,8 +33,8 @@ def main(options: Status) -> int:
     from atoll.monitor.status import recent_waits, status
 
     if options.follow and not options.json:
-        follower = Follower(options.run)
-        with LiveView() as live:
+        follower = Follower(options.run, (live := LiveView()).view)
+        with live:
             while live.view.phase not in ENDED:
                 time.sleep(poll_s(options.run, POLL_S))
                 follower.follow_into(live.feed, live.view)

@@ -19,6 +19,7 @@ from atoll.launcher.preflight import is_over
 from atoll.launcher.process_registry import LAUNCHER, registered
 from atoll.storage.directory.operator_requests import answered, ask_to_stop
 from atoll.storage.directory.run_directory import TAPE_FOLDER, read_settings
+from atoll.storage.directory.terms import mark_pause
 from atoll.storage.models.final_model import final_model_of
 from atoll.storage.tape.files import is_closed
 from atoll.syncer.persistence.takeover import is_running, keep_paused
@@ -68,10 +69,11 @@ def pause(run: Location) -> None:
     """Pause the run, and wait until its processes have ended. A launcher first lets its learners upload their work."""
     launcher = registered(run).get(LAUNCHER)
     if launcher is not None and launcher.alive:
+        mark_pause(run)
         with contextlib.suppress(ProcessLookupError):
             os.kill(launcher.pid, signal.SIGTERM)
         wait_while(run, lambda: launcher.alive)
-    if not is_closed(run / TAPE_FOLDER):
+    if not (is_closed(run / TAPE_FOLDER) and keep_paused(run)):
         ask_to_stop(run, pause=True)
         wait_while(run, lambda: not keep_paused(run))
         answered(run)  # a syncer that has died must not leave the request to the next one

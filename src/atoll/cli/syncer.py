@@ -21,6 +21,7 @@ from atoll.errors import AtollError, ConfigError, FencedError, NothingMergedErro
 from atoll.launcher.options import USUAL, RunOptions
 from atoll.launcher.preflight import check_port, check_run_dir, is_over, where_to_listen
 from atoll.launcher.process_registry import read_listening, register_syncer, report_listening, unregister_syncer
+from atoll.monitor.overview import keep_overview
 from atoll.protocol.channel import addresses_in, format_address, is_loopback, is_url, parse_address, websocket_port
 from atoll.protocol.config import Length, Method, in_force, settings_of
 from atoll.protocol.ticket import JOIN, TICKET_FILE, Ticket
@@ -35,7 +36,7 @@ from atoll.syncer.machine.slots.tuning import RESCALED, tuned
 from atoll.syncer.memory_budget import check_memory
 from atoll.syncer.options import Listening, SyncerOptions
 from atoll.syncer.persistence.bootstrap import resumed_run
-from atoll.syncer.persistence.takeover import stand_by, wait_for_last_syncer
+from atoll.syncer.persistence.takeover import OFFERED, TermWatch, stand_by, wait_for_last_syncer
 from atoll.syncer.serving.credentials import (
     Credentials,
     credentials_of,
@@ -79,6 +80,7 @@ def main(options: SyncerCommand) -> int:
     elif not options.standby:
         check_run_dir(run)
     longer = greater_length(options, run) if begun else None
+    keep_overview(run)
     if options.standby:
         return serve_as_standby(options, longer)
     if begun and is_over(run) and longer is None:
@@ -98,8 +100,8 @@ def serve_as_standby(options: SyncerCommand, longer: Length | None) -> int:
         warn("learners that join with a ticket cannot find a standby; restart the run with --address SYNCER,STANDBY")
     if owner_of(run) is not None and (opened := resumed_run(run)) is not None:
         check_memory(opened.config, opened.layout)  # at the takeover, it would be too late to find another machine
-    set_ready = serve_metrics(options, console)
-    while (term := stand_by(run, partial(is_over, run), console.announce)) is not None:
+    set_ready, watch = serve_metrics(options, console), TermWatch(run)
+    while (term := stand_by(run, partial(is_over, run), console.announce, watch)) is not None:
         try:
             return report_over(run) if is_over(run) else serve_term(options, console, term, set_ready)
         except (AtollError, OSError) as error:
@@ -132,6 +134,8 @@ def serve_term(
         same = "the same command without --standby" if options.standby else "the same command"
         console.announce(f"the run is paused; {same} continues it, and so does --run {run}")
     try:
+        if code and (last := newest_term(run)) and (last[0].offered or not last[0].released):
+            console.announce(OFFERED)
         if not code:
             store_ticket(run, TICKET_OVER)
         summary = close_run(run, console.view, end="paused" if code else "finished")

@@ -29,7 +29,7 @@ from atoll.storage.directory.site_tickets import (
 )
 from atoll.storage.tape.files import is_written
 from atoll.syncer.persistence.takeover import keep_paused
-from atoll.syncer.serving.credentials import new_token, store_ticket
+from atoll.syncer.serving.credentials import Credentials, new_certificate, new_token, store_ticket, write_ticket
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,14 +40,23 @@ class List:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Revoke(List):
-    """Lock a site out within seconds, and drop its unmerged work. The other sites keep training."""
+class OneSite(List):
+    """Arguments of the commands for one site."""
 
     site: str = argument("Name of the site, such as berlin.")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Add(Revoke):
+class Revoke(OneSite):
+    """Lock a site out within seconds, and drop its unmerged work. The other sites keep training."""
+
+    key: bool = option(
+        "With the site `owner`: also replace the syncer's key. Every site then needs a new ticket.", False
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class Add(OneSite):
     """Create a ticket for a site, and print it. It works at once, and cannot be shown again.
 
     All machines of the site may use it. Their learners appear as NAME@SITE.
@@ -107,7 +116,12 @@ def revoke(options: Revoke) -> int:
     """Mark a site's ticket as revoked, or replace the owner's."""
     run, site, tickets = options.run, options.site, tickets_of(options.run)
     if site == OWNER:
-        replace_first_ticket(run)
+        replace_first_ticket(run, key=options.key)
+        for ticket in tickets.values() if options.key else ():  # they trust the old key
+            write_site_ticket(run, replace(ticket, state=REVOKED))
+            print(f"site {ticket.site} needs a new ticket: atoll ticket add {run} {ticket.site}")
+    elif options.key:
+        raise ConfigError(f"--key is for the whole run, not for site {site[:40]!r}; use it with the site {OWNER}")
     elif site in tickets:
         write_site_ticket(run, replace(tickets[site], state=REVOKED))
         print(f"the ticket of site {site} is revoked")
@@ -116,15 +130,17 @@ def revoke(options: Revoke) -> int:
     return 0
 
 
-def replace_first_ticket(run: Location) -> None:
-    """Give the owner a new token. The certificate stays, and with it the tickets of all sites."""
+def replace_first_ticket(run: Location, *, key: bool) -> None:
+    """Give the owner a new token. Without `key`, the certificate stays, and with it the tickets of all sites."""
     first = ticket_in(run)
     if is_written(run / TAPE_FOLDER) or not keep_paused(run):
         raise RunError(
             f"the run's own learners and shards use the owner's ticket; first pause the run: atoll stop {run} --pause"
         )
+    if key and first.certificate:
+        first = write_ticket(run, first.run_id, first.address, Credentials(first.token, new_certificate()))
     store_ticket(run, str(replace(first, token=first.token and new_token())))
-    print(f"the owner's new ticket is in {run / TICKET_FILE}; if you use ATOLL_CREDENTIALS, change its token too")
+    print(f"the owner's new ticket is in {run / TICKET_FILE}; if you use ATOLL_CREDENTIALS, change it too")
 
 
 main = click.Group("ticket", [add, show, revoke], help="Add, list or revoke the join tickets of other sites.")

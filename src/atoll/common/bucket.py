@@ -33,6 +33,8 @@ SEGMENT = re.compile(r"(\d{12})-(\d{12})")
 CODE = re.compile(r"<Code>([A-Za-z]{1,60})</Code>|\b([45]\d\d [A-Z][A-Za-z ]{1,30})")
 PIECE_BYTES = 16 * 1024 * 1024
 """Size of one request of a large transfer. Each has its own timeout."""
+COPY_BYTES_MAX = 5 * 10**9
+"""Largest object that S3 copies in one request."""
 TIMEOUT_S = 60
 POLL_MIN_S = 1.0
 REQUESTS_AT_ONCE = 16
@@ -105,6 +107,8 @@ class BucketPath:
             codes = CODE.findall(str(error))
             answer = next((code for code, _ in codes if code), codes[0][1].strip() if codes else "")
             reason = f"the store returned {answer}" if answer else "the store is unreachable, or no credentials are set"
+            if answer.startswith(("400", "403", "Expired")):  # the answer to a HEAD request has no details
+                reason += ", as it does for expired credentials"
             raise OSError(errno.EAGAIN, reason, str(self)) from None
 
     # ------------------------------------------------------------ looking
@@ -177,7 +181,7 @@ class BucketPath:
         with self._asking() as store:
             store.put(self.key, content, chunk_size=PIECE_BYTES, max_concurrency=4)
 
-    def create(self, data: bytes) -> bool:
+    def create(self, data: bytes, attempts: int = 3) -> bool:
         """Create the object unless it exists; return whether it holds `data` now."""
         try:
             with self._asking() as store:
@@ -187,7 +191,12 @@ class BucketPath:
             try:
                 return self.read_bytes() == data
             except FileNotFoundError:
-                raise error from None
+                if not isinstance(error, FileExistsError):
+                    raise error from None
+            # S3 also answers 409 while another write of this object is in progress, which may yet fail.
+            if not attempts:
+                raise OSError(errno.EAGAIN, "the store returned a conflict", str(self)) from None
+            return self.create(data, attempts - 1)
         return True
 
     def write_segment(self, start: int, data: bytes) -> BucketPath:
@@ -198,7 +207,12 @@ class BucketPath:
         return segment
 
     def copy_to(self, other: BucketPath) -> None:
-        """Copy the object within its bucket."""
+        """Copy the object within its bucket. A large one passes through this machine."""
+        if self.stat().st_size > COPY_BYTES_MAX:
+            with self.open("rb") as file, ThreadPoolExecutor(1) as pool:
+                # The library cannot read from within its own upload, so another thread does.
+                other.put(iter(lambda: pool.submit(file.read, PIECE_BYTES).result(), b""))
+            return
         with self._asking() as store:
             store.copy(self.key, other.key)
 

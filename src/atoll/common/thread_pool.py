@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from typing import TypeVar
@@ -17,6 +18,20 @@ THREADS_MAX = 64
 def default_threads() -> int:
     """Return one thread per core that this process may use."""
     return min(usable_cores(), THREADS_MAX)
+
+
+def in_background(work: Callable[[], Result]) -> Future[Result]:
+    """Run `work` in a thread that, unlike an executor's, does not delay the exit of the process."""
+    future = Future[Result]()
+
+    def run() -> None:
+        try:
+            future.set_result(work())
+        except Exception as error:
+            future.set_exception(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    return future
 
 
 class ThreadPool:

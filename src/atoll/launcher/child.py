@@ -79,6 +79,7 @@ class Child:
     _process: subprocess.Popen[bytes] | None = None
     _pipe: int = -1
     """Closes with the launcher, however it ends."""
+    _warnings_bytes: int = 0
     _log_from: int = 0
     """Where the log of this start begins."""
 
@@ -169,6 +170,17 @@ class Child:
             return False
         return not self.running
 
+    def new_warnings(self) -> list[str]:
+        """Return the warnings of Atoll in this command since the last call."""
+        try:
+            with warnings_file(self.log).open("rb") as file:
+                file.seek(self._warnings_bytes)
+                lines = [line for line in file.readlines(LOG_TAIL_BYTES) if line.endswith(b"\n")]
+        except OSError:
+            return []
+        self._warnings_bytes += sum(map(len, lines))
+        return [line.decode(errors="replace").rstrip() for line in lines]
+
     def last_error(self) -> str:
         """Return the last line since its start that explains an error, or else the last line with a word."""
         try:
@@ -202,7 +214,6 @@ class Script:
     warned: bool = False
     trained: bool = False
     """Whether it has made a step since the launcher started it."""
-    _warnings_bytes: int = 0
     _advised_s: float = 0.0
     _is_hookless: bool = False
 
@@ -226,17 +237,6 @@ class Script:
         if (lived_s := now_s - self.child.started_s) < (HOOKLESS_S if self._is_hookless else JOIN_SLOW_S):
             return ""
         return f"has run for {duration(lived_s)} without joining; {self.advice}"
-
-    def new_warnings(self) -> list[str]:
-        """Return the warnings of Atoll in this script since the last call."""
-        try:
-            with warnings_file(self.state_file).open("rb") as file:
-                file.seek(self._warnings_bytes)
-                lines = [line for line in file.readlines(LOG_TAIL_BYTES) if line.endswith(b"\n")]
-        except OSError:
-            return []
-        self._warnings_bytes += sum(map(len, lines))
-        return [line.decode(errors="replace").rstrip() for line in lines]
 
 
 def signal_name(number: int) -> str:

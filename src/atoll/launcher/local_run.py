@@ -13,6 +13,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import Future, wait
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import FrameType
@@ -20,17 +21,20 @@ from typing import Any
 
 from atoll.common.script_state import OVER, TRAINED
 from atoll.common.stdio import EndRequests, ending_signals
+from atoll.common.thread_pool import in_background
 from atoll.errors import CANNOT_START, CONTINUE_WITH, RunError
 from atoll.launcher import keeper
 from atoll.launcher.child import Child, Script
 from atoll.launcher.idle.lender import Lender
 from atoll.launcher.process_registry import LAUNCHER, LISTENING_FILE, register
 from atoll.storage.directory.run_directory import TAPE_FOLDER, gone_text
+from atoll.storage.directory.terms import mark_pause
 
 POLL_S = 0.1
 POLL_EMPTY_S = 0.25
 """Polling interval while no child runs. It is longer, to save CPU time on a borrowed machine."""
 REGISTER_EVERY_S = 2.0
+FOLLOW_SLOWER_MAX, LAST_LINES_S = 12, 10.0
 SYNCER_TRIES = 3
 """Restarts of a syncer that says that it cannot work. A port, for example, may be free again."""
 LAST_FIGURES_S = 30.0
@@ -93,6 +97,8 @@ class LocalRun:
     """Children that this process had before: a shell that started others may have become this process by `exec`."""
     _registered_s: float = -REGISTER_EVERY_S
     _followed_s: float = -math.inf
+    _following: Future[object] | None = None
+    _began_s: float = field(default_factory=time.monotonic)
     _gone: bool = False
     _all_ended_s: float = 0.0
 
@@ -120,7 +126,8 @@ class LocalRun:
                 return code
             finally:
                 self._end_all()
-                self.follow()
+                for _ in range(1 + bool(self._following)):  # a read in progress may have missed the last lines
+                    self._follow(LAST_LINES_S)
                 self._show_warnings()
 
     def _await_syncer(self, syncer: Child, before_ns: int) -> None:
@@ -158,16 +165,29 @@ class LocalRun:
         return self._verdict()
 
     def _follow_if_due(self) -> None:
-        if time.monotonic() >= self._followed_s + self.follow_every_s:
-            with contextlib.suppress(BlockingIOError):  # the store does not answer
-                self.follow()
-            self._followed_s = time.monotonic()
+        # Each look at a bucket costs money, so they become rarer as the run goes on.
+        every_s = self.follow_every_s * min(FOLLOW_SLOWER_MAX, 1 + (time.monotonic() - self._began_s) / 30)
+        if time.monotonic() >= self._followed_s + every_s:
+            self._follow(POLL_S)
+
+    def _follow(self, wait_s: float) -> None:
+        """Read the tape. For a bucket, a thread does it, so that a stall delays neither restarts nor Ctrl-C."""
+        if not self.follow_every_s:
+            self.follow()
+            return
+        self._following = self._following or in_background(self.follow)
+        if wait([self._following], wait_s).done:
+            done, self._following, self._followed_s = self._following, None, time.monotonic()
+            with contextlib.suppress(BlockingIOError):  # the syncer reports what is wrong with the store
+                done.result()
 
     def _show_warnings(self) -> None:
         """Show the learners' warnings, unless the tape brings them: at the syncer's site, until the run is over."""
+        for text in self.syncer.new_warnings() if self.syncer is not None else ():
+            self.show(f"atoll: {text}")
         for script in self.scripts:
-            for text in script.new_warnings():
-                if self.syncer is None or script.state == OVER:
+            for text in script.child.new_warnings():
+                if self.syncer is None or script.state == OVER or CONTINUE_WITH in text:
                     self.show(f"{script.child.name}: {text}")
 
     def _register(self) -> None:
@@ -315,8 +335,13 @@ class LocalRun:
         until_s = time.monotonic() + self.shutdown_timeout_s
         self._wait_while(lambda: any(script.child.running for script in self.scripts) or _has_uploaders(), until_s)
         if self.syncer is not None:
+            if self.signals.first != signal.SIGTERM:
+                mark_pause(self.run_dir)
+            was_running = self.syncer.running
             self.syncer.signal(signal.SIGTERM)
             self._wait([self.syncer], math.inf)  # writing a large model takes a while
+            if was_running and self.syncer.code == EXIT_WRONG and self.follow_every_s:  # its bucket has failed
+                raise RunError(self.syncer.last_error())
         return code
 
     def _wait(self, children: list[Child], until_s: float) -> None:
@@ -326,6 +351,7 @@ class LocalRun:
         asked = self.signals.count
         while condition() and time.monotonic() < until_s and self.signals.count <= asked:
             self._follow_if_due()
+            self._show_warnings()
             time.sleep(POLL_S)
 
     def _kill(self, children: list[Child]) -> None:

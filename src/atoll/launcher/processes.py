@@ -37,7 +37,10 @@ class Processes:
         """Return the syncer, which continues an existing run. learners: 0 keeps the run's number of learners."""
         first = ("--min-ready", str(learners)) if learners else ()
         words = ("--run", str(self.run_dir), *first, "--quiet", *forwarded(options))
-        return self._child(SYNCER, atoll_command("syncer", *words), first_delay_s=0.05)
+        child = self._child(SYNCER, atoll_command("syncer", *words), first_delay_s=0.05)
+        warnings_file(child.log).unlink(missing_ok=True)
+        child.environ = {**child.environ, STATE_FILE: os.path.abspath(child.log.with_suffix(".state"))}
+        return child
 
     def shards(self, count: int, address: str, host: str) -> list[Child]:
         """Return the shards. A single one needs no process, because the syncer runs it.

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, Protocol
 
 from atoll.common.script_state import OVER, report_state
 from atoll.common.state_machine import Wake
-from atoll.errors import DivergedError, JoinError, OptimizerError, RunError
+from atoll.errors import STORE_FAILS, DivergedError, JoinError, OptimizerError, RunError
 from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.core import LearnerCore, ToAgent
 from atoll.learner.data.leases import LeasedData, Leases
@@ -30,11 +30,11 @@ from atoll.learner.process.log_lines import (
     warn_of_leaving,
 )
 from atoll.learner.process.signals import EXIT_TERMINATED, DeferredInterrupt, Termination
-from atoll.learner.rescue import rescue, rest_of
+from atoll.learner.rescue import rescue
 from atoll.learner.step_timers import Timers
 from atoll.protocol.agent_messages import AnchorOffered, InboxFreed, MessageReceived
 from atoll.protocol.agent_pipe import AgentCost
-from atoll.protocol.config import NO_LENGTH, Length, RunConfig
+from atoll.protocol.config import NO_LENGTH, Length, RunConfig, rest_of
 from atoll.protocol.messages import Report, SeedProgress, SessionId, Timings, UpdateReady
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.validation import one_line
@@ -192,7 +192,8 @@ class Driver:
 
     def _rescue(self, *, script_ended: bool = False) -> str:
         """Save the model if the run may be lost. Returns a sentence about it; empty if there is no need."""
-        if not self._machine.must_save(self.now_ns(), script_ended=script_ended):
+        is_unsaved = self._connection_log.store_fails and self._machine.trained
+        if not is_unsaved and not self._machine.must_save(self.now_ns(), script_ended=script_ended):
             return ""
         if self.rescuer is None:
             return "its model is spread over ranks that have ended, so only the script can save it"
@@ -201,7 +202,8 @@ class Driver:
 
     def _rescue_and_log(self, *, script_ended: bool = False) -> None:
         if sentence := self._rescue(script_ended=script_ended):
-            _log.warning("learner %s ends while the syncer is offline; %s", self._name, sentence)
+            cause = STORE_FAILS if self._connection_log.store_fails else "the syncer is offline"
+            _log.warning("learner %s ends while %s; %s", self._name, cause, sentence)
 
     # ------------------------------------------------------------ called by the core
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import os
 import shlex
 import sys
@@ -20,12 +19,9 @@ from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.machine.events import CopyOut
 from atoll.learner.model_fragments import copy_of
 from atoll.learner.process.connection import Connection
-from atoll.protocol.config import Length
 from atoll.protocol.messages import SessionId
 from atoll.storage.models.model_writer import writing_model
 from atoll.tensors.layout import Layout
-
-REST_MIN = 0.01
 
 
 def rescue(connection: Connection, executor: ActionExecutor, session: SessionId, rest: str) -> str:
@@ -46,12 +42,6 @@ def rescue(connection: Connection, executor: ActionExecutor, session: SessionId,
             path, script = shlex.quote(str(saved)), sys.argv[0] if sys.argv[0].endswith(".py") else "SCRIPT"
             return f"its model is saved; {CONTINUE_WITH}atoll run --init {path} {rest} {shlex.quote(script)}"
     return failure
-
-
-def rest_of(length: Length, progress: float) -> str:
-    """Return the option for what remains of a run, such as "--steps 400". It is never zero."""
-    unit, rest = length._fields[length.index(max(length))], max(length) * max(1 - progress, REST_MIN)
-    return f"--epochs {rest:.3g}" if unit == "epochs" else f"--{unit} {math.ceil(rest)}"
 
 
 def _folders() -> Iterator[Path]:

@@ -77,7 +77,8 @@ class ConsoleLines:
         if isinstance(record, NoticeLine):
             return [f"notice: {record.text}"]
         if isinstance(record, TrafficLine):
-            return [f"adapted to the links: {self.view.exchange}"]
+            limit = "the syncer" if record.stretch_reason.startswith("the syncer") else "the links"
+            return [f"adapted to {limit}: {self.view.exchange}"]
         if isinstance(record, MemberLine):
             return self._member(record)
         if isinstance(record, SessionEndLine):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field
-from itertools import zip_longest
+from heapq import heappush, heappushpop
 
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import SessionEndLine
@@ -12,6 +12,7 @@ from atoll.storage.tape.records import SessionEndLine
 TRAIN_LOSS_SHARE = 0.1
 POINTS_MAX = 800
 """Limit for one learner's loss curve."""
+GAPS_MAX = 10_000
 PACE_SHARE = 0.3
 """Weight of the newest report in the average speed."""
 
@@ -120,6 +121,12 @@ class IntervalUnion:
     """Total length of overlapping time intervals. Their ends must not decrease."""
 
     spans: list[tuple[int, int]] = field(default_factory=list)
+    forgotten: int = 0
+
+    def forget(self, most: int) -> None:
+        """Keep only the length of all but the newest `most` intervals."""
+        self.forgotten += sum(stop - start for start, stop in self.spans[:-most])
+        del self.spans[:-most]
 
     def add(self, start: int, stop: int) -> None:
         while self.spans and self.spans[-1][1] >= start:
@@ -128,21 +135,36 @@ class IntervalUnion:
 
     @property
     def length(self) -> int:
-        return sum(stop - start for start, stop in self.spans)
+        return self.forgotten + sum(stop - start for start, stop in self.spans)
 
 
+@dataclass(slots=True)
+class MergeTimes:
+    """The number of merges, their first and last time, and a heap of the longest gaps between them."""
+
+    count: int = 0
+    first_ns: int = 0
+    last_ns: int = 0
+    gaps_ns: list[int] = field(default_factory=list)
+
+    def add(self, now_ns: int) -> None:
+        if self.count:
+            (heappush if len(self.gaps_ns) < GAPS_MAX else heappushpop)(self.gaps_ns, now_ns - self.last_ns)
+        self.count, self.first_ns, self.last_ns = self.count + 1, self.first_ns if self.count else now_ns, now_ns
+
+
+@dataclass(slots=True)
 class LossCurve:
     """Loss of one learner over all its sessions, in at most POINTS_MAX points; when full, every other point is dropped.
 
     Points are cumulative sums, so means between any two of them are exact.
     """
 
-    def __init__(self) -> None:
-        self._points: list[tuple[int, int, float]] = []
-        self._every = 1
-        self._skipped = 0
-        self.tokens, self.loss_sum = 0, 0.0
-        """Sums so far."""
+    _points: list[tuple[int, int, float]] = field(default_factory=list)
+    _every: int = 1
+    _skipped: int = 0
+    tokens: int = 0
+    loss_sum: float = 0.0
 
     def add(self, now_ns: int, tokens: int, loss_sum: float) -> None:
         """Add newly reported tokens and the sum of their losses."""
@@ -171,13 +193,13 @@ class LossCurve:
         return found
 
 
+@dataclass(slots=True)
 class RecentLoss:
     """Mean loss over the newest TRAIN_LOSS_SHARE of all tokens."""
 
-    def __init__(self) -> None:
-        self._window: deque[tuple[int, float]] = deque()
-        self._window_tokens = 0
-        self._total = 0
+    _window: deque[tuple[int, float]] = field(default_factory=deque)
+    _window_tokens: int = 0
+    _total: int = 0
 
     def add(self, tokens: int, loss_sum: float) -> None:
         if tokens <= 0:
@@ -190,9 +212,12 @@ class RecentLoss:
 
     def forget(self, most: int) -> None:
         """Combine neighboring entries until at most `most` remain."""
-        while len(self._window) > most:
-            pairs = iter(self._window)
-            self._window = deque((n + m, a + b) for (n, a), (m, b) in zip_longest(pairs, pairs, fillvalue=(0, 0.0)))
+        combined = deque[tuple[int, float]]()
+        for tokens, loss_sum in self._window:  # equal sizes keep the start of the window sharp
+            is_small = combined and combined[-1][0] < self._window_tokens / most
+            before = combined.pop() if is_small else (0, 0.0)
+            combined.append((before[0] + tokens, before[1] + loss_sum))
+        self._window = combined
 
     @property
     def mean(self) -> float | None:

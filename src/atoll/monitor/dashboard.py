@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import math
 import re
 import threading
 import time
 from collections.abc import Mapping
 from importlib.resources import files
-from typing import Any, cast
+from typing import Any
 
 import msgspec
 
@@ -22,8 +21,6 @@ from atoll.storage.directory.run_directory import TAPE_FOLDER
 from atoll.storage.logs.evaluations import read_evals
 from atoll.storage.tape.files import printable
 
-READING_S = 0.15
-"""Seconds spent reading a long tape at a time. Until all of it is read, the page shows a sample of the slots."""
 REST = 20
 """Time between refreshes, as a multiple of their duration, so that they use at most 5% of a core."""
 
@@ -32,9 +29,8 @@ class Dashboard:
     """Serves the metrics of one or more runs, and follows their tapes. runs: name -> directory."""
 
     def __init__(self, runs: Mapping[str, Location]) -> None:
-        self._runs = {name: (run, Follower(run, thin=True), RunView()) for name, run in runs.items()}
-        self._first: dict[str, dict[str, Any]] = {}
-        """Figures of the runs that are not read yet."""
+        self._views = {name: RunView(live=True, all_sessions=True) for name in runs}
+        self._runs = {name: (run, Follower(run, self._views[name])) for name, run in runs.items()}
         self._lock = threading.Lock()
         self._data = b""
         self._next_s = 0.0
@@ -52,32 +48,23 @@ class Dashboard:
         with self._lock:
             began_s = time.monotonic()
             if began_s >= self._next_s:
-                figures = [self._figures(name, READING_S / len(self._runs)) for name in self._runs]
+                is_first = not self._data  # it takes longer than later ones
+                figures = [self._figures(name) for name in self._runs]
                 self._data = msgspec.json.encode(figures)
                 now_s = time.monotonic()
-                self._next_s = now_s + REST * (now_s - began_s) * all(each["complete"] for each in figures)
+                self._next_s = now_s + REST * (now_s - began_s) * (not is_first)
             return self._data
 
-    def _figures(self, name: str, limit_s: float) -> dict[str, Any]:
-        run, follower, view = self._runs[name]
-        complete = follower.follow_into(view.feed, view, limit_s)
-        if complete:
-            self._first.pop(name, None)
-        elif name in self._first:
-            return self._first[name]
-        else:
-            view = follower.glance()
-        if view.run is None and limit_s == math.inf:
+    def _figures(self, name: str, *, must_have_begun: bool = False) -> Any:
+        (run, follower), view = self._runs[name], self._views[name]
+        follower.follow_into(view.feed, view)
+        if view.run is None and must_have_begun:
             raise RunError(f"run {run} {not_begun(run / TAPE_FOLDER)}")
-        shown = {"name": name, "complete": complete, **page_data(view, read_evals(run))}
-        figures = cast(dict[str, Any], printable(shown))
-        if not complete:
-            self._first[name] = figures
-        return figures
+        return printable({"name": name, **page_data(view, read_evals(run))})
 
     def saved(self) -> bytes:
         """Return the page with its metrics, as one file."""
-        return page(msgspec.json.encode([self._figures(name, math.inf) for name in self._runs]))
+        return page(msgspec.json.encode([self._figures(name, must_have_begun=True) for name in self._runs]))
 
 
 def page(data: bytes) -> bytes:

@@ -5,10 +5,9 @@ Memory use grows with slots, state changes and notices, but not with reports.
 
 from __future__ import annotations
 
-from array import array
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from atoll.monitor.counters import LossCurve
 from atoll.protocol.reasons import NO_REASON, Reason, ReasonCode
@@ -23,6 +22,8 @@ from atoll.storage.tape.records import (
 )
 
 NOTICES_MAX = 1000
+GOLDEN = 0.6180339887498949
+"""Its multiples are spread evenly modulo 1, so a choice of slots by them favors no fragment."""
 YIELDED = "yielded"
 """State of a learner whose session has ended because the owner needs the machine."""
 GONE = ("ended", YIELDED)
@@ -65,6 +66,8 @@ class SlotRow:
     received_bytes: int = 0
     sent_bytes: int = 0
     """Sizes of the merged contributions, and of one update for each ready learner."""
+    stands_for: float = 1.0
+    """Number of slots that this row represents, once older ones are thinned out."""
 
     @property
     def quorum_wait_ns(self) -> int:
@@ -98,22 +101,28 @@ class History:
 
     slots: dict[int, SlotRow] = field(default_factory=dict)
     spans: dict[str, list[Span]] = field(default_factory=dict)
-    loss_ns: array[int] = field(default_factory=lambda: array("q"))
-    loss_tokens: array[int] = field(default_factory=lambda: array("q"))
+    loss_ns: list[int] = field(default_factory=list)
+    loss_tokens: list[int] = field(default_factory=list)
     """Tokens computed by all learners up to that time."""
-    loss_sums: array[float] = field(default_factory=lambda: array("d"))
-    curves: dict[str, LossCurve] = field(default_factory=lambda: defaultdict(LossCurve))
+    loss_sums: list[float] = field(default_factory=list)
+    curves: defaultdict[str, LossCurve] = field(default_factory=lambda: defaultdict(LossCurve))
     """Loss of each learner over all its sessions."""
     outcomes: Counter[tuple[str, int, str, ReasonCode]] = field(default_factory=Counter)
     """Count of unmerged contributions by (name, fragment, outcome, reason code)."""
     notices: list[tuple[int, str]] = field(default_factory=list)
 
     def forget(self, most: int) -> None:
-        """Keep only the newest `most` slots, loss points, states per learner, and learners that have ended."""
+        """Keep the newest `most` entries of each kind, and up to as many older slots and losses, evenly spaced."""
+        share = min(1.0, most / max(self.slots, default=1))
         for slot in sorted(self.slots)[:-most]:
-            del self.slots[slot]
-        for points in (self.loss_ns, self.loss_tokens, self.loss_sums):
-            del points[:-most]
+            self.slots[slot].stands_for = 1 / share
+            if slot * GOLDEN % 1 >= share:
+                del self.slots[slot]
+        width_ns = 1 << ((self.loss_ns[-1] - self.loss_ns[0]) // most).bit_length() if self.loss_ns else 1
+        kept = {ns // width_ns: index for index, ns in enumerate(self.loss_ns[:-most])}.values()
+        series: tuple[list[Any], ...] = self.loss_ns, self.loss_tokens, self.loss_sums
+        for points in series:
+            points[:-most] = [points[index] for index in kept]
         for spans in self.spans.values():
             del spans[:-most]
         ended = sorted((spans[-1].start_ns, name) for name, spans in self.spans.items() if spans[-1].state in GONE)
@@ -166,8 +175,8 @@ class History:
         self.outcomes[line.id.session.name, line.id.fragment, line.outcome, line.reason.code] += 1
 
     def notice(self, line: NoticeLine) -> None:
-        if len(self.notices) < NOTICES_MAX:
-            self.notices.append((line.now_ns, line.text))
+        self.notices.append((line.now_ns, line.text))
+        del self.notices[:-NOTICES_MAX]
 
     def losses(self, points_max: int = 400) -> list[tuple[int, int, float]]:
         """Return up to about `points_max` evenly spaced points: (ns, tokens, mean loss since the previous point)."""

@@ -40,7 +40,7 @@ class RunCollector(Collector):
 
 
 def _of_run(view: RunView, now: Status) -> Iterator[Metric]:
-    merged_ns = view.merged_ns[-1] if view.merged_ns else view.start_ns
+    merged_ns = view.merges.last_ns if view.merges.count else view.start_ns
     merged_s = None if merged_ns is None else seconds(merged_ns, view.last_ns) + view.silent_s
     yield CounterMetricFamily("atoll_slots_closed", "Closed slots", now.slot)
     for name, text, value in (
@@ -129,7 +129,7 @@ class MetricsPages:
         return self._newest
 
     def _update(self) -> Answer:
-        self._follower = self._follower or Follower(self._run_dir)
+        self._follower = self._follower or Follower(self._run_dir, self._view)
         while not self._follower.follow_into(self._view.feed, self._view, READING_S):
             time.sleep(READING_S)
         return Answer(generate_latest(RunCollector(self._view)), CONTENT_TYPE_LATEST)

@@ -233,8 +233,8 @@ class Bins:
         sent, received = [0.0] * self.count, [0.0] * self.count
         for row in self._rows:
             at = self._at(row.closed_ns)
-            received[at] += row.received_bytes
-            sent[at] += row.sent_bytes
+            received[at] += row.stands_for * row.received_bytes
+            sent[at] += row.stands_for * row.sent_bytes
         rate = 1e6 * self.length_s
         return {
             "t": self._times(),
@@ -277,9 +277,9 @@ def _curve(view: RunView) -> dict[str, list[float]]:
 
 
 def _evaluations(view: RunView, evals: Sequence[EvalLine]) -> dict[str, list[float]]:
-    history, found = view.history, []
+    history, found, kept = view.history, [], sorted(view.history.slots)
     for line in evals:
-        row = history.slots.get(line.slot)
+        row = history.slots[kept[bisect_left(kept, line.slot)]] if kept and 0 < line.slot <= kept[-1] else None
         at = bisect_left(history.loss_ns, row.settled_ns) if row is not None and row.settled_ns else 0
         if row is not None and at:
             found.append(((row.settled_ns - (view.first_ns or 0)) / 1e9, history.loss_tokens[at - 1], line.loss))

@@ -9,21 +9,21 @@ from collections.abc import Callable, Iterator
 
 from atoll.common.bucket import Location
 from atoll.errors import RunError
+from atoll.monitor.overview import load_overview
 from atoll.monitor.run_view import RunView
 from atoll.storage.directory.run_directory import TAPE_FOLDER, check_version, read_settings
 from atoll.storage.logs.evaluations import read_evals
 from atoll.storage.tape.files import TapeReader, is_closed, is_written, newest_file
 from atoll.storage.tape.records import Record
-from atoll.storage.tape.skim import skim_tape
 
 CHECKED_EVERY = 256
 """Records between two looks at the clock."""
 
 
 class Follower:
-    """Reads the tape of a run incrementally. thin: see `TapeReader`."""
+    """Reads the tape of a run incrementally. view: a new view, which starts from the saved overview."""
 
-    def __init__(self, run_dir: Location, *, thin: bool = False) -> None:
+    def __init__(self, run_dir: Location, view: RunView | None = None) -> None:
         self._path = run_dir / TAPE_FOLDER
         if not run_dir.is_dir():
             problem = "is a file" if run_dir.exists() else "does not exist"
@@ -34,7 +34,7 @@ class Follower:
                 raise RunError(f"{self._path} is not a directory; give the directory of a run")
             read_settings(run_dir)
             raise RunError(f"run {run_dir} {not_begun(self._path)}")
-        self._tape = TapeReader(self._path, thin=thin)
+        self._tape = TapeReader(self._path, first=0 if view is None else load_overview(run_dir, view))
         self._unread: Iterator[Record] | None = None
 
     def records(self) -> Iterator[Record]:
@@ -68,19 +68,11 @@ class Follower:
             view.silent_s = max(0.0, time.time() - (newest_file(self._path) or self._path).stat().st_mtime)
         return True
 
-    def glance(self) -> RunView:
-        """Return an approximate view of a long run from a sample of its slots (`skim_tape`)."""
-        view, unread = RunView(), self._unread
-        self._unread = skim_tape(self._path)
-        self.follow_into(view.feed, view)
-        self._unread = unread
-        return view
-
 
 def fold_run(run_dir: Location) -> RunView:
     """Return the read model of a run up to the end of its tape."""
     view = RunView()
-    Follower(run_dir).follow_into(view.feed, view)
+    Follower(run_dir, view).follow_into(view.feed, view)
     if view.run is None:
         raise RunError(f"run {run_dir} {not_begun(run_dir / TAPE_FOLDER)}")
     return view

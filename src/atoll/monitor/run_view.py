@@ -5,12 +5,12 @@ Stores sums and a history (monitor.history) instead of lines: memory grows with 
 
 from __future__ import annotations
 
-from array import array
 from collections import Counter, defaultdict
+from dataclasses import dataclass, field
 from typing import NamedTuple, get_args
 
 from atoll.common.units import format_quantity
-from atoll.monitor.counters import IntervalUnion, Participation, RecentLoss, SessionView, Settled
+from atoll.monitor.counters import IntervalUnion, MergeTimes, Participation, RecentLoss, SessionView, Settled
 from atoll.monitor.history import History
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import LOCAL_STATE, WASTED, SessionId, Version
@@ -71,90 +71,91 @@ class Saved(NamedTuple):
     wait_ns: int
 
 
+@dataclass(kw_only=True, eq=False)
 class RunView:
     """The read model. Feed it tape lines in order.
 
-    live: keep only the newest slots and sessions, since the run may take weeks. Sums remain complete; summary and
-    report need the whole history and read the tape again.
+    live: keep only the newest sessions and a sample of the older slots, since the run may take weeks.
+    all_sessions: keep all sessions even so, because the summary adds them up.
     """
 
-    def __init__(self, *, live: bool = False) -> None:
-        self._live = live
-        self.run: RunLine | None = None
-        self.config: RunConfig | None = None
-        self.run_id = ""
-        self.evals: list[EvalLine] = []
-        """Results of `--eval`. They are not on the tape, so whoever reads the run's directory sets them."""
-        self.rolled_back_at = 0
-        """Newest slot before the last rollback."""
-        self.mode = ""
-        self.phase = "waiting"
-        self.end_reason = ""
-        self._before_break = self.phase, self.end_reason
-        self.stopped = False
-        """Whether the run was stopped before its last slot."""
-        self.first_ns: int | None = None
-        self.last_ns: int | None = None
-        self.first_report_ns: int | None = None
-        self.last_report_ns: int | None = None
-        self.seeded = False
-        """Whether version 0 exists."""
-        self.saved: Saved | None = None
-        self.granted: set[SessionId] = set()
-        """Sessions that were admitted before version 0; most are not members yet."""
-        self.start_ns: int | None = None
-        self.drain_ns: int | None = None
-        self.slots_last: int | None = None
-        self.slots_closed = 0
-        self.progress = 0.0
-        """Progress at the newest quorum, from 0 to 1."""
-        self.fleet = NO_FLEET
-        self.traffic: TrafficLine | None = None
-        self.extra_slots = 0
-        """Extra progress from lengthened intervals, in slots: a slot that is k times as long adds k - 1."""
-        self._undone_slots = 0
-        """Progress that rollbacks have undone, in slots of normal length."""
-        self.weights: defaultdict[str, float] = defaultdict(float)
-        """Each learner's share of the weight, summed over all merges."""
-        self.agreements: dict[str, AgreementLine] = {}
-        """Newest comparison of each learner with the other sites."""
-        self.sessions: dict[SessionId, SessionView] = {}
-        self.merged_ns = array("q")
-        self.versions: dict[int, Version] = {}
-        self.stepping = IntervalUnion()
-        self.recent = RecentLoss()
-        self.history = History()
-        self.tokens = 0
-        """Tokens computed by all sessions, from their newest reports."""
-        self.loss_sum = 0.0
-        self.loss_tokens = 0
-        """Tokens whose loss is known. A script that never passes one reports 0."""
-        self.steps = 0
-        self.reached = 0
-        """T: newest slot that reached its quorum."""
-        self.participation = Participation()
-        self.by_fragment: dict[int, Participation] = {}
-        self.by_learner: defaultdict[str, Participation] = defaultdict(Participation)
-        self.settled_slots = 0
-        self.last_settled: Settled | None = None
-        self.notices = 0
-        self.syncer_restarts = 0
-        self.seeding_notice = ""
-        """Newest notice about a learner that does not upload version 0."""
-        self.wasted: list[str] = []
-        """Notices about learners whose work is wasted, until these learners are restarted."""
-        self.local_state = ""
-        """The newest note about tensors that the model file lacks."""
-        self.silent_s = 0.0
-        """Age of the tape's newest line when it was read."""
-        self.outcomes = {"missed": 0, "refused": 0}
-        self.totals: Counter[tuple[str, str | int]] = Counter()
-        """Totals by (metric, learner or fragment). They include sessions that a live view has dropped."""
-        self.merged_fragments = 0
-        """Merged tokens so far, summed over fragments."""
-        self.shards_away: dict[int, int] = {}
-        """Offline shards, with the time (ns) at which they disconnected."""
-        self._closed: dict[int, tuple[ClosedLine, frozenset[str]]] = {}
+    live: bool = False
+    all_sessions: bool = False
+    run: RunLine | None = None
+    config: RunConfig | None = None
+    run_id: str = ""
+    evals: list[EvalLine] = field(default_factory=list)
+    """Results of `--eval`. They are not on the tape, so whoever reads the run's directory sets them."""
+    rolled_back_at: int = 0
+    """Newest slot before the last rollback."""
+    mode: str = ""
+    phase: str = "waiting"
+    end_reason: str = ""
+    _before_break: tuple[str, str] = ("waiting", "")
+    stopped: bool = False
+    """Whether the run was stopped before its last slot."""
+    first_ns: int | None = None
+    last_ns: int | None = None
+    first_report_ns: int | None = None
+    last_report_ns: int | None = None
+    seeded: bool = False
+    """Whether version 0 exists."""
+    saved: Saved | None = None
+    granted: set[SessionId] = field(default_factory=set)
+    """Sessions that were admitted before version 0; most are not members yet."""
+    start_ns: int | None = None
+    drain_ns: int | None = None
+    slots_last: int | None = None
+    slots_closed: int = 0
+    progress: float = 0.0
+    """Progress at the newest quorum, from 0 to 1."""
+    fleet: FleetLine = NO_FLEET
+    traffic: TrafficLine | None = None
+    extra_slots: int = 0
+    """Extra progress from lengthened intervals, in slots: a slot that is k times as long adds k - 1."""
+    _undone_slots: int = 0
+    """Progress that rollbacks have undone, in slots of normal length."""
+    weights: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
+    """Each learner's share of the weight, summed over all merges."""
+    agreements: dict[str, AgreementLine] = field(default_factory=dict)
+    """Newest comparison of each learner with the other sites."""
+    sessions: dict[SessionId, SessionView] = field(default_factory=dict)
+    merges: MergeTimes = field(default_factory=MergeTimes)
+    versions: dict[int, Version] = field(default_factory=dict)
+    stepping: IntervalUnion = field(default_factory=IntervalUnion)
+    recent: RecentLoss = field(default_factory=RecentLoss)
+    history: History = field(default_factory=History)
+    tokens: int = 0
+    """Tokens computed by all sessions, from their newest reports."""
+    loss_sum: float = 0.0
+    loss_tokens: int = 0
+    """Tokens whose loss is known. A script that never passes one reports 0."""
+    steps: int = 0
+    reached: int = 0
+    """T: newest slot that reached its quorum."""
+    participation: Participation = field(default_factory=Participation)
+    by_fragment: dict[int, Participation] = field(default_factory=dict)
+    by_learner: defaultdict[str, Participation] = field(default_factory=lambda: defaultdict(Participation))
+    settled_slots: int = 0
+    last_settled: Settled | None = None
+    notices: int = 0
+    syncer_restarts: int = 0
+    seeding_notice: str = ""
+    """Newest notice about a learner that does not upload version 0."""
+    wasted: list[str] = field(default_factory=list)
+    """Notices about learners whose work is wasted, until these learners are restarted."""
+    local_state: str = ""
+    """The newest note about tensors that the model file lacks."""
+    silent_s: float = 0.0
+    """Age of the tape's newest line when it was read."""
+    outcomes: dict[str, int] = field(default_factory=lambda: {"missed": 0, "refused": 0})
+    totals: Counter[tuple[str, str | int]] = field(default_factory=Counter)
+    """Totals by (metric, learner or fragment). They include sessions that a live view has dropped."""
+    merged_fragments: int = 0
+    """Merged tokens so far, summed over fragments."""
+    shards_away: dict[int, int] = field(default_factory=dict)
+    """Offline shards, with the time (ns) at which they disconnected."""
+    _closed: dict[int, tuple[ClosedLine, frozenset[str]]] = field(default_factory=dict)
 
     def feed(self, record: Record) -> None:
         """Process one line."""
@@ -305,14 +306,13 @@ class RunView:
         return session
 
     def _forget(self) -> None:
-        """Drop old slots and ended sessions."""
+        """Thin old slots out, and drop ended sessions."""
         most = max(LIVE_SLOTS, LIVE_ROUNDS * self.fragments)
         self.history.forget(most)
         self.recent.forget(most)
-        del self.merged_ns[:-most]
-        del self.stepping.spans[:-most]
+        self.stepping.forget(most)
         over = [key for key, session in self.sessions.items() if session.end is not None]
-        for key in over[:-LIVE_SESSIONS]:
+        for key in () if self.all_sessions else over[:-LIVE_SESSIONS]:
             del self.sessions[key]
         self.agreements = {name: line for name, line in self.agreements.items() if name in self.history.spans}
 
@@ -425,7 +425,7 @@ class RunView:
     def _on_quorum(self, line: QuorumLine) -> None:
         assert self.config is not None
         self.reached, self.progress = line.slot, line.progress
-        self.extra_slots += line.stretch - 1
+        self.extra_slots += line.stretch + line.waited - 1
         self.history.quorum(line, self.config.fragment_of(line.slot))
         if self.loss_tokens:
             self.history.loss(line.now_ns, self.tokens, self.loss_sum)
@@ -444,7 +444,7 @@ class RunView:
             self.totals["bytes", "received"] += self.history.slots[line.slot].received_bytes
             self.totals["bytes", "sent"] += self.history.slots[line.slot].sent_bytes
             if self.regular(line.slot):
-                self.merged_ns.append(line.now_ns)
+                self.merges.add(line.now_ns)
         weight = sum(merge.weight for merge in line.merged)
         for merge in line.merged:
             name = merge.id.session.name
@@ -466,7 +466,7 @@ class RunView:
         for name in ready.union(names):
             self.by_learner[name].add(name in names)
         self.settled_slots += 1
-        if self._live and self.settled_slots % LIVE_SLOTS == 0:
+        if self.live and self.settled_slots % LIVE_SLOTS == 0:
             self._forget()
         sync_ns = line.now_ns - closed.now_ns
         self.last_settled = Settled(

@@ -7,7 +7,6 @@ Times are on the syncer's monotonic clock. There are P fragments with z_p values
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import pairwise
 from typing import Any
 
 from atoll.monitor.counters import SessionView
@@ -194,13 +193,12 @@ def merge_uptime(view: RunView) -> float | None:
     start_ns, stop_ns = view.start_ns, view.drain_ns if view.drain_ns is not None else view.last_report_ns
     if start_ns is None or stop_ns is None:
         return None
-    if not len(view.merged_ns):
+    if not view.merges.count:
         return 0.0
-    last_ns = view.merged_ns[-1]
+    last_ns = view.merges.last_ns
     stop_ns = max(stop_ns, last_ns)
     if stop_ns == start_ns:
         return 1.0
-    limit_ns = MERGE_GAP_SLOTS * (last_ns - start_ns) / len(view.merged_ns)
-    points = [start_ns, *view.merged_ns, stop_ns]
-    gaps = (after - before for before, after in pairwise(points))
+    limit_ns = MERGE_GAP_SLOTS * (last_ns - start_ns) / view.merges.count
+    gaps = [view.merges.first_ns - start_ns, *view.merges.gaps_ns, stop_ns - last_ns]
     return 1 - sum(gap for gap in gaps if gap > limit_ns) / (stop_ns - start_ns)

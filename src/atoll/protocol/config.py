@@ -425,3 +425,9 @@ def downloads_max_of(layout: Layout) -> int:
 def in_force(config: RunConfig, changes: Iterable[tuple[str, int | float]]) -> RunConfig:
     """Return the settings with the changes that the tape has accepted."""
     return RunConfig.from_dict(config.to_dict() | dict(changes))
+
+
+def rest_of(length: Length, progress: float) -> str:
+    """Return the option for what remains of a run, such as "--steps 400". It is never zero."""
+    unit, rest = length._fields[length.index(max(length))], max(length) * max(1 - progress, 0.01)
+    return f"--epochs {rest:.3g}" if unit == "epochs" else f"--{unit} {ceil(rest)}"

@@ -400,6 +400,8 @@ class SeedProgress:
 
     name: LearnerName
     fragments: int
+    offline: bool = False
+    """Whether the syncer still waits for this learner to come back."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -50,19 +50,29 @@ def decode(code: memoryview, base: Sliced | None, grid: Grid, target: Writable, 
     chain_max: the code may hold this many differences, each to the result of the one before.
     """
     for _ in range(chain_max):
-        for index, found in enumerate(grid.ranges):
-            end, at = LENGTH_BYTES + int.from_bytes(code[:LENGTH_BYTES], "little"), grid.bytes_of(index)
-            if end > len(code):
-                raise WireError(f"a quantized range needs {end} bytes, but only {len(code)} arrived")
-            target[at] = _decode_range(code[LENGTH_BYTES:end], None if base is None else _words(base[at]), found)
-            code = code[end:]
+        frames, code = frames_of(code, grid)
+        for index, frame in enumerate(frames):
+            at = grid.bytes_of(index)
+            target[at] = decode_range(frame, None if base is None else _words(base[at]), grid.ranges[index])
         if not code:
             return
         base = target
     raise WireError(f"a quantized payload continues for {len(code)} bytes after its end")
 
 
-def _decode_range(frame: memoryview, old: np.ndarray | None, found: Range) -> memoryview:
+def frames_of(code: memoryview, grid: Grid) -> tuple[list[memoryview], memoryview]:
+    """Return the code of each range, and the bytes that follow. Raises WireError."""
+    frames = []
+    for _ in grid.ranges:
+        if (end := LENGTH_BYTES + int.from_bytes(code[:LENGTH_BYTES], "little")) > len(code):
+            raise WireError(f"a quantized range needs {end} bytes, but only {len(code)} arrived")
+        frames.append(code[LENGTH_BYTES:end])
+        code = code[end:]
+    return frames, code
+
+
+def decode_range(frame: memoryview, old: np.ndarray | None, found: Range) -> memoryview:
+    """Return the payload of one range. old: its values before a difference, as 16-bit words. Raises WireError."""
     quantized, exact = _slices(found)
     count, exact_words = sum(map(_length, quantized)), sum(map(_length, exact))
     blocks = sum(kernels.blocks(_length(at)) for at in quantized)

@@ -24,13 +24,14 @@ from typing import Any
 import grpc
 
 from atoll.common.priority import yield_to_training
+from atoll.common.script_state import report_line
 from atoll.common.state_machine import SetTimer, Wake
 from atoll.common.stdio import EndRequests, SafeCallbacks, ending_signals
 from atoll.errors import DamagedError, RunError
 from atoll.network.endpoint import close_port, open_port
 from atoll.protocol import channel as wire_channel
 from atoll.protocol.config import in_force
-from atoll.protocol.messages import Refuse, SessionId, ShardsAt, Welcome
+from atoll.protocol.messages import Advice, Refuse, SessionId, ShardsAt, Welcome
 from atoll.protocol.reasons import ReasonCode
 from atoll.protocol.validation import one_line
 from atoll.storage.checkpoints.reader import CheckpointReader
@@ -68,10 +69,10 @@ from atoll.syncer.memory_budget import memory_for_contributions
 from atoll.syncer.open_files import DescriptorReserve, raise_limit, reason_of
 from atoll.syncer.options import Listening, SyncerOptions
 from atoll.syncer.persistence.bootstrap import Bootstrap, Opened
-from atoll.syncer.persistence.final_write import write_at_last
+from atoll.syncer.persistence.final_write import save_locally, write_at_last
 from atoll.syncer.persistence.log_once import LogOnce
 from atoll.syncer.persistence.takeover import BEAT_S
-from atoll.syncer.persistence.tape_writer import TapeWriter
+from atoll.syncer.persistence.tape_writer import BUCKET_INTERVAL_S, FLUSH_INTERVAL_S, TapeWriter
 from atoll.syncer.serving.access import AccessControl
 from atoll.syncer.serving.control_service import ControlService, Stream
 from atoll.syncer.serving.credentials import environment_credentials
@@ -125,7 +126,7 @@ class SyncerServer:
         self._machine: Syncer | None = None
         self._opened: Opened | None = None
         self._queue: deque[SyncerEvent] = deque()
-        self._busy = False
+        self._busy = self._pause_asked = False
         self._clock_offset_ns = 0
         """Offset of the run's clock from this machine's. It stands still while the run is paused."""
         self._awake_ns = self._now_ns()
@@ -166,6 +167,8 @@ class SyncerServer:
         self._exporting, self._exported = asyncio.Lock(), ""
         self._model_path = ""
         self._tasks: set[asyncio.Task[Any]] = set()
+        with suppress(OSError):
+            terms.pause_mark(self._options.run_dir).unlink()
         # Our handlers are installed before the first await, because asyncio's own would cancel the current task.
         self._handle_signals()
         # The ports open first: a port in use must not leave a directory behind that looks like a run.
@@ -201,7 +204,8 @@ class SyncerServer:
         self._inode = rundir.path.stat().st_ino if isinstance(rundir.path, Path) else 0
         self._fence = partial(terms.check_term, rundir.path, self.term)
         tape = Tape(rundir.tape, self.term.number, self.term.holder, self._bootstrap.past, fence=self._fence)
-        self._tape_writer = TapeWriter(tape, MergeThread(self._reserve, self._fail), self._show)
+        interval_s = FLUSH_INTERVAL_S if isinstance(rundir.path, Path) else BUCKET_INTERVAL_S
+        self._tape_writer = TapeWriter(tape, MergeThread(self._reserve, self._fail), self._warn_everyone, interval_s)
 
     def _end_term(self) -> None:
         """Close the tape. After a pause or the end, release the run first, or a standby would take it over."""
@@ -209,9 +213,11 @@ class SyncerServer:
         try:
             if self._done.done() and not self._done.exception() and self._done.result() != AGAIN:
                 self._fence()
+                preempted = self._done.result() == 128 + signal.SIGTERM and not terms.pause_mark(run).exists()
                 if (request := operator_requests.asked(run)) is not None and request.pause:
                     operator_requests.answered(run)
-                terms.release(run, self.term)
+                    self._pause_asked = True
+                terms.release(run, self.term, offered=preempted and not self._pause_asked)
         except OSError as error:
             self._show(f"the end of this syncer cannot be recorded, so a standby may take over: {reason_of(error)}")
         finally:
@@ -297,6 +303,19 @@ class SyncerServer:
         else:
             self._notice(f"the run pauses after the merges in progress ({cause}); Ctrl-C exits at once")
             self.dispatch(PauseRequested())
+            if not isinstance(self._options.run_dir, Path):
+                self._spawn(self._leave_failing_store())
+
+    async def _leave_failing_store(self) -> None:
+        """End a pause that the bucket cannot record, with the model in a local file."""
+        assert self._opened is not None
+        while not self._tape_writer.is_hopeless:
+            await asyncio.sleep(POLL_S)
+            self._tape_writer.store_soon()
+        config = in_force(self._opened.config, self._tape_writer.tape.stored.record().changes)
+        progress = self._tape_writer.tape.stored.record().progress
+        self._show(save_locally(self._options.run_dir, config, self._opened.layout, self._shards.published, progress))
+        os._exit(2)  # threads may still wait for the store
 
     def _finish(self, code: int) -> None:
         if not self._done.done():
@@ -330,8 +349,11 @@ class SyncerServer:
         with closing(thread):
             while True:
                 await asyncio.sleep(BEAT_S)
-                with suppress(OSError):  # the tape reports what is wrong with the store
+                # If a heartbeat fails or is slow, the tape tries the store at once, and reports what is wrong with it.
+                probe = self._loop.call_later(POLL_S, self._tape_writer.store_soon)
+                with suppress(OSError):
                     await asyncio.wait_for(thread.wait(beat), CUT_OFF_S)
+                    probe.cancel()
                     written_s = time.monotonic()
                 if self._options.has_standby and time.monotonic() > written_s + CUT_OFF_S:
                     written_s = time.monotonic()
@@ -358,6 +380,7 @@ class SyncerServer:
         """Handle a request. It is removed only once its answer is stored, so that no crash can lose it."""
         remove = partial(operator_requests.answered, self._options.run_dir)
         if request.pause:  # `_end_term` removes it, so a standby that takes over meanwhile pauses too
+            self._pause_asked = True
             if not self._exit_status:
                 self._pause(signal.SIGTERM, "atoll stop --pause")
             return
@@ -462,6 +485,13 @@ class SyncerServer:
         self._show(text)
         if self._machine is not None:
             self._write(NoticeLine(self._now_ns(), text))
+
+    def _warn_everyone(self, text: str) -> None:
+        """Reach this console, the launcher's and the learners' without the tape."""
+        self._show(text)
+        report_line(text)
+        for stream in filter(None, map(self._control.streams.get, self._sessions)):
+            stream.send(Advice(one_line(text)))
 
     def _show(self, text: str) -> None:
         self._callbacks(self._options.on_notice or _to_stderr, text)

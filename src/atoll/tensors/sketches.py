@@ -6,12 +6,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from hashlib import shake_128
 
 import numpy as np
 
 from atoll.tensors.kernels_numpy import SKETCH_VALUES
 
 SKETCH_BYTES = 4 * SKETCH_VALUES
+
+
+def range_signs(shard: int, index: int) -> np.ndarray:
+    """Return random signs for the sketch of one range. With equal ones, whatever the ranges share would add up."""
+    drawn = np.frombuffer(shake_128(b"%d %d" % (shard, index)).digest(SKETCH_VALUES), dtype=np.uint8)
+    return np.where(drawn & 1, np.float32(1), np.float32(-1))
 
 
 def combined(parts: Iterable[np.ndarray]) -> np.ndarray:

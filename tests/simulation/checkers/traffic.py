@@ -35,7 +35,7 @@ class Traffic:
                 stretch = self.open_stretch if record.needed else 1
                 assert record.stretch == stretch, f"slot {record.slot} is {record.stretch} times as long"
                 self.of_slot[record.slot] = record.stretch, self._bits
-                self._covered += record.stretch
+                self._covered += record.stretch + record.waited
                 assert not self._config.steps or record.progress == self._covered / self._config.slots
             case SlotLine() if record.merged:
                 assert record.bits == (16 if record.exact else self.of_slot[record.slot][1]), f"bits of {record.slot}"

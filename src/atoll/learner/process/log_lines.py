@@ -9,6 +9,7 @@ from typing import Any
 
 from atoll.common.script_state import report_line
 from atoll.common.units import format_quantity
+from atoll.errors import STORE_FAILS, STORE_WORKS
 from atoll.learner.machine.ledger import LearnerLedger
 from atoll.protocol.agent_messages import MessageReceived, StreamLost
 from atoll.protocol.messages import Advice, Outcome, SeedProgress, Welcome
@@ -25,6 +26,7 @@ class ConnectionLog:
         self._address = address.replace(",", " or ")
         self._away: StreamLost | None = None
         self._refused = 0
+        self.store_fails = False
         self.joined = False
         """False until the learner has joined. Until then `join` reports problems itself."""
 
@@ -42,9 +44,10 @@ class ConnectionLog:
             if self._away is not None and self.joined:
                 what = "is reached again" if self._away.of_agent else "is back"
                 _log.warning("the syncer at %s %s", self._address, what)
-            self._away = None
+            self._away, self.store_fails = None, False
         elif isinstance(item, MessageReceived) and isinstance(item.message, Advice):
-            _log.warning("%s", item.message.text)
+            _log.warning("%s", text := item.message.text)
+            self.store_fails = text.startswith(STORE_FAILS) or (self.store_fails and not text.startswith(STORE_WORKS))
         elif (
             isinstance(item, MessageReceived)
             and isinstance(item.message, Outcome)
@@ -122,6 +125,8 @@ class TransferLog:
         if self._seed is None or loaded:
             size = format_quantity(moved_bytes - self._first_bytes, "size")
             _log.warning("%s: %d of %d fragments loaded, %s transferred", WAITS[cause], loaded, self._fragments, size)
+        elif self._seed.offline:
+            _log.warning("the syncer waits for learner %s, which may hold the newest model", self._seed.name)
         else:
             name, done = self._seed.name, self._seed.fragments
             _log.warning("%s is uploading the initial model: %d of %d fragments", name, done, self._fragments)

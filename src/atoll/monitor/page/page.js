@@ -165,14 +165,10 @@ function draw() {
   byId("bar").firstElementChild.style.width = percent(run.progress);
   byId("verdict").textContent = run.verdict;
   byId("verdict").className = run.level;
-  const complete = runs.every((one) => one.complete);
-  byId("rest").hidden = !complete;
-  byId("problems").replaceChildren(...run.problems.concat(complete ? [] : "still reading this run: more figures follow")
-    .map((text) => element("li", text)));
+  byId("problems").replaceChildren(...run.problems.map((text) => element("li", text)));
   byId("losses").textContent = [`Training ${short(run.loss)}`, run.evaluated != null && `held-out ${short(run.evaluated)}`].filter(Boolean).join(", ");
   drawLoss(runs);
   drawLearners(run);
-  if (!complete) return;
   chart("speed", [[{ label: "all learners", stroke: LINES[0] }]], [[run.speed.t, run.speed.all]], "t");
   chart("links", [[{ label: "from learners", stroke: LINES[0] }, { label: "to learners", stroke: LINES[1] }]], [[run.links.t, run.links.in, run.links.out]], "t");
   byId("events").replaceChildren(...run.events.map(([seconds, text]) => {
@@ -201,8 +197,7 @@ async function refresh() {
     const text = await answer.text();
     if (text !== newest) { newest = text; window.runs = JSON.parse(text); draw(); }
   } catch { byId("progress").textContent += " · the dashboard does not answer; showing its last figures"; return setTimeout(refresh, 5 * REFRESH_MS); }
-  if (window.runs.some((run) => !run.complete)) setTimeout(refresh, 0);
-  else if (window.runs.some((run) => run.phase !== "over")) setTimeout(refresh, REFRESH_MS);
+  if (window.runs.some((run) => run.phase !== "over")) setTimeout(refresh, REFRESH_MS);
 }
 
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", redraw);

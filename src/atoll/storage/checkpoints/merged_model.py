@@ -76,7 +76,7 @@ class MergedReader:
 
     def __init__(self, run_dir: Location) -> None:
         self._path = run_dir
-        self._tape = TapeReader(run_dir / TAPE_FOLDER, whole=False)
+        self._tape = TapeReader(run_dir / TAPE_FOLDER, first=-1)
         self._committed = Committed()
         self._tape_damage: tuple[str, ...] = ()
         self.run_id = str(read_settings(run_dir).get("run_id"))

@@ -6,6 +6,7 @@ the run.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import secrets
@@ -15,7 +16,7 @@ from pathlib import Path
 import msgspec
 
 from atoll.common.atomic_files import write_atomic, write_first
-from atoll.common.bucket import Location
+from atoll.common.bucket import Location, local_folder
 from atoll.errors import FencedError
 
 TERMS_FOLDER = "terms"
@@ -31,21 +32,28 @@ class Term(msgspec.Struct, frozen=True):
     host: str = ""
     released: bool = False
     """Whether it has paused or ended the run."""
+    offered: bool = False
+    """Whether it has paused because of SIGTERM, so that a waiting standby should take over."""
 
 
 def _file(run: Location, number: int) -> Location:
     return run / TERMS_FOLDER / f"{number:010d}"
 
 
-def newest_number(run: Location) -> int:
-    """Return the highest term; 0 without one. Raises OSError if the run's folder of terms is gone."""
+def newest_number(run: Location, known: int = 0) -> int:
+    """Return the highest term; 0 without one. Raises OSError if the run's folder of terms is gone.
+
+    known: a term that exists. Terms have no gaps, and a bucket charges far less for a lookup than for a listing.
+    """
+    if known and not isinstance(run, Path) and not _file(run, known + 1).is_file():
+        return known
     return max((int(each.name) for each in (run / TERMS_FOLDER).iterdir() if TERM_NAME.fullmatch(each.name)), default=0)
 
 
-def newest_term(run: Location) -> tuple[Term, float] | None:
+def newest_term(run: Location, known: int = 0) -> tuple[Term, float] | None:
     """Return the highest term and the Unix time of its last heartbeat, or None without one. Raises OSError."""
     try:
-        number = newest_number(run)
+        number = newest_number(run, known)
         # Opening the file makes a network file system refresh its cached times.
         with _file(run, number).open("rb") as file:
             data, beat_s = file.read(FILE_BYTES_MAX), _file(run, number).stat().st_mtime
@@ -67,7 +75,7 @@ def take_term(run: Location, number: int, *, released: bool = False) -> Term:
 
 def check_term(run: Location, term: Term) -> None:
     """Raise FencedError if another syncer has taken over the run, or OSError if that cannot be known."""
-    if newest_number(run) > term.number and (found := newest_term(run)) is not None:
+    if newest_number(run, term.number) > term.number and (found := newest_term(run)) is not None:
         raise FencedError(
             f"another syncer has taken over this run: term {found[0].number}, held by {found[0].holder} on "
             f"{found[0].host}; this one ({term.number}, held by {term.holder}) ends, and its later merges do not count"
@@ -84,6 +92,19 @@ def beat(run: Location, term: Term) -> None:
         path.put(msgspec.json.encode(term))
 
 
-def release(run: Location, term: Term) -> None:
-    """Record that the run is paused or over, so that no standby takes it. Raises OSError."""
-    write_atomic(_file(run, term.number), msgspec.json.encode(msgspec.structs.replace(term, released=True)))
+def release(run: Location, term: Term, *, offered: bool = False) -> None:
+    """Record that the run is paused or over, so that no standby takes it unless it is offered. Raises OSError."""
+    write_atomic(
+        _file(run, term.number), msgspec.json.encode(msgspec.structs.replace(term, released=True, offered=offered))
+    )
+
+
+def pause_mark(run: Location) -> Path:
+    """Return the local file whose presence makes the syncer's next SIGTERM a pause instead of a preemption."""
+    return local_folder(run) / "logs" / "pausing"
+
+
+def mark_pause(run: Location) -> None:
+    """Keep standbys from taking over after the SIGTERM that follows."""
+    with contextlib.suppress(OSError):
+        pause_mark(run).touch()

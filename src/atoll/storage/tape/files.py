@@ -31,8 +31,8 @@ from atoll.storage.tape.run_snapshot import RunSnapshot
 from atoll.storage.tape.segments import Segments
 
 LINE_BYTES_MAX = 64 * 1024 * 1024
-FILE_BYTES_MAX = 64 * 1024 * 1024
-"""Size after which a new file begins."""
+FILE_BYTES_MAX = 8 * 1024 * 1024
+"""Size after which a new file begins. A takeover reads the newest file several times."""
 KINDS: dict[str, type] = {kind.__name__.lower(): kind for kind in get_args(Record)}
 
 _encoder = msgspec.json.Encoder()
@@ -56,10 +56,6 @@ class _Schema(msgspec.Struct):
 _head_decoder = msgspec.json.Decoder(_Head)
 _HEAD = re.compile(rb'\{"i":(\d{1,18}),"kind":"([a-z0-9]+)",')
 """Start of a line as `encode_line` writes it; avoids parsing the line twice."""
-NEWEST_BYTES = 2 * 1024 * 1024
-"""Bytes at the end of a long tape that are read in full, even by readers that sample the rest."""
-REPORTED_SLOTS = 16
-"""`TapeReader(thin=True)` reads the reports of two old slots out of this many. Each learner reports that often."""
 
 
 class Entry(NamedTuple):
@@ -157,19 +153,17 @@ def _names(folder: Location) -> list[str]:
 class TapeReader:
     """Reads a tape incrementally, across its files."""
 
-    def __init__(self, folder: Location, *, whole: bool = True, skip: int = 0, thin: bool = False) -> None:
-        """whole: start at the first line, otherwise at the newest file's head, which has the committed fragments.
+    def __init__(self, folder: Location, *, first: int = 0, skip: int = 0) -> None:
+        """first: index of the file to begin with. -1 is the newest, whose head has the committed fragments.
 
-        skip: number of lines at the beginning that `entries` leaves out.
-        thin: leave out most old reports. Later ones contain them, so at most a learner's last steps before it went
-        offline are missing.
+        skip: number of the first line that `entries` yields.
         """
-        self._thin = thin
+        self._first = first
         self._skip = skip
         self._folder = folder
         self._name = ""
         self._stop_bytes = 0
-        self._next = 0 if whole else -1
+        self._next = -1 if first else 0
         self._files: list[TapeFile] = []
 
     @property
@@ -177,10 +171,15 @@ class TapeReader:
         """Whether it is reading the newest file."""
         return not self._files or self._name == self._files[-1].name
 
-    def entries(self) -> Iterator[Entry]:
-        """Yield the lines since the last call. Raises DamagedError or OSError."""
+    @property
+    def files_begun(self) -> int:
+        """Index of the file after the one that it is reading."""
+        return sum(each.name <= self._name for each in self._files)
+
+    def entries(self, stop: int | None = None) -> Iterator[Entry]:
+        """Yield the lines since the last call, from the files below index `stop`. Raises DamagedError or OSError."""
         self._find_files()
-        for file in self._files:
+        for file in self._files[:stop]:
             if file.name < self._name:
                 continue
             if file.name > self._name:
@@ -193,16 +192,16 @@ class TapeReader:
         if not self._files or max(names, default="") != self._files[-1].name:
             files = tape_files(self._folder)
             if self._next < 0 and files:
-                self._name = files[-1].name
+                self._name = files[self._first].name
             self._files = files
 
     def _read(self, file: TapeFile) -> Iterator[Entry]:
         path = self._folder / file.name
-        later = [self._folder / each.name for each in self._files if each.name >= file.name] if self._thin else []
-        thin_bytes = sum(each.stat().st_size for each in later) - NEWEST_BYTES
-        for entry in read_lines(path, self._stop_bytes, file.size_bytes, thin_bytes):
+        for entry in read_lines(path, self._stop_bytes, file.size_bytes):
             self._stop_bytes = entry.stop_bytes
-            if self._next < 0:
+            # A new term reuses the numbers of lines that the last one wrote but never stored.
+            is_new_term = isinstance(entry.record, HeadLine) and file.name.endswith("-0000.jsonl")
+            if self._next < 0 or (is_new_term and entry.i < self._next):
                 self._next = entry.i
             if entry.i < self._next:
                 continue  # this line was repeated after a failed sync
@@ -214,23 +213,14 @@ class TapeReader:
                 yield entry
 
 
-def read_lines(path: Location, start_bytes: int = 0, size_bytes: int = -1, thin_bytes: int = 0) -> Iterator[Entry]:
-    """Yield complete lines of one file from `start_bytes` to `size_bytes` (-1: its end).
-
-    thin_bytes: offset before which most reports are yielded without being decoded (see `TapeReader`).
-    """
-    stop, quorums = start_bytes, 0
+def read_lines(path: Location, start_bytes: int = 0, size_bytes: int = -1) -> Iterator[Entry]:
+    """Yield complete lines of one file from `start_bytes` to `size_bytes` (-1: its end)."""
+    stop = start_bytes
     with path.open("rb") as file:
         file.seek(start_bytes)
         while (size_bytes < 0 or stop < size_bytes) and (line := file.readline(LINE_BYTES_MAX)):
             if not line.endswith(b"\n"):
                 return
-            if stop < thin_bytes and (head := _HEAD.match(line)) is not None:
-                quorums += head[2] == b"quorumline"
-                if head[2] == b"reportline" and quorums % REPORTED_SLOTS > 1:
-                    stop += len(line)
-                    yield Entry(int(head[1]), "reportline", None, stop)
-                    continue
             try:
                 i, kind, record = decode_line(line)
             except msgspec.DecodeError as error:
@@ -246,20 +236,22 @@ def read_tape(folder: Location) -> Iterator[Entry]:
     return TapeReader(folder).entries()
 
 
-def read_past(folder: Location, warn: Callable[[str], None]) -> Iterator[Entry]:
-    """Yield all complete lines of a run in progress.
+def read_past(
+    folder: Location, warn: Callable[[str], None], first: int = 0, stop: int | None = None
+) -> Iterator[Entry]:
+    """Yield all complete lines of a run in progress, from the file at index `first` to below `stop`.
 
     If an older file is damaged, its rest is skipped and `warn` is called: the newest file begins with the run's state.
     Raises RunError if the newest file is damaged.
     """
-    reader = TapeReader(folder)
+    reader = TapeReader(folder, first=first)
     try:
-        yield from reader.entries()
+        yield from reader.entries(stop)
     except RunError as error:
         if reader.at_newest:
             raise
         warn(f"{error.damage}; the run continues, but its figures lack the rest of that file")
-        yield from TapeReader(folder, whole=False).entries()
+        yield from read_past(folder, warn, reader.files_begun, stop)
 
 
 def newest_file(folder: Location) -> Location | None:
@@ -396,10 +388,13 @@ class Tape:
         return self._standing
 
     def _begin_file(self) -> None:
-        """Continue in a new, synced file that repeats all unsynced lines. On OSError the file does not exist."""
+        """Continue in a new, synced file that repeats all unsynced lines. Raises OSError."""
         # A reader may have seen a file whose creation failed, so its name is not reused.
         self._newest_part += 1
-        part, first = self._newest_part, self._next - len(self._unsynced)
+        if not FILE_NAME.fullmatch(tape_file(self._term, self._newest_part)):  # no reader would find it
+            raise RunError(f"this syncer has used up its file names in {self._folder}; start it again")
+        with self._lock:
+            part, first, count = self._newest_part, self._next - len(self._unsynced), len(self._unsynced)
         earlier = self._earlier
         if self._fd >= 0:
             earlier = [*earlier, TapeFile(tape_file(self._term, self._part), self._flushed_bytes)]
@@ -414,13 +409,17 @@ class Tape:
             self._standing.committed.checkpoints,
         )
         path = self._folder / tape_file(self._term, part)
-        data = encode_line(first, head) + b"".join(line for line, _ in self._unsynced)
+        data = encode_line(first, head) + b"".join(line for line, _ in self._unsynced[:count])
+        # The store may stall, so `append` must go on meanwhile.
         fd = _begin(path, data) if isinstance(path, Path) else self._begin_in_bucket(path, data)
-        if self._fd >= 0:
-            os.close(self._fd)
-        self._fd, self._part, self._earlier, self._suspect = fd, part, earlier, False
-        self._stop_bytes = self._flushed_bytes = len(data)
-        self._mark_synced(len(self._unsynced))
+        with self._lock:
+            if self._fd >= 0:
+                os.close(self._fd)
+            self._fd, self._part, self._earlier, self._suspect = fd, part, earlier, True
+            self._stop_bytes = self._flushed_bytes = len(data)
+            self._mark_synced(count)
+            write_all(fd, newer := b"".join(line for line, _ in self._unsynced))
+            self._stop_bytes, self._suspect = len(data) + len(newer), False
 
     def _begin_in_bucket(self, path: BucketPath, data: bytes) -> int:
         self._suspect = True  # a write that fails may still have created the file, which then ends the current one
@@ -473,15 +472,14 @@ class Tape:
             if not count:
                 return
             if not self._synced(stop):
-                with self._lock:
-                    self._begin_file()
+                self._begin_file()
                 return
             with self._lock:
                 self._flushed_bytes = stop
                 self._mark_synced(count)
-                if stop > self._file_bytes_max and not self._unsynced:
-                    with contextlib.suppress(OSError):  # without disk space, the current file stays in use
-                        self._begin_file()
+            if stop > self._file_bytes_max:
+                with contextlib.suppress(OSError):  # without disk space, the current file stays in use
+                    self._begin_file()
 
     def _synced(self, stop: int) -> bool:
         """Sync the current file up to this offset; return False if a new file is needed. Raises OSError."""

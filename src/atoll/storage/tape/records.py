@@ -420,6 +420,8 @@ class QuorumLine:
     """Progress of the run, from 0 to 1. At 1, this slot is the last."""
     stretch: int = 1
     """Factor by which this slot was longer than the settings say. It is included in `step_ns`."""
+    waited: int = 0
+    """Further progress in unstretched slots: the steps that were trained while this slot waited for a merge."""
 
 
 @dataclass(frozen=True, slots=True)

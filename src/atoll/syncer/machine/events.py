@@ -152,6 +152,8 @@ class Loaded:
     turn: int
     damaged: str = ""
     reason: str = ""
+    unreadable: bool = False
+    """Whether a file is missing or cannot be read, which may pass: its disk may not be mounted yet."""
 
 
 ShardAnswer = ContributionArrived | ValuesArrived | MergeDone | Saved | SaveFailed | Loaded

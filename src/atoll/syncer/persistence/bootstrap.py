@@ -36,6 +36,7 @@ from atoll.storage.tape.records import RunLine
 from atoll.syncer.machine.intake.handshake import wrong_syncer
 from atoll.syncer.memory_budget import check_disk, check_memory, memory_for_contributions
 from atoll.syncer.options import SyncerOptions
+from atoll.syncer.persistence.takeover import beating
 from atoll.tensors.flatten import matrix_shape
 from atoll.tensors.layout import Layout, balance_warning, check_tensors, fragments_of, make_layout
 from atoll.tensors.shard_parts import parts_of, shares_of
@@ -111,8 +112,9 @@ class Bootstrap:
         paused = is_closed(self.rundir.tape)
         # Take the term before reading the tape, so that the previous syncer cannot commit a line that we miss (R13).
         term = self.rundir.take_term(self._options.after_term)
-        self.resumed = resumed_run(path) if self._options.resume else None
-        self.past = past_of(self.rundir.tape, (self.resumed or self._options).config.norm_steps_max)
+        with beating(path, term):
+            self.resumed = resumed_run(path) if self._options.resume else None
+            self.past = past_of(self.rundir.tape, (self.resumed or self._options).config.norm_steps_max)
         if not self.past.lines and self.resumed is not None:
             self._begin_again(path)
         if self.resumed is None and self.past.standing.committed.model():

@@ -1,14 +1,22 @@
-"""Retries the last writes of a run while its store is full or unreachable."""
+"""The last writes of a run whose store is full or unreachable: retries, and a local copy of the model."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+import shlex
+from collections.abc import Awaitable, Callable, Mapping
 from typing import TypeVar
 
+import numpy as np
+
 from atoll.common.atomic_files import END_WAIT_S, RETRY_S, Patience
-from atoll.common.bucket import Location
+from atoll.common.bucket import Location, local_folder
 from atoll.errors import RunError
+from atoll.protocol.config import RunConfig, rest_of
+from atoll.storage.models.model_writer import writing_model
+from atoll.syncer.shard.bulk_service import Published
+from atoll.tensors.codec import decode_fragment
+from atoll.tensors.layout import Layout
 
 T = TypeVar("T")
 
@@ -30,3 +38,25 @@ async def write_at_last(
 
 def _failed(what: str, error: OSError) -> str:
     return f"{what} cannot be written ({error.strerror or error})"
+
+
+def save_locally(
+    run: Location, config: RunConfig, layout: Layout, published: Mapping[int, Published], progress: float
+) -> str:
+    """Write the newest merged model to this machine, and return a line that says how to continue."""
+    text = (
+        f"the pause could not be completed in {run}. Once the store works, a standby or the same command continues "
+        "the run from learners that still run, or else from its last checkpoint"
+    )
+    if not published:  # shards hold the model
+        return text
+    try:
+        with writing_model(local_folder(run) / "merged.safetensors", layout, {}, fp32=True) as writer:
+            for fragment in layout.fragments:
+                data = np.frombuffer(published[fragment.index].data, np.uint8)
+                writer.write(fragment, decode_fragment(data, fragment, fragment.payload_of(len(data), config.payload)))
+            writer.finish()
+    except OSError as error:
+        return f"{text}; {_failed('a local copy', error)}"
+    options = f"--init {shlex.quote(str(writer.path))} {rest_of(config.length, progress)}"
+    return f"{text}. To continue from the last merge instead, give it a new --run, and add: {options}"

@@ -5,51 +5,55 @@ There is no election. A new term makes the next commit of the old syncer fail, s
 
 from __future__ import annotations
 
+import contextlib
 import secrets
 import socket
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 from atoll.common.atomic_files import QUIET_S, is_claimed
-from atoll.common.bucket import BucketPath, Location, poll_s
+from atoll.common.bucket import BucketPath, Location, local_folder, poll_s
 from atoll.common.limits import COUNT_MAX
 from atoll.errors import FencedError, RunError
 from atoll.storage.directory.run_directory import TAPE_FOLDER
-from atoll.storage.directory.terms import TERMS_FOLDER, Term, newest_term, take_term
+from atoll.storage.directory.terms import TERMS_FOLDER, Term, beat, newest_term, take_term
 from atoll.storage.tape.files import is_written, lock_of, past_of
+from atoll.syncer.machine.recovery.standby import Sign, Standby
 from atoll.syncer.persistence.log_once import LogOnce
 
-BEAT_S = 2.0
+BEAT_S = 2.5
 """Time between two heartbeats of a syncer."""
 POLL_S = 0.1
 LAST_SYNCER_S = 20.0
+OFFERED = "after SIGTERM, a standby that is waiting takes the run over"
 RACES, RACERS = 3, 4
 
 
 class TermWatch:
-    """Polls the newest term of a run. Timeouts use the local clock, because the store's clock may differ."""
+    """Polls the newest term of a run."""
 
     def __init__(self, run: Location) -> None:
         self._run = run
         self.term = Term(0, released=True)
-        self.beat_s, self._since_s = 0.0, time.monotonic()
+        self.standby = Standby(QUIET_S)
 
     def look(self) -> bool:
         """Read the newest term, and return whether its syncer is gone. Raises OSError."""
         asked_s = time.monotonic()
         try:
-            found = newest_term(self._run) or (Term(0, released=True), 0.0)
+            self.term, beat_s = newest_term(self._run, self.term.number) or (Term(0, released=True), 0.0)
         except OSError:
-            self.beat_s = -1.0  # the syncer may be cut off too, and gets its full time when the store is back
+            self.standby.store_failed()
             raise
-        if found != (self.term, self.beat_s):
-            (self.term, self.beat_s), self._since_s = found, time.monotonic()
-        return self.term.released or asked_s >= self._since_s + QUIET_S or self._has_ended_here()
+        sign = Sign(self.term.number, self.term.released, self.term.offered, beat_s)
+        self.standby.see(sign, asked_s, time.monotonic(), has_exited=self._has_ended_here())
+        return self.standby.is_gone
 
     def _has_ended_here(self) -> bool:
         """Return whether the syncer ran on this machine, and no longer holds its lock."""
-        lock = lock_of(self._run / TAPE_FOLDER) if self.term.host == socket.gethostname() else None
+        lock = lock_of(local_folder(self._run) / TAPE_FOLDER) if self.term.host == socket.gethostname() else None
         return lock is not None and lock.name.startswith(f"{self.term.number:010d}") and not is_claimed(lock)
 
     def sleep(self) -> None:
@@ -57,12 +61,30 @@ class TermWatch:
         time.sleep(poll_s(self._run, POLL_S))
 
 
+@contextlib.contextmanager
+def beating(run: Location, term: Term) -> Iterator[None]:
+    """Write heartbeats during a slow start. Otherwise two standbys could depose each other in turn."""
+    done = threading.Event()
+
+    def follow() -> None:
+        while not done.wait(BEAT_S):
+            with contextlib.suppress(OSError, FencedError):  # the first commit finds out too
+                beat(run, term)
+
+    (thread := threading.Thread(target=follow, name="atoll-beat", daemon=True)).start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
+
+
 def ended_term(run: Location) -> Term | None:
     """Return the newest term once its syncer is gone, or None at its first sign of life. Takes up to QUIET_S."""
     watch, first = TermWatch(run), None
     while not watch.look():
-        first = first or (watch.term, watch.beat_s)
-        if first != (watch.term, watch.beat_s):
+        first = first or watch.standby.sign
+        if first != watch.standby.sign:
             return None
         watch.sleep()
     return watch.term
@@ -76,7 +98,7 @@ def is_running(run: Location) -> bool:
 def keep_paused(run: Location) -> bool:
     """Keep standbys and frozen syncers from continuing a run. Return False, and do nothing, if its syncer is alive."""
     term = ended_term(run)
-    if term is not None and not term.released:
+    if term is not None and (term.offered or not term.released):
         try:
             take_term(run, term.number + 1, released=True)
         except FencedError:
@@ -100,20 +122,24 @@ def wait_for_last_syncer(run: Location, warn: Callable[[str], None]) -> int:
     return watch.term.number
 
 
-def stand_by(run: Location, is_over: Callable[[], bool], show: Callable[[str], None]) -> int | None:
+def stand_by(
+    run: Location, is_over: Callable[[], bool], show: Callable[[str], None], watch: TermWatch | None = None
+) -> int | None:
     """Wait until the run's syncer has failed, and return its term; None once the run is over.
 
     A run that is paused or has no model yet is not taken over, because only its start command has its options.
+    watch: that of an earlier call, if a takeover has failed.
     Raises RunError for a store on which two syncers could take the same term.
     """
-    watch, log, shown, had_failed = TermWatch(run), LogOnce(show), None, False
+    watch, log, shown, had_failed = watch or TermWatch(run), LogOnce(show), None, False
     while True:
         try:
-            gone, term = watch.look(), watch.term
+            failed, term = watch.look() and watch.standby.takes_over, watch.term
             if term.number and (shown is None or not shown.number) and isinstance(run, BucketPath):
                 check_races(run)
-            failed = gone and not term.released
             if failed and past_of(run / TAPE_FOLDER, COUNT_MAX).standing.committed.model():
+                if not watch.look() or watch.term != term:  # the syncer has recovered while the tape was read
+                    continue
                 show(f"syncer {term.number} on {term.host} is gone; this one takes over")
                 return term.number
             if term != shown and term.number and term.released and is_over():

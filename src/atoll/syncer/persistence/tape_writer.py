@@ -11,26 +11,32 @@ import time
 from collections import deque
 from collections.abc import Callable
 
-from atoll.errors import RunError
+from atoll.errors import STORE_FAILS, STORE_WORKS, RunError
 from atoll.storage.tape.files import Tape
 from atoll.storage.tape.records import Record
 from atoll.syncer.open_files import reason_of
 from atoll.syncer.shard.merge_thread import MergeThread
 
 WAITING_MAX = 1_000_000
-FLUSH_INTERVAL_S = 1.0
+FLUSH_INTERVAL_S, BUCKET_INTERVAL_S = 1.0, 10.0
+STALL_S, GIVE_UP_S, GIVE_UP_SLOW_S = 5.0, 10.0, 60.0
 
 
 class TapeWriter:
-    """Writes lines in order, and stores them in a thread. show: logs a user message."""
+    """Writes lines in order, and stores them in a thread. show: warns of the store, without using it."""
 
-    def __init__(self, tape: Tape, thread: MergeThread, show: Callable[[str], None]) -> None:
+    def __init__(
+        self, tape: Tape, thread: MergeThread, show: Callable[[str], None], interval_s: float = FLUSH_INTERVAL_S
+    ) -> None:
+        """interval_s: longest time for which a line that nobody waits for stays unstored."""
+        self._interval_s = interval_s
         self.tape, self._thread, self._show = tape, thread, show
         self._unwritten: deque[Record] = deque()
         self._count = self._stored = self._needed = 0
         """Line counts: written so far, stored, and required by `when_safe`."""
         self._held: deque[tuple[int, Callable[[], object]]] = deque()
         self._commits: deque[tuple[int, Callable[[], object]]] = deque()
+        self._has_error = False
         self._wanted = asyncio.Event()
         self._failing_since_s: float | None = None
 
@@ -72,7 +78,7 @@ class TapeWriter:
         """Store lines when they are needed, and regularly, until canceled. Raises FencedError."""
         loop = asyncio.get_running_loop()
         while True:
-            timer = loop.call_later(FLUSH_INTERVAL_S, self._wanted.set)
+            timer = loop.call_later(self._interval_s, self._wanted.set)
             await self._wanted.wait()
             timer.cancel()
             self._wanted.clear()
@@ -85,19 +91,40 @@ class TapeWriter:
             self.tape.append(self._unwritten[0])
             self._unwritten.popleft()
 
+    @property
+    def failing_s(self) -> float:
+        """Seconds for which the store has been failing; 0 if it works."""
+        return 0.0 if self._failing_since_s is None else time.monotonic() - self._failing_since_s
+
+    @property
+    def is_hopeless(self) -> bool:
+        """Whether a pause should give up on the store. One that is only slow may be receiving its checkpoint."""
+        return self.failing_s > (GIVE_UP_S if self._has_error else GIVE_UP_SLOW_S)
+
+    def store_soon(self) -> None:
+        """Store any waiting lines now."""
+        self._wanted.set()
+
+    def _fail(self, reason: str) -> None:
+        if self._failing_since_s is None:
+            self._failing_since_s = time.monotonic()
+            self._show(f"{STORE_FAILS} ({reason}); learners keep training, but nothing is merged or saved")
+
     async def _flush(self) -> bool:
+        stall = asyncio.get_running_loop().call_later(STALL_S, self._fail, f"no answer for {STALL_S:.0f} s")
         try:
             self._append()
             count = self._count
             await self._thread.wait(self.tape.flush)
         except OSError as error:
-            if self._failing_since_s is None:
-                self._failing_since_s = time.monotonic()
-                self._show(f"the tape cannot be written: {reason_of(error)}; merges wait, and learners keep training")
+            self._has_error = True
+            self._fail(str(error.strerror) if isinstance(error, BlockingIOError) else reason_of(error))
             return False
+        finally:
+            stall.cancel()
         if self._failing_since_s is not None:
-            self._show(f"the tape can be written again after {time.monotonic() - self._failing_since_s:.0f} s")
-        self._stored, self._failing_since_s = count, None
+            self._show(f"{STORE_WORKS} after {self.failing_s:.0f} s")
+        self._stored, self._failing_since_s, self._has_error = count, None, False
         for waiting in (self._held, self._commits):
             while waiting and waiting[0][0] <= count:
                 waiting.popleft()[1]()

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
+from pathlib import Path
 
 from atoll.common.bucket import Location
 from atoll.storage.directory.site_tickets import VALID, SiteTicket, read_site_ticket, read_site_tickets
 from atoll.syncer.open_files import DescriptorReserve
 from atoll.syncer.serving.access import invalid_text
 
-POLL_S = 1.0
+POLL_S, BUCKET_POLL_S = 1.0, 5.0
 LOOKUPS_MAX = 16
 """Number of files that unknown tokens can make the syncer read between two polls."""
 
@@ -41,7 +42,7 @@ class TicketWatch:
                 return read_site_tickets(self._run_dir, time.time(), self._tickets)
 
         while True:
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_S if isinstance(self._run_dir, Path) else BUCKET_POLL_S)
             known, self._lookups = self._tickets, 0
             try:
                 found = await asyncio.to_thread(read)

@@ -21,12 +21,12 @@ import numpy as np
 from atoll.common.byte_intervals import ByteIntervals
 from atoll.common.thread_pool import ThreadPool
 from atoll.protocol.messages import Announce, ContributionId
-from atoll.protocol.quantized import decode
+from atoll.protocol.quantized import decode_range, frames_of
 from atoll.protocol.validation import WireError
 from atoll.tensors import kernels
 from atoll.tensors.hashing import DIGEST_BYTES, digest, identity
 from atoll.tensors.ranges import Grid, Range
-from atoll.tensors.sketches import combined
+from atoll.tensors.sketches import combined, range_signs
 
 DAMAGED_MAX = 3
 """Number of damaged uploads of one contribution after which the sender is at fault, not the network."""
@@ -88,9 +88,10 @@ def inspect_range(payload: np.ndarray, grid: Grid, index: int, kind: str) -> Ins
     return InspectedRange(hashed, tuple(tuple(each.tolist()) for each in sums), sketch)
 
 
-def sketch_of(inspected: Sequence[InspectedRange]) -> bytes:
+def sketch_of(inspected: Sequence[InspectedRange], shard: int = 0) -> bytes:
     """Return the sketch of a whole upload, by which the state machine compares its direction with others."""
-    return combined(each.sketch for each in inspected if each.sketch is not None).tobytes()
+    sketches = (each.sketch for each in inspected if each.sketch is not None)
+    return combined(each * range_signs(shard, index) for index, each in enumerate(sketches)).tobytes()
 
 
 def norm(sums: Iterable[float]) -> float:
@@ -194,14 +195,21 @@ class Arrival:
             if index not in self._checks and self.cover.has(grid.cuts[index], grid.cuts[index + 1]):
                 self._checks[index] = pool.begin(partial(inspect_range, payload, grid, index, self.kind))
 
-    def _decode(self, code: np.ndarray) -> tuple[np.ndarray, tuple[InspectedRange, ...]]:
+    async def _decode(self, code: np.ndarray, pool: ThreadPool) -> tuple[np.ndarray, tuple[InspectedRange, ...]]:
         """Return the payload with its digests and norms, which are empty if the code is invalid."""
-        payload = allocate(self.grid.cuts[-1])
+        payload, grid = allocate(self.grid.cuts[-1]), self.grid
+
+        def decode(index: int, frame: memoryview) -> InspectedRange:
+            payload.data[grid.bytes_of(index)] = decode_range(frame, None, grid.ranges[index])
+            return inspect_range(payload, grid, index, self.kind)
+
         try:
-            decode(code.data, None, self.grid, payload.data)
+            frames, rest = frames_of(code.data, grid)
+            jobs = [] if rest else [pool.begin(partial(decode, *each)) for each in enumerate(frames)]
+            await asyncio.gather(*jobs, return_exceptions=True)  # none may outlast this call
+            return payload, tuple(job.result() for job in jobs)
         except WireError:
             return payload, ()
-        return payload, tuple(inspect_range(payload, self.grid, index, self.kind) for index in range(len(self.grid)))
 
     async def check(self, pool: ThreadPool) -> tuple[InspectedRange, ...] | None:
         """Complete the upload if all bytes have arrived and match the seal; return digests and norms, only once.
@@ -230,7 +238,7 @@ class Arrival:
         assert self.payload is not None
         if not self.coded_bytes:
             return self.payload, tuple(await asyncio.gather(*(self._checks[i] for i in range(len(self.grid)))))
-        self._decoding = self._decoding or pool.begin(partial(self._decode, self.payload))
+        self._decoding = self._decoding or asyncio.ensure_future(self._decode(self.payload, pool))
         try:
             return await self._decoding
         except (OSError, MemoryError):

@@ -20,7 +20,7 @@ from atoll.syncer.open_files import reason_of
 from atoll.syncer.shard.arrivals import allocate
 from atoll.syncer.shard.merge_thread import MergeThread
 from atoll.syncer.shard.merger import Merger
-from atoll.syncer.shard.versions import State
+from atoll.syncer.shard.versions import State, Update
 
 HELD_BYTES_MAX = 256 * 1024 * 1024
 """Memory for parameters and momentum that merges have replaced before they were written."""
@@ -38,8 +38,8 @@ class _Saving:
     """A checkpoint in progress."""
 
     action: Save
-    unwritten: dict[int, State]
-    """The fragments that are left, in the order of their next merges."""
+    unwritten: dict[int, State | Update]
+    """The fragments that are left, in the order of their next merges. An Update has lost the rest of its State."""
     hashes: list[str]
     held_bytes: dict[int, int] = field(default_factory=dict)
     """Size of the unwritten versions that only this checkpoint keeps in memory."""
@@ -63,25 +63,29 @@ class Checkpointer:
     def save(self, action: Save, states: Mapping[int, State]) -> None:
         """Start saving these versions, and abandon any save in progress."""
         count = len(self._merger.grids)
-        ordered = dict(sorted(states.items(), key=lambda item: (item[0] - action.first) % count))
-        saving = self._saving = _Saving(action, ordered, [""] * count)
+        ordered = sorted(states.items(), key=lambda item: (item[0] - action.first) % count)
+        saving = self._saving = _Saving(action, dict(ordered), [""] * count)
         size_bytes = sum(_size_bytes(each.tensors(full=action.full)) for each in states.values())
         self._thread.write(partial(self._check_space, size_bytes), partial(self._write_next, saving))
 
-    def replaced(self, fragment: int, new: State) -> None:
+    def replaced(self, fragment: int) -> None:
         """Limit the memory that a slow checkpoint holds when a merge replaces a fragment that it has not written yet.
 
-        Beyond HELD_BYTES_MAX, it saves the old published weights (usually bf16) with the newer momentum.
+        Beyond HELD_BYTES_MAX, it saves only the old published weights (usually bf16). Newer momentum could bring
+        back the very spike that a rollback undoes.
         """
         saving = self._saving
-        if saving is None or (old := saving.unwritten.get(fragment)) is None or saving.held_bytes.get(fragment):
+        if (
+            saving is None
+            or not isinstance(old := saving.unwritten.get(fragment), State)
+            or saving.held_bytes.get(fragment)
+        ):
             return
         size_bytes = old.theta.nbytes + old.momentum.nbytes
-        if fragment not in saving.held_bytes and sum(saving.held_bytes.values()) + size_bytes <= HELD_BYTES_MAX:
+        if sum(saving.held_bytes.values()) + size_bytes <= HELD_BYTES_MAX:
             saving.held_bytes[fragment] = size_bytes
         else:
-            saving.held_bytes[fragment] = 0
-            saving.unwritten[fragment] = State(new.theta, new.momentum, old.update, derived="theta")
+            saving.unwritten[fragment] = old.update
 
     def _check_space(self, size_bytes: int) -> None:
         if isinstance(self._run, Path) and shutil.disk_usage(self._run).free < size_bytes + SPARE_BYTES:
@@ -127,7 +131,9 @@ class Checkpointer:
                 try:
                     list(pool.map(partial(self._read, checkpoint, states), stored))
                 except DamagedError as error:
-                    return Loaded(action.turn, checkpoint.name, one_line(error.damage)), {}
+                    return Loaded(
+                        action.turn, checkpoint.name, one_line(error.damage), isinstance(error.__cause__, OSError)
+                    ), {}
         return Loaded(action.turn), states
 
     def _read(self, checkpoint: CheckpointFiles, states: dict[int, State], fragment: int) -> None:

@@ -217,7 +217,7 @@ class Shard:
             length = norm(each * each for each in arrival.norms)
             hashed = self._merger.hash_text(b"".join(each.digest for each in inspected))
             found = ContributionArrived(key, hashed, sound, finite, length, arrival.admission, arrival.size_bytes)
-            self._dispatch(replace(found, sketch=sketch_of(inspected)))
+            self._dispatch(replace(found, sketch=sketch_of(inspected, self._part or 0)))
         elif sound and finite:
             self._restore(self._wanted[key.fragment], arrival.payload)
         else:
@@ -288,7 +288,7 @@ class Shard:
             state = made or loaded
             assert state is not None, "only values that this shard has reported are committed"
             self._states[fragment], update = state, state.update
-            self._checkpointer.replaced(fragment, state)
+            self._checkpointer.replaced(fragment)
         merged = dict(action.merged)
         served = Published(action.version, action.slot, update.data, update.hash, update.digests, merged, update.chain)
         self._service.publish(fragment, served)

@@ -31,6 +31,10 @@ class Update:
     chain: tuple[Difference, ...] = ()
     """The differences that led to it, oldest first. They are not kept over a restart."""
 
+    def tensors(self, *, full: bool = False) -> Tensors:
+        """Return what a checkpoint stores if it has nothing but the published values."""
+        return Tensors(update=np.frombuffer(self.data, dtype=np.uint8))
+
     def chain_with(self, code: memoryview) -> tuple[Difference, ...]:
         """Return the next version's chain, without its oldest differences if it would be as large as the fragment."""
         chain = (*self.chain, Difference(self.hash, code))[-CHAIN_MAX:]

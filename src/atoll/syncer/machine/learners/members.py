@@ -106,6 +106,8 @@ class Member:
     """Time of the last report, from which steps are timed; None before the first one."""
     waiting: bool = False
     clock: int = 0
+    waited_steps: int = 0
+    """Steps of the run that its clock has dropped because the next slot waited for a merge."""
     clock_restarts: bool = False
     """Whether it just returned from an absence. Its next reports count no steps, to avoid a burst of slots."""
     returned_ns: int = 0

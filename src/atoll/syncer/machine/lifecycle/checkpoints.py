@@ -58,7 +58,8 @@ class Checkpoints:
     def __init__(self, ctx: Context, roster: Roster, slots: SlotEngine, shards: Shards) -> None:
         self._ctx, self._roster, self._slots, self._shards = ctx, roster, slots, shards
         self.damaged: set[str] = set()
-        """Names of the checkpoints that could not be loaded."""
+        self.unreadable: set[str] = set()
+        """Names of the checkpoints that could not be loaded, and of those among them whose files may come back."""
         self._number = 0
         self._saving: Checkpoint | None = None
         self._seeder = ""
@@ -171,7 +172,7 @@ class Checkpoints:
     def _replaced_by(self, new: Checkpoint) -> tuple[str, ...]:
         """Return the checkpoints to remove. The one before always stays, in case the new one is damaged."""
         others = [each for each in self._ctx.committed.checkpoints if each.kind != UNDO]
-        sound = [each for each in others if each.full and each.name not in self.damaged]
+        sound = [each for each in others if each.full and each.name not in self.damaged - self.unreadable]
         kept = thinned(sound, KEPT - 1) if new.full else sound
         kept += [each for each in self.usable() if each.full][-1:]
         return tuple(each.name for each in others if each not in kept)

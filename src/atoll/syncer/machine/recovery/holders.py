@@ -9,8 +9,9 @@ from atoll.storage.tape.records import FragmentVersion
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
 
-ABSENT_TIMEOUTS, ALL_ABSENT_TIMEOUTS = 1, 6
-"""Liveness timeouts to wait for a learner's answer: normally, and when no other learner holds the model."""
+ABSENT_TIMEOUTS, ALL_ABSENT_TIMEOUTS, STOPPING_TIMEOUTS = 1, 60, 6
+"""Liveness timeouts to wait for a learner's answer: normally, when no other learner holds the model, and in that case
+after `atoll stop`. A distant learner may need minutes, for example until somebody opens the new syncer's port."""
 SILENT_TIMEOUTS = 12
 """Liveness timeouts after which a learner that sends nothing is passed over for one with older values."""
 WAIT_MAX_TIMEOUTS = 120
@@ -104,13 +105,17 @@ class Holders:
             if holder.online and holder.versions and holder.versions[fragment] in known and fragment not in holder.wrong
         ]
 
-    def expects_more(self, *, patient: bool) -> bool:
+    def absent(self) -> list[Holder]:
+        """Return the learners that may still come back."""
+        return [each for each in self._holders.values() if not each.online and each.member.state != "ended"]
+
+    def expects_more(self, *, patient: bool, stopping: bool) -> bool:
         """Return whether to wait for absent learners. patient: wait longer, as no online learner has the model."""
-        absent = [each for each in self._holders.values() if not each.online and each.member.state != "ended"]
+        absent = self.absent()
         if not absent or self._since_ns is None:
             return bool(absent)
         seen_ns = max(self._since_ns, *(holder.seen_ns for holder in absent))
-        timeouts = ALL_ABSENT_TIMEOUTS if patient else ABSENT_TIMEOUTS
+        timeouts = (STOPPING_TIMEOUTS if stopping else ALL_ABSENT_TIMEOUTS) if patient else ABSENT_TIMEOUTS
         return not self.has_passed(timeouts, seen_ns) and not self.has_passed(WAIT_MAX_TIMEOUTS, self._since_ns)
 
     def has_passed(self, timeouts: int, since_ns: int) -> bool:

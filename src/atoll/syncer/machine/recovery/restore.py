@@ -23,10 +23,11 @@ from atoll.syncer.machine.lifecycle.finish import Finish
 from atoll.syncer.machine.lifecycle.seeding import PROGRESS_NS, STALLS_MAX
 from atoll.syncer.machine.model.fragments import CommittedFragments
 from atoll.syncer.machine.model.shards import Shards
-from atoll.syncer.machine.recovery.holders import Holder, Holders, quickest
+from atoll.syncer.machine.recovery.holders import ALL_ABSENT_TIMEOUTS, Holder, Holders, quickest
 from atoll.syncer.machine.slots.engine import SlotEngine
 from atoll.syncer.machine.weights.weighting import estimate_momentum
 
+NAMED_MAX = 8
 REVIEW_NS = 250_000_000
 """Time between reviews of all learners while no answer arrives. Reviewing after every event would be too slow."""
 
@@ -62,7 +63,7 @@ class Recovery:
         fragments.lost = set(range(ctx.config.fragments))
         checkpoints.cancel()
         self._holders = Holders(ctx, roster, fragments.lost)
-        self._began_ns = self._finish_from_ns = self._review_ns = self._progress_ns = ctx.now_ns
+        self._began_ns = self._finish_from_ns = self._review_ns = self._progress_ns = self._retried_ns = ctx.now_ns
         self._load_turn: int | None = None
         self._loaded: set[int] = set()
         """Shards that have answered the newest Load."""
@@ -85,6 +86,7 @@ class Recovery:
             return
         self._review_ns = self._ctx.now_ns + REVIEW_NS
         self._holders.look(stopping=self._finish.stopping)
+        self._retry_unreadable()
         config = self._ctx.config
         for ahead in range(1, config.fragments + 1) if len(self._loaded) == self._shards.count else ():
             fragment = config.fragment_of(self._slots.reached + ahead)
@@ -119,6 +121,13 @@ class Recovery:
         self._load_turn, self._loaded = self._ctx.next_turn(), set()
         self._ctx.act(Load(self._load_turn, tuple(files)))
 
+    def _retry_unreadable(self) -> None:
+        """Load again now and then while there is no other source, because the missing files may be back."""
+        has_nothing = self._base is None and not self._lines and not self._transfers
+        if has_nothing and self._checkpoints.unreadable and self._holders.has_passed(1, self._retried_ns):
+            self._checkpoints.damaged -= self._checkpoints.unreadable
+            self._load_turn, self._loaded, self._retried_ns = None, set(), self._ctx.now_ns
+
     @property
     def _newest_slot(self) -> int:
         return max(each.slot for each in self._ctx.committed.model())
@@ -133,6 +142,10 @@ class Recovery:
             return
         self._checkpoints.damaged.add(event.damaged)
         self._load_turn, self._loaded = None, set()
+        if event.unreadable:
+            if event.damaged in self._checkpoints.unreadable:
+                return
+            self._checkpoints.unreadable.add(event.damaged)
         instead = "the one before is used" if self._checkpoints.usable() else "only learners can bring the model back"
         self._ctx.notice(f"checkpoint {event.damaged} is skipped ({event.reason}); {instead}")
 
@@ -158,7 +171,7 @@ class Recovery:
     def _expects_better(self, fragment: int, best: FragmentVersion) -> bool:
         if best.merges == self._ctx.committed.newest(fragment).merges:
             return False
-        return self._holders.expects_more(patient=not self._has_survivor())
+        return self._holders.expects_more(patient=not self._has_survivor(), stopping=self._finish.stopping)
 
     def _has_survivor(self) -> bool:
         """Return whether a learner holds a fragment that is at least as new as the checkpoint."""
@@ -175,10 +188,18 @@ class Recovery:
         return not (continued or self._has_survivor() or any(row.exact for row in self._base.fragments))
 
     def _tell_of_waiting(self) -> None:
+        names = [holder.member.session.name for holder in self._holders.absent()][:NAMED_MAX]
+        if names and self._waits and not self._transfers:
+            self._send_progress(SeedProgress(names[0], 0, offline=True))
         if not self._waits and self._holders.has_passed(1, self._began_ns):
             self._waits = True
-            without = "" if self._base is None else f"; if none has survived, the run returns to slot {self._base.slot}"
-            self._ctx.notice(f"waiting for a learner that holds the newest model{without}")
+            text = "waiting for a learner that holds the newest model" + f" ({', '.join(names)})" * bool(names)
+            if self._base is not None:
+                wait_s = ALL_ABSENT_TIMEOUTS * self._ctx.config.liveness_timeout_ns / 1e9
+                text += (
+                    f"; if none is back {wait_s:.0f} s after another joins, the run returns to slot {self._base.slot}"
+                )
+            self._ctx.notice(text)
 
     def _roll_back(self) -> None:
         assert self._base is not None
@@ -261,11 +282,15 @@ class Recovery:
         if holder is None or not holder.uploads:
             return
         holder.moved_ns = now_ns
-        if now_ns >= self._progress_ns + PROGRESS_NS:
-            self._progress_ns = now_ns
+        self._send_progress(SeedProgress(session.name, len(self._lines)))
+
+    def _send_progress(self, progress: SeedProgress) -> None:
+        """Keep the learners that are joining from giving up."""
+        if self._ctx.now_ns >= self._progress_ns + PROGRESS_NS:
+            self._progress_ns = self._ctx.now_ns
             for member in self._roster.present():
                 if not member.adopted:
-                    self._ctx.send(member.stream, SeedProgress(session.name, len(self._lines)))
+                    self._ctx.send(member.stream, progress)
 
     def arrived(self, event: ValuesArrived, shard: int = 0) -> None:
         """Record that a shard has its part of a fragment. Once all have, compare it with the tape."""
@@ -332,6 +357,8 @@ class Recovery:
     def _result(self) -> str:
         lines = [line for _, line in sorted(self._lines.items())]
         fetched, merges = sum(bool(line.learner) for line in lines), sum(line.undone_merges for line in lines)
+        if not (fetched or merges) and self._base is not None:  # this may follow a rollback, which did lose work
+            return f"the model is back from the checkpoint of slot {self._base.slot}"
         tokens = self._weighted([line.undone_tokens for line in lines])
         lost = f"{tokens:,.0f} merged tokens are lost" if tokens else "no work is lost"
         undone = (

@@ -31,6 +31,8 @@ from atoll.syncer.machine.slots.tuning import tuned
 from atoll.syncer.machine.weights.screening import Screening
 
 SAME_LEARNER_ROUNDS = 2
+UNCOUNTED_SHARE = 0.1
+"""Share of extra steps that is worth a notice, in a run with a fixed interval."""
 WITHOUT_QUORUM_ROUNDS = 8
 """Rounds that may close without a quorum. Otherwise one contribution to a distant slot could end the run."""
 
@@ -81,6 +83,7 @@ class SlotEngine:
         """Time between two closings, without the stretch."""
         self._closed_at_ns = 0
         self._sole: tuple[SessionId, int] | None = None
+        self._uncounted_slots = 0
         self._memory_waits = 0
         """Number of slots that waited for memory."""
 
@@ -156,6 +159,9 @@ class SlotEngine:
             member.clock_restarts = self._ctx.now_ns < member.returned_ns + queued_ns
             member.clock = self.reached * steps
             return
+        if self._has_slot(self._config.fragment_of(self.reached + 1), "waiting", "merging"):
+            surplus = max(0, member.clock + new_steps - (self.reached + 1) * steps)
+            member.waited_steps += surplus * self.progress.stretch
         member.clock = rules.clock_after(member.clock, new_steps, reached=self.reached, slot_steps=steps)
         if rules.votes_for(member.clock, self.reached + 1, steps) and self._first_clock_ns is None:
             self._first_clock_ns = self._ctx.now_ns
@@ -228,11 +234,34 @@ class SlotEngine:
     def _backed_up(self, fragment: int) -> bool:
         """Return whether this fragment is lost or still being merged, because merges are slow or the store fails.
 
-        Its next slot then waits, which limits the number of slots in progress. The learners' surplus steps are dropped,
-        as after any outage.
+        Its next slot then waits, which limits the number of slots in progress.
         """
-        states = {slot.state for slot in self.live.values() if slot.fragment == fragment}
-        return not self._fragments.is_served(fragment) or not states.isdisjoint(("waiting", "merging", "committing"))
+        return not self._fragments.is_served(fragment) or self._has_slot(fragment, "waiting", "merging", "committing")
+
+    def _has_slot(self, fragment: int, *states: str) -> bool:
+        return any(slot.fragment == fragment and slot.state in states for slot in self.live.values())
+
+    def _waited_slots(self, needed: int) -> int:
+        """Return the steps, in slots, that a quorum has trained while the open slot waited for a merge.
+
+        They count toward a length in steps, which a slow syncer would otherwise multiply. Waits for the store do not
+        count, or an outage would use the run up.
+        """
+        config, ready = self._config, self._roster.ready()
+        if not (needed and config.steps) or config.locked:
+            return 0
+        slots = sorted(member.waited_steps for member in ready)[-needed] // config.slot_steps
+        for member in self._roster if slots else ():
+            member.waited_steps %= config.slot_steps
+        if config.stretch_max > 1:
+            return min(slots, self.progress.slots_left - self.progress.stretch)
+        before, self._uncounted_slots = self._uncounted_slots, self._uncounted_slots + slots
+        if before <= UNCOUNTED_SHARE * self._ctx.tuned.slots < self._uncounted_slots:
+            self._ctx.notice(
+                f"merges cannot keep up with interval {config.interval}, so learners make more steps than the run's "
+                "length; omit --interval, and Atoll adapts it"
+            )
+        return 0
 
     def _reach(self, number: int, needed: int, ready: int) -> None:
         now_ns = self._ctx.now_ns
@@ -246,7 +275,8 @@ class SlotEngine:
         self.live[number] = slot
         self.reached = number
         self._first_clock_ns = None
-        self.progress.reach(number, slot.stretch, self._step_ns())
+        waited = self._waited_slots(needed)
+        self.progress.reach(number, slot.stretch + waited, self._step_ns())
         if self.progress.done >= 1:
             self.last = number
         self._ctx.write(
@@ -262,6 +292,7 @@ class SlotEngine:
                 int(self._xi_sync.get()),
                 self.progress.done,
                 slot.stretch,
+                waited,
             ),
             sync=number == self.last,  # learners stop training, so the next syncer must end with this slot too
         )
@@ -431,6 +462,7 @@ class SlotEngine:
     def commit_done(self, number: int) -> None:
         """Apply the commit of a slot. Its duration shortens the grace of later slots."""
         slot = self.merging.commit_done(number)
+        self._traffic.committed(slot.merge_started_ns, slot.merge_started_ns + slot.merge_ns)
         self._xi_sync.add_steady(self._ctx.now_ns - slot.closed_ns, self._step_ns())
 
     def send_pace(self, member: Member) -> None:

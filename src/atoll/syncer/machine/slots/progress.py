@@ -41,8 +41,12 @@ class RunProgress:
     @property
     def stretch(self) -> int:
         """Factor by which slow links lengthen the open slot, capped so that the run ends at its last step."""
-        left = self._config.slots - self._covered if self._config.steps else 0
-        return min(self._ctx.traffic.stretch, left) if left else self._ctx.traffic.stretch
+        return min(self._ctx.traffic.stretch, self.slots_left or self._ctx.traffic.stretch)
+
+    @property
+    def slots_left(self) -> int:
+        """Unstretched slots until the end of a run whose length is in steps, and otherwise 0."""
+        return self._config.slots - self._covered if self._config.steps else 0
 
     @property
     def all_epochs_read(self) -> bool:

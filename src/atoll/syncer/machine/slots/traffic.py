@@ -1,4 +1,4 @@
-"""Quantizes updates and lengthens the interval when the learners' links are too slow for the traffic (R36).
+"""Quantizes updates and lengthens the interval when the links or the syncer are too slow for the traffic (R36).
 
 The finest quantization does not hurt the loss, so it applies at once. Coarser levels wait for a round, in which the
 agents may speed up by opening more connections. Traffic rises again after two rounds with spare bandwidth. This wait
@@ -7,9 +7,12 @@ doubles whenever an increase is soon reverted.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from math import ceil, inf
+from statistics import median
 
+from atoll.common.state_machine import YOUNG
 from atoll.protocol.link_fit import LinkFit, decisive, describe
 from atoll.protocol.messages import LinkSpeed
 from atoll.storage.tape.records import TrafficLine
@@ -21,6 +24,8 @@ SPARE, PLAIN_SPARE = 1.3, 3.0
 """Factor by which the links must be faster than necessary before the traffic rises. Ending the quantization needs
 more: it gains little, and TCP may move large updates at a far lower rate than small ones."""
 CALM_ROUNDS, CALM_ROUNDS_MAX = 2, 64
+MERGE_SPARE = 1.5
+"""Factor by which a round must outlast its merges, so that they do not queue up."""
 RUN_ROUNDS_MIN = 8
 """The interval never grows so long that the run has fewer rounds."""
 
@@ -59,6 +64,19 @@ class TrafficControl:
         self._fit = LinkFit.of(config, ctx.layout)
         self._stretch = Hysteresis(config.fragments)
         self._fewer_bits = Hysteresis(config.fragments)
+        self._merges: deque[tuple[int, int]] = deque(maxlen=max(YOUNG, config.fragments))
+        """For the newest merges: their own time without the queue, and the time to store their line."""
+        self._merged_ns = 0
+
+    def committed(self, started_ns: int, merged_ns: int) -> None:
+        """Record the times of a merge whose line is stored now. Merges run one at a time."""
+        self._merges.append((max(0, merged_ns - max(started_ns, self._merged_ns)), self._ctx.now_ns - merged_ns))
+        self._merged_ns = max(merged_ns, self._merged_ns)
+
+    def _merging_round_ns(self) -> float:
+        """Return the shortest round that the syncer can keep up with. Medians ignore an outage of the store."""
+        merge_ns, commit_ns = map(median, zip(*self._merges or [(0, 0)], strict=True))
+        return float(MERGE_SPARE * (self._config.fragments * merge_ns + commit_ns))
 
     def review(self, slot: int, step_ns: float) -> None:
         """Decide the traffic from `slot` on. step_ns: the duration of one step of the run."""
@@ -75,10 +93,14 @@ class TrafficControl:
         if self._config.stretch_max == 1:
             return 1, ""
         member = self._decisive(ready, lambda link: self._fit.shortest_round(link)[0])
+        shortest_ns: float
         shortest_ns, limit = self._fit.shortest_round(member.link)
+        cause = _cause(member, limit)
+        if (merging_ns := self._merging_round_ns()) > shortest_ns:
+            shortest_ns, cause = merging_ns, f"the syncer needs {merging_ns / MERGE_SPARE / 1e9:.3g} s to merge a round"
         most = max(1, int(min(self._config.stretch_max, self._run_rounds(ready, round_ns) / RUN_ROUNDS_MIN)))
         needed, ample = (min(max(1, ceil(spare * shortest_ns / round_ns)), most) for spare in (1, SPARE))
-        return self._stretch.next(self._ctx.traffic.stretch, needed, ample), _cause(member, limit)
+        return self._stretch.next(self._ctx.traffic.stretch, needed, ample), cause
 
     def _run_rounds(self, ready: list[Member], round_ns: float) -> float:
         """Return the length of the run in rounds of the usual interval."""

@@ -1,0 +1,109 @@
+"""Does anything get slower with age? Times a run in a real bucket, before and after adding a month to its tape.
+
+    python -m benchmarks.faults.old_run [MERGES]
+
+The added files repeat the lines of one real slot of four learners, and leave the run's state as it was. The newest
+file is full, which is the worst case.
+"""
+
+from __future__ import annotations
+
+import itertools
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+from typing import Any
+
+from atoll.common.bucket import BucketPath
+from atoll.common.limits import COUNT_MAX
+from atoll.monitor.overview import update_overview
+from atoll.storage.directory.terms import newest_number
+from atoll.storage.tape import records
+from atoll.storage.tape.files import FILE_BYTES_MAX, TapeReader, encode_line, past_of, tape_file
+from benchmarks.common import circumstances, write
+from benchmarks.faults.takeover import ATOLL, URL, Run
+from tests.launcher.looking import SCRIPT
+
+MERGES, SLOT_NS, LEARNERS = 1_300_000, 2 * 10**9, 4
+SEGMENT_BYTES = 128 * 1024
+
+
+def repeated(lines: list[Any], merges: int) -> Iterator[records.Record]:
+    """Yield the lines of a slot in which all learners took part, again and again."""
+    slot = next(x for x in lines if isinstance(x, records.SlotLine) and len(x.merged) == LEARNERS)
+    own = [x for x in lines if isinstance(x, records.QuorumLine | records.ClosedLine) and x.slot == slot.slot]
+    reports = list({x.session: x for x in lines if isinstance(x, records.ReportLine)}.values())[-LEARNERS:]
+    for number in range(1, merges + 1):
+        now_ns = lines[-1].now_ns + number * SLOT_NS
+        yield from (replace(x, now_ns=now_ns, steps=x.steps + number, tokens=x.tokens + number) for x in reports)
+        yield from (replace(x, now_ns=now_ns, slot=len(lines) + number) for x in (*own, slot))
+
+
+def age(run: Run, merges: int) -> int:
+    """Append files to the tape of a paused run, and return its size."""
+    tape = run.path / "tape"
+    assert isinstance(tape, BucketPath)
+    past, term = past_of(tape, COUNT_MAX), newest_number(run.path)
+    files, number, saved = list(past.files), past.lines, past.standing.committed
+    now_ns, state = past.last_ns + merges * SLOT_NS, (saved.rows(), past.standing.record(), saved.checkpoints)
+
+    def add_file(lines: Iterator[records.Record], segment_bytes: int) -> bool:
+        nonlocal number
+        data = bytearray(
+            encode_line(number, records.HeadLine(records.TAPE_SCHEMA, now_ns, term, "", (*files,), *state))
+        )
+        while len(data) < FILE_BYTES_MAX and (line := next(lines, None)):
+            data += encode_line(number, line)
+            number += 1
+        files.append(records.TapeFile(tape_file(term, len(files)), len(data)))
+        for start in range(0, len(data), segment_bytes):
+            (tape / files[-1].name).write_segment(start, bytes(data[start : start + segment_bytes]))
+        return len(data) >= FILE_BYTES_MAX
+
+    month = repeated(run.lines, merges)
+    while add_file(month, FILE_BYTES_MAX):
+        pass
+    add_file(itertools.repeat(records.NoticeLine(now_ns, "x" * 300)), SEGMENT_BYTES)
+    update_overview(run.path)  # a syncer does this after each file
+    return sum(each.size_bytes for each in files)
+
+
+def seconds(*words: object) -> float:
+    began_s = time.monotonic()
+    subprocess.run([*ATOLL, *map(str, words)], check=True, stdout=subprocess.DEVNULL)
+    return round(time.monotonic() - began_s, 1)
+
+
+def measure(run: Run) -> dict[str, float]:
+    """Time each command on a paused run, and leave it paused."""
+    run.tape, term = TapeReader(run.path / "tape", first=-1), newest_number(run.path)
+    took_s = {"status": seconds("status", URL), "dashboard": seconds("dashboard", URL, "--save", run.folder / "page")}
+    syncer = run.syncer(0)
+    took_s["continue"] = run.wait(lambda: run.merges(term + 1))
+    standby = run.syncer(1, "--standby")
+    run.wait(lambda: run.merges(term + 1) >= 12)
+    run.destroy(0, syncer)
+    took_s["takeover"] = run.wait(lambda: run.merges(term + 2))
+    standby.terminate()
+    return took_s | {"pause": run.wait(lambda: standby.poll() is not None)}
+
+
+def main(merges: int) -> None:
+    with ExitStack() as stack:
+        run = Run(stack, "127.0.0.1")
+        syncer = run.syncer(0, "--address", ",".join(run.addresses[:2]), "--steps", "10000000", "--min-ready", "4")
+        run.wait((run.path / "listening.json").exists)
+        site = "--run", run.folder / "site", "--learners", LEARNERS, SCRIPT, "--step-s", 0.1
+        run.start(*ATOLL, "run", *site, ATOLL_JOIN=(run.path / "ticket").read_bytes().decode())
+        run.wait(lambda: run.merges(1) >= 12)
+        syncer.terminate()
+        syncer.wait()
+        figures = {"young_s": measure(run), "merges": merges, "tape_bytes": age(run, merges), "old_s": measure(run)}
+        write("old-run", circumstances() | figures)
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]) if sys.argv[1:] else MERGES)

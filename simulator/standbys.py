@@ -1,0 +1,61 @@
+"""Standbys in virtual time: the real decisions, on a simulated term file."""
+
+from __future__ import annotations
+
+import random
+from functools import partial
+from typing import TYPE_CHECKING
+
+from atoll.common.atomic_files import QUIET_S
+from atoll.syncer.machine.recovery.standby import Sign, Standby
+from atoll.syncer.persistence.takeover import BEAT_S
+from simulator.specs import MS, S
+
+if TYPE_CHECKING:
+    from simulator.environment import Environment
+    from simulator.syncer import SimSyncer
+
+OPERATOR_NS = 60 * S
+"""Time after which somebody restarts a syncer that no standby has replaced."""
+LOADING_NS = (MS, 2 * S, 25 * S)
+"""Times from a new term until its syncer serves. The longest exceeds the silence that causes a takeover."""
+
+
+class SimStandbys:
+    """Some standbys of one run. Each that takes over is replaced by a new one."""
+
+    def __init__(self, world: Environment, syncer: SimSyncer, count: int) -> None:
+        self._clock, self._syncer, self._chance = world.clock, syncer, random.Random(f"standbys/{world.seed}")
+        self.sign = Sign(1, released=False)
+        self.takeovers = 0
+        self._is_loading = False
+        self._beat()
+        for _ in range(count):
+            self._ask(Standby(QUIET_S))
+
+    def started(self) -> None:
+        """Record that a syncer serves the run again."""
+        self.sign, self._is_loading = Sign(self.sign.term + (not self._is_loading), released=False), False
+
+    def _beat(self) -> None:
+        syncer = self._syncer
+        if (self._is_loading or (syncer.alive and not syncer.asleep)) and not syncer.disk.full:
+            self.sign = self.sign._replace(beat=self._clock.now_ns)
+        self._clock.call_after(int(BEAT_S * S), self._beat)
+
+    def _ask(self, standby: Standby) -> None:
+        answer = partial(self._answered, standby, None if self._syncer.disk.full else self.sign, self._clock.now_ns)
+        self._clock.call_after(self._chance.choice((20, 20, 20, 3000)) * MS, answer)
+
+    def _answered(self, standby: Standby, sign: Sign | None, asked_ns: int) -> None:
+        if sign is None:
+            standby.store_failed()
+        else:
+            standby.see(sign, asked_ns / S, self._clock.now_ns / S)
+        # Creating the next term's file fails if another standby was faster.
+        if standby.takes_over and standby.sign.term == self.sign.term and self._syncer.snapshot().committed.model():
+            assert not self._is_loading, "a standby deposes another one that is starting"
+            self.sign, self._is_loading, standby = Sign(self.sign.term + 1, released=False), True, Standby(QUIET_S)
+            self.takeovers += 1
+            self._syncer.replace(self._chance.choice(LOADING_NS))
+        self._clock.call_after(S, partial(self._ask, standby))
