@@ -46,7 +46,10 @@ def measure(layout: Any, slots: int, folder: Path, options: list[str]) -> dict[s
     span_s, written = closed_s[-1] - closed_s[0], [size for at_s, size in syncer.written if at_s >= closed_s[0]]
     per_slot = 2 * LEARNERS * sum(layout.payload_sizes("bf16")) / FRAGMENTS
     merged_ns = [line.now_ns for line in lines if isinstance(line, SlotLine) and line.merged]
+    first, *_, last = (each for each in syncer.cpu if closed_s[0] <= each[0] <= closed_s[-1])
     return {
+        "syncer_cpu_s_per_slot": round((last[1] - first[1]) / (len(closed_s) - 1), 3),
+        "event_loop_cpu_s_per_slot": round((last[2] - first[2]) / (len(closed_s) - 1), 3),
         "seconds": round(span_s),
         "seconds_per_slot": round(span_s / (len(closed_s) - 1), 3),
         "longest_gap_s": round(max(after - before for before, after in pairwise(merged_ns)) / 1e9, 2),

@@ -292,6 +292,8 @@ class Watched:
         """The second includes mapped files."""
         self.written: list[tuple[float, int]] = []
         """Bytes written to disk so far, by time.perf_counter()."""
+        self.cpu: list[tuple[float, float, float]] = []
+        """CPU seconds so far, of the process and of its event loop's thread, by time.perf_counter()."""
         self._over = threading.Event()
         threading.Thread(target=self._watch, daemon=True).start()
 
@@ -303,6 +305,8 @@ class Watched:
                 self.anonymous_bytes = max(self.anonymous_bytes, int(rows["RssAnon"].split()[0]) * 1024)
                 self.resident_bytes = int(rows["VmHWM"].split()[0]) * 1024
                 self.written.append((time.perf_counter(), self._process.io_counters().write_bytes))
+                loop_s = sum(t.user_time + t.system_time for t in self._process.threads() if t.id == self.popen.pid)
+                self.cpu.append((time.perf_counter(), self.cpu_s, loop_s))
 
     @property
     def cpu_s(self) -> float:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import gc
 import os
 from collections.abc import Callable
+from functools import partial
 from unittest import mock
 
 import pytest
@@ -13,24 +15,26 @@ from torch import nn
 
 from atoll.errors import ConfigError
 from atoll.integrations.trainers import batch_size
+from atoll.learner.machine.events import CaptureSeed
 from atoll.learner.model_fragments import LocalBuffers, ModelFragments
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.copy_path import choose_copies, self_check
-from atoll.learner.pytorch.gpu import fragment_copies
+from atoll.learner.pytorch.gpu import fragment_copies, streams
+from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.pytorch.optimizers import OptimizerSteps
+from atoll.learner.pytorch.ranks.blocks import Share
 from atoll.learner.pytorch.ranks.rendezvous import collective_device
 from atoll.learner.step_values import StepValues
 from atoll.tensors.layout import make_layout
 from tests.devices import stand_in
-from tests.devices.stand_in import state
+from tests.devices.stand_in import late_accelerator, state
 from tests.forked import run_forked
-from tests.lanes import late_accelerator
 
 
 def attach(model: nn.Module) -> tuple[TorchBackend, ModelFragments]:
     backend = TorchBackend(model)
     layout = make_layout(backend.specs(), 1)
-    backend.gpu_copies = choose_copies(backend, layout, "bf16", None, None)
+    backend.gpu_copies = choose_copies(backend, layout, "bf16", None, 2**20)
     return backend, ModelFragments(backend, layout, "bf16", LocalBuffers(layout, "bf16"), backend.gpu_copies)
 
 
@@ -137,7 +141,48 @@ def cuda_graphs() -> None:
         assert values.end_step() == (2, 2.0)
 
 
+def pinned_memory_is_freed_with_its_buffer() -> None:
+    backend, _ = attach(linear())
+    gc.collect()
+    buffers = LocalBuffers(make_layout(backend.specs(), 1), "bf16", backend.gpu_copies)
+    inbox, before = buffers.inbox(0, 8), len(state.pinned)
+    buffers.free(0, 0)
+    assert len(state.pinned) == before, "a copy may still use it"
+    del inbox
+    assert len(state.pinned) == before - 1
+
+
+def parameters_are_offloaded_but_the_loss_is_not() -> None:
+    values = StepValues(TorchBackend(linear("cpu")).scalar)
+    for state.step in range(5):
+        values.add_batch(1, torch.tensor(float(state.step)).to("cuda:0"))
+        _, loss = values.end_step()
+    assert loss == 3
+
+
+def master_weights_are_offloaded() -> None:
+    """As under ZeRO, each access to a parameter's master weights makes a copy on the GPU."""
+    model = nn.Sequential(*(nn.Linear(64, 64, bias=False) for _ in range(8)))
+    for each in model.parameters():
+        address = mock.Mock(start=0, numel=each.numel())
+        each._hp_mapping = mock.Mock(lp_fragment_address=address, get_hp_fragment=partial(each.view(-1).to, "cuda:0"))
+    local = LocalModel(TorchBackend(model), [], None)
+    share = Share(layout := make_layout(local.specs, 8), local.holding.blocks)
+    local.attach(share, mock.Mock(payload="bf16"), LocalBuffers(layout, "bf16"), {}, leads=False)
+    local.begin(CaptureSeed()).finish()
+    assert 0 < state.peak <= 3 * model[0].weight.nbytes
+
+
+def an_event_comes_too_early() -> None:
+    streams.CudaStream.record = lambda self: mock.Mock(late=mock.Mock())
+    assert not exchange(linear())
+
+
 WARNINGS = {
+    pinned_memory_is_freed_with_its_buffer: "",
+    parameters_are_offloaded_but_the_loss_is_not: "",
+    master_weights_are_offloaded: "",
+    an_event_comes_too_early: "using plain copies",
     unusual_models: "",
     another_gpu_than_the_first: "",
     registration_fails: "host memory cannot be registered",

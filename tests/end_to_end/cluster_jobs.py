@@ -20,8 +20,8 @@ import atoll
 from atoll.errors import AtollError
 from atoll.learner.pytorch import copy_path
 from benchmarks.recipe.training import make_optimizer
+from tests.devices.stand_in import late_accelerator
 from tests.end_to_end.process import say
-from tests.lanes import late_accelerator
 
 VOCABULARY, WIDTH, HIDDEN, LAYERS, EXPERTS = 9001, 8, 14, 4, 4
 """The embedding is large enough to be cut into slices, and most sizes do not divide by the number of ranks."""

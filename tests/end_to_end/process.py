@@ -221,7 +221,7 @@ def rank(
     os.environ |= {"ATOLL_MACHINE": str(number * machines // count), "MASTER_ADDR": "127.0.0.1"}
     if late:
         from atoll.learner.pytorch import copy_path
-        from tests.lanes import late_accelerator
+        from tests.devices.stand_in import late_accelerator
 
         copy_path.accelerator_of = lambda devices: late_accelerator(number, prompt=True)
     torch.set_num_threads(1)

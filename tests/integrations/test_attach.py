@@ -152,8 +152,20 @@ def test_launchers_and_wrappers(finish, command: tuple[str, ...], tmp_path: Path
 
 
 @pytest.mark.slow
-def test_a_second_training__fails_with_one_clear_line(finish) -> None:
-    assert re.search("l1 failed after the run was over .*trains a second time.*--stage N", finish(SCRIPT, "twice"))
+def test_a_second_training__fails_with_one_clear_line(start_atoll) -> None:
+    last = (process := start_atoll(*RUN, SCRIPT, "twice")).communicate(timeout=400)[0].splitlines()[-1]
+    assert re.search("l1 failed .*trains a second time.*--stage N.*model is run/model/model.safetensors", last)
+    assert process.returncode == 1
+
+
+@IGNORE_TIPS
+def test_lightnings_fsdp1__is_refused_when_the_trainer_is_created(monkeypatch) -> None:
+    monkeypatch.setenv(ATTACH, "1")
+    strategy = type(
+        "FSDPStrategy", (lightning.pytorch.strategies.SingleDeviceStrategy,), {}
+    )()  # the real one needs a GPU
+    with pytest.raises(ConfigError, match="use ModelParallelStrategy"):
+        lightning.Trainer(strategy=strategy, **QUIET)
 
 
 @pytest.mark.slow

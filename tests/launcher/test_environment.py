@@ -6,8 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from atoll.launcher.child import Backoff, Child
-from atoll.launcher.environment import gpus_of, learner_environment, share_of, sharing_notice
+from atoll.launcher.child import Backoff, Child, Script
+from atoll.launcher.environment import gpus_of, learner_environment, share_of, sharing_notice, spare_gpus
+from atoll.launcher.preflight import shard_ports
+from atoll.launcher.processes import Processes
 
 
 @pytest.mark.slow
@@ -48,7 +50,7 @@ def test_gpus__each_learner_has_a_share(gpus: str, learners: int, shares: list[s
 def test_learners__that_share_gpus_are_warned() -> None:
     environ = {"CUDA_VISIBLE_DEVICES": "4,5", "OMP_NUM_THREADS": "7"}
     assert sharing_notice(environ, 2) is None
-    assert sharing_notice(environ, 3) == "3 learners share 2 GPUs; each will be slower"
+    assert sharing_notice(environ, 3).endswith("if memory runs out, use --learners 2")
     own = learner_environment(environ, 2, 3)
     assert (own["CUDA_VISIBLE_DEVICES"], own["OMP_NUM_THREADS"]) == ("4", "7")
     assert own["XLA_PYTHON_CLIENT_PREALLOCATE"] == "false"
@@ -58,10 +60,12 @@ def test_learners__that_share_gpus_are_warned() -> None:
     ("error", "has_worked", "restarts"),
     [
         ("atoll.errors.JoinError: the syncer at a:1 refused: the run cannot start: memory=1 MiB", False, 0),
-        ("TypeError: no", True, 10),  # a single bad batch may cause this
+        ("TypeError: no", True, 2),  # a single bad batch may cause this
         ("TypeError: no", False, 0),
         ("[rank1]: NameError: no", False, 0),
-        ("atoll.errors.JoinError: the syncer at a:1 refused: another model", False, 4),
+        ("atoll.errors.JoinError: the syncer at a:1 refused: another model", False, 2),
+        ("torch.OutOfMemoryError: CUDA out of memory", True, 2),
+        ("torch.distributed.elastic.multiprocessing.api.SignalException: got signal: 15", False, 10),
         ("atoll.errors.JoinError: no syncer answers", False, 10),
     ],
 )
@@ -71,12 +75,31 @@ def test_restart__of_what_cannot_work__is_given_up(tmp_path, error: str, has_wor
     child.start()
     assert child.wait(time.monotonic() + 10)
     child.started_s -= 60
-    assert sum(child.schedule_restart(has_worked=has_worked) is not None for _ in range(10)) == restarts
+    script = Script(child=child, state_file=tmp_path / "state", trained=has_worked)
+    assert sum(script.restart_delay_s() is not None for _ in range(10)) == restarts
 
 
-def test_backoff__grows_and_gives_up_after_five_quick_failures() -> None:
+def test_backoff__grows_and_gives_up_after_three_failures_in_a_row() -> None:
     backoff = Backoff()
-    assert [backoff.after(1.0) for _ in range(5)] == [0.5, 1.0, 2.0, 4.0, None]
-    backoff = Backoff()
-    assert [backoff.after(lived_s) for lived_s in (1.0, 1.0, 3600.0, 1.0)] == [0.5, 1.0, 0.5, 0.5]
-    assert [Backoff(quick=quick, quick_max=None).after(0.1) for quick in (3, 20)] == [4.0, 60.0]
+    assert [backoff.after(worked=each) for each in (0, 0, 1, 0, 0, 0)] == [0.5, 1.0, 0.5, 0.5, 1.0, None]
+    assert [Backoff(failures=n, failures_max=None).after(worked=False) for n in (3, 2000)] == [4.0, 60.0]
+
+
+def test_error_of_several_ranks__is_that_of_the_first_to_fail(tmp_path) -> None:
+    (tmp_path / "log").write_text("[rank3]: torch.OutOfMemoryError: full\n[rank0]: RuntimeError: rank 3 is gone\n")
+    assert Child(name="a", command=[], log=tmp_path / "log", environ={}).last_error() == "torch.OutOfMemoryError: full"
+
+
+def test_eight_gpus__share_the_cores_and_ports__and_the_evaluation_gets_the_spare_ones(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("atoll.launcher.environment.usable_cores", lambda: 200)
+    environ = {"CUDA_VISIBLE_DEVICES": "0,1,2,3,4,5,6,7"}
+    assert learner_environment(environ, 0, 1)["OMP_NUM_THREADS"] == "25"
+    assert [spare_gpus(environ, learners)["CUDA_VISIBLE_DEVICES"] for learners in (2, 3)] == ["", "6,7"]
+    assert "leave 2 of 8 GPUs unused" in sharing_notice(environ, 3)
+    scripts = Processes(run_dir=tmp_path, environ=environ).scripts(["true"], "ab", 1)
+    assert all(int(each.child.environ["PET_MASTER_PORT"]) for each in scripts)
+
+
+def test_shards__follow_the_port_of_the_syncer(monkeypatch) -> None:
+    monkeypatch.setattr("atoll.launcher.preflight._is_free", lambda host, port: port != 7704)
+    assert [shard_ports("0.0.0.0", 7700, shards) for shards in (1, 2, 3)] == [[], [7702, 7703], [0, 0, 0]]

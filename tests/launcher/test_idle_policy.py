@@ -233,10 +233,10 @@ def test_yield_after_training__ends_a_series_of_crashes(tmp_path: Path, monkeypa
     machine = Lender(IdleOptions(idle_after=0), [script], SimpleNamespace(busy=lambda: busy), watch, 1, print)
     machine.look()
     script.state_file.write_text(state)
-    child.backoff.quick, busy[0] = 4, "the owner is back"
+    child.backoff.failures, busy[0] = 4, "the owner is back"
     machine.look()
     wait_for(lambda: not child.running, "its exit")
-    assert child.backoff.quick == crashes
+    assert child.backoff.failures == crashes
 
 
 def test_reclaim__names_a_learner_that_stays__whatever_its_xdg_state_home(tmp_path: Path, monkeypatch, capsys) -> None:

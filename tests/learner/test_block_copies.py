@@ -12,10 +12,9 @@ from atoll.errors import RunError
 from atoll.learner.model_fragments import LocalBuffers
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.held_blocks import Block
-from atoll.learner.pytorch.ranks.block_copies import BlockFragments
+from atoll.learner.pytorch.ranks.block_copies import BlockFragments, TransferEvent
 from atoll.learner.pytorch.ranks.blocks import Blocks, Share
 from atoll.learner.pytorch.ranks.messages import LinkLostError
-from atoll.learner.pytorch.ranks.remote_ranks import TransferEvent
 from atoll.learner.pytorch.regions import Region
 from atoll.tensors.layout import TensorSpec, make_layout
 from tests.reference.codec import decode, encode

@@ -18,7 +18,7 @@ from atoll.learner.pytorch.gpu.fragment_copies import GpuCopies
 from atoll.learner.pytorch.names import specs_of
 from atoll.learner.step_timers import Timers
 from atoll.tensors.layout import make_layout
-from tests.lanes import LateLane, late_accelerator
+from tests.devices.stand_in import LateLane, late_accelerator
 from tests.reference.codec import PAYLOADS
 
 FRAGMENTS = 3

@@ -64,6 +64,7 @@ def draw(seed: int) -> Plan:
     sigterms = [Fault(kind="pause", at_ns=chance.randrange(plan.heal_at_ns), for_ns=for_ns) for for_ns in (S, 30 * S)]
     slot_ns = plan.learners[0].step_ns * plan.settings["interval"] // plan.settings["fragments"]
     merge_ns = chance.choice((plan.merge_ns, min(3 * slot_ns, plan.settings.get("liveness_timeout_ns", S))))
+    plan = replace(plan, settings=plan.settings | {"hang_timeout_ns": chance.choice((0, 10 * S))})
     return replace(plan, standbys=2, faults=(*plan.faults, *sigterms), merge_ns=merge_ns, limit_ns=3 * plan.limit_ns)
 
 

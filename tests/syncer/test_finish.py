@@ -90,3 +90,37 @@ def test_finish__a_short_cut_in_the_last_round_is_no_death() -> None:
     bench.feed(Wake())
     assert bench.core.finish.phase in ("finished", "over")
     assert any("the run finishes without b" in a.text for a in bench.actions if isinstance(a, Notice))
+
+
+def evaluating_at_the_end() -> Bench:
+    bench = Bench(learners=2, steps=2, hang_timeout_ns=600 * S)
+    for name in "ab":
+        bench.join(name)
+    for name in "ab":
+        bench.arrive(name, bench.announce(name, 1, 1, steps=2))
+        bench.report(name, 2)
+    return bench
+
+
+def phase_after(bench: Bench, seconds: int, *, busy: str, waiting: str = "") -> str:
+    for _ in range(seconds):
+        bench.pass_ns(S)
+        for name in busy + waiting:
+            bench.beat(name, 2, waiting=name in waiting)
+    return bench.core.finish.phase
+
+
+def test_long_evaluations__keep_the_last_work_and_the_final_model__up_to_the_limit_for_hangs() -> None:
+    bench = evaluating_at_the_end()
+    assert phase_after(bench, 90, busy="ab") == "final"
+    bench.say("a", Declare())
+    assert phase_after(bench, 60, busy="b", waiting="a") == "final"
+    assert phase_after(bench, 500, busy="b", waiting="a") == "finished"
+    assert phase_after(bench, 200, busy="b") == "over"
+
+
+def test_a_hung_learner__does_not_delay_the_final_model__and_a_dead_one_not_the_end() -> None:
+    bench = evaluating_at_the_end()
+    bench.say("a", Declare())
+    assert phase_after(bench, 8, busy="b", waiting="a") == "finished"
+    assert phase_after(bench, 8, busy="") == "over"

@@ -12,6 +12,8 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
+from importlib.metadata import distributions
 from itertools import chain
 from pathlib import Path
 
@@ -19,7 +21,7 @@ from atoll.cli import arguments
 from atoll.common.bucket import is_bucket, location_of
 from atoll.common.cores import usable_cores
 from atoll.common.memory_limits import GIB, free_memory, gib
-from atoll.common.options import argument
+from atoll.common.options import argument, option
 from atoll.common.version import __version__
 from atoll.errors import AtollError, JoinError, is_installed
 from atoll.launcher.environment import NO_PREALLOCATION, THREADS, gpus_of
@@ -39,6 +41,7 @@ SHARED_MEMORY_MIN_BYTES = GIB // 4
 DISK_MIN_BYTES = GIB
 MB = 1e6
 FRAMEWORKS = {"PyTorch": "torch", "JAX": "jax"}
+LIBRARIES = ("transformers", "accelerate", "trl", "peft", "deepspeed", "bitsandbytes", "lightning")
 SELF_CHECK_TIMEOUT_S = 300
 
 
@@ -51,6 +54,11 @@ class Doctor:
     """
 
     where: str = argument("Directory or bucket of a run, or HOST:PORT of its syncer. Default: ATOLL_JOIN.", "")
+    train: bool = option(
+        "Also copy a large model on every GPU, and train a tiny one with faults, in each way that this machine allows. "
+        "Takes about three minutes, and downloads nothing.",
+        False,
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +81,9 @@ def main(options: Doctor) -> int:
         if source:
             access_to(source)
     problems = 0
-    for check in chain(machine_checks(), run_checks(source)):
+    for check in chain(
+        machine_checks(thorough=options.train), training_checks() if options.train else (), run_checks(source)
+    ):
         problems += not check.ok
         print(f"{'ok' if check.ok else 'PROBLEM':<9}{check.topic:<9}{check.text}", flush=True)
     return min(problems, 1)
@@ -82,8 +92,8 @@ def main(options: Doctor) -> int:
 # ------------------------------------------------------------ this machine
 
 
-def machine_checks() -> Iterator[Check]:
-    """Check what a learner needs from its machine."""
+def machine_checks(*, thorough: bool = False) -> Iterator[Check]:
+    """Check what a learner needs from its machine. thorough: copy a large model on every device."""
     yield Check("Atoll", f"version {__version__}, Python {platform.python_version()}, {platform.platform()}")
     if kernels.missing():
         yield Check("install", kernels.missing(), ok=False)
@@ -91,7 +101,7 @@ def machine_checks() -> Iterator[Check]:
     if not installed:
         yield Check("install", "neither PyTorch nor JAX is installed, so this machine can be a syncer, but no learner")
     with ThreadPoolExecutor() as pool:
-        yield from pool.map(_framework, installed)
+        yield from pool.map(partial(_framework, thorough=thorough), installed)
     cores, threads = usable_cores(), os.environ.get(THREADS, "")
     if threads.isdecimal() and int(threads) > cores:
         yield Check("cores", f"{THREADS}={threads}, but this job may use only {cores}; set it to {cores}", ok=False)
@@ -114,9 +124,9 @@ def machine_checks() -> Iterator[Check]:
     yield Check("disk", f"{gib(free_bytes)} free in {Path.cwd()}{more}", free_bytes >= DISK_MIN_BYTES)
 
 
-def _framework(topic: str) -> Check:
+def _framework(topic: str, *, thorough: bool = False) -> Check:
     """Run a framework's self-check in a child process, because a broken driver can crash or hang it."""
-    command = [sys.executable, "-P", "-m", f"atoll.learner.{topic.lower()}.doctor"]
+    command = [sys.executable, "-P", "-m", f"atoll.learner.{topic.lower()}.doctor", *["--thorough"] * thorough]
     try:
         child = subprocess.run(
             command, env=NO_PREALLOCATION | os.environ, capture_output=True, text=True, timeout=SELF_CHECK_TIMEOUT_S
@@ -130,6 +140,22 @@ def _framework(topic: str) -> Check:
     if "no GPU" in text and (gpus := gpus_of(os.environ).names):
         return Check(topic, f"{text}. This machine has {len(gpus)}; install a build for your GPU's driver", ok=False)
     return Check(topic, text)
+
+
+def training_checks() -> Iterator[Check]:
+    """Check whole runs on this machine."""
+    from atoll.launcher.trial_runs import modes_here, trial_run
+
+    if not is_installed("torch") or sys.platform != "linux":
+        yield Check("train", "the trial runs need PyTorch and Linux; omit --train", ok=False)
+        return
+    versions = [f"{name} {each.version}" for name in LIBRARIES for each in distributions(name=name)]
+    yield Check("tools", ", ".join(versions) or "none, so the trial runs use a plain loop")
+    for mode in modes_here():
+        try:
+            yield Check(mode, trial_run(mode))
+        except AtollError as error:
+            yield Check(mode, f"FAILED ({error}); please paste this output into a bug report", ok=False)
 
 
 # ------------------------------------------------------------ the run

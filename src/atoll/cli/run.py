@@ -12,23 +12,25 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 from atoll.cli import arguments
 from atoll.cli.console import Console, Shown, console_for, remember, warn
 from atoll.cli.syncer import access_of, extend_run, greater_length, how_to_join, report_over, urls_in
 from atoll.common.bucket import BucketPath, Location, local_folder, poll_s
 from atoll.common.options import advanced, argument, option
-from atoll.common.script_state import ATTACH, DATA_WEIGHT, PRIVATE_DATA
+from atoll.common.script_state import ATTACH, DATA_WEIGHT, GPU_BUFFER_LIMIT, PRIVATE_DATA
 from atoll.common.units import count
 from atoll.errors import ConfigError, is_installed
 from atoll.integrations.trackers import check_tracker
 from atoll.launcher.environment import gpus_of, sharing_notice
 from atoll.launcher.idle.lender import IdleOptions, Lender, borrowed_environment, check_idle_options, probe_for
-from atoll.launcher.local_run import EXIT_OVER, LocalRun
+from atoll.launcher.local_run import EXIT_FAILED, EXIT_OVER, LocalRun
 from atoll.launcher.options import USUAL, RunOptions
-from atoll.launcher.preflight import check_run_dir, claim_run, is_over, where_to_listen
+from atoll.launcher.preflight import check_run_dir, claim_run, is_over, shard_ports, where_to_listen
 from atoll.launcher.processes import Processes, forwarded
 from atoll.learner.data.leases import data_choice_of
+from atoll.learner.options import JoinOptions
 from atoll.learner.process.default_name import hold_default_name
 from atoll.monitor.diagnostics import evaluation_rise
 from atoll.protocol.channel import ADDRESSES_MAX, addresses_in, format_address, parse_address
@@ -43,12 +45,14 @@ from atoll.storage.directory.run_directory import (
     remove_run,
 )
 from atoll.storage.logs.evaluations import EvalLine, read_evals
+from atoll.storage.models.final_model import final_model_of
 from atoll.storage.tape.files import TapeReader, tape_files
+from atoll.syncer.memory_budget import describe_capacity
 from atoll.syncer.options import new_run_id
 from atoll.syncer.persistence.takeover import OFFERED, ended_term, wait_for_last_syncer
 from atoll.syncer.serving.credentials import local_host, write_ticket
 
-SHUTDOWN_TIMEOUT_S = 8.0
+SHUTDOWN_TIMEOUT_S, PAUSE_TIMEOUT_S = 8.0, 60.0
 NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9._-]+")
 
 
@@ -65,7 +69,7 @@ class Run(RunOptions, IdleOptions, Shown):
         atoll run --learners 2 -- torchrun --nproc-per-node 4 train.py
 
     Ctrl-C saves the model and pauses the run; the same command with --run DIR continues it. Exit status 0 means that
-    the run is over. If ATOLL_JOIN is set, the learners join that run instead of starting a new one.
+    the run is over and no script has failed. If ATOLL_JOIN is set, the learners join that run instead of starting one.
     """
 
     script: tuple[str, ...] = argument("A Python script or any other command, with its own options.", ())
@@ -79,7 +83,8 @@ class Run(RunOptions, IdleOptions, Shown):
     eval: str | None = option(
         'Command that evaluates the merged model during the run, such as "python evaluate.py". It receives the path '
         "of a model file as its last argument, and must end its output with a number. The model with the lowest "
-        "number is kept as model/best.safetensors, or as model/best/ above 5 GB."
+        "number is kept as model/best.safetensors, or as model/best/ above 5 GB. It sees only GPUs that no learner "
+        'has; to choose one, begin it with "env CUDA_VISIBLE_DEVICES=0".'
     )
     track: str | None = option("Log the metrics of the run to wandb or tensorboard, as `atoll track` does.")
     private_data: bool = option(
@@ -97,9 +102,27 @@ class Run(RunOptions, IdleOptions, Shown):
     no_attach: bool = advanced(
         "Do not attach to Trainers. The script must call atoll.join or use AtollCallback.", False
     )
-    shutdown_timeout: float = advanced(
-        "Seconds that learners have to exit when the run is paused or the owner needs the machine.", SHUTDOWN_TIMEOUT_S
+    gpu_buffer_limit: str | None = advanced(
+        "GPU memory for Atoll's copies on each GPU, such as 1GiB. Default: at most a tenth of what training leaves."
     )
+    shutdown_timeout: float | None = advanced(
+        "Seconds that learners have to upload their work and exit. Default: 60 after Ctrl-C, and 8 after SIGTERM or "
+        "when the owner needs the machine."
+    )
+
+    @property
+    def shutdown_timeout_s(self) -> float:
+        return SHUTDOWN_TIMEOUT_S if self.shutdown_timeout is None else self.shutdown_timeout
+
+    @property
+    def pause_timeout_s(self) -> float:
+        return PAUSE_TIMEOUT_S if self.shutdown_timeout is None and not self.when_idle else self.shutdown_timeout_s
+
+    def time_limits(self) -> dict[str, Any]:
+        """Return the time limits of a `LocalRun`. Raises ConfigError."""
+        if not 0 <= self.shutdown_timeout_s <= 3600:
+            raise ConfigError(f"shutdown_timeout={self.shutdown_timeout} must be between 0 and 3600 seconds")
+        return {name: getattr(self, name) for name in ("shutdown_timeout_s", "pause_timeout_s", "hang_timeout_s")}
 
     def script_variables(self) -> dict[str, str]:
         """Return the environment variables that bring options to the scripts. Raises ConfigError."""
@@ -107,7 +130,9 @@ class Run(RunOptions, IdleOptions, Shown):
             raise ConfigError(f"data_weight={self.data_weight:g} is for private data; add --private-data, or omit it")
         between("stage", self.stage, 1, 1000)
         weight = data_choice_of(not self.private_data, self.data_weight).weight
+        JoinOptions(gpu_buffer_limit=self.gpu_buffer_limit or "auto").check()
         return {
+            GPU_BUFFER_LIMIT: self.gpu_buffer_limit or "",
             ATTACH: "" if self.no_attach else str(self.stage),
             PRIVATE_DATA: "1" if self.private_data else "",
             DATA_WEIGHT: str(weight or ""),
@@ -116,7 +141,7 @@ class Run(RunOptions, IdleOptions, Shown):
 
 @arguments.command(Run, usual=USUAL, allow_interspersed_args=False)
 def main(options: Run) -> int:
-    """Return 0 when the run is over, and 128 plus the signal's number if one paused it."""
+    """Return 0 when the run is over, 1 if a script has failed, and 128 plus the signal's number if one paused it."""
     if not options.script:
         raise ConfigError("the script is missing; give it last, such as: atoll run --learners 2 train.py")
     check_idle_options(options)
@@ -129,14 +154,15 @@ def main(options: Run) -> int:
     between("shards", options.shards or 1, 1, SHARDS_MAX)
     options.length()
     options.script_variables()
-    if not 0 <= options.shutdown_timeout <= 3600:
-        raise ConfigError(f"shutdown_timeout={options.shutdown_timeout} must be between 0 and 3600 seconds")
+    options.time_limits()
     command = runnable(list(options.script))
     if note := sharing_notice(os.environ, learners):
         warn(note)
     run_dir = options.run or default_run_dir(command)
     if os.environ.get(JOIN):
         return join_run(options, learners, run_dir, command)
+    if sys.platform != "linux":
+        raise ConfigError(f"a run's syncer needs Linux; start the run there, and join it from here with {JOIN}")
     return start_run(options, learners, run_dir, command)
 
 
@@ -168,7 +194,8 @@ def default_run_dir(command: Sequence[str]) -> Path:
 
 def join_run(options: Run, learners: int, run_dir: Location, command: Sequence[str]) -> int:
     """Start learners for a run whose syncer is elsewhere, and restart them if they fail."""
-    elsewhere = [*forwarded(options), *(f"--{name}" for name in ("eval", "track") if getattr(options, name))]
+    elsewhere = list(forwarded(replace(options, hang_timeout=RunOptions.hang_timeout)))
+    elsewhere += [f"--{name}" for name in ("eval", "track") if getattr(options, name)]
     if elsewhere:
         raise ConfigError(f"{elsewhere[0]} applies only on the machine that starts the run; omit it, or unset {JOIN}")
     if isinstance(run_dir, BucketPath):
@@ -180,20 +207,20 @@ def join_run(options: Run, learners: int, run_dir: Location, command: Sequence[s
     name = os.environ.get("ATOLL_NAME") or hold_default_name()
     names = [name] if learners == 1 else [f"{name}.{i + 1}" for i in range(learners)]
     environ, console = dict(os.environ), Console(quiet=options.quiet)
-    own = options.script_variables() | (borrowed_environment(options.shutdown_timeout) if options.when_idle else {})
-    scripts = Processes(run_dir=run_dir, environ=environ).scripts(command, names, options.shutdown_timeout, own)
-    run = LocalRun(run_dir=run_dir, scripts=scripts, shutdown_timeout_s=options.shutdown_timeout, show=console.show)
+    own = options.script_variables() | (borrowed_environment(options.pause_timeout_s) if options.when_idle else {})
+    scripts = Processes(run_dir=run_dir, environ=environ).scripts(command, names, options.pause_timeout_s, own)
+    run = LocalRun(run_dir=run_dir, scripts=scripts, **options.time_limits(), show=console.show)
     plan = "joining"
     if options.when_idle:
         os.environ.setdefault("GRPC_VERBOSITY", "NONE")
         from atoll.monitor.run_watch import RunWatch
 
         probe, condition = probe_for(options, environ, learners)
-        run.lender = Lender(options, scripts, probe, RunWatch(source), options.shutdown_timeout, console.show)
+        run.lender = Lender(options, scripts, probe, RunWatch(source), options.pause_timeout_s, console.show)
         plan = f"will train whenever {condition} for {options.idle_after:g} s"
     (run_dir / "logs").mkdir(parents=True, exist_ok=True)
     console.show(f"{', '.join(names)} {plan}; logs are in {run_dir / 'logs'}")
-    return run.run()
+    return report_failures(run, run.run(), "merged work is safe with the run's syncer")
 
 
 def start_run(options: Run, learners: int, run_dir: Location, command: Sequence[str]) -> int:
@@ -240,6 +267,8 @@ def start_run(options: Run, learners: int, run_dir: Location, command: Sequence[
         here, others = format_address(local_host(host), port), addresses_in(address)
         near = replace(ticket, address=",".join([here, *others[: ADDRESSES_MAX - 1]]) if len(others) > 1 else here)
         console.show(f"output of the learners: {local_folder(run_dir) / 'logs'}")
+        if not known:
+            console.show(describe_capacity(run_dir))
         options = replace(options, listen=format_address(host, port))
         reader = TapeReader(tape, first=len(tape_files(tape)) - 1 if known else 0, skip=known)
         run = local_run(options, learners, run_dir, command, near, console, reader, evaluation)
@@ -255,7 +284,19 @@ def start_run(options: Run, learners: int, run_dir: Location, command: Sequence[
         raise
     finally:
         os.close(claim)
-    return report(run_dir, console, code, {script.child.name for script in run.scripts})
+    code = report(run_dir, console, code, {script.child.name for script in run.scripts})
+    model = final_model_of(run_dir) if run.failures else None
+    return report_failures(run, code, f"the run's model is {model}" if model else "the run has no model yet")
+
+
+def report_failures(run: LocalRun, code: int, whereabouts: str) -> int:
+    """Print what has failed as the last line, with the whereabouts of the model. Returns the exit status."""
+    if not run.failures:
+        return code
+    first, *others = run.failures
+    sys.stdout.flush()
+    warn(f"{run.failures[first]}{''.join(f'; {name} failed too' for name in others)}; {whereabouts}")
+    return code or EXIT_FAILED
 
 
 def joining_command(options: Run, *, anywhere: bool) -> str:
@@ -289,7 +330,11 @@ def local_run(
     processes = Processes(run_dir=run_dir, environ=os.environ)
     began = read_settings(run_dir).get("shards")
     parts = options.shards or (began if isinstance(began, int) else 1)
-    shards = processes.shards(parts, ticket.address, parse_address(str(options.listen), "listen")[0])
+    host, port = parse_address(str(options.listen), "listen")
+    ports = shard_ports(host, port, parts)
+    if any(ports):
+        console.show(f"other machines must also reach the shards, at ports {ports[0]} to {ports[-1]}")
+    shards = processes.shards(ticket.address, host, ports)
     names = [f"l{number + 1}" for number in range(learners)]
     joined = {JOIN: str(ticket), "ATOLL_STEP_LOGS": os.path.abspath(local_folder(run_dir) / "steps")}
 
@@ -305,10 +350,10 @@ def local_run(
     return LocalRun(
         run_dir=local_folder(run_dir),
         syncer=processes.syncer(options, 0 if console.view.run else learners),
-        scripts=processes.scripts(command, names, options.shutdown_timeout, joined | options.script_variables()),
-        others=shards + ([processes.evaluation(evaluation)] if evaluation else []),
+        scripts=processes.scripts(command, names, options.pause_timeout_s, joined | options.script_variables()),
+        others=shards + ([processes.evaluation(evaluation, learners)] if evaluation else []),
         tracker=processes.tracker(options.track) if options.track else None,
-        shutdown_timeout_s=options.shutdown_timeout,
+        **options.time_limits(),
         show=console.show,
         follow=follow,
         has_model=lambda: console.view.seeded,

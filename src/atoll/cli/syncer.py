@@ -212,6 +212,7 @@ def syncer_options_of(
 ) -> SyncerOptions:
     """Convert the command line to options of the syncer. Raises ConfigError if no model could work with them."""
     settings = settings_of(options, learners=options.min_ready, counted_as="min_ready") | options.length()._asdict()
+    settings["hang_timeout_ns"] = int(1e9 * options.hang_timeout_s)
     host, port = where_to_listen(options.run, options.listen)
     credentials, address = access_of(options, options.run, host, port)
 
@@ -221,7 +222,7 @@ def syncer_options_of(
         register_syncer(options.run)
         set_ready(True)
         console.announce(f"syncer of run {where.run_id} listens at {format_address(where.host, where.port)}")
-        for line in how_to_join(options.run, ticket, "python train.py", host, port):
+        for line in how_to_join(options.run, ticket, "atoll run train.py", host, port):
             console.announce(line)
         if options.shards not in (None, 1):
             how = f"atoll shard --address {address} --run {options.run}"

@@ -13,8 +13,10 @@ JOINED, TRAINED, OVER = "joined", "trained", "over"
 """States of a script: it has called `atoll.join`, it has made a step, or its run is over."""
 ATTACH = "ATOLL_ATTACH"
 """Environment variable with the stage in which a Trainer joins, counted from 1. `atoll.join` removes it."""
-PRIVATE_DATA, DATA_WEIGHT = "ATOLL_PRIVATE_DATA", "ATOLL_DATA_WEIGHT"
+PRIVATE_DATA, DATA_WEIGHT, GPU_BUFFER_LIMIT = "ATOLL_PRIVATE_DATA", "ATOLL_DATA_WEIGHT", "ATOLL_GPU_BUFFER_LIMIT"
 """Environment variables with the options of these names."""
+OWN_GPUS = "ATOLL_OWN_GPUS"
+"""Environment variable with this learner's share of the GPUs, such as "CUDA_VISIBLE_DEVICES=2,3"."""
 LENDER = "ATOLL_LENDER"
 """Environment variable with the PID of `atoll run --when-idle`."""
 
@@ -41,6 +43,20 @@ def warnings_file(state_file: Path) -> Path:
 def advice_file(state_file: Path) -> Path:
     """Return the file in which integrations/hook says how a script that trains could join."""
     return state_file.with_suffix(".advice")
+
+
+def merged_file(state_file: Path) -> Path:
+    """Return the file that exists once work of the script's current start has been merged."""
+    return state_file.with_suffix(".merged")
+
+
+def report_activity(*, merged: bool) -> None:
+    """Show the launcher that this script does not hang, and whether any of its work is merged."""
+    if path := os.environ.get(STATE_FILE):
+        with contextlib.suppress(OSError):
+            os.utime(path)
+            if merged:
+                merged_file(Path(path)).touch()
 
 
 def stages_file(state_file: Path) -> Path:

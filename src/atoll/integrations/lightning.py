@@ -143,7 +143,8 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         epochs = _script_epochs(trainer, self._first_epoch)
         length = {"epochs": epochs * self._epoch_passes} if epochs else {"steps": steps}
         length = {unit: count for unit, count in length.items() if count > 0}
-        arguments = join_arguments(self._arguments, self._name, length, module, trainer.callbacks)
+        scaled = str(trainer.precision) == "16-mixed"
+        arguments = join_arguments(self._arguments, self._name, length, module, trainer.callbacks, loss_scaling=scaled)
         self.learner = atoll.join(module, trainer.optimizers, **arguments)
         if self._resumed_run:
             check_checkpoint(trainer.ckpt_path, self._resumed_run, self.learner.settings.run_id)
@@ -246,6 +247,8 @@ def attach() -> None:
         callback._is_attached = True
     if callback is None:
         return
+    if _is_a(trainer.strategy, "FSDPStrategy"):
+        raise ConfigError('strategy="fsdp" uses FSDP1, which is not supported; use ModelParallelStrategy (FSDP2)')
 
     # Lightning creates the loggers after the callbacks, and their folders before the first hook.
     def create_loggers(create: Callable[..., None], *args: Any, **kwargs: Any) -> None:

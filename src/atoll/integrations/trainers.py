@@ -74,7 +74,14 @@ def one_writer(folder: Path | None) -> Iterator[None]:
 
 
 def join_arguments(
-    given: dict[str, Any], name: str, length: dict[str, float], model: Any, callbacks: Iterable[Any], **settings: object
+    given: dict[str, Any],
+    name: str,
+    length: dict[str, float],
+    model: Any,
+    callbacks: Iterable[Any],
+    *,
+    loss_scaling: bool = False,
+    **settings: object,
 ) -> dict[str, Any]:
     """Return the arguments of `atoll.join`.
 
@@ -84,6 +91,7 @@ def join_arguments(
         length: The trainer's length.
         model: The model, which may have hooks too.
         callbacks: The trainer's callbacks.
+        loss_scaling: Whether the trainer scales its loss for fp16.
         **settings: Settings that must be equal on all learners, besides those of the model.
     """
     has_length = any(given.get(unit) for unit in ("epochs", "steps", "tokens"))
@@ -91,7 +99,8 @@ def join_arguments(
     # A guess must not make the run exchange the whole base model of an adapter.
     if any(map(thaws_layers, [*callbacks, model])) and not any("peft_config" in vars(each) for each in model.modules()):
         options = replace(options, exchange_frozen=True)
-    options = replace(options, compatibility_tag=with_settings(options.compatibility_tag, settings))
+    tag = with_settings(options.compatibility_tag, settings)
+    options = replace(options, compatibility_tag=tag, loss_scaling=options.loss_scaling or loss_scaling)
     return given | {"name": name, "options": options} | ({} if has_length else length)
 
 

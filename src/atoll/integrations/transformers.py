@@ -189,7 +189,10 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         reference = ReferenceModel(self._trainer)
         callbacks = [] if args.deepspeed else self._trainer.callback_handler.callbacks
         settings = _vocabulary(self._trainer.processing_class)
-        arguments = join_arguments(self._arguments, self._name, length, model, callbacks, **settings)
+        scaled = args.fp16 or self._trainer.accelerator.scaler is not None
+        arguments = join_arguments(
+            self._arguments, self._name, length, model, callbacks, loss_scaling=scaled, **settings
+        )
         self.learner = atoll.join(model, optimizer, **arguments)
         if self._resumed:
             check_checkpoint(self._resumed, _run_of(self._resumed), self.learner.settings.run_id)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import signal
@@ -13,13 +14,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO
 
-from atoll.common.script_state import STATE_FILE, advice_file, read_state, stages_file, warnings_file
+from atoll.common.script_state import STATE_FILE, advice_file, merged_file, read_state, stages_file, warnings_file
 from atoll.common.units import duration
 from atoll.errors import CANNOT_START
 from atoll.launcher import keeper
 from atoll.launcher.environment import has_lost_the_hook
+from atoll.protocol.config import SECOND_NS, SYNCER_WAIT_NS
 
-LOG_TAIL_BYTES = 16_384
+LOG_TAIL_BYTES = 262_144
+"""Enough for the tracebacks of eight ranks."""
 EXIT_PYTHON = 1
 """Exit status of Python after a traceback, and of `torchrun`."""
 JOIN_SLOW_S = 600.0
@@ -27,9 +30,10 @@ JOIN_SLOW_S = 600.0
 ADVICE_AFTER_S = 5.0
 """Seconds that a script has to join after an optimizer step. It may only be warming up."""
 HOOKLESS_S = 20.0
+SILENT_NOTICE_S = 300.0
 ADD_JOIN = "Atoll attaches to the Trainers of Hugging Face and Lightning; any other script must call atoll.join"
 KEEP_PATH = "its command replaces PYTHONPATH, so Atoll cannot attach to a Trainer; use PYTHONPATH=$PYTHONPATH:DIR"
-ERROR = re.compile(r"atoll: (.+)|(?:\[rank\d+\]: )?([\w.]*(?:Error|Exception): .+)")
+ERROR = re.compile(r"atoll: (.+)|(\[rank\d+\]: )?([\w.]*(?:Error|Exception): .+)")
 """A line that explains an end: one of Atoll's, or the last one of a traceback."""
 WRONG_SCRIPT = re.compile(
     r"(atoll\.errors\.Config|Syntax|Indentation|Name|Attribute|Type|Import|ModuleNotFound)Error: "
@@ -39,28 +43,30 @@ LOCKED_OUT = re.compile(
     rf"atoll\.errors\.((DataKind|Optimizer)Error: |(Evicted|Join)Error: .*(ticket: the ticket of site |{CANNOT_START}))"
 )
 """Last line of a traceback if the run refuses this learner for good, even after it has trained."""
-REFUSED = re.compile(r"atoll\.errors\.JoinError: (cannot join the run|.* refused: )")
-"""Last line of a traceback if the run refuses this learner now, but may accept it later."""
+NO_SYNCER = re.compile(r"atoll\.errors\.(JoinError: no syncer answers|SyncerLostError)")
+"""Last line of a traceback if the script failed only because the syncer is absent."""
+PREEMPTED = re.compile(r"killed by SIG(TERM|HUP)|.*SignalException: ")
+"""How a preempted script or `torchrun` ends. SIGKILL is not among these, because running out of memory looks alike."""
 
 
 @dataclass(slots=True)
 class Backoff:
     """Decides when a process that died starts again."""
 
-    quick_s: float = 20.0
-    """A process that ends within this many seconds counts as a quick failure."""
-    quick_max: int | None = 5
-    """Quick failures in a row after which it is given up; None: never."""
+    steady_s: float = 20.0
+    """A process other than a script has worked if it has lived for this many seconds."""
+    failures_max: int | None = 3
+    """Failed starts in a row after which it is given up; None: never."""
     first_delay_s: float = 0.5
     delay_max_s: float = 60.0
-    quick: int = 0
+    failures: int = 0
 
-    def after(self, lived_s: float) -> float | None:
-        """Return the seconds until the next start, or None to give up."""
-        self.quick = self.quick + 1 if lived_s < self.quick_s else 0
-        if self.quick_max is not None and self.quick >= self.quick_max:
+    def after(self, *, worked: bool, excused: bool = False) -> float | None:
+        """Return the seconds until the next start, or None to give up. excused: the end was not the process's fault."""
+        self.failures = 0 if worked else self.failures + (not excused)
+        if self.failures_max is not None and self.failures >= self.failures_max:
             return None
-        return min(self.delay_max_s, self.first_delay_s * 2.0 ** max(0, self.quick - 1))
+        return min(self.delay_max_s, self.first_delay_s * 2.0 ** max(0, min(self.failures - 1, 16)))
 
 
 @dataclass(slots=True, kw_only=True)
@@ -72,22 +78,27 @@ class Child:
     log: Path
     environ: Mapping[str, str]
     grace_s: float = 8.0
-    """Seconds between SIGTERM and SIGKILL if the launcher dies."""
+    """Seconds between SIGTERM and SIGKILL for processes behind a wrapper, or if the launcher dies."""
     backoff: Backoff = field(default_factory=Backoff)
     started_s: float = 0.0
     restart_at_s: float | None = None
     _process: subprocess.Popen[bytes] | None = None
     _pipe: int = -1
     """Closes with the launcher, however it ends."""
+    killed_for: str = ""
+    """Why the launcher has killed this start, if it has."""
     _warnings_bytes: int = 0
     _log_from: int = 0
     """Where the log of this start begins."""
 
     def start(self) -> None:
         """Start the command with an empty stdin and its output in the log. Ctrl-C reaches only the launcher."""
-        self.restart_at_s, self.started_s = None, time.monotonic()
+        self.restart_at_s, self.started_s, self.killed_for = None, time.monotonic(), ""
         if STATE_FILE in self.environ:
-            stages_file(Path(self.environ[STATE_FILE])).unlink(missing_ok=True)
+            state = Path(self.environ[STATE_FILE])
+            for stale in (state, stages_file(state), advice_file(state), merged_file(state)):
+                with contextlib.suppress(OSError):
+                    stale.unlink()
         theirs, self._pipe = os.pipe()
         watched = [sys.executable, "-I", "-S", keeper.__file__, str(theirs), str(self.grace_s), *self.command]
         try:
@@ -132,14 +143,9 @@ class Child:
             return None
         return next(iter(keeper.descendants(self._process.pid)), None)
 
-    def schedule_restart(self, *, has_worked: bool = True) -> float | None:
-        """Return the seconds until the next start, after which `start` is due; None if the command is given up."""
-        error = self.last_error() if self.code == EXIT_PYTHON else ""
-        locked_out, error = LOCKED_OUT.match(error), "" if has_worked else error
-        lived_s = 0.0 if REFUSED.match(error) else time.monotonic() - self.started_s
-        delay_s = None if locked_out or WRONG_SCRIPT.match(error) else self.backoff.after(lived_s)
-        self.restart_at_s = None if delay_s is None else time.monotonic() + delay_s
-        return delay_s
+    def restart_delay_s(self) -> float | None:
+        """Count an end. Returns the seconds until the next start, or None if the command is given up."""
+        return self.backoff.after(worked=time.monotonic() - self.started_s >= self.backoff.steady_s)
 
     @property
     def due(self) -> bool:
@@ -189,7 +195,9 @@ class Child:
                 lines = log.read().decode(errors="replace").splitlines()
         except OSError:
             return ""
-        explained = [found[1] or found[2] for line in lines if (found := ERROR.match(line))]
+        errors = [found for line in lines if (found := ERROR.match(line)) and not line.startswith("atoll: joined ")]
+        first_rank = next((found[2] for found in errors if found[2]), None)  # the other ranks only report its end
+        explained = [found[1] or found[3] for found in errors if first_rank in (None, found[2])]
         # A tool such as `trl` repeats the failure of its own child process, without the cause.
         explained = [line for line in explained if not line.startswith("subprocess.CalledProcessError")] or explained
         words = [line for line in lines if any(map(str.isalnum, line))]
@@ -199,7 +207,7 @@ class Child:
         """Return "exit status 1: last line of its log", or "killed by SIGKILL"."""
         code = self.code or 0
         if code > 128:
-            return f"killed by {signal_name(code - 128)}"
+            return self.killed_for or f"killed by {signal_name(code - 128)}"
         error = self.last_error()
         return f"exit status {code}: {error}" if error else f"exit status {code}"
 
@@ -216,6 +224,11 @@ class Script:
     """Whether it has made a step since the launcher started it."""
     _advised_s: float = 0.0
     _is_hookless: bool = False
+    _unreachable_s: float = 0.0
+    """Time of the starts in a row that have found no syncer."""
+    _activity: object = None
+    _active_s: float = 0.0
+    _silence_reported: bool = False
 
     @property
     def state(self) -> str:
@@ -226,10 +239,34 @@ class Script:
         """How this script could join."""
         return read_state(advice_file(self.state_file)) or (KEEP_PATH if self._is_hookless else ADD_JOIN)
 
+    def restart_delay_s(self) -> float | None:
+        """Like `Child.restart_delay_s`, but a start has worked only if it brought a merge, however long it took."""
+        child = self.child
+        error = child.last_error() if child.code == EXIT_PYTHON else ""
+        if LOCKED_OUT.match(error) or (WRONG_SCRIPT.match(error) and not self.trained):
+            return None
+        self._unreachable_s = self._unreachable_s + time.monotonic() - child.started_s if NO_SYNCER.match(error) else 0
+        excused = 0 < self._unreachable_s < SYNCER_WAIT_NS / SECOND_NS or bool(PREEMPTED.match(child.how_it_ended()))
+        return child.backoff.after(worked=merged_file(self.state_file).exists(), excused=excused)
+
+    def watch_silence(self, limit_s: float) -> str:
+        """Kill the script after `limit_s` without a step or any output. Returns one sentence about it well before."""
+        now_s, activity = time.monotonic(), (self.child.started_s, *map(changed_ns, (self.child.log, self.state_file)))
+        if activity != self._activity:
+            self._activity, self._active_s, self._silence_reported = activity, now_s, False
+        silence = f"no step and no output for {duration(now_s - self._active_s)}"
+        if now_s >= self._active_s + limit_s:
+            self.child.killed_for = f"it hung, with {silence}; if it was working, raise --hang-timeout"
+            self.child.kill()
+        elif now_s >= self._active_s + min(SILENT_NOTICE_S, limit_s / 2) and not self._silence_reported:
+            self._silence_reported = True
+            return f"has shown {silence}; it is ended after {duration(limit_s)} of silence (--hang-timeout)"
+        return ""
+
     def why_unjoined(self) -> str:
         """Return a sentence if this running script should have joined by now. Call this while it has not."""
         now_s, has_stepped = time.monotonic(), advice_file(self.state_file).exists()
-        self._advised_s = self._advised_s or now_s * has_stepped
+        self._advised_s = (self._advised_s or now_s) * has_stepped
         if has_stepped:
             waited = now_s > self._advised_s + ADVICE_AFTER_S
             return f"is training but has not joined the run, so its work is not merged; {self.advice}" if waited else ""
@@ -237,6 +274,14 @@ class Script:
         if (lived_s := now_s - self.child.started_s) < (HOOKLESS_S if self._is_hookless else JOIN_SLOW_S):
             return ""
         return f"has run for {duration(lived_s)} without joining; {self.advice}"
+
+
+def changed_ns(path: Path) -> int:
+    """Return when a file was last changed; 0 if it is missing."""
+    try:
+        return path.stat().st_mtime_ns
+    except OSError:
+        return 0
 
 
 def signal_name(number: int) -> str:

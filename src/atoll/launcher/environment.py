@@ -14,6 +14,7 @@ from typing import NamedTuple
 import psutil
 
 from atoll.common.cores import usable_cores
+from atoll.common.script_state import OWN_GPUS
 
 HOOK = str(Path(__file__).parent.parent / "integrations" / "hook")
 THREADS = "OMP_NUM_THREADS"
@@ -77,12 +78,29 @@ def share_of(gpus: list[str], learner: int, learners: int) -> list[str]:
 
 def learner_environment(environ: Mapping[str, str], learner: int, learners: int) -> dict[str, str]:
     """Return the environment of one learner's script. A thread count that the user has set stays."""
-    defaults, share = {THREADS: str(max(1, usable_cores() // learners))}, {}
-    if learners > 1 and (gpus := gpus_of(environ)).names:
-        names = ",".join(share_of(gpus.names, learner, learners))
-        share = {gpus.variable: names} | ({CUDA: names} if CUDA in environ else {})  # ROCm reads both
+    gpus, share = gpus_of(environ), {}
+    defaults = {THREADS: str(max(1, usable_cores() // max(learners, len(gpus.names))))}  # each GPU may get a rank
+    if learners > 1 and gpus.names:
+        share = selecting(environ, share_of(gpus.names, learner, learners))
+        share[OWN_GPUS] = f"{gpus.variable}={share[gpus.variable]}"
         defaults |= NO_PREALLOCATION if learners > len(gpus.names) else {}
     return {**defaults, **environ, **share, "PYTHONUNBUFFERED": "1"}
+
+
+def spare_gpus(environ: Mapping[str, str], learners: int) -> dict[str, str]:
+    """Return the variables that hide the learners' GPUs, whose memory another process must not take."""
+    names = gpus_of(environ).names
+    return selecting(environ, _spare(names, learners)) if names else {}
+
+
+def _spare(gpus: list[str], learners: int) -> list[str]:
+    return gpus[learners * max(1, len(gpus) // learners) :]
+
+
+def selecting(environ: Mapping[str, str], gpus: list[str]) -> dict[str, str]:
+    """Return the variables with which a process sees only these GPUs."""
+    variables = {gpus_of(environ).variable} | ({CUDA} & environ.keys())  # ROCm reads both
+    return dict.fromkeys(variables, ",".join(gpus))
 
 
 def hooked_path(environ: Mapping[str, str]) -> str:
@@ -101,8 +119,13 @@ def has_lost_the_hook(pid: int) -> bool:
 
 
 def sharing_notice(environ: Mapping[str, str], learners: int) -> str | None:
-    """Return a warning if learners have to share GPUs."""
+    """Return a warning if learners have to share GPUs, or leave some unused."""
     gpus = gpus_of(environ).names if learners > 1 else []
+    if spare := _spare(gpus, learners):
+        return f"{learners} learners leave {len(spare)} of {len(gpus)} GPUs unused, because each gets equally many"
     if not gpus or learners <= len(gpus):
         return None
-    return f"{learners} learners share {len(gpus)} GPU{'s' * (len(gpus) > 1)}; each will be slower"
+    return (
+        f"{learners} learners share {len(gpus)} GPU{'s' * (len(gpus) > 1)}, and each loads the whole model; if memory "
+        f"runs out, use --learners {len(gpus)}"
+    )

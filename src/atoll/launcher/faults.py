@@ -10,6 +10,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
+from atoll.common.script_state import merged_file
 from atoll.launcher.keeper import descendants
 from atoll.launcher.process_registry import SYNCER, registered
 
@@ -62,6 +63,9 @@ class Faults:
         if kind.target == "agent":
             pids = [pid for pid in pids if is_agent(pid)]
         for_s = self._chance.uniform(0.1, 1) * kind.most_s
+        if kind.target == "learner":
+            with contextlib.suppress(OSError):  # the launcher must not count this start as the script's failure
+                merged_file(self._run_dir / "logs" / f"{name}.state").touch()
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGSTOP if for_s else signal.SIGKILL)

@@ -20,20 +20,27 @@ import time
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
 REST_S = 3.0
 """Seconds that processes have to end by themselves after the command has."""
+ABANDONED_S = 10.0
+"""Longest time for a shutdown after the launcher has died, because a new one may need the GPUs."""
 POLL_S = 0.05
 SHELLS = ("sh", "bash", "dash", "zsh", "ksh", "fish", "busybox")
 UPLOADER = b"atoll-upload\n"
 """Process name of an agent that uploads after its learner has yielded. It ends with the launcher by itself."""
 
 
+def _prctl(option: int, value: int) -> None:
+    if hasattr(libc := ctypes.CDLL(None), "prctl"):  # macOS lacks this call, so orphans can survive there
+        libc.prctl(option, value, 0, 0, 0)
+
+
 def become_subreaper() -> None:
     """Make orphaned descendants children of this process."""
-    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+    _prctl(PR_SET_CHILD_SUBREAPER, 1)
 
 
 def die_with_parent(parent: int) -> None:
     """End this process when its parent dies."""
-    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    _prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:
         os._exit(1)
 
@@ -41,13 +48,28 @@ def die_with_parent(parent: int) -> None:
 def all_children() -> dict[int, list[int]]:
     """Return the children of every process on this machine."""
     children: dict[int, list[int]] = {}
+    for pid, parent, state in _processes_in_proc() if os.path.isdir("/proc") else _processes_by_ps():
+        if not state.startswith(b"Z"):
+            children.setdefault(int(parent), []).append(int(pid))
+    return children
+
+
+def _processes_in_proc() -> list[list[bytes]]:
+    """Return the PID, parent and state of each process."""
+    found = []
     for name in filter(str.isdigit, os.listdir("/proc")):
         with contextlib.suppress(OSError), open(f"/proc/{name}/stat", "rb") as file:
             # The process name, in brackets, may contain any character.
             state, parent = file.read().rpartition(b")")[2].split()[:2]
-            if state != b"Z":
-                children.setdefault(int(parent), []).append(int(name))
-    return children
+            found.append([name.encode(), parent, state])
+    return found
+
+
+def _processes_by_ps() -> list[list[bytes]]:
+    import subprocess
+
+    with subprocess.Popen(["ps", "-A", "-o", "pid=", "-o", "ppid=", "-o", "stat="], stdout=subprocess.PIPE) as ps:
+        return [row for row in map(bytes.split, ps.communicate()[0].splitlines()) if int(row[0]) != ps.pid]
 
 
 def is_uploader(pid: int) -> bool:
@@ -148,7 +170,8 @@ def main(pipe: int, grace_s: float, command: list[str]) -> int:
     """Return the exit status of the command, or 128 plus the number of the signal that ended it."""
     become_subreaper()
     child = start(command)
-    wake, woken = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    wake, woken = os.pipe()
+    os.set_blocking(woken, False)
     signal.set_wakeup_fd(woken)
     signal.signal(signal.SIGCHLD, lambda number, frame: None)
     stop = Stop(grace_s)
@@ -166,7 +189,8 @@ def main(pipe: int, grace_s: float, command: list[str]) -> int:
         if wake in ready:
             os.read(wake, 4096)
         if pipe in ready:  # the launcher is gone
-            kill_at_s = time.monotonic() + grace_s
+            grace_s = min(grace_s, ABANDONED_S)
+            kill_at_s, stop = time.monotonic() + grace_s, Stop(grace_s)
             stop.send(child, signal.SIGTERM)
     stop.wait_for_orphans()
     end_descendants(REST_S)

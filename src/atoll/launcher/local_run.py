@@ -24,7 +24,7 @@ from atoll.common.stdio import EndRequests, ending_signals
 from atoll.common.thread_pool import in_background
 from atoll.errors import CANNOT_START, CONTINUE_WITH, RunError
 from atoll.launcher import keeper
-from atoll.launcher.child import Child, Script
+from atoll.launcher.child import Child, Script, changed_ns
 from atoll.launcher.idle.lender import Lender
 from atoll.launcher.process_registry import LAUNCHER, LISTENING_FILE, register
 from atoll.storage.directory.run_directory import TAPE_FOLDER, gone_text
@@ -92,6 +92,11 @@ class LocalRun:
     follow_every_s: float = 0.0
     has_model: Callable[[], bool] = lambda: False
     lender: Lender | None = None
+    pause_timeout_s: float = 0.0
+    """Replaces a shorter `shutdown_timeout_s` unless SIGTERM has come, after which a kill may follow soon."""
+    hang_timeout_s: float = math.inf
+    failures: dict[str, str] = field(default_factory=dict)
+    """A sentence about each process that has failed for good, by name."""
     signals: Signals = field(default_factory=Signals)
     _strangers: frozenset[int] = field(default_factory=lambda: frozenset(keeper.descendants(os.getpid())))
     """Children that this process had before: a shell that started others may have become this process by `exec`."""
@@ -113,7 +118,7 @@ class LocalRun:
         keeper.become_subreaper()
         with self.signals:
             try:
-                before_ns = self._listening_since_ns()
+                before_ns = changed_ns(self.run_dir / LISTENING_FILE)
                 for child in self._children if self.lender is None else ():
                     if child is not self.tracker:
                         child.start()
@@ -132,22 +137,17 @@ class LocalRun:
 
     def _await_syncer(self, syncer: Child, before_ns: int) -> None:
         """Wait until the syncer listens. Raises RunError if it cannot. before_ns: when the run's last one did."""
-        while self._listening_since_ns() == before_ns and not self.signals.count:
+        while changed_ns(self.run_dir / LISTENING_FILE) == before_ns and not self.signals.count:
             if not syncer.running:
                 said = syncer.last_error() if (syncer.code or 0) < EXIT_SIGNAL else ""
                 raise RunError(said or f"the syncer did not start ({syncer.how_it_ended()}); see {syncer.log}")
             time.sleep(POLL_S / 2)
 
-    def _listening_since_ns(self) -> int:
-        try:
-            return (self.run_dir / LISTENING_FILE).stat().st_mtime_ns
-        except OSError:
-            return 0
-
     def _look(self) -> int | None:
         """Check all processes once, and restart failed ones. Returns the exit status when the launcher should end."""
         self._follow_if_due()
         self._show_warnings()
+        self._watch_silence()
         self._register()
         if self.signals.count:
             return self._pause(EXIT_SIGNAL + self.signals.first)
@@ -157,8 +157,8 @@ class LocalRun:
                 return code
         for child in self.others:
             self._end_if_run_cannot_start(child)
-            self._restart(child, lasting=True)
-        if self.tracker is not None and not self._restart(self.tracker, lasting=True):
+            self._restart(child)
+        if self.tracker is not None and not self._restart(self.tracker):
             self.tracker = None
         for script in self.scripts if self.lender is None else self.lender.look():
             self._look_after_script(script)
@@ -190,6 +190,11 @@ class LocalRun:
                 if self.syncer is None or script.state == OVER or CONTINUE_WITH in text:
                     self.show(f"{script.child.name}: {text}")
 
+    def _watch_silence(self) -> None:
+        for script in () if self._gone else self.scripts:
+            if script.child.running and (text := script.watch_silence(self.hang_timeout_s)):
+                self.show(f"{script.child.name} {text}")
+
     def _register(self) -> None:
         """Write processes.json, for `atoll stop` and for people."""
         if time.monotonic() - self._registered_s < REGISTER_EVERY_S:
@@ -214,25 +219,39 @@ class LocalRun:
     def _look_after_syncer(self, syncer: Child) -> int | None:
         code = syncer.code
         if code == EXIT_OVER:
-            self._wait([script.child for script in self.scripts], time.monotonic() + self.shutdown_timeout_s)
-            ending = [script.child for script in self.scripts if script.state == OVER] + self.others
-            if names := [child.name for child in ending if child.running]:
-                self.show(f"the run is over; waiting for the end of {', '.join(names)} (Ctrl-C ends them)")
-            self._wait(ending, math.inf)  # scripts may still save or evaluate
-            for child in ending:
-                if child.code not in (EXIT_OVER, None):
-                    self.show(f"{child.name} failed after the run was over ({child.how_it_ended()}); see {child.log}")
-            return EXIT_OVER
+            return self._wait_after_the_run()
         if code in {EXIT_SIGNAL + number for number in ending_signals()}:
             self.show("the syncer was stopped by a signal, which pauses the run")
             return self._pause(code)
-        if code == EXIT_WRONG and syncer.backoff.quick >= SYNCER_TRIES:  # the syncer's last line says what to change
+        if code == EXIT_WRONG and syncer.backoff.failures >= SYNCER_TRIES:  # the syncer's last line says what to change
             self._pause(EXIT_WRONG)
             raise RunError(syncer.last_error())
         if self.has_model() and "--standby" not in syncer.command:
             syncer.command = [*syncer.command, "--standby"]  # a standby elsewhere may be faster than the restart
-        self._restart(syncer, lasting=True)
+        self._restart(syncer)
         return None
+
+    def _wait_after_the_run(self) -> int:
+        """Let scripts evaluate and save for as long as they need, and record those that have failed."""
+        self._wait([script.child for script in self.scripts], time.monotonic() + self.shutdown_timeout_s)
+        late = [script for script in self.scripts if script.child.running and script.state not in (TRAINED, OVER)]
+        for script in late:
+            self.show(f"the run ended before {script.child.name} could join, so it saves no model")
+        self._kill([script.child for script in late])
+        ending = [script.child for script in self.scripts if script not in late] + self.others
+        if names := [child.name for child in ending if child.running]:
+            self.show(f"the run is over; waiting for the end of {', '.join(names)} (Ctrl-C ends them)")
+        self._wait(ending, math.inf)
+        # A learner that was killed during the run is a fault that the run has survived.
+        killed = [s.child for s in self.scripts if s.state != OVER and (s.child.code or 0) > EXIT_SIGNAL]
+        for child in ending:
+            if child.code != EXIT_OVER and (child not in killed or child.killed_for):
+                self._record_failure(child)
+        return EXIT_OVER
+
+    def _record_failure(self, child: Child) -> None:
+        how = "was interrupted" if child.running else f"failed ({child.how_it_ended()})"
+        self.failures[child.name] = f"{child.name} {how}; see {child.log}"
 
     def _end_if_run_cannot_start(self, child: Child) -> None:
         """Pause and raise RunError if this process reported that the run cannot start, as with too little memory."""
@@ -240,9 +259,9 @@ class LocalRun:
             self._pause(EXIT_WRONG)
             raise RunError(CANNOT_START + cause)
 
-    def _restart(self, child: Child, *, lasting: bool = False, has_worked: bool = True) -> bool:
+    def _restart(self, child: Child, script: Script | None = None) -> bool:
         """Restart a command that died, after a growing delay. Returns False if it is given up."""
-        if child.running or (child.code == EXIT_OVER and lasting):
+        if child.running or child.code == EXIT_OVER:
             return True
         if child.due:
             child.start()
@@ -251,10 +270,11 @@ class LocalRun:
             how, _, command = child.how_it_ended().partition(f"; {CONTINUE_WITH}")
             if command:
                 self.show(f"{child.name} has saved its model; {CONTINUE_WITH} {command}")
-            delay_s = child.schedule_restart(has_worked=has_worked)
+            delay_s = (script or child).restart_delay_s()
             if delay_s is None:
                 self.show(f"{child.name} failed ({how}) and is not restarted anymore; see {child.log}")
                 return False
+            child.restart_at_s = time.monotonic() + delay_s
             self.show(f"{child.name} ended ({how}); restarting it{f' in {delay_s:.0f} s' if delay_s >= 1 else ''}")
         return True
 
@@ -271,7 +291,7 @@ class LocalRun:
 
     def _reap_orphans(self) -> None:
         """Collect the exit status of adopted processes, such as agents that outlived their learners."""
-        with contextlib.suppress(ChildProcessError):
+        with contextlib.suppress(ChildProcessError, AttributeError):  # macOS has no `waitid`, and adopts none
             while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
                 if ended.si_pid in self._started_pids | self._strangers:
                     break
@@ -287,8 +307,9 @@ class LocalRun:
             script.done = True
             if not script.state and len(self.scripts) > 1:
                 self.show(f"the script of {child.name} ended without joining the run")
-        else:
-            script.done = not self._restart(child, has_worked=script.trained)
+        elif script.state == OVER or not self._restart(child, script):
+            script.done = True
+            self._record_failure(child)
 
     def _verdict(self) -> int | None:
         """Return the exit status if no script is left."""
@@ -332,10 +353,11 @@ class LocalRun:
             self.show("leaving: learners upload their work; Ctrl-C skips this")
         for script in self.scripts:
             script.child.signal(signal.SIGTERM)
-        until_s = time.monotonic() + self.shutdown_timeout_s
+        has_time = self.signals.first != signal.SIGTERM
+        until_s = time.monotonic() + max(self.shutdown_timeout_s, self.pause_timeout_s * has_time)
         self._wait_while(lambda: any(script.child.running for script in self.scripts) or _has_uploaders(), until_s)
         if self.syncer is not None:
-            if self.signals.first != signal.SIGTERM:
+            if has_time:
                 mark_pause(self.run_dir)
             was_running = self.syncer.running
             self.syncer.signal(signal.SIGTERM)
@@ -352,6 +374,7 @@ class LocalRun:
         while condition() and time.monotonic() < until_s and self.signals.count <= asked:
             self._follow_if_due()
             self._show_warnings()
+            self._watch_silence()
             time.sleep(POLL_S)
 
     def _kill(self, children: list[Child]) -> None:

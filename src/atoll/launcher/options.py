@@ -6,7 +6,7 @@ from dataclasses import MISSING, dataclass, fields
 from pathlib import Path
 
 from atoll.common.options import advanced, option
-from atoll.common.units import quantity
+from atoll.common.units import interval_s, quantity
 from atoll.protocol.config import AUTO_RATE, Length, Method, RunConfig, length_of
 
 USUAL = {field.name: field.default for field in fields(RunConfig) if field.default not in (MISSING, 0, AUTO_RATE)}
@@ -54,6 +54,15 @@ class RunOptions(Method):
         "HOST:PORT at which the syncer serves /metrics for Prometheus, /healthz and /readyz. Anyone who can reach it "
         "can read the figures, but not change anything."
     )
+    hang_timeout: str = advanced(
+        "Time without a step or any output after which a script counts as hung, and is restarted. The end of the run "
+        "waits this long for a learner that still evaluates or saves.",
+        "2h",
+    )
+
+    @property
+    def hang_timeout_s(self) -> float:
+        return interval_s("hang_timeout", self.hang_timeout)
 
     def length(self) -> Length:
         """Return the length on the command line; NO_LENGTH leaves it to the script. Raises ConfigError."""

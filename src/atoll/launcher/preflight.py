@@ -73,7 +73,17 @@ def where_to_listen(run: Location, listen: str | None, warn: Callable[[str], Non
         host = ANYWHERE[0]
         port = DEFAULT_PORT if _reserve(host, DEFAULT_PORT) else 0
     check_port("listen port", host, port)
-    return host, port or _free_port(host)
+    return host, port or free_port(host)
+
+
+def shard_ports(host: str, port: int, shards: int) -> list[int]:
+    """Return the shards' ports, which follow the syncer's two so that a provider can forward them; 0: any free one.
+
+    A single shard needs none, because the syncer runs it.
+    """
+    ports = list(range(port + 2, port + 2 + shards)) if shards > 1 else []
+    is_fixed = host != "127.0.0.1" and all(each < 65_536 and _is_free(host, each) for each in ports)
+    return [each * is_fixed for each in ports]
 
 
 def _reserve(host: str, port: int) -> bool:
@@ -99,12 +109,13 @@ def _is_free(host: str, port: int) -> bool:
 
 def _is_own(host: str) -> bool:
     try:
-        return bool(_free_port(host))
+        return bool(free_port(host))
     except OSError:  # the run has moved here from another machine
         return False
 
 
-def _free_port(host: str) -> int:
+def free_port(host: str) -> int:
+    """Return a port that is free now."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as probe:
         probe.bind((host, 0))

@@ -8,10 +8,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields
 
 from atoll.common.bucket import Location, local_folder
-from atoll.common.script_state import STATE_FILE, advice_file, warnings_file
+from atoll.common.script_state import STATE_FILE, warnings_file
 from atoll.launcher.child import Backoff, Child, Script
-from atoll.launcher.environment import hooked_path, learner_environment
+from atoll.launcher.environment import hooked_path, learner_environment, spare_gpus
 from atoll.launcher.options import RunOptions
+from atoll.launcher.preflight import free_port
 from atoll.launcher.process_registry import SYNCER, TRACKER
 from atoll.protocol.channel import format_address
 
@@ -29,7 +30,7 @@ class Processes:
 
     def _child(self, name: str, command: Sequence[str], *, first_delay_s: float = 0.5) -> Child:
         """Return a command that is restarted as often as it dies."""
-        backoff = Backoff(quick_max=None, first_delay_s=first_delay_s, delay_max_s=10.0)
+        backoff = Backoff(failures_max=None, first_delay_s=first_delay_s, delay_max_s=10.0)
         log = local_folder(self.run_dir) / "logs" / f"{name}.log"
         return Child(name=name, command=command, log=log, environ=self.environ, grace_s=SYNCER_GRACE_S, backoff=backoff)
 
@@ -42,24 +43,25 @@ class Processes:
         child.environ = {**child.environ, STATE_FILE: os.path.abspath(child.log.with_suffix(".state"))}
         return child
 
-    def shards(self, count: int, address: str, host: str) -> list[Child]:
-        """Return the shards. A single one needs no process, because the syncer runs it.
+    def shards(self, address: str, host: str, ports: Sequence[int]) -> list[Child]:
+        """Return one shard for each port of `host`. address: of the syncer, which may not have started yet."""
+        shard = atoll_command("shard", "--run", str(self.run_dir), "--address", address)
+        return [
+            self._child(f"shard{n}", [*shard, "--listen", format_address(host, port), "--number", str(n)])
+            for n, port in enumerate(ports)
+        ]
 
-        address: of the syncer, which may not have started yet. host: where the shards listen.
-        """
-        run = ("--run", str(self.run_dir), "--address", address, "--listen", format_address(host, 0))
-        numbers = range(count if count > 1 else 0)
-        return [self._child(f"shard{n}", atoll_command("shard", *run, "--number", str(n))) for n in numbers]
-
-    def evaluation(self, command: Sequence[str]) -> Child:
-        """Return the process that runs the user's evaluation."""
+    def evaluation(self, command: Sequence[str], learners: int) -> Child:
+        """Return the process that runs the user's evaluation, away from the GPUs of this many learners."""
         module = [sys.executable, "-P", "-m", "atoll.launcher.evaluation", str(self.run_dir)]
-        return self._child("eval", [*module, *command])
+        child = self._child("eval", [*module, *command])
+        child.environ = {**child.environ, **spare_gpus(self.environ, learners)}
+        return child
 
     def tracker(self, to: str) -> Child:
         """Return `atoll track`, which is given up if it fails soon after its start."""
         child = self._child(TRACKER, atoll_command("track", str(self.run_dir), "--to", to))
-        child.backoff = Backoff(quick_s=TRACKER_QUICK_S, quick_max=1)
+        child.backoff = Backoff(steady_s=TRACKER_QUICK_S, failures_max=1)
         return child
 
     def scripts(
@@ -73,7 +75,7 @@ class Processes:
         logs, scripts = local_folder(self.run_dir) / "logs", []
         for index, name in enumerate(names):
             state_file = logs / f"{name}.state"
-            for stale in (state_file, warnings_file(state_file), advice_file(state_file)):
+            for stale in (state_file, warnings_file(state_file)):
                 stale.unlink(missing_ok=True)
             own = {
                 "ATOLL_NAME": name,
@@ -82,6 +84,8 @@ class Processes:
                 "PYTHONPATH": hooked_path(self.environ),
             }
             all_of_it = learner_environment(self.environ, index, len(names)) | own | dict(environ or {})
+            if len(names) > 1:  # each learner's torchrun would take port 29500
+                all_of_it["PET_MASTER_PORT"] = str(free_port("127.0.0.1"))
             child = Child(
                 name=name, command=command, log=logs / f"{name}.log", environ=all_of_it, grace_s=shutdown_timeout_s
             )

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, NamedTuple, Protocol
 
-from atoll.common.script_state import OVER, report_state
+from atoll.common.script_state import OVER, report_activity, report_state
 from atoll.common.state_machine import Wake
 from atoll.errors import STORE_FAILS, DivergedError, JoinError, OptimizerError, RunError
 from atoll.learner.action_executor import ActionExecutor
@@ -29,7 +29,7 @@ from atoll.learner.process.log_lines import (
     warn_at_the_end,
     warn_of_leaving,
 )
-from atoll.learner.process.signals import EXIT_TERMINATED, DeferredInterrupt, Termination
+from atoll.learner.process.signals import EXIT_TERMINATED, SHUTDOWN_TIMEOUT_S, DeferredInterrupt, Termination
 from atoll.learner.rescue import rescue
 from atoll.learner.step_timers import Timers
 from atoll.protocol.agent_messages import AnchorOffered, InboxFreed, MessageReceived
@@ -46,6 +46,7 @@ WAKE_S = 0.25
 SHARD_TIMEOUT_S = 12.0
 """Seconds without a connection to a shard before joining fails."""
 EMPTY_STEPS_MAX = 32
+ACTIVITY_EVERY_S = 0.5
 
 
 class Status(NamedTuple):
@@ -104,7 +105,7 @@ class Driver:
         self._is_borrowed = bool(connection.setup.lender_pid)
         self._sizes = connection.layout.fragment_sizes
         self._connection_log, self._progress_log = ConnectionLog(self._address), ProgressLog()
-        self._empty_steps = 0
+        self._empty_steps, self._active_s = 0, -math.inf
         self._copies: set[int] = set()
         """Fragments whose copy buffers hold an anchor, until the syncer serves them again."""
         session, timeout_ns = SessionId(self._name, connection.welcome.generation), int(offline_timeout_s * 1e9)
@@ -162,10 +163,12 @@ class Driver:
             if not self._is_borrowed:
                 self._rescue_and_log()
             # The upload must end before the other ranks are released, because their exit may kill the job.
-            self.client.wait_for_end(self.termination.left_s or 0.0)
+            limit_s = SHUTDOWN_TIMEOUT_S if self._connection_log.store_fails else math.inf  # then no merge will come
+            self.client.wait_for_end(min(limit_s, self.termination.left_s or 0.0))
         return end
 
     def close(self, error: BaseException | None) -> AgentCost | None:
+        self._report_activity()
         if (end := self._machine.ended) is None:
             self._leave(error)
         elif end.kind == "run over":
@@ -260,7 +263,15 @@ class Driver:
             self._core.report()  # the machine itself reports only after steps that count
             self.client.flush()
 
+    def _report_activity(self) -> None:
+        self._active_s = time.monotonic()
+        report_activity(merged=any(fragment.merged for fragment in self._machine.ledger.fragments))
+        trouble = self.client.bulk_trouble
+        self._connection_log.shard_trouble(trouble if trouble and trouble.lasted_s >= SHARD_TIMEOUT_S else None)
+
     def _feed(self, items: list[Any]) -> None:
+        if time.monotonic() >= self._active_s + ACTIVITY_EVERY_S:
+            self._report_activity()
         for item in items:
             self._connection_log.receive(item, self._machine.progress)
             self._core.handle(item)

@@ -225,7 +225,13 @@ def _name(given: str | None, source: str, *, leads: bool) -> str:
 def _warn(tensors: tuple[TensorSpec, ...]) -> None:
     if kernels.missing():
         _log.warning("exchanging fragments is many times slower than necessary: %s", kernels.missing())
-    warn_of_coarse_dtypes({spec.dtype for spec in tensors if spec.kind == PARAMETER})
+    if not has_lora(tensors):  # tools choose an adapter's dtype themselves, and its steps are large for its weights
+        warn_of_coarse_dtypes({spec.dtype for spec in tensors if spec.kind == PARAMETER})
+
+
+def has_lora(tensors: tuple[TensorSpec, ...]) -> bool:
+    """Return whether these are the tensors of a LoRA adapter."""
+    return any("lora_" in spec.name for spec in tensors)
 
 
 def warn_of_coarse_dtypes(dtypes: set[str]) -> None:
@@ -234,7 +240,7 @@ def warn_of_coarse_dtypes(dtypes: set[str]) -> None:
         note(
             f"parameters are in {coarse[0]}, where a value changes by at least 1/{RESOLUTION[coarse[0]]} of itself or "
             "not at all: small steps, and small changes that come from other learners, are lost; keep parameters in "
-            "float32 and compute in bfloat16 (mixed precision)"
+            "float32 and compute in bfloat16 (mixed precision; in TRL, `dtype: float32` and `bf16: true`)"
         )
 
 

@@ -176,10 +176,11 @@ class ModelFragments:
         if whole.buffers.tensors:
             sent_buffers[:] = self._backend.read(whole.buffers)
 
-    def capture_seed(self, *, check: bool = True) -> None:
+    def capture_seed(self, *, check: bool = True, after_each: Callable[[], None] = lambda: None) -> None:
         """Write every fragment into its upload buffer, as version 0. check: as in CaptureSeed."""
         for fragment in self._layout.fragments:
             self._seed(fragment, check=check)
+            after_each()
 
     def _seed(self, fragment: Fragment, *, check: bool) -> None:
         values = self.theta(fragment.index)

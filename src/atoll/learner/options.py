@@ -8,6 +8,7 @@ from dataclasses import dataclass, fields
 from fnmatch import fnmatchcase
 
 from atoll.common.limits import NAME_PATTERN
+from atoll.common.script_state import GPU_BUFFER_LIMIT
 from atoll.common.units import quantity
 from atoll.errors import ConfigError
 from atoll.protocol.config import SYNCER_WAIT_NS, choice
@@ -46,7 +47,9 @@ class JoinOptions:
     step_log_dir: str | os.PathLike[str] | None = None
     """Folder for this learner's step log, which the audit needs. Use RUN/steps if the run is on this machine."""
     gpu_buffer_limit: str = "auto"
-    """GPU memory for all of PyTorch's copies together, such as "1 GiB". "auto" takes at most 10% of the free memory."""
+    """GPU memory for all of PyTorch's copies, such as "1 GiB". "auto" takes at most 10% of the spare memory."""
+    loss_scaling: bool = False
+    """The script uses a `GradScaler`, so a loss that is not finite is an error only after 16 steps in a row."""
     one_learner_per_rank: bool = False
     """Make each rank of `torch.distributed` a learner by itself."""
 
@@ -79,8 +82,8 @@ class JoinOptions:
 
     @property
     def gpu_buffer_bytes(self) -> int | None:
-        """`gpu_buffer_limit` in bytes; None for "auto"."""
-        limit = self.gpu_buffer_limit
+        """`gpu_buffer_limit` in bytes; None for "auto". The option of `atoll run` wins."""
+        limit = os.environ.get(GPU_BUFFER_LIMIT) or self.gpu_buffer_limit
         return None if limit == "auto" else int(quantity(limit, "size", "gpu_buffer_limit"))
 
 

@@ -26,6 +26,7 @@ TOKENS_MAX = 2**48
 """Limit per step, which keeps sums over a session far below 2**63."""
 METRIC_NAME = re.compile(METRIC_PATTERN)
 PENDING_STEPS_MAX = 1024
+OVERFLOWS_MAX = 16
 NOT_A_NUMBER = (TypeError, ValueError, OverflowError, RuntimeError)
 
 
@@ -47,6 +48,9 @@ class StepValues:
     def __init__(self, scalar: Callable[[Any], Any]) -> None:
         self._scalar = scalar
         self._metrics = StepMetrics(scalar)
+        self.loss_scaling = False
+        """Whether a scaler skips the steps that overflow, so that their losses do not mean divergence."""
+        self._overflows = 0
         self._batches: list[Batch] = []
         self._pending: deque[PendingStep] = deque()
         self._loss: float | None = None
@@ -86,7 +90,9 @@ class StepValues:
             batches = [(self._count(tokens), loss) for tokens, loss in step.batches]
             self._unreported_tokens += sum(tokens for tokens, _ in batches) - step.estimated_tokens
             losses = [(tokens, float(_get(loss))) for tokens, loss in batches if tokens and loss is not None]
-            arrived += losses
+            self._overflows = 0 if all(math.isfinite(loss) for _, loss in losses) else self._overflows + 1
+            if not (self.loss_scaling and 0 < self._overflows < OVERFLOWS_MAX):
+                arrived += losses
         if arrived:
             self._loss = mean_loss(arrived)
 

@@ -239,6 +239,8 @@ class RunConfig(Method):
     """A learner that is silent for this long is away."""
     start_wait_ns: int = 120 * SECOND_NS
     """Slots begin this long after the first learner is ready, whoever is missing."""
+    hang_timeout_ns: int = 0
+    """How long the start and the end of the run wait for a live process that shows no progress."""
 
     def __post_init__(self) -> None:
         choice("mode", self.mode, MODES)
@@ -295,6 +297,7 @@ class RunConfig(Method):
                 f"heartbeat_interval_ns={self.heartbeat_interval_ns} must be above 0 and below "
                 f"liveness_timeout_ns={self.liveness_timeout_ns}"
             )
+        between("hang_timeout_ns", self.hang_timeout_ns, 0, WAIT_MAX_NS)
         between("start_wait_ns", self.start_wait_ns, 0, WAIT_MAX_NS)
 
     def _check_rates(self) -> None:

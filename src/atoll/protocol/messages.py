@@ -402,6 +402,8 @@ class SeedProgress:
     fragments: int
     offline: bool = False
     """Whether the syncer still waits for this learner to come back."""
+    preparing: bool = False
+    """Whether this only says that the model is not ready yet. It is being copied, saved or loaded."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,6 @@
 """The join ticket: one line with everything that a machine needs to join a run.
 
-    ATOLL_JOIN=atoll1:... python train.py
+    ATOLL_JOIN=atoll1:... atoll run train.py
 
 It holds the syncer's address, the run, the token and the syncer's certificate. Whoever has it can join, so it belongs
 in the environment or in a file, never on a command line or in a log. The syncer also writes it to the run's directory,

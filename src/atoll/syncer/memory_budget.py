@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import os
+import shutil
 from math import ceil
 from pathlib import Path
 
@@ -68,14 +68,25 @@ def check_memory(config: RunConfig, layout: Layout, *, shard: int | None = None)
 
 def check_disk(run: Location, layout: Layout) -> None:
     """Raise RunError if checkpoints and the final model would fill the disk. Kept contributions are not counted."""
-    directory, values = local_folder(run), sum(fragment.size for fragment in layout.fragments)
-    needed_bytes = values * (MODEL_BYTES + CHECKPOINTS_BYTES * isinstance(run, Path))
+    directory, needed_bytes = local_folder(run), sum(layout.fragment_sizes) * _disk_bytes_per_value(run)
     while not directory.exists():
         directory = directory.parent
-    found = os.statvfs(directory)
-    free_bytes = found.f_bavail * found.f_frsize
+    free_bytes = shutil.disk_usage(directory).free
     if free_bytes < needed_bytes:
         raise RunError(
             f"the run needs {gib(needed_bytes)} on the disk of {directory}, which has {gib(free_bytes)} free; free "
             "some space, or choose a directory on another disk"
         )
+
+
+def _disk_bytes_per_value(run: Location) -> int:
+    return MODEL_BYTES + CHECKPOINTS_BYTES * isinstance(run, Path)
+
+
+def describe_capacity(run: Location) -> str:
+    """Return how large a model this machine can merge, so that users see it before their model has loaded."""
+    limits = {"disk space": shutil.disk_usage(local_folder(run)).free / _disk_bytes_per_value(run)}
+    if (memory := free_memory()) is not None:
+        limits["memory"] = memory.free_bytes / SYNCER_BYTES
+    scarce = min(limits, key=limits.__getitem__)
+    return f"this machine has the {scarce} to merge up to {limits[scarce] / 1e9:.1f}B trained parameters"

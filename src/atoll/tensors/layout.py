@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from math import prod
 from types import EllipsisType
@@ -101,8 +101,12 @@ class TensorSpec:
         shape = count, *self.shape[1:]
         return RowSlice(self.name, shape, self.dtype, self.averaged, self.aliases, of=self, first_row=first)
 
+    def identity(self) -> str:
+        """Return the description on which two models must agree. Sites may train in different precisions."""
+        return (self if self.kind == CONSTANT or self.dtype == "float32" else replace(self, dtype="float32")).describe()
+
     def describe(self) -> str:
-        """Return `name float32[3,4]` with aliases and merge kind, on which two models must agree."""
+        """Return `name float32[3,4]` with aliases and merge kind."""
         shape = ",".join(map(str, self.shape))
         tied = f" = {' = '.join(self.aliases)}" if self.aliases else ""
         marks = f"{' averaged' if self.averaged else ''}{'' if self.kind == PARAMETER else f' {self.kind}'}"
@@ -290,8 +294,8 @@ def _check_tensor(tensor: TensorSpec) -> None:
 
 
 def fingerprint(tensors: Iterable[TensorSpec], extra: str = "") -> str:
-    """Return blake2b-128 over `extra` and the sorted names, aliases, shapes, dtypes and kinds."""
-    lines = sorted(tensor.describe() for tensor in tensors)
+    """Return blake2b-128 over `extra` and the sorted names, aliases, shapes and kinds."""
+    lines = sorted(tensor.identity() for tensor in tensors)
     if extra:
         lines.append(f"extra {extra}")
     return hashlib.blake2b("\n".join(lines).encode(), digest_size=16).hexdigest()
@@ -387,6 +391,6 @@ def first_difference(ours: Sequence[TensorSpec], theirs: Sequence[TensorSpec]) -
             return f"tensor {run[name].describe()} of the run is missing in the learner's model"
         if name not in run:
             return f"tensor {learner[name].describe()} of the learner's model is not in the run"
-        if run[name].describe() != learner[name].describe():
+        if run[name].identity() != learner[name].identity():
             return f"tensor {run[name].describe()} of the run is {learner[name].describe()} in the learner's model"
     return None

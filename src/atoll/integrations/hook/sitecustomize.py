@@ -1,14 +1,14 @@
 """Runs at the start of every Python process of a learner, because `atoll run` puts this folder on PYTHONPATH.
 
-It attaches Atoll to Hugging Face's Trainer, and leaves advice for the launcher if an optimizer steps. Both happen when
-the command itself imports the library. Most of these processes never train, and their environment may lack Atoll, so
-this file imports only modules that Python has already loaded.
+It attaches Atoll to Hugging Face's Trainer, refuses settings that cannot work, and leaves advice for the launcher if an
+optimizer steps. All this happens when the command itself imports the library. Most of these processes never train, and
+their environment may lack Atoll, so this file imports only modules that Python has already loaded.
 """
 
 import os
 import sys
 
-ATTACH, STATE_FILE = "ATOLL_ATTACH", "ATOLL_STATE_FILE"
+ATTACH, STATE_FILE, OWN_GPUS = "ATOLL_ATTACH", "ATOLL_STATE_FILE", "ATOLL_OWN_GPUS"
 """Environment variables of common/script_state.py."""
 JOIN_LINE = "learner = atoll.join(model, optimizer, epochs=N)"
 TRAINERS = {"transformers": "transformers", "lightning": "lightning", "pytorch_lightning": "lightning"}
@@ -107,7 +107,31 @@ def advice_for(frame):
     return f"add this line before the loop at {file}:{frame.f_lineno} (see the README):  {JOIN_LINE}"
 
 
+def check_launch():
+    """Refuse a launcher's settings that cannot work, before the script loads its model."""
+    if os.environ.get("ACCELERATE_USE_FSDP") == "true" and os.environ.get("FSDP_VERSION") == "1":
+        raise SystemExit("atoll: FSDP1 is not supported; set `fsdp_version: 2` in the fsdp_config of Accelerate")
+    variable, _, own = os.environ.get(OWN_GPUS, "").partition("=")
+    ranks, gpus = os.environ.get("LOCAL_WORLD_SIZE", ""), set(own.split(","))
+    if own and ranks.isdecimal() and int(ranks) > len(gpus):
+        raise SystemExit(
+            f"atoll: the command starts {ranks} ranks, but this learner has only the GPUs {own}; set num_processes "
+            f"(Accelerate, TRL) or --nproc-per-node (torchrun) to {len(gpus)}, or use fewer --learners"
+        )
+    if own and not set(os.environ.get(variable, own).split(",")) <= gpus | {"", "-1"}:
+        raise SystemExit(
+            f"atoll: the command sets {variable}={os.environ[variable]}, but this learner has only the GPUs {own}; "
+            "remove that setting (Accelerate: `gpu_ids: all`)"
+        )
+
+
+def check_arguments(arguments):
+    if arguments.fsdp and (getattr(arguments, "fsdp_plugin_args", None) or {}).get("fsdp_version") == 1:
+        raise SystemExit("atoll: FSDP1 is not supported; set `version: 2` in the Trainer's fsdp_config")
+
+
 def watch_torch(module):
+    check_launch()
     torch, waiting = sys.modules["torch"], [True]
 
     def stepped(*_):
@@ -152,6 +176,7 @@ def run_the_users_own():
 
 PATCHES = {
     "transformers.trainer": lambda module: after_call(module.Trainer, "__init__", attach),
+    "transformers.training_args": lambda module: after_call(module.TrainingArguments, "__post_init__", check_arguments),
     "torch.optim.optimizer": watch_torch,
     "optax": watch_optax,
     "keras.src.optimizers.base_optimizer": watch_keras,

@@ -128,8 +128,8 @@ class Lender:
         child = script.child
         state = "" if policy.state == "waiting" else script.state
         if not child.running and (state == OVER or self.run_is_over):
-            script.done = True
-            return False
+            script.done = state != OVER or not child.code  # the launcher records a failure after the run
+            return not script.done
         if self._watch.over and state not in (TRAINED, OVER):  # the script would try to join for a minute
             busy = "the run is over"
         trained, online = state == TRAINED, self._watch.online
@@ -138,12 +138,11 @@ class Lender:
         if text:
             self._show(f"{child.name} {text}")
         if action == "start":
-            script.state_file.unlink(missing_ok=True)
             child.start()
         elif action == "stop":
             child.signal(signal.SIGTERM)
             if trained:
-                child.backoff.quick = 0  # earlier crashes are no longer failures in a row
+                child.backoff.failures = 0  # earlier crashes are no longer failures in a row
         elif action == "kill":
             child.kill()
         return action == "supervise"

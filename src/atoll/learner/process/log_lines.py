@@ -12,6 +12,7 @@ from atoll.common.units import format_quantity
 from atoll.errors import STORE_FAILS, STORE_WORKS
 from atoll.learner.machine.ledger import LearnerLedger
 from atoll.protocol.agent_messages import MessageReceived, StreamLost
+from atoll.protocol.agent_pipe import BulkTrouble
 from atoll.protocol.messages import Advice, Outcome, SeedProgress, Welcome
 from atoll.protocol.notice_rules import LOST_SHARE_MIN, is_power_of_two
 from atoll.protocol.reasons import Reason, ReasonCode
@@ -26,7 +27,7 @@ class ConnectionLog:
         self._address = address.replace(",", " or ")
         self._away: StreamLost | None = None
         self._refused = 0
-        self.store_fails = False
+        self.store_fails = self._shard_is_away = False
         self.joined = False
         """False until the learner has joined. Until then `join` reports problems itself."""
 
@@ -54,6 +55,14 @@ class ConnectionLog:
             and item.message.outcome == "refused"
         ):
             self._refusal(item.message.reason)
+
+    def shard_trouble(self, trouble: BulkTrouble | None) -> None:
+        """Log once that uploads fail although the syncer answers. trouble: None while they work."""
+        if trouble is not None and not self._shard_is_away and self.joined and self._away is None:
+            _log.warning(
+                "no work of this learner is merged while %s is unreachable. %s", trouble.target, trouble.reason
+            )
+        self._shard_is_away = trouble is not None
 
     def _lost(self, item: StreamLost, progress: float) -> None:
         """Log a lost connection once, and again if a syncer answers but refuses. The client logs lost agents itself."""
@@ -114,7 +123,7 @@ class TransferLog:
         return self._moved_s - self._begun_s
 
     def seed_moved(self, seed: SeedProgress, now_s: float) -> None:
-        self._seed, self._moved_s = seed, now_s
+        self._seed, self._moved_s = (self._seed or seed) if seed.preparing else seed, now_s
 
     def update(self, cause: str, loaded: int, moved_bytes: int, now_s: float) -> None:
         """Log a line if one is due. loaded: the number of fragments that the wait has brought."""
@@ -125,6 +134,8 @@ class TransferLog:
         if self._seed is None or loaded:
             size = format_quantity(moved_bytes - self._first_bytes, "size")
             _log.warning("%s: %d of %d fragments loaded, %s transferred", WAITS[cause], loaded, self._fragments, size)
+        elif self._seed.preparing:
+            _log.warning("waiting while the run's model is copied, saved or loaded")
         elif self._seed.offline:
             _log.warning("the syncer waits for learner %s, which may hold the newest model", self._seed.name)
         else:

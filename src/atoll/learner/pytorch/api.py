@@ -27,9 +27,11 @@ _log = logging.getLogger("atoll")
 class Learner(BaseLearner):
     """A PyTorch learner, on any of its ranks. As a context manager, it leaves the run at the end of the block."""
 
-    def __init__(self, local: LocalModel, rank: Rank, script_length: Length = NO_LENGTH) -> None:
+    def __init__(
+        self, local: LocalModel, rank: Rank, script_length: Length = NO_LENGTH, *, loss_scaling: bool = False
+    ) -> None:
         super().__init__(local.backend, rank)
-        self._local = local
+        self._local, self._values.loss_scaling = local, loss_scaling
         self._optimizer_steps = OptimizerSteps(local.optimizers)
         self._state = OptimizerState(local.backend.model, self._optimizer_steps, self.name, self.settings.run_id)
         self._data_order = DataOrder(rank.data, seed=lambda: self.data_seed, epochs=lambda: self.length.epochs)
@@ -73,6 +75,8 @@ class Learner(BaseLearner):
             self.accumulate(tokens, loss, metrics)
             return True
         self._local.diagnostics.after_optimizer_step(self.steps)
+        if (copies := self._local.backend.gpu_copies) is not None:
+            copies.stepped()
         running = self.exchange(tokens, loss, skipped, metrics)
         self._schedules.stepped()
         return running

@@ -14,8 +14,8 @@ from atoll.common.units import format_quantity
 from atoll.errors import ConfigError
 from atoll.learner.backend import DeviceScalar, ModelBackend
 from atoll.learner.pytorch.flat import PIECE_VALUES, TRACED, gather, scatter_, tensors_of
+from atoll.learner.pytorch.gpu import streams
 from atoll.learner.pytorch.gpu.fragment_copies import GpuCopies
-from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
 from atoll.learner.pytorch.held_blocks import HeldBlocks
 from atoll.learner.pytorch.local_tensors import local_of
 from atoll.learner.pytorch.names import specs_of
@@ -95,8 +95,8 @@ class TorchBackend(ModelBackend):
         value = local_of(value.detach())
         if value.is_cpu or value.is_complex():
             return value.item()
-        if self.gpu_copies is not None:
-            copy = AsyncHostCopy(value)
+        if value.device.type == streams.CUDA:
+            copy = streams.AsyncHostCopy(value)
             return DeviceScalar(lambda: copy.ready, lambda: copy.get().item())
         self._unread.add(late := _LateScalar(value))
         return DeviceScalar(late.ready, late.get)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 import os
 from collections.abc import Iterable
+from zlib import crc32
 
 import numpy as np
 import torch
@@ -25,7 +27,7 @@ from atoll.tensors.layout import Layout, make_layout
 _log = logging.getLogger("atoll")
 COPIES = "ATOLL_COPIES"
 FREE_MEMORY_SHARE = 0.1
-"""Default limit of the budget. It is small because activations and optimizer state are allocated after `join`."""
+"""Default limit of the budget. It is small because a later batch may need more memory than any before."""
 AMPLE_BYTES = 2**20
 """A budget that holds the model of the self-check. With `SCARCE_BYTES`, that model is copied piece by piece."""
 SCARCE_BYTES = 2**12
@@ -63,7 +65,7 @@ def choose_copies(
         if memory is not None:
             accelerator.pin(memory.everything)
         budget_bytes = limit_bytes or default_budget_bytes(layout, payload, accelerator.free_bytes())
-        return GpuCopies(accelerator, backend.tensors, payload, budget_bytes)
+        return GpuCopies(accelerator, backend.tensors, payload, budget_bytes, 0.0 if limit_bytes else FREE_MEMORY_SHARE)
     except Exception as error:  # plain copies work without the code that failed here
         _log.warning(
             "background copies failed their self-check (%s); using plain copies, which block training. Please report "
@@ -94,6 +96,18 @@ def self_check(device: torch.device, accelerator: Accelerator | None, dtypes: It
             raise RuntimeError(f"with {path} copies on {device}, the {wrong} differs from the CPU's")
 
 
+def large_check(device: torch.device, accelerator: Accelerator | None, values: int) -> None:
+    """Like `self_check`, with a model whose copies take long enough to show races."""
+    model = nn.ParameterList([torch.zeros(values, device=device)])
+    if _exercise(model, "bf16", accelerator, 10 * values) != _large_results(values):
+        raise RuntimeError(f"copies of {values:,} values on {device} differ from the CPU's")
+
+
+@functools.cache
+def _large_results(values: int) -> dict[str, int]:
+    return _exercise(nn.ParameterList([torch.zeros(values)]), "bf16", None, 0)
+
+
 def _scratch_model(device: torch.device, dtypes: list[str]) -> nn.Module:
     """Return a model with odd sizes, a transposed tensor and a buffer. Draws no random numbers."""
     model = nn.ParameterList([torch.zeros(31, 25, dtype=torch.float32, device=device).T])
@@ -102,8 +116,8 @@ def _scratch_model(device: torch.device, dtypes: list[str]) -> nn.Module:
     return model
 
 
-def _exercise(model: nn.Module, payload: str, accelerator: Accelerator | None, budget_bytes: int) -> dict[str, bytes]:
-    """Capture and update the model in every way, while it changes as in training. Returns the results by name."""
+def _exercise(model: nn.Module, payload: str, accelerator: Accelerator | None, budget_bytes: int) -> dict[str, int]:
+    """Capture and update the model in every way, while it changes as in training. Returns checksums by name."""
     backend, random, results = TorchBackend(model), np.random.default_rng(0), {}
     layout = make_layout(backend.specs(), 1)
     [fragment] = layout.fragments
@@ -118,14 +132,14 @@ def _exercise(model: nn.Module, payload: str, accelerator: Accelerator | None, b
             tensor.detach().neg_()  # negation is exact on any device
 
     for how in ("adopt", "rebase", "damped", "overwrite"):
-        update = random.uniform(1, 2, fragment.size).astype(np.float32)
+        update = 1 + random.random(fragment.size, np.float32)
         encode_fragment(update, fragment, payload, inbox_of(buffers, fragment, 0, payload))
         fragments.begin_apply(0, 0, how, subtract_sent=how == "rebase").finish()
         train()
         capture = fragments.begin_capture(0)
         train()
         capture.finish()
-        results[f"contribution after {how}"] = bytes(buffers.upload(0))
-        results[f"anchor after {how}"] = fragments.anchor(0).tobytes()
-        results[f"model after {how}"] = fragments.theta(0).tobytes()
+        results[f"contribution after {how}"] = crc32(buffers.upload(0))
+        results[f"anchor after {how}"] = crc32(fragments.anchor(0).data)
+        results[f"model after {how}"] = crc32(fragments.theta(0).data)
     return results

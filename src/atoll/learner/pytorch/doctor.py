@@ -2,31 +2,55 @@
 
 from __future__ import annotations
 
+import sys
+import time
 from collections.abc import Iterator
 from importlib import import_module
 from importlib.util import find_spec
 
+import numpy as np
 import torch
 
-from atoll.learner.pytorch.copy_path import self_check
-from atoll.learner.pytorch.gpu.streams import accelerator_of
+from atoll.learner.pytorch.copy_path import large_check, self_check
+from atoll.learner.pytorch.gpu.streams import CUDA, Accelerator, accelerator_of
+
+LARGE_VALUES, TRANSFER_BYTES = 100_000_000, 2**28
 
 
-def main() -> None:
+def main(*, thorough: bool = False) -> None:
     print(f"version {torch.__version__}", flush=True)
-    for device, description in list(_devices()) or [(torch.device("cpu"), "no GPU")]:
+    for device, description in list(_devices(every=thorough)) or [(torch.device("cpu"), "no GPU")]:
         accelerator = accelerator_of({device})
         print(f"{description}: ", end="", flush=True)
         for payload in ("bf16", "fp32"):
             self_check(device, accelerator, ("bfloat16", "float16"), payload)
+        if thorough and device.type != "cpu":
+            large_check(device, accelerator, LARGE_VALUES)
+            print("" if accelerator is None else _rates(accelerator), end="")
         print(f"{'plain' if accelerator is None else 'plain and background'} copies passed the self-check", flush=True)
 
 
-def _devices() -> Iterator[tuple[torch.device, str]]:
-    """Yield the first accelerator of each kind, with a description."""
-    for kind in ("cuda", "xpu"):
+def _rates(accelerator: Accelerator) -> str:
+    """Measure how fast host memory is pinned and transferred."""
+    there, times_s = torch.zeros(TRANSFER_BYTES, dtype=torch.uint8, device=accelerator.device), [time.perf_counter()]
+    here = torch.from_numpy(accelerator.host_memory(TRANSFER_BYTES))
+    times_s.append(time.perf_counter())
+    for target, source in ((there, here), (here, there)):
+        target.copy_(source)
+        times_s.append(time.perf_counter())
+    pin, to_gpu, to_host = TRANSFER_BYTES / 1e9 / np.diff(times_s)
+    return f"pins {pin:.1f} GB/s, copies {to_gpu:.1f} GB/s to the GPU and {to_host:.1f} GB/s back, "
+
+
+def _devices(*, every: bool) -> Iterator[tuple[torch.device, str]]:
+    """Yield the first accelerator of each kind, or every one, with a description."""
+    for kind in (CUDA, "xpu"):
         if (module := getattr(torch, kind)).is_available():
-            yield torch.device(kind, 0), f"{module.device_count()} x {module.get_device_name(0)}"
+            for index in range(module.device_count() if every else 1):
+                yield (
+                    torch.device(kind, index),
+                    f"GPU {index} of {module.device_count()}, {module.get_device_name(index)}",
+                )
     if torch.backends.mps.is_available():
         yield torch.device("mps", 0), "Apple GPU"
     if find_spec("torch_xla"):
@@ -34,4 +58,4 @@ def _devices() -> Iterator[tuple[torch.device, str]]:
 
 
 if __name__ == "__main__":
-    main()
+    main(thorough="--thorough" in sys.argv)

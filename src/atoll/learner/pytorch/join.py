@@ -130,7 +130,7 @@ def join(
     arguments = replace(arguments, settings=settings_of(model) if isinstance(model, nn.Module) else {})
     group = None if options.one_learner_per_rank else group_of(process_group, model)
     create = partial(_local_model, model, optimizer, options, experts=experts, tied=tied, data_group=data_group)
-    learner = Learner(*_start(create, arguments, group), arguments.length)
+    learner = Learner(*_start(create, arguments, group), arguments.length, loss_scaling=options.loss_scaling)
     if scheduler is not None:
         learner.follow(scheduler)
     return learner

@@ -8,8 +8,8 @@ from dataclasses import replace
 from typing import Any
 
 from atoll.errors import ConfigError
-from atoll.learner.action_executor import PendingCopy
-from atoll.learner.machine.events import ApplyUpdate, ModelAction, Revert
+from atoll.learner.action_executor import DONE, PendingCopy
+from atoll.learner.machine.events import ApplyUpdate, CaptureSeed, ModelAction, Revert
 from atoll.learner.model_fragments import ModelFragments
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.checks.diagnostics import Diagnostics
@@ -114,6 +114,9 @@ class LocalModel:
     def begin(self, action: ModelAction) -> PendingCopy:
         """Start an action. Reshards on every rank, even one with nothing to copy, or FSDP2 would deadlock."""
         self.backend.tensors.refresh()
+        if isinstance(action, CaptureSeed):  # offloaded master weights must not pile up on the GPU
+            self.fragments.capture_seed(check=action.check, after_each=self.backend.tensors.release)
+            return DONE
         copy = self.fragments.begin(action)
         self._release(action.fragment if isinstance(action, Revert) else None)
         if not isinstance(action, ApplyUpdate):

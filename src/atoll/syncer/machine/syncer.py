@@ -411,6 +411,7 @@ class Syncer:
         match message:
             case Heartbeat():
                 self.roster.advance(member, message.steps, message.waiting)
+                self._seeding.reassure(member, has_model=self.fragments.seeded and not self.fragments.lost)
             case Report():
                 self._on_report(member, message)
             case Announce():

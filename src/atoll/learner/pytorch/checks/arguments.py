@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from atoll.common.cores import usable_cores
 from atoll.errors import ConfigError
-from atoll.learner.join import check_framework
+from atoll.learner.join import check_framework, has_lora
 from atoll.learner.notes import note_local_state, note_waste
 from atoll.learner.pytorch import zero
 from atoll.learner.pytorch.names import has_address, identity_of, local_names
@@ -58,8 +58,11 @@ def check_model(model: Any) -> None:
                 f"parameter {name!r} was made inside torch.inference_mode() and can never be trained; build the model "
                 "outside of it"
             )
-        if parameter.device.type == "meta":
-            raise ConfigError(f"parameter {name!r} is on the meta device; give it memory (model.to_empty) before join")
+        if parameter.is_meta and parameter.requires_grad:  # frozen layers are there while they are offloaded
+            raise ConfigError(
+                f"trainable parameter {name!r} is on the meta device; load or initialize it before join, and "
+                "do not let device_map offload it"
+            )
         if parameter.requires_grad:
             _check_values(name, parameter)
     _check_memory({name: parameter for name, parameter in parameters.items() if parameter.requires_grad})
@@ -69,7 +72,10 @@ def _check_wrappers(model: nn.Module) -> None:
     """Raise ConfigError for a kind of parallelism that hides which values a rank holds."""
     for kind in {base for each in set(map(type, model.modules())) for base in each.__mro__}:
         if kind.__name__ == FSDP1:
-            raise ConfigError(f"{FSDP1} flattens parameters; shard with fully_shard (FSDP2) instead")
+            raise ConfigError(
+                f"{FSDP1} flattens parameters; use FSDP2: fully_shard, `fsdp_version: 2` in Accelerate, or "
+                "ModelParallelStrategy in Lightning"
+            )
         if kind.__module__.startswith("megatron."):
             raise ConfigError(
                 "Megatron is not supported, because its tensors do not show how they are split; use PyTorch's own "
@@ -209,7 +215,9 @@ def warn_of_optimizers(optimizers: list[Any]) -> None:
 
 
 def warn_of_local_state(model: nn.Module, tensors: tuple[TensorSpec, ...]) -> None:
-    """Warn about tensors of the model that are not part of the run."""
+    """Warn about tensors of the model that are not part of the run. For an adapter, users expect that."""
+    if has_lora(tensors) or any("peft_config" in vars(each) for each in model.modules()):
+        return
     local = local_names(model, tensors)
     what = f"frozen or local tensors ({len(local)})"
     note_local_state(local, what, "load it on top of the model that you started from")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gc
 import operator
+import sys
 import weakref
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -54,7 +55,8 @@ class EarlyCopies:
         self._orders = [self._trained, list(model.parameters()), _state(model)]
         self._shapes = {each.shape for each in self._orders[-1]}
         readable = all(has_address(local_of(each)) for each in self._trained)
-        self._found = self._find() if readable else []
+        # A sleeping vLLM has unmapped its copy of the weights, and reading those would ruin the CUDA context.
+        self._found = self._find() if readable and "vllm" not in sys.modules else []
         self._signatures, self._orders = {}, []
         self._copies: list[_Copy] = []
         self._reports_frozen = False

@@ -25,6 +25,7 @@ from atoll.learner.pytorch.names import ModelTensors
 from atoll.tensors.layout import Fragment
 
 PAYLOADS = {"bf16": torch.bfloat16, "fp32": torch.float32}
+MEASURE_EVERY_STEPS = 8
 WORKSPACE_SHARE = 0.25
 """Largest share of the budget for the temporary tensors of the arithmetic."""
 WORKSPACE_BYTES_PER_VALUE = 64
@@ -55,16 +56,32 @@ class Piece(NamedTuple):
 
 
 class GpuCopies:
-    """The `FastCopies` of a model on one GPU. All copies together take at most `budget_bytes` of its memory."""
+    """The `FastCopies` of a model on one GPU. All copies together take at most `budget_bytes` of its memory.
 
-    def __init__(self, accelerator: Accelerator, tensors: ModelTensors, payload: str, budget_bytes: int) -> None:
+    spare_share: if above 0, buffers also stay below this share of the memory that training leaves unused.
+    """
+
+    def __init__(
+        self, accelerator: Accelerator, tensors: ModelTensors, payload: str, budget_bytes: int, spare_share: float = 0.0
+    ) -> None:
         self.budget_bytes = budget_bytes
         self.piece_values = min(PIECE_VALUES, int(WORKSPACE_SHARE * budget_bytes) // WORKSPACE_BYTES_PER_VALUE)
-        self._free_bytes = budget_bytes - WORKSPACE_BYTES_PER_VALUE * self.piece_values
+        self._used_bytes = WORKSPACE_BYTES_PER_VALUE * self.piece_values
+        self._spare_share, self._steps = spare_share, 0
+        self._limit_bytes = 0 if spare_share else budget_bytes
         self._accelerator = accelerator
         self._training, self._side = accelerator.training, accelerator.side
         self._tensors = tensors
         self._dtype = PAYLOADS[payload]
+
+    def stepped(self) -> None:
+        """Fit the buffers beside training. They live through the next step, so the script would run out of memory.
+
+        The second step is the first to hold both activations and optimizer state. Later batches may be longer.
+        """
+        self._steps += 1
+        if self._spare_share and self._steps % MEASURE_EVERY_STEPS == 2:
+            self._limit_bytes = min(self.budget_bytes, int(self._spare_share * self._accelerator.free_bytes()))
 
     def allocate(self, size_bytes: int) -> np.ndarray:
         return self._accelerator.host_memory(size_bytes)
@@ -121,18 +138,18 @@ class GpuCopies:
 
     def _reserve(self, count: int, size_bytes: int) -> list[Tensor]:
         """Return `count` buffers on the device, or none if the budget or the device has no room."""
-        if count * size_bytes > self._free_bytes:
+        if self._used_bytes + count * size_bytes > self._limit_bytes:
             return []
         try:
             device = self._accelerator.device
             buffers = [torch.empty(size_bytes, dtype=torch.uint8, device=device) for _ in range(count)]
         except torch.cuda.OutOfMemoryError:
             return []
-        self._free_bytes -= count * size_bytes
+        self._used_bytes += count * size_bytes
         return buffers
 
     def _release(self, buffers: list[Tensor]) -> None:
-        self._free_bytes += sum(map(len, buffers))
+        self._used_bytes -= sum(map(len, buffers))
         buffers.clear()
 
 

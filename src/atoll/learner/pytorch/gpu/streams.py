@@ -21,6 +21,7 @@ from torch import Tensor
 from atoll.learner.action_executor import Event
 
 _log = logging.getLogger("atoll")
+CUDA = "cuda"
 STALL_CYCLES = 2_000_000
 PORTABLE = 1
 """cudaHostRegisterPortable: usable by all devices of the process."""
@@ -61,10 +62,11 @@ class Accelerator:
         self._registered.append(self.register(memory))
 
     def host_memory(self, size_bytes: int) -> np.ndarray:
-        """Allocate such memory: uint8 [size_bytes] on the CPU."""
+        """Allocate uint8 [size_bytes] on the CPU, which the device can access until the array is freed."""
         memory = memoryview(mmap.mmap(-1, max(1, size_bytes)))
-        self.pin(memory)
-        return np.frombuffer(memory, dtype=np.uint8)[:size_bytes]
+        array = np.frombuffer(memory, dtype=np.uint8)
+        weakref.finalize(array, id, self.register(memory)).atexit = False  # this only keeps the registration alive
+        return array[:size_bytes]
 
 
 # ---------------------------------------------------------------- CUDA
@@ -103,11 +105,15 @@ class CudaStream:
 class PinnedMemory:
     """Registers host memory with CUDA and keeps it alive. If that fails, copies still work, but they block."""
 
+    total_bytes = 0
+    """Size of all registered memory of this process."""
+
     def __init__(self, device: torch.device, memory: memoryview) -> None:
         array = np.frombuffer(memory, dtype=np.uint8)
         with torch.cuda.device(device):  # otherwise every rank would create a context on GPU 0
             status = int(torch.cuda.cudart().cudaHostRegister(array.ctypes.data, array.nbytes, PORTABLE))
         if status == 0:
+            PinnedMemory.total_bytes += array.nbytes
             weakref.finalize(self, _unregister, device, array).atexit = False
             return
         with contextlib.suppress(RuntimeError):  # CUDA keeps the error until the next kernel launch raises it
@@ -117,6 +123,7 @@ class PinnedMemory:
 
 def _unregister(device: torch.device, array: np.ndarray) -> None:
     """Unregister the memory. `array` has kept it alive, because copies may still be running."""
+    PinnedMemory.total_bytes -= array.nbytes
     with contextlib.suppress(RuntimeError), torch.cuda.device(device):  # the device may have failed
         torch.cuda.synchronize(device)
         torch.cuda.cudart().cudaHostUnregister(array.ctypes.data)
@@ -132,11 +139,17 @@ def _warn_unpinned(status: int) -> None:
 def accelerator_of(devices: Collection[torch.device]) -> Accelerator | None:
     """Return the GPU with a stream for copies; None if the model is not on exactly one GPU."""
     [device, *others] = devices or [torch.device("cpu")]
-    if others or device.type != "cuda":
+    if others or device.type != CUDA:
         return None
     streams = CudaStream(device), CudaStream(device, torch.cuda.Stream(device))
     register = functools.partial(PinnedMemory, device)
-    return Accelerator(device, *streams, register, lambda: torch.cuda.mem_get_info(device)[0])
+    return Accelerator(device, *streams, register, functools.partial(_spare_bytes, device))
+
+
+def _spare_bytes(device: torch.device) -> int:
+    """Return the memory that was unused even at this process's peak. PyTorch's cache counts as free."""
+    usable_bytes = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
+    return max(0, int(usable_bytes - torch.cuda.max_memory_allocated(device)))
 
 
 class AsyncHostCopy:
@@ -145,7 +158,7 @@ class AsyncHostCopy:
     def __init__(self, values: Tensor) -> None:
         values = values.detach()
         self._copied: Any = None
-        if values.device.type != "cuda":
+        if values.device.type != CUDA:
             self._host = values.to("cpu", copy=True)
             return
         self._host = torch.empty(values.shape, dtype=values.dtype, device="cpu", pin_memory=True)

@@ -2,35 +2,58 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from typing import Protocol
 
 import numpy as np
 
+from atoll.errors import RunError
 from atoll.learner.action_executor import DONE, Event, PendingCopy
 from atoll.learner.backend import ModelBackend
 from atoll.learner.machine.events import CopyOut
 from atoll.learner.model_fragments import FastCopies, LocalBuffers, ModelFragments
 from atoll.learner.pytorch.ranks.blocks import Share
+from atoll.learner.pytorch.ranks.messages import LinkLostError
 from atoll.tensors.layout import Fragment
 
 
 class BlockMemory(Protocol):
     """Holds the payloads of whole fragments: `Blocks` on this machine, `RemoteBlocks` on another."""
 
-    def put(self, fragment: int, own: np.ndarray, captured: PendingCopy, copy: str = "") -> PendingCopy:
-        """Store what a capture produces in the upload buffer, or in the copy buffer if `copy` names its format."""
+    def write(self, fragment: int, own: np.ndarray, copy: str = "") -> None:
+        """Write this rank's part into the upload buffer, or into the copy buffer if `copy` names its format."""
 
-    def get(self, fragment: int, inbox: int | None, payload: str, own: np.ndarray, after: Event | None) -> Event | None:
-        """Fetch this rank's part of an update into `own`. Returns an event after which it is complete; None: it is
-        complete.
+    def read(self, fragment: int, inbox: int | None, payload: str, own: np.ndarray) -> None:
+        """Read this rank's part of an update into `own`, or of the sent contribution if `inbox` is None."""
 
-        If `inbox` is None, fetch the sent contribution instead. Calls are carried out in order.
-        """
+
+class TransferEvent:
+    """Completion of a transfer."""
+
+    def __init__(self, future: Future[None]) -> None:
+        self._future = future
+
+    def query(self) -> bool:
+        """Whether the transfer has ended. Raises RunError if it has failed, so that rank 0 does not announce it."""
+        if done := self._future.done():
+            self.synchronize()
+        return done
+
+    def synchronize(self) -> None:
+        """Wait for the transfer. Raises RunError if rank 0 is gone."""
+        try:
+            self._future.result()
+        except LinkLostError as error:
+            raise RunError(
+                f"rank 0 of this learner cannot be reached any more ({error}); start all its ranks again "
+                "(torchrun --max-restarts does)"
+            ) from error
 
 
 class BlockFragments(ModelFragments):
-    """The fragments of a rank, which moves only its own blocks."""
+    """The fragments of a rank, which moves only its own blocks. One thread does that in order, while it trains."""
 
     def __init__(
         self, backend: ModelBackend, share: Share, payload: str, memory: BlockMemory, fast: FastCopies | None
@@ -40,6 +63,17 @@ class BlockFragments(ModelFragments):
         self._share = share
         self._memory = memory
         self._inbox_read: dict[int, Event | None] = {}
+        self._worker = ThreadPoolExecutor(1, "atoll-blocks")
+
+    def _transfer(self, move: Callable[..., None], *args: object, after: Event | None = None) -> Event:
+        """Queue `move(*args)`. after: the event at which the device is done with its buffer."""
+
+        def work() -> None:
+            if after is not None:
+                after.synchronize()
+            move(*args)
+
+        return TransferEvent(self._worker.submit(work))
 
     def revert(self, fragment: int) -> None:
         if self._holds(fragment):
@@ -54,17 +88,18 @@ class BlockFragments(ModelFragments):
         captured = super().begin_capture(fragment) if self._holds(fragment) else DONE
         if not self._share.uploads(fragment):
             return captured
-        return self._memory.put(fragment, self._upload(fragment), captured)
+        written = self._transfer(self._memory.write, fragment, self._upload(fragment), after=captured.event)
+        return PendingCopy(written, captured.end)
 
     def _seed(self, fragment: Fragment, *, check: bool) -> None:
         if self._share.uploads(fragment.index):
             super()._seed(fragment, check=check)
-            self._memory.put(fragment.index, self._upload(fragment.index), DONE).finish()
+            self._transfer(self._memory.write, fragment.index, self._upload(fragment.index)).synchronize()
 
     def copy_out(self, action: CopyOut) -> None:
         """Write this rank's blocks into the common copy buffer."""
         if self._share.uploads(action.fragment):
-            self._memory.put(action.fragment, self._encode(action), DONE, action.payload).finish()
+            self._transfer(self._memory.write, action.fragment, self._encode(action), action.payload).synchronize()
 
     def begin_apply(
         self, fragment: int, inbox: int, how: str, *, subtract_sent: bool, exact: bool = False
@@ -76,12 +111,10 @@ class BlockFragments(ModelFragments):
         payload = "fp32" if exact else self._payload
         own = self._inbox(fragment, inbox, payload)
         if subtract_sent and self.fetches_sent.get(fragment):
-            self._memory.get(fragment, None, self._payload, self._upload(fragment), None)
-        fetched = self._memory.get(fragment, inbox, payload, own, self._inbox_read.get(inbox))
+            self._transfer(self._memory.read, fragment, None, self._payload, self._upload(fragment))
+        fetched = self._transfer(self._memory.read, fragment, inbox, payload, own, after=self._inbox_read.get(inbox))
         if exact:
             return PendingCopy(fetched, lambda: self._end_exact(fragment, inbox, begin()))
-        if fetched is None:
-            return self._begun(inbox, begin())
         return PendingCopy(fetched, lambda: self._begun(inbox, begin()).end())
 
     def _end_exact(self, fragment: int, inbox: int, copy: PendingCopy) -> None:

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from functools import partial
 from typing import NamedTuple
 
 import numpy as np
 
-from atoll.learner.action_executor import Event, PendingCopy
 from atoll.learner.model_fragments import Buffers, copy_of, inbox_of, upload_of
 from atoll.learner.pytorch.held_blocks import Block
 from atoll.learner.pytorch.regions import Region
@@ -69,23 +67,6 @@ def _parts(fragment: Fragment, by_name: dict[str, list[Block]]) -> Iterator[Bloc
                 yield BlockSlice(block, spec, start, region)
 
 
-class _Followed:
-    """An event, followed by work on the host that is done when the event is first found complete."""
-
-    def __init__(self, event: Event, work: Callable[[], None]) -> None:
-        self._event = event
-        self._work = [work]
-
-    def query(self) -> bool:
-        if self._work and self._event.query():
-            self._work.pop()()
-        return not self._work
-
-    def synchronize(self) -> None:
-        self._event.synchronize()
-        self.query()
-
-
 class Blocks:
     """Copies a rank's blocks between a whole fragment's payload and one with only these blocks."""
 
@@ -94,23 +75,7 @@ class Blocks:
         self._payload = payload
         self._buffers = buffers
 
-    def put(self, fragment: int, own: np.ndarray, captured: PendingCopy, copy: str = "") -> PendingCopy:
-        """Store what a capture produces. It is stored once the copy is ready, because rank 0 then announces it."""
-        write = partial(self.write, fragment, own, copy)
-        if captured.event is not None:
-            return PendingCopy(_Followed(captured.event, write), captured.end)
-        write()
-        return captured
-
-    def get(self, fragment: int, inbox: int | None, payload: str, own: np.ndarray, after: Event | None) -> Event | None:
-        """Copy this rank's part of an update, or of what was sent, at once. after: when `own` is free."""
-        if after is not None:
-            after.synchronize()
-        self.read(fragment, inbox, payload, own)
-        return None
-
     def write(self, fragment: int, own: np.ndarray, copy: str = "") -> None:
-        """Write this rank's part into the upload buffer, or into the copy buffer if `copy` names its format."""
         buffers = self._buffers
         whole = copy_of(buffers, self._share.whole.fragments[fragment], copy) if copy else upload_of(buffers, fragment)
         for block, theirs, ours in self._views(fragment, copy or self._payload, whole, own):
@@ -118,7 +83,6 @@ class Blocks:
                 theirs[...] = ours
 
     def read(self, fragment: int, inbox: int | None, payload: str, own: np.ndarray) -> None:
-        """Read this rank's part of an update into `own`, or of the sent contribution if `inbox` is None."""
         if inbox is None:
             whole = upload_of(self._buffers, fragment)
         else:

@@ -10,12 +10,9 @@ import logging
 import selectors
 import threading
 from collections.abc import Mapping
-from concurrent.futures import Future, ThreadPoolExecutor
 
 import numpy as np
 
-from atoll.errors import RunError
-from atoll.learner.action_executor import Event, PendingCopy
 from atoll.learner.model_fragments import Buffers
 from atoll.learner.pytorch.ranks.blocks import Blocks, Share
 from atoll.learner.pytorch.ranks.messages import GetBlocks, LinkLostError, PutBlocks, RankSocket
@@ -25,63 +22,24 @@ SERVER_THREADS = 4
 """Threads of rank 0 that serve all ranks on other machines. They release the interpreter while they copy."""
 
 
-class TransferEvent:
-    """Completion of a transfer."""
-
-    def __init__(self, future: Future[None]) -> None:
-        self._future = future
-
-    def query(self) -> bool:
-        """Whether the transfer has ended. Raises RunError if it has failed, so that rank 0 does not announce it."""
-        if done := self._future.done():
-            self.synchronize()
-        return done
-
-    def synchronize(self) -> None:
-        """Wait for the transfer. Raises RunError if rank 0 is gone."""
-        try:
-            self._future.result()
-        except LinkLostError as error:
-            raise RunError(
-                f"rank 0 of this learner cannot be reached any more ({error}); start all its ranks again "
-                "(torchrun --max-restarts does)"
-            ) from error
-
-
 class RemoteBlocks:
-    """Transfers the blocks of a rank on another machine, one after another, while it trains."""
+    """The `BlockMemory` of a rank on another machine."""
 
     def __init__(self, link: RankSocket) -> None:
         self._link = link
-        self._worker = ThreadPoolExecutor(1, "atoll-porter")
 
-    def put(self, fragment: int, own: np.ndarray, captured: PendingCopy, copy: str = "") -> PendingCopy:
-        """Send what a capture produces as soon as it is complete."""
+    def write(self, fragment: int, own: np.ndarray, copy: str = "") -> None:
+        self._link.send(PutBlocks(fragment, copy))
+        self._link.send_bytes(own.data)
+        self._link.receive()
 
-        def transfer() -> None:
-            if captured.event is not None:
-                captured.event.synchronize()
-            self._link.send(PutBlocks(fragment, copy))
-            self._link.send_bytes(own.data)
-            self._link.receive()
-
-        return PendingCopy(TransferEvent(self._worker.submit(transfer)), captured.end)
-
-    def get(self, fragment: int, inbox: int | None, payload: str, own: np.ndarray, after: Event | None) -> Event:
-        """Fetch this rank's part of an update, or of what was sent, into `own`. Returns the event of the transfer."""
-
-        def transfer() -> None:
-            if after is not None:
-                after.synchronize()
-            self._link.send(GetBlocks(fragment, inbox, payload))
-            self._link.receive_into(own.data)
-
-        return TransferEvent(self._worker.submit(transfer))
+    def read(self, fragment: int, inbox: int | None, payload: str, own: np.ndarray) -> None:
+        self._link.send(GetBlocks(fragment, inbox, payload))
+        self._link.receive_into(own.data)
 
     def close(self) -> None:
         """Give up transfers in progress."""
         self._link.close()
-        self._worker.shutdown(wait=False, cancel_futures=True)
 
 
 def serve(shares: Mapping[RankSocket, Share], payload: str, buffers: Buffers) -> None:

@@ -81,6 +81,7 @@ class Member:
     """Time from announcement to arrival of a contribution."""
     last_sign_ns: int
     last_advance_ns: int
+    granted_ns: int = 0
     state: str = MEMBER.initial
     adopted: bool = False
     """True once it has reported with its first parameters."""
@@ -341,6 +342,7 @@ class Roster:
             Average(self._config.average_rate),
             last_sign_ns=now_ns,
             last_advance_ns=now_ns,
+            granted_ns=now_ns,
             clock=clock,
             first_slot=clock // self._config.slot_steps,
         )
@@ -373,6 +375,7 @@ class Roster:
             Average(self._config.average_rate),
             last_sign_ns=self._ctx.now_ns,
             last_advance_ns=self._ctx.now_ns,
+            granted_ns=self._ctx.now_ns,
             state=previous.state,
             adopted=previous.adopted,
             steps_seen=previous.reported_steps,

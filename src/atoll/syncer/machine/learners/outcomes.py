@@ -6,7 +6,7 @@ learner, again whenever it repeats the announcement.
 
 from __future__ import annotations
 
-from atoll.protocol.messages import Announce, ContributionId, Outcome
+from atoll.protocol.messages import Advice, Announce, ContributionId, Outcome
 from atoll.protocol.notice_rules import is_power_of_two
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import OutcomeLine
@@ -91,10 +91,12 @@ class Outcomes:
             before = len(member.missed_fragments)
             member.missed_fragments.add(announce.fragment)
             if before < len(member.missed_fragments) == fragments and fragments > 1:
-                self._ctx.notice(
+                text = (
                     f"learner {name} missed a whole round: none of its work on the {fragments} fragments was merged; "
                     f"last reason: {reason.with_remedy()}"
                 )
+                self._ctx.notice(text)
+                self._ctx.send(member.stream, Advice(text))
 
     def _close(self, contribution: Contribution) -> Member:
         """Free a contribution and remove it from its member, which is returned."""

@@ -11,7 +11,7 @@ from atoll.syncer.machine.model.fragments import CommittedFragments
 from atoll.syncer.machine.slots.engine import SlotEngine
 
 PAUSE_MAX_NS = 5_000_000_000
-"""Longest wait for the slots in progress. A container is killed 10 s after SIGTERM, and the model must be written."""
+"""Longest wait for uploads in progress. A container is killed 10 s after SIGTERM, and the model must be written."""
 JOIN_WAIT_NS = 5_000_000_000
 """Time for the last script to join again, if it has only closed one learner to begin another."""
 
@@ -52,7 +52,7 @@ class EarlyEnd:
         if self._finish.phase == "running" and not merging.frozen and self._slots.merge_departed():
             self._pause_by_ns = self._ctx.now_ns + PAUSE_MAX_NS
             return True
-        merging.frozen |= self._slots.settled or self._ctx.now_ns >= self._pause_by_ns
+        merging.frozen |= self._slots.settled or (self._ctx.now_ns >= self._pause_by_ns and not merging.busy)
         if merging.frozen and not merging.busy and self._is_saved():
             self.paused = True
             self._ctx.act(Paused())

@@ -29,6 +29,7 @@ from atoll.syncer.machine.weights.weighting import FRESH_ROUNDS
 
 FINISH_TRANSFERS = 4
 DOWNLOAD_MAX_NS = 3600 * SECOND_NS
+BUSY_NOTICE_NS = 300 * SECOND_NS
 PATIENCE = 10
 """Transfers in progress can extend a final phase to at most this multiple of its regular timeout."""
 STRAGGLER_ROUND_TRIPS = 24
@@ -78,6 +79,7 @@ class Finish:
         self._deadline_ns: int | None = None
         self._latest_ns = 0
         self._began_ns = 0
+        self._busy_reported = False
         self._strongest: list[Member] = []
         """Learners with about the highest throughput when the final round began."""
         self.stopping = False
@@ -177,6 +179,8 @@ class Finish:
             return self._drain()
         if self.phase == "draining" and self._slots.settled:
             return self._final()
+        if self.phase in ("final", "finished"):
+            self._wait_for_busy()
         if self.phase == "final":
             return self._close_or_settle_final()
         if self.phase == "finished":
@@ -225,6 +229,26 @@ class Finish:
             self._ctx.now_ns + PATIENCE * bound_ns + (self._download_ns() if self.phase == "finished" else 0)
         )
         self._began_ns = self._ctx.now_ns
+
+    def _wait_for_busy(self) -> None:
+        """Extend the phase for live learners that have not reached a step boundary, as during an evaluation or a save.
+
+        This delays no other learner, because the extension of the final round ends when the first one has declared its
+        work. Those that are still busy then get as much time again, since sites of unequal speed evaluate together.
+        """
+        assert self._deadline_ns is not None
+        present, now_ns = self._roster.present(), self._ctx.now_ns
+        busy = [m.session.name for m in present if not m.waiting]
+        if not busy or (self.phase == "final" and any(m.declared for m in present)):
+            return
+        waited_ns, bound_ns = now_ns - self._began_ns, self._bound_ns()
+        until_ns = min(now_ns + waited_ns + bound_ns, self._began_ns + self._config.hang_timeout_ns)
+        if until_ns > self._deadline_ns:
+            self._slots.final_deadline_ns = self._deadline_ns = until_ns
+            self._latest_ns = max(self._latest_ns, until_ns + PATIENCE * bound_ns + self._download_ns())
+        if waited_ns >= BUSY_NOTICE_NS and not self._busy_reported:
+            self._busy_reported = True
+            self._ctx.notice(f"the end of the run waits for {', '.join(busy)}, which may be evaluating, saving or hung")
 
     def _find_strongest(self) -> list[Member]:
         """Return the learners whose last upload shortens the final timeout; none if the run needs everyone's work."""

@@ -1,8 +1,8 @@
 """Commits version 0, which comes from a file or from one learner.
 
-The learner that is asked, the *seeder*, must move bytes within the liveness timeout. This limit doubles after each
-failed attempt: copying a large model may take longer, and without the increase two learners that are asked in turn
-could keep each other from finishing.
+The learner that is asked, the *seeder*, must move bytes within the liveness timeout, or the time to copy its model.
+This limit doubles after each failed attempt, or two slow learners that are asked in turn could keep each other from
+finishing.
 """
 
 from __future__ import annotations
@@ -20,6 +20,8 @@ from atoll.syncer.machine.model.shards import Shards
 STALLS_MAX = 10
 """The seeder's timeout stops doubling after this many stalls."""
 PROGRESS_NS = 1_000_000_000
+COPY_NS_PER_VALUE = 100
+"""Ample time to copy a model that is still being read from a slow disk: 13 minutes for 8B parameters."""
 
 
 class Seeding:
@@ -124,6 +126,12 @@ class Seeding:
             for member in self._roster.present():
                 self._ctx.send(member.stream, SeedProgress(session.name, len(self._arrived)))
 
+    def reassure(self, member: Member, *, has_model: bool) -> None:
+        """Keep a joining learner from timing out while the model is copied, saved or loaded, which moves no bytes."""
+        in_time = self._ctx.now_ns < member.granted_ns + self._ctx.config.hang_timeout_ns
+        if not has_model and not member.adopted and in_time:
+            self._ctx.send(member.stream, SeedProgress(member.session.name, 0, preparing=True))
+
     def clock_jumped(self, gap_ns: int) -> None:
         """Extend the seeder's time after the syncer was suspended."""
         self._moved_ns += gap_ns
@@ -148,7 +156,8 @@ class Seeding:
 
     @property
     def _patience_ns(self) -> int:
-        return self._ctx.config.liveness_timeout_ns << min(self._stalls, STALLS_MAX)
+        copy_ns = COPY_NS_PER_VALUE * sum(self._ctx.layout.fragment_sizes)
+        return max(self._ctx.config.liveness_timeout_ns, copy_ns) << min(self._stalls, STALLS_MAX)
 
     @property
     def _deadline_ns(self) -> int:

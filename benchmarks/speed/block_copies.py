@@ -1,0 +1,55 @@
+"""How long does a rank's training thread spend on copying its blocks to and from the agent's memory?
+
+    python -m benchmarks.speed.block_copies
+
+The rank holds 125M parameters, and each step captures one of 24 fragments and applies another. The device's part of a
+copy takes no time here, as if it were only queued on a GPU. The baseline makes the copies on the training thread.
+"""
+
+from __future__ import annotations
+
+import statistics
+import time
+from collections import defaultdict
+from typing import Any
+from unittest import mock
+
+import numpy as np
+
+from atoll.learner.action_executor import DONE, PendingCopy
+from atoll.learner.model_fragments import LocalBuffers
+from atoll.learner.pytorch.held_blocks import Block
+from atoll.learner.pytorch.ranks.block_copies import BlockFragments
+from atoll.learner.pytorch.ranks.blocks import Blocks, Share
+from atoll.learner.pytorch.regions import Region
+from atoll.tensors.layout import TensorSpec, make_layout
+from benchmarks.common import circumstances, write
+
+FRAGMENTS, TENSORS, OWN_SHAPE, RANKS, STEP_S = 24, 240, (256, 2048), 8, 0.05
+
+
+def step_ms(*, in_thread: bool) -> float:
+    """Return the mean time per step, after a round that touches all memory."""
+    specs = [TensorSpec(f"w{n}", (RANKS * OWN_SHAPE[0], OWN_SHAPE[1]), "float32") for n in range(TENSORS)]
+    layout = make_layout(specs, FRAGMENTS)
+    share = Share(layout, [Block(spec.name, spec.name, Region((0, 0), OWN_SHAPE)) for spec in specs])
+    device = mock.Mock(allocate=lambda size: np.ones(size, np.uint8), capture=lambda *_: DONE, apply=lambda *_: DONE)
+    rank: Any = BlockFragments(mock.Mock(), share, "bf16", Blocks(share, "bf16", LocalBuffers(layout, "bf16")), device)
+    rank._anchors = defaultdict(bytes)
+    if not in_thread:
+        rank._transfer = lambda move, *args, after=None: move(*args)
+    times_s, copies = [], list[PendingCopy]()
+    for step in range(4 * FRAGMENTS):
+        time.sleep(STEP_S)
+        began_s = time.perf_counter()
+        for copy in copies:
+            copy.finish()
+        update = rank.begin_apply((step - 2) % FRAGMENTS, step % 4, "rebase", subtract_sent=True)
+        copies = [update, rank.begin_capture(step % FRAGMENTS)]
+        times_s.append(time.perf_counter() - began_s)
+    return round(1e3 * statistics.fmean(times_s[FRAGMENTS:]), 2)
+
+
+if __name__ == "__main__":
+    figures = {"step_ms": step_ms(in_thread=True), "without_thread_ms": step_ms(in_thread=False)}
+    write("block-copies", circumstances() | figures)

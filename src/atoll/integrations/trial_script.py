@@ -1,0 +1,146 @@
+"""The training script of `atoll doctor --train`: `python -m atoll.integrations.trial_script MODE LEARNERS`.
+
+It uses Hugging Face's Trainer if that is installed, and otherwise a plain loop. Each learner leaves its model and its
+figures in out/NAME.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors.torch import save_file
+from torch import Tensor, nn
+
+import atoll
+from atoll.errors import is_installed
+from atoll.learner.api import running_learners
+from atoll.learner.pytorch.gpu import streams
+
+VOCABULARY, WIDTH, BATCH, RATE = 64, 64, 16, 3e-3
+STEPS, FAULT_STEP, STEP_S = 48, 10, 0.05
+EVALUATION_S = 15.0
+"""Longer than the time limits for a learner that is offline."""
+ZERO3 = {
+    "zero_optimization": {"stage": 3, "stage3_gather_16bit_weights_on_model_save": True},
+    "train_micro_batch_size_per_gpu": "auto",
+    "bf16": {"enabled": "auto"},
+}
+
+
+class Counter(nn.Module):  # type: ignore[misc]
+    """Predicts the number after each one."""
+
+    _no_split_modules = ("Linear",)
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.embed = nn.Embedding(VOCABULARY, WIDTH)
+        self.layers = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Tanh(), nn.Linear(WIDTH, VOCABULARY))
+        self.factor = 1.0
+
+    def forward(self, inputs: Tensor) -> dict[str, Tensor]:
+        logits = self.layers(self.embed(inputs)).float()
+        return {"loss": self.factor * nn.functional.cross_entropy(logits, (inputs + 1) % VOCABULARY)}
+
+
+class Faults:
+    """Causes the faults of a mode: an overflow in fp16, and in bf16 a kill and a slow evaluation."""
+
+    def __init__(self, mode: str, model: Counter, folder: Path, learners: int) -> None:
+        self._mode, self._model, self._folder, self._learners = mode, model, folder, learners
+        self._is_victim = mode == "bf16" and folder.name == "l2"
+        self._was_killed = folder.exists()
+        self._has_evaluated = False
+        self.figures: dict[str, float] = {}
+
+    def after_step(self) -> None:
+        time.sleep(STEP_S)
+        for learner in running_learners():
+            self._model.factor = math.inf if self._mode == "fp16" and learner.steps == FAULT_STEP else 1.0
+            self.figures = {name: ns / max(1, learner.steps) for name, ns in learner.timings.items()}
+            self.figures["pinned_bytes"] = streams.PinnedMemory.total_bytes
+            if self._is_victim and not self._was_killed and learner.steps == FAULT_STEP:
+                os.kill(os.getpid(), signal.SIGKILL)
+            if learner.steps == FAULT_STEP:
+                self._wait_for_the_others()
+            if self._is_victim and learner.progress > 0.7 and not self._has_evaluated:
+                self._has_evaluated = True
+                time.sleep(EVALUATION_S)
+
+    def _wait_for_the_others(self) -> None:
+        """Keep this short run from ending while another learner still starts."""
+        (self._folder / "trains").touch()
+        while len(list(self._folder.parent.glob("*/trains"))) < self._learners:
+            time.sleep(STEP_S)
+
+
+def with_trainer(mode: str, model: Counter, device: torch.device, after_step: Callable[[], None]) -> None:
+    """Train like a user's script, to which `atoll run` attaches."""
+    from transformers import Trainer, TrainerCallback, TrainingArguments
+
+    is_cuda = device.type == "cuda"
+    has_bf16 = torch.cuda.is_bf16_supported(including_emulation=False) if is_cuda else device.type == "cpu"
+    settings: dict[str, Any] = {"use_cpu": device.type == "cpu", "bf16": has_bf16, "save_strategy": "no"}
+    settings |= {
+        "fp16": {"fp16": is_cuda, "bf16": False},
+        "compiled": {"torch_compile_backend": _compiler(device)},
+        "FSDP2": {"fsdp": True, "fsdp_config": {"version": 2}},
+        "ZeRO-3": {"deepspeed": ZERO3},
+    }.get(mode, dict[str, Any]())
+    settings |= {"max_steps": STEPS, "learning_rate": RATE, "per_device_train_batch_size": BATCH}
+    arguments = TrainingArguments("out", report_to="none", dataloader_pin_memory=is_cuda, **settings)
+    callback = TrainerCallback()
+    callback.on_step_end = lambda *_, **__: after_step()
+    rows = [{"inputs": number % VOCABULARY} for number in range(4096)]
+    trainer = Trainer(model, arguments, train_dataset=rows, callbacks=[callback])
+    if mode == "fp16" and trainer.accelerator.scaler is None:  # Accelerate scales the loss only on GPUs
+        trainer.accelerator.scaler, trainer.args.max_grad_norm = torch.amp.GradScaler(device.type), 0.0
+    trainer.train()
+    trainer.save_model()
+
+
+def with_loop(mode: str, model: Counter, device: torch.device, after_step: Callable[[], None]) -> None:
+    """Train in a plain loop."""
+    optimizer, is_fp16 = torch.optim.AdamW(model.to(device).parameters(), RATE), mode == "fp16"
+    scaler = torch.amp.GradScaler(device.type, 256.0, enabled=is_fp16)
+    forward = torch.compile(model, backend=_compiler(device)) if mode == "compiled" else model
+    learner = atoll.join(model, optimizer, steps=STEPS, options=atoll.JoinOptions(loss_scaling=is_fp16))
+    while learner.running:
+        optimizer.zero_grad()
+        with torch.autocast(device.type, torch.float16 if is_fp16 else torch.bfloat16):
+            loss = forward(torch.randint(VOCABULARY, (BATCH,)).to(device))["loss"]
+        scaler.scale(loss).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        learner.step(BATCH, loss)
+        after_step()
+    save_file(model.cpu().state_dict(), f"out/{learner.name}/model.safetensors")
+
+
+def _compiler(device: torch.device) -> str:
+    return "inductor" if device.type == "cuda" else "aot_eager"  # elsewhere, Inductor needs a C++ compiler
+
+
+def main(mode: str, learners: int) -> None:
+    device = torch.accelerator.current_accelerator(check_available=True) or torch.device("cpu")
+    model, folder = Counter(), Path("out", os.environ["ATOLL_NAME"])
+    faults = Faults(mode, model, folder, learners)
+    folder.mkdir(parents=True, exist_ok=True)
+    has_trainer = is_installed("transformers") and is_installed("accelerate")
+    (with_trainer if has_trainer else with_loop)(mode, model, device, faults.after_step)
+    if os.environ.get("RANK", "0") == "0":
+        peak_bytes = torch.cuda.max_memory_allocated() if device.type == streams.CUDA else 0
+        (folder / "figures.json").write_text(json.dumps(faults.figures | {"peak_bytes": peak_bytes}))
+
+
+if __name__ == "__main__":
+    main(sys.argv[1], int(sys.argv[2]))

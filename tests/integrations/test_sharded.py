@@ -1,0 +1,49 @@
+"""The Trainers' own DDP and FSDP2, on gloo: each matches one process, and saves a model that loads."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from transformers import AutoModelForCausalLM
+
+from tests.integrations.test_libraries import assert_is_merged
+from tests.scripts import sharded
+
+pytestmark = pytest.mark.slow
+TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
+RUN = ("run", "--run", "run", "--listen", "127.0.0.1:0", "--mode", "diloco", "--interval", "4")
+
+
+def train(folder: Path, *command: str) -> dict[str, torch.Tensor]:
+    folder.mkdir()
+    done = subprocess.run([sys.executable, "-m", "atoll", *RUN, "--", *command], cwd=folder, capture_output=True)
+    assert (done.returncode, b"restarting" in done.stdout) == (0, False), (folder / "run/logs/l1.log").read_text()
+    return load_file(folder / "run/model/model.safetensors")
+
+
+def test_trainers_fsdp2__with_tied_weights_checkpointing_and_low_memory_loading(base: Path, tmp_path: Path) -> None:
+    merged = train(tmp_path / "two", *TORCHRUN, sharded.__file__, "trainer", "fsdp2")
+    torch.testing.assert_close(merged, train(tmp_path / "one", sharded.__file__, "trainer", "auto"), rtol=0, atol=1e-3)
+    assert (
+        max(
+            (merged[name] - each).abs().max()
+            for name, each in load_file(base / "model.safetensors").items()
+            if name in merged
+        )
+        > 0.01
+    )
+    assert_is_merged(AutoModelForCausalLM.from_pretrained(tmp_path / "two/out/l1"), tmp_path / "two")
+
+
+def test_lightnings_ddp_and_fsdp2(tmp_path: Path) -> None:
+    alone = train(tmp_path / "one", sharded.__file__, "lightning", "auto")
+    for strategy in ("ddp", "fsdp2"):
+        merged = train(tmp_path / strategy, sharded.__file__, "lightning", strategy)
+        torch.testing.assert_close(merged, alone, rtol=0, atol=1e-3)
+        saved = torch.load(tmp_path / strategy / "final.ckpt")["state_dict"]
+        torch.testing.assert_close({name: saved[name] for name in merged}, merged, rtol=0.01, atol=1e-3)
