@@ -19,7 +19,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -143,7 +143,8 @@ def in_chaos(stack: ExitStack, minutes: float) -> dict[str, Any]:
         term = newest_number(run.path)
         os.kill(frozen, signal.SIGSTOP)
         took_s.append(run.wait(lambda term=term: run.merges(term + 1)))  # type: ignore[misc]
-        os.kill(frozen, signal.SIGCONT)
+        with suppress(ProcessLookupError):  # chaos may have killed it
+            os.kill(frozen, signal.SIGCONT)
         run.wait(lambda term=term: run.merges(term + 1) >= 30)  # type: ignore[misc]
         term = newest_number(run.path)
         standby.kill()

@@ -31,8 +31,8 @@ from atoll.protocol.config import between
 from atoll.storage.checkpoints.merged_model import MergedReader, write_merged
 from benchmarks.cli import run_module
 from benchmarks.common import OUT, ROOT, circumstances, write
-from benchmarks.speedup.results import RECIPES, RESULTS, Job, Results, spread, task_of
-from benchmarks.speedup.study import LENGTHS, speedup
+from benchmarks.speedup.results import RECIPES, RESULTS, Job, Results, speedup, spread, task_of
+from benchmarks.speedup.study import LENGTHS
 from benchmarks.speedup.trial import Machine, Reader, Trainee, Trial
 from tests.launcher.looking import pid_of
 from tests.waiting import wait_for

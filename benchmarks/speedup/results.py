@@ -6,9 +6,10 @@ import functools
 import json
 import math
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Executor, as_completed
 from dataclasses import asdict, fields, replace
+from itertools import pairwise
 from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any, NamedTuple
@@ -21,6 +22,7 @@ from benchmarks.recipe.data import load_corpus
 from benchmarks.speedup.faults import FAULTS
 from benchmarks.speedup.tasks import Example, GpuText, Images, Intents, Languages, PretrainedText, Task, Text
 from benchmarks.speedup.trial import Machine, Outcome, Trial, data_parallel, decoupled
+from benchmarks.speedup.tuning_tasks import Preferences, Prose
 
 RESULTS = ROOT / "benchmarks" / "speedup" / "results.jsonl"
 ONE, SLOW, THIN = Machine(), Machine(speed=0.25), Machine(thin=True)
@@ -35,6 +37,8 @@ FLEETS: dict[str, tuple[str, tuple[Machine, ...]]] = {
     "small": ("1 + 3 with a quarter of the batch", (ONE, *[Machine(batch=0.25)] * 3)),
     "thin": ("1 + 3 on thin links", (ONE, *[THIN] * 3)),
     "slow-thin": ("1 + 3 slow, on thin links", (ONE, *[replace(SLOW, thin=True)] * 3)),
+    "8": ("8 equal", (ONE,) * 8),
+    "late": ("3 equal, and 1 that joins after 48 steps", (ONE, ONE, ONE, Machine(joins_at=48))),
     "16": ("16 equal", (ONE,) * 16),
     "3": ("3 equal", (ONE,) * 3),
     **{fault: (text, (ONE, ONE, ONE, Machine(fault=fault))) for fault, text in FAULTS.items()},
@@ -80,6 +84,10 @@ RECIPES = {
     "gpu": Recipe("GPT, 11M parameters", lambda _: GpuText("small", load_corpus("stdlib"), rows=16), 768, 1e-3, ("4",)),
     "fine-tune": Recipe("Full fine-tuning", functools.partial(Intents, lora=False), 288, 8e-4, ("2",), False),
     "lora": Recipe("LoRA", functools.partial(Intents, lora=True), 288, 0.008, ("2",), False),
+    "sft": Recipe("Pretrained GPT, cautious rate", Prose, 384, 3e-4, ("2",), False),
+    "dpo": Recipe("DPO with LoRA, cautious rate", Preferences, 384, 1e-3, ("2",), False),
+    "classifier": Recipe("MiniLM, cautious rate", functools.partial(Intents, lora=False), 384, 1e-4, ("2",), False),
+    "sft-best": Recipe("Pretrained GPT, best rate", Prose, 384, 2.4e-3, ("2",), False),
     "languages": Recipe("Two languages", lambda _: Languages(), 300, 1e-3, ("minority",), by_speedup=False),
     "distilgpt2": Recipe(
         "distilgpt2", lambda folder: PretrainedText(load_corpus("stdlib"), folder), 192, 5e-5, ("2",), by_speedup=False
@@ -101,6 +109,8 @@ class Job(NamedTuple):
     """If above 0, the length in batches of the whole fleet. It replaces `steps`."""
     batch: float = 1.0
     """Factor on the batch of every machine."""
+    accumulation: int = 0
+    """If above 0, the fleet divides the recipe's batches, each of which has this many parts."""
 
 
 @functools.cache
@@ -116,6 +126,7 @@ def train(job: Job, data: Path) -> Outcome:
     settings = dict(map(setting_of, job.settings.split()))
     machines = tuple(replace(machine, batch=machine.batch * job.batch) for machine in FLEETS[job.fleet][1])
     trial = Trial(machines=machines, steps=job.steps, batches=job.batches, seed=job.seed, lr=job.lr, settings=settings)
+    trial = replace(trial, by_epochs=job.accumulation > 0, accumulation=max(1, job.accumulation))
     task = task_of(job.recipe, data)
     return decoupled(trial, task) if job.atoll else data_parallel(trial, task)
 
@@ -123,7 +134,18 @@ def train(job: Job, data: Path) -> Outcome:
 def setting_of(word: str) -> tuple[str, Any]:
     """Parse NAME=VALUE. Raises ConfigError."""
     name, _, value = word.partition("=")
-    choice("setting", name, (*(field.name for field in fields(Method)), "grace_factor", "band_rows", "flatten_power"))
+    choice(
+        "setting",
+        name,
+        (
+            *(field.name for field in fields(Method)),
+            "grace_factor",
+            "band_rows",
+            "flatten_power",
+            "keep_recipe",
+            "rate_factor_max",
+        ),
+    )
     try:
         return name, json.loads(value)
     except ValueError:
@@ -164,6 +186,16 @@ class Results:
         losses = [outcome.loss for outcome in self.of(jobs)]
         best = jobs[losses.index(min(losses))]
         return job if best == job else self.tuned(best)
+
+
+def speedup(loss: float, solo: Mapping[int, float]) -> float:
+    """Return the solo length with this loss, interpolated in log(length). solo: loss by length.
+
+    Beyond the measured lengths, the nearest segment is extended. NaN if the solo loss does not fall there.
+    """
+    segments = list(pairwise(sorted(solo.items())))
+    (short, high), (long, low) = next((each for each in segments if loss >= each[1][1]), segments[-1])
+    return float(short * (long / short) ** ((high - loss) / (high - low))) if high > low else math.nan
 
 
 def spread(values: Sequence[float], form: str = ".2f") -> str:

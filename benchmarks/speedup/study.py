@@ -5,6 +5,7 @@
     python -m benchmarks.speedup --recipes gpt --fleets 4 --settings bits=1
     python -m benchmarks.speedup --recipes gpu --seeds 1   # needs a CUDA device
     python -m benchmarks.speedup --paper
+    python -m benchmarks.speedup --short
 
 Speedup is how many times longer the strongest machine would have to train by itself, without Atoll, to reach the same
 held-out loss. Every solo length has its own complete schedule and its own tuned learning rate. All fleets use the best
@@ -13,12 +14,11 @@ rate of the shortest one. Trials are stored in benchmarks/speedup/results.jsonl:
 
 from __future__ import annotations
 
-import math
 import multiprocessing
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, replace
-from itertools import groupby, pairwise
+from itertools import groupby
 from operator import truediv
 from pathlib import Path
 from statistics import fmean
@@ -26,9 +26,9 @@ from statistics import fmean
 from atoll.common.options import option
 from atoll.protocol.config import between, choice
 from benchmarks.common import OUT, ROOT
-from benchmarks.speedup import paper
+from benchmarks.speedup import paper, short_runs
 from benchmarks.speedup.faults import FAULTS
-from benchmarks.speedup.results import FLEETS, PRIVATE, RECIPES, RESULTS, Job, Results, spread
+from benchmarks.speedup.results import FLEETS, PRIVATE, RECIPES, RESULTS, Job, Results, speedup, spread
 from benchmarks.speedup.trial import Machine, Outcome
 
 TUNED_RECIPE, TUNED_FLEET = "gpt", "4"
@@ -54,22 +54,11 @@ class Options:
     seeds: int = 3
     settings: tuple[str, ...] = option("Settings of Atoll as NAME=VALUE, such as weighting=paper.", ())
     paper: bool = option("Run the paper's experiments on borrowed and on unequal machines instead.", False)
+    short: bool = option("Run short recipes whose rows the learners divide instead.", False)
     again: bool = option("Repeat the trials of Atoll. Baselines are kept.", False)
     results: Path = RESULTS
-    data: Path = option(
-        "Folder with the Banking77 files for fine-tuning. They are downloaded if they are missing.", OUT
-    )
+    data: Path = option("Folder with the data files for fine-tuning. They are downloaded if they are missing.", OUT)
     jobs: int = option("Trials that run at the same time, on one core each.", 2)
-
-
-def speedup(loss: float, solo: Mapping[int, float]) -> float:
-    """Return the solo length with this loss, interpolated in log(length). solo: loss by length.
-
-    Beyond the measured lengths, the nearest segment is extended. NaN if the solo loss does not fall there.
-    """
-    segments = list(pairwise(sorted(solo.items())))
-    (short, high), (long, low) = next((each for each in segments if loss >= each[1][1]), segments[-1])
-    return float(short * (long / short) ** ((high - loss) / (high - low))) if high > low else math.nan
 
 
 class Study:
@@ -208,6 +197,9 @@ def main(options: Options) -> int:
         results, studies = Results(options.results, options.data, pool, again=options.again), []
         if options.paper:
             print("\n".join([*paper.scavenging(results, options.seeds), *paper.unequal(results, options.seeds)]))
+            return 0
+        if options.short:
+            print("\n".join(short_runs.tables(results, options.seeds)))
             return 0
         for name in options.recipes:
             studies.append(Study(name, options, results))

@@ -3,8 +3,8 @@
     python -m benchmarks.speedup.tools                            # needs what `make slow` installs
     python -m benchmarks.speedup.tools --tools sft --ways sites   # needs root
 
-Every learner, and the command alone, has one thread. `alone` and `two` read equally many rows. In `sites`, a second
-site is behind a home link, and its command is killed once; the run has fewer steps, so that it ends no later than
+Every learner, and the command alone, has one thread. All ways but `sites` read equally many rows. In `sites`, a
+second site is behind a home link, and its command is killed once; that run is shorter, so that it ends no later than
 `alone`. Times include the start of the commands. The `trl` tools tune distilgpt2 with LoRA on Python's own modules.
 """
 
@@ -40,6 +40,7 @@ from tests.wan import links
 MODEL = "distilbert/distilgpt2"
 LIGHTNING = (sys.executable, str(ROOT / "tests/scripts/unchanged.py"), "lightning")
 ATOLL = (sys.executable, "-m", "atoll", "run")
+LEARNERS = {"two": "2", "four": "4"}
 ROW_CHARACTERS, BATCH, HELD_OUT_ROWS = 64, 2, 200
 SITES_STEPS, KILLED_AT = 0.75, 0.3
 """Length of `sites` as a share of the steps of `alone`, and its progress at the kill."""
@@ -50,9 +51,9 @@ class Tools:
     """Print each tool's held-out loss and time, and what the hook adds to the start of Python."""
 
     tools: str = option("Any of sft, dpo and lightning, with commas.", "sft,dpo,lightning")
-    ways: str = option("Any of alone, two and sites, with commas.", "alone,two")
+    ways: str = option("Any of alone, two, four and sites, with commas.", "alone,two")
     steps: int = option("Steps of `trl sft` alone; `trl dpo` makes half as many.", 200)
-    lr: float = 2e-3
+    lr: float = 2e-4
     seeds: int = 3
 
 
@@ -119,7 +120,7 @@ def trial(options: Tools, tool: str, way: str, seed: int) -> dict[str, Any]:
             if way == "sites":
                 at_two_sites(options, command, folder, log)
             else:
-                before = () if way == "alone" else (*ATOLL, "--run", "run", "--learners", "2", "--")
+                before = () if way == "alone" else (*ATOLL, "--run", "run", "--learners", LEARNERS[way], "--")
                 subprocess.run([*before, *command], cwd=folder, env=environment(), stdout=log, stderr=log, check=True)
         except (AssertionError, subprocess.CalledProcessError):
             print(Path(log.name).read_text()[-4000:], file=sys.stderr)
@@ -138,12 +139,13 @@ def lightning_loss(folder: Path, learner: str) -> float:
     return float(re.findall(r"val_loss\W+([\d.]+)", out)[-1])
 
 
-def trl_loss(tool: str, adapter: Path) -> float:
-    """Return the mean loss per token, or the loss of DPO with TRL's default beta."""
+def trl_loss(tool: str, adapter: Path | None) -> float:
+    """Return the mean loss per token, or the loss of DPO with TRL's default beta. adapter: None for the base model."""
     from peft import AutoPeftModelForCausalLM
-    from transformers import AutoTokenizer
+    from transformers import AutoModelForCausalLM, AutoTokenizer
 
-    model, tokenizer = AutoPeftModelForCausalLM.from_pretrained(adapter).eval(), AutoTokenizer.from_pretrained(MODEL)
+    kind = AutoPeftModelForCausalLM if adapter else AutoModelForCausalLM
+    model, tokenizer = kind.from_pretrained(adapter or MODEL).eval(), AutoTokenizer.from_pretrained(MODEL)
 
     def losses(text: str) -> Any:
         ids = torch.tensor([tokenizer(text + tokenizer.eos_token)["input_ids"]])
@@ -179,7 +181,9 @@ def main(options: Tools) -> int:
         kind.from_pretrained(MODEL)
     ways, tools = options.ways.split(","), options.tools.split(",")
     trials = [trial(options, tool, way, seed) for seed in range(options.seeds) for tool in tools for way in ways]
-    write("tools", {**circumstances(), "hook_ms": hook_ms(), "trials": trials})
+    write(
+        "tools", {**circumstances(), "hook_ms": hook_ms(), "sft_loss_before": trl_loss("sft", None), "trials": trials}
+    )
     return 0
 
 

@@ -18,10 +18,12 @@ import torch
 from torch import nn
 
 from atoll.learner.pytorch.names import specs_of
-from atoll.protocol.config import INTERVAL, STRETCH_MAX
+from atoll.learner.pytorch.rate_factor import is_scalable
+from atoll.protocol.config import INTERVAL, STRETCH_MAX, Length, RunConfig
 from atoll.protocol.messages import Announce, SessionId
+from atoll.protocol.recipe import Recipe, adapted
 from atoll.storage.tape.records import AgreementLine, FleetLine, QuorumLine, SessionEndLine, SlotLine
-from atoll.tensors.layout import Layout, fragments_of, make_layout
+from atoll.tensors.layout import Layout, TensorSpec, fragments_of, make_layout
 from benchmarks.recipe.schedule import rate_factor
 from benchmarks.recipe.training import WARMUP, set_rate, train_step
 from benchmarks.speedup.faults import Fault
@@ -50,6 +52,8 @@ class Machine:
     """Whether it is behind a thin link."""
     jitter: float = 0.02
     """Largest relative deviation of its step times."""
+    joins_at: int = 0
+    """Time of its start, in steps of a machine of speed 1."""
     borrowed: bool = False
     """Whether it takes part only by day. Needs a length in batches."""
     site: int | None = None
@@ -68,6 +72,10 @@ class Trial:
     steps: int
     batches: int = 0
     """If above 0, the fleet trains on this many batches instead."""
+    by_epochs: bool = False
+    """Whether the fleet divides the batches of `steps`, as one epoch."""
+    accumulation: int = 1
+    """Number of parts in which the recipe computes a batch."""
     seed: int = 0
     lr: float = 1e-3
     """Peak rate of the inner optimizer."""
@@ -93,6 +101,8 @@ class Outcome:
     """Coded bits per parameter: of the last machine's uploads, and of quantized updates (0: there were none)."""
     steps: int = 0
     """Steps of all learners together."""
+    rounds: float = 0.0
+    """Times that the whole model was merged, which measures the traffic."""
     other_loss: float | None = None
     """Loss on data of another kind, if the task has some."""
     named: dict[str, float] = field(default_factory=dict)
@@ -110,9 +120,9 @@ class Trainee:
         self._lr, self._clip = trial.lr, task.clip
         self.losses: list[float] = []
 
-    def train(self, progress: float, batch: Batch) -> None:
+    def train(self, progress: float, batch: Batch, factor: float = 1.0) -> None:
         """Train one step at `progress` of the schedule. Raises DivergedError if the loss is not finite."""
-        set_rate(self.optimizer, self._lr * rate_factor(progress, warmup=WARMUP))
+        set_rate(self.optimizer, factor * self._lr * rate_factor(progress, warmup=WARMUP))
         self.losses.append(train_step(self.model, self.optimizer, *batch, clip=self._clip, who="a trial"))
 
 
@@ -151,7 +161,9 @@ class TraineeBody(ModelBody):
     def step(self, tokens: int) -> None:
         core = next(learner.machine for learner in self._world.sessions if learner.session == self._session)
         self._progress = core.progress
-        self.trainee.train(core.progress, self._fault.batch(*self._reader.draw(tokens // self._row_tokens)))
+        self.trainee.train(
+            core.progress, self._fault.batch(*self._reader.draw(tokens // self._row_tokens)), core.rate_factor
+        )
 
     def capture(self, announce: Announce) -> torch.Tensor:
         return self._fault.upload(super().capture(announce))
@@ -160,18 +172,17 @@ class TraineeBody(ModelBody):
 def decoupled(trial: Trial, task: Task, disturb: Callable[[World], None] = lambda world: None) -> Outcome:
     """Train with Atoll. disturb: schedules faults in the world before it runs."""
     tensors = specs_of(task.build(trial.seed))
-    settings = {"fragments": fragments_of(tensors, trial.settings.get("interval", INTERVAL)), **trial.settings}
-    if "interval" not in settings and "mode" not in settings:
-        settings["stretch_max"] = STRETCH_MAX
+    settings = _settings(trial, task, tensors)
     layout = make_layout(tensors, settings["fragments"])
     merger = functools.cache(lambda world: TensorMerger(world.config, layout))
     bodies: dict[SessionId, TraineeBody] = {}
-    specs = {_spec(index, machine, task, layout): machine for index, machine in enumerate(trial.machines)}
+    divisor = settings["batch_divisor"]
+    machines = [replace(each, batch=each.batch / divisor, speed=each.speed * divisor) for each in trial.machines]
+    specs = {_spec(trial, index, machine, task, layout): machine for index, machine in enumerate(machines)}
     world = World(
         seed=trial.seed,
         learners=[spec for spec, machine in specs.items() if not machine.borrowed],
-        steps=0 if trial.batches else trial.steps,
-        tokens=trial.batches * task.rows * task.row_tokens,
+        expected=settings.pop("learners"),
         layout=layout,
         make_body=lambda world, session: bodies.setdefault(session, TraineeBody(trial, task, world, session)),
         make_merger=merger,
@@ -190,7 +201,28 @@ def decoupled(trial: Trial, task: Task, disturb: Callable[[World], None] = lambd
     steps = sum(line.steps for line in world.records(SessionEndLine))
     bits = [bodies[max(bodies)].wire.bits, merger(world).wire.bits]
     excluded = sorted({name for line in world.records(FleetLine) for name in line.excluded})
-    return replace(outcome, bits=bits, steps=steps, named=_named(world), excluded=excluded)
+    rounds = round(len(world.records(SlotLine)) / world.config.fragments, 1)
+    return replace(outcome, rounds=rounds, bits=bits, steps=steps, named=_named(world), excluded=excluded)
+
+
+def _settings(trial: Trial, task: Task, tensors: tuple[TensorSpec, ...]) -> dict[str, Any]:
+    """Return the settings that a real syncer would choose."""
+    tokens = trial.batches * task.rows * task.row_tokens
+    length = Length(epochs=1) if trial.by_epochs else Length(tokens=tokens) if tokens else Length(trial.steps)
+    is_given = bool({"interval", "mode"} & trial.settings.keys())
+    settings = {"interval": INTERVAL, "stretch_max": 1 if is_given else STRETCH_MAX, **trial.settings}
+    learners = sum(not (each.borrowed or each.joins_at) for each in trial.machines)
+    config = RunConfig(run_id="trial", learners=learners, **length._asdict(), **{"fragments": 1} | settings)
+    recipe = Recipe(trial.accumulation, is_scalable([Trainee(trial, task).optimizer]))
+    config = adapted(config, length, recipe, tensors, keeps_interval=is_given or "fragments" in settings)
+    chosen = {name: getattr(config, name) for name in ("interval", "stretch_max", "batch_divisor", "rate_factor_max")}
+    return {
+        "fragments": fragments_of(tensors, config.interval),
+        **length._asdict(),
+        "learners": learners,
+        **chosen,
+        **trial.settings,
+    }
 
 
 def _named(world: World) -> dict[str, float]:
@@ -220,12 +252,14 @@ def _follow_days(world: World, borrowed: Sequence[LearnerSpec], *, lent: bool) -
     world.clock.call_after(STEP_NS, lambda: _follow_days(world, borrowed, lent=by_day))
 
 
-def _spec(index: int, machine: Machine, task: Task, layout: Layout) -> LearnerSpec:
+def _spec(trial: Trial, index: int, machine: Machine, task: Task, layout: Layout) -> LearnerSpec:
     default_bytes_per_s = sum(layout.payload_sizes("bf16")) / (INTERVAL * STEP_NS / S)
     return LearnerSpec(
         name=f"l{index}",
         step_ns=round(STEP_NS / machine.speed),
         tokens=round(task.rows * machine.batch) * task.row_tokens,
+        batches=round(trial.steps / machine.batch) if trial.by_epochs else 0,
+        joins_at_ns=machine.joins_at * STEP_NS,
         jitter=machine.jitter,
         holds_version_0=True,
         private=machine.site is not None,

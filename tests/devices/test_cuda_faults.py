@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import sys
 from collections.abc import Callable
 from functools import partial
 from unittest import mock
@@ -18,6 +19,7 @@ from atoll.integrations.trainers import batch_size
 from atoll.learner.machine.events import CaptureSeed
 from atoll.learner.model_fragments import LocalBuffers, ModelFragments
 from atoll.learner.pytorch.backend import TorchBackend
+from atoll.learner.pytorch.checks.early_copies import EarlyCopies
 from atoll.learner.pytorch.copy_path import choose_copies, self_check
 from atoll.learner.pytorch.gpu import fragment_copies, streams
 from atoll.learner.pytorch.local_model import LocalModel
@@ -215,3 +217,9 @@ def test_self_check__finds_an_event_that_comes_too_early__and_draws_no_random_nu
     accelerator.side.record = accelerator.training.record
     with pytest.raises(RuntimeError, match="with background copies on cpu, the contribution after adopt differs"):
         self_check(accelerator.device, accelerator, [], "bf16")
+
+
+def test_weights_of_a_sleeping_vllm__are_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "vllm", mock.Mock())
+    monkeypatch.setattr(gc, "get_objects", lambda: pytest.fail("the heap was searched"))
+    EarlyCopies(linear("cpu"))

@@ -37,14 +37,14 @@ def train(case: str, folder: Path) -> int:
         settings |= {"learning_rate": 0.01, "per_device_train_batch_size": 2048, "logging_steps": 1, "max_grad_norm": 0}
         arguments = TrainingArguments(folder, save_strategy="no", dataloader_pin_memory=False, report_to=[], **settings)
         return Trainer(
-            model, arguments, train_dataset=[{"inputs": n % 64} for n in range(4096)], callbacks=[*callbacks]
+            model, arguments, train_dataset=[{"inputs": n % 64} for n in range(20_480)], callbacks=[*callbacks]
         )
 
     device, model = stand_in.install("gpu"), Counter()
-    if case == "nearly full":  # there is room for a few scalars beside the activations, but not for a fragment
+    if case == "nearly full":  # there is room for one more batch, but then not for a fragment
         trainer_of(max_steps=3).train()
         gc.collect()
-        state.limit, state.peak = state.peak + 4096, state.used
+        state.limit, state.peak = state.peak + 20_480, state.used
     trainer = trainer_of(AtollCallback(), Faults(), max_steps=48)
     if case == "offloaded":  # this is what device_map="auto" does with layers that do not fit
         cpu_offload(model.embed.requires_grad_(False).cpu(), device)
@@ -69,7 +69,7 @@ def test_trainer(start, tmp_path: Path, case: str) -> None:  # noqa: F811
 
 
 ON_GPU = "import torch._dynamo, transformers.trainer; from tests.devices import stand_in; stand_in.install('gpu')"
-NO_TRAINER = "import atoll.errors; atoll.errors.is_installed = lambda name: False"
+NO_TRAINER = "import atoll.errors; atoll.errors.is_installed = lambda name: name == 'torch'"
 BROKEN = "from atoll.learner import model_fragments as m; m.kernels.capture = lambda theta, anchor, sent: sent.fill(0)"
 
 
@@ -84,5 +84,6 @@ def test_doctor_train(start_atoll, tmp_path: Path, setup: str, problems: int) ->
     doctor = start_atoll("doctor", "--train", PYTHONPATH=os.pathsep.join([str(tmp_path), *sys.path]))
     print(out := doctor.communicate(timeout=800)[0])
     assert (out.count("FAILED"), out.count("equal models")) == (problems, 3 - problems), out
+    assert out.count("should have fallen") == problems
     assert doctor.returncode == ("PROBLEM" in out)
     assert ("stand-in: pins" in out) == (setup == ON_GPU)

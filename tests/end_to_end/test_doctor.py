@@ -32,7 +32,7 @@ def checks(capsys: pytest.CaptureFixture[str], *argv: str, status: int) -> dict[
 
 @pytest.fixture(autouse=True)
 def good_machine(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(doctor, "machine_checks", lambda: iter(()))
+    monkeypatch.setattr(doctor, "machine_checks", lambda thorough: iter(()))
 
 
 @pytest.mark.slow

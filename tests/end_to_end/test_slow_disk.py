@@ -30,7 +30,7 @@ def test_disk__ill_for_a_while__learners_train_on_and_merging_recovers_by_itself
     began = learner.expect("step")["n"]
     learner.expect("step", lambda line: line["n"] >= began + 60)
     if how:
-        syncer.expect("notice", lambda line: "cannot be written" in line["text"] or "could not" in line["text"])
+        syncer.expect("notice", lambda line: "store fails" in line["text"] or "could not" in line["text"])
     flag.unlink()
     learner.expect("done")
     assert [learner.wait(), syncer.wait()] == [0, 0]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -11,6 +12,8 @@ import torch
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
 
+from atoll.launcher.environment import HOOK
+from atoll.launcher.trial_runs import trial_run
 from tests.integrations.test_libraries import assert_is_merged
 from tests.scripts import sharded
 
@@ -47,3 +50,25 @@ def test_lightnings_ddp_and_fsdp2(tmp_path: Path) -> None:
         torch.testing.assert_close(merged, alone, rtol=0, atol=1e-3)
         saved = torch.load(tmp_path / strategy / "final.ckpt")["state_dict"]
         torch.testing.assert_close({name: saved[name] for name in merged}, merged, rtol=0.01, atol=1e-3)
+
+
+@pytest.mark.parametrize("mode", ["DDP", "FSDP2"])
+def test_trial_runs_of_the_doctor__on_two_ranks(mode: str, tmp_path: Path, monkeypatch) -> None:
+    force = "from tests.scripts.sharded import force_fsdp_onto_gloo; force_fsdp_onto_gloo()"
+    (tmp_path / "sitecustomize.py").write_text(
+        f"import os, sys\nif 'RANK' in os.environ and 'FSDP2' in sys.orig_argv: {force}"
+    )
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(tmp_path), *sys.path]))
+    assert "equal models" in trial_run(mode)
+
+
+def test_hook__gives_accelerate_a_port__and_refuses_the_trainers_fsdp1(start_python) -> None:
+    code = (
+        "from accelerate.commands import launch; import transformers\n"
+        "print(launch._validate_launch_command(launch.launch_command_parser().parse_args(['x']))[0])\n"
+        "transformers.TrainingArguments(fsdp=True, fsdp_config={'version': 1})"
+    )
+    environ = {"PYTHONPATH": HOOK, "ATOLL_OWN_GPUS": "CUDA_VISIBLE_DEVICES=0", "PET_MASTER_PORT": "31415"}
+    out = start_python("-uc", code, **environ).communicate(timeout=200)[0]
+    assert "main_process_port=31415" in out
+    assert out.endswith("set `version: 2` in the Trainer's fsdp_config\n")

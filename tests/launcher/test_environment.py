@@ -86,7 +86,9 @@ def test_backoff__grows_and_gives_up_after_three_failures_in_a_row() -> None:
 
 
 def test_error_of_several_ranks__is_that_of_the_first_to_fail(tmp_path) -> None:
-    (tmp_path / "log").write_text("[rank3]: torch.OutOfMemoryError: full\n[rank0]: RuntimeError: rank 3 is gone\n")
+    (tmp_path / "log").write_text(
+        "[rank3]: torch.OutOfMemoryError: full\n[rank0]: atoll.errors.RunError: rank 3 ended\n"
+    )
     assert Child(name="a", command=[], log=tmp_path / "log", environ={}).last_error() == "torch.OutOfMemoryError: full"
 
 

@@ -223,10 +223,10 @@ def test_a_loop_over_epochs__ends_with_the_run__and_what_fails_after_it_is_said(
     (tmp_path / "epochs.py").write_text(EPOCHS)
     process = start_atoll("run", "--run", "run", "--steps", "40", *FAST, "epochs.py")
     out = process.communicate(timeout=120)[0]
-    assert process.returncode == 0, out
+    assert process.returncode == 1, out
     log = (tmp_path / "run/logs/l1.log").read_text()
     assert "trained\n" in log
-    assert re.search(r"l1 failed after the run was over \(.*while it saves.*\); see .*l1\.log", out), out
+    assert re.search(r"l1 failed \(.*while it saves.*\); see .*l1\.log", out), out
 
 
 @pytest.mark.slow

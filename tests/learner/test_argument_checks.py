@@ -140,7 +140,7 @@ def test_model__that_is_none_or_not_ready() -> None:
         (nn.Linear, "call it"),
         (None, "not a torch.nn.Module"),
         (nn.LazyLinear(3), "forward pass"),
-        (nn.Linear(2, 2, device="meta"), "to_empty"),
+        (nn.Linear(2, 2, device="meta"), "load or initialize"),
         (integers, "complex64"),
         (empty, "no values"),
         (torch.jit.trace(nn.Linear(2, 2), torch.ones(1, 2)), "TorchScript"),

@@ -38,7 +38,7 @@ def test_error_of_a_rank__keeps_its_type_if_it_is_atolls() -> None:
 @pytest.mark.parametrize(
     ("name", "module", "words"),
     [
-        ("FullyShardedDataParallel", "torch.distributed.fsdp", r"fully_shard \(FSDP2\)"),
+        ("FullyShardedDataParallel", "torch.distributed.fsdp", r"FSDP2: fully_shard"),
         ("GPTModel", "megatron.core.models.gpt", "Megatron is not supported"),
     ],
 )

@@ -59,8 +59,8 @@ def _plain(hint: Any, mark: Meta, fragments: int) -> st.SearchStrategy[Any]:
     strategies: dict[Any, st.SearchStrategy[Any]] = {
         bool: st.booleans(),
         NoneType: st.none(),
-        int: st.integers(0, highest),
-        float: st.floats(allow_nan=False, allow_infinity=False),
+        int: st.integers(mark.ge or 0, highest),
+        float: st.floats(mark.ge, mark.le, allow_nan=False, allow_infinity=False),
         str: st.text(LETTERS, max_size=length).map(lambda text: " ".join(text.split())),
         bytes: st.binary(max_size=length),
         memoryview: st.binary(max_size=length).map(memoryview),

@@ -16,7 +16,7 @@ STEPS, RATE = 12, 0.1
 
 def force_fsdp_onto_gloo() -> None:
     """Accelerate offers FSDP only on a list of device types."""
-    from accelerate.state import AcceleratorState, DistributedType
+    from accelerate.state import AcceleratorState, DistributedType, PartialState
 
     init = AcceleratorState.__init__
 
@@ -24,6 +24,7 @@ def force_fsdp_onto_gloo() -> None:
         init(self, *args, fsdp_plugin=fsdp_plugin, **kwargs)
         if fsdp_plugin is not None:
             self.distributed_type, self.fsdp_plugin = DistributedType.FSDP, fsdp_plugin
+            PartialState().distributed_type = DistributedType.FSDP
 
     AcceleratorState.__init__ = forced
 

@@ -65,6 +65,8 @@ def draw(seed: int) -> Plan:
     slot_ns = plan.learners[0].step_ns * plan.settings["interval"] // plan.settings["fragments"]
     merge_ns = chance.choice((plan.merge_ns, min(3 * slot_ns, plan.settings.get("liveness_timeout_ns", S))))
     plan = replace(plan, settings=plan.settings | {"hang_timeout_ns": chance.choice((0, 10 * S))})
+    if "stretch_max" in plan.settings and chance.random() < 0.5:  # as if Atoll had shortened the interval
+        plan = replace(plan, settings=plan.settings | {"stretch_max": 64, "rate_factor_max": 2.0})
     return replace(plan, standbys=2, faults=(*plan.faults, *sigterms), merge_ns=merge_ns, limit_ns=3 * plan.limit_ns)
 
 

@@ -77,13 +77,12 @@ def test_uneven_fragments_are_warned_of_with_the_largest_even_number() -> None:
     "changed",
     [
         TensorSpec("a", (3, 2), "float32"),
-        TensorSpec("a", (2, 3), "bfloat16"),
         TensorSpec("a", (2, 3), "float32", averaged=True),
         TensorSpec("a", (2, 3), "float32", aliases=("z",)),
         TensorSpec("aa", (2, 3), "float32"),
     ],
 )
-def test_fingerprint_sees_shape_dtype_merge_kind_ties_and_name(changed: TensorSpec) -> None:
+def test_fingerprint_sees_shape_merge_kind_ties_and_name(changed: TensorSpec) -> None:
     """Layouts of equal size but with different tensors must not match."""
     ours = [TensorSpec("a", (2, 3), "float32"), TensorSpec("b", (4,), "float32")]
     theirs = [changed, ours[1]]
@@ -126,3 +125,8 @@ def test_embedding_like_names() -> None:
 def test_more_aliases_than_the_wire_carries__are_refused_before_the_join() -> None:
     with pytest.raises(LayoutError, match="has 65 other names"):
         make_layout([TensorSpec("w", (4,), "float32", aliases=tuple(f"w{i}" for i in range(65)))], 1)
+
+
+def test_sites__may_train_in_different_precisions() -> None:
+    ours, theirs = ([TensorSpec("a", (2, 3), dtype)] for dtype in ("bfloat16", "float32"))
+    assert (fingerprint(ours), first_difference(ours, theirs)) == (fingerprint(theirs), None)

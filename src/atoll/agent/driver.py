@@ -347,6 +347,7 @@ class AgentDriver:
             site=setup.site,
             bytes_s=setup.bytes_s,
             length=setup.length,
+            recipe=setup.recipe,
             resume_only=self._machine is not None and self._machine.leaving,
         )
 

@@ -55,7 +55,7 @@ class Doctor:
 
     where: str = argument("Directory or bucket of a run, or HOST:PORT of its syncer. Default: ATOLL_JOIN.", "")
     train: bool = option(
-        "Also copy a large model on every GPU, and train a tiny one with faults, in each way that this machine allows. "
+        "Also test large transfers on every GPU, and train a tiny model in several modes with injected faults. "
         "Takes about three minutes, and downloads nothing.",
         False,
     )
@@ -127,12 +127,13 @@ def machine_checks(*, thorough: bool = False) -> Iterator[Check]:
 def _framework(topic: str, *, thorough: bool = False) -> Check:
     """Run a framework's self-check in a child process, because a broken driver can crash or hang it."""
     command = [sys.executable, "-P", "-m", f"atoll.learner.{topic.lower()}.doctor", *["--thorough"] * thorough]
+    timeout_s = SELF_CHECK_TIMEOUT_S * (4 if thorough else 1)
     try:
         child = subprocess.run(
-            command, env=NO_PREALLOCATION | os.environ, capture_output=True, text=True, timeout=SELF_CHECK_TIMEOUT_S
+            command, env=NO_PREALLOCATION | os.environ, capture_output=True, text=True, timeout=timeout_s
         )
     except subprocess.TimeoutExpired:
-        return Check(topic, f"the self-check did not end in {SELF_CHECK_TIMEOUT_S} s; check the GPU's driver", ok=False)
+        return Check(topic, f"the self-check did not end in {timeout_s} s; check the GPU's driver", ok=False)
     text = "; ".join(child.stdout.splitlines())
     if child.returncode:
         reason = (child.stderr.strip() or f"exit status {child.returncode}").splitlines()[-1]

@@ -76,6 +76,10 @@ class Run(RunOptions, IdleOptions, Shown):
     learners: int | None = option(
         "Number of learners on this machine. Each runs the whole command. With --when-idle, the default is one per GPU."
     )
+    min_ready: int | None = advanced(
+        "Total number of learners expected across all machines. A Trainer's gradient accumulation is divided among "
+        "them. Merging begins when all are ready, or two minutes after the first one. Default: --learners."
+    )
     run: Location | None = option(
         "Directory or bucket URL (s3://BUCKET/PATH) of the run. If it holds a run already, that run continues. "
         "Default: runs/<time>-<script>."
@@ -151,6 +155,7 @@ def main(options: Run) -> int:
     if learners is None:
         learners = max(1, len(gpus_of(os.environ).names)) if options.when_idle else 1
     between("learners", learners, 1, LEARNERS_MAX)
+    between("min_ready", learners if options.min_ready is None else options.min_ready, 1, LEARNERS_MAX)
     between("shards", options.shards or 1, 1, SHARDS_MAX)
     options.length()
     options.script_variables()
@@ -195,7 +200,7 @@ def default_run_dir(command: Sequence[str]) -> Path:
 def join_run(options: Run, learners: int, run_dir: Location, command: Sequence[str]) -> int:
     """Start learners for a run whose syncer is elsewhere, and restart them if they fail."""
     elsewhere = list(forwarded(replace(options, hang_timeout=RunOptions.hang_timeout)))
-    elsewhere += [f"--{name}" for name in ("eval", "track") if getattr(options, name)]
+    elsewhere += [f"--{name}" for name in ("eval", "track", "min-ready") if getattr(options, name.replace("-", "_"))]
     if elsewhere:
         raise ConfigError(f"{elsewhere[0]} applies only on the machine that starts the run; omit it, or unset {JOIN}")
     if isinstance(run_dir, BucketPath):
@@ -225,7 +230,7 @@ def join_run(options: Run, learners: int, run_dir: Location, command: Sequence[s
 
 def start_run(options: Run, learners: int, run_dir: Location, command: Sequence[str]) -> int:
     """Start a run, or continue the one in `run_dir`, with a syncer and learners."""
-    settings_of(options, learners=learners)
+    settings_of(options, learners=options.min_ready or learners)
     evaluation = evaluation_of(options.eval)
     if options.track:
         check_tracker("track", options.track)
@@ -349,7 +354,7 @@ def local_run(
 
     return LocalRun(
         run_dir=local_folder(run_dir),
-        syncer=processes.syncer(options, 0 if console.view.run else learners),
+        syncer=processes.syncer(options, 0 if console.view.run else options.min_ready or learners),
         scripts=processes.scripts(command, names, options.pause_timeout_s, joined | options.script_variables()),
         others=shards + ([processes.evaluation(evaluation, learners)] if evaluation else []),
         tracker=processes.tracker(options.track) if options.track else None,

@@ -28,6 +28,7 @@ from atoll.integrations.trainers import (
     RunBatches,
     batch_size,
     check_checkpoint,
+    divided,
     expected_run,
     has_schedule,
     join_arguments,
@@ -125,6 +126,7 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         self._followed = [config for config in trainer.lr_scheduler_configs if has_schedule(config.scheduler)]
         for config in self._followed:
             self.learner.follow(config.scheduler, _schedule_length(trainer, config, self._first_epoch))
+        self._adapt_recipe(trainer)
         loop = trainer.fit_loop.epoch_loop
         loop._num_ready_batches_reached = lambda: loop.batch_progress.is_last_batch
         wrap(loop, "_should_check_val_fx", lambda check, fetcher: _validates(trainer, check, fetcher))
@@ -133,6 +135,15 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         self._patches.callback(self._loaders.close)
         # Lightning skips this hook after a checkpoint from the middle of an epoch.
         self.on_train_epoch_start(trainer, module)
+
+    def _adapt_recipe(self, trainer: Any) -> None:
+        """Divide the accumulation, and log the real learning rates. Schedules have their lengths by now."""
+        if self._accumulation > 1:
+            self._patches.callback(setattr, trainer, "accumulate_grad_batches", self._accumulation)
+            trainer.accumulate_grad_batches = divided(self._accumulation, self.learner)
+        for monitor in (each for each in trainer.callbacks if _is_a(each, "LearningRateMonitor")):
+            monitor._extract_stats = self.learner._rates.visible()(monitor._extract_stats)
+            self._patches.callback(delattr, monitor, "_extract_stats")
 
     def _join(self, trainer: Any, module: Any) -> None:
         batches = max(map(batch_count, trainer.fit_loop._combined_loader.flattened))
@@ -143,8 +154,12 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         epochs = _script_epochs(trainer, self._first_epoch)
         length = {"epochs": epochs * self._epoch_passes} if epochs else {"steps": steps}
         length = {unit: count for unit, count in length.items() if count > 0}
-        scaled = str(trainer.precision) == "16-mixed"
-        arguments = join_arguments(self._arguments, self._name, length, module, trainer.callbacks, loss_scaling=scaled)
+        has_own_accumulation = _is_a(trainer.strategy, "DeepSpeedStrategy") or any(
+            _is_a(each, "GradientAccumulationScheduler") for each in trainer.callbacks
+        )
+        self._accumulation = 1 if has_own_accumulation else trainer.accumulate_grad_batches
+        inferred = {"accumulation": self._accumulation, "loss_scaling": str(trainer.precision) == "16-mixed"}
+        arguments = join_arguments(self._arguments, self._name, length, module, trainer.callbacks, inferred)
         self.learner = atoll.join(module, trainer.optimizers, **arguments)
         if self._resumed_run:
             check_checkpoint(trainer.ckpt_path, self._resumed_run, self.learner.settings.run_id)

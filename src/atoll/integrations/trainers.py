@@ -79,8 +79,7 @@ def join_arguments(
     length: dict[str, float],
     model: Any,
     callbacks: Iterable[Any],
-    *,
-    loss_scaling: bool = False,
+    inferred: Mapping[str, Any],
     **settings: object,
 ) -> dict[str, Any]:
     """Return the arguments of `atoll.join`.
@@ -91,7 +90,7 @@ def join_arguments(
         length: The trainer's length.
         model: The model, which may have hooks too.
         callbacks: The trainer's callbacks.
-        loss_scaling: Whether the trainer scales its loss for fp16.
+        inferred: Fields of `JoinOptions` that follow from the trainer's settings. Those of the callback win.
         **settings: Settings that must be equal on all learners, besides those of the model.
     """
     has_length = any(given.get(unit) for unit in ("epochs", "steps", "tokens"))
@@ -100,8 +99,14 @@ def join_arguments(
     if any(map(thaws_layers, [*callbacks, model])) and not any("peft_config" in vars(each) for each in model.modules()):
         options = replace(options, exchange_frozen=True)
     tag = with_settings(options.compatibility_tag, settings)
-    options = replace(options, compatibility_tag=tag, loss_scaling=options.loss_scaling or loss_scaling)
+    unset = {key: value for key, value in inferred.items() if getattr(options, key) == getattr(DEFAULTS, key)}
+    options = replace(options, compatibility_tag=tag, **unset)
     return given | {"name": name, "options": options} | ({} if has_length else length)
+
+
+def divided(accumulation: int, learner: Any) -> int:
+    """Return the batches per step with which the whole fleet has about the script's batch (protocol/recipe.py)."""
+    return max(1, round(accumulation / int(learner.settings.batch_divisor)))
 
 
 def thaws_layers(part: Any) -> bool:

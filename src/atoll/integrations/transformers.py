@@ -39,6 +39,7 @@ from atoll.integrations.trainers import (
     RunBatches,
     batch_size,
     check_checkpoint,
+    divided,
     expected_run,
     has_schedule,
     join_arguments,
@@ -108,6 +109,7 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         wrap(trainer, "get_batch_samples", self._get_batch_samples)
         wrap(trainer, "training_step", self._training_step)
         wrap(trainer, "save_model", self._save_model)
+        wrap(trainer, "_get_learning_rate", lambda get: get() * getattr(self.learner, "rate_factor", 1))
 
     def _save_model(self, save: Callable[..., Any], output_dir: Any = None, *args: Any, **kwargs: Any) -> None:
         """Let learners take turns in a folder that the script names itself, and show where the final model is."""
@@ -120,7 +122,7 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
 
     def _train(self, train: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Resume only a checkpoint of this run, if there is one. Leave the run after an error."""
-        self._resumed = None
+        self._resumed, self._accumulation = None, self._trainer.args.gradient_accumulation_steps
         if args and args[0]:
             self._resumed = self._checkpoint(args[0])
             args = (self._resumed, *args[1:])
@@ -132,6 +134,8 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
             if self.learner is not None:
                 self.learner.close(error)
             raise
+        finally:
+            self._trainer.args.gradient_accumulation_steps = self._accumulation
 
     def _checkpoint(self, wanted: Any) -> str | None:
         """Return the checkpoint to resume. In the learner's own folder, this run's newest one replaces any other."""
@@ -175,11 +179,12 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
             return
         learner, loader = self._join(args, objects["model"], objects["optimizer"]), objects["train_dataloader"]
         self._batches, self._unreported = RunBatches(learner, loader, args.gradient_accumulation_steps), []
-        epoch_steps = math.ceil(batch_count(loader) / args.gradient_accumulation_steps)
+        epoch_steps = math.ceil(batch_count(loader) / self._accumulation)
         self._steps = learner.length.steps or math.ceil(learner.length.epochs * epoch_steps) or state.max_steps
         self._follow_schedule(script_steps=state.max_steps)
         state.num_train_epochs = math.ceil(self._steps / (epoch_steps or self._steps))
         state.compute_steps(args, self._steps)
+        self._position: int = round(self._steps * learner.progress)
         self._show_progress(state)
 
     def _join(self, args: TrainingArguments, model: Any, optimizer: Any) -> Any:
@@ -189,11 +194,16 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         reference = ReferenceModel(self._trainer)
         callbacks = [] if args.deepspeed else self._trainer.callback_handler.callbacks
         settings = _vocabulary(self._trainer.processing_class)
-        scaled = args.fp16 or self._trainer.accelerator.scaler is not None
-        arguments = join_arguments(
-            self._arguments, self._name, length, model, callbacks, loss_scaling=scaled, **settings
-        )
+        # GRPO and its kin derive their groups from the accumulation, and DeepSpeed's engine has its own copy of it.
+        generates = any(hasattr(args, name) for name in ("num_generations", "max_new_tokens", "max_completion_length"))
+        generates &= not hasattr(args, "label_pad_token_id")  # older configs of DPO limit their completions too
+        is_divisible = not generates and not self._trainer.is_deepspeed_enabled
+        inferred = {"accumulation": self._accumulation if is_divisible else 1, "keep_rate": generates}
+        inferred["loss_scaling"] = args.fp16 or self._trainer.accelerator.scaler is not None
+        arguments = join_arguments(self._arguments, self._name, length, model, callbacks, inferred, **settings)
         self.learner = atoll.join(model, optimizer, **arguments)
+        if is_divisible:
+            args.gradient_accumulation_steps = divided(self._accumulation, self.learner)
         if self._resumed:
             check_checkpoint(self._resumed, _run_of(self._resumed), self.learner.settings.run_id)
         if self._is_attached and args.process_index == 0:
@@ -234,11 +244,26 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         self._over = not self.learner.step(sum(sizes), loss, skipped, metrics=self._metrics)
         self._unreported, self._metrics = [], {}
         self._show_progress(state)
+        if self.learner.length.epochs:
+            self._keep_places(args, state, control)
         control.should_epoch_stop |= self.learner.epoch != self._epoch
         if self._over:
             control.should_training_stop = True
             control.should_evaluate |= args.eval_strategy == "steps"
             control.should_save |= args.save_strategy == "steps"
+
+    def _keep_places(self, args: TrainingArguments, state: TrainerState, control: TrainerControl) -> None:
+        """Evaluate and save at the script's places in the data. The Trainer counts only this learner's steps."""
+        before, self._position = self._position, round(self._steps * self.learner.progress)
+
+        def is_due(every: int, requested: bool, delay: float = 0) -> bool:
+            by_a_callback = requested and state.global_step % every != 0
+            return by_a_callback or (self._position // every > before // every and self._position >= delay)
+
+        if args.eval_strategy == "steps":
+            control.should_evaluate = is_due(state.eval_steps, control.should_evaluate, args.eval_delay)
+        if args.save_strategy == "steps" and state.save_steps:
+            control.should_save = is_due(state.save_steps, control.should_save)
 
     def _show_progress(self, state: TrainerState) -> None:
         """Show the Trainer the run's epoch and end. It must not reach `max_steps` by itself."""

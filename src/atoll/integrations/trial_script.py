@@ -9,8 +9,10 @@ from __future__ import annotations
 import json
 import math
 import os
+import shutil
 import signal
 import sys
+import sysconfig
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -25,8 +27,8 @@ from atoll.errors import is_installed
 from atoll.learner.api import running_learners
 from atoll.learner.pytorch.gpu import streams
 
-VOCABULARY, WIDTH, BATCH, RATE = 64, 64, 16, 3e-3
-STEPS, FAULT_STEP, STEP_S = 48, 10, 0.05
+VOCABULARY, WIDTH, BATCH, RATE = 64, 64, 32, 1e-2
+STEPS, FAULT_STEP, STEP_S, START_S = 48, 10, 0.05, 150.0
 EVALUATION_S = 15.0
 """Longer than the time limits for a learner that is offline."""
 ZERO3 = {
@@ -37,7 +39,7 @@ ZERO3 = {
 
 
 class Counter(nn.Module):  # type: ignore[misc]
-    """Predicts the number after each one."""
+    """Learns to count backward: it maps n to 63 - n."""
 
     _no_split_modules = ("Linear",)
 
@@ -49,7 +51,7 @@ class Counter(nn.Module):  # type: ignore[misc]
 
     def forward(self, inputs: Tensor) -> dict[str, Tensor]:
         logits = self.layers(self.embed(inputs)).float()
-        return {"loss": self.factor * nn.functional.cross_entropy(logits, (inputs + 1) % VOCABULARY)}
+        return {"loss": self.factor * nn.functional.cross_entropy(logits, VOCABULARY - 1 - inputs)}
 
 
 class Faults:
@@ -59,18 +61,19 @@ class Faults:
         self._mode, self._model, self._folder, self._learners = mode, model, folder, learners
         self._is_victim = mode == "bf16" and folder.name == "l2"
         self._was_killed = folder.exists()
-        self._has_evaluated = False
+        self._has_evaluated, self._steps = False, 0
         self.figures: dict[str, float] = {}
 
     def after_step(self) -> None:
         time.sleep(STEP_S)
+        self._steps += 1
         for learner in running_learners():
-            self._model.factor = math.inf if self._mode == "fp16" and learner.steps == FAULT_STEP else 1.0
+            self._model.factor = math.inf if self._mode == "fp16" and self._steps == FAULT_STEP else 1.0
             self.figures = {name: ns / max(1, learner.steps) for name, ns in learner.timings.items()}
             self.figures["pinned_bytes"] = streams.PinnedMemory.total_bytes
-            if self._is_victim and not self._was_killed and learner.steps == FAULT_STEP:
+            if self._is_victim and not self._was_killed and self._steps == FAULT_STEP:
                 os.kill(os.getpid(), signal.SIGKILL)
-            if learner.steps == FAULT_STEP:
+            if self._steps == FAULT_STEP:
                 self._wait_for_the_others()
             if self._is_victim and learner.progress > 0.7 and not self._has_evaluated:
                 self._has_evaluated = True
@@ -79,7 +82,8 @@ class Faults:
     def _wait_for_the_others(self) -> None:
         """Keep this short run from ending while another learner still starts."""
         (self._folder / "trains").touch()
-        while len(list(self._folder.parent.glob("*/trains"))) < self._learners:
+        until_s = time.monotonic() + START_S
+        while len(list(self._folder.parent.glob("*/trains"))) < self._learners and time.monotonic() < until_s:
             time.sleep(STEP_S)
 
 
@@ -127,7 +131,8 @@ def with_loop(mode: str, model: Counter, device: torch.device, after_step: Calla
 
 
 def _compiler(device: torch.device) -> str:
-    return "inductor" if device.type == "cuda" else "aot_eager"  # elsewhere, Inductor needs a C++ compiler
+    can_build = shutil.which("cc") and Path(sysconfig.get_path("include"), "Python.h").exists()  # Triton needs both
+    return "inductor" if device.type == "cuda" and can_build else "aot_eager"
 
 
 def main(mode: str, learners: int) -> None:

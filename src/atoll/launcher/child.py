@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import re
 import signal
@@ -19,7 +20,6 @@ from atoll.common.units import duration
 from atoll.errors import CANNOT_START
 from atoll.launcher import keeper
 from atoll.launcher.environment import has_lost_the_hook
-from atoll.protocol.config import SECOND_NS, SYNCER_WAIT_NS
 
 LOG_TAIL_BYTES = 262_144
 """Enough for the tracebacks of eight ranks."""
@@ -33,7 +33,7 @@ HOOKLESS_S = 20.0
 SILENT_NOTICE_S = 300.0
 ADD_JOIN = "Atoll attaches to the Trainers of Hugging Face and Lightning; any other script must call atoll.join"
 KEEP_PATH = "its command replaces PYTHONPATH, so Atoll cannot attach to a Trainer; use PYTHONPATH=$PYTHONPATH:DIR"
-ERROR = re.compile(r"atoll: (.+)|(\[rank\d+\]: )?([\w.]*(?:Error|Exception): .+)")
+ERROR = re.compile(r"atoll: (.+)|(?:\[rank\d+\]: )?([\w.]*(?:Error|Exception): .+)")
 """A line that explains an end: one of Atoll's, or the last one of a traceback."""
 WRONG_SCRIPT = re.compile(
     r"(atoll\.errors\.Config|Syntax|Indentation|Name|Attribute|Type|Import|ModuleNotFound)Error: "
@@ -43,10 +43,10 @@ LOCKED_OUT = re.compile(
     rf"atoll\.errors\.((DataKind|Optimizer)Error: |(Evicted|Join)Error: .*(ticket: the ticket of site |{CANNOT_START}))"
 )
 """Last line of a traceback if the run refuses this learner for good, even after it has trained."""
-NO_SYNCER = re.compile(r"atoll\.errors\.(JoinError: no syncer answers|SyncerLostError)")
-"""Last line of a traceback if the script failed only because the syncer is absent."""
-PREEMPTED = re.compile(r"killed by SIG(TERM|HUP)|.*SignalException: ")
-"""How a preempted script or `torchrun` ends. SIGKILL is not among these, because running out of memory looks alike."""
+EXCUSED = re.compile(r"killed by SIG(TERM|HUP)|SignalException: |JoinError: no syncer answers|SyncerLostError")
+"""Ends by preemption or an absent syncer. SIGKILL is not among them, because running out of memory looks alike."""
+ECHO = re.compile(r"subprocess\.CalledProcessError|RunError: rank \d+ |Connection (closed|reset) by peer")
+"""Errors that only repeat the failure of a child process or of another rank, without its cause."""
 
 
 @dataclass(slots=True)
@@ -195,11 +195,9 @@ class Child:
                 lines = log.read().decode(errors="replace").splitlines()
         except OSError:
             return ""
-        errors = [found for line in lines if (found := ERROR.match(line)) and not line.startswith("atoll: joined ")]
-        first_rank = next((found[2] for found in errors if found[2]), None)  # the other ranks only report its end
-        explained = [found[1] or found[3] for found in errors if first_rank in (None, found[2])]
-        # A tool such as `trl` repeats the failure of its own child process, without the cause.
-        explained = [line for line in explained if not line.startswith("subprocess.CalledProcessError")] or explained
+        errors = (ERROR.match(line) for line in lines if not line.startswith("atoll: joined "))
+        explained = [found[1] or found[2] for found in errors if found]
+        explained = [line for line in explained if not ECHO.search(line)] or explained
         words = [line for line in lines if any(map(str.isalnum, line))]
         return (explained or words or [""])[-1]
 
@@ -218,14 +216,17 @@ class Script:
 
     child: Child
     state_file: Path
+    hang_timeout_s: float = math.inf
+    crash: str = ""
+    """How the previous start ended, if by an error of its own."""
     done: bool = False
     warned: bool = False
     trained: bool = False
     """Whether it has made a step since the launcher started it."""
     _advised_s: float = 0.0
     _is_hookless: bool = False
-    _unreachable_s: float = 0.0
-    """Time of the starts in a row that have found no syncer."""
+    _fruitless_s: float = 0.0
+    """Time of the starts since the last one with a merge. Even with an excuse, they must not be billed forever."""
     _activity: object = None
     _active_s: float = 0.0
     _silence_reported: bool = False
@@ -245,12 +246,14 @@ class Script:
         error = child.last_error() if child.code == EXIT_PYTHON else ""
         if LOCKED_OUT.match(error) or (WRONG_SCRIPT.match(error) and not self.trained):
             return None
-        self._unreachable_s = self._unreachable_s + time.monotonic() - child.started_s if NO_SYNCER.match(error) else 0
-        excused = 0 < self._unreachable_s < SYNCER_WAIT_NS / SECOND_NS or bool(PREEMPTED.match(child.how_it_ended()))
-        return child.backoff.after(worked=merged_file(self.state_file).exists(), excused=excused)
+        worked, excused = merged_file(self.state_file).exists(), bool(EXCUSED.search(child.how_it_ended()))
+        self._fruitless_s = 0.0 if worked else self._fruitless_s + time.monotonic() - child.started_s
+        self.crash = "" if excused or (child.code or 0) > 128 else child.how_it_ended()
+        return child.backoff.after(worked=worked, excused=excused and self._fruitless_s < self.hang_timeout_s)
 
-    def watch_silence(self, limit_s: float) -> str:
-        """Kill the script after `limit_s` without a step or any output. Returns one sentence about it well before."""
+    def watch_silence(self) -> str:
+        """Kill the script after `hang_timeout_s` without a step or any output. Returns a warning well before."""
+        limit_s = self.hang_timeout_s
         now_s, activity = time.monotonic(), (self.child.started_s, *map(changed_ns, (self.child.log, self.state_file)))
         if activity != self._activity:
             self._activity, self._active_s, self._silence_reported = activity, now_s, False
@@ -260,7 +263,7 @@ class Script:
             self.child.kill()
         elif now_s >= self._active_s + min(SILENT_NOTICE_S, limit_s / 2) and not self._silence_reported:
             self._silence_reported = True
-            return f"has shown {silence}; it is ended after {duration(limit_s)} of silence (--hang-timeout)"
+            return f"has had {silence}; it will be killed after {duration(limit_s)} of silence (--hang-timeout)"
         return ""
 
     def why_unjoined(self) -> str:

@@ -122,7 +122,7 @@ def sharing_notice(environ: Mapping[str, str], learners: int) -> str | None:
     """Return a warning if learners have to share GPUs, or leave some unused."""
     gpus = gpus_of(environ).names if learners > 1 else []
     if spare := _spare(gpus, learners):
-        return f"{learners} learners leave {len(spare)} of {len(gpus)} GPUs unused, because each gets equally many"
+        return f"{learners} learners leave {len(spare)} of {len(gpus)} GPUs unused, because GPUs are split evenly"
     if not gpus or learners <= len(gpus):
         return None
     return (

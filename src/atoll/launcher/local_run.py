@@ -116,6 +116,8 @@ class LocalRun:
     def run(self) -> int:
         """Run until the run is over, paused or hopeless; return the exit status. Leaves no process behind."""
         keeper.become_subreaper()
+        for script in self.scripts:
+            script.hang_timeout_s = self.hang_timeout_s
         with self.signals:
             try:
                 before_ns = changed_ns(self.run_dir / LISTENING_FILE)
@@ -192,7 +194,7 @@ class LocalRun:
 
     def _watch_silence(self) -> None:
         for script in () if self._gone else self.scripts:
-            if script.child.running and (text := script.watch_silence(self.hang_timeout_s)):
+            if script.child.running and (text := script.watch_silence()):
                 self.show(f"{script.child.name} {text}")
 
     def _register(self) -> None:
@@ -237,6 +239,8 @@ class LocalRun:
         late = [script for script in self.scripts if script.child.running and script.state not in (TRAINED, OVER)]
         for script in late:
             self.show(f"the run ended before {script.child.name} could join, so it saves no model")
+            if script.crash:
+                self._record_failure(script.child, script.crash)
         self._kill([script.child for script in late])
         ending = [script.child for script in self.scripts if script not in late] + self.others
         if names := [child.name for child in ending if child.running]:
@@ -249,8 +253,8 @@ class LocalRun:
                 self._record_failure(child)
         return EXIT_OVER
 
-    def _record_failure(self, child: Child) -> None:
-        how = "was interrupted" if child.running else f"failed ({child.how_it_ended()})"
+    def _record_failure(self, child: Child, crash: str = "") -> None:
+        how = "was interrupted" if child.running and not crash else f"failed ({crash or child.how_it_ended()})"
         self.failures[child.name] = f"{child.name} {how}; see {child.log}"
 
     def _end_if_run_cannot_start(self, child: Child) -> None:

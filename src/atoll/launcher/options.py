@@ -31,6 +31,11 @@ class RunOptions(Method):
     init: Path | None = option(
         "Safetensors file to start from, such as another run's final model. Default: the first learner's weights."
     )
+    keep_recipe: bool = advanced(
+        "Keep the script's gradient accumulation and learning rate, and the usual interval. By default, Atoll adapts "
+        "them so that learners that divide the epochs reach the result of one machine.",
+        False,
+    )
     keep_contributions: bool = advanced("Keep every merged contribution, for `make audit`.", False)
     memory: str | None = advanced(
         "Memory limit for contributions in the syncer, such as 8GiB. Uploads beyond it wait, except those for the "

@@ -59,9 +59,8 @@ def _judge(folder: Path, learners: int) -> str:
         saved = load_file(path) if (path := folder / "out" / name / "model.safetensors").exists() else {}
         if not all(key in saved and np.allclose(saved[key].astype(float), merged[key], rtol=2**-7) for key in merged):
             raise RunError(f"learner {name} has not saved the merged model")
-    loss = json.loads((folder / "run/summary.json").read_text())["train_loss"]
-    if loss is None or not loss < LOSS_MAX:
-        raise RunError(f"the loss is {loss}, but should have fallen below {LOSS_MAX}")
+    if not (loss := _loss(merged)) < LOSS_MAX:
+        raise RunError(f"the merged model's loss is {loss:.2f}, but should have fallen below {LOSS_MAX}")
     found = json.loads((folder / "out/l1/figures.json").read_text())
     return (
         f"loss {loss:.2f}, equal models; {found['step'] / 1e6:.1f} ms per step in Atoll, "
@@ -69,3 +68,10 @@ def _judge(folder: Path, learners: int) -> str:
         f"{found.get('ranks', 0) / 1e6:.1f} ms waiting for ranks; "
         f"{found['peak_bytes'] / MIB:.1f} MiB on the GPU, {found['pinned_bytes'] / MIB:.1f} MiB pinned"
     )
+
+
+def _loss(weights: dict[str, np.ndarray]) -> float:
+    """Evaluate the script's model. The learners' own loss could fall even if none of their work were merged."""
+    hidden = np.tanh(weights["embed.weight"] @ weights["layers.0.weight"].T + weights["layers.0.bias"])
+    logits = hidden @ weights["layers.2.weight"].T + weights["layers.2.bias"]
+    return float(np.mean(np.logaddexp.reduce(logits, axis=1) - np.fliplr(logits).diagonal()))

@@ -57,6 +57,7 @@ class Status(NamedTuple):
     progress: float = 0.0
     epochs: float = 0.0
     length: Length = NO_LENGTH
+    rate_factor: float = 1.0
 
 
 class Rank(Protocol):
@@ -119,7 +120,9 @@ class Driver:
     @property
     def status(self) -> Status:
         machine = self._machine
-        return Status(self._core.session, self._core.steps, machine.progress, machine.epochs, machine.length)
+        return Status(
+            self._core.session, self._core.steps, machine.progress, machine.epochs, machine.length, machine.rate_factor
+        )
 
     def start(self, timeout_s: float) -> None:
         """Wait until the model holds the run's parameters. Raises JoinError after `timeout_s` without a transfer."""

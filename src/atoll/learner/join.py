@@ -42,6 +42,7 @@ from atoll.learner.step_timers import Timers
 from atoll.protocol.agent_pipe import Setup
 from atoll.protocol.config import NO_LENGTH, Length
 from atoll.protocol.model_settings import with_settings
+from atoll.protocol.recipe import FIXED_RECIPE, Recipe
 from atoll.protocol.shared_memory import plan_of
 from atoll.protocol.sites import name_at
 from atoll.protocol.ticket import OVER, Access, access_to, is_over, is_path, is_ticket, site_of, source_of
@@ -123,8 +124,13 @@ def prepare_process() -> None:
     _log.addFilter(report_warning)
 
 
-def prepare(tensors: tuple[TensorSpec, ...], arguments: JoinArguments, *, leads: bool = True) -> Prepared:
-    """Check the arguments and the environment. leads: False on all ranks but the first, which need no tensors."""
+def prepare(
+    tensors: tuple[TensorSpec, ...], arguments: JoinArguments, *, leads: bool = True, scales_rate: bool = False
+) -> Prepared:
+    """Check the arguments and the environment.
+
+    leads: False on all ranks but the first, which need no tensors. scales_rate: the optimizer can follow a rate factor.
+    """
     options, source = arguments.options, source_of(arguments.address)
     options.check()
     check_waits(timeout_s=arguments.timeout_s)
@@ -138,6 +144,7 @@ def prepare(tensors: tuple[TensorSpec, ...], arguments: JoinArguments, *, leads:
     restarted = os.environ.get(RESTARTS, "0") != "0"
     name_wait_s = options.name_wait_s if options.name_wait_s is not None else NAME_WAIT_S * restarted
     extra = with_settings(options.compatibility_tag, arguments.settings)
+    recipe = Recipe(options.accumulation, scales_rate and not options.keep_rate)
     setup = Setup(
         address=access.address,
         run_id=options.run_id or access.run_id,
@@ -149,6 +156,7 @@ def prepare(tensors: tuple[TensorSpec, ...], arguments: JoinArguments, *, leads:
         site=options.site,
         bytes_s=options.bytes_s,
         length=arguments.length,
+        recipe=recipe if data_choice.shared else FIXED_RECIPE,
         source=source if is_ticket(source) else "",
         lender_pid=lender_pid(),
     )

@@ -12,6 +12,7 @@ from atoll.common.script_state import GPU_BUFFER_LIMIT
 from atoll.common.units import quantity
 from atoll.errors import ConfigError
 from atoll.protocol.config import SYNCER_WAIT_NS, choice
+from atoll.protocol.recipe import ACCUMULATION_MAX
 from atoll.tensors.layout import EXTRA_LENGTH_MAX
 
 BUFFERS = ("average", "local")
@@ -50,6 +51,10 @@ class JoinOptions:
     """GPU memory for all of PyTorch's copies, such as "1 GiB". "auto" takes at most 10% of the spare memory."""
     loss_scaling: bool = False
     """The script uses a `GradScaler`, so a loss that is not finite is an error only after 16 steps in a row."""
+    accumulation: int = 1
+    """Batches per optimizer step. Pass this only if the script divides them by `learner.settings.batch_divisor`."""
+    keep_rate: bool = False
+    """Never raise the learning rate. Set this for reinforcement learning."""
     one_learner_per_rank: bool = False
     """Make each rank of `torch.distributed` a learner by itself."""
 
@@ -62,6 +67,8 @@ class JoinOptions:
         if self.rate_limit:
             quantity(self.rate_limit, "rate", "rate_limit")
         check_site(self.site)
+        if not isinstance(self.accumulation, int) or not 1 <= self.accumulation <= ACCUMULATION_MAX:
+            raise ConfigError(f"accumulation={self.accumulation!r:.60} must be a whole number of batches, 1 or more")
         check_waits(
             offline_timeout_s=self.offline_timeout_s, name_wait_s=0.0 if self.name_wait_s is None else self.name_wait_s
         )

@@ -46,6 +46,7 @@ class ConsoleLines:
         """intervals: also print progress lines."""
         self.view = view or RunView(live=True)
         self._intervals = intervals
+        self._limited: tuple[int, int] | None = None
         self._mark: Mark | None = None
         self._settled: list[Settled] = []
         self._joined: set[str] = set()
@@ -77,8 +78,7 @@ class ConsoleLines:
         if isinstance(record, NoticeLine):
             return [f"notice: {record.text}"]
         if isinstance(record, TrafficLine):
-            limit = "the syncer" if record.stretch_reason.startswith("the syncer") else "the links"
-            return [f"adapted to {limit}: {self.view.exchange}"]
+            return self._traffic(record)
         if isinstance(record, MemberLine):
             return self._member(record)
         if isinstance(record, SessionEndLine):
@@ -100,6 +100,15 @@ class ConsoleLines:
                 f"training {'was stopped' if self.view.stopped else 'is done'}; learners upload their remaining work"
             ]
         return []
+
+    def _traffic(self, line: TrafficLine) -> list[str]:
+        """Report the limits of links and syncer. Changes of the recipe have a notice of their own."""
+        before, self._limited = (
+            self._limited,
+            (line.bits, line.stretch) if line.bits_reason or line.stretch_reason else None,
+        )
+        limit = "the syncer" if line.stretch_reason.startswith("the syncer") else "the links"
+        return [] if self._limited == before else [f"adapted to {limit}: {self.view.exchange}"]
 
     def _member(self, record: MemberLine) -> list[str]:
         out = self._member_line(record)

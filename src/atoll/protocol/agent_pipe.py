@@ -30,6 +30,7 @@ from atoll.protocol.agent_messages import (
 from atoll.protocol.codec import Kinds, Shape, encode
 from atoll.protocol.config import NO_LENGTH, Length
 from atoll.protocol.messages import LearnerMessage, SyncerMessage
+from atoll.protocol.recipe import FIXED_RECIPE, Recipe
 from atoll.protocol.validation import WireError
 from atoll.tensors.layout import TensorSpec
 
@@ -61,6 +62,7 @@ class Setup:
     site: str = ""
     bytes_s: float = 0.0
     length: Length = NO_LENGTH
+    recipe: Recipe = FIXED_RECIPE
     """See Hello."""
     source: str = field(default="", repr=False)
     """The join ticket, if the learner has one (protocol.ticket). A secret."""

@@ -27,6 +27,9 @@ CHOICES = {
 INTERVAL = 24
 """Default of H."""
 STRETCH_MAX = 16
+"""Limit on the factor by which slow links lengthen the default interval."""
+INTERVAL_MAX = STRETCH_MAX * INTERVAL
+RATE_FACTOR_MAX = 2.0
 BAND_ROWS_MAX = 1024
 LEARNERS_MAX = 4096
 SHARDS_MAX = 1024
@@ -128,8 +131,8 @@ class Method:
         "P: parts of the model, merged in turn. Default: 1 for diloco, otherwise a number that splits the model evenly."
     )
     interval: int | None = advanced(
-        "H: learner steps between two merges of the same fragment. A multiple of P. Default: 24, and longer while "
-        "the links need it."
+        "H: learner steps between two merges of the same fragment. A multiple of P. Default: 24; shorter in short "
+        "runs, and longer while the links need it."
     )
     overlap: int | None = advanced("tau: steps that a transfer may take. Always 0 for diloco.")
     merge: str | None = advanced(
@@ -227,6 +230,12 @@ class RunConfig(Method):
     """1: a learner that persistently disagrees with the others is not merged; 0: it only causes a warning."""
     stretch_max: int = 1
     """Largest factor by which the syncer may lengthen the interval for slow links."""
+    keep_recipe: int = 0
+    """1: the script keeps its batch and learning rate, and short runs keep the default interval."""
+    batch_divisor: int = 1
+    """Number by which Trainers divide their gradient accumulation."""
+    rate_factor_max: float = 1.0
+    """Largest factor by which the syncer may raise the learners' learning rate."""
     stale_max: int = 6
     """Largest age of a contribution's anchor at the merge, in versions."""
     grace_factor: float = 0.8
@@ -280,8 +289,10 @@ class RunConfig(Method):
         if self.quorum < 0 or self.quorum > self.learners:
             raise ConfigError(f"quorum={self.quorum} must be between 1 and learners={self.learners}")
         between("downloads_max", self.downloads_max, 1, FRAGMENTS_MAX)
-        between("stretch_max", self.stretch_max, 1, 1 if self.locked else STRETCH_MAX)
+        between("stretch_max", self.stretch_max, 1, 1 if self.locked else INTERVAL_MAX)
+        between("batch_divisor", self.batch_divisor, 1, LEARNERS_MAX)
         between("band_rows", self.band_rows, 2, BAND_ROWS_MAX)
+        between("keep_recipe", self.keep_recipe, 0, 1)
         between("exclusion", self.exclusion, 0, 1)
         between("stale_max", self.stale_max, 0, STEPS_MAX)
         if self.mode == "diloco" and (self.fragments != 1 or self.overlap != 0):
@@ -305,6 +316,8 @@ class RunConfig(Method):
             raise ConfigError(f"outer_lr={self.outer_lr} must be above 0 and at most {OUTER_LR_MAX:g}")
         if not 0 <= self.outer_momentum < 1 and self.outer_momentum != AUTO_RATE:
             raise ConfigError(f"outer_momentum={self.outer_momentum} must be at least 0 and below 1")
+        if not 1 <= self.rate_factor_max <= RATE_FACTOR_MAX:
+            raise ConfigError(f"rate_factor_max={self.rate_factor_max} must be between 1 and {RATE_FACTOR_MAX:g}")
         if not 0 <= self.flatten_power <= 1:
             raise ConfigError(f"flatten_power={self.flatten_power} must be between 0 and 1")
         if not 0 <= self.grace_factor < 1:
@@ -358,6 +371,11 @@ class RunConfig(Method):
     def slot_steps(self) -> int:
         """s = H / P: learner steps per slot."""
         return self.interval // self.fragments
+
+    @property
+    def usual_stretch(self) -> int:
+        """Factor from an interval that Atoll has shortened back to the default; 1 if it has not."""
+        return max(1, self.stretch_max // STRETCH_MAX)
 
     @property
     def norm_steps_max(self) -> int:

@@ -43,6 +43,14 @@ class LinkFit(NamedTuple):
 
         return cls(config.fragments, sizes(config.upload_bits), sizes(config.update_bits))
 
+    def down_to(self, bits: int) -> LinkFit:
+        """Return these sizes without the precisions below `bits`, unless the run allows only those."""
+        kept = (
+            {b: size for b, size in each.items() if b >= bits} or each
+            for each in (self.upload_bytes, self.update_bytes)
+        )
+        return LinkFit(self.fragments, *kept)
+
     def upload_bits(self, link: LinkSpeed, round_ns: float) -> int:
         """Return the most bits with which the link can upload every fragment in a round, or else the fewest."""
         return self._finest(self.upload_bytes, link.up_bytes_per_s, link.up_ppm, round_ns)[0]

@@ -25,8 +25,9 @@ from atoll.common.limits import (
     Word,
 )
 from atoll.common.version import __version__
-from atoll.protocol.config import NO_LENGTH, SHARDS_MAX, STRETCH_MAX, Length
+from atoll.protocol.config import INTERVAL_MAX, NO_LENGTH, RATE_FACTOR_MAX, SHARDS_MAX, Length
 from atoll.protocol.reasons import Reason
+from atoll.protocol.recipe import FIXED_RECIPE, Recipe
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import CONSTANTS_BYTES_MAX, EXTRA_LENGTH_MAX, TENSORS_MAX, TensorName, TensorSpec
 
@@ -107,11 +108,12 @@ NO_ROWS = RowsRead()
 
 
 class Progress(NamedTuple):
-    """[done, per_slot, per_step, length, epochs, passes, slowest]: the progress of the run.
+    """[done, per_slot, per_step, length, epochs, passes, slowest, rate_factor]: the progress of the run.
 
     `done` goes from 0 to 1. It grows by `per_slot` with each slot, and by `per_step` with each step of the receiver.
     `epochs` counts the fleet's passes over the data, and already includes `passes` of the receiver. With private data,
     epochs follow the learner with the fewest passes, and `slowest` is True if that is the receiver.
+    `rate_factor` multiplies the learning rate of all learners.
     """
 
     done: float = 0.0
@@ -121,6 +123,7 @@ class Progress(NamedTuple):
     epochs: float = 0.0
     passes: float = 0.0
     slowest: bool = False
+    rate_factor: Annotated[float, Meta(ge=1, le=RATE_FACTOR_MAX)] = 1.0
 
 
 NO_PROGRESS = Progress()
@@ -202,6 +205,8 @@ class Hello:
     """The run length that the script requests. A new run uses it if the command line sets none."""
     resume_only: bool = False
     """The learner has exited, so a new session would be of no use."""
+    recipe: Recipe = FIXED_RECIPE
+    """The parts of the script's recipe that a new run may adapt."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -420,7 +425,7 @@ class Pace:
     """`sent_ns` of the receiver's newest report, and how long ago the syncer read it; 0: none yet."""
     echo_age_ns: int = 0
     progress: Progress = NO_PROGRESS
-    stretch: Annotated[int, Meta(le=STRETCH_MAX)] = 1
+    stretch: Annotated[int, Meta(le=INTERVAL_MAX)] = 1
     """Factor by which the next slot is longer than the settings say."""
 
 

@@ -207,7 +207,7 @@ class Pace:
         [session] = sessions
         count = self._sole[1] + 1 if self._sole is not None and self._sole[0] == session else 1
         self._sole = (session, count)
-        self._warnings += count == SOLE_ROUNDS * self._config.fragments
+        self._warnings += count == SOLE_ROUNDS * self._config.usual_stretch * self._config.fragments
 
     def _close_final(self, record: ClosedLine) -> None:
         """R22: whoever may yet upload is waited for, while bytes of theirs move, for at most 10 bounds."""

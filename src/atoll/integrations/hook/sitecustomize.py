@@ -115,7 +115,7 @@ def check_launch():
     ranks, gpus = os.environ.get("LOCAL_WORLD_SIZE", ""), set(own.split(","))
     if own and ranks.isdecimal() and int(ranks) > len(gpus):
         raise SystemExit(
-            f"atoll: the command starts {ranks} ranks, but this learner has only the GPUs {own}; set num_processes "
+            f"atoll: the command starts {ranks} ranks, but this learner has only {len(gpus)} GPU(s); set num_processes "
             f"(Accelerate, TRL) or --nproc-per-node (torchrun) to {len(gpus)}, or use fewer --learners"
         )
     if own and not set(os.environ.get(variable, own).split(",")) <= gpus | {"", "-1"}:
@@ -128,6 +128,17 @@ def check_launch():
 def check_arguments(arguments):
     if arguments.fsdp and (getattr(arguments, "fsdp_plugin_args", None) or {}).get("fsdp_version") == 1:
         raise SystemExit("atoll: FSDP1 is not supported; set `version: 2` in the Trainer's fsdp_config")
+
+
+def separate_ports(module):
+    """Give `accelerate launch` the learner's own port, which torchrun reads by itself."""
+
+    def set_port(arguments):
+        if arguments.num_machines == 1:
+            arguments.main_process_port = int(os.environ["PET_MASTER_PORT"])
+
+    if OWN_GPUS in os.environ and hasattr(module, "_validate_launch_command"):
+        after_call(module, "_validate_launch_command", set_port)
 
 
 def watch_torch(module):
@@ -177,6 +188,7 @@ def run_the_users_own():
 PATCHES = {
     "transformers.trainer": lambda module: after_call(module.Trainer, "__init__", attach),
     "transformers.training_args": lambda module: after_call(module.TrainingArguments, "__post_init__", check_arguments),
+    "accelerate.commands.launch": separate_ports,
     "torch.optim.optimizer": watch_torch,
     "optax": watch_optax,
     "keras.src.optimizers.base_optimizer": watch_keras,

@@ -202,6 +202,11 @@ class LearnerMachine:
         """The length of the run."""
         return self._offline.length
 
+    @property
+    def rate_factor(self) -> float:
+        """The run's factor on the learning rate."""
+        return self._offline.rate_factor
+
     def must_save(self, now_ns: int, *, script_ended: bool = False) -> bool:
         """Return whether it must save the model if it ends now, because the run may be lost (R28)."""
         if self._offline.connected or not self.trained:

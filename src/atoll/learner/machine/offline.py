@@ -43,6 +43,11 @@ class OfflineProgress:
         """The length of the run."""
         return self._received.length if any(self._received.length) else self._config.length
 
+    @property
+    def rate_factor(self) -> float:
+        """The syncer's newest factor on the learning rate."""
+        return self._received.rate_factor
+
     def receive(self, progress: Progress, slot: int, steps: int) -> None:
         """Record the syncer's progress at a slot. steps: own steps so far."""
         extended = progress.length > self.length

@@ -15,11 +15,14 @@ from atoll.learner.api import BaseLearner
 from atoll.learner.data.streams import batch_count
 from atoll.learner.driver import Rank
 from atoll.learner.machine.events import Revert
+from atoll.learner.options import DEFAULTS, JoinOptions
 from atoll.learner.pytorch.data_order import Batch, DataOrder
 from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.pytorch.optimizers import OptimizerState, OptimizerSteps
+from atoll.learner.pytorch.rate_factor import ScaledRates, is_scalable
 from atoll.learner.pytorch.schedules import Schedules
 from atoll.protocol.config import NO_LENGTH, Length, between
+from atoll.protocol.recipe import ACCUMULATION_MAX
 
 _log = logging.getLogger("atoll")
 
@@ -28,10 +31,13 @@ class Learner(BaseLearner):
     """A PyTorch learner, on any of its ranks. As a context manager, it leaves the run at the end of the block."""
 
     def __init__(
-        self, local: LocalModel, rank: Rank, script_length: Length = NO_LENGTH, *, loss_scaling: bool = False
+        self, local: LocalModel, rank: Rank, script_length: Length = NO_LENGTH, options: JoinOptions = DEFAULTS
     ) -> None:
         super().__init__(local.backend, rank)
-        self._local, self._values.loss_scaling = local, loss_scaling
+        self._local, self._values.loss_scaling = local, options.loss_scaling
+        scales = self.settings.rate_factor_max > 1 and is_scalable(local.optimizers) and not options.keep_rate
+        self._rates = ScaledRates(local.optimizers if scales else ())
+        self._rates.follow(rank.status.rate_factor)
         self._optimizer_steps = OptimizerSteps(local.optimizers)
         self._state = OptimizerState(local.backend.model, self._optimizer_steps, self.name, self.settings.run_id)
         self._data_order = DataOrder(rank.data, seed=lambda: self.data_seed, epochs=lambda: self.length.epochs)
@@ -40,6 +46,11 @@ class Learner(BaseLearner):
         self._schedules = Schedules(local.optimizers, script_length, self._data_order, lambda: rank.status)
         rank.report_hooks.append(local.diagnostics.add_to)
         local.diagnostics.joined(self.progress)
+
+    @property
+    def rate_factor(self) -> float:
+        """Factor by which Atoll raises the learning rate in the next step. Multiply the rate by it for your logs."""
+        return self._rates.factor
 
     def step(
         self,
@@ -79,7 +90,12 @@ class Learner(BaseLearner):
             copies.stepped()
         running = self.exchange(tokens, loss, skipped, metrics)
         self._schedules.stepped()
+        self._follow_rate_factor()
         return running
+
+    def _follow_rate_factor(self) -> None:
+        """Wait while a schedule is held, because it would restore the scaled rate as the script's own."""
+        self._rates.follow(1.0 if self._schedules.is_held else self._rank.status.rate_factor)
 
     def _undo_step(self) -> bool:
         """Restore the run's final parameters after a step on a surplus batch."""
@@ -117,6 +133,7 @@ class Learner(BaseLearner):
             ConfigError: An argument is invalid.
         """
         self._schedules.follow(scheduler, total)
+        self._follow_rate_factor()
 
     def batches(
         self, loader: Iterable[Batch], *, shared: bool = True, verify: bool | None = None, accumulation: int = 1
@@ -142,7 +159,7 @@ class Learner(BaseLearner):
         Raises:
             ConfigError: The other learners share a different data set.
         """
-        between("accumulation", accumulation, 1, 2**20)
+        between("accumulation", accumulation, 1, ACCUMULATION_MAX)
         if not self.running:
             yield from self._after_the_run(loader)
             return
@@ -188,6 +205,7 @@ class Learner(BaseLearner):
             error: The exception that ended the training loop, if one did. Its type goes on the run's tape.
         """
         self._local.diagnostics.close()
+        self._rates.close()
         super().close(error)
 
     def shares_parameters(self, model: nn.Module) -> bool:

@@ -98,14 +98,14 @@ def self_check(device: torch.device, accelerator: Accelerator | None, dtypes: It
 
 def large_check(device: torch.device, accelerator: Accelerator | None, values: int) -> None:
     """Like `self_check`, with a model whose copies take long enough to show races."""
-    model = nn.ParameterList([torch.zeros(values, device=device)])
+    model = nn.ParameterList([torch.zeros(values, dtype=torch.float32, device=device)])
     if _exercise(model, "bf16", accelerator, 10 * values) != _large_results(values):
         raise RuntimeError(f"copies of {values:,} values on {device} differ from the CPU's")
 
 
 @functools.cache
 def _large_results(values: int) -> dict[str, int]:
-    return _exercise(nn.ParameterList([torch.zeros(values)]), "bf16", None, 0)
+    return _exercise(nn.ParameterList([torch.zeros(values, dtype=torch.float32, device="cpu")]), "bf16", None, 0)
 
 
 def _scratch_model(device: torch.device, dtypes: list[str]) -> nn.Module:

@@ -42,6 +42,7 @@ from atoll.learner.pytorch.ranks.follower import Follower
 from atoll.learner.pytorch.ranks.leader import Leader
 from atoll.learner.pytorch.ranks.rendezvous import Group, group_of, rendezvous
 from atoll.learner.pytorch.ranks.union import Role, unite
+from atoll.learner.pytorch.rate_factor import is_scalable
 from atoll.learner.pytorch.schedules import torch_scheduler
 from atoll.learner.step_timers import Timers
 from atoll.protocol.config import length_of
@@ -85,7 +86,7 @@ def join(
     Args:
         model: The model to train, a DeepSpeed engine, or this rank's pipeline stage or list of stages. Parameters with
             `requires_grad` are exchanged.
-        optimizer: Your optimizer, or a list of several. Atoll does not change it.
+        optimizer: Your optimizer, or a list of several. In a short run by epochs, see `Learner.rate_factor`.
         address: A join ticket, HOST:PORT of the syncer, or the run's directory on a shared disk. Default: `ATOLL_JOIN`,
             which `atoll run` sets and prints. A ticket contains the token and the syncer's certificate. For HOST:PORT
             they come from the folder in `ATOLL_CREDENTIALS`.
@@ -130,7 +131,7 @@ def join(
     arguments = replace(arguments, settings=settings_of(model) if isinstance(model, nn.Module) else {})
     group = None if options.one_learner_per_rank else group_of(process_group, model)
     create = partial(_local_model, model, optimizer, options, experts=experts, tied=tied, data_group=data_group)
-    learner = Learner(*_start(create, arguments, group), arguments.length, loss_scaling=options.loss_scaling)
+    learner = Learner(*_start(create, arguments, group), arguments.length, options)
     if scheduler is not None:
         learner.follow(scheduler)
     return learner
@@ -141,7 +142,7 @@ def _start(create: Callable[..., LocalModel], arguments: JoinArguments, group: G
         local = create(leads=True)
         with _without_garbage_collection():
             [role] = unite([local.holding])
-            prepared = prepare(role.tensors, arguments)
+            prepared = prepare(role.tensors, arguments, scales_rate=is_scalable(local.optimizers))
         return local, start_driver(local.backend, prepared, partial(_attach, local, role))
     rank = (Follower if group.rank else Leader)(partial(create, leads=not group.rank), arguments, rendezvous(group))
     return rank.local, rank

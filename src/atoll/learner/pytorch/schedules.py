@@ -70,6 +70,10 @@ class Schedule:
         }
         scheduler.__class__ = type(self._kind.__name__, (self._kind,), methods)
 
+    @property
+    def is_held(self) -> bool:
+        return bool(self._holding)
+
     def seek(self, position: int) -> None:
         """Move to a position. Going back, as after a rollback, replays the schedule from its start."""
         while self._holding:
@@ -156,6 +160,11 @@ class Schedules:
         self._warned = False
         # Schedules that read `learner.progress` are created after `join`, so they do not count here.
         self._unfollowed = any("initial_lr" in group for each in optimizers for group in each.param_groups)
+
+    @property
+    def is_held(self) -> bool:
+        """Whether a schedule sets the learning rate to 0 during steps, because its position is still unknown."""
+        return any(each.is_held for each in self._schedules)
 
     def follow(self, scheduler: Any, total: int | None) -> None:
         """Implement `Learner.follow`."""

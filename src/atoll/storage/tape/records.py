@@ -173,7 +173,7 @@ NO_FLEET = FleetLine(0)
 
 @dataclass(frozen=True, slots=True)
 class TrafficLine:
-    """The syncer has adapted the quantization or the interval to the learners' links, from `slot` on."""
+    """The syncer has adapted the quantization, the interval or the learning rate to the fleet, from `slot` on."""
 
     now_ns: int
     slot: int
@@ -184,6 +184,8 @@ class TrafficLine:
     bits_reason: str = ""
     stretch_reason: str = ""
     """The link that limits `bits`, and the one that limits `stretch`; empty while the value is the initial one."""
+    rate_factor: float = 1.0
+    """Factor on the learning rate of all learners."""
 
 
 @dataclass(frozen=True, slots=True)

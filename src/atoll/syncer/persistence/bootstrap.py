@@ -16,8 +16,9 @@ from atoll.common.bucket import Location
 from atoll.common.limits import NAME_PATTERN, NAME_RULE
 from atoll.common.version import __version__
 from atoll.errors import CANNOT_START, AtollError, ConfigError, RunError
-from atoll.protocol.config import Length, RunConfig, downloads_max_of
+from atoll.protocol.config import STRETCH_MAX, Length, RunConfig, downloads_max_of
 from atoll.protocol.messages import Hello, Refuse
+from atoll.protocol.recipe import adapted
 from atoll.protocol.wire_limits import check_layout_fits
 from atoll.storage.directory.filesystem_check import look_at
 from atoll.storage.directory.run_directory import (
@@ -143,6 +144,8 @@ class Bootstrap:
         try:
             check_tensors(hello.tensors)
             config = self._options.config
+            is_given = config.stretch_max != STRETCH_MAX or "fragments" in self._options.settings
+            config = adapted(config, length, hello.recipe, hello.tensors, keeps_interval=is_given)
             if "fragments" not in self._options.settings:
                 config = replace(config, fragments=fragments_of(hello.tensors, config.interval))
             config = config.with_length(length)

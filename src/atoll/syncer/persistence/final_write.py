@@ -59,4 +59,4 @@ def save_locally(
     except OSError as error:
         return f"{text}; {_failed('a local copy', error)}"
     options = f"--init {shlex.quote(str(writer.path))} {rest_of(config.length, progress)}"
-    return f"{text}. To continue from the last merge instead, give it a new --run, and add: {options}"
+    return f"{text}. To continue from the last merge instead, use a new --run, and add: {options}"

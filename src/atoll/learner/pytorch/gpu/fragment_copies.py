@@ -75,7 +75,7 @@ class GpuCopies:
         self._dtype = PAYLOADS[payload]
 
     def stepped(self) -> None:
-        """Fit the buffers beside training. They live through the next step, so the script would run out of memory.
+        """Limit the buffers so that training has enough memory. They stay allocated during the next step.
 
         The second step is the first to hold both activations and optimizer state. Later batches may be longer.
         """

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from typing import Protocol
+from typing import Any, Protocol
 
 import numpy as np
 
@@ -94,12 +95,18 @@ class BlockFragments(ModelFragments):
     def _seed(self, fragment: Fragment, *, check: bool) -> None:
         if self._share.uploads(fragment.index):
             super()._seed(fragment, check=check)
-            self._transfer(self._memory.write, fragment.index, self._upload(fragment.index)).synchronize()
+            self._write_now(fragment.index, self._upload(fragment.index))
 
     def copy_out(self, action: CopyOut) -> None:
         """Write this rank's blocks into the common copy buffer."""
         if self._share.uploads(action.fragment):
-            self._transfer(self._memory.write, action.fragment, self._encode(action), action.payload).synchronize()
+            self._write_now(action.fragment, self._encode(action), action.payload)
+
+    def _write_now(self, *args: Any) -> None:
+        if threading.main_thread().is_alive():
+            self._transfer(self._memory.write, *args).synchronize()
+        else:  # a rescue at exit comes after Python has ended all workers
+            self._memory.write(*args)
 
     def begin_apply(
         self, fragment: int, inbox: int, how: str, *, subtract_sent: bool, exact: bool = False

@@ -40,6 +40,7 @@ from atoll.learner.pytorch.ranks.remote_ranks import serve
 from atoll.learner.pytorch.ranks.rendezvous import Connections, check_agreement, common_options
 from atoll.learner.pytorch.ranks.replica_check import ReplicaCheck
 from atoll.learner.pytorch.ranks.union import unite
+from atoll.learner.pytorch.rate_factor import is_scalable
 from atoll.learner.step_timers import Timers
 from atoll.learner.step_values import mean_loss
 from atoll.protocol.agent_pipe import AgentCost
@@ -164,7 +165,7 @@ class Leader:
             self.local = local = create()
             others = group.answers()
             self._roles = roles = unite([local.holding, *(each.holding for each in others)])
-            prepared = prepare(roles[0].tensors, arguments)
+            prepared = prepare(roles[0].tensors, arguments, scales_rate=is_scalable(local.optimizers))
             check_agreement([common_options(prepared, arguments), *(each.options for each in others)])
             group.scatter(roles[1:])
             self._driver: Driver = start_driver(local.backend, prepared, self._attach)

@@ -386,7 +386,7 @@ class SlotEngine:
         session = next(iter(sessions))
         count = self._sole[1] + 1 if self._sole is not None and self._sole[0] == session else 1
         self._sole = (session, count)
-        if count == SAME_LEARNER_ROUNDS * self._config.fragments:
+        if count == SAME_LEARNER_ROUNDS * self._config.usual_stretch * self._config.fragments:
             self._ctx.notice(
                 f"learner {session.name} alone filled the last {count} slots although others are ready; check their "
                 "links and step times in `atoll status`"

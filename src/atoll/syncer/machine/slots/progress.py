@@ -93,7 +93,8 @@ class RunProgress:
         It extrapolates a budget by its own tokens alone, because it cannot see whether the others still train.
         """
         slowest = member.passes > 0 and member.epochs <= self.epochs
-        return Progress(done, *self._rates(member), self._config.length, self.epochs, member.passes, slowest)
+        factor = self._ctx.traffic.rate_factor
+        return Progress(done, *self._rates(member), self._config.length, self.epochs, member.passes, slowest, factor)
 
     def _rates(self, member: Member) -> tuple[float, float]:
         config = self._config

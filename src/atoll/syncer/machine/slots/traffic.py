@@ -15,9 +15,11 @@ from statistics import median
 from atoll.common.state_machine import YOUNG
 from atoll.protocol.link_fit import LinkFit, decisive, describe
 from atoll.protocol.messages import LinkSpeed
+from atoll.protocol.recipe import interval_for
 from atoll.storage.tape.records import TrafficLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
+from atoll.syncer.machine.slots.adaptation import Adaptation
 from atoll.tensors.bits import PLAIN, UPDATE_BITS_HARMLESS
 
 SPARE, PLAIN_SPARE = 1.3, 3.0
@@ -62,6 +64,8 @@ class TrafficControl:
         config = self._config = ctx.config
         self._ctx, self._roster = ctx, roster
         self._fit = LinkFit.of(config, ctx.layout)
+        self._fine_fit = self._fit.down_to(UPDATE_BITS_HARMLESS)
+        self._adaptation = Adaptation(ctx, roster)
         self._stretch = Hysteresis(config.fragments)
         self._fewer_bits = Hysteresis(config.fragments)
         self._merges: deque[tuple[int, int]] = deque(maxlen=max(YOUNG, config.fragments))
@@ -82,31 +86,55 @@ class TrafficControl:
         """Decide the traffic from `slot` on. step_ns: the duration of one step of the run."""
         ready, before = self._roster.ready(), self._ctx.traffic
         round_ns = self._config.interval * max(1.0, step_ns)
-        stretch, stretch_cause = self._next_stretch(ready, round_ns)
+        run_steps = self._config.interval * self._run_rounds(ready, round_ns)
+        stretch, stretch_cause = self._next_stretch(ready, round_ns, run_steps)
         bits, bits_cause = self._next_bits(ready, stretch * round_ns)
-        if (stretch, bits) != (before.stretch, before.bits):
-            reasons = bits_cause if bits < self._config.update_bits[0] else "", stretch_cause if stretch > 1 else ""
-            self._ctx.traffic = TrafficLine(self._ctx.now_ns, slot, bits, stretch, *reasons)
+        factor = self._adaptation.next_rate_factor(run_steps)
+        if (stretch, bits, factor) != (before.stretch, before.bits, before.rate_factor):
+            reasons = bits_cause if bits < self._config.update_bits[0] else "", stretch_cause
+            self._ctx.traffic = TrafficLine(self._ctx.now_ns, slot, bits, stretch, *reasons, factor)
             self._ctx.write(self._ctx.traffic)
+        if slot > self._config.fragments:  # the first steps include compilation and warm-up
+            self._adaptation.explain(run_steps)
 
-    def _next_stretch(self, ready: list[Member], round_ns: float) -> tuple[int, str]:
-        if self._config.stretch_max == 1:
+    def _next_stretch(self, ready: list[Member], round_ns: float, run_steps: float) -> tuple[int, str]:
+        """Return the stretch, and its cause unless the run's length alone calls for it."""
+        config = self._config
+        if config.stretch_max == 1:
             return 1, ""
+        most = max(config.usual_stretch, int(min(config.stretch_max, run_steps / config.interval / RUN_ROUNDS_MIN)))
+        shortest_ns, cause = self._shortest_round(ready, config.usual_stretch * round_ns)
+        least = [
+            min(config.usual_stretch, interval_for(spare * run_steps) // config.interval) or 1 for spare in (1, SPARE)
+        ]
+        needed, ample = (
+            min(max(floor, ceil(spare * shortest_ns / round_ns)), most)
+            for floor, spare in zip(least, (1, SPARE), strict=True)
+        )
+        stretch = self._stretch.next(self._ctx.traffic.stretch, needed, ample)
+        return stretch, cause if stretch > least[1] else ""
+
+    def _shortest_round(self, ready: list[Member], usual_ns: float) -> tuple[float, str]:
+        """Return the shortest round that the links and the syncer allow, and what limits it.
+
+        A round is shorter than the usual one only as far as every link carries it without lossy quantization.
+        """
         member = self._decisive(ready, lambda link: self._fit.shortest_round(link)[0])
-        shortest_ns: float
-        shortest_ns, limit = self._fit.shortest_round(member.link)
-        cause = _cause(member, limit)
-        if (merging_ns := self._merging_round_ns()) > shortest_ns:
-            shortest_ns, cause = merging_ns, f"the syncer needs {merging_ns / MERGE_SPARE / 1e9:.3g} s to merge a round"
-        most = max(1, int(min(self._config.stretch_max, self._run_rounds(ready, round_ns) / RUN_ROUNDS_MIN)))
-        needed, ample = (min(max(1, ceil(spare * shortest_ns / round_ns)), most) for spare in (1, SPARE))
-        return self._stretch.next(self._ctx.traffic.stretch, needed, ample), cause
+        link_ns, limit = self._fit.shortest_round(member.link)
+        merging_ns = self._merging_round_ns()
+        needs = [(link_ns, _cause(member, limit))]
+        needs += [(merging_ns, f"the syncer needs {merging_ns / MERGE_SPARE / 1e9:.3g} s to merge a round")]
+        if self._config.usual_stretch > 1:
+            weakest = max(ready, key=lambda m: self._fine_fit.shortest_round(m.link))
+            link_ns, limit = self._fine_fit.shortest_round(weakest.link)
+            needs += [(min(link_ns, usual_ns - 1), _cause(weakest, limit))]
+        return max(needs, key=lambda need: need[0])
 
     def _run_rounds(self, ready: list[Member], round_ns: float) -> float:
-        """Return the length of the run in rounds of the usual interval."""
+        """Return the length of the run in rounds of the unstretched interval."""
         config, round_tokens = self._ctx.tuned, round_ns * sum(map(self._roster.throughput, ready))
         if config.epochs:
-            speeds = [m.passes_per_ns for m in ready]
+            speeds = [m.passes_per_ns for m in self._adaptation.sharing() or ready]
             round_epochs = round_ns * (min(speeds) if self._ctx.fleet.private else sum(speeds))
             return config.epochs / round_epochs if round_epochs else inf
         return config.tokens / max(1.0, round_tokens) if config.tokens else config.steps / config.interval

@@ -1,0 +1,83 @@
+"""Adapts a training recipe to a fleet, so that the fleet reaches the recipe's own result.
+
+If N learners divide the epochs, each makes only 1/N of the recipe's steps, and averaging their work moves the model no
+further. So learners accumulate fewer batches per step, which gives the steps back. For the steps that are still
+missing, Atoll raises the learning rate and merges more often:
+
+    divisor     = the largest divisor of the gradient accumulation that is at most the declared N
+    shortfall   = measured N / divisor                  the recipe's steps per step of the fleet
+    rate factor = min(2, sqrt(shortfall)) ^ fade        fade falls from 1 to 0 between 256 and 768 steps per learner
+    interval    = steps per learner / 64                between 6 and 24
+
+The square root is Adam's rule for larger batches (arXiv 2205.10287). docs/reference/quality.md has the trials.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from math import sqrt
+from typing import Annotated, NamedTuple
+
+from msgspec import Meta
+
+from atoll.protocol.config import INTERVAL, RATE_FACTOR_MAX, Length, RunConfig
+from atoll.tensors.layout import TensorSpec
+
+ACCUMULATION_MAX = 2**20
+INTERVALS = (6, 12, INTERVAL)
+ROUNDS = 64
+"""Rounds that a run should have. The outer momentum needs eight to warm up, and only then moves the model further."""
+ROUNDS_MIN = 16
+"""With fewer rounds, a fleet that lacks steps clearly falls behind the recipe."""
+FRAGMENT_VALUES_MAX = 2**27
+"""A shorter interval means fewer and larger fragments. Beyond this size, their buffers would take too much memory."""
+FADE_FROM_STEPS, FADE_TO_STEPS = 256, 768
+"""In a long run, the outer momentum makes up for the missing steps, and a higher rate would harm a tuned recipe."""
+
+
+class Recipe(NamedTuple):
+    """[accumulation, scales_rate]: what Atoll may change in a script."""
+
+    accumulation: Annotated[int, Meta(ge=1, le=ACCUMULATION_MAX)] = 1
+    """Batches per optimizer step, if they may be reduced."""
+    scales_rate: bool = False
+
+
+FIXED_RECIPE = Recipe()
+
+
+def adapted(
+    config: RunConfig, length: Length, recipe: Recipe, tensors: Sequence[TensorSpec], *, keeps_interval: bool
+) -> RunConfig:
+    """Return the settings of a new run, given the script of its first learner. Fragments are chosen afterward."""
+    if config.keep_recipe or config.locked:
+        return config
+    if length.epochs:
+        divisor = max(each for each in range(1, config.learners + 1) if recipe.accumulation % each == 0)
+        config = replace(config, batch_divisor=divisor, rate_factor_max=RATE_FACTOR_MAX if recipe.scales_rate else 1.0)
+    if keeps_interval or length.tokens:
+        return config
+    # A run by epochs begins with the shortest interval, which the syncer stretches once it has measured the length.
+    least = max(interval_for(length.steps), sum(tensor.size for tensor in tensors) / FRAGMENT_VALUES_MAX)
+    interval = next((each for each in INTERVALS if each >= least), INTERVAL)
+    return replace(config, interval=interval, stretch_max=config.stretch_max * INTERVAL // interval)
+
+
+def interval_for(steps: float) -> int:
+    """Return the interval for a run in which the fastest learner makes this many steps."""
+    return max((each for each in INTERVALS if each * ROUNDS <= steps), default=INTERVALS[0])
+
+
+def rate_factor(shortfall: float, steps: float, most: float) -> float:
+    """Return the factor on the learning rate. shortfall: the recipe's steps, divided by the fleet's `steps`."""
+    fade = (FADE_TO_STEPS - steps) / (FADE_TO_STEPS - FADE_FROM_STEPS)
+    return float(min(most, sqrt(max(1.0, shortfall))) ** min(1.0, max(0.0, fade)))
+
+
+def length_factor(shortfall: float, rounds: float, factor: float) -> float:
+    """Estimate by what factor a run must be longer to match a cautious recipe. factor: that of its learning rate.
+
+    It never exceeds the shortfall, because each learner would then make all of the recipe's steps.
+    """
+    return min(shortfall, shortfall / factor / max(1.0, sqrt(4 * rounds / ROUNDS_MIN)))

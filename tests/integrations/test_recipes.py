@@ -1,0 +1,98 @@
+"""Real Trainers follow the recipe that the run has adapted to its fleet."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+import torch
+from lightning.pytorch.callbacks import LearningRateMonitor
+from lightning.pytorch.loggers import CSVLogger
+
+import atoll
+from atoll.integrations.transformers import AtollCallback
+from atoll.learner.machine.learner import LearnerMachine
+from tests.integrations.test_lightning import BATCHES, IGNORE_TIPS, Module, fit
+from tests.integrations.test_transformers import StopAt, logged
+from tests.scripts.tiny_gpt2 import LENGTH, trainer_of
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def rates(run, monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """The rates that Adam really uses, in a run that expects two learners and doubles the rate."""
+    run(learners=2, start_wait_ns=0)
+    monkeypatch.setattr(LearnerMachine, "rate_factor", 2.0)
+    found, begin = [], torch.optim.Adam._init_group
+    monkeypatch.setattr(torch.optim.Adam, "_init_group", lambda o, g, *a: found.append(g["lr"]) or begin(o, g, *a))
+    return found
+
+
+def test_trainer__divides_its_batch__keeps_its_places__and_resumes_at_the_same_rate(rates, steps, tmp_path) -> None:
+    settings = {"num_train_epochs": 4, "gradient_accumulation_steps": 4, "lr_scheduler_type": "constant"}
+    settings |= {"eval_strategy": "steps", "save_strategy": "steps", "eval_steps": 4, "save_steps": 4}
+    (first := trainer_of(tmp_path, AtollCallback(), StopAt(18), **settings)).train()
+    assert logged(first, "eval_loss", "epoch") == pytest.approx([1, 2], abs=0.13)
+    assert first.args.gradient_accumulation_steps == 4
+    (second := trainer_of(tmp_path, AtollCallback(), logging_steps=1, **settings)).train(resume_from_checkpoint=True)
+    assert {step.tokens for step in steps} == {2 * 4 * LENGTH}
+    assert set(rates) == set(logged(second, "learning_rate")) == {0.02}
+
+
+@pytest.mark.parametrize("case", ["steps", "private", "grpo"])
+def test_other_runs__keep_batch_and_rate(rates, steps, tmp_path: Path, case: str) -> None:
+    settings = {
+        "gradient_accumulation_steps": 4,
+        "lr_scheduler_type": "constant",
+        "max_steps": 8 if case == "steps" else -1,
+    }
+    trainer = trainer_of(tmp_path, AtollCallback(shared=case != "private"), **settings)
+    if case == "grpo":
+        trainer.args.num_generations = 4
+    trainer.train()
+    assert (steps[0].tokens, set(rates)) == (4 * 4 * LENGTH, {0.01})
+
+
+@IGNORE_TIPS
+def test_lightning__divides_its_batch__and_logs_the_real_rate(rates, tmp_path: Path) -> None:
+    class WithAdam(Module):
+        def configure_optimizers(self):
+            return torch.optim.Adam(self.parameters(), 0.01)
+
+    logs = {
+        "callbacks": [monitor := LearningRateMonitor("step")],
+        "logger": CSVLogger(tmp_path),
+        "log_every_n_steps": 1,
+    }
+    module = fit(WithAdam(), tmp_path, max_epochs=3, accumulate_grad_batches=4, **logs)
+    assert module.validations[0] == (0, BATCHES // 2)
+    assert set(rates) == set(monitor.lrs["lr-Adam"]) == {0.02}
+
+
+STALLS = pytest.mark.xfail(reason="flattening keeps this classifier on its first plateau", strict=True)
+
+
+@pytest.mark.parametrize("merge", ["rda", pytest.param("flatten", marks=STALLS)])
+def test_pretrained_classifier__is_as_good_on_two_learners_as_alone(start_atoll, start_python, tmp_path, merge) -> None:
+    script = str(Path(__file__).parent.parent / "scripts/classifier.py")
+    assert start_python(script).communicate(timeout=400)
+    options = "--listen", "127.0.0.1:0", "--learners", "2", "--merge", merge
+    print(out := start_atoll("run", *options, script).communicate(timeout=400)[0])
+    alone, *ours = (
+        json.loads((tmp_path / "out" / name / "eval_results.json").read_text()) for name in ("", "l1", "l2")
+    )
+    assert max(each["eval_loss"] for each in ours) < 1.25 * alone["eval_loss"]
+    assert out.count("To match your recipe's result") == 1
+
+
+def test_plain_loop__that_joins_late_with_a_scheduler__applies_the_factor_once(rates, monkeypatch) -> None:
+    monkeypatch.setattr(LearnerMachine, "progress", 0.5)
+    optimizer = torch.optim.Adam((model := torch.nn.Linear(4, 4)).parameters(), 0.01)
+    with atoll.join(model, optimizer, epochs=2, scheduler=torch.optim.lr_scheduler.StepLR(optimizer, 9)) as learner:
+        for inputs in learner.batches([torch.ones(4)] * 6):
+            model(inputs).sum().backward()
+            optimizer.step()
+            learner.step(1)
+    assert (set(rates), optimizer.param_groups[0]["lr"]) == ({0, 0.02}, 0.01)
