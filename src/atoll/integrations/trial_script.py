@@ -145,6 +145,9 @@ def main(mode: str, learners: int) -> None:
     if os.environ.get("RANK", "0") == "0":
         peak_bytes = torch.cuda.max_memory_allocated() if device.type == streams.CUDA else 0
         (folder / "figures.json").write_text(json.dumps(faults.figures | {"peak_bytes": peak_bytes}))
+    if torch.distributed.is_initialized():  # a rank that exits with a live group can abort
+        torch.distributed.barrier()
+        torch.distributed.destroy_process_group()
 
 
 if __name__ == "__main__":
