@@ -105,8 +105,7 @@ def test_standbys__replace_a_dead_and_a_frozen_syncer(s3, start_atoll, atoll, tm
     atoll("stop", where)
     assert [each.wait(60) for each in (site, second, third)] == [0] * 3
     assert len(lines_of(run, GrantLine)) == 2
-    # A syncer may die after a commit, but before any learner has downloaded its update.
-    assert max(line.undone_merges for line in lines_of(run, RecoveredLine)) <= 1
+    assert sum(line.undone_tokens for line in lines_of(run, RecoveredLine)) == 0
     assert "3 terms join" in audit(run)
 
 

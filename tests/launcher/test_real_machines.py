@@ -61,9 +61,10 @@ def test_a_failure_after_training__is_the_last_line(run, start_atoll, tmp_path, 
     if remote:
         start_atoll("syncer", *RUN)
         wait_for((tmp_path / "run/ticket").exists, "the ticket")
-    code, out = run(TRAIN + end, "--hang-timeout", "25s", **{"ATOLL_JOIN": "run"} if remote else {})
+    limit = "25s" if said == "it hung" else "2h"  # on a busy machine, imports are silent for a long time too
+    code, out = run(TRAIN + end, "--hang-timeout", limit, **{"ATOLL_JOIN": "run"} if remote else {})
     assert (code, said in out.splitlines()[-1], "restarting" in out) == (1, True, False), out
-    assert "it will be killed after" in out or said != "it hung"
+    assert ("no step and no output" in out) == (said == "it hung")
     assert remote or out.endswith("the run's model is run/model/model.safetensors\n")
 
 

@@ -205,7 +205,7 @@ def test_later_epochs__have_another_order__and_other_loops_read_everything(tars:
     loader = DataLoader(web(tars), BATCH)
     rows = (fleet := Fleet(lambda: loader, epochs=2)).train(LIVES["three"])
     assert Counter(rows.values())[2] > 0.95 * SAMPLES
-    assert 0 < len(fleet.learners[0].step()) <= BATCH  # a lease may end here
+    assert len(fleet.learners[0].step()) == BATCH
     assert sorted(int(row) for batch in loader for row in batch) == list(range(SAMPLES))
 
 
