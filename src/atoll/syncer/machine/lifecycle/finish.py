@@ -233,8 +233,8 @@ class Finish:
     def _wait_for_busy(self) -> None:
         """Extend the phase for live learners that have not reached a step boundary, as during an evaluation or a save.
 
-        This delays no other learner, because the extension of the final round ends when the first one has declared its
-        work. Those that are still busy then get as much time again, since sites of unequal speed evaluate together.
+        The final round is extended only until the first learner has declared its work, because that one then waits.
+        Those that are still busy then get as much time again, since sites of unequal speed evaluate together.
         """
         assert self._deadline_ns is not None
         present, now_ns = self._roster.present(), self._ctx.now_ns
