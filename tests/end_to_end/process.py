@@ -20,7 +20,7 @@ from typing import Any
 
 
 def say(kind: str, **values: Any) -> None:
-    print(json.dumps({"kind": kind, **values}), flush=True)
+    print(json.dumps({"kind": kind, **values}) + "\n", end="", flush=True)  # in one piece, because threads call it too
 
 
 def die_at(when: str, module: str, owner: str, method: str, count: int) -> None:

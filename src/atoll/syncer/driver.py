@@ -165,6 +165,7 @@ class SyncerServer:
         self._loop = asyncio.get_running_loop()
         self._done: asyncio.Future[int] = self._loop.create_future()
         self._exporting, self._exported = asyncio.Lock(), ""
+        self._opening = asyncio.Lock()
         self._model_path = ""
         self._tasks: set[asyncio.Task[Any]] = set()
         with suppress(OSError):
@@ -189,9 +190,10 @@ class SyncerServer:
             await server.start()
             report = partial(self._log_once.report, "the sites' tickets cannot be read")
             self._spawn(self._tickets.follow(self._reserve, report))
-            if self._options.on_listening is not None:
-                self._options.on_listening(Listening(self._run_id, self._options.host, self.port))
             self._stay_awake()
+            if self._options.on_listening is not None:  # it writes the ticket to the store
+                where = Listening(self._run_id, self._options.host, self.port)
+                await asyncio.to_thread(self._options.on_listening, where)
             return await self._done
         finally:
             try:
@@ -321,10 +323,11 @@ class SyncerServer:
         if not self._done.done():
             self._done.set_result(code)
 
-    def _spawn(self, work: Any) -> None:
+    def _spawn(self, work: Any) -> asyncio.Task[Any]:
         task = self._loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._reap)
+        return task
 
     def _reap(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
@@ -498,21 +501,22 @@ class SyncerServer:
 
     # ------------------------------------------------------------ streams
 
-    def _on_open(self, stream: Stream) -> None:
-        try:
-            if self._machine is None:
-                self._open_run(stream)
-        except Exception as error:
-            # gRPC would swallow the error, but a bug must end the process, not just one stream.
-            self._fail(error)
-            raise
-        if self._machine is not None:
+    async def _on_open(self, stream: Stream) -> None:
+        if self._machine is None:
+            # In its own task, the run opens completely even if this learner disconnects, and a bug ends the process.
+            await asyncio.shield(self._spawn(self._open_run_once(stream)))
+        if not stream.closing:
             self.dispatch(StreamOpened(stream.number, stream.hello))
 
-    def _open_run(self, stream: Stream) -> None:
+    async def _open_run_once(self, stream: Stream) -> None:
+        async with self._opening:
+            if self._machine is None:
+                await self._open_run(stream)
+
+    async def _open_run(self, stream: Stream) -> None:
         """Start the run if this Hello can be the first, which decides the layout."""
         try:
-            result = self._bootstrap.open_run(stream.hello)
+            result = await asyncio.to_thread(self._bootstrap.open_run, stream.hello)
         except BlockingIOError as error:
             self._log_once.report("the run cannot begin yet", error)
             stream.close()  # the learner tries again

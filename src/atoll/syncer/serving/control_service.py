@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -66,7 +66,7 @@ class ControlService:
         self,
         streams_max: int,
         *,
-        on_open: Callable[[Stream], None],
+        on_open: Callable[[Stream], Awaitable[None]],
         on_message: Callable[[int, LearnerMessage], None],
         on_close: Callable[[int], None],
         fragments: Callable[[], int],
@@ -119,12 +119,14 @@ class ControlService:
         stream = Stream(self._next, hello, context.peer())
         self._next += 1
         self.streams[stream.number] = stream
-        reader = asyncio.ensure_future(self._read(stream, context))
         try:
-            self._on_open(stream)
-            await stream.deliver(context)
+            await self._on_open(stream)
+            reader = asyncio.ensure_future(self._read(stream, context))
+            try:
+                await stream.deliver(context)
+            finally:
+                reader.cancel()
         finally:
-            reader.cancel()
             del self.streams[stream.number]
             self._on_close(stream.number)
 
