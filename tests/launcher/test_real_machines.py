@@ -111,3 +111,13 @@ def test_without_proc_and_linux_calls__as_on_macos__a_site_joins(run, start_atol
     wait_for((tmp_path / "run/ticket").exists, "the ticket")
     code, out = run(TRAIN, ATOLL_JOIN="run", PYTHONPATH=os.pathsep.join([str(tmp_path), *sys.path]))
     assert (code, out.splitlines()[-1]) == (0, "the run is over"), out
+
+
+@pytest.mark.parametrize(("name", "status"), [("SIGSEGV", 1), ("SIGABRT", 1), ("SIGKILL", 0)])
+def test_a_script_that_dies_and_misses_the_end__fails_the_run__unless_it_was_killed(
+    run, name: str, status: int
+) -> None:
+    stay_away = "import signal\nif os.path.exists('died'): time.sleep(999)\n"
+    die = f"steps == 9 and os.environ['ATOLL_NAME'] == 'l2' and (os.mkdir('died'), signal.raise_signal(signal.{name}))"
+    code, out = run(stay_away + TRAIN.replace("steps += 1", f"steps += 1; {die}"), "--learners", "2")
+    assert (code, name in out.splitlines()[-1]) == (status, bool(status)), out

@@ -25,6 +25,8 @@ LOG_TAIL_BYTES = 262_144
 """Enough for the tracebacks of eight ranks."""
 EXIT_PYTHON = 1
 """Exit status of Python after a traceback, and of `torchrun`."""
+FROM_OUTSIDE = (signal.SIGKILL, signal.SIGTERM, signal.SIGHUP, signal.SIGINT)
+"""Any other fatal signal, such as SIGSEGV, is the command's own crash."""
 JOIN_SLOW_S = 600.0
 """Seconds after which a notice says that a script has not joined, if there is no sign that it trains."""
 ADVICE_AFTER_S = 5.0
@@ -126,6 +128,11 @@ class Child:
             os.close(self._pipe)
             self._pipe = -1
         return code if code is None or code >= 0 else 128 - code
+
+    @property
+    def was_killed(self) -> bool:
+        """Whether somebody other than the launcher has ended it with a signal."""
+        return (self.code or 0) - 128 in FROM_OUTSIDE and not self.killed_for
 
     @property
     def keeper_pid(self) -> int:
@@ -248,7 +255,7 @@ class Script:
             return None
         worked, excused = merged_file(self.state_file).exists(), bool(EXCUSED.search(child.how_it_ended()))
         self._fruitless_s = 0.0 if worked else self._fruitless_s + time.monotonic() - child.started_s
-        self.crash = "" if excused or (child.code or 0) > 128 else child.how_it_ended()
+        self.crash = "" if excused or child.was_killed else child.how_it_ended()
         return child.backoff.after(worked=worked, excused=excused and self._fruitless_s < self.hang_timeout_s)
 
     def watch_silence(self) -> str:

@@ -247,9 +247,9 @@ class LocalRun:
             self.show(f"the run is over; waiting for the end of {', '.join(names)} (Ctrl-C ends them)")
         self._wait(ending, math.inf)
         # A learner that was killed during the run is a fault that the run has survived.
-        killed = [s.child for s in self.scripts if s.state != OVER and (s.child.code or 0) > EXIT_SIGNAL]
+        killed = [s.child for s in self.scripts if s.state != OVER and s.child.was_killed]
         for child in ending:
-            if child.code != EXIT_OVER and (child not in killed or child.killed_for):
+            if child.code != EXIT_OVER and child not in killed:
                 self._record_failure(child)
         return EXIT_OVER
 
