@@ -165,26 +165,23 @@ def test_url__that_an_option_cannot_serve__is_refused_and_not_quoted(here, capsy
     assert set(here.iterdir()) == before
 
 
-@pytest.mark.parametrize("mark", ["epochs", "tape.jsonl"])
 @pytest.mark.parametrize(
     "command", ["status old", "export old --to new", "ticket add old site", "syncer --run old", "rollback old"]
 )
-def test_run_of_an_older_version__says_how_to_continue_from_its_model(here, capsys, mark: str, command: str) -> None:
+def test_run_of_an_older_version__says_how_to_continue_from_its_model(here, capsys, command: str) -> None:
     Path("old/model").mkdir(parents=True)
-    Path("old/run.toml").write_text('run_id = "old"\n')
-    Path("old", mark).touch()
+    Path("old/run.toml").write_text('run_id = "old"\nstale_max = 6\n')
     before = set(here.rglob("*"))
     line = refused(capsys, *command.split())
-    assert "`--init old/model/model.safetensors`" in line
-    assert "the old `atoll pull old --to DIR`" in line, "a run that was killed has the model of an earlier pause"
+    assert "`--init old/model`" in line
     assert set(here.rglob("*")) == before
 
 
 def test_joining_the_directory_of_an_older_run__says_so_at_once(here, capsys, monkeypatch) -> None:
-    Path("old/epochs").mkdir(parents=True)
-    Path("old/run.toml").write_text('run_id = "old"\n')
+    Path("old").mkdir(parents=True)
+    Path("old/run.toml").write_text('run_id = "old"\nstale_max = 6\n')
     monkeypatch.setenv("ATOLL_JOIN", "old")
-    assert "is from Atoll 0.4 or older" in refused(capsys, "run", "--", "true")
+    assert "is from Atoll 0.5 or older" in refused(capsys, "run", "--", "true")
 
 
 def test_init__with_the_directory_of_a_run__names_its_model(here, capsys) -> None:

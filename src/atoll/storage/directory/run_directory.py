@@ -51,8 +51,6 @@ EVALUATED_FOLDER = "evaluated"
 """A copy of the model while `--eval` runs."""
 CHECKPOINTS_FOLDER = "checkpoints"
 SHARDS_FOLDER = "shards"
-OLDER_FILES = ("epochs", "tape.jsonl")
-"""Only runs of versions before 0.5 have one of these."""
 
 
 class LayoutFile(msgspec.Struct, frozen=True, kw_only=True):
@@ -204,15 +202,21 @@ def _check_file(file: Location, bytes_max: int) -> None:
 
 
 def check_version(path: Location) -> None:
-    """Raise RunError if a version before 0.5 created the run. Those versions did not support buckets."""
-    if not isinstance(path, Path) or os.path.exists(path / TERMS_FOLDER) or not os.path.exists(path / "run.toml"):
-        return
-    if any(os.path.exists(path / name) for name in OLDER_FILES):
+    """Raise RunError if `path` holds a run that a version before 0.6 has begun."""
+    with contextlib.suppress(OSError, ValueError):
+        _check_file(file := path / "run.toml", SETTINGS_BYTES_MAX)
+        _current(read_toml(file), path)
+
+
+def _current(settings: dict[str, Value], path: Location) -> dict[str, Value]:
+    """Return a run's settings, unless they lack one that every run has had since 0.6."""
+    if "stale_max" in settings and "batch_divisor" not in settings:
+        step = "" if isinstance(path, Path) else f"download {path}/model, "
         raise RunError(
-            f"run {path} is from Atoll 0.4 or older, which this version cannot read. If it is paused or over, start a "
-            f"new run with `--init {path}/model/model.safetensors`; otherwise get its newest model with the old "
-            f"`atoll pull {path} --to DIR`"
+            f"run {path} is from Atoll 0.5 or older, which this version cannot read. Pause it with its own version, "
+            f"{step}and continue in a new run with `--init {'model' if step else path / 'model'}`"
         )
+    return settings
 
 
 def read_settings(path: Location) -> dict[str, Value]:
@@ -220,8 +224,7 @@ def read_settings(path: Location) -> dict[str, Value]:
     file = path / "run.toml"
     try:
         _check_file(file, SETTINGS_BYTES_MAX)
-        check_version(path)
-        return read_toml(file)
+        return _current(read_toml(file), path)
     except FileNotFoundError as error:
         if not path.exists():
             raise RunError(f"directory '{path}' does not exist; give the directory of a run") from error

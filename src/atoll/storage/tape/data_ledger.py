@@ -41,7 +41,7 @@ class DataLedger:
     """State of every row: free, leased to one session, or read. `read_once` and `repeated` count over the whole run."""
 
     def __init__(self, state: DataState = NO_DATA) -> None:
-        self.rows, self.named_by, self.next = state.rows, state.named_by, state.next
+        self.rows, self.next = state.rows, state.next
         """Length of the data set; 0 until a learner has named it."""
         self.free = list(state.free)
         self.read_once, self.repeated = state.read_once, state.repeated
@@ -55,7 +55,7 @@ class DataLedger:
             HeldRows(session, share.number, share.granted, tuple(share.unread), share.seen)
             for session, share in sorted(self.shares.items())
         )
-        return DataState(self.rows, self.named_by, self.next, tuple(self.free), held, self.read_once, self.repeated)
+        return DataState(self.rows, self.next, tuple(self.free), held, self.read_once, self.repeated)
 
     def release(self) -> DataState:
         """Free the unread rows of all sessions, and return the state without them."""
@@ -64,10 +64,10 @@ class DataLedger:
         self.shares.clear()
         return self.state()
 
-    def use(self, rows: int, name: str) -> None:
+    def use(self, rows: int) -> None:
         """Set the length of the shared data set. A different length starts a new epoch."""
         if rows != self.rows:
-            self.rows, self.named_by, self.free = rows, name, []
+            self.rows, self.free = rows, []
             self.next = -(-self.next // rows) * rows
 
     # ------------------------------------------------------------ decisions
@@ -116,7 +116,7 @@ class DataLedger:
         """Process one line."""
         match record:
             case DataLine():
-                self.use(record.rows, record.session.name)
+                self.use(record.rows)
                 for each in record.ranges:
                     self._take(each)
                 share = self.shares.setdefault(record.session, _SessionLeases())

@@ -29,7 +29,6 @@ class DataState(NamedTuple):
     """The outcomes of all rows up to this line."""
 
     rows: int = 0
-    named_by: str = ""
     next: int = 0
     free: tuple[RowRange, ...] = ()
     held: tuple[HeldRows, ...] = ()

@@ -20,7 +20,7 @@ from atoll.protocol.reasons import Reason
 from atoll.storage.tape.data_state import NO_DATA, DataState
 from atoll.tensors.bits import PLAIN
 
-TAPE_SCHEMA = 7
+TAPE_SCHEMA = 8
 VERSION_HISTORY = 64
 """Number of recent versions per fragment whose hashes are kept, so that a recovery can verify a learner's copy."""
 TIMED, ABANDONED, UNDO, BEST = "timed", "abandoned", "undo", "best"

@@ -69,7 +69,7 @@ class SharedData:
                 self._ctx.send(each.stream, Advice(fault))
         self._compare_orders(member, message)
         member.rows_request = message
-        self.ledger.use(message.dataset_rows, member.session.name)
+        self.ledger.use(message.dataset_rows)
         ranges = self._offer(message.wanted, min(message.least, LEAST_MAX))
         now_ns = self._ctx.now_ns
         self._ctx.write(DataLine(now_ns, member.session, message.number, message.dataset_rows, ranges), sync=True)
