@@ -173,7 +173,9 @@ def bands(layout, matrices, most):
         start += size
 
 
-def flattened(band, before, power):
+def flattened(band, weights, before, power):
+    stride = torch.nan_to_num(band.double().norm() / weights.double().norm())
+    power *= float(((stride - 0.003) / (0.01 - 0.003)).clamp(0, 1))
     cosine = torch.nan_to_num((band.double() * before).sum() / band.double().norm() / before.double().norm())
     power *= 1 - float(cosine.clamp(0, 1)) ** 2 * bool(before.norm() > TINY)
     u, s, v = torch.linalg.svd(band.double(), full_matrices=False)
@@ -183,16 +185,18 @@ def flattened(band, before, power):
     return mixed * (s.norm() / mixed.norm())
 
 
-def check_flattened(run, line, plain, momentum):
+def check_flattened(run, line, plain, theta, momentum):
     """Return the kept delta of a merge, if it is `plain` with every band flattened."""
     p, folder = line["fragment"], run.dir / f"contributions/slot-{line['slot']:08d}"
     kept = whole(sorted(folder.glob("flattened.*")), "flattened", run.trained[p], run.cuts[p][-1])[0]["delta"]
     for start, rows, columns in bands(run.run["layout"][p], run.run["matrices"][p], run.set["band_rows"]):
-        ours, theirs, before = (x[start : start + rows * columns].view(rows, columns) for x in (plain, kept, momentum))
+        ours, theirs, *before = (
+            x[start : start + rows * columns].view(rows, columns) for x in (plain, kept, theta, momentum)
+        )
         if not ours.any():
             continue
         run.bands += 1
-        error = (flattened(ours, before, run.set["flatten_power"]) - theirs).norm() / max(
+        error = (flattened(ours, *before, run.set["flatten_power"]) - theirs).norm() / max(
             float(ours.double().norm()), TINY
         )
         if error <= TOLERANCE:
@@ -237,8 +241,8 @@ class Run:
         must([x["i"] for x in self.lines] == list(range(len(self.lines))), "lines of the tape are missing")
         self.run, self.set = self.lines[0], self.lines[0]["settings"]
         must(
-            self.run["kind"] == "runline" and self.heads[-1]["schema"] == 7,
-            "the tape does not begin a run, in schema 7",
+            self.run["kind"] == "runline" and self.heads[-1]["schema"] == 8,
+            "the tape does not begin a run, in schema 8",
         )
         self.P, self.s = self.set["fragments"], self.set["interval"] // self.set["fragments"]
         self.trained = self.run["fragment_sizes"]
@@ -446,7 +450,7 @@ class Fragment:
         sent = [check_input(run, slot, self.p, m, self.version[1], seen) for m in line["merged"]]
         deltas = [-flat for flat, _ in sent]
         delta = merge(deltas, weights, layout, run.set["merge"], redo_shrinks(run, line), line["scale"], gain)
-        delta = check_flattened(run, line, delta, momentum) if run.set["merge"] == "flatten" else delta
+        delta = check_flattened(run, line, delta, theta, momentum) if run.set["merge"] == "flatten" else delta
         stepped, buf = nesterov(theta[:n], momentum[:n], delta, line["lr"], line["momentum"])
         buffers = weighted_sum([held for _, held in sent], [w / add(weights) for w in weights]).float()
         theta, self.momentum = torch.cat((stepped, buffers)), torch.cat((buf, momentum[n:]))

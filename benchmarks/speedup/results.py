@@ -22,7 +22,7 @@ from benchmarks.recipe.data import load_corpus
 from benchmarks.speedup.faults import FAULTS
 from benchmarks.speedup.tasks import Example, GpuText, Images, Intents, Languages, PretrainedText, Task, Text
 from benchmarks.speedup.trial import Machine, Outcome, Trial, data_parallel, decoupled
-from benchmarks.speedup.tuning_tasks import Preferences, Prose
+from benchmarks.speedup.tuning_tasks import Guesses, Preferences, Prose
 
 RESULTS = ROOT / "benchmarks" / "speedup" / "results.jsonl"
 ONE, SLOW, THIN = Machine(), Machine(speed=0.25), Machine(thin=True)
@@ -88,6 +88,8 @@ RECIPES = {
     "dpo": Recipe("DPO with LoRA, cautious rate", Preferences, 384, 1e-3, ("2",), False),
     "classifier": Recipe("MiniLM, cautious rate", functools.partial(Intents, lora=False), 384, 1e-4, ("2",), False),
     "sft-best": Recipe("Pretrained GPT, best rate", Prose, 384, 2.4e-3, ("2",), False),
+    "grpo": Recipe("GRPO, all weights", functools.partial(Guesses, lora=False), 384, 1e-6, ("2",), False),
+    "grpo-lora": Recipe("GRPO with LoRA", functools.partial(Guesses, lora=True), 384, 1e-4, ("2",), False),
     "languages": Recipe("Two languages", lambda _: Languages(), 300, 1e-3, ("minority",), by_speedup=False),
     "distilgpt2": Recipe(
         "distilgpt2", lambda folder: PretrainedText(load_corpus("stdlib"), folder), 192, 5e-5, ("2",), by_speedup=False

@@ -53,6 +53,10 @@ class Task(ABC):
         """Return the inner optimizer for a peak learning rate."""
         return make_optimizer(model, lr=lr, weight_decay=WEIGHT_DECAY)
 
+    def step(self, model: nn.Module, optimizer: torch.optim.Optimizer, batch: Batch) -> float:
+        """Train on one batch, and return its loss."""
+        return train_step(model, optimizer, *batch, clip=self.clip, who="a trial")
+
     @abstractmethod
     def row_ids(self, site: int | None) -> Any:
         """Return the training rows of site 0 or 1, or all of them, as a range or an array."""

@@ -21,11 +21,11 @@ from atoll.learner.pytorch.names import specs_of
 from atoll.learner.pytorch.rate_factor import is_scalable
 from atoll.protocol.config import INTERVAL, STRETCH_MAX, Length, RunConfig
 from atoll.protocol.messages import Announce, SessionId
-from atoll.protocol.recipe import Recipe, adapted
+from atoll.protocol.recipe import TINY_RATE, Recipe, adapted
 from atoll.storage.tape.records import AgreementLine, FleetLine, QuorumLine, SessionEndLine, SlotLine
 from atoll.tensors.layout import Layout, TensorSpec, fragments_of, make_layout
 from benchmarks.recipe.schedule import rate_factor
-from benchmarks.recipe.training import WARMUP, set_rate, train_step
+from benchmarks.recipe.training import WARMUP, set_rate
 from benchmarks.speedup.faults import Fault
 from benchmarks.speedup.tasks import Batch, Task
 from simulator.specs import MS, LearnerSpec, S
@@ -117,13 +117,13 @@ class Trainee:
     def __init__(self, trial: Trial, task: Task) -> None:
         self.model = task.build(trial.seed)
         self.optimizer = task.optimizer(self.model, trial.lr)
-        self._lr, self._clip = trial.lr, task.clip
+        self._lr, self._task = trial.lr, task
         self.losses: list[float] = []
 
     def train(self, progress: float, batch: Batch, factor: float = 1.0) -> None:
         """Train one step at `progress` of the schedule. Raises DivergedError if the loss is not finite."""
         set_rate(self.optimizer, factor * self._lr * rate_factor(progress, warmup=WARMUP))
-        self.losses.append(train_step(self.model, self.optimizer, *batch, clip=self._clip, who="a trial"))
+        self.losses.append(self._task.step(self.model, self.optimizer, batch))
 
 
 class Reader:
@@ -213,9 +213,10 @@ def _settings(trial: Trial, task: Task, tensors: tuple[TensorSpec, ...]) -> dict
     settings = {"interval": INTERVAL, "stretch_max": 1 if is_given else STRETCH_MAX, **trial.settings}
     learners = sum(not (each.borrowed or each.joins_at) for each in trial.machines)
     config = RunConfig(run_id="trial", learners=learners, **length._asdict(), **{"fragments": 1} | settings)
-    recipe = Recipe(trial.accumulation, is_scalable([Trainee(trial, task).optimizer]))
+    recipe = Recipe(trial.accumulation, is_scalable([Trainee(trial, task).optimizer]), trial.lr <= TINY_RATE)
     config = adapted(config, length, recipe, tensors, keeps_interval=is_given or "fragments" in settings)
-    chosen = {name: getattr(config, name) for name in ("interval", "stretch_max", "batch_divisor", "rate_factor_max")}
+    names = "interval", "stretch_max", "batch_divisor", "rate_factor_max", "payload"
+    chosen = {name: getattr(config, name) for name in names}
     return {
         "fragments": fragments_of(tensors, config.interval),
         **length._asdict(),

@@ -1,4 +1,4 @@
-"""Fine-tunings of a small GPT that has read Python sources: on Shakespeare's plays, and with DPO."""
+"""Fine-tunings of a small GPT that has read Python sources: on Shakespeare's plays, with DPO, and with GRPO."""
 
 from __future__ import annotations
 
@@ -58,6 +58,14 @@ class Prose(Text):
         return torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr, weight_decay=0, fused=True)
 
 
+def _with_lora(model: nn.Module, seed: int) -> nn.Module:
+    from peft import LoraConfig, inject_adapter_in_model
+
+    torch.manual_seed(seed)
+    lora = LoraConfig(r=8, lora_alpha=16, target_modules=["query", "key", "value", "out", "gate", "up", "down"])
+    return inject_adapter_in_model(lora, model)
+
+
 def _log_likelihoods(model: nn.Module, pairs_B2T: Tensor) -> Tensor:
     rows = pairs_B2T.long().flatten(0, 1)
     return -F.cross_entropy(model(rows[:, :-1]).transpose(1, 2), rows[:, 1:], reduction="none").sum(1).view(-1, 2)
@@ -94,11 +102,7 @@ class Preferences(Prose):
         return torch.cat([pairs, reference[..., None]], 2)
 
     def build(self, seed: int) -> nn.Module:
-        from peft import LoraConfig, inject_adapter_in_model
-
-        torch.manual_seed(seed)
-        lora = LoraConfig(r=8, lora_alpha=16, target_modules=["query", "key", "value", "out", "gate", "up", "down"])
-        return _Rewards(inject_adapter_in_model(lora, super().build(seed)))
+        return _Rewards(_with_lora(super().build(seed), seed))
 
     def row_ids(self, site: int | None) -> range:
         return range(len(self._train))
@@ -109,3 +113,41 @@ class Preferences(Prose):
     @torch.no_grad()  # type: ignore[untyped-decorator]
     def loss(self, model: nn.Module) -> float:
         return float(-torch.cat([model(part) for part in self._heldout.split(100)]).log_softmax(1)[:, 0].mean())
+
+
+class Guesses(Prose):
+    """GRPO with answers of one token, which are rewarded if they continue the text correctly.
+
+    The loss is the expected percentage of wrong answers. It is exact, so that even the effect of a rate of 1e-6 shows.
+    """
+
+    GROUP = 8
+
+    def __init__(self, folder: Path, *, lora: bool) -> None:
+        super().__init__(folder)
+        self.rows, self._lora = 4, lora
+
+    def build(self, seed: int) -> nn.Module:
+        torch.manual_seed(seed)
+        model = super().build(seed).bfloat16().float()  # like a published checkpoint
+        return _with_lora(model, seed) if self._lora else model
+
+    def step(self, model: nn.Module, optimizer: torch.optim.Optimizer, batch: Batch) -> float:
+        policy_NV, targets_N1 = model(batch[0]).flatten(0, 1).log_softmax(1), batch[1].reshape(-1, 1)
+        answers_NG = policy_NV.exp().multinomial(self.GROUP, replacement=True)
+        rewards_NG = (answers_NG == targets_N1).float()
+        deviation_N1, mean_N1 = torch.std_mean(rewards_NG, 1, keepdim=True)
+        optimizer.zero_grad()
+        (policy_NV.gather(1, answers_NG) * (mean_N1 - rewards_NG) / (deviation_N1 + 1e-4)).mean().backward()
+        nn.utils.clip_grad_norm_(model.parameters(), self.clip)
+        optimizer.step()
+        return _wrong_percent(policy_NV.detach(), targets_N1)
+
+    @torch.no_grad()  # type: ignore[untyped-decorator]
+    def loss(self, model: nn.Module) -> float:
+        inputs, targets = data.windows(self._corpus.heldout, LENGTH * np.arange(512), LENGTH)
+        return _wrong_percent(model(inputs).flatten(0, 1), targets)
+
+
+def _wrong_percent(logits_NV: Tensor, targets: Tensor) -> float:
+    return 100 * (1 - float(logits_NV.softmax(1).gather(1, targets.reshape(-1, 1)).mean()))

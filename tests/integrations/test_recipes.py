@@ -71,14 +71,10 @@ def test_lightning__divides_its_batch__and_logs_the_real_rate(rates, tmp_path: P
     assert set(rates) == set(monitor.lrs["lr-Adam"]) == {0.02}
 
 
-STALLS = pytest.mark.xfail(reason="flattening keeps this classifier on its first plateau", strict=True)
-
-
-@pytest.mark.parametrize("merge", ["rda", pytest.param("flatten", marks=STALLS)])
-def test_pretrained_classifier__is_as_good_on_two_learners_as_alone(start_atoll, start_python, tmp_path, merge) -> None:
+def test_pretrained_classifier__is_as_good_on_two_learners_as_alone(start_atoll, start_python, tmp_path) -> None:
     script = str(Path(__file__).parent.parent / "scripts/classifier.py")
     assert start_python(script).communicate(timeout=400)
-    options = "--listen", "127.0.0.1:0", "--learners", "2", "--merge", merge
+    options = "--listen", "127.0.0.1:0", "--learners", "2"
     print(out := start_atoll("run", *options, script).communicate(timeout=400)[0])
     alone, *ours = (
         json.loads((tmp_path / "out" / name / "eval_results.json").read_text()) for name in ("", "l1", "l2")
@@ -96,3 +92,13 @@ def test_plain_loop__that_joins_late_with_a_scheduler__applies_the_factor_once(r
             optimizer.step()
             learner.step(1)
     assert (set(rates), optimizer.param_groups[0]["lr"]) == ({0, 0.02}, 0.01)
+
+
+@pytest.mark.parametrize(
+    ("rate", "bf16", "bits", "payload"),
+    [(1e-6, False, 0, "fp32"), (1e-6, True, 0, "bf16"), (1e-6, False, 4, "bf16"), (1e-4, False, 0, "bf16")],
+)
+def test_tiny_steps__travel_in_fp32__if_the_script_would_notice_them(run, tmp_path, rate, bf16, bits, payload) -> None:
+    run(bits=bits)
+    trainer_of(tmp_path, callback := AtollCallback(), max_steps=24, learning_rate=rate, bf16=bf16).train()
+    assert callback.learner.settings.payload == payload

@@ -177,7 +177,7 @@ class TensorMerger:
             deltas, weights, parameters, config.merge, scale=rates.scale, embedding_gain=rates.embedding_gain
         )
         if config.merge == "flatten":
-            self._flatten(fragment, delta.numpy(), state.momentum.numpy())
+            self._flatten(fragment, delta.numpy(), state)
         theta, momentum = nesterov(state.theta[:size], state.momentum[:size], delta, lr=rates.lr, mu=rates.momentum)
         buffers = average([each[size:] for each in sent], normalised(weights))
         update = torch.cat([encode(theta, self._config.payload), buffers.view(torch.uint8)])
@@ -185,13 +185,15 @@ class TensorMerger:
             self.wire.send(fragment, update.numpy().data, state.payload.numpy().data, bits)
         return State(torch.cat([theta, buffers]), momentum, update)
 
-    def _flatten(self, fragment: int, delta: np.ndarray, momentum: np.ndarray) -> None:
+    def _flatten(self, fragment: int, delta: np.ndarray, state: State) -> None:
         offsets, config = self._layout.fragments[fragment].offsets(), self._config
         for found in self._grids[fragment].ranges:
             for index, start, stop in found.segments:
                 tensor, first, _ = offsets[index]
-                before = momentum[start:stop]
-                flatten_values(delta[start:stop], before, tensor, start - first, config.band_rows, config.flatten_power)
+                before = state.theta.numpy()[start:stop], state.momentum.numpy()[start:stop]
+                flatten_values(
+                    delta[start:stop], *before, tensor, start - first, config.band_rows, config.flatten_power
+                )
 
     def payload(self, state: State) -> Tensor:
         """Return the values that learners receive."""

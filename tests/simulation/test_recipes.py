@@ -87,3 +87,11 @@ def test_rate__follows_learners_that_come_and_go__and_survives_the_syncer() -> N
 def test_too_many_learners_or_slow_links__get_advice_on_the_length(others: list) -> None:
     changes(world := world_of(400, *others))
     assert notices(world).count("epochs to close the gap") == 1
+
+
+def test_a_run_of_medium_length__shortens_its_interval_only_once_its_links_are_measured() -> None:
+    world = World(seed=1, learners=[LearnerSpec(name="a")], steps=768, interval=12, fragments=4, stretch_max=32)
+    world.run()
+    first, second = world.records(TrafficLine)
+    assert (first.stretch, second.stretch) == (2, 1)
+    assert first.slot <= 4 < second.slot <= 16

@@ -46,7 +46,9 @@ def test_any_spectrum__keeps_its_norm__and_is_within_the_audit_tolerance(
     found, norm = flattened(values, power), np.linalg.norm(values.astype(np.float64))
     assert np.linalg.norm(found.astype(np.float64)) == pytest.approx(norm, rel=1e-3)
     assert (
-        np.linalg.norm(AUDIT["flattened"](torch.from_numpy(values), torch.zeros(1), power).numpy() - found)
+        np.linalg.norm(
+            AUDIT["flattened"](torch.from_numpy(values), torch.zeros(1), torch.zeros(1), power).numpy() - found
+        )
         < AUDIT["TOLERANCE"] * norm
     )
 
@@ -119,8 +121,17 @@ def test_embeddings_and_buffers__are_not_flattened() -> None:
 def test_a_band_that_continues_the_momentum__is_flattened_less(cosine: float, power: float) -> None:
     band, sideways = np.float32([[4, 0], [0, 3]]), np.float32([[0, 5], [0, 0]])
     momentum, values = cosine * band + (1 - cosine**2) ** 0.5 * sideways, band.flatten()
-    flatten_values(values, momentum.ravel(), TensorSpec("w", (2, 2), "float32"), 0, 128, 1.0)
+    flatten_values(values, 0 * values, momentum.ravel(), TensorSpec("w", (2, 2), "float32"), 0, 128, 1.0)
     assert values == pytest.approx(flattened(band, power).ravel())
+
+
+@pytest.mark.parametrize(("share", "power"), [(1e-5, 0.0), (0.003, 0.0), (0.0065, 0.5), (0.01, 1.0), (np.inf, 1.0)])
+def test_a_band_that_barely_moves_its_weights__is_flattened_less__also_in_the_audit(share: float, power: float) -> None:
+    band = np.float32([[4, 0], [0, 3]])
+    values, weights = band.flatten(), np.float32([0, 5 / share, 0, 0])
+    flatten_values(values, weights, 0 * values, TensorSpec("w", (2, 2), "float32"), 0, 128, 1.0)
+    assert values == pytest.approx(flattened(band, power).ravel())
+    assert values == pytest.approx(AUDIT["flattened"](*map(torch.tensor, (band, weights, 0.0)), 1.0).numpy().ravel())
 
 
 @pytest.mark.parametrize("framework", ["pytorch", "jax"])
@@ -128,7 +139,7 @@ def test_an_idle_expert__is_not_mixed_with_a_busy_one__also_in_a_slice(framework
     whole = TensorSpec("experts", (4, 12, 20), "float32", framework=framework)
     busy, idle = matrix(12, 20, np.logspace(0, -1, 12)), 0.05 * matrix(12, 20, np.logspace(0, -1, 12), seed=1)
     values = np.concatenate([busy, idle]).ravel()
-    flatten_values(values, 0 * values, whole.slice_rows(1, 2), 0, 128, POWER)
+    flatten_values(values, 0 * values, 0 * values, whole.slice_rows(1, 2), 0, 128, POWER)
     assert np.array_equal(values.reshape(2, 12, 20), [flattened(busy), flattened(idle)])
 
 

@@ -41,6 +41,7 @@ def upload_bits(slots: list[SlotLine]) -> float:
     return 8 * 24 * sum(sizes_bytes) / len(sizes_bytes) / VALUES
 
 
+@pytest.mark.alone  # it waits for 24 merges in a row that nobody misses
 def test_links_drop_to_a_tenth_and_recover__the_run_follows__survives_its_syncer__and_passes_the_audit(
     tmp_path: Path,
 ) -> None:

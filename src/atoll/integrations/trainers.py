@@ -22,6 +22,7 @@ from atoll.errors import ConfigError, JoinError
 from atoll.learner.options import DEFAULTS
 from atoll.learner.process.default_name import NAME_LENGTH_MAX, process_name
 from atoll.learner.pytorch import zero
+from atoll.learner.pytorch.checks.arguments import has_peft_adapter
 from atoll.learner.pytorch.ranks.rendezvous import collective_device
 from atoll.protocol.model_settings import with_settings
 from atoll.protocol.ticket import access_to, source_of
@@ -96,7 +97,7 @@ def join_arguments(
     has_length = any(given.get(unit) for unit in ("epochs", "steps", "tokens"))
     options = given.get("options", DEFAULTS)
     # A guess must not make the run exchange the whole base model of an adapter.
-    if any(map(thaws_layers, [*callbacks, model])) and not any("peft_config" in vars(each) for each in model.modules()):
+    if any(map(thaws_layers, [*callbacks, model])) and not has_peft_adapter(model):
         options = replace(options, exchange_frozen=True)
     tag = with_settings(options.compatibility_tag, settings)
     unset = {key: value for key, value in inferred.items() if getattr(options, key) == getattr(DEFAULTS, key)}

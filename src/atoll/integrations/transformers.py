@@ -52,6 +52,7 @@ from atoll.integrations.trainers import (
 )
 from atoll.learner.data.streams import batch_count
 from atoll.learner.notes import note
+from atoll.protocol.recipe import TINY_RATE
 
 _log = logging.getLogger("atoll")
 LOGGED = ("grad_norm", "learning_rate")
@@ -199,6 +200,8 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         generates &= not hasattr(args, "label_pad_token_id")  # older configs of DPO limit their completions too
         is_divisible = not generates and not self._trainer.is_deepspeed_enabled
         inferred = {"accumulation": self._accumulation if is_divisible else 1, "keep_rate": generates}
+        in_bf16 = args.bf16 or any(each.dtype == torch.bfloat16 for each in model.parameters())
+        inferred["tiny_steps"] = args.learning_rate <= TINY_RATE and not in_bf16  # bf16 hides them without Atoll too
         inferred["loss_scaling"] = args.fp16 or self._trainer.accelerator.scaler is not None
         arguments = join_arguments(self._arguments, self._name, length, model, callbacks, inferred, **settings)
         self.learner = atoll.join(model, optimizer, **arguments)

@@ -144,7 +144,7 @@ def prepare(
     restarted = os.environ.get(RESTARTS, "0") != "0"
     name_wait_s = options.name_wait_s if options.name_wait_s is not None else NAME_WAIT_S * restarted
     extra = with_settings(options.compatibility_tag, arguments.settings)
-    recipe = Recipe(options.accumulation, scales_rate and not options.keep_rate)
+    recipe = Recipe(options.accumulation, scales_rate and not options.keep_rate, options.tiny_steps)
     setup = Setup(
         address=access.address,
         run_id=options.run_id or access.run_id,

@@ -55,6 +55,8 @@ class JoinOptions:
     """Batches per optimizer step. Pass this only if the script divides them by `learner.settings.batch_divisor`."""
     keep_rate: bool = False
     """Never raise the learning rate. Set this for reinforcement learning."""
+    tiny_steps: bool = False
+    """Let a new run exchange fp32, unless it has `--bits`. Set this for rates near 1e-6, unless you compute in bf16."""
     one_learner_per_rank: bool = False
     """Make each rank of `torch.distributed` a learner by itself."""
 

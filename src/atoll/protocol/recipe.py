@@ -34,14 +34,18 @@ FRAGMENT_VALUES_MAX = 2**27
 """A shorter interval means fewer and larger fragments. Beyond this size, their buffers would take too much memory."""
 FADE_FROM_STEPS, FADE_TO_STEPS = 256, 768
 """In a long run, the outer momentum makes up for the missing steps, and a higher rate would harm a tuned recipe."""
+TINY_RATE = 2e-6
+"""At such a rate, a round of Adam moves a weight of 0.02 by less than half the spacing of bf16."""
 
 
 class Recipe(NamedTuple):
-    """[accumulation, scales_rate]: what Atoll may change in a script."""
+    """[accumulation, scales_rate, tiny_steps]: what Atoll may change in a script, and what the script needs."""
 
     accumulation: Annotated[int, Meta(ge=1, le=ACCUMULATION_MAX)] = 1
     """Batches per optimizer step, if they may be reduced."""
     scales_rate: bool = False
+    tiny_steps: bool = False
+    """Whether updates in bf16 would hide steps that the script would notice by itself."""
 
 
 FIXED_RECIPE = Recipe()
@@ -51,6 +55,8 @@ def adapted(
     config: RunConfig, length: Length, recipe: Recipe, tensors: Sequence[TensorSpec], *, keeps_interval: bool
 ) -> RunConfig:
     """Return the settings of a new run, given the script of its first learner. Fragments are chosen afterward."""
+    if recipe.tiny_steps and not config.bits:
+        config = replace(config, payload="fp32")
     if config.keep_recipe or config.locked:
         return config
     if length.epochs:

@@ -18,6 +18,8 @@ from atoll.tensors.layout import PARAMETER, PYTORCH, TensorSpec
 
 NOISE_FLOOR = 0.01
 """Singular values far below this share of the largest are not amplified. Rounding to bf16 stays below 0.002."""
+STRIDE_FROM, STRIDE_TO = 0.003, 0.01
+"""Shares of a matrix's norm. Most rounds of a cautious fine-tuning move it less, and most at a tuned rate more."""
 MOMENTUM_MIN = 1e-12
 """Norm below which momentum counts as zero. An idle expert's momentum decays until its squares underflow."""
 VECTOR_NAMES = ("bias", "scale")
@@ -94,15 +96,29 @@ def _persistence(band: np.ndarray, momentum: np.ndarray) -> float:
     return float(np.clip(cosine, 0, 1)) ** 2 if before > MOMENTUM_MIN and np.isfinite(cosine) else 0.0
 
 
-def flatten_values(
-    values: np.ndarray, momentum: np.ndarray, tensor: TensorSpec, start: int, band_rows: int, power: float
-) -> None:
-    """Flatten fp32 `values` in place, which begin at position `start` of `tensor`. momentum: that of these values.
+def _stride(band: np.ndarray, weights: np.ndarray) -> float:
+    """Return how far a band moves its weights: 0 up to STRIDE_FROM of their norm, and 1 from STRIDE_TO on."""
+    with np.errstate(all="ignore"):
+        share = np.nan_to_num(np.linalg.norm(band) / np.linalg.norm(weights))
+    return float(np.interp(share, (STRIDE_FROM, STRIDE_TO), (0, 1)))
 
-    A band that keeps its direction from round to round is limited by the learning rate, not by sharp directions.
-    Flattening would slow it down, so its power is lower.
+
+def flatten_values(
+    values: np.ndarray,
+    weights: np.ndarray,
+    momentum: np.ndarray,
+    tensor: TensorSpec,
+    start: int,
+    band_rows: int,
+    power: float,
+) -> None:
+    """Flatten the fp32 delta `values` in place. All three arrays begin at position `start` of `tensor`.
+
+    A band that barely moves its weights, or keeps its direction from round to round, is limited by the learning rate,
+    not by sharp directions. Flattening would slow it down, so its power is lower.
     """
     if (shape := matrix_shape(tensor)) is not None:
-        both = (bands(each, tensor.start + start, shape, band_rows) for each in (values, momentum))
-        for band, before in zip(*both, strict=True):
-            flatten(band, power * (1 - _persistence(band, before)))
+        parts = (bands(each, tensor.start + start, shape, band_rows) for each in (values, weights, momentum))
+        for band, own, before in zip(*parts, strict=True):
+            if stride := _stride(band, own):
+                flatten(band, power * stride * (1 - _persistence(band, before)))

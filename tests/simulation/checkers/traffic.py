@@ -47,6 +47,8 @@ class Traffic:
         assert 1 <= line.stretch <= config.stretch_max, "an explicit interval wins"
         if line.stretch != self.stretch:
             rounds = 1 if line.stretch > self.stretch else 2
+            if not self._stretch_slot and line.stretch == config.usual_stretch and config.steps >= 768:
+                rounds = 0  # such a run begins with the usual interval
             assert line.slot >= self._stretch_slot + rounds * config.fragments, "the interval oscillates"
             self.stretch, self._stretch_slot = line.stretch, line.slot
         if line.bits != self._bits:

@@ -233,8 +233,8 @@ class Merger:
             gain = _gain_needed(inputs, mix) if flattens and mix.gain > 1 else mix.gain
             kernels.delta(inputs, mix.coefficients, gain * mix.scale, values)
             if flattens:
-                before = state.momentum[segment.start : segment.stop]
-                flatten_values(values, before, tensor, segment.start - start, config.band_rows, config.flatten_power)
+                before = state.theta[segment.start : segment.stop], state.momentum[segment.start : segment.stop]
+                flatten_values(values, *before, tensor, segment.start - start, config.band_rows, config.flatten_power)
         return delta
 
 

@@ -214,9 +214,14 @@ def warn_of_optimizers(optimizers: list[Any]) -> None:
             )
 
 
+def has_peft_adapter(model: nn.Module) -> bool:
+    """Return whether the `peft` library has adapted any part of the model."""
+    return any("peft_config" in vars(each) for each in model.modules())
+
+
 def warn_of_local_state(model: nn.Module, tensors: tuple[TensorSpec, ...]) -> None:
     """Warn about tensors of the model that are not part of the run. For an adapter, users expect that."""
-    if has_lora(tensors) or any("peft_config" in vars(each) for each in model.modules()):
+    if has_lora(tensors) or has_peft_adapter(model):
         return
     local = local_names(model, tensors)
     what = f"frozen or local tensors ({len(local)})"

@@ -15,7 +15,7 @@ from statistics import median
 from atoll.common.state_machine import YOUNG
 from atoll.protocol.link_fit import LinkFit, decisive, describe
 from atoll.protocol.messages import LinkSpeed
-from atoll.protocol.recipe import interval_for
+from atoll.protocol.recipe import INTERVALS, interval_for
 from atoll.storage.tape.records import TrafficLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
@@ -87,7 +87,7 @@ class TrafficControl:
         ready, before = self._roster.ready(), self._ctx.traffic
         round_ns = self._config.interval * max(1.0, step_ns)
         run_steps = self._config.interval * self._run_rounds(ready, round_ns)
-        stretch, stretch_cause = self._next_stretch(ready, round_ns, run_steps)
+        stretch, stretch_cause = self._next_stretch(slot, ready, round_ns, run_steps)
         bits, bits_cause = self._next_bits(ready, stretch * round_ns)
         factor = self._adaptation.next_rate_factor(run_steps)
         if (stretch, bits, factor) != (before.stretch, before.bits, before.rate_factor):
@@ -97,11 +97,13 @@ class TrafficControl:
         if slot > self._config.fragments:  # the first steps include compilation and warm-up
             self._adaptation.explain(run_steps)
 
-    def _next_stretch(self, ready: list[Member], round_ns: float, run_steps: float) -> tuple[int, str]:
+    def _next_stretch(self, slot: int, ready: list[Member], round_ns: float, run_steps: float) -> tuple[int, str]:
         """Return the stretch, and its cause unless the run's length alone calls for it."""
         config = self._config
         if config.stretch_max == 1:
             return 1, ""
+        if slot <= config.fragments and config.usual_stretch > 1 and interval_for(config.steps) > INTERVALS[0]:
+            return config.usual_stretch, ""  # overloading thin links early would cost more than this caution
         most = max(config.usual_stretch, int(min(config.stretch_max, run_steps / config.interval / RUN_ROUNDS_MIN)))
         shortest_ns, cause = self._shortest_round(ready, config.usual_stretch * round_ns)
         least = [
