@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import re
 import signal
@@ -85,3 +86,13 @@ def test_checkpoints_whose_disk_is_missing_for_a_while__are_loaded_once_it_is_ba
     assert any("only learners can bring the model back" in line for line in again.stdout)
     (tmp_path / "disk").rename(run / "checkpoints")
     merges_go_on(run, 2, of=again)
+
+
+def test_a_stray_403__fails_no_read__but_a_lasting_one_does(proxy, monkeypatch) -> None:
+    monkeypatch.setenv("AWS_ENDPOINT", proxy.url)
+    (path := location_of(URL) / "file").put(b"a")
+    proxy.faults, proxy.chance.random = ["403"], itertools.cycle([0.0, 1.0]).__next__
+    assert (path.parent.is_dir(), path.read_bytes(), proxy.counts["403"]) == (True, b"a", 3)
+    proxy.chance.random = float
+    with pytest.raises(BlockingIOError, match="expired credentials"):
+        path.read_bytes()

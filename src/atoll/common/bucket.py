@@ -11,7 +11,7 @@ import errno
 import io
 import os
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from datetime import timedelta
@@ -38,6 +38,7 @@ COPY_BYTES_MAX = 5 * 10**9
 TIMEOUT_S = 60
 POLL_MIN_S = 1.0
 REQUESTS_AT_ONCE = 16
+REFUSED_RETRIES = 2
 
 
 class Stat(NamedTuple):
@@ -111,11 +112,20 @@ class BucketPath:
                 reason += ", as it does for expired credentials"
             raise OSError(errno.EAGAIN, reason, str(self)) from None
 
+    def _query(self, read: Callable[[Any], Any], retries: int = REFUSED_RETRIES) -> Any:
+        """Return `read(store)`. A stray 403, which the library never retries, must not end a standby."""
+        try:
+            with self._asking() as store:
+                return read(store)
+        except BlockingIOError as error:
+            if not retries or not re.search("403|AccessDenied", str(error.strerror)):
+                raise
+        return self._query(read, retries - 1)
+
     # ------------------------------------------------------------ looking
 
     def _listing(self) -> Any:
-        with self._asking() as store:
-            return store.list_with_delimiter(self.key or None)
+        return self._query(lambda store: store.list_with_delimiter(self.key or None))
 
     def iterdir(self) -> Iterator[BucketPath]:
         found = self._listing()
@@ -128,8 +138,7 @@ class BucketPath:
 
     def _pieces(self) -> list[_Piece]:
         if not self.key.endswith(".jsonl"):
-            with self._asking() as store:
-                found = store.head(self.key)
+            found = self._query(lambda store: store.head(self.key))
             return [_Piece(0, found["size"], self.key, found["last_modified"].timestamp())]
         pieces = [
             _Piece(int(span[1]), int(span[2]), each["path"], each["last_modified"].timestamp())
@@ -168,8 +177,8 @@ class BucketPath:
             return file.read()
 
     def _read(self, piece: _Piece, start: int, stop: int) -> memoryview:
-        with self._asking() as store:
-            return memoryview(store.get_range(piece.key, start=start - piece.start, end=stop - piece.start))
+        span = {"start": start - piece.start, "end": stop - piece.start}
+        return memoryview(self._query(lambda store: store.get_range(piece.key, **span)))
 
     # ------------------------------------------------------------ writing
 
