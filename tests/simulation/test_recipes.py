@@ -74,6 +74,7 @@ def test_four_learners__get_one_line_of_explanation() -> None:
     changes(world := world_of(400, {}, {}, {}))
     [line] = notices(world).splitlines()
     assert "multiplies the learning rate by 2 and merges every 6 steps" in line
+    assert int(line.split("about ")[1].split()[0]) == pytest.approx(100, abs=5)
 
 
 def test_rate__follows_learners_that_come_and_go__and_survives_the_syncer() -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from math import ceil, isfinite
+from math import ceil
 
 from atoll.protocol.messages import Advice
 from atoll.protocol.recipe import length_factor, rate_factor
@@ -40,11 +40,14 @@ class Adaptation:
         wanted = round(rate_factor(self._shortfall(), run_steps, most), 1)
         return wanted if abs(wanted - current) > RATE_CHANGE_MIN or wanted in (1, most) else current
 
-    def explain(self, run_steps: float) -> None:
+    def explain(self) -> None:
         """Log the recipe's changes when the fleet reaches a new peak size. Warn once if the run is too short."""
         config, traffic, sharing = self._ctx.tuned, self._ctx.traffic, self.sharing()
-        if not sharing or not isfinite(run_steps) or len(sharing) < len(self._roster.ready()):
+        # The first report of each learner includes compilation and warm-up.
+        if sum(m.mean_step_ns.count > 1 for m in sharing) < max(1, len(self._roster.ready())):
             return
+        fastest = max(sharing, key=lambda m: m.passes_per_ns)
+        run_steps = config.epochs / sum(m.passes_per_ns for m in sharing) / max(1.0, fastest.mean_step_ns.get())
         interval = config.interval * traffic.stretch
         if len(sharing) > self._explained_learners and not config.keep_recipe:
             self._explained_learners = len(sharing)

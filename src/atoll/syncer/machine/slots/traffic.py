@@ -94,8 +94,8 @@ class TrafficControl:
             reasons = bits_cause if bits < self._config.update_bits[0] else "", stretch_cause
             self._ctx.traffic = TrafficLine(self._ctx.now_ns, slot, bits, stretch, *reasons, factor)
             self._ctx.write(self._ctx.traffic)
-        if slot > self._config.fragments:  # the first steps include compilation and warm-up
-            self._adaptation.explain(run_steps)
+        if slot > self._config.fragments:  # the interval needs a round to settle
+            self._adaptation.explain()
 
     def _next_stretch(self, slot: int, ready: list[Member], round_ns: float, run_steps: float) -> tuple[int, str]:
         """Return the stretch, and its cause unless the run's length alone calls for it."""
