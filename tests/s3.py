@@ -86,6 +86,8 @@ class _Relay(BaseHTTPRequestHandler):
         proxy, body = self.server, self.rfile.read(int(self.headers.get("Content-Length", 0)))
         faults = [each for each in proxy.faults if each != "409" or "If-None-Match" in self.headers]
         fault = proxy.chance.choice(faults) if faults and proxy.chance.random() < proxy.share else "sound"
+        if "409" in faults and proxy.chance.random() < 5 * proxy.share:  # conditional writes are rare
+            fault = "409"
         proxy.counts.update(["LIST" if "list-type" in self.path else self.command, fault])
         time.sleep(proxy.stall_s * (fault == "stall"))
         with contextlib.suppress(OSError), contextlib.closing(HTTPConnection(proxy.target)) as server:

@@ -10,6 +10,7 @@ second site is behind a home link, and its command is killed once; that run is s
 
 from __future__ import annotations
 
+import functools
 import json
 import os
 import random
@@ -21,6 +22,7 @@ import sysconfig
 import tempfile
 import time
 from dataclasses import dataclass
+from itertools import groupby
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -141,26 +143,33 @@ def lightning_loss(folder: Path, learner: str) -> float:
 
 def trl_loss(tool: str, adapter: Path | None) -> float:
     """Return the mean loss per token, or the loss of DPO with TRL's default beta. adapter: None for the base model."""
+    if tool == "sft":
+        return float(torch.cat(token_losses([row["text"] for row in rows_of(tool)[1]], adapter)).mean())
+    return float(torch.nn.functional.softplus(-0.1 * (margins(adapter) - margins(None))).mean())
+
+
+@functools.cache
+def margins(adapter: Path | None) -> Any:
+    """Return by how many nats the model prefers each held-out chosen answer."""
+    texts = [row["prompt"] + row[key] for key in ("rejected", "chosen") for row in rows_of("dpo")[1]]
+    rejected, chosen = torch.stack([each.sum() for each in token_losses(texts, adapter)]).chunk(2)
+    return rejected - chosen
+
+
+def token_losses(texts: list[str], adapter: Path | None) -> list[Any]:
+    """Return the losses of each text's tokens. Texts of equal length share a batch."""
     from peft import AutoPeftModelForCausalLM
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
     kind = AutoPeftModelForCausalLM if adapter else AutoModelForCausalLM
     model, tokenizer = kind.from_pretrained(adapter or MODEL).eval(), AutoTokenizer.from_pretrained(MODEL)
-
-    def losses(text: str) -> Any:
-        ids = torch.tensor([tokenizer(text + tokenizer.eos_token)["input_ids"]])
-        return torch.nn.functional.cross_entropy(model(ids).logits[0, :-1], ids[0, 1:], reduction="none")
-
-    def margins(rows: list[dict[str, str]]) -> Any:
-        pairs = ([losses(row["prompt"] + row[key]).sum() for key in ("rejected", "chosen")] for row in rows)
-        return torch.stack([rejected - chosen for rejected, chosen in pairs])
-
-    with torch.no_grad():
-        if tool == "sft":
-            return float(torch.cat([losses(row["text"]) for row in rows_of(tool)[1]]).mean())
-        tuned = margins(rows := rows_of(tool)[1])
-        with model.disable_adapter():
-            return float(torch.nn.functional.softplus(-0.1 * (tuned - margins(rows))).mean())
+    rows, losses = [tuple(tokenizer(text + tokenizer.eos_token)["input_ids"]) for text in texts], dict[Any, Any]()
+    for _, group in groupby(sorted(rows, key=len), len):
+        ids = torch.tensor(batch := list(group))
+        with torch.no_grad():
+            chances = model(ids[:, :-1]).logits.log_softmax(2).gather(2, ids[:, 1:, None])
+        losses |= dict(zip(batch, -chances[..., 0], strict=True))
+    return [losses[row] for row in rows]
 
 
 def hook_ms() -> float:

@@ -186,7 +186,7 @@ class LocalRun:
     def _show_warnings(self) -> None:
         """Show the learners' warnings, unless the tape brings them: at the syncer's site, until the run is over."""
         for text in self.syncer.new_warnings() if self.syncer is not None else ():
-            self.show(f"atoll: {text}")
+            self.show(text)
         for script in self.scripts:
             for text in script.child.new_warnings():
                 if self.syncer is None or script.state == OVER or CONTINUE_WITH in text:
