@@ -188,7 +188,8 @@ def flattened(band, weights, before, power):
 def check_flattened(run, line, plain, theta, momentum):
     """Return the kept delta of a merge, if it is `plain` with every band flattened."""
     p, folder = line["fragment"], run.dir / f"contributions/slot-{line['slot']:08d}"
-    kept = whole(sorted(folder.glob("flattened.*")), "flattened", run.trained[p], run.cuts[p][-1])[0]["delta"]
+    files = sorted(folder.glob(f"flattened-{line['version'][0]}.*"))
+    kept = whole(files, "flattened", run.trained[p], run.cuts[p][-1])[0]["delta"]
     for start, rows, columns in bands(run.run["layout"][p], run.run["matrices"][p], run.set["band_rows"]):
         ours, theirs, *before = (
             x[start : start + rows * columns].view(rows, columns) for x in (plain, kept, theta, momentum)
@@ -430,12 +431,12 @@ class Fragment:
         allowed = {each for known in self.values.thetas for each in self.ranges(known)}
         must(allowed.issuperset(self.ranges(theta)), f"{where} differs from the merges in fragment {self.p}")
 
-    def base(self, slot):
+    def base(self, slot, term):
         """Theta, momentum and shadow from which a merge starts."""
         must(not self.lost, f"slot {slot} is merged before its fragment is recovered")
         if self.momentum is not None:
             return self.values.thetas[0], self.momentum, self.values.shadow
-        files = sorted((self.run.dir / f"contributions/slot-{slot:08d}").glob("base.*"))
+        files = sorted((self.run.dir / f"contributions/slot-{slot:08d}").glob(f"base-{term}.*"))
         kept = whole(files, "base", self.trained, self.cuts[-1])[0]
         self.check_theta(kept["theta"], f"the base of slot {slot}")
         known = self.estimated or self.momenta.issuperset(self.ranges(kept["momentum"]))
@@ -446,7 +447,7 @@ class Fragment:
         run, slot, n, layout = self.run, line["slot"], self.trained, self.run.run["layout"][self.p]
         ids, weights = [tuple(m["id"][0]) for m in line["merged"]], [m["weight"] for m in line["merged"]]
         must(ids == sorted(set(ids)), f"slot {slot}: inputs are not in id order")
-        theta, momentum, shadow = self.base(slot)
+        theta, momentum, shadow = self.base(slot, line["version"][0])
         sent = [check_input(run, slot, self.p, m, self.version[1], seen) for m in line["merged"]]
         deltas = [-flat for flat, _ in sent]
         delta = merge(deltas, weights, layout, run.set["merge"], redo_shrinks(run, line), line["scale"], gain)

@@ -71,6 +71,7 @@ def test_lightning__divides_its_batch__and_logs_the_real_rate(rates, tmp_path: P
     assert set(rates) == set(monitor.lrs["lr-Adam"]) == {0.02}
 
 
+@pytest.mark.alone  # a syncer without CPU time lengthens the interval
 def test_pretrained_classifier__is_as_good_on_two_learners_as_alone(start_atoll, start_python, tmp_path) -> None:
     script = str(Path(__file__).parent.parent / "scripts/classifier.py")
     assert start_python(script).communicate(timeout=400)

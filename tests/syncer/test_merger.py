@@ -123,16 +123,17 @@ def test_flattened_merges__match_the_audit__whatever_the_threads() -> None:
     for threads in (1, 3):
         bench = Bench(threads, specs, band_rows=32)
         columns = torch.logspace(0, -1, 50).repeat(len(bench.theta) // 50 + 1)[: len(bench.theta)]
-        sent = [bench.sent(0, weight, bench.flat(i) * columns) for i, weight in enumerate(WEIGHTS)]
+        sent = [bench.sent(0, weight, bench.flat(i) * columns * 100) for i, weight in enumerate(WEIGHTS)]
         bench.merge(sent)
         found.append(torch.tensor(bench.adopt().momentum))
     assert torch.equal(*found)
     _, expected = by_torch(bench.layout, bench.config, bench.theta, torch.zeros_like(bench.theta), sent)
     layout, matrices = [(spec.name, spec.size, False) for spec in specs[:2]], [(1100, 1000, 0), (16, 72, 0)]
     for start, rows, width in audit["bands"](layout, matrices, 32):
-        ours, plain = (each[start : start + rows * width].view(rows, width) for each in (found[0], expected))
+        wholes = found[0], expected, bench.theta
+        ours, plain, theta = (each[start : start + rows * width].view(rows, width) for each in wholes)
         assert (ours - plain).norm() > 0.05 * plain.norm()
-        assert (ours - audit["flattened"](plain, torch.zeros(1), 1.0)).norm() < 1e-5 * plain.norm()
+        assert (ours - audit["flattened"](plain, theta, torch.zeros(1), 1.0)).norm() < 1e-5 * plain.norm()
         plain.copy_(ours)
     assert torch.equal(found[0], expected), "everything else has the same bits"
 

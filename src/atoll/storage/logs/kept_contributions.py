@@ -1,10 +1,11 @@
 """Contributions that are kept for an audit.
 
 contributions/slot-00000007/<name>-<generation>-<seq>.safetensors   "sent": [n] in its wire dtype; "buffers": fp32 [k]
-contributions/slot-00000007/flattened.safetensors                   "delta": fp32 [n]
-contributions/slot-00000007/base.safetensors                        "theta", "momentum": fp32 [n + k]
+contributions/slot-00000007/flattened-<term>.safetensors            "delta": fp32 [n]
+contributions/slot-00000007/base-<term>.safetensors                 "theta", "momentum": fp32 [n + k]
 
-The base is kept for the first merge into values that came from a file, a learner or a checkpoint.
+The base is kept for the first merge into values that came from a file, a learner or a checkpoint. Names
+include the term, because a syncer that was frozen may still write its own merge of a slot.
 """
 
 from __future__ import annotations
@@ -66,9 +67,9 @@ def keep_contribution(
     return path
 
 
-def keep_delta(directory: Location, slot: int, delta: np.ndarray, part: KeptPart | None = None) -> None:
+def keep_delta(directory: Location, slot: int, term: int, delta: np.ndarray, part: KeptPart | None = None) -> None:
     """Write the flattened delta of a merge, fp32. Atomic but not synced."""
-    path = directory / f"slot-{slot:08d}" / _file("flattened", part)
+    path = directory / f"slot-{slot:08d}" / _file(f"flattened-{term}", part)
     path.parent.mkdir(exist_ok=True)
     metadata = {"flattened": msgspec.json.encode({"values": _values(part)}).decode()}
     _write(path, {"delta": ("fp32", delta.view(np.uint8).data)}, metadata)
@@ -93,10 +94,10 @@ def _write(path: Location, tensors: Mapping[str, tuple[str, Data]], metadata: Ma
 
 
 def keep_base(
-    directory: Location, slot: int, theta: np.ndarray, momentum: np.ndarray, part: KeptPart | None = None
+    directory: Location, slot: int, term: int, theta: np.ndarray, momentum: np.ndarray, part: KeptPart | None = None
 ) -> None:
     """Write the state from which a merge started, fp32. Atomic but not synced."""
-    path = directory / f"slot-{slot:08d}" / _file("base", part)
+    path = directory / f"slot-{slot:08d}" / _file(f"base-{term}", part)
     path.parent.mkdir(exist_ok=True)
     tensors = {"theta": ("fp32", theta.data.cast("B")), "momentum": ("fp32", momentum.data.cast("B"))}
     _write(path, tensors, {"base": msgspec.json.encode({"values": _values(part)}).decode()})

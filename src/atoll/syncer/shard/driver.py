@@ -257,9 +257,9 @@ class Shard:
         folder, fragment = self._rundir.contributions, self._layout.fragments[action.fragment]
         kept_part = None if self._part is None else KeptPart(self._part, values_of(fragment))
         if not base.merged:
-            keep_base(folder, action.slot, base.theta, base.momentum, kept_part)
+            keep_base(folder, action.slot, action.version.term, base.theta, base.momentum, kept_part)
         if delta is not None:
-            keep_delta(folder, action.slot, delta, kept_part)
+            keep_delta(folder, action.slot, action.version.term, delta, kept_part)
         for each in arrivals:
             assert each.announce is not None
             assert each.payload is not None
