@@ -132,8 +132,6 @@ def source_of(address: str | None, environ: Mapping[str, str] = os.environ) -> s
             f"there is no run to join; start this script with `atoll run SCRIPT`, or set {JOIN} to the line that "
             "`atoll run` prints"
         )
-    if source == OVER and not os.path.exists(source):  # as after ATOLL_JOIN=$(cat RUN/ticket)
-        raise ConfigError("this ticket's run is over, so nobody can join it; start a new run")
     if ticket := WITH_TICKET.search(source):  # the ticket was pasted with quotes, or with the name of the variable
         return ticket[0]
     if not SECRET.search(source) or os.path.exists(source):
