@@ -34,7 +34,7 @@ GBIT = 1e9 / 8
 class Bandwidth:
     """Simulate compute and transfers layer by layer, and say from which rate on a job computes 50 to 99% of its time.
 
-    What was assumed, and how it compares with the published figures: docs/internals/paper.md.
+    --table compares it with the published figures.
     """
 
     parameters: str = option("Size of the model.", "10B")

@@ -24,8 +24,7 @@ ROWS = 8
 class Train:
     """Train small models for real, in virtual time and in one process, while learners are killed and come back.
 
-    Every figure is the mean over seeds, with the standard deviation between them. docs/internals/paper.md has a table,
-    and what was assumed.
+    Every figure is the mean over seeds, with the standard deviation between them.
     """
 
     model: str = option("micro, mini or tiny: 0.04M, 0.13M or 0.9M parameters.", "tiny")

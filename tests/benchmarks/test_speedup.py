@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.speedup import paper, published, short_runs, study
+from benchmarks.speedup import published, short_runs, study
 from benchmarks.speedup.trial import Outcome
 
 ROOT = Path(__file__).parents[2]
@@ -52,9 +52,7 @@ def test_pages__show_the_stored_results() -> None:
         tables[name] = list(study.Study(name, study.Options(seeds=seeds), results).table())
     page, readme = (ROOT / "docs/reference/quality.md").read_text(), (ROOT / "README.md").read_text()
     assert [line for table in tables.values() for line in table if line not in page] == []
-    experiments = "\n".join(
-        [*paper.scavenging(results, 3), *paper.unequal(results, 3), *short_runs.tables(results, 3)]
-    ).splitlines()
+    experiments = "\n".join(short_runs.tables(results, 3)).splitlines()
     assert [line for line in experiments if line not in page] == []
     stored = [line.split("|") for line in tables["gpt"] if "|" in line]
     shown = [line.split("|") for line in readme.splitlines() if line.startswith("|") and "±" in line]

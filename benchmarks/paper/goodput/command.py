@@ -36,8 +36,8 @@ LOCKED_SLOTS = 500
 class Goodput:
     """Simulate failures, and say which share of the paid chip time trains.
 
-    The rules of slots are the core's own. Every figure stands with its 95% interval. How it works, what was assumed and
-    how it compares with the published figures: docs/internals/paper.md.
+    The rules of slots are the core's own. Every figure stands with its 95% interval. What was fitted:
+    docs/internals/paper.md.
     """
 
     chips: str = option("Chips of all learners together.", "1.2M")
