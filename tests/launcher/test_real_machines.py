@@ -121,3 +121,19 @@ def test_a_script_that_dies_and_misses_the_end__fails_the_run__unless_it_was_kil
     die = f"steps == 9 and os.environ['ATOLL_NAME'] == 'l2' and (os.mkdir('died'), signal.raise_signal(signal.{name}))"
     code, out = run(stay_away + TRAIN.replace("steps += 1", f"steps += 1; {die}"), "--learners", "2")
     assert (code, name in out.splitlines()[-1]) == (status, bool(status)), out
+
+
+def test_a_pause_while_the_run_opens__keeps_the_term_until_its_files_are_written(start_atoll, tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text(
+        "import os, time\n"
+        "from atoll.storage.directory import run_directory, terms\n"
+        "def slow(self, layout, write=run_directory.RunDir.write_layout):\n"
+        "    os.kill(os.getpid(), 15); time.sleep(6); write(self, layout)\n"
+        "    print('released:', terms.newest_term(self.path)[0].released)\n"
+        "run_directory.RunDir.write_layout = slow\n"
+    )
+    syncer = start_atoll("syncer", *RUN, PYTHONPATH=os.pathsep.join([str(tmp_path), *sys.path]))
+    wait_for((tmp_path / "run/ticket").exists, "the ticket")
+    start_atoll("run", str(SCRIPT), ATOLL_JOIN="run")
+    out = syncer.communicate(timeout=120)[0]
+    assert (syncer.returncode, "released: False" in out) == (143, True), out

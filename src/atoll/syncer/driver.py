@@ -226,8 +226,9 @@ class SyncerServer:
             self._tape_writer.close()
 
     async def _close(self, server: grpc.aio.Server, gateway: Gateway | None) -> None:
-        for task in self._tasks:
-            task.cancel()
+        async with self._opening:  # its thread cannot be canceled, and must not write after the term has ended
+            for task in self._tasks:
+                task.cancel()
         for stream in self._control.streams.values():
             stream.close()
         self._observers.end(over=False)
@@ -510,7 +511,7 @@ class SyncerServer:
 
     async def _open_run_once(self, stream: Stream) -> None:
         async with self._opening:
-            if self._machine is None:
+            if self._machine is None and not self._done.done():
                 await self._open_run(stream)
 
     async def _open_run(self, stream: Stream) -> None:
@@ -520,6 +521,8 @@ class SyncerServer:
         except BlockingIOError as error:
             self._log_once.report("the run cannot begin yet", error)
             stream.close()  # the learner tries again
+            return
+        if self._done.done():
             return
         if not isinstance(result, Opened):
             stream.send(result)
