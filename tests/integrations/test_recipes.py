@@ -99,7 +99,10 @@ def test_plain_loop__that_joins_late_with_a_scheduler__applies_the_factor_once(r
     ("rate", "bf16", "bits", "payload"),
     [(1e-6, False, 0, "fp32"), (1e-6, True, 0, "bf16"), (1e-6, False, 4, "bf16"), (1e-4, False, 0, "bf16")],
 )
-def test_tiny_steps__travel_in_fp32__if_the_script_would_notice_them(run, tmp_path, rate, bf16, bits, payload) -> None:
+@pytest.mark.parametrize("shared", [True, False])
+def test_tiny_steps__travel_in_fp32__if_the_script_would_notice_them(
+    run, tmp_path, rate, bf16, bits, payload, shared
+) -> None:
     run(bits=bits)
-    trainer_of(tmp_path, callback := AtollCallback(), max_steps=24, learning_rate=rate, bf16=bf16).train()
+    trainer_of(tmp_path, callback := AtollCallback(shared=shared), max_steps=24, learning_rate=rate, bf16=bf16).train()
     assert callback.learner.settings.payload == payload

@@ -42,7 +42,7 @@ from atoll.learner.step_timers import Timers
 from atoll.protocol.agent_pipe import Setup
 from atoll.protocol.config import NO_LENGTH, Length
 from atoll.protocol.model_settings import with_settings
-from atoll.protocol.recipe import FIXED_RECIPE, Recipe
+from atoll.protocol.recipe import Recipe
 from atoll.protocol.shared_memory import plan_of
 from atoll.protocol.sites import name_at
 from atoll.protocol.ticket import OVER, Access, access_to, is_over, is_path, is_ticket, site_of, source_of
@@ -156,7 +156,7 @@ def prepare(
         site=options.site,
         bytes_s=options.bytes_s,
         length=arguments.length,
-        recipe=recipe if data_choice.shared else FIXED_RECIPE,
+        recipe=recipe if data_choice.shared else Recipe(tiny_steps=options.tiny_steps),
         source=source if is_ticket(source) else "",
         lender_pid=lender_pid(),
     )
