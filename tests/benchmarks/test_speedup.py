@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.speedup import published, short_runs, study
+from benchmarks.speedup import paper, published, short_runs, study
 from benchmarks.speedup.trial import Outcome
 
 ROOT = Path(__file__).parents[2]
@@ -52,6 +52,8 @@ def test_pages__show_the_stored_results() -> None:
         tables[name] = list(study.Study(name, study.Options(seeds=seeds), results).table())
     page, readme = (ROOT / "docs/reference/quality.md").read_text(), (ROOT / "README.md").read_text()
     assert [line for table in tables.values() for line in table if line not in page] == []
+    assert "| 4, and 16 by day | 0.618 ± 0.001 |" in "\n".join(paper.scavenging(results, 3))
+    assert "| quorum 1, with grace | 836 | 100% |" in "\n".join(paper.unequal(results, 3))
     experiments = "\n".join(short_runs.tables(results, 3)).splitlines()
     assert [line for line in experiments if line not in page] == []
     stored = [line.split("|") for line in tables["gpt"] if "|" in line]

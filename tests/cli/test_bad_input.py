@@ -174,6 +174,7 @@ def test_run_of_an_older_version__says_how_to_continue_from_its_model(here, caps
     before = set(here.rglob("*"))
     line = refused(capsys, *command.split())
     assert "`--init old/model`" in line
+    assert "the old `atoll export old --to DIR`" in line, "a run that was killed has the model of an earlier pause"
     assert set(here.rglob("*")) == before
 
 

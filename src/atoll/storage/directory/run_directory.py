@@ -211,10 +211,11 @@ def check_version(path: Location) -> None:
 def _current(settings: dict[str, Value], path: Location) -> dict[str, Value]:
     """Return a run's settings, unless they lack one that every run has had since 0.6."""
     if "stale_max" in settings and "batch_divisor" not in settings:
-        step = "" if isinstance(path, Path) else f"download {path}/model, "
+        step = "" if isinstance(path, Path) else f"download {path}/model and "
         raise RunError(
-            f"run {path} is from Atoll 0.5 or older, which this version cannot read. Pause it with its own version, "
-            f"{step}and continue in a new run with `--init {'model' if step else path / 'model'}`"
+            f"run {path} is from Atoll 0.5 or older, which this version cannot read. If it is paused or over, "
+            f"{step}continue in a new run with `--init {'model' if step else path / 'model'}`; otherwise get its "
+            f"newest model with the old `atoll export {path} --to DIR` (before 0.5: `atoll pull`)"
         )
     return settings
 
