@@ -6,10 +6,12 @@ missing, Atoll raises the learning rate and merges more often:
 
     divisor     = the largest divisor of the gradient accumulation that is at most the declared N
     shortfall   = measured N / divisor                  the recipe's steps per step of the fleet
-    rate factor = min(2, sqrt(shortfall)) ^ fade        fade falls from 1 to 0 between 256 and 768 steps per learner
-    interval    = steps per learner / 64                between 6 and 24
+    interval    = steps per learner / 64                between 6 and 24, unless the links or the syncer need more
+    power       = 16 / rounds of the run                between 1/2 and 1
+    rate factor = min(2, shortfall ^ power) ^ fade      fade falls from 1 to 0 between 256 and 768 steps per learner
 
-The square root is Adam's rule for larger batches (arXiv 2205.10287). docs/reference/quality.md has the trials.
+The square root is Adam's rule for larger batches (arXiv 2205.10287), and the outer momentum adds the rest. In few
+rounds it cannot, so the rate has to make up for the whole shortfall. docs/reference/quality.md has the trials.
 """
 
 from __future__ import annotations
@@ -75,10 +77,11 @@ def interval_for(steps: float) -> int:
     return max((each for each in INTERVALS if each * ROUNDS <= steps), default=INTERVALS[0])
 
 
-def rate_factor(shortfall: float, steps: float, most: float) -> float:
+def rate_factor(shortfall: float, steps: float, interval: int, most: float) -> float:
     """Return the factor on the learning rate. shortfall: the recipe's steps, divided by the fleet's `steps`."""
     fade = (FADE_TO_STEPS - steps) / (FADE_TO_STEPS - FADE_FROM_STEPS)
-    return float(min(most, sqrt(max(1.0, shortfall))) ** min(1.0, max(0.0, fade)))
+    power = min(1.0, max(0.5, ROUNDS_MIN * interval / steps))
+    return float(min(most, max(1.0, shortfall) ** power) ** min(1.0, max(0.0, fade)))
 
 
 def length_factor(shortfall: float, rounds: float, factor: float) -> float:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from math import ceil
+from math import ceil, inf
 
 from atoll.protocol.messages import Advice
 from atoll.protocol.recipe import length_factor, rate_factor
@@ -34,10 +34,17 @@ class Adaptation:
         speeds = [m.passes_per_ns for m in self.sharing()] or [1.0]
         return sum(speeds) / max(speeds) / self._ctx.config.batch_divisor
 
-    def next_rate_factor(self, run_steps: float) -> float:
-        """Return the factor on all learners' rates. run_steps: the length of the run in steps of the fastest."""
+    def _run_steps(self) -> float:
+        """Return the length of the run in steps of the fastest learner; inf while it is unknown."""
+        if not (sharing := self.sharing()):
+            return inf
+        step_ns = max(sharing, key=lambda m: m.passes_per_ns).mean_step_ns.get()
+        return max(1.0, self._ctx.tuned.epochs / sum(m.passes_per_ns for m in sharing) / max(1.0, step_ns))
+
+    def next_rate_factor(self, interval: int) -> float:
+        """Return the factor on all learners' rates, given the stretched interval."""
         most, current = self._ctx.config.rate_factor_max, self._ctx.traffic.rate_factor
-        wanted = round(rate_factor(self._shortfall(), run_steps, most), 1)
+        wanted = round(rate_factor(self._shortfall(), self._run_steps(), interval, most), 1)
         return wanted if abs(wanted - current) > RATE_CHANGE_MIN or wanted in (1, most) else current
 
     def explain(self) -> None:
@@ -46,9 +53,7 @@ class Adaptation:
         # The first report of each learner includes compilation and warm-up.
         if sum(m.mean_step_ns.count > 1 for m in sharing) < max(1, len(self._roster.ready())):
             return
-        fastest = max(sharing, key=lambda m: m.passes_per_ns)
-        run_steps = config.epochs / sum(m.passes_per_ns for m in sharing) / max(1.0, fastest.mean_step_ns.get())
-        interval = config.interval * traffic.stretch
+        run_steps, interval = self._run_steps(), config.interval * traffic.stretch
         if len(sharing) > self._explained_learners and not config.keep_recipe:
             self._explained_learners = len(sharing)
             changes = [f"divides the gradient accumulation by {config.batch_divisor}"] * (config.batch_divisor > 1)

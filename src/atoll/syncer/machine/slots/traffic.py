@@ -89,7 +89,7 @@ class TrafficControl:
         run_steps = self._config.interval * self._run_rounds(ready, round_ns)
         stretch, stretch_cause = self._next_stretch(slot, ready, round_ns, run_steps)
         bits, bits_cause = self._next_bits(ready, stretch * round_ns)
-        factor = self._adaptation.next_rate_factor(run_steps)
+        factor = self._adaptation.next_rate_factor(self._config.interval * stretch)
         if (stretch, bits, factor) != (before.stretch, before.bits, before.rate_factor):
             reasons = bits_cause if bits < self._config.update_bits[0] else "", stretch_cause
             self._ctx.traffic = TrafficLine(self._ctx.now_ns, slot, bits, stretch, *reasons, factor)
