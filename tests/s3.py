@@ -63,6 +63,7 @@ class FaultyProxy(ThreadingHTTPServer):
         "409": (409, "ConditionalRequestConflict"),
         "503": (503, "SlowDown"),
     }
+    request_queue_size = 128  # with the default of 5, parallel reads wait a second for TCP to retry
 
     def __init__(self, endpoint: str) -> None:
         super().__init__(("127.0.0.1", 0), _Relay)
