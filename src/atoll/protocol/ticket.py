@@ -152,6 +152,8 @@ def access_to(source: str, environ: Mapping[str, str] = os.environ) -> Access:
         return read_ticket(source).access
     if is_path(source):
         return ticket_in(Path(source)).access
+    if source == OVER:
+        raise JoinError("this ticket's run is over, so nobody can join it")
     for address in addresses_in(source):
         parse_target(address)
     if is_ticket(environ.get(JOIN, "")):
