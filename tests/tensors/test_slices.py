@@ -91,3 +91,8 @@ def test_ranks__capture_and_apply_their_part_of_each_slice__even_if_it_is_empty(
             rank.begin_apply(index, 0, "rebase", subtract_sent=True).finish()
     for model, region in zip(models, regions, strict=True):
         assert torch.equal(model["w"], region.of(3 * VALUES))
+
+
+@pytest.mark.parametrize(("values", "expected"), [(4_000, 6), (40_000, 12), (70_000, 24)])
+def test_small_models__get_fewer_fragments(values: int, expected: int) -> None:
+    assert fragments_of([TensorSpec(f"w{index}", (values,), "float32") for index in range(24)], 24) == expected

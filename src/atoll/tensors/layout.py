@@ -33,6 +33,8 @@ SLICES_PER_FRAGMENT = 4
 """Slices of at most a quarter of a fragment keep the balance within BALANCE_MAX."""
 SLICE_VALUES_MIN = 65_536
 SLICED_FRAGMENTS_MAX = 24
+TINY_FRAGMENTS_MAX = 6
+"""Default limit on fragments below SLICE_VALUES_MIN. Each slot costs CPU time, however few bytes it merges."""
 SMALL_VALUES = 16_384
 """Mean size of a fragment's tensors below which they are copied together."""
 DTYPES = ("float32", "float16", "bfloat16", "float64")
@@ -362,7 +364,8 @@ def largest_balanced_fragments(tensors: Sequence[TensorSpec], limit: int, divide
 
 def fragments_of(tensors: Sequence[TensorSpec], interval: int) -> int:
     """Return the default P: the largest that divides the interval and splits the tensors evenly."""
-    return largest_balanced_fragments(tensors, limit=interval, divides=interval)
+    worthwhile = max(TINY_FRAGMENTS_MAX, sum(tensor.size for tensor in tensors) // SLICE_VALUES_MIN)
+    return largest_balanced_fragments(tensors, limit=min(interval, worthwhile), divides=interval)
 
 
 def balance_warning(layout: Layout) -> str | None:
