@@ -84,6 +84,7 @@ def test_doctor__a_run_that_is_over__is_named(tmp_path, capsys) -> None:
         checks(capsys, str(tmp_path), status=1)["run"]
         == f"PROBLEM the run in {tmp_path} is over, so nobody can join it"
     )
+    assert "run is over" in checks(capsys, (tmp_path / "ticket").read_text(), status=1)["run"]
 
 
 def test_doctor__many_at_once__and_a_thin_link__are_measured(monkeypatch: pytest.MonkeyPatch) -> None:
