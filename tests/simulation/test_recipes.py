@@ -72,6 +72,15 @@ def test_rate_and_interval(batches: int, others: list, settings: dict, expected:
     assert changes(world_of(batches, *others, **settings))[-1] == pytest.approx(expected, abs=0.11)
 
 
+@pytest.mark.parametrize(
+    ("batches", "other"),
+    [(1700, {"batches": 425, "rows": 16, "tokens": 4000, "step_ns": 380 * MS}), (900, {"joins_at_ns": 80 * S})],
+    ids=["a larger batch", "a late joiner"],
+)
+def test_long_run__keeps_its_rate(batches: int, other: dict) -> None:
+    assert {factor for factor, _ in changes(world_of(batches, other))} == {1}
+
+
 def test_four_learners__get_one_line_of_explanation() -> None:
     changes(world := world_of(400, {}, {}, {}))
     [line] = notices(world).splitlines()

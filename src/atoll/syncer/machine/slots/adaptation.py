@@ -7,6 +7,7 @@ from math import ceil, inf
 from atoll.protocol.messages import Advice
 from atoll.protocol.recipe import length_factor, rate_factor
 from atoll.syncer.machine.context import Context
+from atoll.syncer.machine.learners.fleet import elect
 from atoll.syncer.machine.learners.members import Member, Roster
 
 RATE_CHANGE_MIN = 0.15
@@ -35,11 +36,13 @@ class Adaptation:
         return sum(speeds) / max(speeds) / self._ctx.config.batch_divisor
 
     def _run_steps(self) -> float:
-        """Return the length of the run in steps of the fastest learner; inf while it is unknown."""
+        """Return the length of the run in steps of the strongest learner; inf while it is unknown."""
         if not (sharing := self.sharing()):
             return inf
-        step_ns = max(sharing, key=lambda m: m.passes_per_ns).mean_step_ns.get()
-        return max(1.0, self._ctx.tuned.epochs / sum(m.passes_per_ns for m in sharing) / max(1.0, step_ns))
+        step_ns = max(1.0, elect(sharing).mean_step_ns.get())
+        expected = self._ctx.tuned.epochs / sum(m.passes_per_ns for m in sharing) / step_ns
+        # Learners that join near the end do not make a long run a short one.
+        return max(1.0, expected, *(m.reported_steps / m.stride for m in sharing))
 
     def next_rate_factor(self, interval: int) -> float:
         """Return the factor on all learners' rates, given the stretched interval."""
