@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
+from atoll.learner.rescue import command_of
 from tests.end_to_end.conftest import Start
 
 SETTINGS = {"fragments": 2, "interval": 8, "steps": 10**6, "learners": 1}
@@ -29,7 +30,12 @@ def test_learner_that_gives_up__saves_every_bit_of_its_model(
     ranks[0].expect("step", lambda line: line["n"] >= 20)
     syncer.kill()
     [text] = {rank.expect("failed")["text"] for rank in ranks}
-    *command, file, _, _, _ = shlex.split(text.partition("continue with: ")[2])
+    *command, file = shlex.split(text.partition("continue with: ")[2])[:4]
     assert (command, Path(file).parent) == (["atoll", "run", "--init"], tmp_path)
     saved = np.concatenate([each.reshape(-1) for each in load_file(file).values()])
     assert sorted(saved.tolist()) == ranks[0].expect("held")["values"]
+
+
+def test_the_command__names_only_a_script_of_the_user() -> None:
+    assert command_of("my train.py") == "'my train.py'"
+    assert command_of("lib/site-packages/trl/scripts/sft.py") == command_of("bin/trl") == "-- YOUR_COMMAND"

@@ -115,7 +115,8 @@ def run_command(command: Callable[[Sequence[str]], int], words: Sequence[str]) -
     except OSError as error:  # a path is too long, unreadable or circular, and no command has checked it
         if error.filename is None:
             raise
-        remedy = "try again later" if error.errno == errno.EAGAIN else "fix the path, or give another one"
+        is_store = error.errno == errno.EAGAIN
+        remedy = "repeat the command once the store works" if is_store else "fix the path, or give another one"
         _print_error(RunError(f"{error.filename}: {error.strerror}; {remedy}"))
         return EXIT_BAD_INPUT
     return code

@@ -39,9 +39,14 @@ def rescue(connection: Connection, executor: ActionExecutor, session: SessionId,
         except (OSError, AtollError) as error:
             failure = failure or f"its model could not be saved in {folder}: {error}"
         else:
-            path, script = shlex.quote(str(saved)), sys.argv[0] if sys.argv[0].endswith(".py") else "SCRIPT"
-            return f"its model is saved; {CONTINUE_WITH}atoll run --init {path} {rest} {shlex.quote(script)}"
+            options = f"--init {shlex.quote(str(saved))} {rest}"
+            return f"its model is saved; {CONTINUE_WITH}atoll run {options} {command_of(sys.argv[0])}"
     return failure
+
+
+def command_of(script: str) -> str:
+    """Return the user's script, or a placeholder if a tool started one of its own. Arguments could hold secrets."""
+    return shlex.quote(script) if script.endswith(".py") and "-packages/" not in script else "-- YOUR_COMMAND"
 
 
 def _folders() -> Iterator[Path]:
