@@ -107,6 +107,8 @@ def test_quantized_upload__stopped__leaves_its_buffer_alone() -> None:
             values[:], values[1::2] = 0x3F81, 0x4100
             upload = asyncio.ensure_future(uploads.upload(StartUpload(0, turn + 1, grid.cuts[-1], bits=1)))
             await asyncio.sleep(0.001 * turn)
+            while turn % 2 and values[0] == 0x3F81 and not upload.done():  # on a busy machine, the thread starts late
+                await asyncio.wait([upload], timeout=0.001)
             uploads.stop(0, turn + 1)
             begun += bool(values[0] != 0x3F81)
             values[:] = 0x4001
