@@ -30,7 +30,7 @@ def test_learner_that_gives_up__saves_every_bit_of_its_model(
     ranks[0].expect("step", lambda line: line["n"] >= 20)
     syncer.kill()
     [text] = {rank.expect("failed")["text"] for rank in ranks}
-    *command, file = shlex.split(text.partition("continue with: ")[2])[:4]
+    *command, file, _, _, _, _ = shlex.split(text.partition("continue with: ")[2])
     assert (command, Path(file).parent) == (["atoll", "run", "--init"], tmp_path)
     saved = np.concatenate([each.reshape(-1) for each in load_file(file).values()])
     assert sorted(saved.tolist()) == ranks[0].expect("held")["values"]
