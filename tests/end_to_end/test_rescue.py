@@ -36,6 +36,6 @@ def test_learner_that_gives_up__saves_every_bit_of_its_model(
     assert sorted(saved.tolist()) == ranks[0].expect("held")["values"]
 
 
-def test_the_command__names_only_a_script_of_the_user() -> None:
-    assert command_of("my train.py") == "'my train.py'"
-    assert command_of("lib/site-packages/trl/scripts/sft.py") == command_of("bin/trl") == "-- YOUR_COMMAND"
+def test_the_command__names_a_script_only_if_it_has_no_arguments() -> None:
+    assert command_of(["my train.py"]) == "'my train.py'"
+    assert command_of(["train.py", "--token", "secret"]) == command_of(["bin/trl"]) == "-- YOUR_COMMAND"

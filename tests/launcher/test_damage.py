@@ -73,6 +73,8 @@ def test_store_vanishes__the_site_shows_the_outage_and_a_command_that_continues(
     assert any("does not answer" in line for line in site.stdout)
     line = next(line for line in site.stdout if "has saved its model" in line)
     site.kill()
-    again = start_atoll(*shlex.split(line.partition("continue with:  atoll ")[2]))
+    *words, placeholder = shlex.split(line.partition("continue with:  atoll ")[2])
+    assert placeholder == "YOUR_COMMAND"
+    again = start_atoll(*words, str(SCRIPT))
     assert "the model starts with the weights of file" in again.communicate(timeout=120)[0]
     assert again.returncode == 0

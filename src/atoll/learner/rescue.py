@@ -40,13 +40,13 @@ def rescue(connection: Connection, executor: ActionExecutor, session: SessionId,
             failure = failure or f"its model could not be saved in {folder}: {error}"
         else:
             options = f"--init {shlex.quote(str(saved))} {rest}"
-            return f"its model is saved; {CONTINUE_WITH}atoll run {options} {command_of(sys.argv[0])}"
+            return f"its model is saved; {CONTINUE_WITH}atoll run {options} {command_of(sys.argv)}"
     return failure
 
 
-def command_of(script: str) -> str:
-    """Return the user's script, or a placeholder if a tool started one of its own. Arguments could hold secrets."""
-    return shlex.quote(script) if script.endswith(".py") and "-packages/" not in script else "-- YOUR_COMMAND"
+def command_of(argv: list[str]) -> str:
+    """Return the user's script, or a placeholder if it has arguments, which could hold secrets."""
+    return shlex.join(argv) if len(argv) == 1 and argv[0].endswith(".py") else "-- YOUR_COMMAND"
 
 
 def _folders() -> Iterator[Path]:
