@@ -128,6 +128,13 @@ def test_stream__with_a_given_scheduler__and_batches_without_targets(run, steps,
 
 
 @pytest.mark.slow
+def test_progress_bar__ends_with_the_run(run, tmp_path: Path, capsys) -> None:
+    run(steps=12)
+    done = trainer_of(tmp_path, AtollCallback(), max_steps=200, disable_tqdm=False).train().global_step
+    assert f" {done}/{done} " in capsys.readouterr().err
+
+
+@pytest.mark.slow
 def test_best_model__is_loaded_at_the_end(run, tmp_path: Path) -> None:
     run()
     best = {"save_strategy": "epoch", "eval_strategy": "epoch", "load_best_model_at_end": True}

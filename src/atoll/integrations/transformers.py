@@ -273,6 +273,9 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         remaining = max(2, math.ceil(self._steps * (1 - self.learner.progress)))
         state.max_steps = state.global_step + (0 if self._over else remaining)
         state.epoch = round(self.learner.passes, 6)
+        for callback in self._trainer.callback_handler.callbacks:
+            if (bar := getattr(callback, "training_bar", None)) is not None:
+                bar.total = state.max_steps
 
     def on_log(
         self,
