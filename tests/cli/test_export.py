@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import threading
@@ -71,6 +72,19 @@ def end(run: FakeRun) -> None:
     os.utime(tape_path(run.path), (1, 1))
     for term in (run.path / "terms").iterdir():
         os.utime(term, (0, 0))
+
+
+def test_export__once__says_that_the_run_is_over(run, capsys) -> None:
+    run.begin(5)
+    end(run)
+    assert main(["export", "run", "--to", "to"]) == 0
+    assert capsys.readouterr().out.endswith("the run is over\n")
+
+
+def test_export__from_a_store_that_fails__does_not_blame_the_disk(run, capsys, monkeypatch) -> None:
+    run.begin(5)
+    monkeypatch.setattr(MergedReader, "read", Mock(side_effect=BlockingIOError(errno.EAGAIN, "ExpiredToken")))
+    assert refused(capsys, "run", "--to", "to").endswith("ExpiredToken; repeat the command once the store works")
 
 
 def test_export__once__writes_the_model_and_then_nothing_new(run, capsys) -> None:

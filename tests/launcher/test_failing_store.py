@@ -5,7 +5,9 @@ from __future__ import annotations
 import itertools
 import os
 import re
+import shlex
 import signal
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,6 +16,7 @@ import pytest
 from atoll.common import bucket
 from atoll.common.bucket import location_of
 from atoll.storage.directory.terms import newest_number
+from atoll.storage.models.final_model import final_model_of
 from tests.launcher.looking import FAST
 from tests.launcher.test_bucket import TRAIN, URL, merges_go_on
 from tests.ports import free_port
@@ -41,6 +44,18 @@ def test_pause_without_a_store__ends__and_its_command_continues(proxy, start_ato
     assert "l1 ends while the run's store fails; its model is saved" in out
     options = re.search(r"add: (--init .*)", out.splitlines()[-1])[1].split()
     merges_go_on(tmp_path / "new", 1, of=start_atoll(*RUN, "--run", "new", *options, *TRAIN))
+
+
+def test_credentials_that_expire_while_the_script_saves__fail_no_finished_run(proxy, start_atoll, tmp_path) -> None:
+    script = f"{shlex.join([sys.executable, *TRAIN])}; until [ -e saved ]; do sleep 0.1; done"
+    options = ("--steps", "40", "--shutdown-timeout", "1", "--run", URL)
+    process = start_atoll(*RUN, *options, "--", "sh", "-c", script, AWS_ENDPOINT=proxy.url)
+    assert any("the run is over; waiting" in line for line in process.stdout)
+    proxy.faults = ["expired"]
+    (tmp_path / "saved").touch()
+    out = process.communicate(timeout=180)[0]
+    assert (process.returncode, f"its model is in {URL}/model" in out, "expired credentials" in out) == (0, True, True)
+    assert final_model_of(location_of(URL))
 
 
 def test_a_conflict_without_a_winner__may_be_tried_again(proxy, monkeypatch) -> None:

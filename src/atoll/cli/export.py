@@ -271,18 +271,25 @@ class Follower:
                     warn(f"{error}; waiting")
                 warned = True
             except OSError as error:
-                reason = f"the model cannot be written to {self._to}: {error.strerror or error}; free some disk space"
+                reason, remedy = self._explain(error)
                 if every_s is None or over:
-                    raise RunError(f"{reason}, or give another --to") from error
+                    raise RunError(reason + remedy) from error
                 wait_s = every_s
                 warn(f"{reason}; trying again in {every_s:g} s")
+            if over and not broken_off:
+                print("the run is over", flush=True)
+                return 0
             if every_s is None:
                 return 0
             if broken_off:
                 raise SyncerGoneError(f"the run was interrupted: its syncer stopped; {self._to} has its newest model")
-            if over:
-                print("the run is over", flush=True)
-                return 0
+
+    def _explain(self, error: OSError) -> tuple[str, str]:
+        """Return what has failed, and the remedy to append if the command ends."""
+        if isinstance(error, BlockingIOError):
+            return f"the run cannot be read: {error.strerror}", "; repeat the command once the store works"
+        reason = f"the model cannot be written to {self._to}: {error.strerror or error}; free some disk space"
+        return reason, ", or give another --to"
 
     def _save_newer(self, reading: Reading, *, quiet: bool) -> None:
         before = self._saved_id

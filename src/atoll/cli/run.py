@@ -215,7 +215,7 @@ def join_run(options: Run, learners: int, run_dir: Location, command: Sequence[s
     own = options.script_variables() | (borrowed_environment(options.pause_timeout_s) if options.when_idle else {})
     scripts = Processes(run_dir=run_dir, environ=environ).scripts(command, names, options.pause_timeout_s, own)
     run = LocalRun(run_dir=run_dir, scripts=scripts, **options.time_limits(), show=console.show)
-    plan = "joining"
+    plan = "will join once the command has loaded its model and data"
     if options.when_idle:
         os.environ.setdefault("GRPC_VERBOSITY", "NONE")
         from atoll.monitor.run_watch import RunWatch
@@ -289,8 +289,15 @@ def start_run(options: Run, learners: int, run_dir: Location, command: Sequence[
         raise
     finally:
         os.close(claim)
-    code = report(run_dir, console, code, {script.child.name for script in run.scripts})
-    model = final_model_of(run_dir) if run.failures else None
+    try:
+        code = report(run_dir, console, code, {script.child.name for script in run.scripts})
+        model = final_model_of(run_dir) if run.failures else None
+    except BlockingIOError as error:
+        if code != EXIT_OVER or not console.view.seeded:
+            raise
+        # The syncer ends well only once the model is stored. Scripts may then evaluate and save for a long time.
+        model = run_dir / "model"
+        warn(f"the run is over, and its model is in {model}; only its summary cannot be shown ({error.strerror})")
     return report_failures(run, code, f"the run's model is {model}" if model else "the run has no model yet")
 
 
