@@ -54,7 +54,7 @@ def test_credentials_that_expire_while_the_script_saves__fail_no_finished_run(pr
     proxy.faults = ["expired"]
     (tmp_path / "saved").touch()
     out = process.communicate(timeout=180)[0]
-    assert (process.returncode, f"its model is in {URL}/model" in out, "expired credentials" in out) == (0, True, True)
+    assert (process.returncode, f"atoll export {URL}" in out, "expired credentials" in out) == (0, True, True)
     assert final_model_of(location_of(URL))
 
 

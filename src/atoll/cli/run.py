@@ -292,12 +292,12 @@ def start_run(options: Run, learners: int, run_dir: Location, command: Sequence[
     try:
         code = report(run_dir, console, code, {script.child.name for script in run.scripts})
         model = final_model_of(run_dir) if run.failures else None
-    except BlockingIOError as error:
-        if code != EXIT_OVER or not console.view.seeded:
+    except BlockingIOError as error:  # credentials can expire while scripts evaluate and save
+        if run.syncer is None or run.syncer.code != EXIT_OVER:
             raise
-        # The syncer ends well only once the model is stored. Scripts may then evaluate and save for a long time.
-        model = run_dir / "model"
-        warn(f"the run is over, and its model is in {model}; only its summary cannot be shown ({error.strerror})")
+        warn(f"the run was over before its store failed ({error.strerror})")
+        warn(f"once the store works, get the model with:  atoll export {run_dir} --to DIR")
+        return report_failures(run, EXIT_OVER, "the run is over")
     return report_failures(run, code, f"the run's model is {model}" if model else "the run has no model yet")
 
 

@@ -40,7 +40,7 @@ def rescue(connection: Connection, executor: ActionExecutor, session: SessionId,
             failure = failure or f"its model could not be saved in {folder}: {error}"
         else:
             options = f"--init {shlex.quote(str(saved))} {rest}"
-            return f"its model is saved; {CONTINUE_WITH}atoll run {options} {command_of(sys.argv)}"
+            return f"its model is saved; {CONTINUE_WITH}atoll run {options} {command_of(sys.orig_argv[1:])}"
     return failure
 
 
