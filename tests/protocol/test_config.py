@@ -7,7 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from atoll.errors import ConfigError
+from atoll.protocol.channel import AGENT_CONTROL_OPTIONS
 from atoll.protocol.config import RunConfig
+from atoll.syncer.machine.recovery.holders import ABSENT_TIMEOUTS
 
 
 def config(**kw: object) -> RunConfig:
@@ -96,3 +98,9 @@ def test_settings_survive_the_trip_to_a_learner() -> None:
         RunConfig.from_dict({**run.to_dict(), "steps": "x"})
     with pytest.raises(ConfigError, match="'interval' is missing"):
         RunConfig.from_dict({"run_id": "r", "steps": 1, "fragments": 1})
+
+
+def test_a_recovery__outwaits_the_last_learner_that_notices_a_silent_syncer() -> None:
+    apart_ns = dict(AGENT_CONTROL_OPTIONS)["grpc.keepalive_time_ms"] * 10**6
+    liveness_timeout_ns = RunConfig.__dataclass_fields__["liveness_timeout_ns"].default
+    assert 2 * apart_ns <= ABSENT_TIMEOUTS * liveness_timeout_ns, "half of the wait must be left for reconnecting"

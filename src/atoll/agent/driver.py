@@ -257,7 +257,7 @@ class AgentDriver:
         try:
             # A syncer that was moved to another host has written a new ticket to its directory.
             self._syncer = Endpoint(await asyncio.to_thread(access_to, self._setup.source or self._setup.address))
-            async with await self._syncer.channel(wire_channel.CONTROL_OPTIONS) as channel:
+            async with await self._syncer.channel(wire_channel.AGENT_CONTROL_OPTIONS) as channel:
                 reason = await self._serve(connection, channel, action)
         except AtollError as error:
             reason = one_line(str(error))

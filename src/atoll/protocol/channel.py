@@ -32,17 +32,17 @@ CONTROL, BULK = "atoll.Control", "atoll.Bulk"
 Options = tuple[tuple[str, int], ...]
 
 
-def _options(message_bytes_max: int) -> Options:
+def _options(message_bytes_max: int, ping_interval_ms: int = 10_000) -> Options:
     return (
         ("grpc.max_receive_message_length", message_bytes_max),
         ("grpc.max_send_message_length", message_bytes_max),
-        # Pings detect a vanished peer within about 20 s, and keep idle connections alive in routers and proxies.
-        ("grpc.keepalive_time_ms", 10_000),
+        # A peer has vanished if it ignores a ping for 20 s. Pings also keep connections alive in routers and proxies.
+        ("grpc.keepalive_time_ms", ping_interval_ms),
         ("grpc.keepalive_timeout_ms", 10_000),
         ("grpc.http2.ping_timeout_ms", 20_000),
         ("grpc.keepalive_permit_without_calls", 1),
         ("grpc.http2.max_pings_without_data", 0),
-        ("grpc.http2.min_ping_interval_without_data_ms", 10_000),
+        ("grpc.http2.min_ping_interval_without_data_ms", 1_000),
         # A short backoff lets a channel reconnect within seconds after a long outage.
         ("grpc.initial_reconnect_backoff_ms", 200),
         ("grpc.max_reconnect_backoff_ms", 5_000),
@@ -54,6 +54,9 @@ def _options(message_bytes_max: int) -> Options:
 
 
 CONTROL_OPTIONS = _options(CONTROL_BYTES_MAX)
+AGENT_CONTROL_OPTIONS = _options(CONTROL_BYTES_MAX, ping_interval_ms=2_000)
+"""Learners notice a silent syncer up to one ping interval apart. Once the first has reached the standby, its recovery
+waits only a few seconds for the others, and may then undo their last merge (R12)."""
 BULK_OPTIONS = _options(BULK_BYTES_MAX)
 SERVER_OPTIONS: Options = (
     # Two syncers must not share a port: the second one would receive half of the learners.
