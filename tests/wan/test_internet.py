@@ -42,6 +42,7 @@ def train(
     local = str(replace(read_ticket(run.ticket), address="127.0.0.1:7700"))
     run.start(near, "near", STAND_IN, values, step_s, ATOLL_JOIN=local, **logs)
     run.start(far, "far", STAND_IN, values, step_s, **environ, **logs)
+    wait_for_far_merges(run, 1)  # joining through a full queue can take most of a deadline
     wait_for_far_merges(run)
 
 
