@@ -107,12 +107,3 @@ def test_a_run_of_medium_length__shortens_its_interval_only_once_its_links_are_m
     first, second = world.records(TrafficLine)
     assert (first.stretch, second.stretch) == (2, 1)
     assert first.slot <= 4 < second.slot <= 16
-
-
-@pytest.mark.parametrize("latency_ms", [200, 400])
-def test_a_shortened_interval_that_overloads_a_link__grows_without_waiting_a_round(latency_ms: int) -> None:
-    learner = LearnerSpec(name="a", latency_ns=latency_ms * MS)
-    world = World(seed=1, learners=[learner], steps=240, interval=6, fragments=6, stretch_max=64)
-    world.run()
-    measured_slot = 2 * learner.latency_ns // learner.step_ns  # the link is unknown for a round trip
-    assert next(line.slot for line in world.records(TrafficLine) if line.stretch > 1) < measured_slot + 6

@@ -113,10 +113,7 @@ class TrafficControl:
             min(max(floor, ceil(spare * shortest_ns / round_ns)), most)
             for floor, spare in zip(least, (1, SPARE), strict=True)
         )
-        current = self._ctx.traffic.stretch
-        # A shortened interval can be several times too short, and most slots would stay empty during a round's wait.
-        overloaded = current < config.usual_stretch and shortest_ns > current * round_ns
-        stretch = self._stretch.next(current, needed, ample, at_once=overloaded)
+        stretch = self._stretch.next(self._ctx.traffic.stretch, needed, ample)
         return stretch, cause if stretch > least[1] else ""
 
     def _shortest_round(self, ready: list[Member], usual_ns: float) -> tuple[float, str]:
