@@ -155,6 +155,9 @@ def test_without_assertions__nothing_runs(flags, optimize) -> None:
         "status hdfs://host/secret",
         "status s3://key:secret@bucket/run",
         "status s3://bucket/../secret",
+        "run --run s3:/bucket/secret -- true",
+        "status gs:bucket/secret",
+        "status S3//bucket/secret",
     ],
 )
 def test_url__that_an_option_cannot_serve__is_refused_and_not_quoted(here, capsys, words: str) -> None:
@@ -166,6 +169,42 @@ def test_url__that_an_option_cannot_serve__is_refused_and_not_quoted(here, capsy
 
 
 @pytest.mark.parametrize(
+    "setting",
+    [
+        "AWS_ENDPOINT=",
+        "AWS_ENDPOINT=127.0.0.1:9",
+        "AWS_ENDPOINT=http://127.0.0.1:9 ",
+        "AWS_ENDPOINT=http://127.0.0.1:secret",
+        "AWS_ENDPOINT=http://127.0.0.1:99999",
+        "AWS_ENDPOINT_URL=http://<secret>.localhost",
+        "AWS_ACCESS_KEY_ID=secret\r",
+        "AWS_SESSION_TOKEN=secret\n",
+        "AWS_REGION=US East",
+    ],
+)
+def test_malformed_variable_of_a_bucket__is_named_and_not_quoted(here, capsys, monkeypatch, setting: str) -> None:
+    name, _, value = setting.partition("=")
+    sound = {"AWS_ENDPOINT": "http://127.0.0.1:9", "AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "key"}
+    for each in (sound | {name: value}).items():
+        monkeypatch.setenv(*each)
+    line = refused(capsys, "status", "s3://malformed/run")
+    assert f"{name} must be" in line
+    assert "secret" not in line
+
+
+@pytest.mark.parametrize("address", ["one two", "one;two", "<host>", "user@host"])
+def test_run__address_that_is_no_host__is_refused(here, capsys, address: str) -> None:
+    assert "must be HOST:PORT" in refused(capsys, "run", "--run", "run", "--address", address, "--", "true")
+    assert not (here / "run").exists()
+
+
+def test_run__truncated_ticket__is_refused_before_the_script_starts(here, capsys, monkeypatch) -> None:
+    monkeypatch.setenv("ATOLL_JOIN", "atoll1:q1ZKTUzO...")
+    assert "copy the whole line again" in refused(capsys, "run", "--", "touch", "started")
+    assert not (here / "started").exists()
+
+
+@pytest.mark.parametrize(
     "command", ["status old", "export old --to new", "ticket add old site", "syncer --run old", "rollback old"]
 )
 def test_run_of_an_older_version__says_how_to_continue_from_its_model(here, capsys, command: str) -> None:
@@ -173,7 +212,7 @@ def test_run_of_an_older_version__says_how_to_continue_from_its_model(here, caps
     Path("old/run.toml").write_text('run_id = "old"\nstale_max = 6\n')
     before = set(here.rglob("*"))
     line = refused(capsys, *command.split())
-    assert "`--init old/model`" in line
+    assert "another `--run` and `--init old/model`" in line
     assert "the old `atoll export old --to DIR`" in line, "a run that was killed has the model of an earlier pause"
     assert set(here.rglob("*")) == before
 

@@ -35,7 +35,7 @@ from atoll.learner.process.default_name import hold_default_name
 from atoll.monitor.diagnostics import evaluation_rise
 from atoll.protocol.channel import ADDRESSES_MAX, addresses_in, format_address, parse_address
 from atoll.protocol.config import LEARNERS_MAX, SHARDS_MAX, between, settings_of
-from atoll.protocol.ticket import JOIN, Ticket, is_path, source_of
+from atoll.protocol.ticket import JOIN, Ticket, is_path, is_ticket, read_ticket, source_of
 from atoll.storage.directory.run_directory import (
     TAPE_FOLDER,
     check_version,
@@ -209,6 +209,8 @@ def join_run(options: Run, learners: int, run_dir: Location, command: Sequence[s
         raise ConfigError(f"run={str(run_dir)!r} is the directory of a run, and this one needs its own; omit --run")
     if is_path(source := source_of(None)):
         check_version(Path(source))
+    elif is_ticket(source):
+        read_ticket(source)  # the script would find damage only after it has loaded its model
     name = os.environ.get("ATOLL_NAME") or hold_default_name()
     names = [name] if learners == 1 else [f"{name}.{i + 1}" for i in range(learners)]
     environ, console = dict(os.environ), Console(quiet=options.quiet)

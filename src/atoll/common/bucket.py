@@ -29,6 +29,9 @@ CREDENTIALS = {
 }
 """The variables that each kind of bucket reads, unless the machine has a role of its own."""
 URL = re.compile(r"(s3|gs|az)://([\w.-]+)((?:/(?!\.\.?(?:/|$))[\w.=+-]+)*)/?", re.ASCII)
+MISTYPED_URL = re.compile(r"(s3|gs|az)(:|//)", re.IGNORECASE)
+"""As a directory, such a run would start, but not survive the loss of its machine."""
+ENDPOINT = re.compile(r"https?://(?:[\w.-]+|\[[\da-f:.]+\])(?::(\d{1,5}))?(?:/[\w./~%:-]*)?", re.ASCII | re.IGNORECASE)
 SEGMENT = re.compile(r"(\d{12})-(\d{12})")
 CODE = re.compile(r"<Code>([A-Za-z]{1,60})</Code>|\b([45]\d\d [A-Z][A-Za-z ]{1,30})")
 PIECE_BYTES = 16 * 1024 * 1024
@@ -302,7 +305,7 @@ Location = Path | BucketPath
 
 def location_of(text: str, name: str = "run") -> Location:
     """Return the directory or bucket that a user has named. Raises ConfigError, or RunError if it cannot be read."""
-    if not (scheme := SCHEME.match(text)):
+    if not (scheme := SCHEME.match(text) or MISTYPED_URL.match(text)):
         return Path(text)
     if not (url := URL.fullmatch(text)):  # the text is not quoted, because it may hold a password
         raise ConfigError(
@@ -311,12 +314,24 @@ def location_of(text: str, name: str = "run") -> Location:
         )
     if not is_installed("obstore"):
         raise RunError(f"{name}={text} needs obstore: pip install obstore")
+    if url[1] == "s3":
+        _check_s3_variables()
     path = BucketPath(url[1], url[2], url[3].lstrip("/"))
     try:
         path.is_dir()
     except OSError as error:
         raise RunError(f"{path} cannot be read: {error.strerror}; check its name, and {CREDENTIALS[url[1]]}") from None
     return path
+
+
+def _check_s3_variables() -> None:
+    """Raise ConfigError for values that would make the library panic. They are not quoted, as they may be secret."""
+    for name in sorted(os.environ.keys() & {"AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"}):
+        if not (url := ENDPOINT.fullmatch(os.environ[name])) or int(url[1] or 0) > 65_535:
+            raise ConfigError(f"{name} must be a URL such as https://s3.example.org:9000; correct it, or unset it")
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_DEFAULT_REGION"):
+        if re.search(r'[\s<>"]', os.environ.get(name, "")):
+            raise ConfigError(f"{name} must be free of spaces, line breaks, quotes and angle brackets; set it again")
 
 
 def local_folder(path: Location) -> Path:

@@ -24,6 +24,7 @@ TOKEN_LENGTH_MAX = 4096
 AUTHORIZATION = "authorization"
 PORT_MAX = 65_535
 PORT = re.compile(r"[0-9]{1,5}")
+HOST = re.compile(r"[\w.:%-]+")
 URL = re.compile(r"https?://[\w.:/?&=%~+\[\]-]{1,290}", re.ASCII)
 
 CONTROL, BULK = "atoll.Control", "atoll.Bulk"
@@ -83,7 +84,7 @@ def parse_address(text: str, name: str = "address") -> tuple[str, int]:
     host, colon, port = text.rpartition(":")
     bare = host[1:-1] if host.startswith("[") and host.endswith("]") else host
     number = int(port) if PORT.fullmatch(port) else PORT_MAX + 1
-    if not colon or not bare or number > PORT_MAX or (":" in bare and bare == host):
+    if not colon or not HOST.fullmatch(bare) or number > PORT_MAX or (":" in bare and bare == host):
         raise ConfigError(f"{name}={text[:120]!r} must be HOST:PORT, such as 127.0.0.1:7700 or [::1]:7700")
     return bare, number
 

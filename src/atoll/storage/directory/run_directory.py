@@ -214,8 +214,8 @@ def _current(settings: dict[str, Value], path: Location) -> dict[str, Value]:
         step = "" if isinstance(path, Path) else f"download {path}/model and "
         raise RunError(
             f"run {path} is from Atoll 0.5 or older, which this version cannot read. If it is paused or over, "
-            f"{step}continue in a new run with `--init {'model' if step else path / 'model'}`; otherwise get its "
-            f"newest model with the old `atoll export {path} --to DIR` (before 0.5: `atoll pull`)"
+            f"{step}continue with another `--run` and `--init {'model' if step else path / 'model'}`; otherwise get "
+            f"its newest model with the old `atoll export {path} --to DIR` (before 0.5: `atoll pull`)"
         )
     return settings
 
