@@ -32,7 +32,7 @@ def proxy(s3) -> Iterator[FaultyProxy]:
         yield found
 
 
-@pytest.mark.parametrize(("fault", "cause"), [("expired", "expired credentials"), ("stall", "no answer")])
+@pytest.mark.parametrize(("fault", "cause"), [("expired", "renew the credentials"), ("stall", "no answer")])
 def test_pause_without_a_store__ends__and_its_command_continues(proxy, start_atoll, tmp_path, fault, cause) -> None:
     first = start_atoll(*RUN, "--run", URL, *TRAIN, AWS_ENDPOINT=proxy.url)
     merges_go_on(location_of(URL), 1, of=first)

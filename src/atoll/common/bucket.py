@@ -42,6 +42,7 @@ TIMEOUT_S = 60
 POLL_MIN_S = 1.0
 REQUESTS_AT_ONCE = 16
 REFUSED_RETRIES = 2
+MAYBE_EXPIRED = ", as it does for expired credentials"
 
 
 class Stat(NamedTuple):
@@ -112,7 +113,7 @@ class BucketPath:
             answer = next((code for code, _ in codes if code), codes[0][1].strip() if codes else "")
             reason = f"the store returned {answer}" if answer else "the store is unreachable, or no credentials are set"
             if answer.startswith(("400", "403", "Expired")):  # the answer to a HEAD request has no details
-                reason += ", as it does for expired credentials"
+                reason += MAYBE_EXPIRED
             raise OSError(errno.EAGAIN, reason, str(self)) from None
 
     def _query(self, read: Callable[[Any], Any], retries: int = REFUSED_RETRIES) -> Any:

@@ -160,7 +160,7 @@ def reason_of(view: RunView, *names: str) -> str:
     for reason, _ in reasons.most_common(1):
         return f"mostly because {Reason(reason).with_remedy()}"
     who = " and ".join(names) or "learners"
-    return f"{who} announced no contribution: a step or a download may take longer than a round"
+    return f"{who} announced no contribution: merging was interrupted, or a step or download outlasts a round"
 
 
 def _starved(view: RunView) -> Iterator[Finding]:

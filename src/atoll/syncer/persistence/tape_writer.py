@@ -11,6 +11,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 
+from atoll.common.bucket import MAYBE_EXPIRED
 from atoll.errors import STORE_FAILS, STORE_WORKS, RunError
 from atoll.storage.tape.files import Tape
 from atoll.storage.tape.records import Record
@@ -108,7 +109,10 @@ class TapeWriter:
     def _fail(self, reason: str) -> None:
         if self._failing_since_s is None:
             self._failing_since_s = time.monotonic()
-            self._show(f"{STORE_FAILS} ({reason}); learners keep training, but nothing is merged or saved")
+            text = f"{STORE_FAILS} ({reason}); learners keep training, but nothing is merged or saved"
+            if MAYBE_EXPIRED in reason:
+                text += ". On the syncer's machine only, press Ctrl-C, renew the credentials, and repeat the command"
+            self._show(text)
 
     async def _flush(self) -> bool:
         stall = asyncio.get_running_loop().call_later(STALL_S, self._fail, f"no answer for {STALL_S:.0f} s")
