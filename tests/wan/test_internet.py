@@ -22,7 +22,8 @@ from tests.wan.links import HUB, LINKS, Machine, missing, network
 from tests.wan.runs import STAND_IN, WanRun
 from tests.wan.servers import PASSWORD, drop, nginx, reverse_tunnel, tinyproxy, wait_for_port
 
-pytestmark = pytest.mark.slow
+# The finish may wait only 5 s for the far learner's last uploads (R22). Beside other tests, they can take longer.
+pytestmark = [pytest.mark.slow, pytest.mark.alone]
 URL, HIDDEN = f"https://{HUB}/atoll", "10.88.99.1"
 ENDLESS = ("--steps", 10**6, "--keep-contributions")
 
