@@ -107,7 +107,8 @@ def test_contribution__is_that_of_one_process(start, tmp_path, how, count, data_
     save_model(reference.model, tmp_path / "init.safetensors")
     before = {name: each.detach().clone() for name, each in reference.model.named_parameters()}
     payload = "bf16" if "rounded" in how else "fp32"
-    served = syncer(start, init=str(tmp_path / "init.safetensors"), payload=payload, **AVERAGING)
+    # The run's ID decides the batches, and with a few of them bf16 exceeds the tolerance even without Atoll.
+    served = syncer(start, init=str(tmp_path / "init.safetensors"), payload=payload, run_id="fixed", **AVERAGING)
     ranks = job(start, served, tmp_path / "meet", how, count, local_steps=LOCAL_STEPS, machines=machines)
     assert all(rank.expect("done") for rank in ranks)
     assert [process.wait() for process in (*ranks, served)] == [0] * (count + 1)
