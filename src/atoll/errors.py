@@ -15,7 +15,8 @@ from typing import Any
 
 BITS_MAX = 63
 SHOWN_MAX = 60
-SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://")
+SCHEME = re.compile(r"[a-z][a-z0-9+.-]*://|(s3|gs|az)(:|//)", re.IGNORECASE)
+"""The start of a URL. A mistyped bucket matches too, or it would silently become a local directory."""
 STORE_FAILS, STORE_WORKS = "the run's store fails", "the run's store works again"
 """Beginnings of the syncer's warnings, by which a learner knows whether its work can be saved there."""
 CONTINUE_WITH = "if the run is lost, unset ATOLL_JOIN and continue with: "

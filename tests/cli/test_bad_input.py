@@ -156,6 +156,7 @@ def test_without_assertions__nothing_runs(flags, optimize) -> None:
         "status s3://key:secret@bucket/run",
         "status s3://bucket/../secret",
         "run --run s3:/bucket/secret -- true",
+        "export run --to s3:/bucket/secret",
         "status gs:bucket/secret",
         "status S3//bucket/secret",
     ],

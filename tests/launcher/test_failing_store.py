@@ -32,12 +32,14 @@ def proxy(s3) -> Iterator[FaultyProxy]:
         yield found
 
 
-@pytest.mark.parametrize(("fault", "cause"), [("expired", "renew the credentials"), ("stall", "no answer")])
+@pytest.mark.parametrize(("fault", "cause"), [("expired", "expired credentials"), ("stall", "no answer")])
 def test_pause_without_a_store__ends__and_its_command_continues(proxy, start_atoll, tmp_path, fault, cause) -> None:
     first = start_atoll(*RUN, "--run", URL, *TRAIN, AWS_ENDPOINT=proxy.url)
     merges_go_on(location_of(URL), 1, of=first)
     proxy.faults = [fault]
-    assert cause in next(line for line in first.stdout if "the run's store fails" in line)
+    warning = next(line for line in first.stdout if "the run's store fails" in line)
+    assert cause in warning
+    assert ("renew the credentials" in warning) == (fault == "expired")
     first.send_signal(signal.SIGINT)
     out = first.communicate(timeout=180)[0]
     assert (first.returncode, "Traceback" in out) == (2, False), out

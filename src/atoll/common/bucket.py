@@ -29,8 +29,6 @@ CREDENTIALS = {
 }
 """The variables that each kind of bucket reads, unless the machine has a role of its own."""
 URL = re.compile(r"(s3|gs|az)://([\w.-]+)((?:/(?!\.\.?(?:/|$))[\w.=+-]+)*)/?", re.ASCII)
-MISTYPED_URL = re.compile(r"(s3|gs|az)(:|//)", re.IGNORECASE)
-"""As a directory, such a run would start, but not survive the loss of its machine."""
 ENDPOINT = re.compile(r"https?://(?:[\w.-]+|\[[\da-f:.]+\])(?::(\d{1,5}))?(?:/[\w./~%:-]*)?", re.ASCII | re.IGNORECASE)
 SEGMENT = re.compile(r"(\d{12})-(\d{12})")
 CODE = re.compile(r"<Code>([A-Za-z]{1,60})</Code>|\b([45]\d\d [A-Z][A-Za-z ]{1,30})")
@@ -306,7 +304,7 @@ Location = Path | BucketPath
 
 def location_of(text: str, name: str = "run") -> Location:
     """Return the directory or bucket that a user has named. Raises ConfigError, or RunError if it cannot be read."""
-    if not (scheme := SCHEME.match(text) or MISTYPED_URL.match(text)):
+    if not (scheme := SCHEME.match(text)):
         return Path(text)
     if not (url := URL.fullmatch(text)):  # the text is not quoted, because it may hold a password
         raise ConfigError(
