@@ -15,7 +15,6 @@ import tempfile
 import time
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
 
 import torch
 from torch import nn
@@ -35,7 +34,7 @@ TENSORS, VALUES = 291, 256
 WARM_STEPS, STEPS, STEP_S = 2 * INTERVAL, 4 * INTERVAL, 0.05
 
 
-def train(kind: Any, address: str, connections: Connections) -> dict[str, float]:
+def train(kind: type[Leader | Follower], address: str, connections: Connections) -> dict[str, float]:
     """Run one rank. Returns its CPU time per step: in `step`, and in the other threads of its process."""
     model = nn.ParameterList(torch.zeros(VALUES) for _ in range(TENSORS))
     rank = kind(lambda: LocalModel(TorchBackend(model), [], None), JoinArguments(address, "l"), connections)
@@ -50,7 +49,6 @@ def train(kind: Any, address: str, connections: Connections) -> dict[str, float]
         in_step_s += time.thread_time() - before_s
     others_s = time.process_time() - time.thread_time() - others_s
     figures = {"step_ms": 1e3 * in_step_s / STEPS, "background_ms": 1e3 * others_s / STEPS}
-    figures["updates_per_step"] = rank.executor.updates / (WARM_STEPS + STEPS)
     rank.close(None)
     return {name: round(value, 2) for name, value in figures.items()}
 

@@ -66,7 +66,6 @@ class ActionExecutor:
 
     def __init__(self, begin: Callable[[ModelAction], PendingCopy], timers: Timers, *, async_copies: bool) -> None:
         self.async_copies = async_copies
-        """Number of updates that have reached the model."""
         self._begin = begin
         self._timers = timers
         self._copies: deque[tuple[PendingCopy, Captured | UpdateApplied]] = deque()
