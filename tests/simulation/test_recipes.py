@@ -58,8 +58,9 @@ def notices(world: World) -> str:
     ("batches", "others", "settings", "expected"),
     [
         (100, [], {}, (1, 6)),
-        (400, [{}], {}, (1.4, 6)),
-        (400, [{"step_ns": 200 * MS}] * 2, {}, (1.4, 6)),
+        (360, [{}], {}, (2, 6)),
+        (680, [{}], {}, (1.4, 6)),
+        (680, [{"step_ns": 200 * MS}] * 2, {}, (1.4, 6)),
         (180, [{}], {}, (2, 6)),
         (360, [{}], {"merge_ns": 300 * MS}, (2, 12)),
         (200, [{}], {"batch_divisor": 2}, (1, 6)),
@@ -89,10 +90,10 @@ def test_four_learners__get_one_line_of_explanation() -> None:
 
 
 def test_rate__follows_learners_that_come_and_go__and_survives_the_syncer() -> None:
-    world = world_of(400, {"joins_at_ns": 3 * S})
+    world = world_of(360, {"joins_at_ns": 3 * S})
     world.at(7 * S, lambda: world.syncer.die(S))
     world.at(12 * S, lambda: world.crash("b0"))
-    assert [factor for factor, _ in changes(world)] == [1, 1.4, 1]
+    assert [factor for factor, _ in changes(world)] == [1, 2, 1]
 
 
 @pytest.mark.parametrize("others", [[{}] * 7, [{"latency_ns": 400 * MS}] * 3])

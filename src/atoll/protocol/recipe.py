@@ -7,11 +7,12 @@ missing, Atoll raises the learning rate and merges more often:
     divisor     = the largest divisor of the gradient accumulation that is at most the declared N
     shortfall   = measured N / divisor                  the recipe's steps per step of the fleet
     interval    = steps per learner / 64                between 6 and 24, unless the links or the syncer need more
-    power       = 16 / rounds of the run                between 1/2 and 1
+    power       = max(16 intervals, 192 steps) / steps  between 1/2 and 1
     rate factor = min(2, shortfall ^ power) ^ fade      fade falls from 1 to 0 between 256 and 768 steps per learner
 
 The square root is Adam's rule for larger batches (arXiv 2205.10287), and the outer momentum adds the rest. In few
-rounds it cannot, so the rate has to make up for the whole shortfall. docs/reference/quality.md has the trials.
+rounds or steps it cannot, so the rate has to make up for the whole shortfall.
+docs/reference/quality.md has the trials.
 """
 
 from __future__ import annotations
@@ -32,6 +33,8 @@ ROUNDS = 64
 """Rounds that a run should have. The outer momentum needs eight to warm up, and only then moves the model further."""
 ROUNDS_MIN = 16
 """With fewer rounds, a fleet that lacks steps clearly falls behind the recipe."""
+STEPS_MIN = 192
+"""With fewer steps, a cautious recipe can fall behind even at the shortest interval."""
 FRAGMENT_VALUES_MAX = 2**27
 """A shorter interval means fewer and larger fragments. Beyond this size, their buffers would take too much memory."""
 FADE_FROM_STEPS, FADE_TO_STEPS = 256, 768
@@ -80,7 +83,7 @@ def interval_for(steps: float) -> int:
 def rate_factor(shortfall: float, steps: float, interval: int, most: float) -> float:
     """Return the factor on the learning rate. shortfall: the recipe's steps, divided by the fleet's `steps`."""
     fade = (FADE_TO_STEPS - steps) / (FADE_TO_STEPS - FADE_FROM_STEPS)
-    power = min(1.0, max(0.5, ROUNDS_MIN * interval / steps))
+    power = min(1.0, max(0.5, max(ROUNDS_MIN * interval, STEPS_MIN) / steps))
     return float(min(most, max(1.0, shortfall) ** power) ** min(1.0, max(0.0, fade)))
 
 
