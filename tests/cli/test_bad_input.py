@@ -181,14 +181,18 @@ def test_url__that_an_option_cannot_serve__is_refused_and_not_quoted(here, capsy
         "AWS_ACCESS_KEY_ID=secret\r",
         "AWS_SESSION_TOKEN=secret\n",
         "AWS_REGION=US East",
+        "AZURE_STORAGE_ENDPOINT=localhost:9",
+        "AZURE_STORAGE_ACCOUNT_NAME=secret\n",
+        "AZURE_STORAGE_TOKEN=secret\n",
     ],
 )
 def test_malformed_variable_of_a_bucket__is_named_and_not_quoted(here, capsys, monkeypatch, setting: str) -> None:
     name, _, value = setting.partition("=")
     sound = {"AWS_ENDPOINT": "http://127.0.0.1:9", "AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "key"}
+    sound |= {"AZURE_STORAGE_ENDPOINT": "https://127.0.0.1:9", "AZURE_STORAGE_ACCOUNT_KEY": "YWJj"}
     for each in (sound | {name: value}).items():
         monkeypatch.setenv(*each)
-    line = refused(capsys, "status", "s3://malformed/run")
+    line = refused(capsys, "status", "s3://malformed/run" if name.startswith("AWS") else "az://malformed/run")
     assert f"{name} must be" in line
     assert "secret" not in line
 

@@ -185,6 +185,8 @@ def test_a_script_with_a_mistake__is_not_started_again(start_atoll, tmp_path: Pa
         ([], "the script is missing"),
         (["--learners", "2"], "the script is missing"),
         (["missing.py"], "'missing.py' does not exist"),
+        (["--", "python3", "missing.py"], "'missing.py' does not exist"),
+        (["--init", "missing", __file__], "init file missing"),
         (["--", "no-such-command"], "'no-such-command' was not found"),
         (["--learners", "0", __file__], "learners=0 must be between"),
         (["--quorum", "3", "--learners", "2", __file__], "quorum=3 must be between 1 and"),

@@ -197,7 +197,7 @@ def test_reason__that_a_run_ends_is_none_that_a_setting_could_change() -> None:
         OutcomeLine(outcome.now_ns, 9, work("l0", 1, 1, seq), 100, "missed", Reason(ReasonCode.RUN_ENDING))
         for seq in range(9)
     ]
-    assert reason_of(fold([*lines, *ends]), "l0").startswith("l0 announced no contribution")
+    assert reason_of(fold([*lines, *ends]), "l0").startswith("l0 announced no contribution: merging was interrupted")
     closed = OutcomeLine(
         outcome.now_ns, 9, work("l0", 1, 1, 9), 100, "missed", Reason(ReasonCode.SLOT_CLOSED, "slot 9")
     )

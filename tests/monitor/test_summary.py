@@ -220,6 +220,13 @@ def test_console__one_line_per_interval_and_what_happens_to_members():
     assert any("training is done" in line for line in said)
 
 
+def test_console__a_long_first_step_is_not_called_idle():
+    console = ConsoleLines()
+    said = [line for record in tape() if not isinstance(record, ReportLine) for line in console.feed(record)]
+    assert "learner b has not finished its first step yet" in said
+    assert not any("idle" in line or "is back" in line for line in said)
+
+
 def without_losses(records):
     for record in records:
         yield dataclasses.replace(record, loss_sum=0.0) if hasattr(record, "loss_sum") else record

@@ -46,6 +46,7 @@ from atoll.storage.directory.run_directory import (
 )
 from atoll.storage.logs.evaluations import EvalLine, read_evals
 from atoll.storage.models.final_model import final_model_of
+from atoll.storage.models.initial_model import check_model_file
 from atoll.storage.tape.files import TapeReader, tape_files
 from atoll.syncer.memory_budget import describe_capacity
 from atoll.syncer.options import new_run_id
@@ -53,6 +54,7 @@ from atoll.syncer.persistence.takeover import OFFERED, ended_term, wait_for_last
 from atoll.syncer.serving.credentials import local_host, write_ticket
 
 SHUTDOWN_TIMEOUT_S, PAUSE_TIMEOUT_S = 8.0, 60.0
+PYTHON = re.compile(r"python[0-9.]*")
 NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9._-]+")
 
 
@@ -177,9 +179,10 @@ def main(options: Run) -> int:
 def runnable(command: list[str]) -> list[str]:
     """Return the command, with this Python in front of a script. Raises ConfigError if it cannot be started."""
     first = command[0]
+    script = command[1] if command[1:] and PYTHON.fullmatch(Path(first).name) else first
+    if script.endswith(".py") and not Path(script).is_file():
+        raise ConfigError(f"script {script!r} does not exist; give the path of a Python script")
     if first.endswith(".py"):
-        if not Path(first).is_file():
-            raise ConfigError(f"script {first!r} does not exist; give the path of a Python script")
         return [sys.executable, *command]
     if shutil.which(first) is None:
         raise ConfigError(f"command {first!r} was not found; give a Python script, or a command behind --")
@@ -240,6 +243,8 @@ def start_run(options: Run, learners: int, run_dir: Location, command: Sequence[
     longer = None if run_id is None else greater_length(options, run_dir)
     if run_id is None:
         check_run_dir(run_dir)
+        if options.init is not None:
+            check_model_file(options.init)
     elif is_over(run_dir) and longer is None:
         return report_over(run_dir)
     if options.track and not is_installed(options.track):

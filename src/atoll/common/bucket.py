@@ -28,6 +28,14 @@ CREDENTIALS = {
     "az": "AZURE_STORAGE_ACCOUNT_NAME and AZURE_STORAGE_ACCOUNT_KEY",
 }
 """The variables that each kind of bucket reads, unless the machine has a role of its own."""
+ENDPOINT_VARIABLES = {
+    "s3": ("AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"),
+    "az": ("AZURE_ENDPOINT", "AZURE_STORAGE_ENDPOINT"),
+}
+HEADER_VARIABLES = {
+    "s3": ("AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_DEFAULT_REGION"),
+    "az": ("AZURE_STORAGE_ACCOUNT_NAME", "AZURE_STORAGE_TOKEN"),
+}
 URL = re.compile(r"(s3|gs|az)://([\w.-]+)((?:/(?!\.\.?(?:/|$))[\w.=+-]+)*)/?", re.ASCII)
 ENDPOINT = re.compile(r"https?://(?:[\w.-]+|\[[\da-f:.]+\])(?::(\d{1,5}))?(?:/[\w./~%:-]*)?", re.ASCII | re.IGNORECASE)
 SEGMENT = re.compile(r"(\d{12})-(\d{12})")
@@ -313,8 +321,7 @@ def location_of(text: str, name: str = "run") -> Location:
         )
     if not is_installed("obstore"):
         raise RunError(f"{name}={text} needs obstore: pip install obstore")
-    if url[1] == "s3":
-        _check_s3_variables()
+    _check_variables(url[1])
     path = BucketPath(url[1], url[2], url[3].lstrip("/"))
     try:
         path.is_dir()
@@ -323,12 +330,12 @@ def location_of(text: str, name: str = "run") -> Location:
     return path
 
 
-def _check_s3_variables() -> None:
+def _check_variables(scheme: str) -> None:
     """Raise ConfigError for values that would make the library panic. They are not quoted, as they may be secret."""
-    for name in sorted(os.environ.keys() & {"AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"}):
+    for name in sorted(os.environ.keys() & ENDPOINT_VARIABLES.get(scheme, ())):
         if not (url := ENDPOINT.fullmatch(os.environ[name])) or int(url[1] or 0) > 65_535:
-            raise ConfigError(f"{name} must be a URL such as https://s3.example.org:9000; correct it, or unset it")
-    for name in ("AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_DEFAULT_REGION"):
+            raise ConfigError(f"{name} must be a URL such as https://example.org:9000; correct it, or unset it")
+    for name in HEADER_VARIABLES.get(scheme, ()):
         if re.search(r'[\s<>"]', os.environ.get(name, "")):
             raise ConfigError(f"{name} must be free of spaces, line breaks, quotes and angle brackets; set it again")
 

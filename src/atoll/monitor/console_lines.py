@@ -133,6 +133,8 @@ class ConsoleLines:
             return []
         if record.state == "away":
             return [f"learner {name} went offline ({record.reason})"]
+        if {record.before, record.state} == {"ready", "idle"} and not self.view.sessions[record.session].steps:
+            return [f"learner {name} has not finished its first step yet"] if record.state == "idle" else []
         if record.state == "idle" and record.before == "ready":
             return [f"learner {name} is idle: {record.reason}"]
         if record.state == "ready" and record.before != "excluded":

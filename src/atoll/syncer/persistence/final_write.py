@@ -45,8 +45,8 @@ def save_locally(
 ) -> str:
     """Write the newest merged model to this machine, and return a line that says how to continue."""
     text = (
-        f"the pause could not be completed in {run}. Once the store works, a standby or the same command continues "
-        "the run from learners that still run, or else from its last checkpoint"
+        f"the pause could not be completed in {run}. Once the store works, repeat the command or start a standby: the "
+        "run continues from learners that still run, or else from its last checkpoint"
     )
     if not published:  # shards hold the model
         return text
@@ -59,4 +59,4 @@ def save_locally(
     except OSError as error:
         return f"{text}; {_failed('a local copy', error)}"
     options = f"--init {shlex.quote(str(writer.path))} {rest_of(config.length, progress)}"
-    return f"{text}. To continue from the last merge instead, use a new --run, and add: {options}"
+    return f"{text}. If the store stays down, continue from the last merge with a new --run, and add: {options}"
