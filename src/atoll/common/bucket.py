@@ -331,7 +331,7 @@ def location_of(text: str, name: str = "run") -> Location:
 
 
 def _check_variables(scheme: str) -> None:
-    """Raise ConfigError for values that would make the library panic. They are not quoted, as they may be secret."""
+    """Raise ConfigError for variables that would make obstore panic. Errors omit the values, which may be secret."""
     for name in sorted(os.environ.keys() & ENDPOINT_VARIABLES.get(scheme, ())):
         if not (url := ENDPOINT.fullmatch(os.environ[name])) or int(url[1] or 0) > 65_535:
             raise ConfigError(f"{name} must be a URL such as https://example.org:9000; correct it, or unset it")

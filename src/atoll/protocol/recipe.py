@@ -10,8 +10,8 @@ missing, Atoll raises the learning rate and merges more often:
     power       = max(16 intervals, 192 steps) / steps  between 1/2 and 1
     rate factor = min(2, shortfall ^ power) ^ fade      fade falls from 1 to 0 between 256 and 768 steps per learner
 
-The square root is Adam's rule for larger batches (arXiv 2205.10287), and the outer momentum adds the rest. In few
-rounds or steps it cannot, so the rate has to make up for the whole shortfall.
+A power of 1/2 is Adam's rule for larger batches (arXiv 2205.10287), and the outer momentum adds the rest. A short
+run ends before the momentum can do that, so the rate has to make up for the whole shortfall.
 docs/reference/quality.md has the trials.
 """
 

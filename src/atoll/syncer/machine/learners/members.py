@@ -132,7 +132,7 @@ class Member:
     raised: int = 0
     """Number of merged contributions whose norms were far above the usual."""
     merged_at_ns: int = 0
-    """When its work was last merged; before that, when it loaded its first parameters."""
+    """Time of this learner's last merge. Initially, the time when it loaded its first parameters."""
     missed_fragments: set[int] = field(default_factory=set)
     """Fragments of which a contribution was missed since the last merge."""
     uploading: bool = False
