@@ -183,7 +183,8 @@ def test_url__that_an_option_cannot_serve__is_refused_and_not_quoted(here, capsy
         "AWS_REGION=US East",
         "AZURE_STORAGE_ENDPOINT=localhost:9",
         "AZURE_STORAGE_ACCOUNT_NAME=secret\n",
-        "AZURE_STORAGE_TOKEN=secret\n",
+        "AZURE_STORAGE_TOKEN=secret\x1b",
+        "AZURITE_BLOB_STORAGE_URL=localhost:9",
     ],
 )
 def test_malformed_variable_of_a_bucket__is_named_and_not_quoted(here, capsys, monkeypatch, setting: str) -> None:

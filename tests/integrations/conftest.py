@@ -34,6 +34,7 @@ def run(start: Start, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:  
         syncer = start("syncer", settings={"interval": 4, "fragments": 2} | settings)
         monkeypatch.setenv("ATOLL_JOIN", address_of(syncer))
         monkeypatch.setenv("ATOLL_NAME", "a")
+        monkeypatch.setattr("atoll.learner.process.connection.QUIET_S", 60.0)  # a slow start would log a warning
 
     return begin
 

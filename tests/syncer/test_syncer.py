@@ -325,17 +325,18 @@ def test_refused_work__is_said_at_the_first_and_at_each_doubling() -> None:
     assert "its values are not finite; its training diverges" in said[0]
 
 
-@pytest.mark.parametrize(("slot_ns", "notices"), [(1000 * MS, 1), (100 * MS, 0)])
-def test_missed_work__of_a_whole_round_is_said_once__unless_it_took_only_a_moment(slot_ns: int, notices: int) -> None:
+@pytest.mark.parametrize(("gap_ns", "notices"), [(6000 * MS, 1), (100 * MS, 0)])
+def test_missed_work__of_a_whole_round_is_said_once__unless_it_took_only_a_moment(gap_ns: int, notices: int) -> None:
     bench = Bench(learners=2)
     bench.join("a")
     bench.join("b")
     for steps in range(2, 14, 2):
         bench.report("b", steps)
-        bench.pass_ns(slot_ns)
+        bench.pass_ns(100 * MS)
     closed = bench.core.slots.closed
     for seq, slot in enumerate(range(closed, closed - 4, -1), start=1):
         bench.announce("a", seq, slot, steps=2)
+        bench.pass_ns(gap_ns)
     said = [a.text for a in bench.actions if isinstance(a, Notice) and "whole round" in a.text]
     assert [text.partition(":")[0] for text in said] == ["learner a missed a whole round"] * notices
 

@@ -180,7 +180,7 @@ def runnable(command: list[str]) -> list[str]:
     """Return the command, with this Python in front of a script. Raises ConfigError if it cannot be started."""
     first = command[0]
     script = command[1] if command[1:] and PYTHON.fullmatch(Path(first).name) else first
-    if script.endswith(".py") and not Path(script).is_file():
+    if script.endswith(".py") and not script.startswith("-") and not Path(script).is_file():
         raise ConfigError(f"script {script!r} does not exist; give the path of a Python script")
     if first.endswith(".py"):
         return [sys.executable, *command]

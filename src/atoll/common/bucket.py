@@ -30,7 +30,7 @@ CREDENTIALS = {
 """The variables that each kind of bucket reads, unless the machine has a role of its own."""
 ENDPOINT_VARIABLES = {
     "s3": ("AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"),
-    "az": ("AZURE_ENDPOINT", "AZURE_STORAGE_ENDPOINT"),
+    "az": ("AZURE_STORAGE_ENDPOINT", "AZURITE_BLOB_STORAGE_URL"),
 }
 HEADER_VARIABLES = {
     "s3": ("AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_DEFAULT_REGION"),
@@ -336,8 +336,8 @@ def _check_variables(scheme: str) -> None:
         if not (url := ENDPOINT.fullmatch(os.environ[name])) or int(url[1] or 0) > 65_535:
             raise ConfigError(f"{name} must be a URL such as https://example.org:9000; correct it, or unset it")
     for name in HEADER_VARIABLES.get(scheme, ()):
-        if re.search(r'[\s<>"]', os.environ.get(name, "")):
-            raise ConfigError(f"{name} must be free of spaces, line breaks, quotes and angle brackets; set it again")
+        if re.search(r'[^!-~]|[<>"]', os.environ.get(name, "")):
+            raise ConfigError(f"{name} must be printable ASCII without spaces, quotes or angle brackets; set it again")
 
 
 def local_folder(path: Location) -> Path:

@@ -131,8 +131,8 @@ class Member:
     refusals: int = 0
     raised: int = 0
     """Number of merged contributions whose norms were far above the usual."""
-    merged_at_ns: int = 0
-    """Time of this learner's last merge. Initially, the time when it loaded its first parameters."""
+    first_miss_ns: int | None = None
+    """Time of the first missed contribution since the last merge."""
     missed_fragments: set[int] = field(default_factory=set)
     """Fragments of which a contribution was missed since the last merge."""
     uploading: bool = False
@@ -526,7 +526,7 @@ class Roster:
         if member.adopted:
             return
         member.adopted = True
-        member.last_advance_ns = member.merged_at_ns = self._ctx.now_ns
+        member.last_advance_ns = self._ctx.now_ns
         if member.state == "joining":
             self.move(member, "reported", Reason(ReasonCode.FIRST_PARAMETERS))
 

@@ -57,7 +57,7 @@ class Outcomes:
         contribution.move("merged")
         member = self._close(contribution)
         member.account.merged[contribution.announce.fragment] += contribution.announce.c_tokens
-        member.merged_at_ns = self._ctx.now_ns
+        member.first_miss_ns = None
         member.missed_fragments.clear()
         self._roster.close_ledger(member)
 
@@ -90,7 +90,8 @@ class Outcomes:
                 )
         elif reason.code not in EXPECTED and member.state != "ended":
             # With quick steps, any pause of a busy machine outlasts a round, and the next merge includes that work.
-            if self._ctx.now_ns < member.merged_at_ns + self._ctx.config.liveness_timeout_ns:
+            member.first_miss_ns = member.first_miss_ns or self._ctx.now_ns
+            if self._ctx.now_ns < member.first_miss_ns + self._ctx.config.liveness_timeout_ns:
                 return
             before = len(member.missed_fragments)
             member.missed_fragments.add(announce.fragment)
