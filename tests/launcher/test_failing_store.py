@@ -60,6 +60,13 @@ def test_credentials_that_expire_while_the_script_saves__fail_no_finished_run(pr
     assert final_model_of(location_of(URL))
 
 
+def test_a_command_with_expired_credentials__says_to_renew_them(proxy, start_atoll) -> None:
+    proxy.faults = ["expired"]
+    process = start_atoll("status", URL, AWS_ENDPOINT=proxy.url)
+    assert "renew them, and set AWS_ACCESS_KEY_ID" in process.communicate(timeout=60)[0]
+    assert process.returncode == 2
+
+
 def test_a_conflict_without_a_winner__may_be_tried_again(proxy, monkeypatch) -> None:
     monkeypatch.setenv("AWS_ENDPOINT", proxy.url)
     path, proxy.faults = location_of(URL) / "term", ["409"]

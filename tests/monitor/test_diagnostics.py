@@ -104,7 +104,7 @@ TOLD = {
     other_units: r"l1 reports 128,000 tokens per step, but the run's batch is 1,000, so each of its steps counts as",
     disagrees: r"learner l1 disagrees with the other sites .agreement -0.30, expected 0.20., and its work may harm",
     too_long: r"learner l1 changes the model 4.2 times as much as the other sites do; check that it has their learning",
-    left: r"l1 ended before the run \(its script ended before the run\) with 50\.0% of its work not merged: [\d,]+ ",
+    left: r"l1 ended early \(its script ended before the run\) with 50\.0% of its work not merged: [\d,]+ ",
 }
 
 
@@ -134,7 +134,7 @@ def test_left__by_a_learner_that_is_back_is_of_an_earlier_session_and_needs_no_s
     made.run()
     kinds = {found.kind: found.text for found in advice(fold(tape_of(made)))}
     assert set(kinds) == {"left", "good"}
-    assert kinds["left"].startswith("an earlier session of l1 ended before the run (replaced by a newer session) with ")
+    assert kinds["left"].startswith("an earlier session of l1 ended early (replaced by a newer session) with ")
 
 
 @pytest.mark.parametrize("count", [1, 3])

@@ -326,7 +326,8 @@ def location_of(text: str, name: str = "run") -> Location:
     try:
         path.is_dir()
     except OSError as error:
-        raise RunError(f"{path} cannot be read: {error.strerror}; check its name, and {CREDENTIALS[url[1]]}") from None
+        remedy = "renew them, and set" if "Expired" in str(error.strerror) else "check its name, and"
+        raise RunError(f"{path} cannot be read: {error.strerror}; {remedy} {CREDENTIALS[url[1]]}") from None
     return path
 
 

@@ -89,7 +89,7 @@ def left(view: RunView) -> Iterator[str]:
             continue  # its later work has made the loss negligible
         who, remedy = (f"an earlier session of {name}", "; it came back, no action needed") if back else (name, "")
         yield (
-            f"{who} ended before the run ({why}) with {lost / tokens:.1%} of its work not merged: {lost:,.0f} of "
+            f"{who} ended early ({why}) with {lost / tokens:.1%} of its work not merged: {lost:,.0f} of "
             f"{tokens:,} tokens are lost{remedy}"
         )
 

@@ -366,5 +366,5 @@ class Recovery:
         )
         return (
             f"the model is back after {(self._ctx.now_ns - self._began_ns) / 1e9:.1f} s, with {fetched} of "
-            f"{len(lines)} fragments from learners; {undone}"
+            f"{len(lines)} fragments from learners instead of the checkpoint; {undone}"
         )
