@@ -242,8 +242,8 @@ class Run:
         must([x["i"] for x in self.lines] == list(range(len(self.lines))), "lines of the tape are missing")
         self.run, self.set = self.lines[0], self.lines[0]["settings"]
         must(
-            self.run["kind"] == "runline" and self.heads[-1]["schema"] == 8,
-            "the tape does not begin a run, in schema 8",
+            self.run["kind"] == "runline" and self.heads[-1]["schema"] == 9,
+            "the tape does not begin a run, in schema 9",
         )
         self.P, self.s = self.set["fragments"], self.set["interval"] // self.set["fragments"]
         self.trained = self.run["fragment_sizes"]
@@ -330,21 +330,27 @@ def check_weights(run, line, ready, first, last):
 
     for m in line["merged"]:
         k = tuple(m["id"][0])
-        remainder = line["exact"] and rounds(k) == 1 and k in last and not paper
+        remainder = line["exact"] and rounds(k) == 1 and k in last and last[k][1] and not paper
         work = m["c_steps"], m["c_tokens"], rounds(k), m["data_weight"], m["norm"] * m["shrink"]
         works[k] = last[k][1] if remainder else work
-    absent = [(last[k][1], rounds(k) + 1) for k in ready if k in last and k not in works]
+    absent = [(last[k][1], rounds(k) + 1) for k in ready if k in last and last[k][1] and k not in works]
     first_lr = 1.1 if run.set["merge"] == "flatten" else 0.8
     weights, scale, gain, lr, mu = weigh([*works.values()], absent, line["batch_tokens"], slot / run.P, first_lr)
     if paper:
         weights = [t * (t / n) for n, t, *_ in works.values()]
         scale, gain, lr, mu = len(works) / (len(works) + len(absent)), 1.0, 0.7, 0.5
     weights = [w * m["shrink"] * m["shrink"] for w, m in zip(weights, line["merged"])]
+    if line[
+        "backlog_weight"
+    ]:  # the tape lacks the unmerged tokens behind these weights, so only their share is checked
+        weights, scale = [m["weight"] for m in line["merged"]], min(1.0, line["scale"])
+        share = math.fsum(m["weight"] / m["shrink"] ** 2 for m in line["merged"]) / line["backlog_weight"]
+        close(share, scale, f"slot {slot}: share of the backlog")
     given = run.at(slot)["outer_lr"], run.at(slot)["outer_momentum"]
     rates = [scale, *(auto if value == -1 else value for auto, value in zip((lr, mu), given))]
     must(weights == [m["weight"] for m in line["merged"]], f"slot {slot}: a weight is wrong, they must be {weights}")
     must(rates == [line["scale"], line["lr"], line["momentum"]], f"slot {slot}: scale and rates must be {rates}")
-    last |= {k: (slot, work) for k, work in works.items()}
+    last |= {k: (slot, None if line["backlog_weight"] else work) for k, work in works.items()}
     return gain
 
 
@@ -565,6 +571,7 @@ def check_pace(run):
     conf, locked = run.set, run.set["mode"] != "decoupled"
     clock, steps, state, back, reached, quorum = {}, {}, {}, {}, 0, {}
     lead_batch, tuned, progress, factor, covered = 0.0, dict(conf), 0.0, 1, 0
+    run_steps, stored = 0, {}  # a restarted syncer begins with the stored clocks
     passed = {0: 0.0}  # this maps each quorum to the progress, in the run's unit
     for x in run.lines:
         session, ready = tuple(x.get("session", ())), [k for k, v in state.items() if v == "ready"]
@@ -574,9 +581,9 @@ def check_pace(run):
         if x["kind"] == "trafficline":
             factor = x["stretch"]
         elif x["kind"] == "resumedline":
-            clock, back = dict.fromkeys(clock, reached * run.s), {}
+            clock, back = dict(stored), {}
         elif x["kind"] == "grantline":
-            clock[session], steps[session] = reached * run.s, 0
+            clock[session], stored[session], steps[session] = run_steps, run_steps, 0
         elif x["kind"] == "memberline":
             must(state.get(session, "joining") == x["before"], f"line {x['i']}: {session} was {state.get(session)}")
             state[session] = x["state"]
@@ -596,25 +603,26 @@ def check_pace(run):
         elif x["kind"] == "reportline":
             own, batch = x["steps"] and x["tokens"] / x["steps"], tuned["batch_tokens"] or lead_batch
             stride = min(1000, math.ceil(batch / own)) if own and batch >= 1.5 * own and not tuned["quorum"] else 1
-            new, steps[session] = x["steps"] // stride // stretch - steps[session] // stride // stretch, x["steps"]
-            low, high = reached * run.s, (reached + 1) * run.s
-            clock[session] = low if session in back else min(max(clock[session] + new, low), high)
-            must(new >= 0 and x["clock"] == clock[session], f"line {x['i']}: clock {x['clock']}, not {clock[session]}")
+            new, steps[session] = x["steps"] // stride - steps[session] // stride, x["steps"]
             back = {k: until for k, until in back.items() if k != session or x["now_ns"] < until}
+            clock[session] = stored[session] = max(clock[session] + new, 0 if session in back else run_steps)
+            must(new >= 0 and x["clock"] == clock[session], f"line {x['i']}: clock {x['clock']}, not {clock[session]}")
         elif x["kind"] == "quorumline":
             conf = run.at(x["slot"])
             needed = len(ready) if locked else max(1, min(conf["quorum"] or (len(ready) + 1) // 2, len(ready)))
             if not (locked or conf["quorum"]):  # learners that are behind do not count
                 needed = min(needed, x["needed"])
             must(x["stretch"] == (stretch if x["needed"] else 1) <= conf["stretch_max"], f"length of slot {x['slot']}")
-            covered += x["stretch"] + x.get("waited", 0)
-            must(x.get("waited", 0) * run.s <= max(steps.values()), f"nobody trained the steps of slot {x['slot']}")
+            must(x["steps"] >= run_steps + x["stretch"] * run.s, f"steps of slot {x['slot']}")
+            covered, run_steps = covered + (x["steps"] - run_steps) // run.s, x["steps"]
             by_steps = covered * run.s / length(run, tuned) if conf["steps"] else x["progress"]
             must(progress < 1 and progress - 1e-9 <= x["progress"] == by_steps, f"progress of slot {x['slot']}")
             progress, passed[x["slot"]] = x["progress"], x["progress"] * length(run, tuned)
             needed *= x["needed"] > 0  # a pause needs no quorum
             must((x["slot"], x["needed"], x["ready"]) == (reached + 1, needed, len(ready)), f"quorum of {x['slot']}")
-            votes = sum(clock[k] >= x["slot"] * run.s for k in ready)
+            votes = sum(clock[k] >= run_steps and k not in back for k in ready)
+            clock = {k: c if k in back else min(c, run_steps) for k, c in clock.items()}
+            stored = {k: min(c, run_steps) for k, c in stored.items()}
             must(
                 locked or votes >= needed or (conf["epochs"] and progress == 1),
                 f"slot {x['slot']} had {votes} of {needed} clocks",
@@ -676,10 +684,7 @@ def recount(run):
     out |= {"mode": run.set["mode"], "seed": run.set["seed"], "expected_learners": run.set["learners"]}
     out["learners"] = len({name for name, _ in run.ends})
     out["slots"] = max((x["slot"] for x in run.kind("closedline") if x["slot"] <= run.last), default=0)
-    out["steps"], out["work_ratio"] = (
-        sum(x["stretch"] + x.get("waited", 0) for x in run.kind("quorumline")) * run.s,
-        None,
-    )
+    out["steps"], out["work_ratio"] = max((x["steps"] for x in run.kind("quorumline")), default=0), None
     out["token_fragments"] = {f: sum(row) for f, row in ledgers.items()}
     out["tokens"] = {f: sum(z * n for z, n in zip(sizes, row)) / sum(sizes) for f, row in ledgers.items()}
     out["yield"] = sum(ledgers["merged"]) / sum(ledgers["computed"])

@@ -212,8 +212,9 @@ def _settings(trial: Trial, task: Task, tensors: tuple[TensorSpec, ...]) -> dict
     is_given = bool({"interval", "mode"} & trial.settings.keys())
     settings = {"interval": INTERVAL, "stretch_max": 1 if is_given else STRETCH_MAX, **trial.settings}
     learners = sum(not (each.borrowed or each.joins_at) for each in trial.machines)
-    config = RunConfig(run_id="trial", learners=learners, **length._asdict(), **{"fragments": 1} | settings)
+    config = RunConfig(run_id="trial", **length._asdict(), **{"learners": learners, "fragments": 1} | settings)
     recipe = Recipe(trial.accumulation, is_scalable([Trainee(trial, task).optimizer]), trial.lr <= TINY_RATE)
+    recipe = recipe._replace(steps_per_epoch=trial.steps, private=trial.machines[0].site is not None)
     config = adapted(config, length, recipe, tensors, keeps_interval=is_given or "fragments" in settings)
     names = "interval", "stretch_max", "batch_divisor", "rate_factor_max", "payload"
     chosen = {name: getattr(config, name) for name in names}

@@ -76,7 +76,7 @@ class Schedule:
         plan = draw(seed)
         settings = plan.settings | {"tokens": 0, "epochs": 0, "batch_tokens": 1, "steps": plan.settings["steps"] or 240}
         settings["quorum"] = settings.get("quorum") or (settings["learners"] + 1) // 2
-        settings["stretch_max"] = 1
+        settings |= {"stretch_max": 1, "start_wait_ns": 0}
         # That simulator has no handovers, no restarts of syncer or shards, and no `atoll set`.
         plan = replace(
             plan, faults=tuple(f for f in plan.faults if f.kind not in ("syncer dies", "shard dies", "set", *LOSSES))
@@ -141,7 +141,7 @@ class Schedule:
             who = self.sessions[member.session]
             moment.named += [(who, f, c.announce.slot) for f, c in member.open.items()]
         if isinstance(event, CommitDone) and isinstance(event.record, SlotLine):
-            moment.committed = event.record.slot * (event.record.slot <= self.world.config.slots)
+            moment.committed = event.record.slot * (not event.record.exact)
         if isinstance(event, Received) and isinstance(event.message, Report):
             reporter = core.roster.by_stream(event.stream)
             if reporter is not None:

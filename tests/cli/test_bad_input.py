@@ -215,7 +215,7 @@ def test_run__truncated_ticket__is_refused_before_the_script_starts(here, capsys
 )
 def test_run_of_an_older_version__says_how_to_continue_from_its_model(here, capsys, command: str) -> None:
     Path("old/model").mkdir(parents=True)
-    Path("old/run.toml").write_text('run_id = "old"\nstale_max = 6\n')
+    Path("old/run.toml").write_text('run_id = "old"\nstale_max = 6\nbatch_divisor = 1\n')
     before = set(here.rglob("*"))
     line = refused(capsys, *command.split())
     assert "another `--run` and `--init old/model`" in line
@@ -225,9 +225,9 @@ def test_run_of_an_older_version__says_how_to_continue_from_its_model(here, caps
 
 def test_joining_the_directory_of_an_older_run__says_so_at_once(here, capsys, monkeypatch) -> None:
     Path("old").mkdir(parents=True)
-    Path("old/run.toml").write_text('run_id = "old"\nstale_max = 6\n')
+    Path("old/run.toml").write_text('run_id = "old"\nstale_max = 6\nbatch_divisor = 1\n')
     monkeypatch.setenv("ATOLL_JOIN", "old")
-    assert "is from Atoll 0.5 or older" in refused(capsys, "run", "--", "true")
+    assert "is from Atoll 0.6 or older" in refused(capsys, "run", "--", "true")
 
 
 def test_init__with_the_directory_of_a_run__names_its_model(here, capsys) -> None:

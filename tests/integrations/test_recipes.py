@@ -74,14 +74,11 @@ def test_lightning__divides_its_batch__and_logs_the_real_rate(rates, tmp_path: P
 
 @pytest.mark.alone  # a syncer without CPU time lengthens the interval
 @pytest.mark.parametrize("merge", ["rda", "flatten"])
-def test_pretrained_classifier__is_as_good_on_steady_learners_as_alone(
-    start_atoll, start_python, tmp_path, merge
-) -> None:
+def test_pretrained_classifier__is_as_good_on_two_learners_as_alone(start_atoll, start_python, tmp_path, merge) -> None:
     script = str(Path(__file__).parent.parent / "scripts/classifier.py")
     assert start_python(script).communicate(timeout=400)
     options = "--listen", "127.0.0.1:0", "--learners", "2", "--merge", merge
-    # At full speed, the learners' pace and hence the loss depend on who gets a core (docs/reference/quality.md).
-    print(out := start_atoll("run", *options, script, "0.3").communicate(timeout=400)[0])
+    print(out := start_atoll("run", *options, script).communicate(timeout=400)[0])
     alone, *ours = (
         json.loads((tmp_path / "out" / name / "eval_results.json").read_text()) for name in ("", "l1", "l2")
     )

@@ -47,7 +47,7 @@ def slot_line(now, slot, fragment, n, *merged):
 
 
 def quorum(now, slot, progress):
-    return QuorumLine(now * SECOND, slot, 1, 1, now * SECOND, 0, 0, 0, 0, progress)
+    return QuorumLine(now * SECOND, slot, 1, 1, now * SECOND, 0, 0, 0, 0, progress, steps=slot)
 
 
 def closed(now, slot, fragment, ready):

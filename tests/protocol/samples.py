@@ -60,7 +60,7 @@ EXAMPLES: tuple[Any, ...] = (
     core.Anchors(1, (core.Version(1, 3), core.Version(0, 0))),
     core.AnchorRequest(0, core.Version(1, 3), 2),
     core.SeedProgress("berlin-1", 1),
-    core.Pace(12, 10**8, 10**6, 123_456_789, 2000, core.Progress(0.48, 0.04, 0.01, Length(600), 2.5, 1.25, True)),
+    core.Pace(12, 10**8, 10**6, 123_456_789, 2000, core.Progress(0.48, 0.01, Length(600), 2.5, 1.25, True)),
     core.Outcome(1, 7, 12, "missed", Reason(ReasonCode.BYTES_LATE)),
     core.Admitted(1, 7),
     core.UpdateReady(1, V2, 12, 128, HASH, MERGED, 40),

@@ -1,11 +1,6 @@
-"""The usual script without Atoll: a pretrained encoder with a new head, a cautious rate, and the best checkpoint.
-
-An optional argument gives the seconds that each batch waits, as it would for a GPU.
-"""
+"""The usual script without Atoll: a pretrained encoder with a new head, a cautious rate, and the best checkpoint."""
 
 import random
-import sys
-import time
 
 from transformers import AutoModelForSequenceClassification, AutoTokenizer, Trainer, TrainingArguments, set_seed
 
@@ -29,8 +24,6 @@ tokenizer = AutoTokenizer.from_pretrained(ENCODER)
 rows = [row(number % 4) for number in range(960 + 256)]
 model = AutoModelForSequenceClassification.from_pretrained(ENCODER, num_hidden_layers=1, num_labels=4)
 model.get_input_embeddings().requires_grad_(False)  # they would take most of the time
-if sys.argv[1:]:
-    model.register_forward_hook(lambda *_: time.sleep(float(sys.argv[1]) if model.training else 0))
 best = {"eval_strategy": "steps", "eval_steps": 100, "save_steps": 100, "load_best_model_at_end": True}
 arguments = TrainingArguments("out", learning_rate=5e-5, use_cpu=True, report_to=[], **best)
 trainer = Trainer(model, arguments, train_dataset=rows[:960], eval_dataset=rows[960:], processing_class=tokenizer)

@@ -21,7 +21,7 @@ if "RANK" in os.environ:
 optimizer = torch.optim.AdamW(model.parameters())
 scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.02, total_steps=EPOCHS * len(loader))
 
-learner, epochs = atoll.join(model, optimizer, epochs=EPOCHS, scheduler=scheduler), []
+learner, epochs = atoll.join(model, optimizer, epochs=EPOCHS, steps_per_epoch=len(loader), scheduler=scheduler), []
 for _ in range(EPOCHS):
     total, count = 0.0, 0
     for inputs, targets in learner.batches(loader):

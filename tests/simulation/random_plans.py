@@ -59,6 +59,8 @@ CALM = 0.2
 def draw(seed: int) -> Plan:
     """Everything, from the seed."""
     plan, chance = _draw(seed), random.Random(f"standbys/{seed}")
+    if plan.settings.get("epochs"):
+        plan = replace(plan, settings=plan.settings | {"rate_factor_max": 2.0})
     if seed not in STANDBY_SEEDS and (seed < FAULTY_FROM or chance.random() > STANDBYS):
         return plan
     sigterms = [Fault(kind="pause", at_ns=chance.randrange(plan.heal_at_ns), for_ns=for_ns) for for_ns in (S, 30 * S)]
@@ -66,7 +68,7 @@ def draw(seed: int) -> Plan:
     merge_ns = chance.choice((plan.merge_ns, min(3 * slot_ns, plan.settings.get("liveness_timeout_ns", S))))
     plan = replace(plan, settings=plan.settings | {"hang_timeout_ns": chance.choice((0, 10 * S))})
     if "stretch_max" in plan.settings and chance.random() < 0.5:  # as if Atoll had shortened the interval
-        plan = replace(plan, settings=plan.settings | {"stretch_max": 64, "rate_factor_max": 2.0})
+        plan = replace(plan, settings=plan.settings | {"stretch_max": 64})
     return replace(plan, standbys=2, faults=(*plan.faults, *sigterms), merge_ns=merge_ns, limit_ns=3 * plan.limit_ns)
 
 

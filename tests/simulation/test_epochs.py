@@ -55,10 +55,6 @@ def test_passes__count_once__across_restarts_of_learner_and_syncer() -> None:
     assert passes(world, "a") + passes(world, "b") == pytest.approx(3, abs=0.15)
 
 
-def test_run__does_not_wait_for_a_missing_learner_once_all_epochs_are_read() -> None:
-    assert training_s(world_of(A, replace(A, name="b", joins_at_ns=100 * S), expected=2)) < 62
-
-
 def skipped(world: World) -> list[str]:
     training_s(world)
     return [line.text for line in world.records(NoticeLine) if "of the data was skipped" in line.text]

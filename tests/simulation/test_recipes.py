@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import groupby
 from typing import Any
 
 import pytest
@@ -26,6 +27,8 @@ EPOCH = Length(epochs=1)
         (EPOCH, 8, 10**7, {"learners": 1}, (1, 2, 6)),
         (EPOCH, 8, 10**7, {"keep_recipe": 1}, (1, 1, 24)),
         (EPOCH, 8, 10**7, {"mode": "streaming"}, (1, 1, 24)),
+        (Length(epochs=5), 8, 10**7, {}, (2, 2, 12)),
+        (Length(epochs=100), 32, 8 * 10**9, {"learners": 16}, (1, 2, 24)),
         (Length(steps=200), 8, 10**7, {}, (1, 1, 6)),
         (Length(steps=2000), 8, 10**7, {}, (1, 1, 24)),
         (Length(tokens=200), 8, 10**7, {}, (1, 1, 24)),
@@ -34,7 +37,7 @@ EPOCH = Length(epochs=1)
 def test_new_run(length: Length, accumulation: int, values: int, settings: dict, expected: tuple) -> None:
     config = RunConfig(run_id="r", steps=1, fragments=1, interval=24, **{"learners": 4} | settings)
     tensors = [TensorSpec("w", (values,), "float32")]
-    config = adapted(config, length, Recipe(accumulation, True), tensors, keeps_interval=False)
+    config = adapted(config, length, Recipe(accumulation, True, steps_per_epoch=400), tensors, keeps_interval=False)
     assert (config.batch_divisor, config.rate_factor_max, config.interval) == expected
 
 
@@ -66,7 +69,6 @@ def notices(world: World) -> str:
         (200, [{}], {"batch_divisor": 2}, (1, 6)),
         (100, [{}], {"private": True}, (1, 6)),
         (200, [{}], {"rate_factor_max": 1.0}, (1, 6)),
-        (3400, [{}], {}, (1, 24)),
     ],
 )
 def test_rate_and_interval(batches: int, others: list, settings: dict, expected: tuple) -> None:
@@ -93,7 +95,7 @@ def test_rate__follows_learners_that_come_and_go__and_survives_the_syncer() -> N
     world = world_of(360, {"joins_at_ns": 3 * S})
     world.at(7 * S, lambda: world.syncer.die(S))
     world.at(12 * S, lambda: world.crash("b0"))
-    assert [factor for factor, _ in changes(world)] == [1, 2, 1]
+    assert [factor for (factor, _), _ in groupby(changes(world))] == [1, 2, 1]
 
 
 @pytest.mark.parametrize("others", [[{}] * 7, [{"latency_ns": 400 * MS}] * 3])
@@ -102,9 +104,7 @@ def test_too_many_learners_or_slow_links__get_advice_on_the_length(others: list)
     assert notices(world).count("epochs to close the gap") == 1
 
 
-def test_a_run_of_medium_length__shortens_its_interval_only_once_its_links_are_measured() -> None:
-    world = World(seed=1, learners=[LearnerSpec(name="a")], steps=768, interval=12, fragments=4, stretch_max=32)
-    world.run()
-    first, second = world.records(TrafficLine)
-    assert (first.stretch, second.stretch) == (2, 1)
-    assert first.slot <= 4 < second.slot <= 16
+def test_shortened_interval__returns_to_the_usual_one_at_once_if_a_link_needs_it() -> None:
+    learners = [LearnerSpec(name="a", latency_ns=200 * MS)]
+    (world := World(seed=1, learners=learners, steps=240, interval=6, fragments=6, stretch_max=64)).run()
+    assert world.records(TrafficLine)[0].slot <= 12

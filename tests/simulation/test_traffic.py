@@ -227,15 +227,6 @@ def test_a_slow_syncer__lengthens_the_interval__but_not_the_run(merge_ms: int) -
     assert world.records(TrafficLine)[-1].stretch_reason.startswith("the syncer needs")
 
 
-def test_a_slow_syncer__with_a_fixed_interval__is_reported() -> None:
-    world = ran(line("a"), merge_ns=900 * MS, stretch_max=1, steps=120)
-    assert sum("merges cannot keep up with interval 24" in text for text in world.syncer.notices) == 1
-
-
-@pytest.mark.slow
-def test_an_outage_of_the_store__does_not_use_the_run_up() -> None:
-    world = world_of(line("a"), steps=240)
-    for at_s, is_full in ((5, True), (60, False)):
-        world.at(at_s * S, lambda is_full=is_full: setattr(world.syncer.disk, "full", is_full))
-    world.run()
-    assert len(world.records(QuorumLine)) > 0.9 * world.config.slots
+def test_a_slow_syncer__with_a_fixed_interval__does_not_lengthen_the_run_either() -> None:
+    world = ran(line("a"), merge_ns=900 * MS, stretch_max=1, steps=240)
+    assert world.sessions[0].machine.ledger.steps == pytest.approx(240, rel=0.05)

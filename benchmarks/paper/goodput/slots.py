@@ -70,6 +70,7 @@ class Slots:
         """[R] no slot after it opens; 0 while the run has not begun."""
 
         self._clock = np.zeros((runs, learners), np.int64)
+        self._run_steps = np.zeros(runs, np.int64)
         self._restarts = np.zeros((runs, learners), bool)
         self._returned_ns = np.zeros((runs, learners), np.int64)
         self._reported_ns = np.full((runs, learners), NEVER)
@@ -93,11 +94,11 @@ class Slots:
     # ------------------------------------------------------------ what happened
 
     def joins(self, runs: Array, who: Array) -> None:
-        """A new session: its clock begins at T*s."""
-        self._clock[runs, who] = self.reached[runs] * self._steps[runs]
+        """A new session: its clock begins at the run's."""
+        self._clock[runs, who] = self._run_steps[runs]
 
     def returns(self, runs: Array, who: Array, now_ns: Array) -> None:
-        """It was away: what it reports at once is surplus."""
+        """It was away: its queued reports open no slot."""
         self._restarts[runs, who] = True
         self._returned_ns[runs, who] = now_ns
 
@@ -109,13 +110,10 @@ class Slots:
         self._step_ns.add_steady((runs[timed], who[timed]), taken_ns)
         self._reported_ns[at] = now_ns
 
-        reached, steps = self.reached[runs], self._steps[runs]
-        clock = slot_rules.clock_after(
-            self._clock[at], new_steps, reached=reached, slot_steps=steps, least=np.minimum, most=np.maximum
-        )
-        self._clock[at] = np.where(restarts, reached * steps, clock)
-        self._restarts[at] = restarts & (now_ns < self._returned_ns[at] + self._heartbeat_ns[runs])
-        first = ~restarts & slot_rules.votes_for(clock, reached + 1, steps) & (self._first_ns[runs] == NEVER)
+        restarts = self._restarts[at] = restarts & (now_ns < self._returned_ns[at] + self._heartbeat_ns[runs])
+        floor = np.where(restarts, 0, self._run_steps[runs])
+        clock = self._clock[at] = slot_rules.clock_after(self._clock[at], new_steps, run_steps=floor, most=np.maximum)
+        first = ~restarts & (clock >= floor + self._steps[runs]) & (self._first_ns[runs] == NEVER)
         self._first_ns[runs[first]] = now_ns[first]
 
     def committed(self, runs: Array, slot: Array, now_ns: Array) -> None:
@@ -161,7 +159,7 @@ class Slots:
         self.closed[runs] = slot
 
     def _votes(self, runs: Array, slot: Array) -> Array:
-        clocks = slot_rules.votes_for(self._clock[runs], slot[:, None], self._steps[runs, None])
+        clocks = ~self._restarts[runs] & (self._clock[runs] >= (self._run_steps + self._steps)[runs, None])
         locked = (self.named[runs] >= slot[:, None, None]).any(axis=2)
         votes: Array = (self.ready[runs] & np.where(self._locked[runs, None], locked, clocks)).sum(axis=1)
         return votes
@@ -188,6 +186,14 @@ class Slots:
         self.grace_ns[runs, slot] = self._grace_ns(runs, kth_ns)
         self.reached[runs] = slot
         self._first_ns[runs] = NEVER
+        self._move_clock(runs, needed)
+
+    def _move_clock(self, runs: Array, needed: Array) -> None:
+        """Move the run's clock up to that of the quorum, in whole slots (R2)."""
+        clocks, restarts, steps = self._clock[runs], self._restarts[runs], self._steps[runs]
+        kth = np.sort(clocks * (self.ready[runs] & ~restarts), axis=1)[np.arange(len(runs)), -needed]
+        self._run_steps[runs] = np.where(self._locked[runs], self._run_steps[runs] + steps, kth // steps * steps)
+        self._clock[runs] = np.where(restarts, clocks, np.minimum(clocks, self._run_steps[runs, None]))
 
     def _kth_step_ns(self, runs: Array) -> Array:
         """Of the K-th fastest ready learner whose step is known; infinite where none is."""

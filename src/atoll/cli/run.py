@@ -79,8 +79,8 @@ class Run(RunOptions, IdleOptions, Shown):
         "Number of learners on this machine. Each runs the whole command. With --when-idle, the default is one per GPU."
     )
     min_ready: int | None = advanced(
-        "Total number of learners expected across all machines. A Trainer's gradient accumulation is divided among "
-        "them. Merging begins when all are ready, or two minutes after the first one. Default: --learners."
+        "Total number of learners expected across all machines. Atoll adapts short runs to this number. "
+        "Training begins when all are ready, or 30 seconds after the first one. Default: --learners."
     )
     run: Location | None = option(
         "Directory or bucket URL (s3://BUCKET/PATH) of the run. If it holds a run already, that run continues. "
@@ -368,7 +368,7 @@ def local_run(
 
     return LocalRun(
         run_dir=local_folder(run_dir),
-        syncer=processes.syncer(options, 0 if console.view.run else options.min_ready or learners),
+        syncer=processes.syncer(options, options.min_ready or (0 if console.view.run else learners)),
         scripts=processes.scripts(command, names, options.pause_timeout_s, joined | options.script_variables()),
         others=shards + ([processes.evaluation(evaluation, learners)] if evaluation else []),
         tracker=processes.tracker(options.track) if options.track else None,

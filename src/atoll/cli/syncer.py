@@ -66,7 +66,7 @@ class SyncerCommand(RunOptions, Shown):
     rate_limit: str | None = advanced(
         'Bandwidth limit of uploads and downloads together, such as "1 Gbit/s". With --shards, each shard has its own.'
     )
-    min_ready: int = option("Merging begins when this many learners are ready, or two minutes after the first one.", 1)
+    min_ready: int = option("Training begins when this many learners are ready, or 30 seconds after the first one.", 1)
 
 
 @command(SyncerCommand, usual=USUAL)
@@ -157,7 +157,8 @@ def check_settings(options: SyncerCommand) -> None:
 
 def over_text(run: Location) -> str:
     """Return the answer to a command that would continue a finished run."""
-    return f"the run in {run} is over; its model is in {run / 'model'}; to keep training, increase its length"
+    remedy = "to keep training, give Atoll a greater --epochs, --steps or --tokens (the script's length is ignored)"
+    return f"the run in {run} is over; its model is in {run / 'model'}; {remedy}"
 
 
 def report_over(run: Location) -> int:

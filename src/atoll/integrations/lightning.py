@@ -160,7 +160,8 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         self._accumulation = 1 if has_own_accumulation else trainer.accumulate_grad_batches
         inferred = {"accumulation": self._accumulation, "loss_scaling": str(trainer.precision) == "16-mixed"}
         arguments = join_arguments(self._arguments, self._name, length, module, trainer.callbacks, inferred)
-        self.learner = atoll.join(module, trainer.optimizers, **arguments)
+        epoch_steps = math.ceil(batches / trainer.accumulate_grad_batches)
+        self.learner = atoll.join(module, trainer.optimizers, **{"steps_per_epoch": epoch_steps} | arguments)
         if self._resumed_run:
             check_checkpoint(trainer.ckpt_path, self._resumed_run, self.learner.settings.run_id)
         if self._is_attached and trainer.is_global_zero:

@@ -178,9 +178,9 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
             _log.warning("the run is over, so this second call of train() trains nothing; start a new run to train on")
             control.should_training_stop = True
             return
-        learner, loader = self._join(args, objects["model"], objects["optimizer"]), objects["train_dataloader"]
+        epoch_steps = math.ceil(batch_count(loader := objects["train_dataloader"]) / self._accumulation)
+        learner = self._join(args, objects["model"], objects["optimizer"], epoch_steps)
         self._batches, self._unreported = RunBatches(learner, loader, args.gradient_accumulation_steps), []
-        epoch_steps = math.ceil(batch_count(loader) / self._accumulation)
         self._steps = learner.length.steps or math.ceil(learner.length.epochs * epoch_steps) or state.max_steps
         self._follow_schedule(script_steps=state.max_steps)
         state.num_train_epochs = math.ceil(self._steps / (epoch_steps or self._steps))
@@ -188,7 +188,7 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         self._position: int = round(self._steps * learner.progress)
         self._show_progress(state)
 
-    def _join(self, args: TrainingArguments, model: Any, optimizer: Any) -> Any:
+    def _join(self, args: TrainingArguments, model: Any, optimizer: Any, epoch_steps: int) -> Any:
         if self.learner is not None:  # the Trainer starts again, for example with a smaller batch
             self.learner.close()
         length = {"steps": args.max_steps} if args.max_steps > 0 else {"epochs": args.num_train_epochs}
@@ -204,7 +204,7 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         inferred["tiny_steps"] = args.learning_rate <= TINY_RATE and not in_bf16  # bf16 hides them without Atoll too
         inferred["loss_scaling"] = args.fp16 or self._trainer.accelerator.scaler is not None
         arguments = join_arguments(self._arguments, self._name, length, model, callbacks, inferred, **settings)
-        self.learner = atoll.join(model, optimizer, **arguments)
+        self.learner = atoll.join(model, optimizer, **{"steps_per_epoch": epoch_steps} | arguments)
         if is_divisible:
             args.gradient_accumulation_steps = divided(self._accumulation, self.learner)
         if self._resumed:

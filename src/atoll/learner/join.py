@@ -40,9 +40,9 @@ from atoll.learner.process.default_name import NAME_LENGTH_MAX, hold_default_nam
 from atoll.learner.process.signals import load_shutdown_timeout_s
 from atoll.learner.step_timers import Timers
 from atoll.protocol.agent_pipe import Setup
-from atoll.protocol.config import NO_LENGTH, Length
+from atoll.protocol.config import NO_LENGTH, STEPS_MAX, Length
 from atoll.protocol.model_settings import with_settings
-from atoll.protocol.recipe import Recipe
+from atoll.protocol.recipe import Recipe, ignored
 from atoll.protocol.shared_memory import plan_of
 from atoll.protocol.sites import name_at
 from atoll.protocol.ticket import OVER, Access, access_to, is_over, is_path, is_ticket, site_of, source_of
@@ -74,12 +74,15 @@ class JoinArguments:
     timeout_s: float = 60.0
     options: JoinOptions = DEFAULTS
     length: Length = NO_LENGTH
+    steps_per_epoch: int | None = None
     settings: Mapping[str, object] = field(default_factory=dict)
     """Settings of the model that must be equal on all learners."""
 
     def __post_init__(self) -> None:
         if not isinstance(self.options, JoinOptions):
             raise ConfigError(f"options={self.options!r:.60} must be atoll.JoinOptions(...)")
+        if (steps := self.steps_per_epoch) is not None and not (type(steps) is int and 0 <= steps <= STEPS_MAX):
+            raise ConfigError(f"steps_per_epoch={steps!r:.60} must be a whole number, such as len(loader)")
 
 
 class Prepared(NamedTuple):
@@ -156,7 +159,7 @@ def prepare(
         site=options.site,
         bytes_s=options.bytes_s,
         length=arguments.length,
-        recipe=recipe if data_choice.shared else Recipe(tiny_steps=options.tiny_steps),
+        recipe=recipe._replace(steps_per_epoch=arguments.steps_per_epoch or 0, private=not data_choice.shared),
         source=source if is_ticket(source) else "",
         lender_pid=lender_pid(),
     )
@@ -179,9 +182,8 @@ def start_driver(
         prepared.logs.close(wait_s=0.0)
         raise
     _log_joined(connection, backend, driver.status.progress)
-    asked, length = prepared.setup.length, driver.status.length
-    if any(asked) and connection.settings.with_length(asked).length != length:
-        _log.warning("this run lasts %s, not the %s that the script asks for", length, asked)
+    for text in ignored(connection.settings, driver.status.length, prepared.setup.length, prepared.setup.recipe):
+        note(text)
     return driver
 
 

@@ -5,6 +5,7 @@ Stores sums and a history (monitor.history) instead of lines: memory grows with 
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from typing import NamedTuple, get_args
@@ -111,10 +112,8 @@ class RunView:
     """Progress at the newest quorum, from 0 to 1."""
     fleet: FleetLine = NO_FLEET
     traffic: TrafficLine | None = None
-    extra_slots: int = 0
-    """Extra progress from lengthened intervals, in slots: a slot that is k times as long adds k - 1."""
-    _undone_slots: int = 0
-    """Progress that rollbacks have undone, in slots of normal length."""
+    run_steps: int = 0
+    """The run's clock at the newest quorum."""
     weights: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
     """Each learner's share of the weight, summed over all merges."""
     agreements: dict[str, AgreementLine] = field(default_factory=dict)
@@ -267,8 +266,7 @@ class RunView:
         """Number of slots of the whole run at the current interval; None unless steps set its length."""
         if self.config is None or not self.config.steps:
             return None
-        covered = self.reached + self.extra_slots - self._undone_slots
-        return self.reached - (covered - self.config.slots) // self.stretch
+        return self.reached + math.ceil(round((1 - self.progress) * self.config.slots) / self.stretch)
 
     @property
     def exchange(self) -> str:
@@ -336,15 +334,13 @@ class RunView:
         self.progress = self.progress if line.progress is None else line.progress
 
     def _on_reopened(self, line: ReopenedLine) -> None:
-        self.extra_slots -= line.slot - self.reached  # the slots of a final round have no steps
         self.reached = self.slots_closed = line.slot
         self.phase, self.end_reason, self.stopped, self.progress = line.phase, "", False, line.progress
         self.drain_ns = self.slots_last = None
         self.versions |= {index: each.version for index, each in enumerate(line.fragments)}
         self.saved = self.saved and self.saved._replace(now_ns=line.now_ns, slot=line.slot)
-        if line.checkpoint is not None and self.config is not None:
+        if line.checkpoint is not None:
             self.rolled_back_at = line.slot
-            self._undone_slots = line.slot + self.extra_slots - round(line.progress * self.config.slots)
 
     def _on_member(self, line: MemberLine) -> None:
         session = self._session(line.session)
@@ -425,8 +421,7 @@ class RunView:
 
     def _on_quorum(self, line: QuorumLine) -> None:
         assert self.config is not None
-        self.reached, self.progress = line.slot, line.progress
-        self.extra_slots += line.stretch + line.waited - 1
+        self.reached, self.progress, self.run_steps = line.slot, line.progress, line.steps
         self.history.quorum(line, self.config.fragment_of(line.slot))
         if self.loss_tokens:
             self.history.loss(line.now_ns, self.tokens, self.loss_sum)

@@ -252,16 +252,14 @@ def _grace(row: SlotRow) -> str:
 def _open(view: RunView, slot: int) -> str:
     """Describe how many steps each learner needs to reach the slot."""
     assert view.config is not None
-    goal = slot * view.config.slot_steps
+    goal = view.run_steps + view.stretch * view.config.slot_steps
     ready: list[tuple[str, SessionView]] = [
         (n, session) for (n, _), session in view.sessions.items() if session.state == "ready"
     ]
     ready_for_slot = sorted(name for name, session in ready if session.clock >= goal)
     if not ready:
         return f"slot {slot} waits for a learner: none is ready"
-    behind = ", ".join(
-        f"{name} {view.stretch * (goal - session.clock)}" for name, session in sorted(ready) if session.clock < goal
-    )
+    behind = ", ".join(f"{name} {goal - session.clock}" for name, session in sorted(ready) if session.clock < goal)
     name = f"slot {slot} (fragment {view.config.fragment_of(slot)})"
     return f"{name} is open: {len(ready_for_slot)} of {len(ready)} learners reached it; steps to go: {behind or 'none'}"
 

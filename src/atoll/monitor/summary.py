@@ -44,7 +44,7 @@ def summarise(
         "expected_learners": config.learners if config else None,
         "seed": config.seed if config else None,
         "slots": view.slots_closed,
-        "steps": (view.slots_closed + view.extra_slots) * config.slot_steps if config else 0,
+        "steps": view.run_steps,
         "learner_steps": view.steps,
         "wall_s": seconds(view.first_ns, view.last_ns),
         "tokens": weighted_tokens(view, ledgers),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, fields, replace
-from math import ceil
+from math import ceil, inf
 from typing import Any, NamedTuple
 
 from atoll.common.limits import COUNT_MAX, FRAGMENTS_MAX
@@ -83,6 +83,15 @@ class Length(NamedTuple):
     def __str__(self) -> str:
         given = {unit[:-1] if value == 1 else unit: value for unit, value in self._asdict().items() if value}
         return " and ".join(f"{round(value, 3):,.16g} {unit}" for unit, value in given.items())
+
+    @property
+    def unit(self) -> str:
+        return self._fields[self.index(max(self))]
+
+    def in_steps(self, step_tokens: float, step_epochs: float) -> float:
+        """Convert this length to steps, given the whole fleet's work in one step. Returns inf if that is 0."""
+        per_step = step_tokens if self.tokens else step_epochs if self.epochs else 1
+        return sum(self) / per_step if per_step else inf
 
     def rescaled(self, progress: float, length: Length) -> float:
         """Convert progress toward this length to progress toward another one of the same unit."""
@@ -200,7 +209,7 @@ class RunConfig(Method):
     epochs: float = 0.0
     """Length of the run in passes of the whole fleet over the data. Two of the three lengths are 0."""
     learners: int = 1
-    """M: slots begin when this many are ready, or `start_wait_ns` after the first one."""
+    """M: training begins when this many are ready, or `start_wait_ns` after the first one."""
     seed: int = 0
     """Not used by Atoll; recorded for experiments."""
     # These are the defaults of Method's fields.
@@ -232,6 +241,8 @@ class RunConfig(Method):
     """Largest factor by which the syncer may lengthen the interval for slow links."""
     keep_recipe: int = 0
     """1: the script keeps its batch and learning rate, and short runs keep the default interval."""
+    steps_per_epoch: int = 0
+    """Optimizer steps in one pass over the first learner's loader; 0 if its script did not declare them."""
     batch_divisor: int = 1
     """Number by which Trainers divide their gradient accumulation."""
     rate_factor_max: float = 1.0
@@ -246,8 +257,8 @@ class RunConfig(Method):
     """Time between two heartbeats of an agent."""
     liveness_timeout_ns: int = 5 * SECOND_NS
     """A learner that is silent for this long is away."""
-    start_wait_ns: int = 120 * SECOND_NS
-    """Slots begin this long after the first learner is ready, whoever is missing."""
+    start_wait_ns: int = 30 * SECOND_NS
+    """Training begins this long after the first learner is ready, whoever is missing."""
     hang_timeout_ns: int = 0
     """How long the start and the end of the run wait for a live process that shows no progress."""
 
@@ -450,5 +461,5 @@ def in_force(config: RunConfig, changes: Iterable[tuple[str, int | float]]) -> R
 
 def rest_of(length: Length, progress: float) -> str:
     """Return the option for what remains of a run, such as "--steps 400". It is never zero."""
-    unit, rest = length._fields[length.index(max(length))], max(length) * max(1 - progress, 0.01)
+    unit, rest = length.unit, max(length) * max(1 - progress, 0.01)
     return f"--epochs {rest:.3g}" if unit == "epochs" else f"--{unit} {ceil(rest)}"

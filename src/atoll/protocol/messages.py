@@ -31,7 +31,7 @@ from atoll.protocol.recipe import FIXED_RECIPE, Recipe
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import CONSTANTS_BYTES_MAX, EXTRA_LENGTH_MAX, TENSORS_MAX, TensorName, TensorSpec
 
-PROTOCOL_VERSION = 12
+PROTOCOL_VERSION = 13
 ADDRESS_LENGTH_MAX = 300
 FINGERPRINT_ROWS = 32
 ROWS_MAX = 2**40
@@ -108,22 +108,22 @@ NO_ROWS = RowsRead()
 
 
 class Progress(NamedTuple):
-    """[done, per_slot, per_step, length, epochs, passes, slowest, rate_factor]: the progress of the run.
+    """[done, per_step, length, epochs, passes, slowest, rate_factor, begun]: the progress of the run.
 
-    `done` goes from 0 to 1. It grows by `per_slot` with each slot, and by `per_step` with each step of the receiver.
+    `done` goes from 0 to 1. Until the next slot, it grows by `per_step` with each step of the receiver.
     `epochs` counts the fleet's passes over the data, and already includes `passes` of the receiver. With private data,
     epochs follow the learner with the fewest passes, and `slowest` is True if that is the receiver.
-    `rate_factor` multiplies the learning rate of all learners.
+    `rate_factor` multiplies the learning rate of all learners. They make no step until the run has `begun`.
     """
 
     done: float = 0.0
-    per_slot: float = 0.0
     per_step: float = 0.0
     length: Length = NO_LENGTH
     epochs: float = 0.0
     passes: float = 0.0
     slowest: bool = False
     rate_factor: Annotated[float, Meta(ge=1, le=RATE_FACTOR_MAX)] = 1.0
+    begun: bool = True
 
 
 NO_PROGRESS = Progress()
@@ -169,7 +169,7 @@ class Timings:
     empty."""
 
     blocked_ns: Annotated[tuple[tuple[Word, int], ...], Meta(max_length=32)] = ()
-    """(cause, ns) of waits (parameters, lock, finish, shutdown, ranks) and of local copies (capture, apply)."""
+    """(cause, ns) of waits (parameters, start, lock, finish, shutdown, ranks) and of local copies (capture, apply)."""
     step_ns: int = 0
     """Total time inside step(), including local copies but not waits."""
     step_ns_max: int = 0

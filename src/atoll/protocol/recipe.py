@@ -4,9 +4,9 @@ If N learners divide the epochs, each makes only 1/N of the recipe's steps, and 
 further. So learners accumulate fewer batches per step, which gives the steps back. For the steps that are still
 missing, Atoll raises the learning rate and merges more often:
 
-    divisor     = the largest divisor of the gradient accumulation that is at most the declared N
+    divisor     = the largest divisor of the accumulation, up to the declared N, that leaves at most 1,536 steps
+    interval    = steps per learner / 64                6, 12 or 24; chosen once, like the divisor
     shortfall   = measured N / divisor                  the recipe's steps per step of the fleet
-    interval    = steps per learner / 64                between 6 and 24, unless the links or the syncer need more
     power       = max(16 intervals, 192 steps) / steps  between 1/2 and 1
     rate factor = min(2, shortfall ^ power) ^ fade      fade falls from 1 to 0 between 256 and 768 steps per learner
 
@@ -17,20 +17,22 @@ docs/reference/quality.md has the trials.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from math import sqrt
 from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
-from atoll.protocol.config import INTERVAL, RATE_FACTOR_MAX, Length, RunConfig
+from atoll.protocol.config import INTERVAL, RATE_FACTOR_MAX, STEPS_MAX, Length, RunConfig
 from atoll.tensors.layout import TensorSpec
 
 ACCUMULATION_MAX = 2**20
 INTERVALS = (6, 12, INTERVAL)
 ROUNDS = 64
 """Rounds that a run should have. The outer momentum needs eight to warm up, and only then moves the model further."""
+SHORT_STEPS = ROUNDS * INTERVAL
+"""A run with fewer steps per learner is *short*."""
 ROUNDS_MIN = 16
 """With fewer rounds, a fleet that lacks steps clearly falls behind the recipe."""
 STEPS_MIN = 192
@@ -44,13 +46,17 @@ TINY_RATE = 2e-6
 
 
 class Recipe(NamedTuple):
-    """[accumulation, scales_rate, tiny_steps]: what Atoll may change in a script, and what the script needs."""
+    """[accumulation, scales_rate, tiny_steps, steps_per_epoch, private]: the facts about a script that shape a run."""
 
     accumulation: Annotated[int, Meta(ge=1, le=ACCUMULATION_MAX)] = 1
     """Batches per optimizer step, if they may be reduced."""
     scales_rate: bool = False
     tiny_steps: bool = False
     """Whether updates in bf16 would hide steps that the script would notice by itself."""
+    steps_per_epoch: Annotated[int, Meta(le=STEPS_MAX)] = 0
+    """Optimizer steps in one pass over the script's loader. 0: unknown, so a run by epochs counts as long."""
+    private: bool = False
+    """Whether each learner reads all of its own data in every epoch."""
 
 
 FIXED_RECIPE = Recipe()
@@ -60,24 +66,36 @@ def adapted(
     config: RunConfig, length: Length, recipe: Recipe, tensors: Sequence[TensorSpec], *, keeps_interval: bool
 ) -> RunConfig:
     """Return the settings of a new run, given the script of its first learner. Fragments are chosen afterward."""
+    config = replace(config, steps_per_epoch=recipe.steps_per_epoch)
     if recipe.tiny_steps and not config.bits:
         config = replace(config, payload="fp32")
     if config.keep_recipe or config.locked:
         return config
-    if length.epochs:
-        divisor = max(each for each in range(1, config.learners + 1) if recipe.accumulation % each == 0)
+    readers = 1 if recipe.private else config.learners
+    step_epochs = readers / recipe.steps_per_epoch if recipe.steps_per_epoch else 0.0
+    steps = round(length.in_steps(config.learners * config.batch_tokens, step_epochs), 0)
+    if length.epochs and not recipe.private:
+        divisors = [each for each in range(1, readers + 1) if recipe.accumulation % each == 0]
+        divisor = max((each for each in divisors if each * steps <= SHORT_STEPS), default=1)
         config = replace(config, batch_divisor=divisor, rate_factor_max=RATE_FACTOR_MAX if recipe.scales_rate else 1.0)
-    if keeps_interval or length.tokens:
+    if keeps_interval:
         return config
-    # A run by epochs begins with the shortest interval, which the syncer stretches once it has measured the length.
-    least = max(interval_for(length.steps), sum(tensor.size for tensor in tensors) / FRAGMENT_VALUES_MAX)
+    wanted = max((each for each in INTERVALS if each * ROUNDS <= steps * config.batch_divisor), default=0)
+    least = max(wanted, sum(tensor.size for tensor in tensors) / FRAGMENT_VALUES_MAX)
     interval = next((each for each in INTERVALS if each >= least), INTERVAL)
     return replace(config, interval=interval, stretch_max=config.stretch_max * INTERVAL // interval)
 
 
-def interval_for(steps: float) -> int:
-    """Return the interval for a run in which the fastest learner makes this many steps."""
-    return max((each for each in INTERVALS if each * ROUNDS <= steps), default=INTERVALS[0])
+def ignored(config: RunConfig, length: Length, asked: Length, recipe: Recipe) -> Iterator[str]:
+    """Yield each request of a script that the run does not follow, with the remedy. length: the run's at present."""
+    if any(asked) and config.with_length(asked).length != length:
+        if any(0 < now < wanted for now, wanted in zip(length, asked, strict=True)):
+            remedy = f"to extend it, use `atoll set RUN {asked.unit}={sum(asked):.16g}`"
+        else:
+            remedy = "to use the script's length, start a new run, or end this one early with `atoll stop RUN`"
+        yield f"this run lasts {length}, not the {asked} that the script asks for; {remedy}"
+    if recipe.tiny_steps and config.payload != "fp32" and not config.bits:
+        yield "this run exchanges bf16, which is too coarse for the script's learning rate; start a new run with --init"
 
 
 def rate_factor(shortfall: float, steps: float, interval: int, most: float) -> float:

@@ -10,6 +10,7 @@
 * `transfers.py` what agents move, in which order
 * `waits.py`     what learners do: captures, waits, first parameters
 * `budget.py`    progress, the token budget and the kind of data
+* `one_clock.py` outages count once, and no loss or delay of a learner changes how the others train
 * `exclusion.py` what an excluded learner may and may not do
 * `rows.py`       every row of the shared data has one outcome
 * `values.py`    what each version contains, through recoveries and rollbacks
@@ -44,6 +45,7 @@ from simulator.environment import Unchecked
 from tests.simulation.checkers.budget import Budget
 from tests.simulation.checkers.exclusion import Exclusion
 from tests.simulation.checkers.memory import Room
+from tests.simulation.checkers.one_clock import OneClock
 from tests.simulation.checkers.pace import Pace
 from tests.simulation.checkers.progress import Progress
 from tests.simulation.checkers.rows import Rows
@@ -80,6 +82,7 @@ class Checkers:
         self.progress = Progress(world)
         self.memory = Room(world)
         self.budget = Budget(world)
+        self.one_clock = OneClock(world)
         self.rows = Rows(world)
         self.exclusion = Exclusion(world)
         self.traffic = Traffic(world)
@@ -103,8 +106,9 @@ class Checkers:
             self.tape.read(record)
             self.sessions.read(record)
             self.budget.read(record)
-            self.traffic.read(record)
+            self.one_clock.read(record)
             self.pace.read(record)
+            self.traffic.read(record)
             self.shadow.read(record)
 
     # ------------------------------------------------------------ the syncer's side

@@ -116,7 +116,7 @@ class Pace:
         ready = self._shadow.ready()
         if self._config.mode != "decoupled":
             return sum(any(c.announce.slot >= number for c in m.open.values()) for m in ready)
-        return sum(m.clock >= number * self._config.slot_steps for m in ready)
+        return sum(map(self._shadow.votes, ready))
 
     def _quorum(self, record: QuorumLine) -> None:
         shadow, number = self._shadow, record.slot
@@ -136,7 +136,10 @@ class Pace:
         assert record.sync_ns == int(self._sync.value or 0)
         self._grace(record)
         self._slots[number] = _Slot(number, number % self._config.fragments, record.now_ns, record.grace_ns)
-        shadow.reached, shadow.first_ns = number, None
+        if record.needed and record.progress < 1 and not self._config.locked:
+            clock = sorted(m.clock for m in shadow.ready() if not m.surplus)[-record.needed]
+            assert 0 <= clock - record.steps < self._config.slot_steps, f"{record.steps} of {clock} steps count (R2)"
+        shadow.reach(record)
         if record.progress >= 1:
             self._last = number
 
@@ -312,8 +315,10 @@ class Pace:
         if phase == "running":
             self._note_first_ready()
             waited = self._first_ready_ns is not None and (record.now_ns >= self._first_ready_ns + config.start_wait_ns)
-            waited |= 0 < config.epochs <= self._world.checkers.budget.passes() + 1e-6
             assert len(self._shadow.ready()) >= config.learners or waited, "slots began too early (R22)"
+            for member in self._shadow.members.values():
+                if config.learners > 1 and member.present and member.reported_at_ns:
+                    member.reported_at_ns = record.now_ns
         if phase == "draining":
             assert self._last == self._world.syncer.core.slots.last, "the run ends with another slot than it should"
             assert self._last in self._closed or self._last == 0, "the run ends before its last slot closed"

@@ -87,7 +87,8 @@ class Settings:
             assert all(m.weight == m.c_tokens * (m.c_tokens / m.c_steps) for m in line.merged), "the paper's weights"
         else:
             assert 0 < rates.scale <= len(now) + 1e-9, f"slot {line.slot} has the scale {rates.scale}"
-            assert rates.scale >= 1 or active != now, f"slot {line.slot} merges all learners, and is scaled down"
+            is_whole = active == now and not line.backlog_weight
+            assert rates.scale >= 1 or not is_whole, f"slot {line.slot} merges all learners, and is scaled down"
         self._merged |= {(session, line.fragment) for session in now}
 
     def check_end(self) -> None:

@@ -32,6 +32,7 @@ from atoll.storage.tape.records import (
     GrantLine,
     MemberLine,
     OutcomeLine,
+    QuorumLine,
     Record,
     RecoveredLine,
     ReportLine,
@@ -91,6 +92,8 @@ class ShadowMember:
     stream: int
     state: str
     clock: int
+    stored_clock: int
+    """The clock that a restarted syncer would find."""
     last_sign_ns: int
     last_advance_ns: int
     reported_at_ns: int | None = None
@@ -105,7 +108,7 @@ class ShadowMember:
     """When bulk bytes of it last moved."""
     adopted: bool = False
     surplus_until_ns: int = -1
-    """What is reported before does not count, nor does the first report after (it was away)."""
+    """After an absence, it has no vote until its first report from this time on."""
     surplus: bool = False
     step_ns: float | None = None
     mean_step_ns: float = 0.0
@@ -147,9 +150,9 @@ class Shadow:
         self.written: set[ContributionId] = set()
         """Their merge is being committed: their bytes are needed no more (R21)."""
         self._lead_batch = 0.0
-        self.reached = 0
+        self.reached = self.steps = 0
         self.first_ns: int | None = None
-        """When the first clock reached (T + 1) * s."""
+        """When the first clock was far enough for the open slot."""
 
     def restart(self) -> None:
         """The syncer knows of its members what the tape says, and has no contribution."""
@@ -166,7 +169,7 @@ class Shadow:
             member.samples, member.steps_seen = 0, member.reported_steps
             member.waiting = member.declared = member.surplus = False
             member.last_sign_ns = member.last_advance_ns = now_ns
-            member.clock = self.reached * self._config.slot_steps
+            member.clock = member.stored_clock
 
     # ------------------------------------------------------------ look-ups
 
@@ -196,6 +199,16 @@ class Shadow:
         """Step time of the K-th fastest ready learner."""
         known = sorted(m.step_ns * m.stride for m in self.ready() if m.step_ns is not None)
         return known[min(self.needed(), len(known)) - 1] * self._world.checkers.traffic.stretch if known else None
+
+    def votes(self, member: ShadowMember) -> bool:
+        due = self.steps + self._world.checkers.traffic.open_stretch * self._config.slot_steps
+        return member.clock >= due and not member.surplus
+
+    def reach(self, record: QuorumLine) -> None:
+        self.reached, self.steps, self.first_ns = record.slot, record.steps, None
+        for member in self.members.values():
+            member.stored_clock = min(member.stored_clock, self.steps)
+            member.clock = member.clock if member.surplus else min(member.clock, self.steps)
 
     def idle_after_ns(self, member: ShadowMember) -> int:
         return max(int(IDLE_STEPS * (member.step_ns or 0.0)), self._config.liveness_timeout_ns)
@@ -391,9 +404,9 @@ class Shadow:
         others = [m for m in self.members.values() if m.session.name == name and m.state != "ended"]
         assert not others, f"two sessions of {name} at once (R13)"
         assert all(m.session.generation < record.session.generation for m in self.members.values()), "generations grow"
-        clock = self.reached * self._config.slot_steps
+        clock = self.steps
         now_ns = record.now_ns
-        member = ShadowMember(session, stream, "joining", clock, now_ns, now_ns)
+        member = ShadowMember(session, stream, "joining", clock, clock, now_ns, now_ns)
         self.members[session] = member
         self._by_stream[stream] = member
 
@@ -442,19 +455,13 @@ class Shadow:
         own = record.tokens / record.steps if record.steps else 0
         small = own and self.batch_tokens >= 1.5 * own and not self._world.checkers.settings.now("quorum")
         member.stride = min(1000, ceil(self.batch_tokens / own)) if small else 1
-        stride = member.stride * self._world.checkers.traffic.open_stretch
-        new = record.steps // stride - member.reported_steps // stride
+        new = record.steps // member.stride - member.reported_steps // member.stride
         member.adopted = True
         member.reported_steps, member.reported_at_ns = record.steps, record.now_ns
-        steps = self._config.slot_steps
-        low, high = self.reached * steps, (self.reached + 1) * steps
-        if member.surplus:
-            member.surplus = record.now_ns < member.surplus_until_ns
-            member.clock = low
-        else:
-            member.clock = min(max(member.clock + new, low), high)
-            if member.clock == high and self.first_ns is None:
-                self.first_ns = record.now_ns
+        member.surplus = member.surplus and record.now_ns < member.surplus_until_ns
+        member.clock = member.stored_clock = max(member.clock + new, 0 if member.surplus else self.steps)
+        if self.votes(member) and self.first_ns is None:
+            self.first_ns = record.now_ns
         assert record.clock == member.clock, f"{member.session}: clock {record.clock}, by R2 {member.clock}"
 
     def _sample(self, member: ShadowMember, sample_ns: float) -> None:

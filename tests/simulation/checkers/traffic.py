@@ -18,12 +18,13 @@ class Traffic:
         self._config = world.config
         self.stretch, self._bits = 1, 16 if world.config.locked else max(2, world.config.bits or 16)
         self._covered = self._stretch_slot = self._bits_slot = 0
+        self._over = False
         self.of_slot: dict[int, tuple[int, int]] = {}
         """Stretch and bits of each regular slot."""
 
     @property
     def open_stretch(self) -> int:
-        return min(self.stretch, self._config.slots - self._covered) or self.stretch
+        return 1 if self._over else min(self.stretch, self._config.slots - self._covered)
 
     def read(self, record: Record) -> None:
         match record:
@@ -35,20 +36,21 @@ class Traffic:
                 stretch = self.open_stretch if record.needed else 1
                 assert record.stretch == stretch, f"slot {record.slot} is {record.stretch} times as long"
                 self.of_slot[record.slot] = record.stretch, self._bits
-                self._covered += record.stretch + record.waited
+                self._covered = record.steps // self._config.slot_steps
+                self._over = record.progress == 1
                 assert not self._config.steps or record.progress == self._covered / self._config.slots
             case SlotLine() if record.merged:
                 assert record.bits == (16 if record.exact else self.of_slot[record.slot][1]), f"bits of {record.slot}"
 
     def _changed(self, line: TrafficLine) -> None:
         config = self._config
-        assert (line.stretch > config.usual_stretch) <= bool(line.stretch_reason) <= (line.stretch > 1)
+        assert bool(line.stretch_reason) == (line.stretch > 1)
         assert 1 <= line.rate_factor <= config.rate_factor_max
         assert 1 <= line.stretch <= config.stretch_max, "an explicit interval wins"
         if line.stretch != self.stretch:
             rounds = 1 if line.stretch > self.stretch else 2
-            if not self._stretch_slot and line.stretch == config.usual_stretch and config.steps >= 768:
-                rounds = 0  # such a run begins with the usual interval
+            if self.stretch < line.stretch <= config.usual_stretch:
+                rounds = 0
             assert line.slot >= self._stretch_slot + rounds * config.fragments, "the interval oscillates"
             self.stretch, self._stretch_slot = line.stretch, line.slot
         if line.bits != self._bits:

@@ -74,10 +74,12 @@ class Waits:
             assert not back, f"{learner.session} holds updates back: {back}"
 
     def waits(self, learner: SimLearner, cause: str) -> None:
-        """R9: a training thread waits in four places."""
+        """R9: a training thread waits in five places."""
         core, config = learner.machine, self._world.config
         if cause == "parameters":
             assert core.ledger.steps == 0, f"{learner.session} waits for parameters in the middle of its session"
+        elif cause == "start":
+            assert config.learners > 1, f"{learner.session} waits for others, and none are expected"
         elif cause == "lock":
             assert config.locked, f"{learner.session} waits for others in decoupled mode"
             knows = cast("SimAgent", learner.agent).stream is None and not cast("SimAgent", learner.agent).unread

@@ -10,7 +10,7 @@ import sys
 
 ATTACH, STATE_FILE, OWN_GPUS = "ATOLL_ATTACH", "ATOLL_STATE_FILE", "ATOLL_OWN_GPUS"
 """Environment variables of common/script_state.py."""
-JOIN_LINE = "learner = atoll.join(model, optimizer, epochs=N)"
+JOIN_LINE = "learner = atoll.join(model, optimizer, epochs=N, steps_per_epoch=len(loader))"
 TRAINERS = {"transformers": "transformers", "lightning": "lightning", "pytorch_lightning": "lightning"}
 """The integration of each package that has a Trainer."""
 WRAPPERS = ("torch.", "accelerate.", "lightning.fabric.", "lightning_fabric.", "importlib.", "sitecustomize.")

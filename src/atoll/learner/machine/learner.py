@@ -157,7 +157,7 @@ class LearnerMachine:
 
     @property
     def waiting(self) -> str | None:
-        """Why the training thread must wait now: parameters | lock | finish | shutdown. None: it may train.
+        """Why the training thread must wait now: parameters | start | lock | finish | shutdown. None: it may train.
 
         The machine waits for nothing else, so a slow link or syncer does not stall decoupled training (R9).
         """
@@ -167,6 +167,8 @@ class LearnerMachine:
             return None if self._in_place else "parameters"
         if self.state == "finishing":
             return "finish"
+        if self.state == "training" and not self._offline.begun:
+            return "start"
         if self.state == "training" and self._lock_due():
             return "lock"
         return None

@@ -48,6 +48,11 @@ class OfflineProgress:
         """The syncer's newest factor on the learning rate."""
         return self._received.rate_factor
 
+    @property
+    def begun(self) -> bool:
+        """Whether it may train. Without a syncer, nobody would end the wait for the other learners."""
+        return self._received.begun or not self.connected
+
     def receive(self, progress: Progress, slot: int, steps: int) -> None:
         """Record the syncer's progress at a slot. steps: own steps so far."""
         extended = progress.length > self.length
@@ -70,19 +75,15 @@ class OfflineProgress:
     def look(self, steps: int, now_ns: int) -> None:
         """Update the progress. steps: own steps so far.
 
-        With a syncer, own steps count up to the length of one slot, so that schedules wait for the slots. After the
-        liveness timeout without a syncer they all count. When it returns, progress stands still until the slots have
-        caught up.
+        Own steps count at once, as the run will count them at its next slot, however late that comes. If the run
+        counts fewer, progress stands still until it has caught up.
         """
-        done, per_slot, per_step, *_ = self._received
         epochs, total = self._estimate_epochs(), self.length.epochs
         self.epochs = max(self.epochs, min(epochs, nextafter(total, 0)) if total else epochs)
-        done = epochs / total if total else done
-        own = (steps - self._received_at_step) * per_step
-        counted = own if self._lost_for(now_ns, self._config.liveness_timeout_ns) else min(own, per_slot)
-        self.progress = min(1.0, max(self.progress, round(done + counted, DECIMALS)))
-        at_end = not self.connected and round(done + own, DECIMALS) >= 1
-        if at_end and self._at_end_since_ns is None:
+        own = (steps - self._received_at_step) * self._received.per_step
+        done = epochs / total if total else self._received.done + own
+        self.progress = min(1.0, max(self.progress, round(done, DECIMALS)))
+        if self.progress == 1 and not self.connected and self._at_end_since_ns is None:
             self._at_end_since_ns = now_ns
 
     def _estimate_epochs(self) -> float:

@@ -15,6 +15,7 @@ from atoll.learner.api import BaseLearner
 from atoll.learner.data.streams import batch_count
 from atoll.learner.driver import Rank
 from atoll.learner.machine.events import Revert
+from atoll.learner.notes import note
 from atoll.learner.options import DEFAULTS, JoinOptions
 from atoll.learner.pytorch.data_order import Batch, DataOrder
 from atoll.learner.pytorch.local_model import LocalModel
@@ -22,7 +23,7 @@ from atoll.learner.pytorch.optimizers import OptimizerState, OptimizerSteps
 from atoll.learner.pytorch.rate_factor import ScaledRates, is_scalable
 from atoll.learner.pytorch.schedules import Schedules
 from atoll.protocol.config import NO_LENGTH, Length, between
-from atoll.protocol.recipe import ACCUMULATION_MAX
+from atoll.protocol.recipe import ACCUMULATION_MAX, SHORT_STEPS
 
 _log = logging.getLogger("atoll")
 
@@ -165,6 +166,7 @@ class Learner(BaseLearner):
             return
         data, epoch = self._rank.data, self.epoch
         calls, passes, length = self._optimizer_steps.batches, data.loader_passes, batch_count(loader)
+        self._check_declared(length // accumulation)
         batches = self._data_order.batches(
             loader, shared=shared, by_epoch=self._by_epoch, verify=verify, accumulation=accumulation
         )
@@ -178,6 +180,14 @@ class Learner(BaseLearner):
                 one_shot = isinstance(loader, Iterator) and not data.rows.dataset_rows
                 if not self.running or (self._by_epoch and self.epoch != epoch and not one_shot):
                     return
+
+    def _check_declared(self, epoch_steps: int) -> None:
+        run = self.settings
+        is_default = run.stretch_max > 1 and not (run.steps_per_epoch or run.keep_recipe or self.steps)
+        if is_default and 0 < run.epochs * epoch_steps < SHORT_STEPS * run.learners:
+            note(
+                "this short run would gain from more merges; next time, pass steps_per_epoch=len(loader) to atoll.join"
+            )
 
     def _after_the_run(self, loader: Iterable[Batch]) -> Iterator[Batch]:
         if self._finished and self._by_epoch:

@@ -68,6 +68,7 @@ def join(
     address: str | None = None,
     *,
     epochs: float | None = None,
+    steps_per_epoch: int | None = None,
     steps: int | None = None,
     tokens: int | None = None,
     scheduler: Any = None,
@@ -81,7 +82,7 @@ def join(
     timeout_s: float = 60.0,
     options: JoinOptions = DEFAULTS,
 ) -> Learner:
-    """Join a run. Returns when the model holds the run's parameters.
+    """Join a run. Returns when the model holds the run's parameters, and the run has begun.
 
     Args:
         model: The model to train, a DeepSpeed engine, or this rank's pipeline stage or list of stages. Parameters with
@@ -92,6 +93,8 @@ def join(
             they come from the folder in `ATOLL_CREDENTIALS`.
         epochs: Length of the run in passes of all learners together over the data. Each loop over `learner.batches`
             then ends with the run's epoch. A length on the command line wins, and then that of the first learner.
+        steps_per_epoch: Optimizer steps in one pass over your loader, usually `len(loader)`. Atoll needs it to
+            recognize a short run by epochs, which merges more often.
         steps: Length of the run in optimizer steps of the fastest learner, instead of `epochs`.
         tokens: Length of the run in tokens of all learners together, instead of `epochs`.
         scheduler: A learning rate scheduler that should follow the run. See `Learner.follow`.
@@ -121,7 +124,8 @@ def join(
     """
     prepare_process()
     limit_threads()
-    arguments = JoinArguments(address, name, shared, data_weight, timeout_s, options, length_of(steps, tokens, epochs))
+    length = length_of(steps, tokens, epochs)
+    arguments = JoinArguments(address, name, shared, data_weight, timeout_s, options, length, steps_per_epoch)
     if options.one_learner_per_rank and process_group is not None:
         raise ConfigError("process_group= and one_learner_per_rank=True contradict each other; give one of them")
     arguments = replace(arguments, name=name or name_of_rank(one_learner_per_rank=options.one_learner_per_rank))

@@ -20,7 +20,7 @@ from atoll.protocol.reasons import Reason
 from atoll.storage.tape.data_state import NO_DATA, DataState
 from atoll.tensors.bits import PLAIN
 
-TAPE_SCHEMA = 8
+TAPE_SCHEMA = 9
 VERSION_HISTORY = 64
 """Number of recent versions per fragment whose hashes are kept, so that a recovery can verify a learner's copy."""
 TIMED, ABANDONED, UNDO, BEST = "timed", "abandoned", "undo", "best"
@@ -128,6 +128,7 @@ class KnownSession:
     """Newest contribution that was not merged, for each fragment that has one."""
     passes: float = 0.0
     """Its passes over the data, from the newest report."""
+    clock: int = 0
 
 
 def step_norm(norm: float, steps: int, steps_max: int) -> float:
@@ -186,6 +187,8 @@ class TrafficLine:
     """The link that limits `bits`, and the one that limits `stretch`; empty while the value is the initial one."""
     rate_factor: float = 1.0
     """Factor on the learning rate of all learners."""
+    full_fleet: tuple[int, float] = (0, 1.0)
+    """The most learners that have divided the epochs at one time, and their newest factor."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,6 +218,8 @@ class RunState:
     traffic: TrafficLine | None = None
     epochs: float = 0.0
     """Passes of the whole fleet over the data, at the newest report."""
+    steps: int = 0
+    """S: the run's clock at the newest quorum."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -258,7 +263,7 @@ class RunLine:
 
 @dataclass(frozen=True, slots=True)
 class ResumedLine:
-    """A syncer continues the run of an earlier one. All clocks are set to `slot`, the newest one reached."""
+    """A syncer continues the run of an earlier one. slot: the newest one that was reached."""
 
     now_ns: int
     term: int
@@ -410,7 +415,7 @@ class QuorumLine:
     needed: int
     ready: int
     first_ns: int
-    """Time at which the first clock reached slot * s."""
+    """Time at which the first clock was far enough for this slot."""
     grace_ns: int
     step_ns: int
     """Moving average of the step time of the K-th fastest ready learner."""
@@ -422,8 +427,8 @@ class QuorumLine:
     """Progress of the run, from 0 to 1. At 1, this slot is the last."""
     stretch: int = 1
     """Factor by which this slot was longer than the settings say. It is included in `step_ns`."""
-    waited: int = 0
-    """Further progress in unstretched slots: the steps that were trained while this slot waited for a merge."""
+    steps: int = 0
+    """S: the run's clock. It includes the steps that were trained while this slot could not open."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -511,6 +516,8 @@ class SlotLine:
     """Bits per parameter to which the update was quantized."""
     wire_bytes: int = 0
     """Size of the update for a learner that holds the version before."""
+    backlog_weight: float = 0.0
+    """If it merges work from an outage: the weight of a whole outer step, of which `scale` is the inputs' share."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -628,7 +635,7 @@ class DataReturnLine:
 
 @dataclass(frozen=True, slots=True)
 class ClockJumpLine:
-    """The syncer itself was suspended: timeouts are extended, and steps reported soon after count for no slot."""
+    """The syncer itself was suspended: timeouts are extended, and the queued reports count toward one slot."""
 
     now_ns: int
     gap_ns: int

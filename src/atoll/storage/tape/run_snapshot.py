@@ -59,6 +59,7 @@ class _Session:
     """Merged tokens by fragment."""
     outcomes: dict[int, OutcomeLine] = field(default_factory=dict)
     """Newest contribution that was not merged, by fragment."""
+    clock: int = 0
 
 
 class RunSnapshot:
@@ -79,7 +80,7 @@ class RunSnapshot:
         self._data = DataLedger()
         self._traffic = INITIAL.traffic
         self._fleet, self._progress, self._ended_tokens = INITIAL.fleet, 0.0, 0.0
-        self._epochs = 0.0
+        self._epochs, self._steps = 0.0, 0
 
     def feed(self, record: Record) -> None:
         """Process one record; most kinds change little."""
@@ -89,7 +90,7 @@ class RunSnapshot:
             case HeadLine():
                 self._begin(record.standing or INITIAL)
             case GrantLine():
-                self._sessions[record.session] = _Session()
+                self._sessions[record.session] = _Session(clock=self._steps)
             case MemberLine():
                 session = self._session(record.session)
                 session.state, session.reason = record.state, record.reason
@@ -97,14 +98,13 @@ class RunSnapshot:
             case ReportLine():
                 session = self._session(record.session)
                 session.reported_steps, session.adopted = record.steps, True
-                session.passes, self._epochs = record.passes, record.epochs
+                session.clock, session.passes, self._epochs = record.clock, record.passes, record.epochs
                 session.computed = max(session.computed, Computed(record.steps, record.tokens, record.loss_sum))
             case QuorumLine() | ClosedLine():
                 self._reached = max(self._reached, record.slot)
                 self._unsettled.setdefault(record.slot, record.now_ns)
                 if isinstance(record, QuorumLine):
-                    self._progress = record.progress
-                    self._last = record.slot if record.progress >= 1 else self._last
+                    self._feed_quorum(record)
             case FleetLine():
                 self._fleet = record
             case TrafficLine():
@@ -131,6 +131,12 @@ class RunSnapshot:
             case SessionEndLine():
                 self._sessions.pop(record.session, None)
                 self._ended_tokens += record.budget_tokens
+
+    def _feed_quorum(self, record: QuorumLine) -> None:
+        self._progress, self._steps = record.progress, record.steps
+        self._last = record.slot if record.progress >= 1 else self._last
+        for session in self._sessions.values():
+            session.clock = min(session.clock, record.steps)
 
     def _reopen(self, record: ReopenedLine) -> None:
         self._phase, self._last = record.phase, record.slot if record.progress >= 1 else -1
@@ -169,7 +175,7 @@ class RunSnapshot:
         self._changes = dict(found.changes)
         self._data, self._traffic = DataLedger(found.data), found.traffic
         self._fleet, self._progress, self._ended_tokens = found.fleet, found.progress, found.ended_tokens
-        self._epochs = found.epochs
+        self._epochs, self._steps = found.epochs, found.steps
         self._sessions = {
             row.session: _Session(
                 row.state,
@@ -180,6 +186,7 @@ class RunSnapshot:
                 row.computed,
                 dict(enumerate(row.merged)),
                 {line.id.fragment: line for line in row.outcomes},
+                row.clock,
             )
             for row in found.sessions
         }
@@ -198,6 +205,7 @@ class RunSnapshot:
                 tuple(found.merged.get(fragment, 0) for fragment in fragments),
                 tuple(line for _, line in sorted(found.outcomes.items())),
                 found.passes,
+                found.clock,
             )
             for session, found in sorted(self._sessions.items())
         )
@@ -216,4 +224,5 @@ class RunSnapshot:
             self._ended_tokens,
             self._traffic,
             self._epochs,
+            self._steps,
         )

@@ -264,12 +264,12 @@ class Syncer:
         committed = self._ctx.committed
         if committed.model():
             self.fragments.restore(standing, reached)
-        self.slots.restore(standing)
         for known in standing.sessions:
             works = [committed.merged(index).get(known.session) for index in range(len(committed.model()))]
             merged = {index: work.seq for index, work in enumerate(works) if work is not None}
             outcomes = {line.id.fragment: outcome_of(line) for line in known.outcomes}
-            self.roster.restore(known, merged, outcomes, reached * self._config.slot_steps)
+            self.roster.restore(known, merged, outcomes, reached)
+        self.slots.restore(standing)
         self.finish.restore(standing)
         self._screening.follow_settings()
         self._lose_values()
@@ -336,7 +336,7 @@ class Syncer:
         elif len(self.roster) >= self._handshake.learners_max:
             oldest = self.roster.longest_away()
             self._end_session(oldest, Reason(ReasonCode.NO_PLACE))
-        member = self.roster.grant(name, event.stream, self.slots.reached * self._config.slot_steps)
+        member = self.roster.grant(name, event.stream, self.slots.reached, self.slots.progress.steps)
         self._ctx.write(GrantLine(self._ctx.now_ns, member.session), sync=True)
         self._welcome(member, resumed=False)
 

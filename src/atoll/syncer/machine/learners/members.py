@@ -11,7 +11,7 @@ once; silence counts only after the liveness timeout.
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from statistics import fmean
@@ -36,6 +36,7 @@ KEEPING_UP = 1.04
 """A learner affects the default quorum size only if its step time is at most this multiple of the fastest one's."""
 MEAN_REPORTS = 100
 """Number of reports over which step times are averaged to compare learners."""
+RECENT_REPORTS = 16
 UPLOADER_WAIT_NS = 60 * SECOND_NS
 """Time to wait for a silent agent that still has to upload the last work of an ended session."""
 
@@ -87,12 +88,13 @@ class Member:
     """True once it has reported with its first parameters."""
     first_slot: int = 0
     """Newest slot with a quorum when the learner joined, or when the syncer restarted."""
-    last_work: dict[int, tuple[int, Work]] = field(default_factory=dict)
-    """Slot and size of its newest merged contribution to each fragment since then."""
+    last_work: dict[int, tuple[int, Work | None]] = field(default_factory=dict)
+    """Slot and size of its newest merged contribution to each fragment since then. A backlog has no usual size."""
     stride: int = 1
     """Number of its steps that count as one step of the run; above 1 if its batch is much smaller than the run's."""
     mean_step_ns: Average = field(default_factory=lambda: Average(1.0))
     """Long-term step time, which jitter hardly changes."""
+    recent_steps_ns: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT_REPORTS))
     rows_request: RowsRequest | None = None
     """Its newest request for rows, with which those of other learners are compared."""
     uneven: bool = False
@@ -107,10 +109,9 @@ class Member:
     """Time of the last report, from which steps are timed; None before the first one."""
     waiting: bool = False
     clock: int = 0
-    waited_steps: int = 0
-    """Steps of the run that its clock has dropped because the next slot waited for a merge."""
-    clock_restarts: bool = False
-    """Whether it just returned from an absence. Its next reports count no steps, to avoid a burst of slots."""
+    """Its position on the run's clock, in steps of the run."""
+    catching_up: bool = False
+    """Whether it has just returned. Its queued reports arrive together, and must not trigger a slot each."""
     returned_ns: int = 0
     echo_ns: int = 0
     echo_at_ns: int = 0
@@ -177,9 +178,14 @@ class Member:
         return received.tokens / received.steps if received.steps else 0.0
 
     @property
+    def recent_step_ns(self) -> float:
+        """Mean of its recent step times, except the longest, which may be compilation or a pause; 0 while unknown."""
+        return max(1.0, fmean(sorted(self.recent_steps_ns)[:-1])) if len(self.recent_steps_ns) > 1 else 0.0
+
+    @property
     def passes_per_ns(self) -> float:
-        """Long-term speed in passes over the data; 0 while it is unknown."""
-        return self.passes / max(1.0, self.reported_steps * self.mean_step_ns.get()) if self.mean_step_ns.count else 0.0
+        """Recent speed in passes over the data; 0 while it is unknown."""
+        return self.passes / self.reported_steps / step_ns if (step_ns := self.recent_step_ns) else 0.0
 
     @property
     def tokens_per_ns(self) -> float:
@@ -192,9 +198,15 @@ class Member:
         tokens = fmean(map(self.account.unsettled, range(len(self.account.merged))))
         return tokens / self.tokens_per_ns if self.tokens_per_ns else 0.0
 
+    def rounds_since_merge(self, slot: int, config: RunConfig) -> float:
+        """Return the rounds since it was merged into this slot's fragment, or since `first_slot`; at least 1."""
+        since, _ = self.last_work.get(config.fragment_of(slot), (self.first_slot, None))
+        return max(1.0, (slot - since) / config.fragments)
+
     def timed(self, step_ns: float) -> None:
         """Record the mean step time of one report."""
         self.step_ns.add_steady(step_ns)
+        self.recent_steps_ns.append(step_ns)
         count = self.mean_step_ns.count
         # The second report replaces the first, which includes compilation and warm-up.
         self.mean_step_ns.rate = 1 / min(max(1, count), MEAN_REPORTS)
@@ -330,7 +342,7 @@ class Roster:
 
     # ------------------------------------------------------------ session cycle
 
-    def grant(self, name: str, stream: int, clock: int) -> Member:
+    def grant(self, name: str, stream: int, slot: int, clock: int) -> Member:
         """Start a session under a free name. Its generation, term * 2^32 + n, is unique across syncers (R13)."""
         assert name not in self._current
         self._granted += 1
@@ -346,7 +358,7 @@ class Roster:
             last_advance_ns=now_ns,
             granted_ns=now_ns,
             clock=clock,
-            first_slot=clock // self._config.slot_steps,
+            first_slot=slot,
         )
         self._current[name] = member
         self._newest[name] = session.generation
@@ -360,7 +372,7 @@ class Roster:
         return member
 
     def restore(
-        self, previous: KnownSession, merged: Mapping[int, int], outcomes: dict[int, Outcome], clock: int
+        self, previous: KnownSession, merged: Mapping[int, int], outcomes: dict[int, Outcome], slot: int
     ) -> None:
         """Restore a session from before the syncer's restart. It must return within the liveness timeout.
 
@@ -383,8 +395,8 @@ class Roster:
             steps_seen=previous.reported_steps,
             reported_steps=previous.reported_steps,
             passes=previous.passes,
-            clock=clock,
-            first_slot=clock // self._config.slot_steps,
+            clock=previous.clock,
+            first_slot=slot,
             newest_seq=dict(merged) | newest,
             last_outcome=outcomes,
         )
@@ -496,7 +508,7 @@ class Roster:
         member.last_sign_ns = self._ctx.now_ns
         if member.state == "away" and member.stream is not None:
             cause = "returned" if member.adopted else "returned early"
-            member.clock_restarts, member.returned_ns = True, self._ctx.now_ns
+            member.catching_up, member.returned_ns = True, self._ctx.now_ns
             self.move(member, cause, Reason(ReasonCode.BACK))
             self._watch(member)
 
@@ -514,7 +526,7 @@ class Roster:
         """Record a report of cumulative steps; update the average step time and return the number of new steps."""
         new = steps - member.reported_steps
         now_ns = self._ctx.now_ns
-        if new > 0 and member.reported_at_ns is not None and not member.clock_restarts:
+        if new > 0 and member.reported_at_ns is not None and not member.catching_up:
             member.timed((now_ns - member.reported_at_ns) / new)
         member.reported_steps, member.reported_at_ns = steps, now_ns
         self.adopt(member)
@@ -539,11 +551,11 @@ class Roster:
         return max(int(IDLE_STEPS * member.step_ns.get()), self._config.liveness_timeout_ns)
 
     def clock_jumped(self, gap_ns: int) -> None:
-        """Extend all liveness timeouts after the syncer was suspended. Steps made meanwhile advance no clock."""
+        """Extend all liveness timeouts after the syncer was suspended."""
         for member in self:
             member.last_sign_ns += gap_ns
             member.last_advance_ns += gap_ns
-            member.clock_restarts, member.returned_ns = True, self._ctx.now_ns
+            member.catching_up, member.returned_ns = True, self._ctx.now_ns
         for member in self.uploaders():
             member.last_sign_ns += gap_ns
         for member in self.with_open():

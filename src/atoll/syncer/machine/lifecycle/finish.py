@@ -108,10 +108,7 @@ class Finish:
     # ------------------------------------------------------------ start
 
     def try_start(self) -> bool:
-        """Start the slots when all expected learners are ready, or `start_wait_ns` after the first one.
-
-        If the first ones have already read all epochs, there is nothing left to wait for.
-        """
+        """Start training when all expected learners are ready, or `start_wait_ns` after the first one."""
         if self.phase != "waiting":
             return False
         ready = self._roster.ready()
@@ -121,12 +118,12 @@ class Finish:
         if self._first_ready_ns is None:
             self._first_ready_ns = now_ns
         everyone = len(ready) >= self._config.learners
-        waited = now_ns >= self._first_ready_ns + self._config.start_wait_ns or self._slots.progress.all_epochs_read
-        if not everyone and not waited:
+        if not everyone and now_ns < self._first_ready_ns + self._config.start_wait_ns:
             return False
         reason = ReasonCode.ALL_READY if everyone else ReasonCode.START_WAIT_OVER
         self._ctx.write(StartLine(now_ns, tuple(m.session.name for m in ready), Reason(reason)))
         self.move("start", reason)
+        self._slots.begin()
         return True
 
     # ------------------------------------------------------------ end

@@ -13,7 +13,6 @@ from atoll.protocol.config import in_force
 from atoll.protocol.messages import Finishing, Pace, Progress, SessionId
 from atoll.protocol.notice_rules import is_power_of_two
 from atoll.protocol.reasons import HANDOVERS, Reason, ReasonCode
-from atoll.protocol.token_units import stride_of
 from atoll.storage.tape.records import QuorumLine, RunState
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import OuterRates
@@ -31,8 +30,6 @@ from atoll.syncer.machine.slots.tuning import tuned
 from atoll.syncer.machine.weights.screening import Screening
 
 SAME_LEARNER_ROUNDS = 2
-UNCOUNTED_SHARE = 0.1
-"""Share of extra steps that is worth a notice, in a run with a fixed interval."""
 WITHOUT_QUORUM_ROUNDS = 8
 """Rounds that may close without a quorum. Otherwise one contribution to a distant slot could end the run."""
 
@@ -65,7 +62,7 @@ class SlotEngine:
         self.last = config.slots
         """N: the run ends after this slot."""
         self.progress = RunProgress(ctx, roster)
-        self._traffic = TrafficControl(ctx, roster)
+        self._traffic = TrafficControl(ctx, roster, self.progress)
         self._review_after = 0
         self._closed_progress = 0.0
         self.live: dict[int, Slot] = {}
@@ -83,7 +80,6 @@ class SlotEngine:
         """Time between two closings, without the stretch."""
         self._closed_at_ns = 0
         self._sole: tuple[SessionId, int] | None = None
-        self._uncounted_slots = 0
         self._memory_waits = 0
         """Number of slots that waited for memory."""
 
@@ -97,7 +93,9 @@ class SlotEngine:
         self.last = limit if standing.last < 0 else standing.last
         self.reached = self.closed = self._trained_slot = min(standing.reached, self.last)
         self.progress.done = self._closed_progress = standing.progress
-        self.progress.epochs = standing.epochs
+        self.progress.steps, self.progress.epochs = standing.steps, standing.epochs
+        self.progress.begun |= standing.phase != "waiting"
+        self.merging.backlog.begin(self.reached)
         self._review_after = self.reached + YOUNG  # reports that were queued distort the first step times
         for number in standing.unsettled:
             if number <= self.last:
@@ -140,30 +138,19 @@ class SlotEngine:
 
     # ------------------------------------------------------------ pace and quorum
 
+    def begin(self) -> None:
+        """Let the learners train."""
+        if not self.progress.begun:
+            self.progress.begun = True
+            for member in self._roster.present():
+                member.reported_at_ns = member.reported_at_ns and self._ctx.now_ns  # the wait is no part of a step
+                self.send_pace(member)
+
     def tick(self, member: Member, new_steps: int) -> None:
-        """Advance a learner's clock by a report: c = min(max(c + n, T*s), (T+1)*s).
-
-        T is `reached`, and s is the steps per slot. n counts steps of the run, so that quick steps on small batches do
-        not shorten the run (R32). With an explicit quorum, every step counts. A longer interval slows all clocks.
-
-        The first reports after an absence set the clock to T*s, like a newcomer's. While few learners are back, the
-        quorum is small, so each returning learner's backlog of steps would otherwise trigger a slot of its own.
-        """
-        steps, self._without_quorum = self._config.slot_steps, None
-        stride = member.stride = 1 if self._ctx.tuned.quorum else stride_of(member.batch_tokens, self._ctx.batch_tokens)
-        stride *= self.progress.stretch
-        new_steps = member.reported_steps // stride - (member.reported_steps - new_steps) // stride
-        if member.clock_restarts:
-            # Reports that were queued during the outage arrive together.
-            queued_ns = self._config.heartbeat_interval_ns
-            member.clock_restarts = self._ctx.now_ns < member.returned_ns + queued_ns
-            member.clock = self.reached * steps
-            return
-        if self._has_slot(self._config.fragment_of(self.reached + 1), "waiting", "merging"):
-            surplus = max(0, member.clock + new_steps - (self.reached + 1) * steps)
-            member.waited_steps += surplus * self.progress.stretch
-        member.clock = rules.clock_after(member.clock, new_steps, reached=self.reached, slot_steps=steps)
-        if rules.votes_for(member.clock, self.reached + 1, steps) and self._first_clock_ns is None:
+        """Count the steps of a report toward the open slot."""
+        self._without_quorum = None
+        self.progress.count_steps(member, new_steps)
+        if self._first_clock_ns is None and self.progress.votes([member]):
             self._first_clock_ns = self._ctx.now_ns
 
     def _votes(self, number: int) -> int:
@@ -171,8 +158,7 @@ class SlotEngine:
         ready = self._roster.ready()
         if self._config.locked:
             return sum(any(c.announce.slot >= number for c in member.open.values()) for member in ready)
-        steps = self._config.slot_steps
-        return sum(rules.votes_for(member.clock, number, steps) for member in ready)
+        return len(self.progress.votes(ready))
 
     def try_quorum(self) -> bool:
         """Move the open slot to grace if it has its quorum. Return whether anything changed."""
@@ -236,32 +222,8 @@ class SlotEngine:
 
         Its next slot then waits, which limits the number of slots in progress.
         """
-        return not self._fragments.is_served(fragment) or self._has_slot(fragment, "waiting", "merging", "committing")
-
-    def _has_slot(self, fragment: int, *states: str) -> bool:
-        return any(slot.fragment == fragment and slot.state in states for slot in self.live.values())
-
-    def _waited_slots(self, needed: int) -> int:
-        """Return the steps, in slots, that a quorum has trained while the open slot waited for a merge.
-
-        They count toward a length in steps, which a slow syncer would otherwise multiply. Waits for the store do not
-        count, or an outage would use the run up.
-        """
-        config, ready = self._config, self._roster.ready()
-        if not (needed and config.steps) or config.locked:
-            return 0
-        slots = sorted(member.waited_steps for member in ready)[-needed] // config.slot_steps
-        for member in self._roster if slots else ():
-            member.waited_steps %= config.slot_steps
-        if config.stretch_max > 1:
-            return min(slots, self.progress.slots_left - self.progress.stretch)
-        before, self._uncounted_slots = self._uncounted_slots, self._uncounted_slots + slots
-        if before <= UNCOUNTED_SHARE * self._ctx.tuned.slots < self._uncounted_slots:
-            self._ctx.notice(
-                f"merges cannot keep up with interval {config.interval}, so learners make more steps than the run's "
-                "length; omit --interval, and Atoll adapts it"
-            )
-        return 0
+        busy = (slot.fragment for slot in self.live.values() if slot.state in ("waiting", "merging", "committing"))
+        return not self._fragments.is_served(fragment) or fragment in busy
 
     def _reach(self, number: int, needed: int, ready: int) -> None:
         now_ns = self._ctx.now_ns
@@ -275,8 +237,9 @@ class SlotEngine:
         self.live[number] = slot
         self.reached = number
         self._first_clock_ns = None
-        waited = self._waited_slots(needed)
-        self.progress.reach(number, slot.stretch + waited, self._step_ns())
+        unmerged_slots = self.progress.reach(needed, self._step_ns()) - slot.stretch
+        if unmerged_slots >= slot.stretch * self._config.fragments:
+            self.merging.backlog.begin(number)
         if self.progress.done >= 1:
             self.last = number
         self._ctx.write(
@@ -292,7 +255,7 @@ class SlotEngine:
                 int(self._xi_sync.get()),
                 self.progress.done,
                 slot.stretch,
-                waited,
+                self.progress.steps,
             ),
             sync=number == self.last,  # learners stop training, so the next syncer must end with this slot too
         )

@@ -8,6 +8,7 @@ A version is published only after its tape line is stored, so no learner ever ho
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import fsum
 
 from atoll.protocol.messages import ContributionId
 from atoll.protocol.reasons import Reason, ReasonCode
@@ -19,6 +20,7 @@ from atoll.syncer.machine.learners.outcomes import Outcomes
 from atoll.syncer.machine.model.fragments import CommittedFragments
 from atoll.syncer.machine.model.shards import Shards, merged
 from atoll.syncer.machine.slots.slot import Slot, slot_line
+from atoll.syncer.machine.weights.backlog import Backlog
 from atoll.syncer.machine.weights.screening import Screening
 from atoll.syncer.machine.weights.weighting import Absent, Weighted, weigh, weigh_as_paper
 from atoll.tensors.merge_rules import MERGE_RULES
@@ -45,6 +47,7 @@ class Merging:
         self._outcomes = outcomes
         self._shards = shards
         self._screening = screening
+        self.backlog = Backlog(ctx, roster)
         self.frozen = False
         """Whether new merges are blocked, so that the checkpoint of a pause contains the last merge."""
 
@@ -76,6 +79,10 @@ class Merging:
             contribution.merging = True
         assert slot.rates is not None
         weights, rates = self._weigh(slot).with_settings(slot.rates)
+        slot.backlog_weight = 0.0
+        if any(map(self.backlog.includes, slot.inputs)):
+            weights, slot.backlog_weight = self.backlog.weigh(slot.number, slot.inputs, weights)
+            rates = rates._replace(scale=fsum(weights) / slot.backlog_weight)
         # A delta that is too long is also mostly noise.
         weights = [weight * c.shrink * c.shrink for c, weight in zip(slot.inputs, weights, strict=True)]
         slot.weighted = Weighted(weights, rates)
@@ -88,9 +95,9 @@ class Merging:
         slot.works, slot.batch_tokens = [self._work(c, slot) for c in slot.inputs], self._ctx.batch_tokens
         present = {c.session for c in slot.inputs}
         absent = [
-            Absent(member.last_work[slot.fragment][1], self._rounds(member, slot) + 1)
+            Absent(last, member.rounds_since_merge(slot.number, self._config) + 1)
             for member in slot.ready
-            if member.session not in present and slot.fragment in member.last_work
+            if member.session not in present and (last := _last_work(member, slot))
         ]
         if self._config.weighting == "paper":
             return weigh_as_paper(slot.works, absent)
@@ -99,16 +106,12 @@ class Merging:
 
     def _work(self, contribution: Contribution, slot: Slot) -> Work:
         announce, member = contribution.announce, self._member(contribution)
-        rounds = self._rounds(member, slot)
-        if slot.exact and rounds == 1 and slot.fragment in member.last_work and self._config.weighting == "auto":
+        rounds = member.rounds_since_merge(slot.number, self._config)
+        if slot.exact and rounds == 1 and (last := _last_work(member, slot)) and self._config.weighting == "auto":
             # Final contributions have few steps. Reuse the previous size, or other learners' old work would dominate.
-            return member.last_work[slot.fragment][1]
+            return last
         data_weight = (announce.counters.data_weight or 1.0) if self._ctx.fleet.private else 0.0
         return Work(announce.c_steps, announce.c_tokens, rounds, data_weight, contribution.norm * contribution.shrink)
-
-    def _rounds(self, member: Member, slot: Slot) -> float:
-        since, _ = member.last_work.get(slot.fragment, (member.first_slot, None))
-        return max(1.0, (slot.number - since) / self._config.fragments)
 
     def _member(self, contribution: Contribution) -> Member:
         member = self._roster.by_session(contribution.session)
@@ -205,7 +208,7 @@ class Merging:
         slot.move("committed")
         self._fragments[slot.fragment].settled_slot = slot.number
         for contribution, work in zip(slot.inputs, slot.works, strict=True):
-            self._member(contribution).last_work[slot.fragment] = slot.number, work
+            self._member(contribution).last_work[slot.fragment] = slot.number, None if slot.backlog_weight else work
             self._outcomes.merged(contribution)
         self._fragments.publish(slot.fragment, slot.merge.coded_bytes, slot.bits)
         return slot
@@ -220,3 +223,7 @@ class Merging:
         self._ctx.write(slot_line(slot, version, version, self._ctx.now_ns))
         self._fragments[slot.fragment].settled_slot = slot.number
         self._fragments.send_everyone(slot.fragment)
+
+
+def _last_work(member: Member, slot: Slot) -> Work | None:
+    return member.last_work.get(slot.fragment, (0, None))[1]

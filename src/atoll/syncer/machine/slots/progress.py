@@ -1,14 +1,20 @@
-"""Measures the progress of a run against its length in steps, tokens or epochs (R33, R37).
+"""The run's one account of its length and progress (R2, R33, R37).
 
+The run's clock counts *steps*. Each learner has a clock on the same scale, and at every slot the run's clock moves up
+to that of the quorum. So steps count whether or not they could be merged at the time, and restarts change nothing.
 Learners and monitors receive progress as a number from 0 to 1, and never derive it from slot numbers.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from atoll.protocol.config import EPOCH_DECIMALS, EPOCHS_MAX, RunConfig
 from atoll.protocol.messages import Progress
+from atoll.protocol.token_units import stride_of
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
+from atoll.syncer.machine.slots import rules
 
 UNELECTED_PER_STEP, UNELECTED_MAX = 1 / 300, 0.25
 """Caps on progress until all initial learners have reported, because the first may count tokens in another unit."""
@@ -22,6 +28,10 @@ class RunProgress:
     def __init__(self, ctx: Context, roster: Roster) -> None:
         self._ctx = ctx
         self._roster = roster
+        self.begun = ctx.config.learners == 1
+        """Whether learners may train. Steps without merges would leave the others to begin with an outdated model."""
+        self.steps = 0
+        """S: the run's clock. Like slot numbers, it does not go back in a rollback."""
         self.done = 0.0
         """From 0 to 1. Decreases only when the run is extended."""
         self.epochs = 0.0
@@ -34,24 +44,45 @@ class RunProgress:
         return self._ctx.tuned
 
     @property
-    def _covered(self) -> int:
-        """Progress in unstretched slots, for a run whose length is given in steps."""
-        return round(self.done * self._config.slots)
+    def _slots_left(self) -> int:
+        """Unstretched slots until the end; only an upper limit unless the length is in steps."""
+        return max(1, round((1 - self.done) * self._config.slots))
 
     @property
     def stretch(self) -> int:
         """Factor by which slow links lengthen the open slot, capped so that the run ends at its last step."""
-        return min(self._ctx.traffic.stretch, self.slots_left or self._ctx.traffic.stretch)
+        return min(self._ctx.traffic.stretch, self._slots_left)
 
-    @property
-    def slots_left(self) -> int:
-        """Unstretched slots until the end of a run whose length is in steps, and otherwise 0."""
-        return self._config.slots - self._covered if self._config.steps else 0
+    def total_steps(self) -> float:
+        """Return the run's length in steps, at the recent speeds of the learners that train; inf while unknown."""
+        timed = [m for m in self._roster.ready() if m.recent_step_ns]
+        step_ns = min((m.recent_step_ns * m.stride for m in timed), default=0.0)
+        reading = [m.passes_per_ns for m in timed] or [0.0]
+        step_epochs = step_ns * (min(reading) if self._ctx.fleet.private else sum(reading))
+        step_tokens = step_ns * sum(map(self._roster.throughput, timed))
+        # Learners that join near the end do not make a long run a short one.
+        return max(1.0, self.steps, self._config.length.in_steps(step_tokens, step_epochs))
 
     @property
     def all_epochs_read(self) -> bool:
         """Whether the run's length is in epochs, and the learners have read that many."""
         return 0 < self._config.epochs <= round(self.epochs, EPOCH_DECIMALS)
+
+    def count_steps(self, member: Member, new_steps: int) -> None:
+        """Advance a learner's clock by a report.
+
+        Quick steps on small batches count as parts of a step, so that they do not shorten the run (R32). With an
+        explicit quorum, every step counts.
+        """
+        stride = member.stride = 1 if self._config.quorum else stride_of(member.batch_tokens, self._ctx.batch_tokens)
+        new_steps = member.reported_steps // stride - (member.reported_steps - new_steps) // stride
+        member.catching_up &= self._ctx.now_ns < member.returned_ns + self._config.heartbeat_interval_ns
+        member.clock = rules.clock_after(member.clock, new_steps, run_steps=0 if member.catching_up else self.steps)
+
+    def votes(self, members: Iterable[Member]) -> list[int]:
+        """Return the clocks of those members that have trained enough for the open slot, in ascending order (R3)."""
+        due = self.steps + self.stretch * self._config.slot_steps
+        return sorted(m.clock for m in members if m.clock >= due and not m.catching_up)
 
     def count_passes(self, member: Member, passes: float) -> None:
         """Count a learner's passes over the data. With shared data they add up; otherwise the slowest one counts."""
@@ -62,20 +93,34 @@ class RunProgress:
             epochs = min((m.epochs for m in self._roster.ready()), default=0.0)
         self.epochs = max(self.epochs, min(epochs, EPOCHS_MAX))
 
-    def reach(self, slot: int, stretch: int, step_ns: int) -> None:
-        """Measure the progress at a slot's quorum. step_ns: duration of one step of the run, times the stretch."""
-        config, roster = self._config, self._roster
+    def reach(self, needed: int, step_ns: int) -> int:
+        """Move the clock and the progress to a slot's quorum. Returns the slot's length in unstretched slots.
+
+        needed: size of the quorum; 0 in a pause. step_ns: duration of one step of the run, times the stretch.
+        """
+        config, votes = self._config, self.votes(self._roster.ready())
+        slots = self.stretch if needed else 1
+        if 0 < needed <= len(votes) and not config.locked:
+            slots = min((votes[-needed] - self.steps) // config.slot_steps, self._slots_left)
+        self.steps += slots * config.slot_steps
+        for member in self._roster:
+            if not member.catching_up:  # a learner that outruns the quorum must not save up steps
+                member.clock = min(member.clock, self.steps)
         if config.steps:
-            self.done = (self._covered + stretch) / config.slots
-            return
-        if config.epochs:
+            self.done = (config.slots - self._slots_left + slots) / config.slots
+        elif config.epochs:
             self.done = 1.0 if self.all_epochs_read else self.epochs / config.epochs
-            return
+        else:
+            self._spend_budget(step_ns)
+        return slots
+
+    def _spend_budget(self, step_ns: int) -> None:
+        config, roster = self._config, self._roster
         self._first_slot_ns = self._first_slot_ns or self._ctx.now_ns
         missing = any(m.founder and not m.reported_steps for m in roster.present())
         self._electing = missing and self._ctx.now_ns < self._first_slot_ns + config.start_wait_ns
         trained = roster.ended_tokens + sum(map(roster.budget_tokens, roster.with_open())) + self._unmerged(step_ns)
-        limit = min(UNELECTED_MAX, slot * config.slot_steps * UNELECTED_PER_STEP) if self._electing else 1.0
+        limit = min(UNELECTED_MAX, self.steps * UNELECTED_PER_STEP) if self._electing else 1.0
         self.done = max(self.done, min(trained / config.tokens, limit))
 
     def _unmerged(self, step_ns: int) -> float:
@@ -88,20 +133,17 @@ class RunProgress:
         return sum(speed * min(lag_ns, lag_max_ns) for speed, lag_ns in zip(speeds, lags_ns, strict=True))
 
     def message(self, member: Member, done: float) -> Progress:
-        """Return the progress of a closed slot, with the rates at which this learner extrapolates it.
+        """Return the progress of a closed slot, with the rate at which this learner extrapolates it.
 
         It extrapolates a budget by its own tokens alone, because it cannot see whether the others still train.
         """
         slowest = member.passes > 0 and member.epochs <= self.epochs
-        factor = self._ctx.traffic.rate_factor
-        return Progress(done, *self._rates(member), self._config.length, self.epochs, member.passes, slowest, factor)
+        passes, factor = (self.epochs, member.passes, slowest), self._ctx.traffic.rate_factor
+        return Progress(done, self._per_step(member), self._config.length, *passes, factor, self.begun)
 
-    def _rates(self, member: Member) -> tuple[float, float]:
-        config = self._config
-        if config.steps:
-            return self.stretch / config.slots, 1 / (config.steps * member.stride)
-        if config.epochs:
-            return 0.0, 0.0  # the learner adds its own passes
-        per_step = self._roster.token_worth(member) * member.batch_tokens / config.tokens
-        per_step = min(per_step, UNELECTED_PER_STEP) if self._electing else per_step
-        return per_step * config.slot_steps * member.stride * self.stretch, per_step
+    def _per_step(self, member: Member) -> float:
+        if self._config.steps:
+            return 1 / (self._config.steps * member.stride)
+        # In a run by epochs this is 0, because the learner adds its own passes.
+        per_step = 1 / self._config.length.in_steps(self._roster.token_worth(member) * member.batch_tokens, 0)
+        return min(per_step, UNELECTED_PER_STEP) if self._electing else per_step

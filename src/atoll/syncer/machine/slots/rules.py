@@ -1,4 +1,4 @@
-"""Clock, quorum and grace as pure functions.
+"""Clock and grace as pure functions.
 
 They serve the syncer, for one run (engine.py), and the goodput simulator, for many runs at once
 (benchmarks.paper.goodput). A `Number` is therefore one number or an array; a caller that passes arrays also passes the
@@ -15,21 +15,12 @@ Number = Any
 Choose = Callable[[Any, Any], Any]
 
 
-def clock_after(
-    clock: Number, new_steps: Number, *, reached: Number, slot_steps: Number, least: Choose = min, most: Choose = max
-) -> Number:
-    """Return a learner's clock after a report of `new_steps`: min(max(c + n, T*s), (T+1)*s) (R2).
+def clock_after(clock: Number, new_steps: Number, *, run_steps: Number, most: Choose = max) -> Number:
+    """Return a learner's clock after a report of `new_steps`: max(c + n, S) (R2).
 
-    reached: T, the newest slot that reached its quorum. slot_steps: s. Steps beyond the next slot are dropped, so that
-    the surplus of an outage never causes a burst of slots.
+    run_steps: S, the run's clock. A slow learner is carried along, so that it can set the pace when faster ones fail.
     """
-    low = reached * slot_steps
-    return least(most(clock + new_steps, low), low + slot_steps)
-
-
-def votes_for(clock: Number, slot: Number, slot_steps: Number) -> Number:
-    """Return whether a ready learner has trained enough steps to count toward the quorum of `slot` (R3)."""
-    return clock >= slot * slot_steps
+    return most(clock + new_steps, run_steps)
 
 
 def grace_ns(

@@ -85,6 +85,7 @@ class Slot:
     weighted: Weighted | None = None
     batch_tokens: float = 0.0
     """The run's batch when the inputs were weighted."""
+    backlog_weight: float = 0.0
 
     def move(self, cause: str) -> None:
         self.state = SLOT.move(self.state, cause)
@@ -133,6 +134,7 @@ def slot_line(slot: Slot, before: Version, version: Version, now_ns: int) -> Slo
         slot.batch_tokens,
         slot.bits,
         done.coded_bytes or done.update_bytes,
+        slot.backlog_weight,
     )
 
 

@@ -9,17 +9,17 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from math import ceil, inf
+from dataclasses import replace
+from math import ceil
 from statistics import median
 
 from atoll.common.state_machine import YOUNG
 from atoll.protocol.link_fit import LinkFit, decisive, describe
 from atoll.protocol.messages import LinkSpeed
-from atoll.protocol.recipe import INTERVALS, interval_for
-from atoll.storage.tape.records import TrafficLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.slots.adaptation import Adaptation
+from atoll.syncer.machine.slots.progress import RunProgress
 from atoll.tensors.bits import PLAIN, UPDATE_BITS_HARMLESS
 
 SPARE, PLAIN_SPARE = 1.3, 3.0
@@ -60,9 +60,9 @@ class Hysteresis:
 class TrafficControl:
     """Keeps `Context.traffic` up to date, and records each change with its reason."""
 
-    def __init__(self, ctx: Context, roster: Roster) -> None:
+    def __init__(self, ctx: Context, roster: Roster, progress: RunProgress) -> None:
         config = self._config = ctx.config
-        self._ctx, self._roster = ctx, roster
+        self._ctx, self._roster, self._progress = ctx, roster, progress
         self._fit = LinkFit.of(config, ctx.layout)
         self._fine_fit = self._fit.down_to(UPDATE_BITS_HARMLESS)
         self._adaptation = Adaptation(ctx, roster)
@@ -86,35 +86,27 @@ class TrafficControl:
         """Decide the traffic from `slot` on. step_ns: the duration of one step of the run."""
         ready, before = self._roster.ready(), self._ctx.traffic
         round_ns = self._config.interval * max(1.0, step_ns)
-        run_steps = self._config.interval * self._run_rounds(ready, round_ns)
-        stretch, stretch_cause = self._next_stretch(slot, ready, round_ns, run_steps)
+        run_steps = self._progress.total_steps()
+        stretch, stretch_cause = self._next_stretch(ready, round_ns, run_steps)
         bits, bits_cause = self._next_bits(ready, stretch * round_ns)
-        factor = self._adaptation.next_rate_factor(self._config.interval * stretch)
-        if (stretch, bits, factor) != (before.stretch, before.bits, before.rate_factor):
-            reasons = bits_cause if bits < self._config.update_bits[0] else "", stretch_cause
-            self._ctx.traffic = TrafficLine(self._ctx.now_ns, slot, bits, stretch, *reasons, factor)
+        line = self._adaptation.with_rate_factor(replace(before, bits=bits, stretch=stretch), run_steps)
+        if line != before:
+            line = replace(line, now_ns=self._ctx.now_ns, slot=slot, stretch_reason=stretch_cause)
+            self._ctx.traffic = replace(line, bits_reason=bits_cause if bits < self._config.update_bits[0] else "")
             self._ctx.write(self._ctx.traffic)
         if slot > self._config.fragments:  # the interval needs a round to settle
-            self._adaptation.explain()
+            self._adaptation.explain(run_steps)
 
-    def _next_stretch(self, slot: int, ready: list[Member], round_ns: float, run_steps: float) -> tuple[int, str]:
-        """Return the stretch, and its cause unless the run's length alone calls for it."""
-        config = self._config
-        if config.stretch_max == 1:
-            return 1, ""
-        if slot <= config.fragments and config.usual_stretch > 1 and interval_for(config.steps) > INTERVALS[0]:
-            return config.usual_stretch, ""  # overloading thin links early would cost more than this caution
+    def _next_stretch(self, ready: list[Member], round_ns: float, run_steps: float) -> tuple[int, str]:
+        """Return the stretch and its cause. Up to the usual interval it does little harm, so it grows at once."""
+        config, current = self._config, self._ctx.traffic.stretch
         most = max(config.usual_stretch, int(min(config.stretch_max, run_steps / config.interval / RUN_ROUNDS_MIN)))
         shortest_ns, cause = self._shortest_round(ready, config.usual_stretch * round_ns)
-        least = [
-            min(config.usual_stretch, interval_for(spare * run_steps) // config.interval) or 1 for spare in (1, SPARE)
-        ]
-        needed, ample = (
-            min(max(floor, ceil(spare * shortest_ns / round_ns)), most)
-            for floor, spare in zip(least, (1, SPARE), strict=True)
-        )
-        stretch = self._stretch.next(self._ctx.traffic.stretch, needed, ample)
-        return stretch, cause if stretch > least[1] else ""
+        needed, ample = (min(max(1, ceil(spare * shortest_ns / round_ns)), most) for spare in (1, SPARE))
+        if at_once := current < config.usual_stretch:
+            needed = min(needed, config.usual_stretch)
+        stretch = self._stretch.next(current, needed, ample, at_once=at_once)
+        return stretch, cause if stretch > 1 else ""
 
     def _shortest_round(self, ready: list[Member], usual_ns: float) -> tuple[float, str]:
         """Return the shortest round that the links and the syncer allow, and what limits it.
@@ -131,15 +123,6 @@ class TrafficControl:
             link_ns, limit = self._fine_fit.shortest_round(weakest.link)
             needs += [(min(link_ns, usual_ns - 1), _cause(weakest, limit))]
         return max(needs, key=lambda need: need[0])
-
-    def _run_rounds(self, ready: list[Member], round_ns: float) -> float:
-        """Return the length of the run in rounds of the unstretched interval."""
-        config, round_tokens = self._ctx.tuned, round_ns * sum(map(self._roster.throughput, ready))
-        if config.epochs:
-            speeds = [m.passes_per_ns for m in self._adaptation.sharing() or ready]
-            round_epochs = round_ns * (min(speeds) if self._ctx.fleet.private else sum(speeds))
-            return config.epochs / round_epochs if round_epochs else inf
-        return config.tokens / max(1.0, round_tokens) if config.tokens else config.steps / config.interval
 
     def _next_bits(self, ready: list[Member], round_ns: float) -> tuple[int, str]:
         main, weakest = self._decisive(ready, _download_s), max(ready, key=lambda m: _download_s(m.link))

@@ -50,7 +50,7 @@ def length_in(changes: Mapping[str, int | float]) -> Length:
 
 
 def _check_longer(config: RunConfig, length: Length) -> None:
-    unit = next(unit for unit, value in config.length._asdict().items() if value)
+    unit = config.length.unit
     if not getattr(length, unit):
         raise ConfigError(f"the run lasts {config.length}, so it cannot last {length}; give its length in {unit}")
     if config.with_length(length).length < config.length:

@@ -89,9 +89,9 @@ def weigh(
     """
     works = [*present, *(each.last for each in absent)]
     if present[0].data_weight:
-        weights = influences = [work.data_weight * freshness(work) for work in works]
+        weights = influences = [work.data_weight * freshness(work.rounds) for work in works]
     else:
-        weights = [_throughput(work, batch_tokens) * freshness(work) for work in works]
+        weights = [_throughput(work, batch_tokens) * freshness(work.rounds) for work in works]
         rounds = [work.rounds for work in present] + [max(each.last.rounds, each.rounds) for each in absent]
         influences = [(weight / span) * (weight / span) for weight, span in zip(weights, rounds, strict=True)]
     weights = weights[: len(present)]
@@ -106,9 +106,9 @@ def weigh(
     return Weighted(weights, OuterRates(lr, momentum, scale, min(EMBEDDING_GAIN_MAX, root_n)))
 
 
-def freshness(work: Work) -> float:
+def freshness(rounds: float) -> float:
     """Down-weight old work by (6 / rounds)^2. This factor falls faster than the length of a delta can grow."""
-    ratio = min(1.0, FRESH_ROUNDS / work.rounds)
+    ratio = min(1.0, FRESH_ROUNDS / rounds)
     return ratio * ratio
 
 

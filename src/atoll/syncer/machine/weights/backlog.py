@@ -1,0 +1,63 @@
+"""Makes the work from an outage count once, however many merges it arrives in (R43).
+
+Without merges, all learners make much the same progress. Afterward they reach a fragment in different slots, and the
+usual weights would give each group nearly a whole outer step. So the first of these merges divides one step among the
+learners, by their unmerged tokens, and each merge takes only the shares of those that are in it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import fsum
+
+from atoll.protocol.messages import SessionId
+from atoll.syncer.machine.context import Context
+from atoll.syncer.machine.learners.contributions import Contribution
+from atoll.syncer.machine.learners.members import Member, Roster
+from atoll.syncer.machine.weights.weighting import freshness
+
+OPEN_ROUNDS = 2
+"""Rounds in which a further outage keeps the shares, because some have not been taken yet."""
+
+
+class Backlog:
+    """The work that had piled up at the end of the newest outage."""
+
+    def __init__(self, ctx: Context, roster: Roster) -> None:
+        self._ctx, self._roster = ctx, roster
+        self._steps: dict[SessionId, int] = {}
+        """Steps of each session at that time."""
+        self._shares: dict[int, tuple[int, dict[SessionId, float]]] = {}
+        """By fragment: the slot that divided the step, and each session's weight."""
+
+    def begin(self, slot: int) -> None:
+        """Record that an outage ends with this slot."""
+        config = self._ctx.config
+        if config.weighting == "auto" and not config.locked:
+            self._steps = {m.session: m.account.received.steps for m in self._roster.with_open()}
+            oldest = slot - OPEN_ROUNDS * config.fragments
+            self._shares = {fragment: each for fragment, each in self._shares.items() if each[0] > oldest}
+
+    def includes(self, contribution: Contribution) -> bool:
+        """Return whether its work began before the outage ended."""
+        announce = contribution.announce
+        return announce.own_step - announce.c_steps <= self._steps.get(contribution.session, -1)
+
+    def weigh(self, slot: int, inputs: Sequence[Contribution], usual: Sequence[float]) -> tuple[list[float], float]:
+        """Return the weights of a merge's inputs, and the weight of a whole step. usual: their ordinary weights."""
+        fragment = self._ctx.config.fragment_of(slot)
+        if fragment not in self._shares:
+            online = [m for m in self._roster.with_open() if m.reachable or fragment in m.open]
+            owed = [m for m in online if m.account.unsettled(fragment) > 0 and not self._roster.is_excluded(m)]
+            self._shares[fragment] = slot, {m.session: self._weight(m, slot, fragment) for m in owed}
+        # A learner that comes later has no share, and counts with at most one round of its work.
+        steps = self._ctx.config.interval * self._ctx.traffic.stretch
+        weights = {c.session: w * min(1.0, steps / c.announce.c_steps) for c, w in zip(inputs, usual, strict=True)}
+        weights |= self._shares[fragment][1]
+        return [weights[c.session] for c in inputs], fsum(weights.values())
+
+    def _weight(self, member: Member, slot: int, fragment: int) -> float:
+        rounds = member.rounds_since_merge(slot, self._ctx.config)
+        if self._ctx.fleet.private:
+            return freshness(rounds) * (member.account.received.data_weight or 1.0)
+        return freshness(rounds) * self._roster.token_worth(member) * member.account.unsettled(fragment) / rounds

@@ -1,0 +1,74 @@
+"""A run trains the same, whatever restarts. These checks use what learners really did, not the syncer's formulas."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import TYPE_CHECKING
+
+from atoll.protocol.messages import SessionId
+from atoll.storage.tape.records import MemberLine, QuorumLine, Record, ResumedLine, SlotLine, StartLine, TrafficLine
+
+if TYPE_CHECKING:
+    from tests.simulation.world import World
+
+LONG_STEPS = 768
+
+
+class OneClock:
+    """Follows the tape."""
+
+    def __init__(self, world: World) -> None:
+        self._world, self._config = world, world.config
+        self._run_steps, self._stalled_slot = 0, -(10**6)
+        self._own_steps: dict[SessionId, int] = {}
+        self._in_outage: dict[SessionId, int] = {}
+        """For each session that has been ready since the newest outage: its step in the middle of that outage."""
+        self._applied: dict[int, float] = defaultdict(float)
+        """How often each fragment has received that step."""
+        self._ready_max, self._factor_max = 0, 1.0
+
+    def read(self, record: Record) -> None:
+        match record:
+            case QuorumLine():
+                self._find_outage(record)
+            case SlotLine() if not self._config.locked and self._config.weighting == "auto":
+                self._counts_once(record)
+            case MemberLine():
+                self._in_outage.pop(record.session, None)
+            case ResumedLine():
+                self._in_outage = {}
+            case TrafficLine():
+                self._rate_fits_the_fleet(record)
+            case StartLine() if self._config.learners > 1:
+                self._nobody_has_trained()
+
+    def _find_outage(self, line: QuorumLine) -> None:
+        before, ready = self._own_steps, self._world.checkers.shadow.ready()
+        self._own_steps = {each.session: each.machine.ledger.steps for each in self._world.sessions}
+        if line.steps - self._run_steps > line.stretch * self._config.interval:
+            is_separate = line.slot > self._stalled_slot + 3 * self._config.fragments
+            trained = [m for m in ready if is_separate and m.reported_steps > before.get(m.session, 0) + 1]
+            self._in_outage = {m.session: (before.get(m.session, 0) + m.reported_steps) // 2 for m in trained}
+            self._applied, self._stalled_slot = defaultdict(float), line.slot
+        self._run_steps = line.steps
+
+    def _counts_once(self, line: SlotLine) -> None:
+        weights = [each.weight / each.shrink**2 for each in line.merged]
+        for each, weight in zip(line.merged, weights, strict=True):
+            has_step = each.own_step - each.c_steps < self._in_outage.get(each.id.session, -1) <= each.own_step
+            if has_step and line.slot >= self._stalled_slot:
+                self._applied[line.fragment] += line.scale * weight / sum(weights)
+        times = self._applied[line.fragment]
+        assert times < 1.001, f"fragment {line.fragment} received the work of an outage {times:.2f} times (R43)"
+
+    def _rate_fits_the_fleet(self, line: TrafficLine) -> None:
+        ready, factor = self._world.checkers.shadow.ready(), line.rate_factor
+        assert factor <= max(1, len(ready)), f"{len(ready)} learners train at {factor} times the rate"
+        assert factor == 1 or self._run_steps < LONG_STEPS, f"a long run trains at {factor} times the rate"
+        assert len(ready) >= self._ready_max or factor <= self._factor_max, "the loss of a learner raised the rate"
+        self._ready_max, self._factor_max = max(self._ready_max, line.full_fleet[0]), max(self._factor_max, factor)
+
+    def _nobody_has_trained(self) -> None:
+        for each in self._world.sessions:
+            is_calm = not self._world.was_disturbed(each.session.name)
+            assert not (is_calm and each.machine.ledger.steps), f"{each.session} trained while no slot could open"

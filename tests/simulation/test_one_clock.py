@@ -1,0 +1,156 @@
+"""A run trains the same, however its length is given and whatever restarts. Most tests compare two random runs."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+
+from atoll.protocol.config import Length, RunConfig
+from atoll.protocol.recipe import Recipe, adapted, ignored
+from atoll.storage.tape.records import SlotLine, TrafficLine
+from atoll.tensors.layout import TensorSpec
+from simulator.specs import MS, LearnerSpec, S
+from simulator.world import World
+from tests.monitor.worlds import equal
+
+FEW = settings(max_examples=settings.default.max_examples // 20)
+"""Each example simulates whole runs."""
+SHORT = {"steps": 0, "epochs": 1.0, "interval": 6, "fragments": 2, "stretch_max": 64, "rate_factor_max": 2.0}
+
+
+def opened(length: Length, recipe: Recipe, learners: int = 1, values: int = 10**7) -> RunConfig:
+    config = RunConfig(run_id="r", steps=1, fragments=1, interval=24, stretch_max=16, learners=learners, batch_tokens=8)
+    return adapted(config, length, recipe, [TensorSpec("w", (values,), "float32")], keeps_interval=False)
+
+
+def factors(world: World, from_s: float = 0) -> list[float]:
+    """Run, and return the factors on the learning rate that were in force from this time on."""
+    world.run()
+    lines = world.records(TrafficLine)
+    return [1.0, *(line.rate_factor for line in lines)][sum(line.now_ns < from_s * S for line in lines) :]
+
+
+@given(st.integers(1, 4000), st.integers(1, 64), st.integers(1, 64), st.integers(1, 10**10))
+def test_unit_of_the_length__changes_no_setting(steps: int, learners: int, accumulation: int, values: int) -> None:
+    recipe = Recipe(accumulation if steps > 768 else 1, steps_per_epoch=steps * learners)
+    lengths = Length(steps), Length(epochs=1), Length(tokens=8 * steps * learners)
+    assert len({opened(length, recipe, learners, values) for length in lengths}) == 1
+
+
+@pytest.mark.slow
+def test_long_run_by_epochs__exchanges_like_one_by_steps() -> None:
+    def merges(length: Length) -> list[tuple[Any, ...]]:
+        config = opened(length, Recipe(scales_rate=True, steps_per_epoch=3200), learners=2)
+        chosen = {name: getattr(config, name) for name in ("interval", "stretch_max", "rate_factor_max")}
+        links = {"up_bytes_per_s": 3.3e6, "down_bytes_per_s": 3.3e6}
+        learners, chosen["fragments"] = equal(2, batches=3200, **links), config.interval
+        world = World(seed=1, learners=learners, merge_ns=45 * MS, **chosen, **length._asdict())
+        assert set(factors(world)) == {1}
+        return [(line.now_ns, line.bits, line.scale, line.merged) for line in world.records(SlotLine)[:1500]]
+
+    assert merges(Length(epochs=1)) == merges(Length(1600))
+
+
+def interrupt(world: World, kind: str, for_ns: int) -> None:
+    if kind == "store":
+        world.syncer.disk.full = True
+        world.clock.call_after(for_ns, lambda: setattr(world.syncer.disk, "full", False))
+    else:
+        world.syncer.die(for_ns)
+
+
+@FEW
+@given(st.sampled_from(["syncer", "store"]), st.integers(5, 60), st.integers(2, 4), st.sampled_from(Length._fields))
+@example("syncer", 30, 4, "steps")
+@example("store", 30, 4, "steps")
+def test_work_from_an_outage__counts_once(kind: str, at_step: int, count: int, unit: str) -> None:
+    learners = equal(count, step_ns=2 * S, batches=360 * count, up_bytes_per_s=250_000, down_bytes_per_s=250_000)
+    length = {"steps": 0, unit: getattr(Length(360, 360_000 * count, 1.0), unit)}
+    world = World(seed=at_step, learners=learners, fragments=8, fragment_values=150_000, **length)
+    world.run_until(lambda: world.syncer.core.slots.reached >= at_step, limit_s=600)
+    interrupt(world, kind, 400 * S)
+    world.run_until(lambda: world.sessions[0].machine.ledger.steps >= at_step + 190, limit_s=600)
+    assert unit != "steps" or world.sessions[0].machine.progress == pytest.approx((at_step + 190) / 360, abs=0.02)
+    world.run()
+    applied = defaultdict[int, float](float)
+    for line in filter(lambda line: line.merged, world.records(SlotLine)):
+        long = sum(each.weight for each in line.merged if each.c_steps > 150)
+        applied[line.fragment] += line.scale * long / sum(each.weight for each in line.merged)
+    assert list(applied.values()) == pytest.approx([1] * 8, abs=0.05)
+    assert [each.machine.ledger.steps for each in world.sessions] == pytest.approx([360] * count, rel=0.03)
+
+
+@FEW
+@given(
+    st.sampled_from(["crash", "hang", "syncer"]), st.integers(4, 9), st.lists(st.integers(1, 6), min_size=1, max_size=3)
+)
+@example("hang", 4, [6, 6, 6])
+def test_restart_or_hang__never_raises_the_rate(kind: str, at_s: int, slower: list[int]) -> None:
+    paces = enumerate([1, *slower])
+    learners = [LearnerSpec(name=f"l{i}", step_ns=pace * 100 * MS, jitter=0, batches=400) for i, pace in paces]
+    calm, world = (World(seed=1, learners=learners, **SHORT) for _ in range(2))
+    faults = {
+        "crash": lambda: world.crash("l0", back_after_ns=8 * S),
+        "hang": lambda: world.hang("l0", 12 * S),
+        "syncer": lambda: world.syncer.die(2 * S),
+    }
+    world.at(at_s * S, faults[kind])
+    assert max(factors(world)) <= max(factors(calm))
+
+
+@pytest.mark.parametrize("who", ["learner", "syncer"])
+def test_restart__does_not_make_a_long_run_a_short_one(who: str) -> None:
+    first, *late = equal(8, batches=1200, joins_at_ns=85 * S)
+    world = World(seed=1, learners=[replace(first, joins_at_ns=0), *late], expected=1, **SHORT)
+    world.at(80 * S, lambda: world.crash("l0", back_after_ns=S))
+    if who == "syncer":
+        world.at(82 * S, lambda: world.syncer.die(S))
+    assert set(factors(world)) == {1}
+
+
+def test_hung_learner__leaves_the_survivor_its_own_rate() -> None:
+    world = World(seed=1, learners=equal(2, batches=360), **SHORT)
+    world.at(3 * S, lambda: world.hang("l1", 100 * S))
+    assert factors(world, from_s=9) == [1]
+
+
+def test_rate__follows_recent_speeds() -> None:
+    world = World(seed=1, learners=equal(2, batches=360), **SHORT)
+    for at_s, slow in ((0.1, 4), (10, 1)):
+        world.at(int(at_s * S), lambda slow=slow: setattr(world.agents["l1"].learner, "slow", slow))
+    assert factors(world, from_s=9)[0] < 1.3
+    assert factors(world, from_s=16)[0] > 1.8
+
+
+@FEW
+@given(st.integers(1, 25))
+def test_late_learner__finds_the_same_run__declared_or_not(late_s: int) -> None:
+    def merges(expected: int, waited_s: int) -> list[int]:
+        """Return the number of merges, the steps of the longest contribution, and each learner's steps."""
+        first, late = equal(2, batches=360, jitter=0)
+        learners = [first, replace(late, joins_at_ns=(waited_s + late_s) * S + 50 * MS)]
+        (world := World(seed=1, learners=learners, expected=expected, **SHORT)).run()
+        longest = max(each.c_steps for line in world.records(SlotLine) for each in line.merged)
+        return [len(world.records(SlotLine)), longest, *(each.machine.ledger.steps for each in world.sessions)]
+
+    assert merges(expected=2, waited_s=30) == pytest.approx(merges(expected=1, waited_s=0), abs=2)
+
+
+@pytest.mark.parametrize(
+    ("asked", "tiny_steps", "remedy"),
+    [
+        (Length(epochs=5), False, "`atoll set RUN epochs=5`"),
+        (Length(epochs=2), False, "`atoll stop RUN`"),
+        (Length(steps=900), False, "start a new run"),
+        (Length(epochs=3), True, "start a new run with --init"),
+    ],
+)
+def test_request_that_the_run_ignores__gets_a_remedy(asked: Length, tiny_steps: bool, remedy: str) -> None:
+    length = Length(epochs=3)
+    [text] = ignored(opened(length, Recipe()), length, asked, Recipe(tiny_steps=tiny_steps))
+    assert remedy in text
