@@ -16,6 +16,7 @@ import pytest
 
 from atoll.cli.main import main
 from atoll.cli.track import follow
+from atoll.integrations.trackers import TensorBoardTracker
 from atoll.monitor.reader import Follower, fold_run
 from atoll.storage.logs.evaluations import EvalLine, append_eval
 from atoll.storage.tape.records import MetricsLine, Record, ReportLine
@@ -162,3 +163,11 @@ def wandb_records(file: Path) -> Iterator[Any]:
         if kind in (1, 4):  # whole, or the last part
             yield Record.FromString(record)
             record = b""
+
+
+def test_learner_named_like_the_parent_folder__stays_in_its_own(tmp_path: Path) -> None:
+    pytest.importorskip("tensorboard")
+    tracker = TensorBoardTracker(tmp_path, "r")
+    tracker.log("..", 1, {"steps": 1})
+    tracker.close()
+    assert [path.name for path in tmp_path.iterdir()] == ["tensorboard"]

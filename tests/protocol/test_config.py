@@ -104,3 +104,9 @@ def test_a_recovery__outwaits_the_last_learner_that_notices_a_silent_syncer() ->
     apart_ns = dict(AGENT_CONTROL_OPTIONS)["grpc.keepalive_time_ms"] * 10**6
     liveness_timeout_ns = RunConfig.__dataclass_fields__["liveness_timeout_ns"].default
     assert 2 * apart_ns <= ABSENT_TIMEOUTS * liveness_timeout_ns, "half of the wait must be left for reconnecting"
+
+
+@pytest.mark.parametrize("run_id", ["/etc/cron.d/x", "../x", "a\\b", "r\n", "", "r" * 65])
+def test_run_id__from_a_hostile_syncer__cannot_choose_a_path(run_id: str) -> None:
+    with pytest.raises(ConfigError, match=r"run_id=.* must be 1 to 64"):
+        RunConfig.from_dict(config().to_dict() | {"run_id": run_id})

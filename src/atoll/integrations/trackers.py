@@ -84,7 +84,8 @@ class TensorBoardTracker:
         from tensorboard.compat.proto.event_pb2 import Event
 
         if name not in self._writers:
-            self._writers[name] = self._writer(str(self._folder / name))
+            folder = name if name.strip(".") else f"_{name}"  # a learner may call itself ".."
+            self._writers[name] = self._writer(str(self._folder / folder))
             # This event purges older ones.
             self._writers[name].add_event(Event(step=0, session_log={"status": "START"}))
         writer, points = self._writers[name], [(key, value, slots) for key, value in figures.items()]

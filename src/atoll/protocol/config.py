@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, fields, replace
 from math import ceil, inf
 from typing import Any, NamedTuple
 
-from atoll.common.limits import COUNT_MAX, FRAGMENTS_MAX
+from atoll.common.limits import COUNT_MAX, FRAGMENTS_MAX, NAME_PATTERN, NAME_RULE
 from atoll.common.options import advanced, option
 from atoll.errors import ConfigError
 from atoll.tensors.bits import BITS, PLAIN, UPDATE_BITS_MIN
@@ -263,6 +264,8 @@ class RunConfig(Method):
     """How long the start and the end of the run wait for a live process that shows no progress."""
 
     def __post_init__(self) -> None:
+        if not re.fullmatch(NAME_PATTERN, self.run_id):  # learners use it in file names, and the syncer may be hostile
+            raise ConfigError(f"run_id={self.run_id[:80]!r} must be {NAME_RULE}")
         choice("mode", self.mode, MODES)
         object.__setattr__(self, "merge", self.merge or ("rda" if self.locked else "flatten"))
         for name, known in CHOICES.items():

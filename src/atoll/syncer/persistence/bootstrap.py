@@ -6,14 +6,12 @@ The driver uses this to refuse impossible runs. Once a run has begun, its state 
 from __future__ import annotations
 
 import platform
-import re
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from importlib.metadata import version
 from pathlib import Path
 
 from atoll.common.bucket import Location
-from atoll.common.limits import NAME_PATTERN, NAME_RULE
 from atoll.common.version import __version__
 from atoll.errors import CANNOT_START, AtollError, ConfigError, RunError
 from atoll.protocol.config import STRETCH_MAX, Length, RunConfig, downloads_max_of
@@ -90,8 +88,6 @@ class Bootstrap:
         self.resumed = resumed_run(options.run_dir) if options.resume else None
         """The run to resume; None if it is new or no learner had joined."""
         self.run_id = str(read_settings(options.run_dir)["run_id"]) if options.resume else options.config.run_id
-        if not re.fullmatch(NAME_PATTERN, self.run_id):
-            raise ConfigError(f"run_id={self.run_id[:80]!r} must be {NAME_RULE}")
         if options.init is not None:
             check_model_file(options.init)
         if self.resumed is not None:  # before the term is taken, so that a syncer that cannot serve deposes nobody
