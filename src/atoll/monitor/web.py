@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 import socket
 import threading
 from collections.abc import Callable, Iterable, Mapping
@@ -16,6 +17,8 @@ from atoll.protocol.channel import parse_address
 CONNECTIONS_MAX = 100
 THREADS = 4
 IDLE_S = 30
+PRIVATE_HOST = re.compile(r"[^.]*|[\d.]+|\[.*\]|.*\.(localhost|local|internal|svc)")
+"""IP addresses, and names that nobody can register in the public DNS."""
 
 
 class Answer(NamedTuple):
@@ -29,6 +32,7 @@ class Answer(NamedTuple):
 Route = Callable[[], Answer]
 NOT_FOUND = Answer(b"not found\n", status="404 Not Found")
 WRONG_METHOD = Answer(b"only GET works here\n", status="405 Method Not Allowed")
+WRONG_HOST = Answer(b"unknown host name; use the IP address, or listen at this name\n", status="403 Forbidden")
 
 
 def _called(route: Route) -> Answer:
@@ -60,17 +64,25 @@ class WebServer:
             connection_limit=CONNECTIONS_MAX,
             channel_timeout=IDLE_S,
             asyncore_use_poll=True,  # select() fails when a syncer has 1,000 connections
+            max_request_body_size=0,  # Waitress would spool a gigabyte per connection to the disk
             ident=None,
         )
         self.host, self.port = host, int(server.effective_port)
         logging.getLogger("waitress.queue").setLevel(logging.ERROR)  # several browsers at once are no problem
         threading.Thread(target=server.run, name="web", daemon=True).start()
 
+    def _is_own(self, header: str) -> bool:
+        """Check the Host header, because any website can point its own name at this server (DNS rebinding)."""
+        name = re.sub(r":\d+$", "", header).lower()
+        return bool(PRIVATE_HOST.fullmatch(name)) or name == self.host.lower() or name == socket.getfqdn().lower()
+
     def _answer(
         self, environ: dict[str, Any], start: Callable[[str, list[tuple[str, str]]], object]
     ) -> Iterable[bytes]:
         route = self._routes.get(environ["PATH_INFO"])
-        if environ["REQUEST_METHOD"] not in ("GET", "HEAD"):
+        if not self._is_own(environ.get("HTTP_HOST", "")):
+            answer = WRONG_HOST
+        elif environ["REQUEST_METHOD"] not in ("GET", "HEAD"):
             answer = WRONG_METHOD
         else:
             answer = NOT_FOUND if route is None else _called(route)
