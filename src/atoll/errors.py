@@ -21,6 +21,8 @@ STORE_FAILS, STORE_WORKS = "the run's store fails", "the run's store works again
 """Beginnings of the syncer's warnings, by which a learner knows whether its work can be saved there."""
 CONTINUE_WITH = "if the run is lost, unset ATOLL_JOIN and continue with: "
 """Precedes the command that starts a new run from a learner's saved model."""
+MAY_HAVE_FINISHED = "this learner has reached the end of the run, which may have finished without it"
+"""Part of a SyncerLostError after which a restart would not help."""
 DOWNLOAD_FIRST = "download the model first: atoll export URL --to DIR"
 CANNOT_START = "the run cannot start: "
 """Start of the refusal of a first learner whose model does not fit the run's options. A restart would not help."""

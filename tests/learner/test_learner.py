@@ -207,7 +207,8 @@ def test_without_a_syncer__the_end_of_the_run_is_an_error_that_says_so() -> None
     [end] = only(hand.step(), End)
     assert not end.ok
     assert end.kind == "syncer lost"
-    assert "the end of the run; 600 steps that this learner trained meanwhile are not merged" in end.reason
+    assert "has reached the end of the run" in end.reason
+    assert "may have finished without it; 600 steps that this learner trained meanwhile are not merged" in end.reason
 
 
 def test_without_a_syncer__nobody_waits_longer_than_its_timeout() -> None:

@@ -22,7 +22,7 @@ from typing import Any
 from atoll.common.script_state import OVER, TRAINED
 from atoll.common.stdio import EndRequests, ending_signals
 from atoll.common.thread_pool import in_background
-from atoll.errors import CANNOT_START, CONTINUE_WITH, RunError
+from atoll.errors import CANNOT_START, CONTINUE_WITH, MAY_HAVE_FINISHED, RunError
 from atoll.launcher import keeper
 from atoll.launcher.child import Child, Script, changed_ns
 from atoll.launcher.idle.lender import Lender
@@ -275,7 +275,8 @@ class LocalRun:
             if command:
                 self.show(f"{child.name} has saved its model; {CONTINUE_WITH} {command}")
             delay_s = (script or child).restart_delay_s()
-            if delay_s is None:
+            # A syncer elsewhere may have exited for good. One on this machine is restarted, and needs its learners.
+            if delay_s is None or (self.syncer is None and MAY_HAVE_FINISHED in how):
                 self.show(f"{child.name} failed ({how}) and is not restarted anymore; see {child.log}")
                 return False
             child.restart_at_s = time.monotonic() + delay_s

@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import assert_never
 
 from atoll.common.state_machine import Average, Table, Wake
+from atoll.errors import MAY_HAVE_FINISHED
 from atoll.learner.machine.capture import CapturePlanner
 from atoll.learner.machine.events import (
     AgentRestarted,
@@ -529,7 +530,7 @@ class LearnerMachine:
 
     def _finish(self) -> None:
         if self._offline.gave_up(self._now_ns):
-            reason = "the syncer went offline at the end of the run; the last steps of this learner are not merged"
+            reason = f"the syncer went offline, and {MAY_HAVE_FINISHED}; its last steps may not be merged"
             self._end(False, reason, "syncer lost")
             return
         if self._last.advance(self._now_ns):

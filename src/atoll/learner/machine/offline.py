@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from math import nextafter
 
+from atoll.errors import MAY_HAVE_FINISHED
 from atoll.protocol.config import EPOCH_DECIMALS, SYNCER_WAIT_NS, Length, RunConfig
 from atoll.protocol.messages import NO_PROGRESS, Progress
 
@@ -104,9 +105,10 @@ class OfflineProgress:
 
         At the end of the run it waits at least one more liveness timeout, and until the syncer is overdue.
         """
-        if self._lost_for(now_ns, self._wait_ns):
-            return f"the syncer has been away for {self._wait_ns / 1e9:.0f} s (offline_timeout_s)"
         ended_ns = self._at_end_since_ns
+        at_end = "" if ended_ns is None else f", and {MAY_HAVE_FINISHED}"
+        if self._lost_for(now_ns, self._wait_ns):
+            return f"the syncer has been away for {self._wait_ns / 1e9:.0f} s (offline_timeout_s){at_end}"
         if ended_ns is not None and now_ns >= ended_ns + self._config.liveness_timeout_ns and self.is_overdue(now_ns):
-            return "the syncer is offline, and this learner has reached the end of the run"
+            return f"the syncer is offline{at_end}"
         return ""
