@@ -107,8 +107,7 @@ def window(trainer: Trainer, run: Path, syncer: psutil.Process, duration_s: floa
 
 
 def measure(bits: int, values: int, duration_s: float) -> dict[str, Any]:
-    # A syncer that listens only on the loopback would not use TLS.
-    words = ["--listen", "0.0.0.0:0", "--address", "127.0.0.1", "--steps", str(10**9), "--merge", "average"]
+    words = ["--steps", str(10**9), "--merge", "average"]
     words += ["--min-ready", "1", "--fragments", str(FRAGMENTS), "--interval", str(FRAGMENTS), "--bits", str(bits)]
     with tempfile.TemporaryDirectory() as folder:
         run = Path(folder) / "run"

@@ -10,6 +10,7 @@ billion parameters need 16 GB of memory and 24 GB of disk space.
 from __future__ import annotations
 
 import argparse
+import os
 import shutil
 import subprocess
 import sys
@@ -48,11 +49,13 @@ def config_of(millions: int) -> Any:
     return LlamaConfig(vocab_size=1024, num_hidden_layers=LAYERS, **sizes)
 
 
-def export(to: Path, *words: object) -> dict[str, float]:
+def export(to: Path, *words: object, **environ: str) -> dict[str, float]:
     """Run `atoll export`, and delete its files."""
     started_s = time.perf_counter()
     command = [sys.executable, "-c", MEASURED, "export", *map(str, words), "--to", str(to)]
-    peak_kib = int(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout.split()[-1])
+    peak_kib = int(
+        subprocess.run(command, stdout=subprocess.PIPE, env=os.environ | environ, check=True).stdout.split()[-1]
+    )
     seconds = time.perf_counter() - started_s
     shutil.rmtree(to)
     return {"peak_gb": round(peak_kib * 1024 / 1e9, 2), "seconds": round(seconds, 1)}
@@ -74,9 +77,9 @@ def measure(millions: int, folder: Path, *, like: bool) -> dict[str, Any]:
     words = ["--steps", str(10**6), "--fragments", str(FRAGMENTS), "--interval", str(FRAGMENTS), "--bits", "16"]
     syncer = Watched(run, words)
     try:
-        play(syncer.address, ["p0"], layout, 1)
+        play(syncer.ticket, ["p0"], layout, 1)
         wait_for_checkpoint(run, syncer)
-        figures["syncer"] = export(to, syncer.address)
+        figures["syncer"] = export(to, ATOLL_JOIN=syncer.ticket)
     finally:
         syncer.end()
     figures["directory"] = export(to, run)

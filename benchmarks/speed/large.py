@@ -38,7 +38,7 @@ def measure(layout: Any, slots: int, folder: Path, options: list[str]) -> dict[s
     words += ["--fragments", str(FRAGMENTS), "--interval", str(FRAGMENTS), "--bits", "16", "--memory", "2G", *options]
     with tempfile.TemporaryDirectory(dir=folder) as name:
         syncer = Watched(Path(name) / "run", words)
-        players = play(syncer.address, [f"p{i}" for i in range(LEARNERS)], layout, slots)
+        players = play(syncer.ticket, [f"p{i}" for i in range(LEARNERS)], layout, slots)
         syncer.end()
         lines = [entry.record for entry in read_tape(Path(name) / "run" / "tape")]
     closed_s = players[0].closed_s

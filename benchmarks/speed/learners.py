@@ -26,8 +26,8 @@ GOAL = 1.3
 """CPU of 256 learners over 16 times that of 16."""
 
 
-def players_process(address: str, names: list[str], slots: int) -> None:
-    play(address, names, layout_of(), slots)
+def players_process(ticket: str, names: list[str], slots: int) -> None:
+    play(ticket, names, layout_of(), slots)
 
 
 def layout_of() -> Any:
@@ -46,7 +46,7 @@ def measure(learners: int, slots: int) -> dict[str, float]:
         count = min(PROCESSES_MAX, learners)
         names = [f"p{i:03}" for i in range(learners)]
         processes = [
-            context.Process(target=players_process, args=(syncer.address, names[i::count], slots)) for i in range(count)
+            context.Process(target=players_process, args=(syncer.ticket, names[i::count], slots)) for i in range(count)
         ]
         for process in processes:
             process.start()

@@ -137,7 +137,7 @@ def worker(model: str, index: int, address: str, pipe: Any) -> None:
 def start_syncer(
     run: Path, steps: int, learners: int = LEARNERS, fragments: int = FRAGMENTS
 ) -> tuple[subprocess.Popen[bytes], str]:
-    """A syncer process and its address."""
+    """A syncer process, and the directory by which learners join it."""
     command = [sys.executable, "-m", "atoll", "syncer", "--run", str(run), "--listen", "127.0.0.1:0"]
     command += ["--steps", str(steps), "--min-ready", str(learners), "--fragments", str(fragments)]
     command += ["--interval", str(INTERVAL)]
@@ -146,7 +146,7 @@ def start_syncer(
     for line in process.stdout:
         words = line.decode().split()
         if "listens" in words:
-            return process, words[-1]
+            return process, str(run)
     raise SystemExit("the syncer did not start")
 
 

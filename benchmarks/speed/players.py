@@ -50,7 +50,7 @@ from atoll.protocol.messages import (
     Version,
     Welcome,
 )
-from atoll.protocol.ticket import Access
+from atoll.protocol.ticket import access_to
 from atoll.tensors.hashing import range_digests
 from atoll.tensors.kernels_numpy import narrowed
 from atoll.tensors.layout import Layout
@@ -66,9 +66,9 @@ CLOSING_S = 0.2
 class Player:
     """One of them. payload: bytes that every contribution begins with; long enough for the largest fragment."""
 
-    def __init__(self, name: str, address: str, layout: Layout, payload: memoryview, seals: dict[int, bytes]) -> None:
+    def __init__(self, name: str, ticket: str, layout: Layout, payload: memoryview, seals: dict[int, bytes]) -> None:
         self.name, self.layout = name, layout
-        self._address = address
+        self._access = access_to(ticket)
         self._up, self._down, self._pings = ConnectionPool(), ConnectionPool(), ConnectionPool()
         self._payload, self._seals = payload, seals
         self._outbox: asyncio.Queue[Any] = asyncio.Queue()
@@ -98,8 +98,9 @@ class Player:
 
     async def play(self, slots: int) -> None:
         """Until so many slots have closed."""
-        async with grpc.aio.insecure_channel(self._address, options=CONTROL_OPTIONS) as channel:
-            call = channel.stream_stream(f"/{CONTROL}/Session")()
+        endpoint = Endpoint(self._access)
+        async with await endpoint.channel(CONTROL_OPTIONS) as channel:
+            call = channel.stream_stream(f"/{CONTROL}/Session")(metadata=endpoint.metadata)
             hello = Hello(PROTOCOL_VERSION, "", self.name, 0, self.layout.fingerprint, self.layout.tensors())
             await call.write(codec.seal([hello]))
             writer = asyncio.create_task(self._write(call))
@@ -114,9 +115,7 @@ class Player:
                 each.cancel()
 
     def _connect(self, pool: ConnectionPool) -> None:
-        pool.set_endpoint(
-            Endpoint(Access(self._address)), codec.encode(OpenTransfer(self._config.run_id, self._session))
-        )
+        pool.set_endpoint(Endpoint(self._access), codec.encode(OpenTransfer(self._config.run_id, self._session)))
 
     async def _write(self, call: Any) -> None:
         while True:
@@ -256,13 +255,13 @@ def seals_of(layout: Layout, payload: memoryview) -> dict[int, bytes]:
     }
 
 
-def play(address: str, names: list[str], layout: Layout, slots: int) -> list[Player]:
+def play(ticket: str, names: list[str], layout: Layout, slots: int) -> list[Player]:
     """All of these in this process, from one buffer, until so many slots have closed."""
     size = max(layout.payload_sizes("bf16"))
     values = np.random.default_rng(0).standard_normal(size // 2, dtype=np.float32) * 1e-3
     payload = narrowed(values, np.dtype(np.uint16)).data.cast("B")
     seals = seals_of(layout, payload)
-    players = [Player(name, address, layout, payload, seals) for name in names]
+    players = [Player(name, ticket, layout, payload, seals) for name in names]
 
     async def together() -> None:
         await asyncio.gather(*(player.play(slots) for player in players))
@@ -281,12 +280,8 @@ class Watched:
         command = [sys.executable, "-m", "atoll", "syncer", "--run", str(run), "--listen", "127.0.0.1:0", *words]
         self.popen = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
         assert self.popen.stdout is not None
-        self.address = ""
-        for line in self.popen.stdout:
-            found = line.split()
-            if "listens" in found:
-                self.address = found[-1]
-                break
+        assert any("listens at" in line for line in self.popen.stdout)
+        self.ticket = (run / "ticket").read_text().strip()
         self._process = psutil.Process(self.popen.pid)
         self.anonymous_bytes = self.resident_bytes = 0
         """The second includes mapped files."""

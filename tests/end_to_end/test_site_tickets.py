@@ -139,8 +139,6 @@ def test_command__lists_sites__and_refuses_bad_input(ticket, tmp_path: Path) -> 
     run = tmp_path / "run"
     assert "is not the directory of a run" in ticket("list", status=2)
     open_rundir(run, "r")
-    write_ticket(run, "r", "127.0.0.1:1", Credentials())
-    assert "checks no tickets" in ticket("add", "lab", status=2)
     write_ticket(run, "r", "127.0.0.1:1", Credentials("secret"))
     for site in ("../x", "a@b", "owner", "", "x" * 33, "Lab", ".hidden"):
         assert "must be 1 to 32" in ticket("add", site, status=2)
@@ -160,10 +158,10 @@ def test_command__lists_sites__and_refuses_bad_input(ticket, tmp_path: Path) -> 
 def test_new_key__replaces_the_certificate__and_revokes_all_sites(ticket, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("atoll.cli.ticket.is_written", lambda _: False)
     open_rundir(run := tmp_path / "run", "r")
-    write_ticket(run, "r", "example.org:7700", old := credentials_of(run, "0.0.0.0"))
+    write_ticket(run, "r", "example.org:7700", old := credentials_of(run))
     ticket("add", "lab")
     assert "for the whole run" in ticket("revoke", "lab", "--key", status=2)
     assert "site lab needs a new ticket" in ticket("revoke", "owner", "--key")
-    new = credentials_of(run, "0.0.0.0")
+    new = credentials_of(run)
     assert not {new.token, new.tls.key, new.tls.certificate} & {old.token, old.tls.key, old.tls.certificate}
     assert access_to(ticket("add", "lab")).tls.certificate == new.tls.certificate

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import subprocess
 import sys
 import time
@@ -26,15 +25,14 @@ STEPS, INTERVAL, STEP_S = 40, 4, 0.02
 
 @pytest.fixture
 def served(tmp_path: Path) -> Iterator[tuple[subprocess.Popen[str], str]]:
-    """A syncer by hand that keeps contributions, in run/, and its address."""
+    """A syncer by hand that keeps contributions, in run/, and the directory to join."""
     command = [sys.executable, "-m", "atoll", "syncer", "--run", "run", "--listen", "127.0.0.1:0"]
     command += ["--steps", str(STEPS), "--interval", str(INTERVAL), "--fragments", "2", "--keep-contributions"]
     syncer = subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     assert syncer.stdout is not None
     said = [syncer.stdout.readline(), syncer.stdout.readline()]
-    found = re.search(r"listens at (\S+)", said[0])
-    assert found is not None, said
-    yield syncer, found[1]
+    assert "listens at" in said[0], said
+    yield syncer, str(tmp_path / "run")
     if syncer.poll() is None:
         syncer.kill()
     syncer.communicate()

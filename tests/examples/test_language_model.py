@@ -124,9 +124,9 @@ def test_train__with_a_syncer(
 ) -> None:
     settings = ("--steps", "8", "--fragments", "1", "--interval", "2", "--listen", "127.0.0.1:0")
     syncer = start_python("-m", "atoll", "syncer", "--run", "run", *settings, stderr=PIPE)
-    address = re.search(r" listens at (\S+)", syncer.stdout.readline())[1]
+    assert " listens at " in syncer.stdout.readline()
     words = (str(EXAMPLE / "train.py"), "--data", str(text), *TINY)
-    learner = start_python(*words, stderr=PIPE, ATOLL_JOIN=address)
+    learner = start_python(*words, stderr=PIPE, ATOLL_JOIN="run")
     out, errors = learner.communicate(timeout=120)
     assert learner.returncode == 0, errors
     lines = [re.fullmatch(STEP, line) for line in out.splitlines()]

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from atoll.cli.main import main
 from atoll.cli.syncer import access_of
 from atoll.errors import ConfigError
 from atoll.launcher.options import RunOptions
@@ -61,8 +62,8 @@ def test_a_token_without_a_certificate__is_warned_of_where_others_can_connect(mo
     assert capsys.readouterr().err == ""
 
 
-@pytest.mark.parametrize("address", ["tunnel.org", "https://tunnel.org/atoll"])
-def test_loopback__behind_a_tunnel__still_needs_ticket_and_tls(tmp_path, address: str) -> None:
+@pytest.mark.parametrize("address", [None, "tunnel.org", "https://tunnel.org/atoll"])
+def test_loopback__with_or_without_a_tunnel__needs_ticket_and_tls(tmp_path, address: str | None) -> None:
     credentials, _ = access_of(RunOptions(address=address), tmp_path, "127.0.0.1", free_port_pair())
     assert all(credentials)
 
@@ -73,3 +74,17 @@ def test_url__with_a_readable_token_or_several_shards__is_refused(tmp_path, monk
     monkeypatch.setenv(CREDENTIALS, str(TLS_FOLDER / "right"))
     with pytest.raises(ConfigError, match="could read the token"):
         access_of(RunOptions(address="https://a.org"), tmp_path, "127.0.0.1", 7700)
+
+
+def test_own_certificate_without_a_token__is_refused_on_loopback_too(tmp_path, monkeypatch) -> None:
+    folder_with(tmp_path, {"certificate": "run/certificate", "key": "run/key"})
+    monkeypatch.setenv(CREDENTIALS, str(tmp_path))
+    with pytest.raises(ConfigError, match="has no token; add one"):
+        access_of(RunOptions(), tmp_path, "127.0.0.1", 7700)
+
+
+def test_shard_without_credentials__opens_no_port(tmp_path, monkeypatch, capsys) -> None:
+    monkeypatch.setattr("atoll.cli.shard.tune_allocator", lambda: None)
+    monkeypatch.setattr("atoll.syncer.shard.process.serve_shard", lambda options: 0)
+    assert main(["shard", "--run", str(tmp_path), "--address", "127.0.0.1:1"]) == 2
+    assert "has no credentials; start its syncer first" in capsys.readouterr().err

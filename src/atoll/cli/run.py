@@ -16,7 +16,7 @@ from typing import Any
 
 from atoll.cli import arguments
 from atoll.cli.console import Console, Shown, console_for, remember, warn
-from atoll.cli.syncer import access_of, extend_run, greater_length, how_to_join, report_over, urls_in
+from atoll.cli.syncer import access_of, extend_run, greater_length, how_to_join, is_local, report_over, urls_in
 from atoll.common.bucket import BucketPath, Location, local_folder, poll_s
 from atoll.common.options import advanced, argument, option
 from atoll.common.script_state import ATTACH, DATA_WEIGHT, GPU_BUFFER_LIMIT, PRIVATE_DATA
@@ -273,7 +273,8 @@ def start_run(options: Run, learners: int, run_dir: Location, command: Sequence[
         began = f"continues at {console.view.position}" if known else f"starts{length}"
         where = ticket.address + (f" (port {port} here)" if options.address and not urls_in(address) else "")
         console.show(f"run {run_dir} {began}: syncer at {where}, {count(learners, 'learner')}")
-        for line in how_to_join(run_dir, ticket, joining_command(options, anywhere=bool(ticket.token)), host, port):
+        joining = joining_command(options, anywhere=not is_local(ticket, host))
+        for line in how_to_join(run_dir, ticket, joining, host, port):
             console.announce(line)
         # The address for others may not be reachable from the inside.
         here, others = format_address(local_host(host), port), addresses_in(address)

@@ -73,7 +73,7 @@ def main(options: ShardCommand) -> int:
             number=options.number,
             host=host,
             port=port,
-            credentials=credentials_of(options.run, host),
+            credentials=credentials_of(options.run, create=False),
             advertise=options.advertise or "",
             threads=options.shard_threads,
             bytes_s=None if options.rate_limit is None else quantity(options.rate_limit, "rate", "rate_limit"),

@@ -287,8 +287,7 @@ def given_address(options: RunOptions, run: Location) -> str | None:
 def access_of(options: RunOptions, run: Location, host: str, port: int) -> tuple[Credentials, str]:
     """Return the credentials and the address in the run's ticket. Raises ConfigError if they cannot work together."""
     given = given_address(options, run)
-    address, forwarded = reachable_address(host, port, given), given is not None
-    credentials = credentials_of(run, host, forwarded=forwarded)
+    address, credentials = reachable_address(host, port, given), credentials_of(run)
     last = read_listening(run)
     if (
         last is not None
@@ -296,8 +295,6 @@ def access_of(options: RunOptions, run: Location, host: str, port: int) -> tuple
         and not {*addresses_in(last.address)} <= {*addresses_in(given or "")}
     ):
         warn(f"existing tickets still lead to {last.address}; if that no longer works, send every site a new one")
-    if forwarded and not credentials.token:
-        raise ConfigError(f"address={address} needs a token; add one to {CREDENTIALS}, or unset that variable")
     if urls_in(address):
         if not credentials.tls:
             raise ConfigError(f"the server at {address} could read the token; {ADD_CERTIFICATE}")
@@ -305,15 +302,20 @@ def access_of(options: RunOptions, run: Location, host: str, port: int) -> tuple
         if (options.shards or began.get("shards", 1)) != 1:
             raise ConfigError(f"address={address} cannot lead to several shards, which each need a port; use HOST:PORT")
         check_port("WebSocket port", host, websocket_port(port))
-    if not credentials.tls and (forwarded or not is_loopback(host)):
+    if not credentials.tls and (given is not None or not is_loopback(host)):
         warn(f"neither traffic nor the token is encrypted; {ADD_CERTIFICATE}")
     return credentials, address
+
+
+def is_local(ticket: Ticket, host: str) -> bool:
+    """Return whether the ticket of a syncer that listens at `host` works only on this machine."""
+    return is_loopback(host) and ticket.address.rpartition(":")[0].strip("[]") == host
 
 
 def how_to_join(run: Location, ticket: Ticket, script: str, host: str, port: int) -> list[str]:
     """Return lines that say how other machines join. The ticket is a secret, so only a terminal shows it."""
     run = local_folder(run).absolute()
-    if not ticket.token:
+    if is_local(ticket, host):
         return [f"join from this machine:  {JOIN}={shlex.quote(str(run))} {script}"]
     gateway = format_address(local_host(host), websocket_port(port))
     lines = [f"let your tunnel or web server forward {url} to http://{gateway}" for url in urls_in(ticket.address)[:1]]

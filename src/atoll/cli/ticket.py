@@ -81,10 +81,6 @@ def add(options: Add) -> int:
         raise ConfigError(f"site={site[:40]!r} must be {SITE_RULE}, and not {OWNER!r}")
     expires_s = 0.0 if options.expires is None else time.time() + interval_s("expires", options.expires)
     first = ticket_in(run)
-    if not first.token:
-        raise RunError(
-            f"the run in {run} listens only on this machine and checks no tickets; restart it with --address"
-        )
     if site in tickets and tickets[site].state == VALID:
         raise RunError(f"site {site} already has a ticket; to replace it, first run: atoll ticket revoke {run} {site}")
     if len(tickets.keys() - {site}) >= SITES_MAX:
@@ -139,7 +135,7 @@ def replace_first_ticket(run: Location, *, key: bool) -> None:
         )
     if key and first.certificate:
         first = write_ticket(run, first.run_id, first.address, Credentials(first.token, new_certificate()))
-    store_ticket(run, str(replace(first, token=first.token and new_token())))
+    store_ticket(run, str(replace(first, token=new_token())))
     print(f"the owner's new ticket is in {run / TICKET_FILE}; if you use ATOLL_CREDENTIALS, change it too")
 
 

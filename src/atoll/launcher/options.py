@@ -48,7 +48,7 @@ class RunOptions(Method):
     shard_threads: int | None = advanced("Threads in the syncer for checking and merging. Default: one per core.")
     listen: str | None = option(
         "HOST:PORT at which the syncer listens. Default: port 7700 on all interfaces, or any free port if that is in "
-        "use. Connections are encrypted and need the join ticket, unless HOST is 127.0.0.1 and there is no --address."
+        "use. Connections are encrypted and need the join ticket."
     )
     address: str | None = option(
         "Where learners reach the syncer: HOST or HOST:PORT for a public address or a forwarded port, or "

@@ -16,9 +16,10 @@ from typing import NamedTuple
 
 from atoll.common.atomic_files import write_atomic
 from atoll.common.bucket import Location, local_folder
-from atoll.protocol.channel import addresses_in, format_address, is_loopback, load_token, parse_address, parse_url
+from atoll.errors import ConfigError
+from atoll.protocol.channel import addresses_in, format_address, load_token, parse_address, parse_url
 from atoll.protocol.ticket import TICKET_FILE, Ticket, ticket_in
-from atoll.protocol.tls import NAME, Tls, load_tls
+from atoll.protocol.tls import CREDENTIALS, NAME, Tls, load_tls
 from atoll.storage.directory.run_directory import KEY_FILE
 
 TOKEN_BYTES = 18
@@ -29,7 +30,7 @@ ANYWHERE = ("0.0.0.0", "::")
 
 
 class Credentials(NamedTuple):
-    """A token and a certificate. If both are empty, anyone who can connect may join, without encryption."""
+    """A token and a certificate. Only tests omit the token, which lets anyone on this machine join."""
 
     token: str = ""
     tls: Tls = Tls()
@@ -40,21 +41,22 @@ def environment_credentials(environ: Mapping[str, str] = os.environ) -> Credenti
     return Credentials(load_token(environ), load_tls(environ, listens=True))
 
 
-def credentials_of(
-    run_dir: Location, host: str, environ: Mapping[str, str] = os.environ, *, forwarded: bool = False
-) -> Credentials:
+def credentials_of(run_dir: Location, *, create: bool = True) -> Credentials:
     """Return the user's own credentials if the environment has some, those that the run already has, or new ones.
 
-    A syncer that only this machine can reach needs none. forwarded: a tunnel may lead others to `host`.
+    Even loopback needs a token, because a machine may have other users. Raises ConfigError if there is none.
     """
-    own = environment_credentials(environ)
-    if any(own):
+    own = environment_credentials()
+    if own.token:
         return own
+    if own.tls:
+        raise ConfigError(f"{CREDENTIALS}={os.environ[CREDENTIALS]!r} has no token; add one, or unset that variable")
     if (run_dir / KEY_FILE).exists():
         access = ticket_in(run_dir).access
-        return Credentials(access.token, Tls(access.tls.certificate, (run_dir / KEY_FILE).read_bytes()))
-    if is_loopback(host) and not forwarded:
-        return Credentials()
+        tls = Tls(access.tls.certificate, (run_dir / KEY_FILE).read_bytes())
+        return Credentials(access.token or new_token(), tls)
+    if not create:
+        raise ConfigError(f"{run_dir} has no credentials; start its syncer first, or set {CREDENTIALS} for both")
     return Credentials(new_token(), new_certificate())
 
 
