@@ -169,7 +169,7 @@ def test_observers__are_bounded_in_number__and_none_waits_beyond_the_end() -> No
         served = observer_service.Observers("r", opened=lambda: None, published=dict, learners_ns=lambda: 0)
         waiting = [asyncio.ensure_future(served.fetch(query(wait_ns=10**15), Silent())) for _ in range(OBSERVERS_MAX)]
         await asyncio.sleep(0)
-        with pytest.raises(Context.Aborted, match=f"the syncer already has {OBSERVERS_MAX} observers, its limit"):
+        with pytest.raises(Context.Aborted, match=f"this ticket already has {OBSERVERS_MAX} observers, its limit"):
             await served.observe(encode(ObserveQuery(PROTOCOL_VERSION)), Context())
         gone = waiting.pop()
         gone.cancel()
@@ -312,7 +312,7 @@ def test_fetch__that_nobody_takes__is_ended(monkeypatch) -> None:
         served.end(over=True)
         with pytest.raises(Context.Aborted, match="the receiver read nothing"):
             await served.fetch(query(), Stuck())
-        assert (served._count, served._moving) == (0, 0)
+        assert (served._observers.open.total(), served._moving) == (0, 0)
 
     asyncio.run(work())
 

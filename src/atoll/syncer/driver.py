@@ -79,6 +79,7 @@ from atoll.syncer.serving.credentials import environment_credentials
 from atoll.syncer.serving.gateway import Gateway
 from atoll.syncer.serving.observer_service import Observers
 from atoll.syncer.serving.remote_shards import RemoteShards, joined_by
+from atoll.syncer.serving.tape_quota import TapeQuota
 from atoll.syncer.serving.throttled_log import ThrottledLog
 from atoll.syncer.serving.ticket_watch import TicketWatch
 from atoll.syncer.shard.bulk_service import CONNECTIONS_TOTAL
@@ -143,6 +144,7 @@ class SyncerServer:
         self._gate = AccessControl(self._token, self._throttled_log.write, self._tickets.look_up)
         self._control = ControlService(
             options.streams_max,
+            TapeQuota(lambda: self._tape_writer.written_bytes, self._throttled_log.write),
             on_open=self._on_open,
             on_message=lambda number, message: self.dispatch(Received(number, message)),
             on_close=self._on_close,

@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 from atoll.common.bucket import MAYBE_EXPIRED
 from atoll.errors import STORE_FAILS, STORE_WORKS, RunError
-from atoll.storage.tape.files import Tape
+from atoll.storage.tape.files import Tape, encode_line
 from atoll.storage.tape.records import Record
 from atoll.syncer.open_files import reason_of
 from atoll.syncer.shard.merge_thread import MergeThread
@@ -37,6 +37,7 @@ class TapeWriter:
         """Line counts: written so far, stored, and required by `when_safe`."""
         self._held: deque[tuple[int, Callable[[], object]]] = deque()
         self._commits: deque[tuple[int, Callable[[], object]]] = deque()
+        self.written_bytes = 0
         self._has_error = False
         self._wanted = asyncio.Event()
         self._failing_since_s: float | None = None
@@ -49,6 +50,7 @@ class TapeWriter:
             )
         self._unwritten.append(record)
         self._count += 1
+        self.written_bytes += len(encode_line(self._count, record))
         with contextlib.suppress(OSError):  # the next flush reports it
             self._append()
         if sync:

@@ -27,12 +27,12 @@ LINGER_S = 60.0
 LINGERING_MAX = 8192
 OBSERVER_CALLS_MAX = 256
 """Maximum number of open calls per site for each method in LIMITED_CALLS."""
-_caller_site: ContextVar[str] = ContextVar("caller_site", default=OWNER)
+caller_site: ContextVar[str] = ContextVar("caller_site", default=OWNER)
 
 
 def name_fault(name: str) -> str:
     """Return why the current call's ticket may not act under this learner name; empty if it may."""
-    site = _caller_site.get()
+    site = caller_site.get()
     allowed = name_at(name.partition("@")[0], site)
     return "" if name == allowed else f"the name {name} does not belong to site {site}; join as {allowed}"
 
@@ -125,7 +125,7 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
                 await context.abort(grpc.StatusCode.PERMISSION_DENIED, fault)
             if method in LIMITED_CALLS and countOf(self._calls.values(), (token, method)) >= OBSERVER_CALLS_MAX:
                 await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "this site has too many calls open")
-            _caller_site.set(site_of_token(token))
+            caller_site.set(site_of_token(token))
             async with open_call(context) as call:
                 self._calls[call] = token, method
                 try:
@@ -162,6 +162,27 @@ def invalid_text(site: str, state: str) -> str:
     """Return the message for a site whose ticket is in this state; empty: the syncer does not have that ticket."""
     what = {REVOKED: "was revoked", EXPIRED: "has expired"}.get(state, "is unknown or was replaced")
     return f"the ticket of site {site} {what}; ask the run's owner for a new one"
+
+
+class CallLimit:
+    """Limits the open calls of one kind for each ticket, so that no site can lock out another."""
+
+    def __init__(self, calls_max: int, kind: str) -> None:
+        self._calls_max, self._refusal = calls_max, f"this ticket already has {calls_max} {kind}, its limit"
+        self.open: Counter[str] = Counter()
+
+    @asynccontextmanager
+    async def admitted(self, context: Any) -> AsyncIterator[None]:
+        """Count a call during this block. Abort it if it exceeds the limit or breaks the protocol."""
+        site = caller_site.get()
+        if self.open[site] >= self._calls_max:
+            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, self._refusal)
+        self.open[site] += 1
+        try:
+            async with reporting_faults(context):
+                yield
+        finally:
+            self.open[site] -= 1
 
 
 class Sessions:

@@ -11,12 +11,15 @@ import grpc
 
 from atoll.protocol import codec
 from atoll.protocol.channel import CONTROL
-from atoll.protocol.messages import Hello, LearnerMessage, Refuse, protocol_fault
+from atoll.protocol.messages import Announce, Hello, LearnerMessage, Refuse, protocol_fault
 from atoll.protocol.validation import WireError
 from atoll.syncer.serving.access import name_fault
 from atoll.syncer.serving.outbox import Outbox
+from atoll.syncer.serving.tape_quota import TapeQuota
 
 HELLO_WAIT_S = 20.0
+OUTCOME_BYTES = 250
+"""Quota that an Announce costs in advance, because its outcome reaches the tape later."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +68,7 @@ class ControlService:
     def __init__(
         self,
         streams_max: int,
+        quota: TapeQuota,
         *,
         on_open: Callable[[Stream], Awaitable[None]],
         on_message: Callable[[int, LearnerMessage], None],
@@ -72,7 +76,7 @@ class ControlService:
         fragments: Callable[[], int],
         on_fault: Callable[[str], None],
     ) -> None:
-        self._streams_max = streams_max
+        self._streams_max, self._quota = streams_max, quota
         self._on_open = on_open
         self._on_message = on_message
         self._on_close = on_close
@@ -116,11 +120,13 @@ class ControlService:
         if fault := name_fault(hello.name):
             await self._refuse(context, "ticket", f"ticket: {fault}")
             return
+        await self._quota.wait()
         stream = Stream(self._next, hello, context.peer())
         self._next += 1
         self.streams[stream.number] = stream
         try:
-            await self._on_open(stream)
+            with self._quota.charged():
+                await self._on_open(stream)
             reader = asyncio.ensure_future(self._read(stream, context))
             try:
                 await stream.deliver(context)
@@ -128,7 +134,8 @@ class ControlService:
                 reader.cancel()
         finally:
             del self.streams[stream.number]
-            self._on_close(stream.number)
+            with self._quota.charged():
+                self._on_close(stream.number)
 
     async def _read(self, stream: Stream, context: Any) -> None:
         try:
@@ -138,10 +145,13 @@ class ControlService:
                     break
                 for kind, body in codec.unseal(data):
                     message = codec.FROM_LEARNER.read(kind, body, self._fragments())
+                    await self._quota.wait()
                     if not stream.closing:
-                        self._on_message(stream.number, message)
+                        with self._quota.charged(OUTCOME_BYTES if isinstance(message, Announce) else 0):
+                            self._on_message(stream.number, message)
         except WireError as error:
-            self._on_fault(f"learner {stream.hello.name} was disconnected: {error}")
+            with self._quota.charged():
+                self._on_fault(f"learner {stream.hello.name} was disconnected: {error}")
         except (grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.InvalidStateError):
             pass
         stream.close()

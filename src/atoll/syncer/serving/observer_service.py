@@ -4,7 +4,7 @@ An observer has a ticket but no name, no session and no part in any slot; the st
 requests the model's layout (Observe) and downloads all fragments as published at one instant (Fetch). A
 machine that waits to join only follows whether the run is over (Watch).
 
-All calls are limited in number, and learners have priority: a fetch gets at most a tenth of its link while they
+All calls are limited per ticket, and learners have priority: a fetch gets at most a tenth of its link while they
 transfer bytes, and all fetches together get BYTES_PER_S. The versions that were published when a fetch began stay in
 memory until it ends.
 """
@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from typing import Any
@@ -34,7 +35,7 @@ from atoll.protocol.channel import BULK, CONTROL, MIB
 from atoll.protocol.codec import encode
 from atoll.protocol.messages import protocol_fault
 from atoll.syncer.persistence.bootstrap import Opened
-from atoll.syncer.serving.access import reporting_faults
+from atoll.syncer.serving.access import CallLimit, caller_site, reporting_faults
 from atoll.syncer.serving.link_meter import LinkMeter
 from atoll.syncer.shard.bulk_service import Published
 
@@ -42,8 +43,8 @@ OBSERVERS_MAX = 8
 WATCHERS_MAX = 1024
 WATCH_EVERY_S = 30.0
 """Seconds between two answers of Watch, so that proxies keep the connection open."""
-FETCHES_MAX = 2
-"""Number of fetches that transfer bytes at the same time; the others wait."""
+FETCHES_MAX = 3
+"""Number of fetches that transfer bytes at the same time; the others wait. One ticket never gets all of them."""
 BYTES_PER_S = 64 * MIB
 OBSERVE_S = 0.2
 """Minimum duration of an Observe, which together with OBSERVERS_MAX limits their rate."""
@@ -80,12 +81,14 @@ class Observers:
         self._opened = opened
         self._published = published
         self._learners_ns = learners_ns
-        self._count = self._watchers = 0
+        self._observers = CallLimit(OBSERVERS_MAX, "observers")
+        self._watchers = CallLimit(WATCHERS_MAX, "waiting machines")
         self._empty = asyncio.Event()
         self._empty.set()
         self._returning: list[asyncio.TimerHandle] = []
         """Observers that are saving a model and will ask for the next one."""
         self._turn = asyncio.Semaphore(FETCHES_MAX)
+        self._site_turns: dict[str, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(FETCHES_MAX - 1))
         self._moving = 0
         self._ended = asyncio.Event()
         self._over = False
@@ -117,7 +120,7 @@ class Observers:
         It lasts at most LAST_FETCH_S, or until `give_up` is called.
         """
         if self._over and not self._empty.is_set():
-            count = self._count + len(self._returning)
+            count = self._observers.open.total() + len(self._returning)
             notice(
                 f"waiting up to {LAST_FETCH_S:.0f} s for {count} "
                 f"download{'' if count == 1 else 's'} of the last model; Ctrl-C ends that"
@@ -133,21 +136,15 @@ class Observers:
 
     @asynccontextmanager
     async def _admitted(self, context: Any) -> AsyncIterator[None]:
-        if self._count >= OBSERVERS_MAX:
-            await context.abort(
-                grpc.StatusCode.RESOURCE_EXHAUSTED, f"the syncer already has {self._count} observers, its limit"
-            )
-        self._count += 1
         self._empty.clear()
         try:
-            async with reporting_faults(context):
+            async with self._observers.admitted(context):
                 yield
         finally:
-            self._count -= 1
             self._check_empty()
 
     def _check_empty(self) -> None:
-        if not self._count and not self._returning:
+        if not self._observers.open.total() and not self._returning:
             self._empty.set()
 
     def _expect_return(self) -> None:
@@ -193,17 +190,12 @@ class Observers:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, fault)
         if query.run_id not in ("", self._run_id):
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "it serves another run; ask for that run's ticket")
-        if self._watchers >= WATCHERS_MAX:
-            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, f"{WATCHERS_MAX} machines are waiting, its limit")
-        self._watchers += 1
-        try:
+        async with self._watchers.admitted(context):
             while not self._ended.is_set():
                 await context.write(encode(Watched(over=False)))
                 with suppress(TimeoutError):
                     await asyncio.wait_for(self._ended.wait(), WATCH_EVERY_S)
             await context.write(encode(Watched(self._over)))
-        finally:
-            self._watchers -= 1
 
     async def fetch(self, data: bytes, context: Any) -> None:
         """Wait as requested, then send all fragments of one instant that the observer does not have."""
@@ -215,7 +207,7 @@ class Observers:
                 self._returning.pop().cancel()
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._ended.wait(), query.wait_ns / 1e9)
-            async with self._turn:
+            async with self._site_turns[caller_site.get()], self._turn:
                 over = self._over
                 try:
                     await self._send(query.have, context)

@@ -7,6 +7,7 @@ much. The connection itself then slows the peer down. No I/O, no clock.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from math import inf
 from weakref import WeakValueDictionary
 
 from atoll.protocol.messages import SessionId
@@ -21,11 +22,12 @@ class RateLimit:
     """A limit in bytes per second."""
 
     bytes_s: float
-    _free_ns: float = 0.0
+    ahead_ns: int = AHEAD_NS
+    _free_ns: float = -inf
 
     def pause_ns(self, size_bytes: int, now_ns: int) -> int:
         """Count bytes that have moved; return how long the next ones must wait."""
-        self._free_ns = max(self._free_ns, now_ns - AHEAD_NS) + size_bytes * 1e9 / self.bytes_s
+        self._free_ns = max(self._free_ns, now_ns - self.ahead_ns) + size_bytes * 1e9 / self.bytes_s
         return max(0, int(self._free_ns - now_ns))
 
 
