@@ -1,4 +1,4 @@
-# make demo | test | slow | fuzz | mutants | oldest-torch | wheel | lint | docs | bench | audit RUN=DIR
+# make demo | quick | test | slow | slow-GROUP | fuzz | mutants | oldest-torch | wheel | lint | docs | bench | audit RUN=DIR
 # TORCH_SPEC: another torch (for example TORCH_SPEC=torch==2.6.0); PIP_ARGS: extra arguments for pip.
 PYTHON ?= python3
 VENV ?= .venv
@@ -6,8 +6,9 @@ TORCH_SPEC ?=
 PIP_ARGS ?=
 BIN := $(VENV)/bin
 RUN ?= runs/demo
+SLOW := $(addprefix slow-,$(shell $(PYTHON) tests/groups.py))
 
-.PHONY: install dev demo test slow fuzz mutants oldest-torch wheel lint docs bench audit clean
+.PHONY: install dev demo quick test slow $(SLOW) fuzz mutants oldest-torch wheel lint docs bench audit clean
 
 # Tests start hundreds of processes, and without cached bytecode each would compile Atoll again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -34,6 +35,12 @@ demo: install
 PYTEST := $(BIN)/python -m pytest -q -n logical --maxprocesses 4 --dist loadfile --no-loadscope-reorder
 OLDEST_TORCH = $(shell sed -n 's/^torch = \["torch>=\(.*\)"\]/\1/p' pyproject.toml)
 
+QUICK := agent common learner network protocol reference storage syncer tensors simulation/test_fuzz.py test_architecture.py
+
+# A test that is skipped halfway may leave sockets open.
+quick: dev
+	$(PYTEST) -m "not slow" -p tests.no_processes -W ignore::ResourceWarning -rfE $(addprefix tests/,$(QUICK))
+
 test: dev
 	$(MAKE) --no-print-directory --jobs 2 --output-sync lint docs
 	$(PYTEST) -m "not slow"
@@ -42,10 +49,14 @@ $(VENV)/.slow: $(VENV)/.dev
 	$(PIP) -e ".[torch,jax,dev,slow]"
 	touch $@
 
-# Slow tests spend a third of their time waiting, so three workers fit on two cores.
 slow: $(VENV)/.slow
-	$(PYTEST) -m "slow and not alone" --timeout=900 -n 3
-	$(PYTEST) -m "slow and alone" --timeout=900 -n 0
+	$(MAKE) --no-print-directory --jobs 1 --keep-going $(SLOW)
+
+# The second pass runs even if the first fails. Exit status 5 means that a pass has no tests.
+$(SLOW): slow-%: $(VENV)/.slow
+	run() { $(PYTEST) --group=$* --timeout=900 "$$@" || [ $$? = 5 ]; }; \
+	run -m "slow and not alone" --dist worksteal; status=$$?; \
+	run -m "slow and alone" -n 0 && exit $$status
 
 # The time of day gives every search new seeds. A failure prints the line that repeats it.
 fuzz: dev

@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.groups import GROUPS, group_of
+
 # Several processes with several threads each wait for one another.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
@@ -17,7 +19,10 @@ settings.register_profile("atoll", max_examples=40, deadline=None, suppress_heal
 settings.register_profile("nightly", settings.get_profile("atoll"), max_examples=1000)
 settings.load_profile("atoll")
 
+TESTS = Path(__file__).parent
 LONG = (
+    "integrations/test_slow_sites.py",
+    "devices/test_trainer.py",
     "wan/test_internet.py",
     "end_to_end/test_ranks.py",
     "integrations/test_transformers.py",
@@ -85,13 +90,24 @@ def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[subprocess.P
         yield server
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--group", choices=list(GROUPS), help="collect only the files of this group of tests/groups.py")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Leave out files and folders without tests of the chosen group, and so spare their imports."""
+    if not (group := config.getoption("group")) or not collection_path.is_relative_to(TESTS):
+        return None
+    files = collection_path.rglob("*.py") if collection_path.is_dir() else [collection_path]
+    return all(group_of(file.relative_to(TESTS).as_posix()) != group for file in files) or None
+
+
 @pytest.hookimpl(trylast=True)  # this hook must run after -m and -k
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Start with the longest files; the tests of a file stay in their order."""
-    root = Path(__file__).parent
 
     def rank(item: pytest.Item) -> int:
-        file = item.path.relative_to(root).as_posix()
+        file = item.path.relative_to(TESTS).as_posix()
         return LONG.index(file) if file in LONG else len(LONG)
 
     items.sort(key=rank)

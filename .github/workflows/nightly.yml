@@ -9,9 +9,25 @@ permissions:
   contents: read
 
 jobs:
-  slow:
+  groups:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 5
+    outputs:
+      names: ${{ steps.list.outputs.names }}
+    steps:
+      - uses: actions/checkout@v5
+      - id: list
+        run: echo "names=$(python3 tests/groups.py | jq -Rc 'split(" ")')" >> "$GITHUB_OUTPUT"
+
+  slow:
+    name: make slow-${{ matrix.group }}
+    needs: groups
+    strategy:
+      fail-fast: false
+      matrix:
+        group: ${{ fromJSON(needs.groups.outputs.names) }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 40
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
@@ -21,7 +37,7 @@ jobs:
           sudo apt-get update && sudo apt-get install --yes --no-install-recommends
           iperf3 iproute2 nftables nginx-light openssh-server prometheus slurm-wlm tinyproxy-bin
       # Network namespaces and Slurm need root.
-      - run: make dev && sudo --preserve-env env PATH="$PATH" make slow
+      - run: make dev && sudo --preserve-env env PATH="$PATH" make slow-${{ matrix.group }}
 
   make:
     name: make ${{ matrix.target }}
