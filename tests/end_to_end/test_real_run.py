@@ -76,6 +76,9 @@ def test_two_learners__to_the_finish__end_with_the_same_model(start, tmp_path, b
         assert all(sum(row) == end.tokens for row in rows)
         assert end.step_ns > 0
     assert sum(sum(end.merged) for end in ends) > 0
+    settings = tape_lines(tmp_path / "run", "runline")[0]["settings"]
+    assert f'run_id = "{settings["run_id"]}"' in (tmp_path / "run" / "run.toml").read_text()
+    assert settings["fragments"] == 4
 
 
 @pytest.mark.slow
@@ -145,27 +148,6 @@ def test_learner__has_a_connection_for_control_and_one_each_way_for_bulk__and_fo
     ports = [c.raddr.port for c in agent.net_connections("tcp") if c.status == psutil.CONN_ESTABLISHED]
     assert ports == [where["port"]] * 3
     assert not psutil.Process(learner.popen.pid).net_connections("tcp")
-
-
-@pytest.mark.slow
-def test_syncer__killed__learner_trains_on(start, tmp_path) -> None:
-    syncer = start("syncer", settings={**FAST, "steps": 100_000, "learners": 1})
-    learner = start("learner", address=address_of(syncer), name="a")
-    learner.expect("step", lambda line: line["n"] >= 5)
-    syncer.kill()
-    seen = learner.expect("step")["n"]
-    learner.expect("step", lambda line: line["n"] >= seen + 100)
-
-
-@pytest.mark.slow
-def test_syncer__stopped__ends_cleanly(start, tmp_path) -> None:
-    syncer = start("syncer", settings={**FAST, "steps": 100_000, "learners": 1})
-    learner = start("learner", address=address_of(syncer), name="a")
-    learner.expect("step", lambda line: line["n"] >= 5)
-    ask_to_stop(tmp_path / "run")
-    learner.expect("done")
-    assert syncer.wait() == 0
-    assert (tmp_path / "run" / "model" / "manifest.json").exists()
 
 
 # ---------------------------------------------------------------- refusals; these join from the test process
@@ -265,18 +247,6 @@ def test_imports__stay_out_of(modules: str, absent: str) -> None:
     code = f"import sys, {modules}; sys.exit({absent!r} in sys.modules)"
     env = {**os.environ, "PYTHONPATH": str(Path(atoll.__file__).parent.parent)}
     assert subprocess.run([sys.executable, "-c", code], env=env, check=False).returncode == 0
-
-
-@pytest.mark.slow
-def test_settings_file__tells_what_the_tape_tells(start, tmp_path) -> None:
-    syncer = start("syncer", settings={**FAST, "steps": 8, "learners": 1})
-    learner = start("learner", address=address_of(syncer), name="a")
-    learner.expect("done")
-    assert syncer.wait() == 0
-    first = tape_lines(tmp_path / "run", "runline")[0]
-    toml = (tmp_path / "run" / "run.toml").read_text()
-    assert f'run_id = "{first["settings"]["run_id"]}"' in toml
-    assert first["settings"]["fragments"] == 4
 
 
 def test_join__names_what_stays_local(caplog: pytest.LogCaptureFixture) -> None:

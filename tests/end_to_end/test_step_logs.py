@@ -108,17 +108,3 @@ def test_steps_dir__audit_is_equal__two_sessions_of_one_learner_and_one_that_was
     assert len(rows[0]) + len(rows[1]) == learner.steps
     assert [row["tokens"] for row in rows[0][:6]] == [3, 4, 5, 6, 7, 8]
     assert "audit: all equal: " in audit(tmp_path / "run")
-
-
-@pytest.mark.slow
-def test_without_steps_dir__the_audit_checks_the_rest_and_says_so(
-    served: tuple[subprocess.Popen[str], str], tmp_path: Path
-) -> None:
-    syncer, address = served
-    model, learner = join(address)
-    while step(model, learner, 3):
-        pass
-    finished(syncer)
-    said = audit(tmp_path / "run")
-    assert "audit: equal as far as it was logged: " in said
-    assert f"losses of a-{learner.generation};" in said

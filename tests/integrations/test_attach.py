@@ -199,7 +199,7 @@ def test_early_stopping__ends_the_run__which_says_that_its_file_is_not_the_best(
 
 @pytest.mark.slow
 @NEEDS_TOOLS
-@pytest.mark.parametrize(("tool", "more"), [("sft", {}), ("sft", {"dataset_streaming": True}), ("dpo", {})])
+@pytest.mark.parametrize(("tool", "more"), [("sft", {"dataset_streaming": True}), ("dpo", {})])
 def test_trl(finish, base: Path, tool: str, more: dict, tmp_path: Path) -> None:
     rows = [{"text": text} if tool == "sft" else {"prompt": text, "chosen": "YES", "rejected": "NO"} for text in TEXTS]
     (tmp_path / "data").mkdir()

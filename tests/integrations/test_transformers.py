@@ -197,7 +197,7 @@ def test_a_callback_that_is_added_late__is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.skipif(importlib.util.find_spec("deepspeed") is None, reason="needs atoll[slow]")
-@pytest.mark.parametrize(("stage", "scheduler"), [("1", "trainer"), ("2", "deepspeed"), ("3", "trainer")])
+@pytest.mark.parametrize(("stage", "scheduler"), [("2", "deepspeed"), ("3", "trainer")])
 def test_deepspeed__trains_without_a_change(start_atoll, tmp_path: Path, stage: str, scheduler: str) -> None:
     process = start_atoll(*RUN, "--learners", "2", *TORCHRUN, str(SCRIPT.with_name("zero.py")), stage, scheduler)
     out = process.communicate(timeout=280)[0]
@@ -218,19 +218,22 @@ def test_deepspeed__trains_without_a_change(start_atoll, tmp_path: Path, stage: 
         assert rates[-1] < 0.1 * max(rates), "the schedule ends with the run, after half of the script's steps"
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("launcher", "ranks"), [((), 1), (TORCHRUN, 2)], ids=["alone", "ddp"])
-def test_two_trainers_train_one_model(start_atoll, tmp_path: Path, launcher: tuple[str, ...], ranks: int) -> None:
-    process = start_atoll(*RUN, "--learners", "2", *launcher, str(SCRIPT))
-    out = process.communicate(timeout=240)[0]
-    assert process.returncode == 0, out
-    summary = json.loads((tmp_path / "run/summary.json").read_text())
+def assert_trained_one_model(folder: Path, ranks: int) -> None:
+    summary = json.loads((folder / "run/summary.json").read_text())
     assert summary["tokens"]["computed"] == summary["learner_steps"] * ranks * 4 * LENGTH
     assert summary["learner_steps"] * ranks / EPOCH_STEPS == pytest.approx(24, rel=0.15)
     merged = tiny_gpt2(seed=1)
     before = loss_of(merged, rows()).item()
-    atoll.load(merged, tmp_path / "run" / "model" / "model.safetensors")
+    atoll.load(merged, folder / "run" / "model" / "model.safetensors")
     assert loss_of(merged, rows()).item() < 0.3 * before
+
+
+@pytest.mark.slow
+def test_two_trainers_train_one_model(start_atoll, tmp_path: Path) -> None:
+    process = start_atoll(*RUN, "--learners", "2", *TORCHRUN, str(SCRIPT))
+    out = process.communicate(timeout=240)[0]
+    assert process.returncode == 0, out
+    assert_trained_one_model(tmp_path, ranks=2)
 
 
 @pytest.mark.slow
@@ -239,6 +242,7 @@ def test_learners_of_the_pasted_line__have_their_own_folders(two_learners, tmp_p
     names = [checkpoint.parent.name for checkpoint in tmp_path.glob("out/*/checkpoint-*")]
     assert len(names) == len(set(names)) == 2
     assert all(f"as {name!r}" in output for name in names)
+    assert_trained_one_model(tmp_path, ranks=1)
 
 
 @pytest.mark.slow

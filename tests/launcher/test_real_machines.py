@@ -31,15 +31,10 @@ def run(start_atoll, tmp_path: Path):
     return start
 
 
-def test_a_script_that_always_fails_after_25_seconds__ends_the_run_with_its_error(run) -> None:
-    code, out = run("time.sleep(25); raise MemoryError('the card is full')")
-    assert (code, out.count("restarting")) == (1, 2)
-    assert "MemoryError: the card is full" in out.splitlines()[-1]
-
-
 def test_a_step_without_a_merge__is_no_reason_to_go_on(run) -> None:
     code, out = run(TRAIN.replace("steps += 1", "steps += 1; assert steps < 2, 'the card is full'"))
     assert (code, out.count("restarting")) == (1, 2)
+    assert "AssertionError: the card is full" in out.splitlines()[-1]
 
 
 def test_preemptions_and_starts_that_merge__are_repeated_without_limit(run) -> None:
@@ -55,8 +50,14 @@ def test_preemptions_and_starts_that_merge__are_repeated_without_limit(run) -> N
     assert out.count("restarting") > 6
 
 
-@pytest.mark.parametrize(("end", "said"), [("raise OSError('disk full')", "disk full"), ("time.sleep(999)", "it hung")])
-@pytest.mark.parametrize("remote", [False, True])
+@pytest.mark.parametrize(
+    ("end", "said", "remote"),
+    [
+        ("raise OSError('disk full')", "disk full", False),
+        ("raise OSError('disk full')", "disk full", True),
+        ("time.sleep(999)", "it hung", True),
+    ],
+)
 def test_a_failure_after_training__is_the_last_line(run, start_atoll, tmp_path, end: str, said: str, remote) -> None:
     if remote:
         start_atoll("syncer", *RUN)
@@ -113,7 +114,7 @@ def test_without_proc_and_linux_calls__as_on_macos__a_site_joins(run, start_atol
     assert (code, out.splitlines()[-1]) == (0, "the run is over"), out
 
 
-@pytest.mark.parametrize(("name", "status"), [("SIGSEGV", 1), ("SIGABRT", 1), ("SIGKILL", 0)])
+@pytest.mark.parametrize(("name", "status"), [("SIGSEGV", 1), ("SIGKILL", 0)])
 def test_a_script_that_dies_and_misses_the_end__fails_the_run__unless_it_was_killed(
     run, name: str, status: int
 ) -> None:

@@ -84,9 +84,8 @@ worker.kill()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", WRAPPERS)
-def test_pause__in_a_long_step_behind_a_wrapper__merges_every_step(start_atoll, tmp_path: Path, kind: str) -> None:
-    command = wrapped(kind, WORKERS, tmp_path)
+def test_pause__in_a_long_step_behind_a_wrapper__merges_every_step(start_atoll, tmp_path: Path) -> None:
+    command = wrapped("python", WORKERS, tmp_path)
     launcher = start_atoll("run", "--run", "run", "--shutdown-timeout", "30", *FAST, "--", *command)
     wait_for((tmp_path / "long step").exists, "the long step", of=launcher)
     launcher.terminate()

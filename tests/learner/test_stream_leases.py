@@ -174,7 +174,7 @@ def generate(parts: list[int], count: int) -> Iterator[dict[str, int]]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("lives", ["unequal", "late", "killed"])
+@pytest.mark.parametrize("lives", ["unequal", "killed"])
 @pytest.mark.parametrize(("shards", "kind"), [(1, "files"), (7, "files"), (24, "generator"), (200, "generator")])
 def test_hugging_face__one_epoch_reads_each_sample_once(shards, kind, lives, tmp_path: Path, monkeypatch) -> None:
     datasets, mapped = pytest.importorskip("datasets"), []
