@@ -54,7 +54,9 @@ def start_python(tmp_path: Path) -> Iterator[Callable[..., subprocess.Popen[str]
         process = subprocess.Popen(
             [sys.executable, *words],
             cwd=tmp_path,
-            env=inherited | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))} | environ,
+            env=inherited
+            | {"PYTHONPATH": os.pathsep.join([str(TESTS / "startup"), *filter(None, sys.path)])}
+            | environ,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=stderr,
