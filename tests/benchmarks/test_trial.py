@@ -41,6 +41,28 @@ class Points(Classification):
         return nn.Sequential(nn.Linear(16, 64), norm, nn.ReLU(), nn.Linear(64, 8))
 
 
+class Circle(Classification):
+    """The task of examples/huggingface/lightning_module.py."""
+
+    rows = 32
+
+    def __init__(self) -> None:
+        points = torch.rand(18_000, 2, generator=torch.Generator().manual_seed(0)) * 2 - 1
+        labels = (points.norm(dim=1) < 0.7).long()
+        super().__init__((points[:16_000], labels[:16_000]), (points[16_000:], labels[16_000:]))
+
+    def build(self, seed: int) -> nn.Module:
+        torch.manual_seed(seed)
+        return nn.Sequential(nn.Linear(2, 64), nn.ReLU(), nn.Linear(64, 2))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("speed", [1.0, 0.25])
+def test_two_learners_that_divide_their_epochs__reach_a_low_loss(speed: float) -> None:
+    trial = Trial(machines=(ONE, Machine(speed=speed)), steps=2000, by_epochs=True, lr=1e-2, settings={"interval": 8})
+    assert decoupled(trial, Circle()).loss < 0.1
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("muon", [False, True])
 def test_both_methods_learn__from_about_the_same_tokens(muon: bool, corpus: Corpus) -> None:

@@ -68,13 +68,13 @@ def base(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def two_learners(start_atoll, start_python, tmp_path: Path) -> Callable[..., str]:
-    """two_learners(WORDS, options=...): run a script twice with the pasted line. Returns the output of both."""
+    """two_learners(WORDS, options=..., VARIABLE=...): run a script twice with the pasted line. Returns all output."""
 
-    def train(*words: str, options: tuple[str, ...] = ()) -> str:
+    def train(*words: str, options: tuple[str, ...] = (), **environ: str) -> str:
         settings = ("--run", "run", "--listen", "127.0.0.1:0", "--interval", "8", "--min-ready", "2")
         syncer = start_atoll("syncer", *settings, *options)
         assert any("ATOLL_JOIN=" in line for line in syncer.stdout)
-        processes = [syncer, *(start_python(*words, ATOLL_JOIN=str(tmp_path / "run")) for _ in range(2))]
+        processes = [syncer, *(start_python(*words, ATOLL_JOIN=str(tmp_path / "run"), **environ) for _ in range(2))]
         with ThreadPoolExecutor() as pool:  # a full pipe would block its process
             outputs = list(pool.map(lambda process: process.communicate(timeout=240)[0], processes))
         assert [process.returncode for process in processes] == [0, 0, 0], outputs

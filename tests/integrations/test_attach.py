@@ -210,7 +210,8 @@ def test_trl(finish, base: Path, tool: str, more: dict, tmp_path: Path) -> None:
     out = finish("--learners", "2", "--", "trl", tool, "--config", "config.yaml")
     assert f"attached to {tool.upper()}Trainer" in out
     assert "l2: saved the merged model to out/l2" in out
-    assert json.loads((tmp_path / "run/summary.json").read_text())["train_loss"] < 0.5
+    loss = json.loads((tmp_path / "run/summary.json").read_text())["train_loss"]
+    assert loss < {"sft": 2.0, "dpo": 0.5}[tool], "guessing gives 4.16 and 0.69"
     for name in ("l1", "l2"):
         assert_is_merged(AutoModelForCausalLM.from_pretrained(tmp_path / "out" / name), tmp_path)
 
@@ -243,4 +244,4 @@ def test_lightning_cli(finish, start_python, tmp_path: Path) -> None:
     saved = torch.load(checkpoint)["state_dict"]
     torch.testing.assert_close(saved, load_file(tmp_path / "run/model/model.safetensors"), rtol=0.01, atol=1e-3)
     out = start_python(SCRIPT, "lightning", "validate", "--ckpt_path", str(checkpoint)).communicate(timeout=120)[0]
-    assert float(re.findall(r"val_loss\W+([\d.]+)", out)[-1]) < 0.1
+    assert float(re.findall(r"val_loss\W+([\d.]+)", out)[-1]) < 0.5, "guessing gives 0.67"

@@ -33,14 +33,16 @@ def train(two_learners, base: Path, tmp_path: Path):
     """train(KIND, OPTIONS): run the script. Returns a learner's folder, its losses, and the tokens per step."""
 
     def run(kind: str, *options: str) -> tuple[Path, list[float], float]:
-        two_learners(str(SCRIPT), kind, options=options)
+        two_learners(str(SCRIPT), kind, options=options, ATOLL_STEP_LOGS=str(tmp_path / "steps"))
         summary = json.loads((tmp_path / "run/summary.json").read_text())
         assert 2 <= summary["learner_steps"] / EPOCH_STEPS < 2.5
         folder, _ = tmp_path.glob("out/*/")
         state = json.loads((folder / "trainer_state.json").read_text())
         losses = [entry["loss"] for entry in state["log_history"] if "loss" in entry]
         assert state["epoch"] == 2
-        assert summary["train_loss"] == pytest.approx(sum(losses[-8:]) / 8, rel=0.4, abs=0.05)
+        [log] = tmp_path.glob(f"steps/{folder.name}-*.jsonl")
+        reported = [json.loads(line)["loss"] for line in log.read_text().splitlines()]
+        assert reported == pytest.approx(losses, rel=1e-3, abs=1e-4)
         assert sum(losses[-4:]) < sum(losses[:4])
         return folder, losses, summary["tokens"]["computed"] / summary["learner_steps"]
 

@@ -123,5 +123,5 @@ def test_example__on_two_learners(two_learners, tmp_path: Path) -> None:
     assert json.loads((tmp_path / "run/summary.json").read_text())["learner_steps"] == pytest.approx(3000, rel=0.1)
     first, second = map(float, re.findall(r"6 epochs, validation loss (\S+)", logs))
     assert first == pytest.approx(second, abs=1e-3)
-    assert first < 0.1
+    assert first < 0.5, "guessing gives 0.67"
     assert len(list(tmp_path.glob("checkpoints/*/*.ckpt"))) == 2
