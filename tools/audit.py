@@ -692,7 +692,8 @@ def recount(run):
     span = (run.kind("reportline")[-1]["now_ns"] - run.kind("reportline")[0]["now_ns"]) / 1e9
     out["tokens_per_s"] = ledgers["computed"][0] / span
     waits = [(cause, ns) for e in ends for cause, ns in e["blocked_ns"]]
-    out["blocked_s"] = {c: sum(ns for w, ns in waits if w == c) / 1e9 for c in ("parameters", "lock", "finish")}
+    causes = {"parameters", "lock", "finish"} | ({"start"} & dict(waits).keys())
+    out["blocked_s"] = {c: sum(ns for w, ns in waits if w == c) / 1e9 for c in causes}
     outcomes = [x["outcome"] for x in run.outcomes]
     out["contributions"] = {"missed": outcomes.count("missed"), "refused": outcomes.count("refused")}
     out["step_max_s"] = max(e["step_ns_max"] for e in ends) / 1e9

@@ -159,7 +159,7 @@ def small_model() -> tuple[torch.nn.Module, torch.optim.Optimizer]:
 
 
 def test_refusals(start, tmp_path, monkeypatch) -> None:
-    syncer = start("syncer", credentials("right"), settings={**FAST, "steps": 1000, "learners": 2})
+    syncer = start("syncer", credentials("right"), settings={**FAST, "steps": 1000, "learners": 2, "start_wait_ns": 0})
     address = address_of(syncer)
     model, optimizer = small_model()
     monkeypatch.setenv("ATOLL_CREDENTIALS", str(TLS_FOLDER / "wrong"))

@@ -304,6 +304,7 @@ class RunConfig(Method):
             raise ConfigError(f"quorum={self.quorum} must be between 1 and learners={self.learners}")
         between("downloads_max", self.downloads_max, 1, FRAGMENTS_MAX)
         between("stretch_max", self.stretch_max, 1, 1 if self.locked else INTERVAL_MAX)
+        between("steps_per_epoch", self.steps_per_epoch, 0, STEPS_MAX)
         between("batch_divisor", self.batch_divisor, 1, LEARNERS_MAX)
         between("band_rows", self.band_rows, 2, BAND_ROWS_MAX)
         between("keep_recipe", self.keep_recipe, 0, 1)

@@ -60,4 +60,6 @@ class LinkEstimate:
             self.bits = self._fit.upload_bits(LinkSpeed(bytes_per_s, up_ppm=self.up.ppm), round_ns)
 
     def speed(self, round_trip_ns: int) -> LinkSpeed:
-        return LinkSpeed(self.up.bytes_per_s, self.down.bytes_per_s, round_trip_ns, self.up.ppm, self.down.ppm)
+        """Return the link. The learner that uploaded version 0 has downloaded nothing, and assumes equal directions."""
+        up, down = self.up.bytes_per_s, self.down.bytes_per_s
+        return LinkSpeed(up, down or up, round_trip_ns, self.up.ppm, self.down.ppm)
