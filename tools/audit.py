@@ -577,7 +577,8 @@ def check_pace(run):
         session, ready = tuple(x.get("session", ())), [k for k, v in state.items() if v == "ready"]
         received = [session] if x.get("before") == "away" else list(clock) if x["kind"] == "clockjumpline" else []
         back |= dict.fromkeys(received, x.get("now_ns", 0) + conf["heartbeat_interval_ns"])
-        stretch = min(factor, length(run, tuned) // run.s - covered) if conf["steps"] and progress < 1 else factor
+        left = length(run, tuned) // run.s - covered
+        stretch = left if conf["steps"] and left < 2 * factor else factor
         if x["kind"] == "trafficline":
             factor = x["stretch"]
         elif x["kind"] == "resumedline":
@@ -612,7 +613,9 @@ def check_pace(run):
             needed = len(ready) if locked else max(1, min(conf["quorum"] or (len(ready) + 1) // 2, len(ready)))
             if not (locked or conf["quorum"]):  # learners that are behind do not count
                 needed = min(needed, x["needed"])
-            must(x["stretch"] == (stretch if x["needed"] else 1) <= conf["stretch_max"], f"length of slot {x['slot']}")
+            must(
+                x["stretch"] == (stretch if x["needed"] else 1) < 2 * conf["stretch_max"], f"length of slot {x['slot']}"
+            )
             must(x["steps"] >= run_steps + x["stretch"] * run.s, f"steps of slot {x['slot']}")
             covered, run_steps = covered + (x["steps"] - run_steps) // run.s, x["steps"]
             by_steps = covered * run.s / length(run, tuned) if conf["steps"] else x["progress"]
@@ -692,7 +695,7 @@ def recount(run):
     span = (run.kind("reportline")[-1]["now_ns"] - run.kind("reportline")[0]["now_ns"]) / 1e9
     out["tokens_per_s"] = ledgers["computed"][0] / span
     waits = [(cause, ns) for e in ends for cause, ns in e["blocked_ns"]]
-    causes = {"parameters", "lock", "finish"} | ({"start"} & dict(waits).keys())
+    causes = "parameters", "start", "lock", "finish"
     out["blocked_s"] = {c: sum(ns for w, ns in waits if w == c) / 1e9 for c in causes}
     outcomes = [x["outcome"] for x in run.outcomes]
     out["contributions"] = {"missed": outcomes.count("missed"), "refused": outcomes.count("refused")}

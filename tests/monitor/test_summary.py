@@ -117,7 +117,7 @@ def test_summary__equals_what_was_counted_by_hand():
     # b was ready at slots 1 and 2 and merged, though idle, in 4: in 2 of 3. a: merged in 1, 2 and 4 of 4.
     assert part["lowest_learner"] == {"learner": "b", "value": 2 / 3}
     assert part["learners"]["a"] == 3 / 4
-    assert summary["blocked_s"] == {"parameters": 0.0, "lock": 0.0, "finish": 1.0}
+    assert summary["blocked_s"] == {"parameters": 0.0, "start": 0.0, "lock": 0.0, "finish": 1.0}
     assert summary["copy_s"] == {"capture": 0.5, "apply": 0.0}
     assert summary["step_max_s"] == 1.0
     assert summary["training_uptime"] == 1.0

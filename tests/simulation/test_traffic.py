@@ -230,3 +230,10 @@ def test_a_slow_syncer__lengthens_the_interval__but_not_the_run(merge_ms: int) -
 def test_a_slow_syncer__with_a_fixed_interval__does_not_lengthen_the_run_either() -> None:
     world = ran(line("a"), merge_ns=900 * MS, stretch_max=1, steps=240)
     assert world.sessions[0].machine.ledger.steps == pytest.approx(240, rel=0.05)
+
+
+def test_short_run_across_an_ocean__misses_neither_its_first_slots_nor_its_last() -> None:
+    link = {"latency_ns": 80 * MS, "up_bytes_per_s": 12e6, "down_bytes_per_s": 9e6}
+    learner = LearnerSpec(name="a", step_ns=120 * MS, holds_version_0=True, **link)
+    world = ran(learner, steps=239, fragments=6, interval=6, stretch_max=64, fragment_values=4_000_000)
+    assert all(line.merged for line in world.records(SlotLine) if not line.exact)

@@ -5,7 +5,6 @@ Stores sums and a history (monitor.history) instead of lines: memory grows with 
 
 from __future__ import annotations
 
-import math
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from typing import NamedTuple, get_args
@@ -266,7 +265,8 @@ class RunView:
         """Number of slots of the whole run at the current interval; None unless steps set its length."""
         if self.config is None or not self.config.steps:
             return None
-        return self.reached + math.ceil(round((1 - self.progress) * self.config.slots) / self.stretch)
+        left = round((1 - self.progress) * self.config.slots)
+        return self.reached + max(min(1, left), left // self.stretch)
 
     @property
     def exchange(self) -> str:

@@ -16,7 +16,7 @@ from atoll.storage.tape.records import Record
 
 SUMMARY_SCHEMA = 1
 SECOND_NS = 1e9
-BLOCK_CAUSES = ("parameters", "lock", "finish")
+BLOCK_CAUSES = ("parameters", "start", "lock", "finish")
 COPY_CAUSES = ("capture", "apply")
 MERGE_GAP_SLOTS = 10
 OUTCOMES = ("merged", "overwritten", "lost", "pending")

@@ -24,7 +24,8 @@ class Traffic:
 
     @property
     def open_stretch(self) -> int:
-        return 1 if self._over else min(self.stretch, self._config.slots - self._covered)
+        left = 1 if self._over else self._config.slots - self._covered
+        return left if left < 2 * self.stretch else self.stretch
 
     def read(self, record: Record) -> None:
         match record:

@@ -204,12 +204,13 @@ class CapturePlanner:
         """Whether the slot is predicted to close while the announcement is on its way.
 
         False if the predicted time is so long past that the learner would know of the closing: the slot is late, and
-        open. False too if predictions are less precise than the remaining time. Earlier misses extend the margin.
+        open. False too if the pace is unknown, or predictions are less precise than the remaining time. Earlier misses
+        extend the margin.
         """
         at = self._at
         way_ns, closing_ns = at.delay_ns / 2, self.closing_ns(slot)
         margin_ns = way_ns + at.announce_late_ns
-        if at.miss_ns >= margin_ns:
+        if at.miss_ns >= margin_ns or not at.slot_interval_ns:
             return False
         received_ns = way_ns + MISSES * at.miss_ns + at.announce_late_ns
         return at.now_ns - received_ns < closing_ns < at.now_ns + margin_ns - at.slack_ns

@@ -50,8 +50,9 @@ class RunProgress:
 
     @property
     def stretch(self) -> int:
-        """Factor by which slow links lengthen the open slot, capped so that the run ends at its last step."""
-        return min(self._ctx.traffic.stretch, self._slots_left)
+        """Factor on the open slot's length. The last one includes the remainder: learners would miss a short slot."""
+        usual, left = self._ctx.traffic.stretch, self._slots_left
+        return left if left < 2 * usual else usual
 
     def total_steps(self) -> float:
         """Return the run's length in steps, at the recent speeds of the learners that train; inf while unknown."""
