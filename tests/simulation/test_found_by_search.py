@@ -134,7 +134,7 @@ def test_far_away__no_fragment_is_passed_by_in_each_round(
 
 
 @pytest.mark.parametrize(
-    ("paces_ms", "latency_ms", "slow_at_ms"), [((300, 600), 1, 4600), ((300, 600), 40, 6100), ((300,) * 3, 40, 6300)]
+    ("paces_ms", "latency_ms", "slow_at_ms"), [((300, 600), 1, 8100), ((300, 600), 40, 6100), ((300,) * 3, 40, 6400)]
 )
 def test_one_slow_step__a_slot_that_was_missed_by_a_moment_costs_no_round(
     paces_ms: tuple[int, ...], latency_ms: int, slow_at_ms: int

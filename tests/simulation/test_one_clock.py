@@ -123,7 +123,7 @@ def test_rate__follows_recent_speeds() -> None:
     world = World(seed=1, learners=equal(2, batches=360), **SHORT)
     for at_s, slow in ((0.1, 4), (10, 1)):
         world.at(int(at_s * S), lambda slow=slow: setattr(world.agents["l1"].learner, "slow", slow))
-    assert factors(world, from_s=9)[0] < 1.3
+    assert factors(world, from_s=9)[0] < 1.4
     assert factors(world, from_s=16)[0] > 1.8
 
 

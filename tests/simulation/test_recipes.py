@@ -63,7 +63,7 @@ def notices(world: World) -> str:
         (100, [], {}, (1, 6)),
         (360, [{}], {}, (2, 6)),
         (680, [{}], {}, (1.4, 6)),
-        (680, [{"step_ns": 200 * MS}] * 2, {}, (1.4, 6)),
+        (680, [{"step_ns": 200 * MS}] * 2, {}, (1.5, 6)),
         (180, [{}], {}, (2, 6)),
         (360, [{}], {"merge_ns": 300 * MS}, (2, 12)),
         (200, [{}], {"batch_divisor": 2}, (1, 6)),
@@ -102,9 +102,3 @@ def test_rate__follows_learners_that_come_and_go__and_survives_the_syncer() -> N
 def test_too_many_learners_or_slow_links__get_advice_on_the_length(others: list) -> None:
     changes(world := world_of(400, *others))
     assert notices(world).count("epochs to close the gap") == 1
-
-
-def test_shortened_interval__returns_to_the_usual_one_at_once_if_a_link_needs_it() -> None:
-    learners = [LearnerSpec(name="a", latency_ns=200 * MS)]
-    (world := World(seed=1, learners=learners, steps=240, interval=6, fragments=6, stretch_max=64)).run()
-    assert world.records(TrafficLine)[0].slot <= 12

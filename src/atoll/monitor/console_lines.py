@@ -89,7 +89,7 @@ class ConsoleLines:
             self._mark = self._totals(record.now_ns)
             ready, expected = len(record.ready), self.view.config.learners if self.view.config else 0
             shortfall = f" of {expected} ({record.reason})" if ready < expected else ""
-            return [f"merging begins with {count(ready, 'learner')}{shortfall}"]
+            return [f"training begins with {count(ready, 'learner')}{shortfall}"]
         if isinstance(record, PhaseLine):
             return self._phase(record)
         return []

@@ -6,6 +6,7 @@ missing, Atoll raises the learning rate and merges more often:
 
     divisor     = the largest divisor of the accumulation, up to the declared N, that leaves at most 1,536 steps
     interval    = steps per learner / 64                6, 12 or 24; chosen once, like the divisor
+    measured N  = (sum of speeds)^2 / sum of speeds^2   over the learners that train now
     shortfall   = measured N / divisor                  the recipe's steps per step of the fleet
     power       = max(16 intervals, 192 steps) / steps  between 1/2 and 1
     rate factor = min(2, shortfall ^ power) ^ fade      fade falls from 1 to 0 between 256 and 768 steps per learner

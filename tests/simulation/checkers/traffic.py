@@ -50,7 +50,7 @@ class Traffic:
         assert 1 <= line.stretch <= config.stretch_max, "an explicit interval wins"
         if line.stretch != self.stretch:
             rounds = 1 if line.stretch > self.stretch else 2
-            if self.stretch < line.stretch <= config.usual_stretch:
+            if line.slot <= config.fragments and line.stretch == config.usual_stretch:
                 rounds = 0
             assert line.slot >= self._stretch_slot + rounds * config.fragments, "the interval oscillates"
             self.stretch, self._stretch_slot = line.stretch, line.slot

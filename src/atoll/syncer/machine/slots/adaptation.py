@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from math import ceil
+from math import ceil, hypot
 
 from atoll.protocol.messages import Advice
 from atoll.protocol.recipe import length_factor, rate_factor
@@ -31,7 +31,8 @@ class Adaptation:
         return [speed for m in self._roster.ready() if (speed := m.passes_per_ns)]
 
     def _shortfall(self, speeds: list[float]) -> float:
-        return sum(speeds) / max(speeds) / self._ctx.config.batch_divisor if speeds else 1.0
+        """Count learners as a merge weights them. Measured against the fastest, any jitter would shrink the fleet."""
+        return (sum(speeds) / hypot(*speeds)) ** 2 / self._ctx.config.batch_divisor if speeds else 1.0
 
     def with_rate_factor(self, line: TrafficLine, run_steps: float) -> TrafficLine:
         """Return the line with the factor on all learners' rates.

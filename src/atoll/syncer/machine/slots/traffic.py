@@ -87,7 +87,7 @@ class TrafficControl:
         ready, before = self._roster.ready(), self._ctx.traffic
         round_ns = self._config.interval * max(1.0, step_ns)
         run_steps = self._progress.total_steps()
-        stretch, stretch_cause = self._next_stretch(ready, round_ns, run_steps)
+        stretch, stretch_cause = self._next_stretch(slot, ready, round_ns, run_steps)
         bits, bits_cause = self._next_bits(ready, stretch * round_ns)
         line = self._adaptation.with_rate_factor(replace(before, bits=bits, stretch=stretch), run_steps)
         if line != before:
@@ -97,15 +97,16 @@ class TrafficControl:
         if slot > self._config.fragments:  # the interval needs a round to settle
             self._adaptation.explain(run_steps)
 
-    def _next_stretch(self, ready: list[Member], round_ns: float, run_steps: float) -> tuple[int, str]:
-        """Return the stretch and its cause. Up to the usual interval it does little harm, so it grows at once."""
+    def _next_stretch(self, slot: int, ready: list[Member], round_ns: float, run_steps: float) -> tuple[int, str]:
+        """Return the stretch and its cause."""
         config, current = self._config, self._ctx.traffic.stretch
         most = max(config.usual_stretch, int(min(config.stretch_max, run_steps / config.interval / RUN_ROUNDS_MIN)))
         shortest_ns, cause = self._shortest_round(ready, config.usual_stretch * round_ns)
         needed, ample = (min(max(1, ceil(spare * shortest_ns / round_ns)), most) for spare in (1, SPARE))
-        if at_once := current < config.usual_stretch:
-            needed = min(needed, config.usual_stretch)
-        stretch = self._stretch.next(current, needed, ample, at_once=at_once)
+        # A shortened interval that fails in the first round is given up at once: the first measurements understate
+        # what a round takes, and growing step by step would lose merges.
+        at_once = slot <= config.fragments and current < min(needed, config.usual_stretch)
+        stretch = self._stretch.next(current, config.usual_stretch if at_once else needed, ample, at_once=at_once)
         return stretch, cause if stretch > 1 else ""
 
     def _shortest_round(self, ready: list[Member], usual_ns: float) -> tuple[float, str]:
