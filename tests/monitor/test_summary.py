@@ -215,7 +215,7 @@ def test_console__one_line_per_interval_and_what_happens_to_members():
     assert intervals[0].startswith(f" 50% done | loss 3.333 | 150 tokens/s | {training}")
     assert "learner a is ready; waiting for 1 more learner" in said
     assert "learner b is ready" in said
-    assert "merging begins with 2 learners" in said
+    assert "training begins with 2 learners" in said
     assert any("b is idle: no new step" in line for line in said)
     assert any("training is done" in line for line in said)
 
@@ -300,5 +300,5 @@ def test_console__learners_that_nobody_expected_count_and_an_empty_interval_has_
         SlotLine(2 * SECOND, 1, 0, (0, 0), (0, 0), (), "", 0.0, 0, 0),
     ]
     said = [line for record in lines for line in console.feed(record)]
-    assert "merging begins with 1 learner" in said
+    assert "training begins with 1 learner" in said
     assert said[-1].startswith(" 50% done | 2 of 2 learners training | 0% of them in each merge")

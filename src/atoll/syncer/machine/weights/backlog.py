@@ -17,7 +17,7 @@ from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.weights.weighting import freshness
 
 OPEN_ROUNDS = 2
-"""Rounds in which a further outage keeps the shares, because some have not been taken yet."""
+"""Rounds in which a further outage of the same learners keeps the shares, because some may not be taken yet."""
 
 
 class Backlog:
@@ -33,10 +33,13 @@ class Backlog:
     def begin(self, slot: int) -> None:
         """Record that an outage ends with this slot."""
         config = self._ctx.config
-        if config.weighting == "auto" and not config.locked:
-            self._steps = {m.session: m.account.received.steps for m in self._roster.with_open()}
-            oldest = slot - OPEN_ROUNDS * config.fragments
-            self._shares = {fragment: each for fragment, each in self._shares.items() if each[0] > oldest}
+        if config.weighting == "paper" or config.locked:
+            return
+        self._steps = {m.session: m.account.received.steps for m in self._roster.with_open()}
+        ready = {m.session for m in self._roster.ready()}
+        for fragment, (divided_at, shares) in list(self._shares.items()):
+            if slot >= divided_at + OPEN_ROUNDS * config.fragments or not ready <= shares.keys():
+                del self._shares[fragment]
 
     def includes(self, contribution: Contribution) -> bool:
         """Return whether its work began before the outage ended."""
