@@ -302,6 +302,7 @@ def weigh(works, absent, batch, run_rounds, first):
 def redo_weights(run):
     """Check the weights and rates of every merge against the lines before it; return each slot's embedding gain."""
     state, ready, first, last, gains, reached = {}, {}, {}, {}, {}, 0
+    undone = set()
     batches = {0.0} | {x["batch_tokens"] for x in run.kind("fleetline")} | {run.set["batch_tokens"]}
     batches |= {dict(x["changes"]).get("batch_tokens") for x in run.tuned}
     for x in run.lines:
@@ -312,7 +313,10 @@ def redo_weights(run):
         elif x["kind"] == "grantline":
             first[tuple(x["session"])] = reached
         elif x["kind"] == "resumedline":
-            first, last = dict.fromkeys(first, x["slot"]), {}
+            first = dict.fromkeys(first, x["slot"])
+            last = {p: {k: (t, None) for k, (t, _) in row.items() if (k, t) not in undone} for p, row in last.items()}
+        elif x["kind"] == "recoveredline":
+            undone |= {(tuple(each["id"][0]), each["slot"]) for each in x["returned"]}
         elif x["kind"] == "closedline":
             ready[x["slot"]] = [session for session, now in state.items() if now == "ready"]
         elif x["kind"] == "slotline" and x["merged"]:
@@ -569,20 +573,20 @@ def length(run, settings):
 def check_pace(run):
     """Clocks from reports, quorums from clocks, waits from the tape (R2, R3, R5)."""
     conf, locked = run.set, run.set["mode"] != "decoupled"
-    clock, steps, state, back, reached, quorum = {}, {}, {}, {}, 0, {}
+    clock, steps, state, back, reached, quorum = {}, {}, {}, set(), 0, {}
     lead_batch, tuned, progress, factor, covered = 0.0, dict(conf), 0.0, 1, 0
     run_steps, stored = 0, {}  # a restarted syncer begins with the stored clocks
     passed = {0: 0.0}  # this maps each quorum to the progress, in the run's unit
     for x in run.lines:
         session, ready = tuple(x.get("session", ())), [k for k, v in state.items() if v == "ready"]
         received = [session] if x.get("before") == "away" else list(clock) if x["kind"] == "clockjumpline" else []
-        back |= dict.fromkeys(received, x.get("now_ns", 0) + conf["heartbeat_interval_ns"])
+        back |= set(received)
         left = length(run, tuned) // run.s - covered
         stretch = left if conf["steps"] and left < 2 * factor else factor
         if x["kind"] == "trafficline":
             factor = x["stretch"]
         elif x["kind"] == "resumedline":
-            clock, back = dict(stored), {}
+            clock, back = dict(stored), set()
         elif x["kind"] == "grantline":
             clock[session], stored[session], steps[session] = run_steps, run_steps, 0
         elif x["kind"] == "memberline":
@@ -605,7 +609,8 @@ def check_pace(run):
             own, batch = x["steps"] and x["tokens"] / x["steps"], tuned["batch_tokens"] or lead_batch
             stride = min(1000, math.ceil(batch / own)) if own and batch >= 1.5 * own and not tuned["quorum"] else 1
             new, steps[session] = x["steps"] // stride - steps[session] // stride, x["steps"]
-            back = {k: until for k, until in back.items() if k != session or x["now_ns"] < until}
+            back = back | {session} if x["queued"] else back - {session}
+            new = min(new, 0) if clock[session] == 0 < run_steps else new
             clock[session] = stored[session] = max(clock[session] + new, 0 if session in back else run_steps)
             must(new >= 0 and x["clock"] == clock[session], f"line {x['i']}: clock {x['clock']}, not {clock[session]}")
         elif x["kind"] == "quorumline":
@@ -624,8 +629,8 @@ def check_pace(run):
             needed *= x["needed"] > 0  # a pause needs no quorum
             must((x["slot"], x["needed"], x["ready"]) == (reached + 1, needed, len(ready)), f"quorum of {x['slot']}")
             votes = sum(clock[k] >= run_steps and k not in back for k in ready)
-            clock = {k: c if k in back else min(c, run_steps) for k, c in clock.items()}
-            stored = {k: min(c, run_steps) for k, c in stored.items()}
+            clock = {k: (c if k in back else min(c, run_steps)) * (k in ready) for k, c in clock.items()}
+            stored = {k: min(c, run_steps) * (k in ready) for k, c in stored.items()}
             must(
                 locked or votes >= needed or (conf["epochs"] and progress == 1),
                 f"slot {x['slot']} had {votes} of {needed} clocks",

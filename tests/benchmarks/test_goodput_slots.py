@@ -11,7 +11,7 @@ import pytest
 
 from atoll.common.state_machine import Wake
 from atoll.protocol.messages import Report, SessionId
-from atoll.storage.tape.records import ClosedLine, MemberLine, QuorumLine, SlotLine
+from atoll.storage.tape.records import ClosedLine, QuorumLine, SlotLine
 from atoll.syncer.machine.events import ClockJumped, CommitDone, Received, SyncerAction, SyncerEvent, Write
 from atoll.syncer.machine.syncer import Syncer
 from benchmarks.paper.goodput.slots import Slots
@@ -106,9 +106,6 @@ class Schedule:
             first = next(m for m in reversed(self.moments) if m.first)
             # Any event may find the grace window over, just before the timer does.
             first.wakes |= any(isinstance(a, Write) and isinstance(a.record, ClosedLine) for a in actions)
-            lines = [a.record for a in actions if isinstance(a, Write) and isinstance(a.record, MemberLine)]
-            back = {line.session for line in lines if line.before == "away" and line.state != "ended"}
-            first.returned += sorted(self.sessions[session] for session in back)
         return actions
 
     def _looked_at(self) -> bool:
@@ -133,7 +130,7 @@ class Schedule:
                 self.sessions[member.session] = len(self.sessions)
                 moment.joined.append(self.sessions[member.session])
             who = self.sessions[member.session]
-            if isinstance(event, ClockJumped):
+            if member.catching_up and member.returned_ns == self._now:
                 moment.returned.append(who)
             if member.ready:
                 moment.ready.append(who)

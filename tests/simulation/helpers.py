@@ -36,7 +36,7 @@ def longest_gap_rounds(world: World, name: str, *, first: int = 1) -> float:
     """Longest time without a merge of any fragment of `name`, in rounds of P slots, from slot `first` to the end."""
     rows, worst = merged_slots(world), 0
     for fragment in range(world.config.fragments):
-        marks = [first, *(s for s in rows[name, fragment] if s >= first), world.config.slots]
+        marks = [first, *(s for s in rows[name, fragment] if s >= first), world.syncer.core.slots.last]
         worst = max(worst, *(b - a for a, b in itertools.pairwise(marks)))
     return worst / world.config.fragments
 

@@ -17,8 +17,10 @@ from atoll.tensors.layout import TensorSpec
 from simulator.specs import MS, LearnerSpec, S
 from simulator.world import World
 from tests.monitor.worlds import equal
+from tests.simulation.plan import Fault, Plan
+from tests.simulation.search import run_plan
 
-FEW = settings(max_examples=settings.default.max_examples // 20)
+FEW = settings(max_examples=settings.default.max_examples // 20, derandomize=True)
 """Each example simulates whole runs."""
 SHORT = {"steps": 0, "epochs": 1.0, "interval": 6, "fragments": 2, "stretch_max": 64, "rate_factor_max": 2.0}
 
@@ -85,11 +87,47 @@ def test_work_from_an_outage__counts_once(kind: str, at_step: int, count: int, u
     assert [each.machine.ledger.steps for each in world.sessions] == pytest.approx([360] * count, rel=0.03)
 
 
+def disturbed(learners: list[LearnerSpec], steps: int, *faults: tuple[str, str, int, int]) -> World:
+    """Run with these faults: (kind, learner, at_s, for_s)."""
+    planned = tuple(Fault(kind=kind, learner=who, at_ns=at * S, for_ns=span * S) for kind, who, at, span in faults)
+    run = {"steps": steps, "fragments": 4, "interval": 12}
+    return run_plan(Plan(seed=1, settings=run, learners=tuple(learners), faults=planned))
+
+
+def shares_of_long_work(world: World, name: str) -> list[float]:
+    merges = ((line, each) for line in world.records(SlotLine) for each in line.merged)
+    long = [(line, each) for line, each in merges if each.id.session.name == name and each.c_steps > 100]
+    return [line.scale * each.weight / sum(other.weight for other in line.merged) for line, each in long]
+
+
+def test_brief_partitions__do_not_shorten_the_run() -> None:
+    world = disturbed(equal(4), 240, ("partition", "l0", 4, 4), ("partition up", "l0", 12, 4))
+    assert [each.machine.ledger.steps for each in world.sessions] == pytest.approx([240] * 4, rel=0.03)
+
+
+def test_fast_site__does_not_use_the_run_up_while_the_others_merge_without_it() -> None:
+    learners = [LearnerSpec(name="fast"), *equal(2, step_ns=300 * MS)]
+    world = disturbed(learners, 300, ("cut control", "fast", 3, 24))
+    assert len(world.records(SlotLine)) >= world.config.slots
+
+
+@pytest.mark.parametrize("restart_s", [3, 28])
+def test_restart__does_not_make_old_work_fresh(restart_s: int) -> None:
+    world = disturbed(equal(2), 400, ("cut bulk", "l1", 3, 26), ("syncer dies", "", restart_s, 1))
+    assert max(shares_of_long_work(world, "l1")) < 0.15
+
+
+def test_private_site__that_returns_late_from_an_outage__keeps_its_share() -> None:
+    world = disturbed(equal(2, private=True), 300, ("cut control", "l0", 3, 12), ("cut control", "l1", 3, 16))
+    assert [*shares_of_long_work(world, "l0"), *shares_of_long_work(world, "l1")] == pytest.approx([0.5] * 8)
+
+
 @FEW
 @given(
     st.sampled_from(["crash", "hang", "syncer"]), st.integers(4, 9), st.lists(st.integers(1, 6), min_size=1, max_size=3)
 )
 @example("hang", 4, [6, 6, 6])
+@example("syncer", 4, [2])
 def test_restart_or_hang__never_raises_the_rate(kind: str, at_s: int, slower: list[int]) -> None:
     paces = enumerate([1, *slower])
     learners = [LearnerSpec(name=f"l{i}", step_ns=pace * 100 * MS, jitter=0, batches=400) for i, pace in paces]

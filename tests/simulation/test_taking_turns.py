@@ -30,7 +30,7 @@ def distance(count: int, merge: str) -> float:
         seed=0,
         learners=[LearnerSpec(name=f"l{i}", joins_at_ns=7 * i * MS, step_ns=300_000, jitter=0.3) for i in range(count)],
         expected=1,
-        steps=2400,
+        steps=6500,  # about 100 merges
         fragments=1,
         merge=merge,
         merge_ns=20 * MS,

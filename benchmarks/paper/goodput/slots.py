@@ -111,6 +111,7 @@ class Slots:
         self._reported_ns[at] = now_ns
 
         restarts = self._restarts[at] = restarts & (now_ns < self._returned_ns[at] + self._heartbeat_ns[runs])
+        new_steps = np.where((self._clock[at] == 0) & (self._run_steps[runs] > 0), 0, new_steps)
         floor = np.where(restarts, 0, self._run_steps[runs])
         clock = self._clock[at] = slot_rules.clock_after(self._clock[at], new_steps, run_steps=floor, most=np.maximum)
         first = ~restarts & (clock >= floor + self._steps[runs]) & (self._first_ns[runs] == NEVER)
@@ -194,6 +195,7 @@ class Slots:
         kth = np.sort(clocks * (self.ready[runs] & ~restarts), axis=1)[np.arange(len(runs)), -needed]
         self._run_steps[runs] = np.where(self._locked[runs], self._run_steps[runs] + steps, kth // steps * steps)
         self._clock[runs] = np.where(restarts, clocks, np.minimum(clocks, self._run_steps[runs, None]))
+        self._clock[runs] *= self.ready[runs]
 
     def _kth_step_ns(self, runs: Array) -> Array:
         """Of the K-th fastest ready learner whose step is known; infinite where none is."""

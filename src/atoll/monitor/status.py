@@ -259,7 +259,9 @@ def _open(view: RunView, slot: int) -> str:
     ready_for_slot = sorted(name for name, session in ready if session.clock >= goal)
     if not ready:
         return f"slot {slot} waits for a learner: none is ready"
-    behind = ", ".join(f"{name} {goal - session.clock}" for name, session in sorted(ready) if session.clock < goal)
+    behind = ", ".join(
+        f"{name} {goal - max(session.clock, view.run_steps)}" for name, session in sorted(ready) if session.clock < goal
+    )
     name = f"slot {slot} (fragment {view.config.fragment_of(slot)})"
     return f"{name} is open: {len(ready_for_slot)} of {len(ready)} learners reached it; steps to go: {behind or 'none'}"
 

@@ -117,7 +117,7 @@ class ReasonCode(StrEnum):
 
     # the run entered another phase
     ALL_READY = "all_ready", "all expected learners are ready"
-    START_WAIT_OVER = "start_wait_over", "start_wait is over"
+    START_WAIT_OVER = "start_wait_over", "the others can join later"
     STOPPED = "stopped", "stopped"
     ALL_SLOTS_CLOSED = "all_slots_closed", "all slots are done"
     ALL_SLOTS_SETTLED = "all_slots_settled", "all slots are settled"

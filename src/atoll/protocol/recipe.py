@@ -91,7 +91,7 @@ def ignored(config: RunConfig, length: Length, asked: Length, recipe: Recipe) ->
     """Yield each request of a script that the run does not follow, with the remedy. length: the run's at present."""
     if any(asked) and config.with_length(asked).length != length:
         if any(0 < now < wanted for now, wanted in zip(length, asked, strict=True)):
-            remedy = f"to extend it, use `atoll set RUN {asked.unit}={sum(asked):.16g}`"
+            remedy = f"to extend it, use `atoll set RUN {asked.unit}={sum(asked):.16g}` in another terminal"
         else:
             remedy = "to use the script's length, start a new run, or end this one early with `atoll stop RUN`"
         yield f"this run lasts {length}, not the {asked} that the script asks for; {remedy}"

@@ -11,7 +11,7 @@ from atoll.storage.tape.records import MemberLine, QuorumLine, Record, ResumedLi
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
-LONG_STEPS = 768
+LONG_STEPS, FRESH_ROUNDS = 768, 6
 
 
 class OneClock:
@@ -45,7 +45,7 @@ class OneClock:
     def _find_outage(self, line: QuorumLine) -> None:
         before, ready = self._own_steps, self._world.checkers.shadow.ready()
         self._own_steps = {each.session: each.machine.ledger.steps for each in self._world.sessions}
-        if line.steps - self._run_steps > line.stretch * self._config.interval:
+        if line.steps - self._run_steps >= line.stretch * (self._config.interval + self._config.slot_steps):
             is_separate = line.slot > self._stalled_slot + 3 * self._config.fragments
             trained = [m for m in ready if is_separate and m.reported_steps > before.get(m.session, 0) + 1]
             self._in_outage = {m.session: (before.get(m.session, 0) + m.reported_steps) // 2 for m in trained}
@@ -56,7 +56,7 @@ class OneClock:
         weights = [each.weight / each.shrink**2 for each in line.merged]
         for each, weight in zip(line.merged, weights, strict=True):
             has_step = each.own_step - each.c_steps < self._in_outage.get(each.id.session, -1) <= each.own_step
-            if has_step and line.slot >= self._stalled_slot:
+            if has_step and 0 <= line.slot - self._stalled_slot <= FRESH_ROUNDS * self._config.fragments:
                 self._applied[line.fragment] += line.scale * weight / sum(weights)
         times = self._applied[line.fragment]
         assert times < 1.001, f"fragment {line.fragment} received the work of an outage {times:.2f} times (R43)"

@@ -97,6 +97,7 @@ class ShadowMember:
     last_sign_ns: int
     last_advance_ns: int
     reported_at_ns: int | None = None
+    delay_ns: int | None = None
     steps_seen: int = 0
     reported_steps: int = 0
     waiting: bool = False
@@ -165,7 +166,7 @@ class Shadow:
             for each in (member.open, member.heard_seq, member.told):
                 each.clear()
             member.stream, member.connected = -1, False
-            member.reported_at_ns = member.step_ns = None
+            member.reported_at_ns = member.delay_ns = member.step_ns = None
             member.samples, member.steps_seen = 0, member.reported_steps
             member.waiting = member.declared = member.surplus = False
             member.last_sign_ns = member.last_advance_ns = now_ns
@@ -207,6 +208,8 @@ class Shadow:
     def reach(self, record: QuorumLine) -> None:
         self.reached, self.steps, self.first_ns = record.slot, record.steps, None
         for member in self.members.values():
+            if member.state != "ready":
+                member.clock = member.stored_clock = 0
             member.stored_clock = min(member.stored_clock, self.steps)
             member.clock = member.clock if member.surplus else min(member.clock, self.steps)
 
@@ -222,6 +225,8 @@ class Shadow:
                 member = self._by_stream.get(stream)
                 if member is not None and (member.state != "ended" or member.uploading):
                     self._received(member, message, now_ns)
+                    if isinstance(message, Report):
+                        self._time_report(member, message, now_ns)
             case BulkProgress(session):
                 found = self.members.get(session)
                 if found is not None:
@@ -442,6 +447,11 @@ class Shadow:
                 held = agent.line_held_since(since_ns - agent.spec.latency_ns)
                 assert not held, f"{member.session} is called silent, its agent lives and its line holds"
 
+    def _time_report(self, member: ShadowMember, report: Report, now_ns: int) -> None:
+        before, member.delay_ns = member.delay_ns, now_ns - report.sent_ns if report.sent_ns else None
+        if before is not None and (member.delay_ns or 0) > before + self._config.heartbeat_interval_ns:
+            self._comes_back(member, now_ns)
+
     def _comes_back(self, member: ShadowMember, now_ns: int) -> None:
         member.surplus = True
         member.surplus_until_ns = now_ns + self._config.heartbeat_interval_ns
@@ -456,6 +466,7 @@ class Shadow:
         small = own and self.batch_tokens >= 1.5 * own and not self._world.checkers.settings.now("quorum")
         member.stride = min(1000, ceil(self.batch_tokens / own)) if small else 1
         new = record.steps // member.stride - member.reported_steps // member.stride
+        new = 0 if member.clock == 0 < self.steps else new
         member.adopted = True
         member.reported_steps, member.reported_at_ns = record.steps, record.now_ns
         member.surplus = member.surplus and record.now_ns < member.surplus_until_ns

@@ -395,6 +395,8 @@ class ReportLine:
     passes: float = 0.0
     epochs: float = 0.0
     """This session's passes over the data, and the run's epochs after counting them."""
+    queued: bool = False
+    """Whether it was held up on its way, and so gives no vote."""
 
 
 @dataclass(frozen=True, slots=True)

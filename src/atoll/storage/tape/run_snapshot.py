@@ -136,7 +136,7 @@ class RunSnapshot:
         self._progress, self._steps = record.progress, record.steps
         self._last = record.slot if record.progress >= 1 else self._last
         for session in self._sessions.values():
-            session.clock = min(session.clock, record.steps)
+            session.clock = min(session.clock, record.steps) if session.state == "ready" else 0
 
     def _reopen(self, record: ReopenedLine) -> None:
         self._phase, self._last = record.phase, record.slot if record.progress >= 1 else -1

@@ -266,7 +266,7 @@ class Syncer:
             self.fragments.restore(standing, reached)
         for known in standing.sessions:
             works = [committed.merged(index).get(known.session) for index in range(len(committed.model()))]
-            merged = {index: work.seq for index, work in enumerate(works) if work is not None}
+            merged = {index: work for index, work in enumerate(works) if work is not None}
             outcomes = {line.id.fragment: outcome_of(line) for line in known.outcomes}
             self.roster.restore(known, merged, outcomes, reached)
         self.slots.restore(standing)
@@ -480,7 +480,7 @@ class Syncer:
         if not self._receive(member, message.counters) or not self._check_data(member, message.counters):
             return
         member.timings, member.link = message.timings, message.link
-        member.echo_ns, member.echo_at_ns = message.sent_ns, self._ctx.now_ns
+        self.roster.time_report(member, message.sent_ns)
         self.roster.advance(member, message.counters.steps, waiting=False)
         new_steps = self.roster.reported(member, message.counters.steps)
         self._fleet.reported(member, new_steps)
@@ -507,6 +507,7 @@ class Syncer:
                 member.stride,
                 member.passes,
                 self.slots.progress.epochs,
+                member.catching_up,
             )
         )
 

@@ -22,7 +22,7 @@ from atoll.protocol.messages import NO_LINK, Counters, LinkSpeed, Outcome, RowsR
 from atoll.protocol.notice_rules import LOST_SHARE_MIN
 from atoll.protocol.reasons import HANDOVERS, NO_REASON, Reason, ReasonCode
 from atoll.protocol.token_units import token_worth
-from atoll.storage.tape.records import KnownSession, MemberLine, SessionEndLine
+from atoll.storage.tape.records import KnownSession, MemberLine, MergedWork, SessionEndLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.contributions import Contribution, Work
 from atoll.syncer.machine.learners.ledger import SessionAccount
@@ -89,7 +89,7 @@ class Member:
     first_slot: int = 0
     """Newest slot with a quorum when the learner joined, or when the syncer restarted."""
     last_work: dict[int, tuple[int, Work | None]] = field(default_factory=dict)
-    """Slot and size of its newest merged contribution to each fragment since then. A backlog has no usual size."""
+    """Slot and size of its newest merged contribution to each fragment. An outage leaves no size."""
     stride: int = 1
     """Number of its steps that count as one step of the run; above 1 if its batch is much smaller than the run's."""
     mean_step_ns: Average = field(default_factory=lambda: Average(1.0))
@@ -109,9 +109,9 @@ class Member:
     """Time of the last report, from which steps are timed; None before the first one."""
     waiting: bool = False
     clock: int = 0
-    """Its position on the run's clock, in steps of the run."""
+    """Its position on the run's clock, in steps of the run; 0 if the run has left it behind."""
     catching_up: bool = False
-    """Whether it has just returned. Its queued reports arrive together, and must not trigger a slot each."""
+    """Whether its reports were queued, as after an absence. They arrive together, and must not trigger a slot each."""
     returned_ns: int = 0
     echo_ns: int = 0
     echo_at_ns: int = 0
@@ -179,8 +179,9 @@ class Member:
 
     @property
     def recent_step_ns(self) -> float:
-        """Mean of its recent step times, except the longest, which may be compilation or a pause; 0 while unknown."""
-        return max(1.0, fmean(sorted(self.recent_steps_ns)[:-1])) if len(self.recent_steps_ns) > 1 else 0.0
+        """Mean of its recent step times, except the longest, which may include a pause; 0 while unknown."""
+        steps_ns = sorted(self.recent_steps_ns)
+        return max(1.0, fmean(steps_ns[:-1] or steps_ns)) if steps_ns else 0.0
 
     @property
     def passes_per_ns(self) -> float:
@@ -206,11 +207,12 @@ class Member:
     def timed(self, step_ns: float) -> None:
         """Record the mean step time of one report."""
         self.step_ns.add_steady(step_ns)
-        self.recent_steps_ns.append(step_ns)
         count = self.mean_step_ns.count
         # The second report replaces the first, which includes compilation and warm-up.
         self.mean_step_ns.rate = 1 / min(max(1, count), MEAN_REPORTS)
         self.mean_step_ns.add_steady(step_ns)
+        if count:
+            self.recent_steps_ns.append(step_ns)
 
 
 class Roster:
@@ -372,15 +374,16 @@ class Roster:
         return member
 
     def restore(
-        self, previous: KnownSession, merged: Mapping[int, int], outcomes: dict[int, Outcome], slot: int
+        self, previous: KnownSession, merged: Mapping[int, MergedWork], outcomes: dict[int, Outcome], slot: int
     ) -> None:
         """Restore a session from before the syncer's restart. It must return within the liveness timeout.
 
-        Both mappings are keyed by fragment. merged: the newest merged seq. outcomes: the newest missed or refused work.
+        Both mappings are keyed by fragment. merged: the newest merged work. outcomes: the newest unmerged work.
         """
         zeros, excluded = (0,) * self._config.fragments, self._ctx.fleet.excluded
         received = Counters(*previous.computed, zeros, zeros, self._ctx.data.seen(previous.session))
-        newest = {fragment: max(outcomes[fragment].seq, merged.get(fragment, 0)) for fragment in outcomes}
+        seqs = {fragment: work.seq for fragment, work in merged.items()}
+        newest = {fragment: max(outcomes[fragment].seq, seqs.get(fragment, 0)) for fragment in outcomes}
         member = Member(
             previous.session,
             None,
@@ -397,7 +400,8 @@ class Roster:
             passes=previous.passes,
             clock=previous.clock,
             first_slot=slot,
-            newest_seq=dict(merged) | newest,
+            last_work={fragment: (work.slot, None) for fragment, work in merged.items()},
+            newest_seq=seqs | newest,
             last_outcome=outcomes,
         )
         self._newest[previous.session.name] = max(
@@ -521,6 +525,14 @@ class Roster:
             if member.state == "idle":
                 self.move(member, "stepped", Reason(ReasonCode.WAITING if waiting else ReasonCode.STEPPING))
         self._watch(member)
+
+    def time_report(self, member: Member, sent_ns: int) -> None:
+        """Record when a report was sent. If it was held up, more are queued behind it."""
+        now_ns = self._ctx.now_ns
+        held_ns = (now_ns - member.echo_at_ns) - (sent_ns - member.echo_ns)
+        if member.echo_ns and sent_ns and held_ns > self._config.heartbeat_interval_ns:
+            member.catching_up, member.returned_ns = True, now_ns
+        member.echo_ns, member.echo_at_ns = sent_ns, now_ns
 
     def reported(self, member: Member, steps: int) -> int:
         """Record a report of cumulative steps; update the average step time and return the number of new steps."""

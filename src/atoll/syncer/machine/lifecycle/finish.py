@@ -27,6 +27,8 @@ from atoll.syncer.machine.slots.engine import SlotEngine
 from atoll.syncer.machine.slots.tuning import ENDED, ENDING, described, length_in
 from atoll.syncer.machine.weights.weighting import FRESH_ROUNDS
 
+LOADING_WAITS = 4
+"""Factor on the wait at the start while all learners are connected. On a thin link, catching up takes many rounds."""
 FINISH_TRANSFERS = 4
 DOWNLOAD_MAX_NS = 3600 * SECOND_NS
 BUSY_NOTICE_NS = 300 * SECOND_NS
@@ -118,13 +120,18 @@ class Finish:
         if self._first_ready_ns is None:
             self._first_ready_ns = now_ns
         everyone = len(ready) >= self._config.learners
-        if not everyone and now_ns < self._first_ready_ns + self._config.start_wait_ns:
+        if not everyone and now_ns < self._first_ready_ns + self._start_wait_ns():
             return False
         reason = ReasonCode.ALL_READY if everyone else ReasonCode.START_WAIT_OVER
         self._ctx.write(StartLine(now_ns, tuple(m.session.name for m in ready), Reason(reason)))
         self.move("start", reason)
         self._slots.begin()
         return True
+
+    def _start_wait_ns(self) -> int:
+        return self._config.start_wait_ns * (
+            LOADING_WAITS if len(self._roster.present()) >= self._config.learners else 1
+        )
 
     # ------------------------------------------------------------ end
 
@@ -364,5 +371,5 @@ class Finish:
     def next_deadline_ns(self) -> int | None:
         """Return when the phase may change because of time alone."""
         if self.phase == "waiting" and self._first_ready_ns is not None:
-            return self._first_ready_ns + self._config.start_wait_ns
+            return self._first_ready_ns + self._start_wait_ns()
         return self._deadline_ns

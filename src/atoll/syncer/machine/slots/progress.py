@@ -77,6 +77,8 @@ class RunProgress:
         """
         stride = member.stride = 1 if self._config.quorum else stride_of(member.batch_tokens, self._ctx.batch_tokens)
         new_steps = member.reported_steps // stride - (member.reported_steps - new_steps) // stride
+        if member.clock == 0 < self.steps:
+            new_steps = 0
         member.catching_up &= self._ctx.now_ns < member.returned_ns + self._config.heartbeat_interval_ns
         member.clock = rules.clock_after(member.clock, new_steps, run_steps=0 if member.catching_up else self.steps)
 
@@ -105,7 +107,9 @@ class RunProgress:
             slots = min((votes[-needed] - self.steps) // config.slot_steps, self._slots_left)
         self.steps += slots * config.slot_steps
         for member in self._roster:
-            if not member.catching_up:  # a learner that outruns the quorum must not save up steps
+            if not member.ready:  # the run went on without it, so its offline steps must not move the clock again
+                member.clock = 0
+            elif not member.catching_up:  # a learner that outruns the quorum must not save up steps
                 member.clock = min(member.clock, self.steps)
         if config.steps:
             self.done = (config.slots - self._slots_left + slots) / config.slots

@@ -14,7 +14,7 @@ from atoll.protocol.messages import SessionId
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.contributions import Contribution
 from atoll.syncer.machine.learners.members import Member, Roster
-from atoll.syncer.machine.weights.weighting import freshness
+from atoll.syncer.machine.weights.weighting import FRESH_ROUNDS, freshness
 
 OPEN_ROUNDS = 2
 """Rounds in which a further outage of the same learners keeps the shares, because some may not be taken yet."""
@@ -25,6 +25,7 @@ class Backlog:
 
     def __init__(self, ctx: Context, roster: Roster) -> None:
         self._ctx, self._roster = ctx, roster
+        self._slot = 0
         self._steps: dict[SessionId, int] = {}
         """Steps of each session at that time."""
         self._shares: dict[int, tuple[int, dict[SessionId, float]]] = {}
@@ -35,29 +36,35 @@ class Backlog:
         config = self._ctx.config
         if config.weighting == "paper" or config.locked:
             return
-        self._steps = {m.session: m.account.received.steps for m in self._roster.with_open()}
+        self._slot, self._steps = slot, {m.session: m.account.received.steps for m in self._roster.with_open()}
         ready = {m.session for m in self._roster.ready()}
         for fragment, (divided_at, shares) in list(self._shares.items()):
             if slot >= divided_at + OPEN_ROUNDS * config.fragments or not ready <= shares.keys():
                 del self._shares[fragment]
 
     def includes(self, contribution: Contribution) -> bool:
-        """Return whether its work began before the outage ended."""
+        """Return whether its work began before the outage ended. Once that is long ago, it is merely old."""
         announce = contribution.announce
-        return announce.own_step - announce.c_steps <= self._steps.get(contribution.session, -1)
+        is_recent = announce.slot <= self._slot + FRESH_ROUNDS * self._ctx.config.fragments
+        return is_recent and announce.own_step - announce.c_steps <= self._steps.get(contribution.session, -1)
 
     def weigh(self, slot: int, inputs: Sequence[Contribution], usual: Sequence[float]) -> tuple[list[float], float]:
         """Return the weights of a merge's inputs, and the weight of a whole step. usual: their ordinary weights."""
         fragment = self._ctx.config.fragment_of(slot)
         if fragment not in self._shares:
-            online = [m for m in self._roster.with_open() if m.reachable or fragment in m.open]
-            owed = [m for m in online if m.account.unsettled(fragment) > 0 and not self._roster.is_excluded(m)]
+            owed = [m for m in self._roster.with_open() if self._has_share(m, fragment)]
             self._shares[fragment] = slot, {m.session: self._weight(m, slot, fragment) for m in owed}
         # A learner that comes later has no share, and counts with at most one round of its work.
         steps = self._ctx.config.interval * self._ctx.traffic.stretch
         weights = {c.session: w * min(1.0, steps / c.announce.c_steps) for c, w in zip(inputs, usual, strict=True)}
         weights |= self._shares[fragment][1]
         return [weights[c.session] for c in inputs], fsum(weights.values())
+
+    def _has_share(self, member: Member, fragment: int) -> bool:
+        if self._ctx.fleet.private:  # nobody can stand in for such a site, so its share waits for it
+            return member.adopted
+        is_expected = (member.reachable or fragment in member.open) and not self._roster.is_excluded(member)
+        return is_expected and member.account.unsettled(fragment) > 0
 
     def _weight(self, member: Member, slot: int, fragment: int) -> float:
         rounds = member.rounds_since_merge(slot, self._ctx.config)
