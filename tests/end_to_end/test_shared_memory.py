@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import mmap
 import os
 import subprocess
@@ -73,6 +74,7 @@ def test_too_little_memory__join_says_so_and_leaves_nothing(start: Start, monkey
     monkeypatch.setattr(
         shared_memory, "free_memory", lambda: FreeSpace(1000, "the memory limit of this job (memory.max)")
     )
+    gc.collect()  # garbage of earlier tests would close its files during this one
     before = len(os.listdir("/proc/self/fd"))
     with pytest.raises(JoinError, match=r"needs 0\.0 MiB of shared memory .* \(memory\.max\) has 0\.0 MiB left; give"):
         atoll.join(*small_model(), address=address, name="a", timeout_s=30.0)

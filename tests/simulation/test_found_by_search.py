@@ -134,7 +134,7 @@ def test_far_away__no_fragment_is_passed_by_in_each_round(
 
 
 @pytest.mark.parametrize(
-    ("paces_ms", "latency_ms", "slow_at_ms"), [((300, 600), 1, 8100), ((300, 600), 40, 6100), ((300,) * 3, 40, 6400)]
+    ("paces_ms", "latency_ms", "slow_at_ms"), [((300, 600), 1, 4600), ((300, 600), 40, 6100), ((300,) * 3, 40, 6300)]
 )
 def test_one_slow_step__a_slot_that_was_missed_by_a_moment_costs_no_round(
     paces_ms: tuple[int, ...], latency_ms: int, slow_at_ms: int
@@ -145,7 +145,7 @@ def test_one_slow_step__a_slot_that_was_missed_by_a_moment_costs_no_round(
         for i, pace in enumerate(paces_ms)
     ]
     slow = Fault(kind="straggle", learner="l0", at_ns=slow_at_ms * MS, for_ns=300 * MS, factor=2.0)
-    settings = {"steps": 120, "fragments": 8, "interval": 24}
+    settings = {"steps": 120, "fragments": 8, "interval": 24, "learners": 1}  # they start out of phase
     world = run_plan(Plan(seed=slow_at_ms, settings=settings, learners=tuple(learners), faults=(slow,)))
     assert outcomes(world, "l0", ReasonCode.SLOT_CLOSED) == 1, "the step was slow at another time than when it matters"
     merged = [0, *merged_slots(world, "l0"), world.config.slots + 1]

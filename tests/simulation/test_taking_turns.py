@@ -47,5 +47,7 @@ def distance(count: int, merge: str) -> float:
 def test_the_run_converges__because_absent_learners_scale_the_step(count: int, monkeypatch) -> None:
     assert distance(count, "rda") < 1e-5
     assert distance(count, "flatten") < 1e-3, "all directions of a bowl are equally sharp, so flattening only slows it"
+    monkeypatch.setattr(merging.Backlog, "includes", lambda *_: False)  # so slow a syncer also counts as an outage
+    assert distance(count, "rda") < 1e-5
     monkeypatch.setattr(merging, "weigh", lambda present, _, *rest, **more: weighting.weigh(present, [], *rest, **more))
     assert distance(count, "rda") > 1e-4

@@ -80,7 +80,7 @@ class Run(RunOptions, IdleOptions, Shown):
     )
     min_ready: int | None = advanced(
         "Total number of learners expected across all machines. Atoll adapts short runs to this number. "
-        "Training begins when all are ready, or 30 seconds after the first one. Default: --learners."
+        "Training begins when all are ready, or after 30 seconds if some have not connected. Default: --learners."
     )
     run: Location | None = option(
         "Directory or bucket URL (s3://BUCKET/PATH) of the run. If it holds a run already, that run continues. "

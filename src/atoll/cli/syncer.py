@@ -66,7 +66,9 @@ class SyncerCommand(RunOptions, Shown):
     rate_limit: str | None = advanced(
         'Bandwidth limit of uploads and downloads together, such as "1 Gbit/s". With --shards, each shard has its own.'
     )
-    min_ready: int = option("Training begins when this many learners are ready, or 30 seconds after the first one.", 1)
+    min_ready: int = option(
+        "Training begins when this many learners are ready, or after 30 seconds if some have not connected.", 1
+    )
 
 
 @command(SyncerCommand, usual=USUAL)

@@ -259,7 +259,7 @@ class RunConfig(Method):
     liveness_timeout_ns: int = 5 * SECOND_NS
     """A learner that is silent for this long is away."""
     start_wait_ns: int = 30 * SECOND_NS
-    """Training begins this long after the first learner is ready, whoever is missing."""
+    """Longest wait for the other learners once the first is ready; four times as long if all are connected."""
     hang_timeout_ns: int = 0
     """How long the start and the end of the run wait for a live process that shows no progress."""
 

@@ -93,7 +93,7 @@ def ignored(config: RunConfig, length: Length, asked: Length, recipe: Recipe) ->
         if any(0 < now < wanted for now, wanted in zip(length, asked, strict=True)):
             remedy = f"to extend it, use `atoll set RUN {asked.unit}={sum(asked):.16g}` in another terminal"
         else:
-            remedy = "to use the script's length, start a new run, or end this one early with `atoll stop RUN`"
+            remedy = "to use the script's length, start a new run; to end this one early, use `atoll stop RUN`"
         yield f"this run lasts {length}, not the {asked} that the script asks for; {remedy}"
     if recipe.tiny_steps and config.payload != "fp32" and not config.bits:
         yield "this run exchanges bf16, which is too coarse for the script's learning rate; start a new run with --init"

@@ -6,7 +6,16 @@ from collections import defaultdict
 from typing import TYPE_CHECKING
 
 from atoll.protocol.messages import SessionId
-from atoll.storage.tape.records import MemberLine, QuorumLine, Record, ResumedLine, SlotLine, StartLine, TrafficLine
+from atoll.storage.tape.records import (
+    MemberLine,
+    QuorumLine,
+    Record,
+    RecoveredLine,
+    ResumedLine,
+    SlotLine,
+    StartLine,
+    TrafficLine,
+)
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -35,6 +44,8 @@ class OneClock:
                 self._counts_once(record)
             case MemberLine():
                 self._in_outage.pop(record.session, None)
+            case RecoveredLine() if record.undone_merges:
+                self._applied[record.fragment] = 0.0
             case ResumedLine():
                 self._in_outage = {}
             case TrafficLine():

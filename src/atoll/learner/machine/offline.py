@@ -51,7 +51,7 @@ class OfflineProgress:
 
     @property
     def begun(self) -> bool:
-        """Whether it may train. Without a syncer, nobody would end the wait for the other learners."""
+        """Whether the learner may train. True while offline, because only the syncer can signal the start."""
         return self._received.begun or not self.connected
 
     def receive(self, progress: Progress, slot: int, steps: int) -> None:

@@ -64,7 +64,7 @@ class ScaledRates:
     def _restore(self, *_: object) -> None:
         while self._own:
             group, rate, factor = self._own.pop()
-            # Another hook may have changed the scaled rate. Kept as it is, it would gain the factor in every step.
+            # Another hook may have changed the scaled rate. Divide the factor out, or it would compound every step.
             group["lr"] = rate if group["lr"] == rate * factor else group["lr"] / factor
 
     @contextlib.contextmanager

@@ -519,7 +519,7 @@ class SlotLine:
     wire_bytes: int = 0
     """Size of the update for a learner that holds the version before."""
     backlog_weight: float = 0.0
-    """If it merges work from an outage: the weight of a whole outer step, of which `scale` is the inputs' share."""
+    """Weight of a whole outer step, so `scale = sum(weights) / backlog_weight`; 0 without work from an outage."""
 
 
 @dataclass(frozen=True, slots=True)

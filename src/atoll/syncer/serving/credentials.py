@@ -44,7 +44,8 @@ def environment_credentials(environ: Mapping[str, str] = os.environ) -> Credenti
 def credentials_of(run_dir: Location, *, create: bool = True) -> Credentials:
     """Return the user's own credentials if the environment has some, those that the run already has, or new ones.
 
-    Even loopback needs a token, because a machine may have other users. Raises ConfigError if there is none.
+    Even loopback needs a token, because a machine may have other users. Raises ConfigError if the user's credentials
+    lack a token, or if the run has none and `create` is False.
     """
     own = environment_credentials()
     if own.token:

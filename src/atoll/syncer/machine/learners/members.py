@@ -89,7 +89,7 @@ class Member:
     first_slot: int = 0
     """Newest slot with a quorum when the learner joined, or when the syncer restarted."""
     last_work: dict[int, tuple[int, Work | None]] = field(default_factory=dict)
-    """Slot and size of its newest merged contribution to each fragment. An outage leaves no size."""
+    """Slot and size of its newest merged contribution to each fragment. The size is None after an outage."""
     stride: int = 1
     """Number of its steps that count as one step of the run; above 1 if its batch is much smaller than the run's."""
     mean_step_ns: Average = field(default_factory=lambda: Average(1.0))

@@ -31,14 +31,14 @@ class Adaptation:
         return [speed for m in self._roster.ready() if (speed := m.passes_per_ns)]
 
     def _shortfall(self, speeds: list[float]) -> float:
-        """Count learners as a merge weights them. Measured against the fastest, any jitter would shrink the fleet."""
+        """Return the effective number of learners, which jitter barely affects, divided by the batch divisor."""
         return (sum(speeds) / hypot(*speeds)) ** 2 / self._ctx.config.batch_divisor if speeds else 1.0
 
     def with_rate_factor(self, line: TrafficLine, run_steps: float) -> TrafficLine:
         """Return the line with the factor on all learners' rates.
 
-        Without its fastest learner, a fleet looks more even, and so larger. A loss must not raise the rate, so the
-        factor of the full fleet is the limit while anybody is missing.
+        Without its fastest learner, a fleet looks more even, and so larger. Losing a learner must not raise the rate,
+        so the full fleet's factor is the limit while any learner is missing.
         """
         config, speeds, (size, limit) = self._ctx.config, self._speeds(), line.full_fleet
         if config.rate_factor_max == 1:

@@ -43,7 +43,7 @@ class Backlog:
                 del self._shares[fragment]
 
     def includes(self, contribution: Contribution) -> bool:
-        """Return whether its work began before the outage ended. Once that is long ago, it is merely old."""
+        """Return whether a contribution includes work from an outage that ended at most FRESH_ROUNDS rounds ago."""
         announce = contribution.announce
         is_recent = announce.slot <= self._slot + FRESH_ROUNDS * self._ctx.config.fragments
         return is_recent and announce.own_step - announce.c_steps <= self._steps.get(contribution.session, -1)
