@@ -44,7 +44,7 @@ def test_shards__killed_with_their_launcher__continue(start_atoll, tmp_path: Pat
     run = tmp_path / "run"
     words = ("run", "--run", "run", "--listen", f"127.0.0.1:{free_port()}", "--shards", "2")
     words = (*words, "--steps", "240", "--keep-contributions", *FAST, str(SCRIPT))
-    first = start_atoll(*words, "--step-s", "0.02")
+    first = start_atoll(*words, "--step-s", "0.2")  # steps count during the outages too
     for name in ("shard0", "shard1", "syncer"):
         before = len(merges(run))
         wait_for(lambda before=before: len(merges(run)) > before + 2, "merges", of=first)
