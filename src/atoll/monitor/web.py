@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import logging
 import re
 import socket
@@ -34,11 +33,6 @@ Route = Callable[[], Answer]
 NOT_FOUND = Answer(b"not found\n", status="404 Not Found")
 WRONG_METHOD = Answer(b"only GET works here\n", status="405 Method Not Allowed")
 WRONG_HOST = Answer(b"unknown host name; use the IP address, or listen at this name\n", status="403 Forbidden")
-
-
-@functools.cache
-def _full_name() -> str:
-    return socket.getfqdn().lower()
 
 
 def _called(route: Route) -> Answer:
@@ -80,7 +74,7 @@ class WebServer:
     def _is_own(self, header: str) -> bool:
         """Check the Host header, because any website can point its own name at this server (DNS rebinding)."""
         name = re.sub(r":\d+$", "", header).lower()
-        return bool(PRIVATE_HOST.fullmatch(name)) or name == self.host.lower() or name == _full_name()
+        return bool(PRIVATE_HOST.fullmatch(name)) or name == self.host.lower() or name == socket.getfqdn().lower()
 
     def _answer(
         self, environ: dict[str, Any], start: Callable[[str, list[tuple[str, str]]], object]

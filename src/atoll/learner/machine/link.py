@@ -61,5 +61,5 @@ class LinkEstimate:
 
     def speed(self, round_trip_ns: int) -> LinkSpeed:
         """Return the link. The learner that uploaded version 0 has downloaded nothing, and assumes equal directions."""
-        up, down = self.up.bytes_per_s, self.down.bytes_per_s
-        return LinkSpeed(up, down or up, round_trip_ns, self.up.ppm, self.down.ppm)
+        up, down = self.up, self.down if self.down.bytes_per_s else self.up
+        return LinkSpeed(up.bytes_per_s, down.bytes_per_s, round_trip_ns, up.ppm, down.ppm)
