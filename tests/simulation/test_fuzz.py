@@ -42,3 +42,7 @@ def test_runs_of_a_seed_give_equal_traces() -> None:
 
 def test_new_session__while_lost_files_are_recovered_after_the_last_slot__learns_that_the_run_ends() -> None:
     run_plan(draw(1_000_774))
+
+
+def test_syncer_that_checks_uploads_for_longer_than_half_an_interval__still_merges() -> None:
+    run_plan(draw(1_798_501_674))

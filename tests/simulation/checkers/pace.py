@@ -252,7 +252,9 @@ class Pace:
         step_ns = self._step_ns()
         assert slot.closed_ns is not None
         start_ns = slot.closed_ns + max((c.kept_back_ns for c in slot.participants), default=0)
-        if now_ns >= start_ns + max(config.interval * step_ns // 2, 1):
+        all_late = len(slot.participants) >= len(self._shadow.ready())
+        all_late &= not any(c.complete and not c.settled for c in slot.participants)
+        if now_ns >= start_ns + max(config.interval * step_ns // 2, timeout_ns if all_late else 1):
             return True
         counted = [c for c in slot.participants if c.session.name not in self._world.checkers.exclusion.names]
         complete = sum(c.complete and not c.settled for c in counted)

@@ -381,7 +381,11 @@ class SlotEngine:
             return end_ns, end_ns
         step_ns = self._step_ns()
         start_ns = slot.closed_ns + max((c.kept_back_ns for c in slot.participants), default=0)
-        return start_ns + self._config.overlap * step_ns, start_ns + max(self._config.interval * step_ns // 2, 1)
+        limit_ns = max(self._config.interval * step_ns // 2, 1)
+        if len(slot.participants) >= len(self._roster.ready()) and not any(c.complete for c in slot.participants):
+            # If everyone is late, the syncer itself may be slow. Only a merge measures that and lengthens the interval.
+            limit_ns = max(limit_ns, self._config.liveness_timeout_ns)
+        return start_ns + self._config.overlap * step_ns, start_ns + limit_ns
 
     def try_collect(self, slot: Slot) -> bool:
         """Stop collecting if enough has arrived or time is up. Return whether the slot moved on.
