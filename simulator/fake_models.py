@@ -11,8 +11,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any, Protocol
 
+from atoll.method.outer_step import Estimate
+from atoll.method.weight_decay import StepDecay
 from atoll.protocol.messages import Announce, SessionId
-from atoll.syncer.machine.events import ContributionArrived, Estimate, Merge
+from atoll.syncer.machine.events import ContributionArrived, Merge
 from simulator.environment import Environment
 
 OWN_WEIGHTS = 10**15
@@ -21,8 +23,8 @@ OWN_WEIGHTS = 10**15
 class SimulatedModel(Protocol):
     """Parameters of one learner."""
 
-    def step(self, tokens: int) -> None:
-        """Perform one inner step."""
+    def step(self, tokens: int) -> StepDecay | None:
+        """Perform one inner step, and return its weight decay."""
 
     def capture(self, announce: Announce) -> Any:
         """Return a fragment's contribution."""
@@ -58,7 +60,7 @@ class Merger(Protocol):
     def measured(self, found: ContributionArrived, payload: Any) -> ContributionArrived:
         """Return the result of a contribution's check, with what its values add to it."""
 
-    def merge(self, action: Merge, state: Any, payloads: list[Any]) -> Any:
+    def merge(self, action: Merge, state: Any, payloads: list[Any], announces: list[Announce]) -> Any:
         """Return the state after a merge."""
 
     def payload(self, state: Any) -> Any:
@@ -135,8 +137,8 @@ class FakeMerger:
     def measured(self, found: ContributionArrived, payload: Any) -> ContributionArrived:
         return replace(found, sketch=self._world.sketch_of(found.id))
 
-    def merge(self, action: Merge, state: int, payloads: list[int]) -> int:
-        assert all(each.weight > 0 and 0 < each.shrink <= 1 for each in action.inputs)
+    def merge(self, action: Merge, state: int, payloads: list[int], announces: list[Announce]) -> int:
+        assert all(each.weight > 0 and 0 < each.clip <= 1 for each in action.inputs)
         return state + sum(payloads)
 
     def payload(self, state: int) -> int:

@@ -24,6 +24,7 @@ from atoll.learner.machine.events import (
 )
 from atoll.learner.machine.learner import LearnerMachine
 from atoll.learner.step_timers import Timers
+from atoll.method.weight_decay import NO_DECAY
 from atoll.protocol.agent_messages import (
     AgentHistory,
     FromLearner,
@@ -328,13 +329,13 @@ class SimLearner:
         self._shut_down()
         if not self.alive:
             return
-        tokens = self.agent.spec.tokens
+        tokens, decay = self.agent.spec.tokens, NO_DECAY
         if self.machine.counts:
             self._world.checkers.steps(self)
-            self.body.step(tokens)
+            decay = self.body.step(tokens) or NO_DECAY
             self.reader.loader_passes = 1 / self.agent.spec.batches if self.agent.spec.batches else None
             self._read_batch()
-        self._call_core(self._core.step, tokens, 1.0)
+        self._call_core(self._core.step, tokens, 1.0, decay)
         self._world.after_learner(self)
         if self.machine.waiting is not None:
             self._drain()

@@ -13,13 +13,13 @@ from dataclasses import dataclass, replace
 from math import hypot, sqrt
 from typing import Any, Protocol, assert_never
 
+from atoll.method.outer_step import Estimate
 from atoll.protocol.messages import Announce, ContributionId, Merged, SessionId, Version
 from atoll.syncer.machine.events import (
     Accept,
     ContributionArrived,
     Discard,
     DropValues,
-    Estimate,
     ExpectValues,
     FromShard,
     Hold,
@@ -239,7 +239,8 @@ class SimShard:
         world = self._world
         payloads = [self._arrived[each.id] for each in action.inputs]
         assert self.published[action.fragment].version == action.base
-        made = self._made[action.fragment] = self._merger.merge(action, self.states[action.fragment], payloads)
+        state, announces = self.states[action.fragment], [self._expected[each.id].announce for each in action.inputs]
+        made = self._made[action.fragment] = self._merger.merge(action, state, payloads, announces)
         coded_bytes = 0 if action.bits == PLAIN else world.wire_bytes(action.fragment, action.bits)
         chain = (*self.published[action.fragment].chain, (action.base, coded_bytes)) if coded_bytes else ()
         self._chains[action.fragment] = action.version, chain[-CHAIN_MAX:]

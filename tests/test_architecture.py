@@ -14,11 +14,12 @@ from atoll.cli.main import COMMANDS
 ROOT = Path(__file__).parent.parent
 SOURCE = ROOT / "src" / "atoll"
 
-BASE = {"protocol", "tensors", "common"}
+BASE = {"protocol", "method", "tensors", "common"}
 ALLOWED = {
     "common": set[str](),
     "tensors": {"common"},
-    "protocol": {"tensors", "common"},
+    "method": {"tensors", "common"},
+    "protocol": {"method", "tensors", "common"},
     "storage": BASE,
     "network": BASE,
     # None of the three processes imports another: shared code is in `protocol`.

@@ -1,7 +1,7 @@
 """Redo a run from what it left behind, with plain torch and nothing of atoll: from version 0, the kept contributions,
 the tape and the step logs every merge, recovery and rollback up to the hash of model/, every quorum, every book and
-every figure of summary.json (docs/internals/numerics.md, docs/reference/summary-json.md). BLAS is not bit-stable, so a
-flattened delta must match the kept one within TOLERANCE, and the audit continues from the kept one. What lacks a step
+every figure of summary.json (docs/internals/numerics.md, docs/reference/summary-json.md). BLAS is not bit-stable, so an
+orthogonalized delta must match the kept one within TOLERANCE, and the audit continues from that. What lacks a step
 log is named, the rest is checked. Exit: 0 equal, 1 not equal, 2 it cannot be read."""
 
 import json
@@ -11,10 +11,12 @@ import re
 import sys
 import tempfile
 import tomllib
+from base64 import b64decode
 from collections import defaultdict
 from itertools import pairwise
 from pathlib import Path
 from statistics import median_high
+from struct import iter_unpack
 from typing import NamedTuple
 
 import torch
@@ -24,7 +26,7 @@ from safetensors import SafetensorError, safe_open
 BLOCK, RANGE, CANCELLED = 65536, 1048576, 2.0**-20
 SPACINGS = {4: 0.25, 3: 0.5, 2: 0.95}
 TOLERANCE = 1e-3
-"""Largest error of a flattened band, as a share of its norm."""
+"""Largest error of an orthogonalized band, as a share of its norm."""
 TINY = 1e-12
 """Smaller norms count as this one, because the syncer's Gram matrix underflows in fp32."""
 
@@ -128,35 +130,42 @@ def weighted_sum(deltas, coefficients):
     return sum(rest, start=first)
 
 
-def rda(deltas, shares, shrinks, scale):
-    norms = [norm(d) * k for d, k in zip(deltas, shrinks)]
-    d = weighted_sum(deltas, [s / n * k if n else 0.0 for s, n, k in zip(shares, norms, shrinks)])
-    m, length = add(share * n for share, n in zip(shares, norms)), norm(d)
-    return torch.zeros(len(d)) if length < CANCELLED else (d * (m / length * scale)).float()
+def effective(weights):
+    return math.fsum(weights) * math.fsum(weights) / math.fsum(w * w for w in weights)
 
 
-def average(deltas, factors, method, scale, gain):
-    mean = weighted_sum(deltas, factors)
-    if method == "flatten" and gain > 1:
-        gain = min(gain, math.fsum(c * norm(d) for c, d in zip(factors, deltas)) / norm(mean)) if norm(mean) else 1.0
-    return (mean * ((1.0 if method == "average" else gain) * scale)).float()
+def rda(deltas, shares, clips, scale, least=0.0, anchor=None, claims=()):
+    """Return the merged delta of one tensor, and the share of it that weight decay keeps."""
+    own, kept = [norm(d) for d in deltas], 1.0
+    norms = [n * k for n, k in zip(own, clips)]
+    factors = [s / n * k if n else 0.0 for s, n, k in zip(shares, norms, clips)]
+    if any(claims):
+        size = norm(anchor)
+        decays = [min(claim, n / size) if size else 0.0 for claim, n in zip(claims, own)]
+        kept = max(0.0, 1 - scale * math.fsum(s * (x * k) for s, x, k in zip(shares, decays, clips)))
+        deltas, factors = [*deltas, -anchor], [*factors, math.fsum(c * x for c, x in zip(factors, decays))]
+    d = weighted_sum(deltas, factors)
+    m, length = add(share * n for share, n in zip(shares, norms)), max(norm(d), least)
+    return torch.zeros(len(d)) if length < CANCELLED or not m else (d * (m / length * scale)).float(), kept
 
 
-def merge(deltas, weights, layout, method, shrinks, scale=1.0, gain=1.0):
-    """Of the tensors of a layout that the deltas have: those after them are buffers."""
+def merge(deltas, weights, layout, method, clips, scale=1.0, anchor=None, decays=()):
+    """Return the merged delta of a fragment's parameters, and the share of each value that weight decay keeps."""
+    must(method in ("average", "rda", "orthogonalize"), f"this audit lacks the merge rule {method}: add it to `merge`")
     shares, parts, start = [w / add(weights) for w in weights], [], 0
-    for _, size, averaged in layout:
-        cut = [d[start : start + size] for d in deltas]
-        if start == len(deltas[0]):
+    for index, (_, size, is_embedding) in enumerate(layout):
+        if start == len(deltas[0]):  # the rest are buffers
             break
-        must(method in ("average", "rda", "flatten"), f"this audit lacks the merge rule {method}: add it to `merge`")
-        if averaged or method == "average":
-            factors = [s * k for s, k in zip(shares, shrinks)]
-            parts += [average(piece, factors, method, scale, gain) for piece in zip(*(d.split(RANGE) for d in cut))]
+        at, start = slice(start, start + size), start + size
+        cut = [d[at] for d in deltas]
+        if method == "orthogonalize":
+            claims = [each[index] if each else 0.0 for each in decays]
+            parts.append(rda(cut, shares, clips, scale, 1 / math.sqrt(effective(shares)), anchor[at], claims))
+        elif method == "rda" and not is_embedding:
+            parts.append(rda(cut, shares, clips, scale))
         else:
-            parts.append(rda(cut, shares, shrinks, scale))
-        start += size
-    return torch.cat(parts)
+            parts.append(((weighted_sum(cut, [s * k for s, k in zip(shares, clips)]) * scale).float(), 1.0))
+    return torch.cat([d for d, _ in parts]), torch.cat([torch.full_like(d, kept) for d, kept in parts])
 
 
 def bands(layout, matrices, most):
@@ -173,7 +182,7 @@ def bands(layout, matrices, most):
         start += size
 
 
-def flattened(band, weights, before, power):
+def orthogonalized(band, weights, before, power):
     stride = torch.nan_to_num(band.double().norm() / weights.double().norm())
     power *= float(((stride - 0.003) / (0.01 - 0.003)).clamp(0, 1))
     cosine = torch.nan_to_num((band.double() * before).sum() / band.double().norm() / before.double().norm())
@@ -181,15 +190,15 @@ def flattened(band, weights, before, power):
     u, s, v = torch.linalg.svd(band.double(), full_matrices=False)
     r = (s / s[0]).clamp(min=1e-15)
     flat = s * (1 + (r**-power - 1) * r**4 / (r**4 + 0.01**4))
-    mixed = (u * flat) @ v * (band != 0)
+    mixed = (u * flat) @ v * ((band != 0) | (before != 0))
     return mixed * (s.norm() / mixed.norm())
 
 
-def check_flattened(run, line, plain, theta, momentum):
-    """Return the kept delta of a merge, if it is `plain` with every band flattened."""
+def check_orthogonalized(run, line, plain, theta, momentum):
+    """Return the kept delta of a merge, if it is `plain` with every band orthogonalized."""
     p, folder = line["fragment"], run.dir / f"contributions/slot-{line['slot']:08d}"
-    files = sorted(folder.glob(f"flattened-{line['version'][0]}.*"))
-    kept = whole(files, "flattened", run.trained[p], run.cuts[p][-1])[0]["delta"]
+    files = sorted(folder.glob(f"orthogonalized-{line['version'][0]}.*"))
+    kept = whole(files, "orthogonalized", run.trained[p], run.cuts[p][-1])[0]["delta"]
     for start, rows, columns in bands(run.run["layout"][p], run.run["matrices"][p], run.set["band_rows"]):
         ours, theirs, *before = (
             x[start : start + rows * columns].view(rows, columns) for x in (plain, kept, theta, momentum)
@@ -197,7 +206,7 @@ def check_flattened(run, line, plain, theta, momentum):
         if not ours.any():
             continue
         run.bands += 1
-        error = (flattened(ours, *before, run.set["flatten_power"]) - theirs).norm() / max(
+        error = (orthogonalized(ours, *before, run.set["spectral_power"]) - theirs).norm() / max(
             float(ours.double().norm()), TINY
         )
         if error <= TOLERANCE:
@@ -206,7 +215,7 @@ def check_flattened(run, line, plain, theta, momentum):
             must(
                 torch.equal(ours, theirs), f"slot {line['slot']}: the band at {start} is off by {error:.2g} of its norm"
             )
-            run.unflattened += 1
+            run.skipped_bands += 1
     must(torch.equal(plain, kept), f"slot {line['slot']}: the merge does not give the kept delta")
     return kept
 
@@ -242,8 +251,8 @@ class Run:
         must([x["i"] for x in self.lines] == list(range(len(self.lines))), "lines of the tape are missing")
         self.run, self.set = self.lines[0], self.lines[0]["settings"]
         must(
-            self.run["kind"] == "runline" and self.heads[-1]["schema"] == 9,
-            "the tape does not begin a run, in schema 9",
+            self.run["kind"] == "runline" and self.heads[-1]["schema"] == 10,
+            "the tape does not begin a run, in schema 10",
         )
         self.P, self.s = self.set["fragments"], self.set["interval"] // self.set["fragments"]
         self.trained = self.run["fragment_sizes"]
@@ -259,7 +268,7 @@ class Run:
         shard_lost = any(not x["there"] for x in self.kind("shardline"))
         self.incomplete = {x["slot"] for x in self.kind("outcomeline") if shard_lost}
         self.outcomes = self.kind("outcomeline") + [x for line in self.kind("recoveredline") for x in line["returned"]]
-        self.bands = self.unflattened = 0
+        self.bands = self.skipped_bands = 0
         self.tuned = [x for x in self.kind("settingsline") if not x["refused"]]
         self.ends = {tuple(x["session"]): x for x in self.kind("sessionendline")}
 
@@ -275,8 +284,8 @@ class Run:
         return [x for x in self.lines if x["kind"] == name]
 
 
-def weigh(works, absent, batch, run_rounds, first):
-    """(weights, scale, gain, lr, momentum) by section 4. A work is (steps, tokens, rounds, data weight, norm)."""
+def weigh(works, absent, batch):
+    """(weights, scale) by section 4. A work is (steps, tokens, rounds, data weight, norm)."""
     count, private, everyone = len(works), works[0][3], works + [work for work, _ in absent]
     weights = []
     for n, t, a, data, _ in everyone:
@@ -289,19 +298,18 @@ def weigh(works, absent, batch, run_rounds, first):
         n, _, a, _, length = works[weights.index(max(weights))]
         steps, usual = (math.fsum(w * work[i] for w, work in zip(weights, works)) / math.fsum(weights) for i in (0, 4))
         scale *= max(1.0, min(n / a / steps, length / usual)) if usual else 1.0
-    root, warm = math.fsum(weights) / math.sqrt(math.fsum(w * w for w in weights)), min(1.0, run_rounds / 8)
-    return (
-        weights,
-        scale,
-        min(1.5, root),
-        first + warm * (0.6 - first),
-        warm * min(0.8, 1 - (1 - 0.55) / math.sqrt(root)),
-    )
+    return weights, scale
+
+
+def schedule(method, learners, rounds):
+    warm = min(1.0, rounds / 8)
+    warming = 1.1 + warm * (0.6 - 1.1), warm * min(0.8, 1 - (1 - 0.55) / math.sqrt(math.sqrt(learners)))
+    return {"rda": (0.7, 0.5), "average": (1.0, 0.0)}.get(method, warming)
 
 
 def redo_weights(run):
-    """Check the weights and rates of every merge against the lines before it; return each slot's embedding gain."""
-    state, ready, first, last, gains, reached = {}, {}, {}, {}, {}, 0
+    """Check the weights and rates of every merge against the lines before it."""
+    state, ready, first, last, reached = {}, {}, {}, {}, 0
     undone = set()
     batches = {0.0} | {x["batch_tokens"] for x in run.kind("fleetline")} | {run.set["batch_tokens"]}
     batches |= {dict(x["changes"]).get("batch_tokens") for x in run.tuned}
@@ -321,8 +329,7 @@ def redo_weights(run):
             ready[x["slot"]] = [session for session, now in state.items() if now == "ready"]
         elif x["kind"] == "slotline" and x["merged"]:
             must(x["batch_tokens"] in batches, f"slot {x['slot']}: the run never had a batch of {x['batch_tokens']}")
-            gains[x["slot"]] = check_weights(run, x, ready[x["slot"]], first, last.setdefault(x["fragment"], {}))
-    return gains
+            check_weights(run, x, ready[x["slot"]], first, last.setdefault(x["fragment"], {}))
 
 
 def check_weights(run, line, ready, first, last):
@@ -335,36 +342,33 @@ def check_weights(run, line, ready, first, last):
     for m in line["merged"]:
         k = tuple(m["id"][0])
         remainder = line["exact"] and rounds(k) == 1 and k in last and last[k][1] and not paper
-        work = m["c_steps"], m["c_tokens"], rounds(k), m["data_weight"], m["norm"] * m["shrink"]
+        work = m["c_steps"], m["c_tokens"], rounds(k), m["data_weight"], m["norm"] * m["clip"]
         works[k] = last[k][1] if remainder else work
     absent = [(last[k][1], rounds(k) + 1) for k in ready if k in last and last[k][1] and k not in works]
-    first_lr = 1.1 if run.set["merge"] == "flatten" else 0.8
-    weights, scale, gain, lr, mu = weigh([*works.values()], absent, line["batch_tokens"], slot / run.P, first_lr)
+    weights, scale = weigh([*works.values()], absent, line["batch_tokens"])
     if paper:
         weights = [t * (t / n) for n, t, *_ in works.values()]
-        scale, gain, lr, mu = len(works) / (len(works) + len(absent)), 1.0, 0.7, 0.5
-    weights = [w * m["shrink"] * m["shrink"] for w, m in zip(weights, line["merged"])]
-    if line[
-        "backlog_weight"
-    ]:  # the tape lacks the unmerged tokens behind these weights, so only their share is checked
+        scale = len(works) / (len(works) + len(absent))
+    lr, mu = schedule(run.set["merge"], effective(weights), slot / run.P)
+    weights = [w * m["clip"] * m["clip"] for w, m in zip(weights, line["merged"])]
+    if line["backlog_weight"]:  # the tape lacks the tokens behind these weights, so only their share is checked
         weights, scale = [m["weight"] for m in line["merged"]], min(1.0, line["scale"])
-        share = math.fsum(m["weight"] / m["shrink"] ** 2 for m in line["merged"]) / line["backlog_weight"]
+        share = math.fsum(m["weight"] / m["clip"] ** 2 for m in line["merged"]) / line["backlog_weight"]
         close(share, scale, f"slot {slot}: share of the backlog")
     given = run.at(slot)["outer_lr"], run.at(slot)["outer_momentum"]
     rates = [scale, *(auto if value == -1 else value for auto, value in zip((lr, mu), given))]
     must(weights == [m["weight"] for m in line["merged"]], f"slot {slot}: a weight is wrong, they must be {weights}")
     must(rates == [line["scale"], line["lr"], line["momentum"]], f"slot {slot}: scale and rates must be {rates}")
     last |= {k: (slot, None if line["backlog_weight"] else work) for k, work in works.items()}
-    return gain
 
 
 def grown(m, a, b):
     return m["c_steps"] ** a * m["c_tokens"] ** b
 
 
-def redo_shrinks(run, line):
+def redo_clips(run, line):
     """Check and return the factors of deltas that are too long (section 4)."""
-    sites, told = defaultdict(list), [m["shrink"] for m in line["merged"]]
+    sites, told = defaultdict(list), [m["clip"] for m in line["merged"]]
     for m in line["merged"]:
         sites[re.sub(".*@", "@", m["id"][0][0])].append(m)
     bounded = len(sites) >= 3 and (run.set["mode"], run.set["weighting"]) == ("decoupled", "auto")
@@ -374,9 +378,9 @@ def redo_shrinks(run, line):
         for a, b in ((0.5, 0), (2, 0), (0, 0.5), (1, -0.5)) if bounded else ():
             usual = median_high(median_high(x["norm"] / grown(x, a, b) for x in own) for own in others)
             expected = max(expected, usual * grown(m, a, b))
-        shrink = expected / m["norm"] if m["norm"] > 1.5 * expected > 0 else 1.0
+        clip = expected / m["norm"] if m["norm"] > 1.5 * expected > 0 else 1.0
         # After the loss of a shard, a merge may lack a contribution that counted when the lengths were compared.
-        close(m["shrink"] if line["slot"] in run.incomplete else shrink, m["shrink"], f"slot {line['slot']}: shrink")
+        close(m["clip"] if line["slot"] in run.incomplete else clip, m["clip"], f"slot {line['slot']}: clip")
     return told
 
 
@@ -453,17 +457,19 @@ class Fragment:
         must(known, f"slot {slot}: the run never had this momentum")
         return kept["theta"], kept["momentum"], self.values.shadow if self.values.thetas else kept["theta"]
 
-    def merge(self, line, gain, seen):
+    def merge(self, line, seen):
         run, slot, n, layout = self.run, line["slot"], self.trained, self.run.run["layout"][self.p]
         ids, weights = [tuple(m["id"][0]) for m in line["merged"]], [m["weight"] for m in line["merged"]]
         must(ids == sorted(set(ids)), f"slot {slot}: inputs are not in id order")
         theta, momentum, shadow = self.base(slot, line["version"][0])
         sent = [check_input(run, slot, self.p, m, self.version[1], seen) for m in line["merged"]]
-        deltas = [-flat for flat, _ in sent]
-        delta = merge(deltas, weights, layout, run.set["merge"], redo_shrinks(run, line), line["scale"], gain)
-        delta = check_flattened(run, line, delta, theta, momentum) if run.set["merge"] == "flatten" else delta
-        stepped, buf = nesterov(theta[:n], momentum[:n], delta, line["lr"], line["momentum"])
-        buffers = weighted_sum([held for _, held in sent], [w / add(weights) for w in weights]).float()
+        deltas, anchor = [-flat for flat, _, _ in sent], shadow[:n].to(run.payload).float()
+        clips, decays = redo_clips(run, line), [decay for _, _, decay in sent]
+        delta, kept = merge(deltas, weights, layout, run.set["merge"], clips, line["scale"], anchor, decays)
+        if run.set["merge"] == "orthogonalize":
+            delta = check_orthogonalized(run, line, delta, theta, momentum)
+        stepped, buf = nesterov(theta[:n] * kept, momentum[:n], delta, line["lr"], line["momentum"])
+        buffers = weighted_sum([held for _, held, _ in sent], [w / add(weights) for w in weights]).float()
         theta, self.momentum = torch.cat((stepped, buffers)), torch.cat((buf, momentum[n:]))
         shadow = follow(shadow, theta, layout, n, line["bits"])
         redone, told = self.hash_of(shadow, line["exact"]), line["update_hash"]
@@ -503,7 +509,8 @@ def redo_recovery(line, fragment, merged, seen):
 
 def redo_merges(run):
     """Every merge from version 0; returns merged tokens per session and fragment, and the number of merges."""
-    gains, fragments, seen, merged, term = redo_weights(run), [], set(), defaultdict(int), 0
+    redo_weights(run)
+    fragments, seen, merged, term = [], set(), defaultdict(int), 0
     for line in sorted(run.heads + run.lines, key=lambda x: x["i"]):
         if line["kind"] == "headline":
             term = check_join(line, term, fragments)
@@ -518,14 +525,14 @@ def redo_merges(run):
         elif line["kind"] == "slotline":
             fragments[line["fragment"]].check_order(line, term)
             if line["merged"]:
-                fragments[line["fragment"]].merge(line, gains[line["slot"]], seen)
+                fragments[line["fragment"]].merge(line, seen)
             for m in line["merged"]:
                 merged[(*m["id"][0], line["fragment"])] += m["c_tokens"]
     outcomes = [(*x["id"][0], x["id"][2]) for x in run.kind("outcomeline")]
     must(len(seen) + len(outcomes) == len(seen.union(outcomes)), "a contribution has two outcomes")
-    must(run.unflattened <= run.bands / 100, f"{run.unflattened} of {run.bands} bands are not flattened")
+    must(run.skipped_bands <= run.bands / 100, f"{run.skipped_bands} of {run.bands} bands are not orthogonalized")
     check_model(run, fragments)
-    return merged, len(gains)
+    return merged, sum(bool(x["merged"]) for x in run.kind("slotline"))
 
 
 def check_model(run, fragments):
@@ -562,7 +569,7 @@ def check_input(run, slot, p, m, base_n, seen):
     must(key not in seen and finite, f"{path}: merged twice or not finite")
     seen.add(key)
     close(norm(flat), m["norm"], f"{path}: norm")
-    return flat, held
+    return flat, held, [share for (share,) in iter_unpack("<f", b64decode(head["decay"]))]
 
 
 def length(run, settings):
@@ -816,10 +823,8 @@ def audit(directory):
         terms, undone = len({x["term"] for x in run.heads}), sum(x["undone_merges"] for x in recovered)
         print(f"audit: {terms} terms join, with {len(recovered)} recovered fragments and {undone} undone merges,")
     print(f"audit: yield {summary['yield']:.4f} and all other figures as in summary.json")
-    if run.set["merge"] == "flatten":
-        print(
-            f"audit: flattened deltas are right within {TOLERANCE:.1%}; {run.unflattened} bands were left unflattened"
-        )
+    if run.set["merge"] == "orthogonalize":
+        print(f"audit: orthogonalized deltas are right within {TOLERANCE:.1%}; {run.skipped_bands} bands were skipped")
     if untold:
         sessions = ", ".join(f"{steps} of {session}" for session, steps in sorted(untold.items()))
         print(f"audit: steps after the last report of a session that was cut off, which are in no figure: {sessions}")

@@ -136,7 +136,8 @@ def check_muon() -> None:
 def hidden_matrices(model: nn.Module) -> list[nn.Parameter]:
     """Return the trainable matrices, except embeddings and head, in name order."""
     named = parameters_by_name(model)
-    return [named[spec.name] for spec in specs_of(model) if len(spec.shape) == 2 and not spec.averaged]
+    matrices = (spec for spec in specs_of(model) if len(spec.shape) == 2 and not spec.embedding)
+    return [named[spec.name] for spec in matrices if not spec.name.startswith("lm_head")]
 
 
 def make_muon(matrices: list[nn.Parameter], *, lr: float, muon_lr: float, weight_decay: float) -> torch.optim.Optimizer:
@@ -147,7 +148,7 @@ def make_muon(matrices: list[nn.Parameter], *, lr: float, muon_lr: float, weight
     needs_own = matrices[0].device.type == "cpu" or local_of(matrices[0]) is not matrices[0]
     kind = OwnMuon if needs_own else torch.optim.Muon
     return kind(
-        [{"params": matrices, RATE_SHARE: muon_lr / lr}],
+        [{"params": matrices, RATE_SHARE: muon_lr / lr, "decoupled_weight_decay": True}],
         lr=muon_lr,
         weight_decay=weight_decay,
         momentum=0.95,

@@ -45,7 +45,7 @@ def train(kind: type[Leader | Follower], address: str, connections: Connections)
         torch._foreach_add_([each.detach() for each in model], 1e-3)
         time.sleep(STEP_S)
         before_s = time.thread_time()
-        rank.step(1, 1.0, False)
+        rank.step(1, 1.0, False, {})
         in_step_s += time.thread_time() - before_s
     others_s = time.process_time() - time.thread_time() - others_s
     figures = {"step_ms": 1e3 * in_step_s / STEPS, "background_ms": 1e3 * others_s / STEPS}

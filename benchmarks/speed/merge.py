@@ -21,15 +21,16 @@ import numpy as np
 from threadpoolctl import threadpool_limits
 
 from atoll.common.thread_pool import ThreadPool
+from atoll.method.outer_step import OuterRates
+from atoll.method.rules import MERGE_RULES
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import ContributionId, SessionId, Version
 from atoll.storage.checkpoints.files import Tensors
-from atoll.syncer.machine.events import Input, Merge, OuterRates
+from atoll.syncer.machine.events import Input, Merge
 from atoll.syncer.shard.arrivals import inspect_range, tensor_norms
 from atoll.syncer.shard.merger import Merger, Sent
 from atoll.tensors import kernels, kernels_numpy
 from atoll.tensors.layout import TensorSpec, make_layout
-from atoll.tensors.merge_rules import MERGE_RULES
 from benchmarks.common import circumstances, write
 
 GOAL_CPU_NS = 25.0
@@ -54,13 +55,14 @@ class Bench:
     def __init__(self, values: int, threads: int, rule: str) -> None:
         sizes = [min(4_194_304, values - start) for start in range(0, values, 4_194_304)]
         specs = [
-            TensorSpec(f"t{i:03}", (size // WIDTH, WIDTH), "float32", averaged=i == 0) for i, size in enumerate(sizes)
+            TensorSpec(f"t{i:03}", (size // WIDTH, WIDTH), "float32", embedding=i == 0) for i, size in enumerate(sizes)
         ]
         settings = {"run_id": "bench", "steps": 1, "fragments": 1, "interval": 1, "merge": rule}
         self.pool, self.values = ThreadPool(threads), values
         self.merger = Merger(RunConfig.from_dict(settings), make_layout(specs, 1), self.pool)
+        self.decay = np.full(len(specs), 1e-3, np.float32).tobytes()
         self.grid = self.merger.grids[0]
-        state = self.merger.restore(0, Tensors(np.zeros(values, np.float32)))
+        state = self.merger.restore(0, Tensors(np.full(values, 0.02, np.float32)))
         assert state is not None
         self.state = state
 
@@ -77,13 +79,14 @@ class Bench:
         looked = self.pool.map(lambda place: inspect_range(place[0], self.grid, place[1], "bf16"), places)
         rows = [looked[start : start + len(self.grid)] for start in range(0, len(looked), len(self.grid))]
         return [
-            Sent(payload, tensor_norms(self.grid.ranges, row), 1.0) for payload, row in zip(payloads, rows, strict=True)
+            Sent(payload, tensor_norms(self.grid.ranges, row), 1.0, decay=self.decay)
+            for payload, row in zip(payloads, rows, strict=True)
         ]
 
     def merge(self, sent: list[Sent]) -> None:
         """To the bytes of a new version, which is then forgotten."""
         inputs = tuple(Input(ContributionId(SessionId(f"l{i}", 1), 0, 1), each.weight) for i, each in enumerate(sent))
-        action = Merge(1, 0, Version(1, 0), Version(1, 1), inputs, OuterRates(0.7, 0.5, 1.0, 1.5))
+        action = Merge(1, 0, Version(1, 0), Version(1, 1), inputs, OuterRates(0.7, 0.5))
         assert self.merger.merge(action, self.state, sent)[0].finite
 
 
@@ -92,7 +95,7 @@ def main() -> None:
     parser.add_argument("--values", type=int, default=16_777_216)
     parser.add_argument("--threads", type=int, default=os.cpu_count() or 1)
     parser.add_argument("--repeat", type=int, default=5)
-    parser.add_argument("--merge", choices=list(MERGE_RULES), default="flatten")
+    parser.add_argument("--merge", choices=list(MERGE_RULES), default="orthogonalize")
     args = parser.parse_args()
     args.values = -(-args.values // WIDTH) * WIDTH
     threadpool_limits(1, "blas")  # as in the syncer

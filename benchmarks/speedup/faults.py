@@ -16,7 +16,7 @@ FAULTS = {
     "device": "computes wrong gradients from a quarter of the run on",
     "repaired": "computes wrong gradients in the second quarter of the run",
 }
-RATE_FACTOR = 5
+LR_FACTOR = 5
 
 
 class Fault:
@@ -25,7 +25,7 @@ class Fault:
     def __init__(self, kind: str, seed: int) -> None:
         self._kind, self._random = kind, torch.Generator().manual_seed(seed)
         self._tokens = torch.randperm(256, generator=self._random)
-        self.rate_factor = RATE_FACTOR if kind == "rate" else 1
+        self.lr_factor = LR_FACTOR if kind == "rate" else 1
 
     def _shuffled(self, values: Tensor) -> Tensor:
         return values.flatten()[torch.randperm(values.numel(), generator=self._random)].view_as(values)

@@ -20,7 +20,9 @@ from atoll.protocol.config import Method, choice
 from benchmarks.common import ROOT, circumstances
 from benchmarks.recipe.data import load_corpus
 from benchmarks.speedup.faults import FAULTS
+from benchmarks.speedup.pretraining_task import Pretraining
 from benchmarks.speedup.tasks import Example, GpuText, Images, Intents, Languages, PretrainedText, Task, Text
+from benchmarks.speedup.toy_tasks import Gan, SmallData
 from benchmarks.speedup.trial import Machine, Outcome, Trial, data_parallel, decoupled
 from benchmarks.speedup.tuning_tasks import Guesses, Preferences, Prose
 
@@ -35,22 +37,23 @@ FLEETS: dict[str, tuple[str, tuple[Machine, ...]]] = {
     "half": ("1 + 1 at half the speed", (ONE, Machine(speed=0.5))),
     "slow": ("1 + 3 at a quarter of the speed", (ONE, *[SLOW] * 3)),
     "small": ("1 + 3 with a quarter of the batch", (ONE, *[Machine(batch=0.25)] * 3)),
-    "thin": ("1 + 3 on thin links", (ONE, *[THIN] * 3)),
-    "slow-thin": ("1 + 3 slow, on thin links", (ONE, *[replace(SLOW, thin=True)] * 3)),
+    "thin": ("1 + 3 on slow links", (ONE, *[THIN] * 3)),
+    "slow-thin": ("1 + 3 slow, on slow links", (ONE, *[replace(SLOW, thin=True)] * 3)),
     "8": ("8 equal", (ONE,) * 8),
     "late": ("3 equal, and 1 that joins after 48 steps", (ONE, ONE, ONE, Machine(joins_at=48))),
     "16": ("16 equal", (ONE,) * 16),
+    "32": ("32 equal", (ONE,) * 32),
     "3": ("3 equal", (ONE,) * 3),
     **{fault: (text, (ONE, ONE, ONE, Machine(fault=fault))) for fault, text in FAULTS.items()},
-    "all-thin": ("4 equal, all on thin links", (THIN,) * 4),
-    "strong-thin": ("1 on a thin link + 1 slow", (THIN, SLOW)),
+    "all-thin": ("4 equal, all on slow links", (THIN,) * 4),
+    "strong-thin": ("1 on a slow link + 1 slow", (THIN, SLOW)),
     **{f"4-{n}": (f"4, and {n} by day", (ONE,) * 4 + (BORROWED,) * (n - 4)) for n in (5, 6, 8, 16)},
     "unequal": ("8 learners with 10% jitter, half of them 18% slower", (JITTERY,) * 4 + (LAGGING,) * 4),
     "private": ("2 sites with private data", (SITE_A, SITE_B)),
     "private-small": ("site B has a quarter of the batch", (SITE_A, replace(SITE_B, batch=0.25))),
     "private-slow": ("site B has a quarter of the speed", (SITE_A, replace(SITE_B, speed=0.25))),
     "private-few": ("site B has a tenth of the rows", (SITE_A, replace(SITE_B, every_row=10))),
-    "private-thin": ("site B is on a thin link", (SITE_A, replace(SITE_B, thin=True))),
+    "private-thin": ("site B is on a slow link", (SITE_A, replace(SITE_B, thin=True))),
     "minority": ("3 sites, one with other data", (SITE_A, SITE_A, SITE_B)),
 }
 """Title and machines of each fleet. The first machine is the strongest."""
@@ -84,12 +87,22 @@ RECIPES = {
     "gpu": Recipe("GPT, 11M parameters", lambda _: GpuText("small", load_corpus("stdlib"), rows=16), 768, 1e-3, ("4",)),
     "fine-tune": Recipe("Full fine-tuning", functools.partial(Intents, lora=False), 288, 8e-4, ("2",), False),
     "lora": Recipe("LoRA", functools.partial(Intents, lora=True), 288, 0.008, ("2",), False),
-    "sft": Recipe("Pretrained GPT, cautious rate", Prose, 384, 3e-4, ("2",), False),
-    "dpo": Recipe("DPO with LoRA, cautious rate", Preferences, 384, 1e-3, ("2",), False),
-    "classifier": Recipe("MiniLM, cautious rate", functools.partial(Intents, lora=False), 384, 1e-4, ("2",), False),
-    "sft-best": Recipe("Pretrained GPT, best rate", Prose, 384, 2.4e-3, ("2",), False),
+    "sft": Recipe("Pretrained GPT, low learning rate", Prose, 384, 3e-4, ("2",), False),
+    "dpo": Recipe("DPO with LoRA, low learning rate", Preferences, 384, 1e-3, ("2",), False),
+    "classifier": Recipe("MiniLM, low learning rate", functools.partial(Intents, lora=False), 384, 1e-4, ("2",), False),
+    "sft-best": Recipe("Pretrained GPT, best learning rate", Prose, 384, 2.4e-3, ("2",), False),
     "grpo": Recipe("GRPO, all weights", functools.partial(Guesses, lora=False), 384, 1e-6, ("2",), False),
     "grpo-lora": Recipe("GRPO with LoRA", functools.partial(Guesses, lora=True), 384, 1e-4, ("2",), False),
+    "pretrain": Recipe("Pretraining", Pretraining, 1536, 8e-3),
+    "pretrain-long": Recipe("Pretraining, 6,144 steps", functools.partial(Pretraining, rows=32), 6144, 4e-3),
+    "pretrain-128": Recipe("Pretraining, width 128", functools.partial(Pretraining, rows=32, width=128), 3072, 4e-3),
+    "pretrain-256": Recipe("Pretraining, 2M parameters", functools.partial(Pretraining, width=256), 8016, 2e-3),
+    "pretrain-muon": Recipe("Pretraining, Muon", functools.partial(Pretraining, inner="muon"), 1536, 8e-3),
+    "pretrain-words": Recipe(
+        "Pretraining, 8,192 words", functools.partial(Pretraining, rows=16, vocabulary=8192), 768, 4e-3
+    ),
+    "gan": Recipe("Tiny GAN", lambda _: Gan(), 600, 5e-4, ("2",), False),
+    "small-data": Recipe("Classifier, 2,048 samples", lambda _: SmallData(), 640, 1e-2, ("2",), False),
     "languages": Recipe("Two languages", lambda _: Languages(), 300, 1e-3, ("minority",), by_speedup=False),
     "distilgpt2": Recipe(
         "distilgpt2", lambda folder: PretrainedText(load_corpus("stdlib"), folder), 192, 5e-5, ("2",), by_speedup=False
@@ -113,6 +126,8 @@ class Job(NamedTuple):
     """Factor on the batch of every machine."""
     accumulation: int = 0
     """If above 0, the fleet divides the recipe's batches, each of which has this many parts."""
+    decay_factor: float = 1.0
+    kills: int = 0
 
 
 @functools.cache
@@ -129,6 +144,7 @@ def train(job: Job, data: Path) -> Outcome:
     machines = tuple(replace(machine, batch=machine.batch * job.batch) for machine in FLEETS[job.fleet][1])
     trial = Trial(machines=machines, steps=job.steps, batches=job.batches, seed=job.seed, lr=job.lr, settings=settings)
     trial = replace(trial, by_epochs=job.accumulation > 0, accumulation=max(1, job.accumulation))
+    trial = replace(trial, decay_factor=job.decay_factor, kills=job.kills)
     task = task_of(job.recipe, data)
     return decoupled(trial, task) if job.atoll else data_parallel(trial, task)
 
@@ -143,9 +159,9 @@ def setting_of(word: str) -> tuple[str, Any]:
             *(field.name for field in fields(Method)),
             "grace_factor",
             "band_rows",
-            "flatten_power",
+            "spectral_power",
             "keep_recipe",
-            "rate_factor_max",
+            "lr_factor_max",
         ),
     )
     try:
@@ -162,20 +178,20 @@ class Results:
         self._circumstances = {key: value for key, value in circumstances().items() if key in ("commit", "processor")}
         lines = map(json.loads, path.read_text().splitlines() if path.exists() else [])
         stored = {Job(**line["job"]): Outcome(**line["outcome"]) for line in lines}
-        self._outcomes = {job: outcome for job, outcome in stored.items() if not (again and job.atoll)}
+        self.stored = {job: outcome for job, outcome in stored.items() if not (again and job.atoll)}
 
     def of(self, jobs: Iterable[Job]) -> list[Outcome]:
         """Return the outcomes of these jobs; run and store those that are missing."""
         jobs = list(jobs)
-        missing = [job for job in dict.fromkeys(jobs) if job not in self._outcomes]
+        missing = [job for job in dict.fromkeys(jobs) if job not in self.stored]
         futures = {self._pool.submit(train, job, self._data): job for job in missing}
         for future in as_completed(futures):
             job = futures[future]
-            outcome = self._outcomes[job] = future.result()
+            outcome = self.stored[job] = future.result()
             with self._path.open("a") as file:
                 print(json.dumps({"job": job._asdict(), "outcome": asdict(outcome), **self._circumstances}), file=file)
             print(f"{job}: loss {outcome.loss:.4f}", file=sys.stderr)
-        return [self._outcomes[job] for job in jobs]
+        return [self.stored[job] for job in jobs]
 
     def of_seeds(self, jobs: Sequence[Job], seeds: int) -> list[list[Outcome]]:
         """Return the outcomes by job and seed. The missing ones run together, which keeps all cores busy."""

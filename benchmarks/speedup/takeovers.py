@@ -12,9 +12,9 @@ import argparse
 from pathlib import Path
 from unittest.mock import patch
 
+from atoll.method.outer_step import Estimate
 from atoll.protocol.config import INTERVAL
 from atoll.storage.tape.records import RecoveredLine
-from atoll.syncer.machine.events import Estimate
 from atoll.syncer.machine.lifecycle import checkpoints
 from atoll.syncer.machine.recovery import restore as recovery
 from benchmarks.common import circumstances, write

@@ -44,6 +44,8 @@ class Task(ABC):
     row_tokens = 1
     clip = float("inf")
     """Largest gradient norm."""
+    has_schedule = True
+    """False: the learning rate is constant."""
 
     @abstractmethod
     def build(self, seed: int) -> nn.Module:

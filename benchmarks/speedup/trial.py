@@ -17,11 +17,14 @@ import numpy as np
 import torch
 from torch import nn
 
-from atoll.learner.pytorch.names import specs_of
-from atoll.learner.pytorch.rate_factor import is_scalable
+from atoll.learner.pytorch.decay import DecayReader
+from atoll.learner.pytorch.lr_factor import is_scalable
+from atoll.learner.pytorch.names import parameters_by_name, specs_of
+from atoll.method.inner_lr import warmup_factor
+from atoll.method.weight_decay import StepDecay
 from atoll.protocol.config import INTERVAL, STRETCH_MAX, Length, RunConfig
 from atoll.protocol.messages import Announce, SessionId
-from atoll.protocol.recipe import TINY_RATE, Recipe, adapted
+from atoll.protocol.recipe import TINY_LR, Recipe, adapted
 from atoll.storage.tape.records import AgreementLine, FleetLine, QuorumLine, SessionEndLine, SlotLine
 from atoll.tensors.layout import Layout, TensorSpec, fragments_of, make_layout
 from benchmarks.recipe.schedule import rate_factor
@@ -37,6 +40,7 @@ STEP_NS = 100 * MS
 THIN_UP, THIN_DOWN, THIN_LATENCY_NS = 0.25, 1.25, 20 * MS
 """A home line: its rates as shares of the default traffic, and its one-way latency."""
 CURVE_POINTS = 16
+DOWN_STEPS = 12
 DAYS = 2
 """Number of day-night cycles in a run. Each day lasts for half of a cycle's tokens."""
 
@@ -78,7 +82,11 @@ class Trial:
     """Number of parts in which the recipe computes a batch."""
     seed: int = 0
     lr: float = 1e-3
-    """Peak rate of the inner optimizer."""
+    """Peak learning rate of the inner optimizer."""
+    decay_factor: float = 1.0
+    """Factor on the recipe's weight decay."""
+    kills: int = 0
+    """Times that a random learner is killed. It returns DOWN_STEPS later, with a fresh optimizer."""
     settings: dict[str, Any] = field(default_factory=dict)
     """Fields of RunConfig that differ from the defaults."""
 
@@ -117,12 +125,15 @@ class Trainee:
     def __init__(self, trial: Trial, task: Task) -> None:
         self.model = task.build(trial.seed)
         self.optimizer = task.optimizer(self.model, trial.lr)
+        for group in self.optimizer.param_groups:
+            group["weight_decay"] *= trial.decay_factor
         self._lr, self._task = trial.lr, task
         self.losses: list[float] = []
 
     def train(self, progress: float, batch: Batch, factor: float = 1.0) -> None:
         """Train one step at `progress` of the schedule. Raises DivergedError if the loss is not finite."""
-        set_rate(self.optimizer, factor * self._lr * rate_factor(progress, warmup=WARMUP))
+        schedule = rate_factor(progress, warmup=WARMUP) if self._task.has_schedule else 1.0
+        set_rate(self.optimizer, factor * self._lr * schedule)
         self.losses.append(self._task.step(self.model, self.optimizer, batch))
 
 
@@ -148,22 +159,25 @@ class TraineeBody(ModelBody):
     def __init__(self, trial: Trial, task: Task, world: World, session: SessionId) -> None:
         index = int(session.name[1:])
         self._fault = Fault(trial.machines[index].fault, trial.seed)
-        self.trainee = Trainee(replace(trial, lr=trial.lr * self._fault.rate_factor), task)
+        self.trainee = Trainee(replace(trial, lr=trial.lr * self._fault.lr_factor), task)
         super().__init__(self.trainee.model, world.layout, world.config.payload)
         restarts = sum(earlier.session.name == session.name for earlier in world.sessions)
         self._reader = Reader(trial, task, index, restarts)
         self._world, self._session, self._row_tokens = world, session, task.row_tokens
-        self._progress = 0.0
+        self._progress = self._progress_at_join = 0.0
+        self._decay = DecayReader([self.trainee.optimizer], parameters_by_name(self.model).items())
         self.trainee.optimizer.register_step_pre_hook(
             lambda *_: self._fault.spoil_gradients(self.model, self._progress)
         )
 
-    def step(self, tokens: int) -> None:
+    def step(self, tokens: int) -> StepDecay:
         core = next(learner.machine for learner in self._world.sessions if learner.session == self._session)
-        self._progress = core.progress
-        self.trainee.train(
-            core.progress, self._fault.batch(*self._reader.draw(tokens // self._row_tokens)), core.rate_factor
-        )
+        self._progress, steps = core.progress, len(self.trainee.losses)
+        if not steps and not self._world.config.keep_recipe:
+            self._progress_at_join = core.progress
+        batch = self._fault.batch(*self._reader.draw(tokens // self._row_tokens))
+        self.trainee.train(core.progress, batch, core.lr_factor * warmup_factor(steps, self._progress_at_join))
+        return self._decay.take()
 
     def capture(self, announce: Announce) -> torch.Tensor:
         return self._fault.upload(super().capture(announce))
@@ -189,6 +203,7 @@ def decoupled(trial: Trial, task: Task, disturb: Callable[[World], None] = lambd
         **settings,
     )
     disturb(world)
+    _schedule_kills(world, trial)
     if borrowed := [spec for spec, machine in specs.items() if machine.borrowed]:
         _follow_days(world, borrowed, lent=False)
     world.run()
@@ -205,6 +220,17 @@ def decoupled(trial: Trial, task: Task, disturb: Callable[[World], None] = lambd
     return replace(outcome, rounds=rounds, bits=bits, steps=steps, named=_named(world), excluded=excluded)
 
 
+def _schedule_kills(world: World, trial: Trial) -> None:
+    random = np.random.default_rng(trial.seed)
+
+    def kill() -> None:
+        alive = [name for name, agent in world.agents.items() if agent.alive]
+        world.crash(alive[random.integers(len(alive))], back_after_ns=DOWN_STEPS * STEP_NS)
+
+    for _ in range(trial.kills):
+        world.at(int(random.integers(INTERVAL, trial.steps - INTERVAL)) * STEP_NS, kill)
+
+
 def _settings(trial: Trial, task: Task, tensors: tuple[TensorSpec, ...]) -> dict[str, Any]:
     """Return the settings that a real syncer would choose."""
     tokens = trial.batches * task.rows * task.row_tokens
@@ -213,10 +239,10 @@ def _settings(trial: Trial, task: Task, tensors: tuple[TensorSpec, ...]) -> dict
     settings = {"interval": INTERVAL, "stretch_max": 1 if is_given else STRETCH_MAX, **trial.settings}
     learners = sum(not (each.borrowed or each.joins_at) for each in trial.machines)
     config = RunConfig(run_id="trial", **length._asdict(), **{"learners": learners, "fragments": 1} | settings)
-    recipe = Recipe(trial.accumulation, is_scalable([Trainee(trial, task).optimizer]), trial.lr <= TINY_RATE)
+    recipe = Recipe(trial.accumulation, is_scalable([Trainee(trial, task).optimizer]), trial.lr <= TINY_LR)
     recipe = recipe._replace(steps_per_epoch=trial.steps, private=trial.machines[0].site is not None)
     config = adapted(config, length, recipe, tensors, keeps_interval=is_given or "fragments" in settings)
-    names = "interval", "stretch_max", "batch_divisor", "rate_factor_max", "payload"
+    names = "interval", "stretch_max", "batch_divisor", "lr_factor_max", "payload"
     chosen = {name: getattr(config, name) for name in names}
     return {
         "fragments": fragments_of(tensors, config.interval),

@@ -1,4 +1,4 @@
-"""How close does flattening in bands come to flattening the whole matrix, for real deltas of GPT-2?
+"""How close does orthogonalization in bands come to orthogonalization the whole matrix, for real deltas of GPT-2?
 
     python -m benchmarks.speedup.wide_matrices
 
@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from atoll.method.orthogonalize import orthogonalize
 from atoll.protocol.config import INTERVAL
-from atoll.tensors.flatten import flatten
 from benchmarks.common import circumstances, write
 
 MODEL, STEP_TOKENS, BAND_ROWS = "openai-community/gpt2", 128, (36, 73, 128)
@@ -40,24 +40,24 @@ def deltas() -> list[Tensor]:
     return [new.detach() - old for new, old in zip(matrices, before, strict=True)]
 
 
-def flattened(delta: Tensor, rows: int) -> Tensor:
+def orthogonalized(delta: Tensor, rows: int) -> Tensor:
     result = delta.clone(memory_format=torch.contiguous_format)
     for band in result.split(rows):
-        flatten(band.numpy(), 1.0)
+        orthogonalize(band.numpy(), band.numpy(), 1.0)
     return result
 
 
 def main() -> None:
-    pairs = [(delta, flattened(delta, len(delta))) for delta in deltas()]
+    pairs = [(delta, orthogonalized(delta, len(delta))) for delta in deltas()]
 
     def cosine(results: list[Tensor]) -> float:
         each = [torch.cosine_similarity(a.flatten(), b.flatten(), 0) for a, (_, b) in zip(results, pairs, strict=True)]
         return round(float(torch.stack(each).mean()), 3)
 
-    figures = {"without flattening": cosine([delta for delta, _ in pairs])}
+    figures = {"without orthogonalization": cosine([delta for delta, _ in pairs])}
     for rows in BAND_ROWS:
-        figures[f"{rows} inputs"] = cosine([flattened(delta, rows) for delta, _ in pairs])
-        figures[f"{rows} outputs"] = cosine([flattened(delta.T, rows).T for delta, _ in pairs])
+        figures[f"{rows} inputs"] = cosine([orthogonalized(delta, rows) for delta, _ in pairs])
+        figures[f"{rows} outputs"] = cosine([orthogonalized(delta.T, rows).T for delta, _ in pairs])
     write("wide-matrices", circumstances() | figures)
 
 

@@ -29,8 +29,10 @@ class MuonAdamW(torch.optim.AdamW):
                 update = orthogonalize(matrix.grad.lerp(momentum, 0.95))
                 matrix.mul_(1 - group["lr"] * group["weight_decay"])
                 matrix.add_(update, alpha=-group["lr"] * max(1, matrix.shape[0] / matrix.shape[1]) ** 0.5)
-                matrix.grad = None  # AdamW skips a parameter without a gradient
+        groups = self.param_groups
+        self.param_groups = [group for group in groups if not group["muon"]]
         super().step()
+        self.param_groups = groups
 
 
 def orthogonalize(matrix: Tensor) -> Tensor:

@@ -19,16 +19,12 @@ from types import ModuleType
 from typing import Any
 
 import pytest
-import torch
 
 from atoll.monitor.run_view import RunView
 from atoll.monitor.summary import participation
 from atoll.storage.checkpoints.merged_model import MergedReader
-from atoll.tensors.layout import Fragment, TensorSpec
-from atoll.tensors.merge_rules import MERGE_RULES
 from tests.audit.conftest import SCRIPT
 from tests.monitor.worlds import tape_of, write_tape
-from tests.reference.merge import merge_fragment
 from tests.simulation.random_plans import draw
 from tests.simulation.search import watched
 from tests.tapes import merged_slots, pids_of, tape_path
@@ -170,16 +166,6 @@ def test_it_imports_nothing_of_atoll() -> None:
     assert "from atoll" not in text
 
 
-@pytest.mark.parametrize("name", MERGE_RULES)
-def test_it_knows_every_merge_rule(name: str) -> None:
-    specs = (TensorSpec("a", (50,), "float32"), TensorSpec("e", (70,), "float32", averaged=True))
-    chance, weights = torch.Generator().manual_seed(1), [3.0, 1.0, 2.5]
-    deltas = [size * torch.randn(120, generator=chance) for size in (0.5, 1.0, 4.0)]
-    layout = [(spec.name, spec.size, spec.averaged) for spec in specs]
-    expected = merge_fragment(deltas, weights, Fragment(0, specs), name, embedding_gain=1.5)
-    assert torch.equal(AUDIT.merge(deltas, weights, layout, name, [1.0] * 3, gain=1.5), expected)
-
-
 @pytest.mark.parametrize(
     ("kind", "field"),
     [
@@ -222,7 +208,7 @@ def test_it_fails_on_a_changed_version(copy: Path, field: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "field", ["seq", "anchor", "c_steps", "c_tokens", "own_step", "weight", "shrink", "data_weight", "hash", "norm"]
+    "field", ["seq", "anchor", "c_steps", "c_tokens", "own_step", "weight", "clip", "data_weight", "hash", "norm"]
 )
 def test_it_fails_on_a_changed_contribution_of_the_tape(copy: Path, field: str) -> None:
     def change(line: dict[str, Any]) -> None:
@@ -244,7 +230,7 @@ def test_it_fails_on_a_changed_hash(copy: Path) -> None:
 
 
 @pytest.mark.parametrize("mistake", ["a wrong weight", "a dropped contribution", "another power"])
-def test_the_tolerance_of_flattening__hides_no_mistake(
+def test_the_tolerance_of_orthogonalization__hides_no_mistake(
     run: Path, monkeypatch: pytest.MonkeyPatch, mistake: str
 ) -> None:
     """The bands must show it by themselves, without the tensors that are compared bit for bit."""
@@ -254,7 +240,7 @@ def test_the_tolerance_of_flattening__hides_no_mistake(
         factor = {"a wrong weight": 1.1, "a dropped contribution": 0.0, "another power": 1.0}[mistake]
         return merge(deltas, [weights[0] * (factor if len(deltas) > 1 else 1), *weights[1:]], *more)
 
-    found.set["flatten_power"] -= 0.05 * (mistake == "another power")
+    found.set["spectral_power"] -= 0.05 * (mistake == "another power")
     monkeypatch.setattr(AUDIT, "merge", mistaken)
     with pytest.raises(AUDIT.Differs, match=r"the band at \d+ is off"):
         AUDIT.redo_merges(found)

@@ -111,10 +111,12 @@ def test_trials_repeat_exactly__and_four_bits_change_little() -> None:
 
 
 @pytest.mark.slow
-def test_a_run_that_its_learning_rate_limits__loses_little_by_flattening() -> None:
+def test_a_run_that_its_learning_rate_limits__loses_little_by_orthogonalization() -> None:
     trial = Trial(machines=(ONE, ONE), steps=192)
-    flattened, plain = (decoupled(replace(trial, settings={"merge": rule}), Points()) for rule in ("flatten", "rda"))
-    assert flattened.loss < 1.08 * plain.loss
+    orthogonalized, plain = (
+        decoupled(replace(trial, settings={"merge": rule}), Points()) for rule in ("orthogonalize", "rda")
+    )
+    assert orthogonalized.loss < 1.08 * plain.loss
 
 
 @pytest.mark.parametrize("fault", ["noise", "reversed", "labels", "rate", "device"])

@@ -43,6 +43,15 @@ def check_round_trip(array: jax.Array) -> None:
     assert not np.asarray(array).any(), "the script's array is intact"
 
 
+def check_decay() -> None:
+    backend = JaxBackend({"a": {"count": 3, "x": jnp.ones(2), "y": jnp.ones(2)}, "b": jnp.ones(2)})
+    assert backend.decay_by_name(0.1) == {"a.x": 0.1, "a.y": 0.1, "b": 0.1}
+    assert backend.decay_by_name({"a": 0, "b": jnp.asarray(0.5)}) == {"a.x": 0, "a.y": 0, "b": 0.5}
+    for wrong in ({"a": 0.1}, -0.1, float("nan"), "x", jnp.ones(2)):
+        with pytest.raises(ConfigError, match="decay="):
+            backend.decay_by_name(wrong)
+
+
 def check_round_trips() -> None:
     zeros = np.zeros(STACKED, np.float32)
     for array in (jnp.asarray(zeros), jnp.asarray(0.0), jnp.full(3, 0.0), jax.device_put(zeros, jax.devices()[2])):
@@ -101,4 +110,5 @@ def check_run(file: Path) -> None:
 
 if __name__ == "__main__":
     check_round_trips()
+    check_decay()
     check_run(Path(sys.argv[1]))

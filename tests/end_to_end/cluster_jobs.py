@@ -18,6 +18,7 @@ from torch import Tensor, nn
 
 import atoll
 from atoll.errors import AtollError
+from atoll.learner.machine.learner import LearnerMachine
 from atoll.learner.pytorch import copy_path
 from benchmarks.recipe.training import make_optimizer
 from tests.devices.stand_in import late_accelerator
@@ -345,6 +346,10 @@ def rank(
     if "streams" in how:  # the model seems to be on a GPU, whose copies end late
         copy_path.accelerator_of = lambda devices: late_accelerator(number, prompt=True)
     job = Job(Net(0)) if "too late" in how else job_of(how, count)
+    if "decay" in how:
+        for group in job.optimizer.param_groups:
+            group.update(lr=0.01, weight_decay=0.2, decoupled_weight_decay=True)
+        LearnerMachine._count_decay = lambda _, decay: say("decay", by_name=decay)
     try:
         if load:
             atoll.load(job.model, load, **job.arguments)

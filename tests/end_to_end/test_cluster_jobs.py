@@ -18,7 +18,7 @@ from tests.end_to_end.conftest import ROOT, Process, Start
 from tests.tapes import summarise_run, tape_lines
 
 SETTINGS = {"steps": 48, "interval": 16, "fragments": 4, "payload": "fp32", "bits": 16}
-AVERAGING = {"merge": "average", "outer_lr": 1.0, "outer_momentum": 0.0}
+AVERAGING = {"merge": "average"}
 """With one learner, the run's model then moves by exactly its contributions."""
 LOCAL_STEPS, RUN_SEED = 5, 7
 BF16_ERROR, FP32_ERROR = 0.03, 1e-4
@@ -204,3 +204,16 @@ def test_pipeline_zero_and_one_process__train_one_model__that_passes_the_audit(s
     found = subprocess.run(audit, capture_output=True, text=True, check=False)
     assert found.returncode == 0, found.stdout + found.stderr
     assert "all equal" in found.stdout
+
+
+@pytest.mark.parametrize(
+    ("how", "count", "data_ranks", "machines"),
+    [
+        case(how, 2, 0)
+        for how in ("fsdp", "pipeline", "experts list", "zero1 bf16 fp32 gradients", "zero2 bf16", "zero3 bf16")
+    ],
+)
+def test_decay_of_every_parameter__reaches_rank_0(start, tmp_path, how, count, data_ranks, machines) -> None:
+    leader, _ = job(start, syncer(start), tmp_path / "meet", f"{how} decay", count)
+    expected = {name: 0.01 * 0.2 for name, _ in Net(0, experts_of(how)).named_parameters()}
+    assert leader.expect("decay")["by_name"] == expected

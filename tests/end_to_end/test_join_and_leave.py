@@ -131,3 +131,25 @@ def test_one_port_forwarded__the_model_comes_through_it__without_a_warning(
         assert learner.step(3, 1.0)
     through.close()
     assert "port" not in caplog.text
+
+
+def test_join__of_a_run_in_progress__warms_up_only_a_fresh_optimizer(start: Start) -> None:
+    address, (model, _), states = serving(start), small_model(), []
+
+    def learning_rates(name: str, *, restores: bool = False) -> list[float]:
+        optimizer, used = torch.optim.AdamW(model.parameters(), 0.01), []
+        with atoll.join(model, optimizer, address=address, name=name, timeout_s=30.0) as learner:
+            if restores:
+                optimizer.load_state_dict(states[-1])
+            optimizer.register_step_pre_hook(lambda *_: used.append(optimizer.param_groups[0]["lr"]))
+            for _ in range(12):
+                model(torch.ones(8)).sum().backward()
+                optimizer.step()
+                learner.step(1)
+                assert optimizer.param_groups[0]["lr"] == 0.01
+        states.append(optimizer.state_dict())
+        return used
+
+    assert learning_rates("first") == [0.01] * 12
+    assert learning_rates("fresh") == pytest.approx([0.001 * min(step, 10) for step in range(1, 13)])
+    assert learning_rates("restored", restores=True) == [0.01] * 12

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 def rates(run, monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """The rates that Adam really uses, in a run that expects two learners and doubles the rate."""
     run(learners=2, start_wait_ns=0)
-    monkeypatch.setattr(LearnerMachine, "rate_factor", 2.0)
+    monkeypatch.setattr(LearnerMachine, "lr_factor", 2.0)
     found, begin = [], torch.optim.Adam._init_group
     for kind in (torch.optim.AdamW, torch.optim.Adam):  # after any torch.compile, AdamW no longer inherits the method
         monkeypatch.setattr(kind, "_init_group", lambda o, g, *a: found.append(g["lr"]) or begin(o, g, *a))

@@ -30,7 +30,7 @@ def test_faulty_sites__in_a_real_run(tmp_path: Path, capsys) -> None:
         return {line.session.name: line.fault for line in lines if line.fault}
 
     def newest_merge() -> dict[str, float]:
-        return {each.id.session.name: each.shrink for each in lines_of(run, SlotLine)[-1].merged}
+        return {each.id.session.name: each.clip for each in lines_of(run, SlotLine)[-1].merged}
 
     with log.open("w") as out, subprocess.Popen(command, stdout=out, stderr=out) as launcher:
         try:

@@ -54,7 +54,7 @@ def train(address: str, change: Change) -> list[Any]:
                 with torch.no_grad():
                     change(number, model)
                 before = CountingLink.frames[link]
-                end = rank.step(1, 1.0, False)
+                end = rank.step(1, 1.0, False, {})
                 frames.append(CountingLink.frames[link] - before)
                 assert sum(thread.name == "atoll-far-ranks" for thread in threading.enumerate()) <= SERVER_THREADS
         except ConfigError as error:

@@ -37,7 +37,7 @@ def holding(*regions: Region) -> Holding:
 
 
 def stage(*names: str, **more: Any) -> Holding:
-    specs = tuple(TensorSpec(name, SHAPE, "float32", averaged=name == "embed") for name in names)
+    specs = tuple(TensorSpec(name, SHAPE, "float32", embedding=name == "embed") for name in names)
     return Holding(specs, tuple(Block(name, name, Region.whole(SHAPE)) for name in names), **more)
 
 

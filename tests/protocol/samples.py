@@ -44,7 +44,7 @@ EXAMPLES: tuple[Any, ...] = (
     core.Hello(10, "run-1", "berlin-1", 0, HASH, TENSORS, "relu", "berlin", 1e6, Length(600)),
     core.Report(COUNTERS, TIMINGS, 123_456_789, (0.5, -1.25), (("train/grad_norm", 1.5),)),
     core.Heartbeat(41, True, 10**9),
-    core.Announce(7, 1, 12, V1, 40, 4, 8192, COUNTERS, 128, True, 4),
+    core.Announce(7, 1, 12, V1, 40, 4, 8192, COUNTERS, 128, True, 4, bytes(4)),
     core.Declare(),
     core.RowsRequest(3, 10_000, 640, 64, (7, 2**32 - 1)),
     core.Leave(Reason(ReasonCode.FAILED, "ValueError"), COUNTERS, TIMINGS),

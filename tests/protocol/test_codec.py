@@ -146,7 +146,7 @@ def hello(**values: Any) -> core.Hello:
 
 
 def announce(**values: Any) -> core.Announce:
-    wanted = dict.fromkeys(get_type_hints(core.Announce), 0)
+    wanted = dict.fromkeys(get_type_hints(core.Announce), 0) | {"decay": b""}
     rest = {"anchor": core.Version(0, 0), "counters": core.Counters(), "final": False}
     return core.Announce(**{**wanted, **rest, **values})
 

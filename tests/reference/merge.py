@@ -1,4 +1,4 @@
-"""Merge rules in torch, for trials and as a reference in tests.
+"""Merge rules in torch, as a reference in tests.
 
 Shapes: delta_P is fp32 [P], P = fragment.size; a tensor of the fragment is the slice [start:stop]. L learners,
 in id order.
@@ -14,7 +14,7 @@ ever divided.
    padded with zeros at its end. A block is summed by halving: for h = 32,768, 16,384, ..., 1:
    y = y[:h] + y[h:2h]. The block sums are added as floats in block order, from the left, starting at 0.0.
    N = sqrt of that, correctly rounded. A tensor's blocks start at its own first value, not at the fragment's.
-4. Average, for tensors marked `averaged` and for every tensor under method "average": fp32(S(wn)).
+4. Average, for tensors marked `embedding` and for every tensor under method "average": fp32(S(wn)).
 5. RDA, for every other tensor under method "rda": n_l = N(delta_l); m = 0.0 + wn_0*n_0 + wn_1*n_1 + ...
    (floats, from the left); c_l = wn_l / n_l, or 0.0 where n_l is 0; d = S(c), fp64; n_d = N(d);
    result = fp32(d * (m / n_d)), where m / n_d is one float; all zeros where n_d < 2**-20.
@@ -31,11 +31,11 @@ import torch
 from torch import Tensor
 
 from atoll.errors import ConfigError
+from atoll.method.rules import CANCELLED_BELOW
+from atoll.method.weighting import normalized
 from atoll.protocol.config import choice
-from atoll.tensors.kernels_numpy import BLOCK_VALUES, CANCELLED_BELOW
+from atoll.tensors.kernels_numpy import BLOCK_VALUES
 from atoll.tensors.layout import Fragment
-from atoll.tensors.merge_weights import normalised
-from atoll.tensors.ranges import RANGE_VALUES
 
 # Work goes in bands of whole blocks: all of it is elementwise or within a block, so bands bound memory, not
 # bits.
@@ -122,13 +122,6 @@ def rda(
     return (direction * (magnitude / length * scale)).to(torch.float32)
 
 
-def _restored_average(deltas: Sequence[Tensor], shares: Sequence[float], scale: float, gain_max: float) -> Tensor:
-    """The average, lengthened to the mean norm of the deltas, but at most by `gain_max`."""
-    length = fragment_norm(_weighted_sum(deltas, shares))
-    mean = math.fsum(share * fragment_norm(delta) for share, delta in zip(shares, deltas, strict=True))
-    return average(deltas, shares, (min(gain_max, mean / length) if length else 1.0) * scale)
-
-
 def tensor_norms(flat: Tensor, fragment: Fragment) -> list[float]:
     """`fragment_norm` of each tensor of a flat fragment [P], in order."""
     return [fragment_norm(flat[start:stop]) for _, start, stop in fragment.offsets()]
@@ -153,26 +146,21 @@ def merge_fragment(
     norms: Sequence[Sequence[float]] | None = None,
     *,
     scale: float = 1.0,
-    embedding_gain: float = 1.0,
 ) -> Tensor:
     """The merged delta of a fragment: fp32 [P] each, one weight > 0 each, in learner id order -> fp32 [P].
 
     Under "rda" tensors merge by `rda`, embedding-like ones by `average`; under "average" all by `average`.
-    Under "flatten" this is the delta before its bands are flattened.
     Finite input is the caller's duty (`is_finite`, protocol R25). norms: `tensor_norms` of each delta, where known.
-    scale, embedding_gain: factors of the result, as in `OuterRates`.
+    scale: factor of the result, as in `OuterRates`.
     """
-    choice("merge", method, ("flatten", "rda", "average"))
+    choice("merge", method, ("rda", "average"))
     _check_deltas(deltas, weights, fragment)
-    shares = normalised(weights)
+    shares = normalized(weights)
     merged = torch.empty(fragment.size, dtype=torch.float32, device="cpu")
     for index, (spec, start, stop) in enumerate(fragment.offsets()):
         parts = [delta[start:stop] for delta in deltas]
-        if method == "flatten" and spec.averaged and embedding_gain > 1:
-            pieces = zip(*(part.split(RANGE_VALUES) for part in parts), strict=True)
-            merged[start:stop] = torch.cat([_restored_average(each, shares, scale, embedding_gain) for each in pieces])
-        elif method == "average" or spec.averaged:
-            merged[start:stop] = average(parts, shares, (embedding_gain if method == "rda" else 1.0) * scale)
+        if method == "average" or spec.embedding:
+            merged[start:stop] = average(parts, shares, scale)
         else:
             known = None if norms is None else [row[index] for row in norms]
             merged[start:stop] = rda(parts, shares, known, scale)

@@ -5,29 +5,28 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from dataclasses import replace
 from math import hypot
-from typing import NamedTuple
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
+from atoll.common.thread_pool import ThreadPool
 from atoll.learner.model_fragments import LocalBuffers, ModelFragments
 from atoll.learner.pytorch.backend import TorchBackend
+from atoll.method.outer_step import Estimate
+from atoll.method.weight_decay import StepDecay
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Announce
 from atoll.protocol.quantized import encode_range
-from atoll.syncer.machine.events import ContributionArrived, Estimate, Merge
+from atoll.storage.checkpoints.files import Tensors
+from atoll.syncer.machine.events import ContributionArrived, Merge
 from atoll.syncer.shard.arrivals import inspect_range, sketch_of, tensor_norms
+from atoll.syncer.shard.merger import Merger, Sent
+from atoll.syncer.shard.versions import State
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.codec import encode_fragment, refill
-from atoll.tensors.flatten import flatten_values
 from atoll.tensors.hashing import digest_text
 from atoll.tensors.layout import Layout
-from atoll.tensors.merge_weights import normalised
-from atoll.tensors.ranges import Grid, grids
-from tests.reference.codec import decode, encode
-from tests.reference.merge import average, merge_fragment
-from tests.reference.outer import nesterov
+from atoll.tensors.ranges import Grid
 
 
 class Wire:
@@ -69,8 +68,8 @@ class ModelBody(ABC):
         self._fragments = ModelFragments(TorchBackend(model), layout, payload, self._heap)
 
     @abstractmethod
-    def step(self, tokens: int) -> None:
-        """One inner step."""
+    def step(self, tokens: int) -> StepDecay | None:
+        """Make one inner step, and return its weight decay."""
 
     def flat(self, fragment: int) -> Tensor:
         """Theta of a fragment, fp32 [P]."""
@@ -128,77 +127,50 @@ class ModelBody(ABC):
             )
 
 
-class State(NamedTuple):
-    """One version of a fragment."""
-
-    theta: Tensor
-    momentum: Tensor
-    payload: Tensor
-
-
 class TensorMerger:
-    """The syncer's tensors (simulator.fake_models.Merger), with the functions that the real syncer uses."""
+    """The real syncer's merges, for the simulator (simulator.fake_models.Merger)."""
 
     def __init__(self, config: RunConfig, layout: Layout) -> None:
-        self._config = config
-        self._layout = layout
-        self._grids = grids(layout.fragments, config.payload)
+        self._config, self._layout = config, layout
+        self._merger = Merger(config, layout, ThreadPool(1))
         self.wire = Wire(layout)
         """Counts the quantized updates."""
 
     def state_of(self, fragment: int, payload: Tensor, loaded: State | None, how: Estimate) -> State:
-        """Version 0 of a fragment, or one that was recovered."""
-        theta = self._decode(payload, fragment)
-        if loaded is None:
-            return State(theta, torch.zeros_like(theta), payload)
-        size = self._layout.fragments[fragment].parameters.size
-        return State(theta, how.kept * loaded.momentum[:size] + how.moved * (loaded.theta - theta)[:size], payload)
+        """Return version 0 of a fragment, or one that was recovered."""
+        state = self._merger.restore(fragment, Tensors(update=payload.numpy()))
+        assert state is not None
+        if loaded is not None:
+            self._merger.estimate_momentum(fragment, state, loaded, how)
+        return state
 
-    def _decode(self, data: Tensor, fragment: int) -> Tensor:
-        """Return parameters and buffers as fp32 [P]. Buffers travel in fp32 (R29)."""
-        whole = self._layout.fragments[fragment]
-        cut = whole.parameters.payload_bytes(self._config.payload)
-        parameters = decode(data[:cut], self._config.payload, whole.parameters.size)
-        return torch.cat([parameters, data[cut:].clone().view(torch.float32)])
+    def _inspect(self, fragment: int, payload: Tensor) -> tuple[tuple[float, ...], bytes]:
+        grid = self._merger.grids[fragment]
+        inspected = [inspect_range(payload.numpy(), grid, index, self._config.payload) for index in range(len(grid))]
+        return tensor_norms(grid.ranges, inspected), sketch_of(inspected)
 
     def measured(self, found: ContributionArrived, payload: Tensor) -> ContributionArrived:
         """Return the check of a contribution with its real norm and sketch."""
-        grid, values = self._grids[found.id.fragment], payload.numpy()
-        inspected = [inspect_range(values, grid, index, self._config.payload) for index in range(len(grid))]
-        return replace(found, norm=hypot(*tensor_norms(grid.ranges, inspected)), sketch=sketch_of(inspected))
+        norms, sketch = self._inspect(found.id.fragment, payload)
+        return replace(found, norm=hypot(*norms), sketch=sketch)
 
-    def merge(self, action: Merge, state: State, payloads: list[Tensor]) -> State:
-        """Merge the parameters and take the outer step; average the buffers."""
-        config, fragment, rates, bits = self._config, action.fragment, action.rates, action.bits
-        parameters, weights = self._layout.fragments[fragment].parameters, [each.weight for each in action.inputs]
-        size, sent = parameters.size, [self._decode(payload, fragment) for payload in payloads]
-        deltas = [values[:size] * -each.shrink for values, each in zip(sent, action.inputs, strict=True)]
-        delta = merge_fragment(
-            deltas, weights, parameters, config.merge, scale=rates.scale, embedding_gain=rates.embedding_gain
-        )
-        if config.merge == "flatten":
-            self._flatten(fragment, delta.numpy(), state)
-        theta, momentum = nesterov(state.theta[:size], state.momentum[:size], delta, lr=rates.lr, mu=rates.momentum)
-        buffers = average([each[size:] for each in sent], normalised(weights))
-        update = torch.cat([encode(theta, self._config.payload), buffers.view(torch.uint8)])
-        if bits != PLAIN:
-            self.wire.send(fragment, update.numpy().data, state.payload.numpy().data, bits)
-        return State(torch.cat([theta, buffers]), momentum, update)
-
-    def _flatten(self, fragment: int, delta: np.ndarray, state: State) -> None:
-        offsets, config = self._layout.fragments[fragment].offsets(), self._config
-        for found in self._grids[fragment].ranges:
-            for index, start, stop in found.segments:
-                tensor, first, _ = offsets[index]
-                before = state.theta.numpy()[start:stop], state.momentum.numpy()[start:stop]
-                flatten_values(
-                    delta[start:stop], *before, tensor, start - first, config.band_rows, config.flatten_power
-                )
+    def merge(self, action: Merge, state: State, payloads: list[Tensor], announces: list[Announce]) -> State:
+        """Return the next version. In the simulator, the last one has the usual format too."""
+        sent = [
+            Sent(payload.numpy(), self._inspect(action.fragment, payload)[0], each.weight, each.clip, announce.decay)
+            for each, payload, announce in zip(action.inputs, payloads, announces, strict=True)
+        ]
+        done, made = self._merger.merge(replace(action, exact=False), state, sent)
+        assert made is not None, "the training diverged"
+        if action.bits != PLAIN:
+            self.wire.sent_bytes += done.coded_bytes
+            self.wire.sent_values += self._layout.fragment_sizes[action.fragment]
+        return made
 
     def payload(self, state: State) -> Tensor:
         """Return the values that learners receive."""
-        return state.payload
+        return torch.frombuffer(state.update.data, dtype=torch.uint8)
 
     def hash(self, state: State) -> str:
         """Return the hash of the payload."""
-        return digest_text(state.payload.numpy().data)
+        return digest_text(state.update.data)

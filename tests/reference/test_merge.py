@@ -11,9 +11,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from atoll.errors import ConfigError
+from atoll.method.weighting import normalized
 from atoll.tensors.kernels_numpy import BLOCK_VALUES
 from atoll.tensors.layout import Fragment, TensorSpec
-from atoll.tensors.merge_weights import normalised
 from tests.reference.merge import BAND_VALUES, fragment_norm, is_finite, merge_fragment
 
 BORDER_SIZES = [1, 2, 3, 1000, BLOCK_VALUES - 1, BLOCK_VALUES, BLOCK_VALUES + 1, 3 * BLOCK_VALUES + 17]
@@ -36,7 +36,7 @@ def reference(deltas, weights, fragment, method):
     out = np.zeros(fragment.size)
     for spec, a, b in fragment.offsets():
         x = np.stack([d[a:b].numpy().astype(np.float64) for d in deltas])
-        if method == "average" or spec.averaged:
+        if method == "average" or spec.embedding:
             out[a:b] = share @ x
             continue
         norm = np.linalg.norm(x, axis=1)
@@ -129,7 +129,7 @@ def test_rda__opposite_directions_cancel_to_zero_not_to_noise(factor):
 
 
 def test_rda__is_per_tensor_and_leaves_averaged_tensors_to_the_average():
-    specs = (TensorSpec("a", (50,), "float32"), TensorSpec("e", (70,), "float32", averaged=True))
+    specs = (TensorSpec("a", (50,), "float32"), TensorSpec("e", (70,), "float32", embedding=True))
     fragment = Fragment(3, specs)
     deltas = random_deltas(4, 3, 120)
     merged = merge_fragment(deltas, [1.0, 2.0, 3.0], fragment, "rda")
@@ -212,13 +212,13 @@ def test_merge__leaves_its_arguments_alone():
 @pytest.mark.parametrize("bad", [0.0, -1.0, math.nan, math.inf])
 def test_weights__anything_but_finite_and_positive_is_refused(bad):
     with pytest.raises(ConfigError, match=f"weight {bad} of contribution 1"):
-        normalised([1.0, bad])
+        normalized([1.0, bad])
 
 
 def test_weights__normalise_and_overflow_is_refused():
-    assert normalised([1.0, 3.0]) == [0.25, 0.75]
+    assert normalized([1.0, 3.0]) == [0.25, 0.75]
     with pytest.raises(ConfigError, match="add up to inf"):
-        normalised([1.7e308, 1.7e308])
+        normalized([1.7e308, 1.7e308])
 
 
 @pytest.mark.parametrize(
@@ -231,7 +231,7 @@ def test_merge__wrong_shapes_and_counts_are_refused(deltas, weights):
 
 
 def test_merge__unknown_rule_is_refused():
-    with pytest.raises(ConfigError, match="merge='median' is unknown; choose one of flatten, rda, average"):
+    with pytest.raises(ConfigError, match="merge='median' is unknown; choose one of rda, average"):
         merge_fragment([torch.zeros(4)], [1.0], fragment_of(4), "median")
 
 

@@ -60,7 +60,7 @@ def draw(seed: int) -> Plan:
     """Everything, from the seed."""
     plan, chance = _draw(seed), random.Random(f"standbys/{seed}")
     if plan.settings.get("epochs"):
-        plan = replace(plan, settings=plan.settings | {"rate_factor_max": 2.0})
+        plan = replace(plan, settings=plan.settings | {"lr_factor_max": 2.0})
     if seed not in STANDBY_SEEDS and (seed < FAULTY_FROM or chance.random() > STANDBYS):
         return plan
     sigterms = [Fault(kind="pause", at_ns=chance.randrange(plan.heal_at_ns), for_ns=for_ns) for for_ns in (S, 30 * S)]

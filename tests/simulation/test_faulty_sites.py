@@ -141,15 +141,12 @@ def test_a_site_with_most_of_the_tokens__loses_none_of_its_learners() -> None:
     assert not world.checkers.exclusion.ever
 
 
-@pytest.mark.parametrize(("private", "expected"), [(False, {"l0", "l1"}), (True, set())])
-def test_two_sites_that_work_against_each_other__are_both_named(monkeypatch, private: bool, expected: set[str]) -> None:
+def test_two_sites_with_opposed_deltas__are_not_blamed(monkeypatch) -> None:
+    """At a minimum, the gradients of two halves of a data set cancel."""
     directions = {name: np.full(SKETCH_VALUES, sign, np.float32).tobytes() for name, sign in (("l0", 1), ("l1", -1))}
     monkeypatch.setattr(FaultWorld, "sketch_of", lambda _, key: directions[key.session.name])
-    world = run(
-        [LearnerSpec(name="l0", tokens=3000, private=private), LearnerSpec(name="l1", private=private)], quorum=2
-    )
-    assert named(world) == expected
-    assert not world.checkers.exclusion.ever
+    world = run([LearnerSpec(name="l0", tokens=3000), LearnerSpec(name="l1")], quorum=2)
+    assert not named(world)
 
 
 def test_the_lead_is_replaced() -> None:

@@ -77,7 +77,7 @@ def run(fragments: int, **settings: Any) -> list[Tensor]:
         **settings,
     )
     world.run()
-    final = torch.cat([world.syncer.shards[0].states[p].theta for p in range(fragments)])
+    final = torch.cat([torch.tensor(world.syncer.shards[0].states[p].theta) for p in range(fragments)])
     for session in world.sessions:
         body = session.body
         assert isinstance(body, QuadraticBody)
@@ -175,6 +175,6 @@ def test_one_learner__average_lr_1_mu_0__lands_on_its_own_weights() -> None:
     a, b = Model().a.detach(), Model().b.detach()
     for step in range(8):
         a, b = inner_step(a, b, 0, step)
-    got = world.syncer.shards[0].states[0].theta
+    got = torch.tensor(world.syncer.shards[0].states[0].theta)
     ulp = torch.finfo(torch.float32).eps * torch.maximum(got.abs(), torch.cat([a, b]).abs())
     assert bool(((got - torch.cat([a, b])).abs() <= 16 * ulp + 1e-7).all())

@@ -22,7 +22,7 @@ from tests.simulation.search import run_plan
 
 FEW = settings(max_examples=settings.default.max_examples // 20, derandomize=True)
 """Each example simulates whole runs."""
-SHORT = {"steps": 0, "epochs": 1.0, "interval": 6, "fragments": 2, "stretch_max": 64, "rate_factor_max": 2.0}
+SHORT = {"steps": 0, "epochs": 1.0, "interval": 6, "fragments": 2, "stretch_max": 64, "lr_factor_max": 2.0}
 
 
 def opened(length: Length, recipe: Recipe, learners: int = 1, values: int = 10**7) -> RunConfig:
@@ -34,7 +34,7 @@ def factors(world: World, from_s: float = 0) -> list[float]:
     """Run, and return the factors on the learning rate that were in force from this time on."""
     world.run()
     lines = world.records(TrafficLine)
-    return [1.0, *(line.rate_factor for line in lines)][sum(line.now_ns < from_s * S for line in lines) :]
+    return [1.0, *(line.lr_factor for line in lines)][sum(line.now_ns < from_s * S for line in lines) :]
 
 
 @given(st.integers(1, 4000), st.integers(1, 64), st.integers(1, 64), st.integers(1, 10**10))
@@ -47,8 +47,8 @@ def test_unit_of_the_length__changes_no_setting(steps: int, learners: int, accum
 @pytest.mark.slow
 def test_long_run_by_epochs__exchanges_like_one_by_steps() -> None:
     def merges(length: Length) -> list[tuple[Any, ...]]:
-        config = opened(length, Recipe(scales_rate=True, steps_per_epoch=3200), learners=2)
-        chosen = {name: getattr(config, name) for name in ("interval", "stretch_max", "rate_factor_max")}
+        config = opened(length, Recipe(scales_lr=True, steps_per_epoch=3200), learners=2)
+        chosen = {name: getattr(config, name) for name in ("interval", "stretch_max", "lr_factor_max")}
         links = {"up_bytes_per_s": 3.3e6, "down_bytes_per_s": 3.3e6}
         learners, chosen["fragments"] = equal(2, batches=3200, **links), config.interval
         world = World(seed=1, learners=learners, merge_ns=45 * MS, **chosen, **length._asdict())

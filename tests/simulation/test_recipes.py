@@ -38,19 +38,19 @@ def test_new_run(length: Length, accumulation: int, values: int, settings: dict,
     config = RunConfig(run_id="r", steps=1, fragments=1, interval=24, **{"learners": 4} | settings)
     tensors = [TensorSpec("w", (values,), "float32")]
     config = adapted(config, length, Recipe(accumulation, True, steps_per_epoch=400), tensors, keeps_interval=False)
-    assert (config.batch_divisor, config.rate_factor_max, config.interval) == expected
+    assert (config.batch_divisor, config.lr_factor_max, config.interval) == expected
 
 
 def world_of(batches: int, *others: dict[str, Any], private: bool = False, **settings: Any) -> World:
     first = LearnerSpec(name="a", batches=batches, private=private)
     learners = [first, *(replace(first, name=f"b{index}", **each) for index, each in enumerate(others))]
-    settings = {"interval": 6, "fragments": 2, "stretch_max": 64, "rate_factor_max": 2.0, "expected": 1} | settings
+    settings = {"interval": 6, "fragments": 2, "stretch_max": 64, "lr_factor_max": 2.0, "expected": 1} | settings
     return World(seed=1, learners=learners, steps=0, epochs=1.0, **settings)
 
 
 def changes(world: World) -> list[tuple[float, int]]:
     world.run()
-    return [(1.0, 6), *((line.rate_factor, 6 * line.stretch) for line in world.records(TrafficLine))]
+    return [(1.0, 6), *((line.lr_factor, 6 * line.stretch) for line in world.records(TrafficLine))]
 
 
 def notices(world: World) -> str:
@@ -68,7 +68,7 @@ def notices(world: World) -> str:
         (360, [{}], {"merge_ns": 300 * MS}, (2, 12)),
         (200, [{}], {"batch_divisor": 2}, (1, 6)),
         (100, [{}], {"private": True}, (1, 6)),
-        (200, [{}], {"rate_factor_max": 1.0}, (1, 6)),
+        (200, [{}], {"lr_factor_max": 1.0}, (1, 6)),
     ],
 )
 def test_rate_and_interval(batches: int, others: list, settings: dict, expected: tuple) -> None:

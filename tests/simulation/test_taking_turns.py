@@ -7,8 +7,8 @@ import torch
 from torch import nn
 
 from atoll.learner.pytorch.names import specs_of
+from atoll.method import weighting
 from atoll.syncer.machine.slots import merging
-from atoll.syncer.machine.weights import weighting
 from atoll.tensors.layout import make_layout
 from simulator.specs import MS, LearnerSpec
 from simulator.world import World
@@ -46,7 +46,9 @@ def distance(count: int, merge: str) -> float:
 @pytest.mark.parametrize("count", [2, 4])
 def test_the_run_converges__because_absent_learners_scale_the_step(count: int, monkeypatch) -> None:
     assert distance(count, "rda") < 1e-5
-    assert distance(count, "flatten") < 1e-3, "all directions of a bowl are equally sharp, so flattening only slows it"
+    assert distance(count, "orthogonalize") < 1e-3, (
+        "all directions of a bowl are equally sharp, so orthogonalization only slows it"
+    )
     monkeypatch.setattr(merging.Backlog, "includes", lambda *_: False)  # so slow a syncer also counts as an outage
     assert distance(count, "rda") < 1e-5
     monkeypatch.setattr(merging, "weigh", lambda present, _, *rest, **more: weighting.weigh(present, [], *rest, **more))

@@ -10,17 +10,18 @@ import pytest
 import torch
 
 from atoll.common.thread_pool import ThreadPool
+from atoll.method.outer_step import OuterRates, estimate_momentum
+from atoll.method.rules import MERGE_RULES
+from atoll.method.weighting import normalized
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import ContributionId, SessionId, Version
 from atoll.storage.checkpoints.files import Tensors, read_tensors, write_tensors
-from atoll.syncer.machine.events import Input, Merge, OuterRates
-from atoll.syncer.machine.weights.weighting import estimate_momentum
+from atoll.syncer.machine.events import Input, Merge
 from atoll.syncer.shard.arrivals import inspect_range, tensor_norms
 from atoll.syncer.shard.merger import Merger, Sent
 from atoll.syncer.shard.versions import State
 from atoll.tensors.hashing import payload_identity
 from atoll.tensors.layout import BUFFER, Layout, TensorSpec, make_layout
-from atoll.tensors.merge_weights import normalised
 from atoll.tensors.ranges import RANGE_VALUES
 from tests.protocol.test_quantized import decoded
 from tests.reference.codec import decode_fragment, encode_fragment
@@ -29,12 +30,13 @@ from tests.reference.outer import nesterov
 
 SPECS = (
     TensorSpec("a", (3, 5), "float32"),
-    TensorSpec("embed", (70_001,), "float32", averaged=True),
+    TensorSpec("embed", (70_001,), "float32", embedding=True),
     TensorSpec("long", (RANGE_VALUES + 70_003,), "float32"),
     TensorSpec("statistic", (7,), "float32", kind=BUFFER),
 )
+AUDIT = runpy.run_path(str(Path(__file__).parents[2] / "tools" / "audit.py"))
 WEIGHTS = (3.0, 1.0, 2.5)
-RATES = OuterRates(0.7, 0.5, 0.9, 1.3)
+RATES = OuterRates(0.7, 0.5, 0.9)
 
 
 def config(**settings: object) -> RunConfig:
@@ -87,10 +89,9 @@ def by_torch(layout: Layout, settings: RunConfig, theta, momentum, sent: list[Se
         fragment.parameters,
         settings.merge,
         scale=RATES.scale,
-        embedding_gain=RATES.embedding_gain,
     )
     stepped, kept = nesterov(theta[:cut], momentum[:cut], delta, lr=RATES.lr, mu=RATES.momentum)
-    held = average([flat[cut:] for flat in flats], normalised([s.weight for s in sent]))
+    held = average([flat[cut:] for flat in flats], normalized([s.weight for s in sent]))
     return torch.cat((stepped, held)), torch.cat((kept, momentum[cut:]))
 
 
@@ -115,9 +116,39 @@ def test_two_merges__have_the_bits_of_plain_torch__whatever_the_threads(payload:
     assert [row[1:] for row in found[:2]] == [row[1:] for row in found[2:]]
 
 
-def test_flattened_merges__match_the_audit__whatever_the_threads() -> None:
+def by_audit(bench: Bench, sent: list[Sent]):
+    """Return the delta of the first merge, before its orthogonalization, and the share of each value that is kept."""
+    [fragment], cut = bench.layout.fragments, bench.layout.size
+    deltas = [-decode_fragment(each.payload.tobytes(), fragment, "bf16")[:cut] for each in sent]
+    rows = [(spec.name, spec.size, spec.embedding) for spec in fragment.tensors]
+    decays = [np.frombuffer(each.decay, np.float32).tolist() for each in sent]
+    clips, anchor = [each.clip for each in sent], bench.theta.bfloat16().float()
+    return AUDIT["merge"](deltas, WEIGHTS, rows, bench.config.merge, clips, RATES.scale, anchor, decays)
+
+
+@pytest.mark.parametrize("merge", MERGE_RULES)
+def test_every_rule__has_the_bits_of_the_audit__with_decay_and_clipping(merge: str) -> None:
+    bench = Bench(specs=(TensorSpec("a", (15,), "float32"), *SPECS[1:3]), merge=merge)
+    decays = np.float32([0.01, 0, 0.02]).tobytes(), b"", np.float32([0.9, 0, 0.003]).tobytes()
+    sent = [
+        bench.sent(0, weight, 0.1 * bench.flat(i))._replace(decay=decay, clip=1 / i)
+        for i, (weight, decay) in enumerate(zip(WEIGHTS, decays, strict=True), 1)
+    ]
+    bench.merge(sent)
+    delta, kept = by_audit(bench, sent)
+    theta, _ = nesterov(bench.theta * kept, 0 * delta, delta, lr=RATES.lr, mu=RATES.momentum)
+    assert bench.adopt().theta.tobytes() == theta.numpy().tobytes()
+
+
+def test_a_false_claim_of_decay__moves_the_model_no_further_than_a_delta_could() -> None:
+    bench = Bench(specs=SPECS[1:2])
+    sound, liar = (bench.sent(0, 1.0, 1e-3 * bench.flat(seed)) for seed in (1, 2))
+    bench.merge([sound, liar._replace(decay=np.float32(1).tobytes())])
+    assert np.linalg.norm(bench.adopt().theta - bench.theta.numpy()) < 2e-3 * bench.theta.norm()
+
+
+def test_orthogonalized_merges__match_the_audit__whatever_the_threads() -> None:
     """The first matrix spans two ranges, whose border cuts a row."""
-    audit = runpy.run_path(str(Path(__file__).parents[2] / "tools" / "audit.py"))
     specs = (TensorSpec("a", (1100, 1000), "float32"), TensorSpec("conv", (16, 8, 3, 3), "float32"), *SPECS[1::2])
     found = []
     for threads in (1, 3):
@@ -127,35 +158,35 @@ def test_flattened_merges__match_the_audit__whatever_the_threads() -> None:
         bench.merge(sent)
         found.append(torch.tensor(bench.adopt().momentum))
     assert torch.equal(*found)
-    _, expected = by_torch(bench.layout, bench.config, bench.theta, torch.zeros_like(bench.theta), sent)
+    expected = torch.cat([by_audit(bench, sent)[0], torch.zeros(7)])
     layout, matrices = [(spec.name, spec.size, False) for spec in specs[:2]], [(1100, 1000, 0), (16, 72, 0)]
-    for start, rows, width in audit["bands"](layout, matrices, 32):
+    for start, rows, width in AUDIT["bands"](layout, matrices, 32):
         wholes = found[0], expected, bench.theta
         ours, plain, theta = (each[start : start + rows * width].view(rows, width) for each in wholes)
         assert (ours - plain).norm() > 0.05 * plain.norm()
-        assert (ours - audit["flattened"](plain, theta, torch.zeros(1), 1.0)).norm() < 1e-5 * plain.norm()
+        assert (ours - AUDIT["orthogonalized"](plain, theta, torch.zeros(1), 1.0)).norm() < 1e-5 * plain.norm()
         plain.copy_(ours)
     assert torch.equal(found[0], expected), "everything else has the same bits"
 
 
 @pytest.mark.parametrize("merge", ["rda", "average"])
-def test_a_shrunk_contribution__counts_as_a_shorter_one(merge: str) -> None:
+def test_a_clipped_contribution__counts_as_a_shorter_one(merge: str) -> None:
     bench = Bench(specs=SPECS[:2], merge=merge)
-    short, long = bench.sent(0, 1.0, bench.flat(2)), bench.sent(0, 1.0, 4 * bench.flat(2))._replace(shrink=0.25)
+    short, long = bench.sent(0, 1.0, bench.flat(2)), bench.sent(0, 1.0, 4 * bench.flat(2))._replace(clip=0.25)
     assert bench.merge([bench.sent(1, 1.0), long]) == bench.merge([bench.sent(1, 1.0), short])
 
 
-@pytest.mark.parametrize(("other", "length"), [(2, 1.0), (3, 1.3 / 2**0.5)])
-def test_embeddings__are_lengthened_only_as_far_as_their_learners_disagree(other: int, length: float) -> None:
+def test_opposed_deltas__are_lengthened_no_more_than_independent_ones() -> None:
     bench = Bench(specs=SPECS[1:2])
-    done = bench.merge([bench.sent(2, 1.0), bench.sent(other, 1.0)])
-    assert done.delta_norm == pytest.approx(length * RATES.scale * float(bench.flat(2).norm()), rel=0.01)
+    common, opposed = 0.1 * bench.flat(1), bench.flat(2)
+    done = bench.merge([bench.sent(0, 1.0, common + opposed), bench.sent(0, 1.0, common - opposed)])
+    assert done.delta_norm == pytest.approx(2**0.5 * RATES.scale * float(common.norm()), rel=0.01)
 
 
 def test_quantized_updates__follow_theta__and_a_restarted_syncer_continues_from_the_same_shadow(tmp_path) -> None:
-    bench, follow = Bench(), runpy.run_path(str(Path(__file__).parents[2] / "tools" / "audit.py"))["follow"]
+    bench, follow = Bench(), AUDIT["follow"]
     [fragment], [grid] = bench.layout.fragments, bench.merger.grids
-    rows, shadow = [(spec.name, spec.size, spec.averaged) for spec in fragment.tensors], bench.theta
+    rows, shadow = [(spec.name, spec.size, spec.embedding) for spec in fragment.tensors], bench.theta
     for n, bits in enumerate((2, 4, 16, 3), 1):
         held = bytes(bench.state.update.data)
         done = bench.merge([bench.sent(n, 1.0)], n, bits=bits)

@@ -7,10 +7,11 @@ import pytest
 
 from atoll.common.thread_pool import ThreadPool
 from atoll.errors import DamagedError
+from atoll.method.outer_step import OuterRates
 from atoll.protocol.messages import ContributionId, SessionId, Version
 from atoll.storage.checkpoints.files import Tensors, file_of, write_tensors
 from atoll.storage.checkpoints.reader import CheckpointReader
-from atoll.syncer.machine.events import Input, Merge, OuterRates
+from atoll.syncer.machine.events import Input, Merge
 from atoll.syncer.serving.remote_shards import joined_by
 from atoll.syncer.shard.arrivals import inspect_range, tensor_norms
 from atoll.syncer.shard.merger import Merger, Sent
@@ -24,7 +25,7 @@ from tests.syncer.test_merger import WEIGHTS, Bench, config
 SPECS = (
     TensorSpec("a", (1119, 1000), "float32"),
     TensorSpec("b", (RANGE_VALUES - 9,), "float32"),
-    TensorSpec("embed", (2 * RANGE_VALUES + 5,), "float32", averaged=True),
+    TensorSpec("embed", (2 * RANGE_VALUES + 5,), "float32", embedding=True),
     TensorSpec("statistic", (7,), "float32", kind=BUFFER),
 )
 INPUTS = tuple(Input(ContributionId(SessionId(f"l{i}", 1), 0, 1), weight) for i, weight in enumerate(WEIGHTS))
@@ -51,15 +52,16 @@ class OneShard:
         for each in sent:
             payload = self.cut(each.payload, "bf16")
             looked = [inspect_range(payload, grid, index, "bf16") for index in range(len(grid))]
-            own.append(Sent(payload, tensor_norms(grid.ranges, looked), each.weight))
-        action = Merge(1, 0, Version(1, 0), Version(1, 1), INPUTS, OuterRates(0.7, 0.5, 0.9, 1.3), bits=bits)
+            own.append(each._replace(payload=payload, norms=tensor_norms(grid.ranges, looked)))
+        action = Merge(1, 0, Version(1, 0), Version(1, 1), INPUTS, OuterRates(0.7, 0.5, 0.9), bits=bits)
         return self.merger.merge(action, state, own)
 
 
 @pytest.mark.parametrize(("shards", "bits"), [(2, 16), (3, 2), (4, 16)])
 def test_parts__merged_and_saved_apart__have_the_bits_of_the_whole(tmp_path, shards: int, bits: int) -> None:
     whole = Bench(specs=SPECS)
-    sent = [whole.sent(i, weight) for i, weight in enumerate(WEIGHTS)]
+    decay = np.float32([0.01, 0, 0.03]).tobytes()
+    sent = [whole.sent(i, weight)._replace(decay=decay) for i, weight in enumerate(WEIGHTS)]
     told, state = whole.merge(sent, bits=bits), whole.adopt()
     done = [OneShard(number, shards, whole).merge(sent, bits) for number in range(shards)]
     assert joined_by(whole.layout, shards)(0, [each.update_hash for each, _ in done]) == told.update_hash

@@ -30,11 +30,11 @@ class Tied(nn.Module):
 
 def test_specs__tied_once_under_first_name_with_marks_and_without_frozen():
     assert specs_of(Tied()) == (
-        TensorSpec("bags.weight", (5, 2), "float32", averaged=True),
-        TensorSpec("lm_head.weight", (2, 2), "float32", averaged=True),
+        TensorSpec("bags.weight", (5, 2), "float32", embedding=True),
+        TensorSpec("lm_head.weight", (2, 2), "float32"),
         TensorSpec("mid.bias", (3,), "float32"),
         TensorSpec("mid.weight", (3, 3), "float32"),
-        TensorSpec("out.weight", (7, 3), "float32", averaged=True, aliases=("zoo.weight",)),
+        TensorSpec("out.weight", (7, 3), "float32", embedding=True, aliases=("zoo.weight",)),
     )
 
 

@@ -11,10 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from atoll.learner.pytorch.gpu.arithmetic import rebase
+from atoll.method.weighting import normalized
 from atoll.tensors import kernels, kernels_numpy
 from atoll.tensors.kernels_numpy import BLOCK_VALUES
 from atoll.tensors.layout import TensorSpec, make_layout
-from atoll.tensors.merge_weights import normalised
 from tests.reference.codec import decode, encode
 from tests.reference.merge import fragment_norm, merge_fragment
 from tests.reference.outer import nesterov
@@ -106,7 +106,7 @@ def stepped(work, delta: np.ndarray, kind: str, seed: int, size: int):
 def test_outer__is_that_of_numpy_and_of_plain_torch(seed: int, size: int, kind: str, inputs: int) -> None:
     sent = [payload(seed + i, size, kind) for i in range(inputs)]
     weights = [1.0 + i for i in range(inputs)]
-    shares = normalised(weights)
+    shares = normalized(weights)
     merged = np.empty(size, np.float32)
     kernels.delta(sent, shares, 1.0, merged)
     assert merged.tobytes() == kernels_numpy.delta(sent, shares, 1.0).tobytes()

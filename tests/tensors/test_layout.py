@@ -12,7 +12,6 @@ from atoll.tensors.layout import (
     balance_warning,
     fingerprint,
     first_difference,
-    is_embedding_like,
     largest_balanced_fragments,
     make_layout,
 )
@@ -77,7 +76,7 @@ def test_uneven_fragments_are_warned_of_with_the_largest_even_number() -> None:
     "changed",
     [
         TensorSpec("a", (3, 2), "float32"),
-        TensorSpec("a", (2, 3), "float32", averaged=True),
+        TensorSpec("a", (2, 3), "float32", embedding=True),
         TensorSpec("a", (2, 3), "float32", aliases=("z",)),
         TensorSpec("aa", (2, 3), "float32"),
     ],
@@ -114,12 +113,6 @@ def test_a_list_that_is_no_model_is_refused(tensors: list[TensorSpec]) -> None:
 def test_more_fragments_than_tensors_names_both() -> None:
     with pytest.raises(ConfigError, match="fragments=3 is more than the model's 2 tensors"):
         make_layout(specs([1, 1]), 3)
-
-
-def test_embedding_like_names() -> None:
-    assert is_embedding_like("model.embed_tokens.weight")
-    assert is_embedding_like("lm_head.weight")
-    assert not is_embedding_like("blocks.0.attention.query.weight")
 
 
 def test_more_aliases_than_the_wire_carries__are_refused_before_the_join() -> None:

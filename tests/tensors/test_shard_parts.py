@@ -19,7 +19,7 @@ def layouts(draw: st.DrawFn) -> Layout:
     kinds = st.sampled_from([PARAMETER, PARAMETER, PARAMETER, BUFFER])
     rows = draw(st.lists(st.tuples(SIZES, kinds, st.booleans()), min_size=1, max_size=12))
     specs = [
-        TensorSpec(f"t{i}", (size,), "float32", averaged, (), kind) for i, (size, kind, averaged) in enumerate(rows)
+        TensorSpec(f"t{i}", (size,), "float32", embedding, (), kind) for i, (size, kind, embedding) in enumerate(rows)
     ]
     specs[0] = replace(specs[0], kind=PARAMETER)
     trained = sum(spec.kind == PARAMETER for spec in specs)
@@ -50,7 +50,7 @@ def test_parts__together_are_the_fragment__and_a_direction_is_never_cut(layout: 
                 covered = [s for r in grid.ranges for s in r.segments if part.tensors[s.tensor] is spec]
                 assert (covered[0].start, covered[-1].stop) == (start, stop)
         for spec in fragment.tensors:
-            assert len(at[spec.label]) == 1 or spec.averaged or spec.kind == BUFFER
+            assert len(at[spec.label]) == 1 or spec.kind == BUFFER
     assert abs(sum(shares_of(parts)) - 1) < 1e-9
 
 

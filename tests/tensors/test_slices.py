@@ -28,7 +28,7 @@ VALUES = torch.randn(SHAPE, generator=torch.Generator().manual_seed(0))
 
 
 def test_large_embedding__no_longer_limits_the_number_of_fragments() -> None:
-    specs = [TensorSpec("embed", (128_256, 2048), "float32", averaged=True)]
+    specs = [TensorSpec("embed", (128_256, 2048), "float32", embedding=True)]
     specs += [TensorSpec(f"mlp{i:02}", (8192, 2048), "float32") for i in range(48)]
     layout = make_layout(specs, fragments_of(specs, 24))
     assert (len(layout.fragments), layout.tensors()) == (24, tuple(specs))

@@ -52,7 +52,7 @@ from atoll.integrations.trainers import (
 )
 from atoll.learner.data.streams import batch_count
 from atoll.learner.notes import note
-from atoll.protocol.recipe import TINY_RATE
+from atoll.protocol.recipe import TINY_LR
 
 _log = logging.getLogger("atoll")
 LOGGED = ("grad_norm", "learning_rate")
@@ -110,7 +110,7 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         wrap(trainer, "get_batch_samples", self._get_batch_samples)
         wrap(trainer, "training_step", self._training_step)
         wrap(trainer, "save_model", self._save_model)
-        wrap(trainer, "_get_learning_rate", lambda get: get() * getattr(self.learner, "rate_factor", 1))
+        wrap(trainer, "_get_learning_rate", lambda get: get() * getattr(self.learner, "lr_factor", 1))
 
     def _save_model(self, save: Callable[..., Any], output_dir: Any = None, *args: Any, **kwargs: Any) -> None:
         """Let learners take turns in a folder that the script names itself, and show where the final model is."""
@@ -199,9 +199,9 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         generates = any(hasattr(args, name) for name in ("num_generations", "max_new_tokens", "max_completion_length"))
         generates &= not hasattr(args, "label_pad_token_id")  # older configs of DPO limit their completions too
         is_divisible = not generates and not self._trainer.is_deepspeed_enabled
-        inferred = {"accumulation": self._accumulation if is_divisible else 1, "keep_rate": generates}
+        inferred = {"accumulation": self._accumulation if is_divisible else 1, "keep_lr": generates}
         in_bf16 = args.bf16 or any(each.dtype == torch.bfloat16 for each in model.parameters())
-        inferred["tiny_steps"] = args.learning_rate <= TINY_RATE and not in_bf16  # bf16 hides them without Atoll too
+        inferred["tiny_steps"] = args.learning_rate <= TINY_LR and not in_bf16  # bf16 hides them without Atoll too
         inferred["loss_scaling"] = args.fp16 or self._trainer.accelerator.scaler is not None
         arguments = join_arguments(self._arguments, self._name, length, model, callbacks, inferred, **settings)
         self.learner = atoll.join(model, optimizer, **{"steps_per_epoch": epoch_steps} | arguments)

@@ -7,7 +7,8 @@ from pathlib import Path
 
 from atoll.common.options import advanced, option
 from atoll.common.units import interval_s, quantity
-from atoll.protocol.config import AUTO_RATE, Length, Method, RunConfig, length_of
+from atoll.method.outer_step import AUTO_RATE
+from atoll.protocol.config import Length, Method, RunConfig, length_of
 
 USUAL = {field.name: field.default for field in fields(RunConfig) if field.default not in (MISSING, 0, AUTO_RATE)}
 """Effective defaults of options whose value is None, for the help. Other help texts name their default."""

@@ -20,6 +20,7 @@ from atoll.learner.machine.events import End
 from atoll.learner.notes import with_notes
 from atoll.learner.process.signals import EXIT_TERMINATED
 from atoll.learner.step_values import StepValues
+from atoll.method.weight_decay import NO_DECAY, StepDecay
 from atoll.protocol.agent_pipe import AgentCost
 from atoll.protocol.config import Length
 
@@ -117,14 +118,19 @@ class BaseLearner:
             report_state(TRAINED)
             self._rank.data.declare()
 
-    def exchange(self, tokens: Any, loss: Any = None, skipped: bool = False, metrics: Any = None) -> bool:
-        """Exchange work with the run after an optimizer step. Arguments and result are as in `atoll.Learner.step`."""
+    def exchange(
+        self, tokens: Any, loss: Any = None, skipped: bool = False, metrics: Any = None, decay: StepDecay = NO_DECAY
+    ) -> bool:
+        """Exchange work with the run after an optimizer step. Arguments and result are as in `atoll.Learner.step`.
+
+        decay: lr * weight_decay of this step by parameter name, if the decay is decoupled.
+        """
         self.accumulate(tokens, loss, metrics)
         rank = self._rank
         with rank.interrupt:
             rank.timers.begin()
             try:
-                end = rank.step(*self._values.end_step(skipped=skipped), skipped)
+                end = rank.step(*self._values.end_step(skipped=skipped), skipped, decay)
             except BaseException as error:
                 self._fail(error)
                 raise

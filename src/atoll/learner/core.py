@@ -25,6 +25,7 @@ from atoll.learner.machine.events import (
     Stepped,
 )
 from atoll.learner.machine.learner import LearnerMachine
+from atoll.method.weight_decay import StepDecay
 from atoll.protocol.agent_messages import (
     AnchorOffered,
     FromLearner,
@@ -119,9 +120,9 @@ class LearnerCore:
                 case _:
                     assert_never(action)
 
-    def step(self, tokens: int, loss: float) -> None:
+    def step(self, tokens: int, loss: float, decay: StepDecay) -> None:
         """Handle a step boundary."""
-        self.handle(Stepped(tokens, loss, self._data.take_passes(), self._data.private, self._data.surplus))
+        self.handle(Stepped(tokens, loss, self._data.take_passes(), self._data.private, self._data.surplus, decay))
         self.end_copies(self.executor.ready)
 
     def report(self) -> None:

@@ -32,6 +32,7 @@ from atoll.learner.process.log_lines import (
 from atoll.learner.process.signals import EXIT_TERMINATED, SHUTDOWN_TIMEOUT_S, DeferredInterrupt, Termination
 from atoll.learner.rescue import rescue
 from atoll.learner.step_timers import Timers
+from atoll.method.weight_decay import StepDecay
 from atoll.protocol.agent_messages import AnchorOffered, InboxFreed, MessageReceived
 from atoll.protocol.agent_pipe import AgentCost
 from atoll.protocol.config import NO_LENGTH, Length, RunConfig, rest_of
@@ -57,7 +58,7 @@ class Status(NamedTuple):
     progress: float = 0.0
     epochs: float = 0.0
     length: Length = NO_LENGTH
-    rate_factor: float = 1.0
+    lr_factor: float = 1.0
 
 
 class Rank(Protocol):
@@ -77,7 +78,7 @@ class Rank(Protocol):
     def status(self) -> Status:
         """Session, steps, and how far the run is."""
 
-    def step(self, tokens: int, loss: float | None, skipped: bool) -> End | None:
+    def step(self, tokens: int, loss: float | None, skipped: bool, decay: StepDecay) -> End | None:
         """Handle an optimizer step. Returns why the learner has ended, if it has."""
 
     def close(self, error: BaseException | None) -> AgentCost | None:
@@ -121,7 +122,7 @@ class Driver:
     def status(self) -> Status:
         machine = self._machine
         return Status(
-            self._core.session, self._core.steps, machine.progress, machine.epochs, machine.length, machine.rate_factor
+            self._core.session, self._core.steps, machine.progress, machine.epochs, machine.length, machine.lr_factor
         )
 
     def start(self, timeout_s: float) -> None:
@@ -148,14 +149,14 @@ class Driver:
             raise run_over(self._address, end.reason) if end.ok else JoinError(end.reason)
         self._connection_log.joined = True
 
-    def step(self, tokens: int, loss: float | None, skipped: bool) -> End | None:
+    def step(self, tokens: int, loss: float | None, skipped: bool, decay: StepDecay) -> End | None:
         self._feed(self.client.poll())
         self._wait(math.inf)  # Ctrl-C may have ended the previous step's wait
         self.data.stepped()  # a skipped step counts too: its rows were read, and the other ranks count them
         if not tokens and not skipped:
             self._warn_of_empty_steps()
         if tokens and not skipped and not self._machine.over and self._machine.waiting is None:
-            self._count_step(tokens, loss or 0.0)
+            self._count_step(tokens, loss or 0.0, decay)
             self._wait(math.inf)
             self.client.flush()
             self._progress_log.update(self._machine.progress, time.monotonic())
@@ -242,7 +243,7 @@ class Driver:
 
     # ------------------------------------------------------------ steps and waits
 
-    def _count_step(self, tokens: int, loss: float) -> None:
+    def _count_step(self, tokens: int, loss: float, decay: StepDecay) -> None:
         step = self._machine.ledger.steps + 1
         if not math.isfinite(loss):
             raise DivergedError(
@@ -254,7 +255,7 @@ class Driver:
             self._logs.write(tokens, loss)
             self.client.memory.steps = step
         self._check_termination()
-        self._core.step(tokens, loss)
+        self._core.step(tokens, loss, decay)
 
     def _warn_of_empty_steps(self) -> None:
         self._empty_steps += 1

@@ -128,11 +128,11 @@ def prepare_process() -> None:
 
 
 def prepare(
-    tensors: tuple[TensorSpec, ...], arguments: JoinArguments, *, leads: bool = True, scales_rate: bool = False
+    tensors: tuple[TensorSpec, ...], arguments: JoinArguments, *, leads: bool = True, scales_lr: bool = False
 ) -> Prepared:
     """Check the arguments and the environment.
 
-    leads: False on all ranks but the first, which need no tensors. scales_rate: the optimizer can follow a rate factor.
+    leads: False on all ranks but the first, which need no tensors. scales_lr: the optimizer can follow a rate factor.
     """
     options, source = arguments.options, source_of(arguments.address)
     options.check()
@@ -147,7 +147,7 @@ def prepare(
     restarted = os.environ.get(RESTARTS, "0") != "0"
     name_wait_s = options.name_wait_s if options.name_wait_s is not None else NAME_WAIT_S * restarted
     extra = with_settings(options.compatibility_tag, arguments.settings)
-    recipe = Recipe(options.accumulation, scales_rate and not options.keep_rate, options.tiny_steps)
+    recipe = Recipe(options.accumulation, scales_lr and not options.keep_lr, options.tiny_steps)
     setup = Setup(
         address=access.address,
         run_id=options.run_id or access.run_id,

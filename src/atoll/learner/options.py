@@ -53,10 +53,10 @@ class JoinOptions:
     """The script uses a `GradScaler`, so a loss that is not finite is an error only after 16 steps in a row."""
     accumulation: int = 1
     """Batches per optimizer step. Pass this only if the script divides them by `learner.settings.batch_divisor`."""
-    keep_rate: bool = False
+    keep_lr: bool = False
     """Never raise the learning rate. Set this for reinforcement learning."""
     tiny_steps: bool = False
-    """Let a new run exchange fp32, unless it has `--bits`. Set this for rates near 1e-6, unless you compute in bf16."""
+    """Let a new run exchange fp32, unless it has `--bits`. For learning rates near 1e-6, except in bf16."""
     one_learner_per_rank: bool = False
     """Make each rank of `torch.distributed` a learner by itself."""
 

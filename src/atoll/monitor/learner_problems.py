@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 
+from atoll.method.token_units import SIMILAR_FACTOR, batch_remedy, stride_of, units_problem
 from atoll.monitor.counters import SessionView
 from atoll.monitor.run_view import RunView
 from atoll.monitor.summary import weighted
 from atoll.protocol.notice_rules import LOST_SHARE_MIN, fault_text
 from atoll.protocol.reasons import GOOD_ENDS, Reason, ReasonCode
-from atoll.protocol.token_units import SIMILAR_FACTOR, batch_remedy, stride_of, units_problem
 
 LISTED_MAX = 3
 """Number of learners that are listed individually for each kind of problem."""

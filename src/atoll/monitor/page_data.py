@@ -8,6 +8,7 @@ from itertools import pairwise
 from typing import Any
 
 from atoll.common.units import duration
+from atoll.method.outer_step import AUTO_RATE
 from atoll.monitor.bottlenecks import bottlenecks
 from atoll.monitor.diagnostics import UNMERGED_ROUNDS, advice
 from atoll.monitor.history import YIELDED, Span
@@ -15,7 +16,6 @@ from atoll.monitor.learner_problems import other_units
 from atoll.monitor.run_view import ENDED, RunView
 from atoll.monitor.status import LearnerStatus, Status, status
 from atoll.monitor.summary import fragment_ledgers, weighted_tokens
-from atoll.protocol.config import AUTO_RATE
 from atoll.protocol.reasons import GOOD_ENDS, ReasonCode
 from atoll.storage.logs.evaluations import EvalLine
 

@@ -276,7 +276,7 @@ class RunView:
         line = self.traffic or TrafficLine(0, 0, self.config.update_bits[0])
         downloads = f"downloads in {self.config.payload}" if line.bits == PLAIN else f"{line.bits}-bit downloads"
         parts = (downloads, line.bits_reason), (f"interval {line.stretch * self.config.interval}", line.stretch_reason)
-        rate = f", learning rate times {line.rate_factor:g}" * (line.rate_factor > 1)
+        rate = f", learning rate times {line.lr_factor:g}" * (line.lr_factor > 1)
         return ", ".join(f"{text} ({reason})" if reason else text for text, reason in parts) + rate
 
     @property

@@ -1,7 +1,7 @@
 """Decides how many bytes may be in flight, and on how many connections. Pure: no I/O, no clock.
 
 One TCP connection cannot fill a long path: its buffers are too small, and each lost packet slows it down for seconds.
-On a thin link the same buffers are far too large, and control messages wait behind them. So every piece of a transfer
+On a slow link the same buffers are far too large, and control messages wait behind them. So every piece of a transfer
 is answered, and the answers set the size of each connection's window and the number of connections.
 """
 
@@ -202,7 +202,7 @@ class Flow:
         return int(self._recent_ns * size_bytes / self._recent_bytes) if self._recent_bytes else 0
 
     def new_window(self) -> Window:
-        """Return the window of a new connection. On a thin link, the usual first one would take seconds."""
+        """Return the window of a new connection. On a slow link, the usual first one would take seconds."""
         fitting_bytes = WINDOW_FIRST_BYTES * self.target_ns / max(self.takes_ns(WINDOW_FIRST_BYTES), self.target_ns)
         return Window(max(fitting_bytes, WINDOW_MIN_BYTES))
 

@@ -11,9 +11,10 @@ from typing import Any, NamedTuple
 from atoll.common.limits import COUNT_MAX, FRAGMENTS_MAX, NAME_PATTERN, NAME_RULE
 from atoll.common.options import advanced, option
 from atoll.errors import ConfigError
+from atoll.method.outer_step import AUTO_RATE
+from atoll.method.rules import MERGE_RULES
 from atoll.tensors.bits import BITS, PLAIN, UPDATE_BITS_MIN
 from atoll.tensors.layout import Layout
-from atoll.tensors.merge_rules import MERGE_RULES
 
 MODES = ("decoupled", "streaming", "diloco")
 APPLY_MODES = ("overwrite", "rebase")
@@ -30,7 +31,7 @@ INTERVAL = 24
 STRETCH_MAX = 16
 """Limit on the factor by which slow links lengthen the default interval."""
 INTERVAL_MAX = STRETCH_MAX * INTERVAL
-RATE_FACTOR_MAX = 2.0
+LR_FACTOR_MAX = 2.0
 BAND_ROWS_MAX = 1024
 LEARNERS_MAX = 4096
 SHARDS_MAX = 1024
@@ -43,8 +44,6 @@ SECOND_NS = 1_000_000_000
 WAIT_MAX_NS = 366 * 86_400 * SECOND_NS
 OUTER_LR_MAX = 100.0
 """Far above useful values (about 1). Catches a typing error that would spoil the model at the first merge."""
-AUTO_RATE = -1.0
-"""Value of `outer_lr` or `outer_momentum` that lets the syncer choose the setting for each merge."""
 INBOXES = 4
 INBOXES_BYTES = 128 * 2**20
 JUDGED_INTERVALS = 4
@@ -146,8 +145,8 @@ class Method:
     )
     overlap: int | None = advanced("tau: steps that a transfer may take. Always 0 for diloco.")
     merge: str | None = advanced(
-        "Merge rule. average takes the weighted mean; rda averages directions and lengths separately, as in the paper; "
-        "flatten also evens out the singular values of each matrix. Default: flatten (streaming, diloco: rda).",
+        "Merge rule and outer step. orthogonalize suits language models; rda is the paper's rule; average is the plain "
+        "mean of the models, for GANs and small data sets. Default: orthogonalize (streaming, diloco: rda).",
         choices=CHOICES["merge"],
     )
     weighting: str | None = advanced(
@@ -165,15 +164,16 @@ class Method:
         "links can carry."
     )
     outer_lr: float | None = advanced(
-        "Learning rate of the outer Nesterov step. Default: 1.1 at first (0.8 without flattening), then 0.6."
+        "Learning rate of the outer Nesterov step. Default: 1.1 at first, then 0.6 (rda: 0.7, average: 1)."
     )
     outer_momentum: float | None = advanced(
-        "Momentum of the outer Nesterov step. Default: 0 at first, then 0.55 to 0.8, more with more learners."
+        "Momentum of the outer Nesterov step. Default: 0 at first, then 0.55 to 0.8 by fleet size (rda: 0.5, "
+        "average: 0)."
     )
 
 
 def check_given_rates(given: Mapping[str, Any]) -> None:
-    """Raise ConfigError if a user's outer rate or momentum would be mistaken for AUTO_RATE."""
+    """Raise ConfigError if a user's outer learning rate or momentum would be mistaken for AUTO_RATE."""
     for name, rule in (("outer_lr", "above 0"), ("outer_momentum", "at least 0")):
         if given.get(name) == AUTO_RATE:
             raise ConfigError(f"{name}={AUTO_RATE} must be {rule}")
@@ -233,9 +233,9 @@ class RunConfig(Method):
     downloads_max: int = INBOXES
     """Updates that a learner may download or hold at once. The syncer allows more if fragments are small."""
     band_rows: int = 128
-    """Rows of a matrix that are flattened together. More rows take more time per value."""
-    flatten_power: float = 1.0
-    """Largest power p in flattening, which replaces each singular value s with s ** (1 - p). 0: no flattening."""
+    """Rows of a matrix that are orthogonalized together. More rows take more time per value."""
+    spectral_power: float = 1.0
+    """Largest power p of orthogonalization, which replaces each singular value s with s ** (1 - p). 0 turns it off."""
     exclusion: int = 1
     """1: a learner that persistently disagrees with the others is not merged; 0: it only causes a warning."""
     stretch_max: int = 1
@@ -246,7 +246,7 @@ class RunConfig(Method):
     """Optimizer steps in one pass over the first learner's loader; 0 if its script did not declare them."""
     batch_divisor: int = 1
     """Number by which Trainers divide their gradient accumulation."""
-    rate_factor_max: float = 1.0
+    lr_factor_max: float = 1.0
     """Largest factor by which the syncer may raise the learners' learning rate."""
     stale_max: int = 6
     """Largest age of a contribution's anchor at the merge, in versions."""
@@ -267,7 +267,7 @@ class RunConfig(Method):
         if not re.fullmatch(NAME_PATTERN, self.run_id):  # learners use it in file names, and the syncer may be hostile
             raise ConfigError(f"run_id={self.run_id[:80]!r} must be {NAME_RULE}")
         choice("mode", self.mode, MODES)
-        object.__setattr__(self, "merge", self.merge or ("rda" if self.locked else "flatten"))
+        object.__setattr__(self, "merge", self.merge or ("rda" if self.locked else "orthogonalize"))
         for name, known in CHOICES.items():
             choice(name, getattr(self, name), known)
         self._check_bits()
@@ -331,10 +331,10 @@ class RunConfig(Method):
             raise ConfigError(f"outer_lr={self.outer_lr} must be above 0 and at most {OUTER_LR_MAX:g}")
         if not 0 <= self.outer_momentum < 1 and self.outer_momentum != AUTO_RATE:
             raise ConfigError(f"outer_momentum={self.outer_momentum} must be at least 0 and below 1")
-        if not 1 <= self.rate_factor_max <= RATE_FACTOR_MAX:
-            raise ConfigError(f"rate_factor_max={self.rate_factor_max} must be between 1 and {RATE_FACTOR_MAX:g}")
-        if not 0 <= self.flatten_power <= 1:
-            raise ConfigError(f"flatten_power={self.flatten_power} must be between 0 and 1")
+        if not 1 <= self.lr_factor_max <= LR_FACTOR_MAX:
+            raise ConfigError(f"lr_factor_max={self.lr_factor_max} must be between 1 and {LR_FACTOR_MAX:g}")
+        if not 0 <= self.spectral_power <= 1:
+            raise ConfigError(f"spectral_power={self.spectral_power} must be between 0 and 1")
         if not 0 <= self.grace_factor < 1:
             raise ConfigError(f"grace_factor={self.grace_factor} must be at least 0 and below 1")
         if not 0 < self.average_rate <= 1:
@@ -360,20 +360,20 @@ class RunConfig(Method):
 
     @property
     def upload_bits(self) -> tuple[int, ...]:
-        """The bits that uploads may have, finest first. Results of the lock modes must not depend on timing."""
+        """The bits that uploads may have, finest first. Results of the synchronous modes must not depend on timing."""
         return BITS if not self.bits and self._keeps_residuals and not self.locked else (self.bits or PLAIN,)
 
     @property
     def update_bits(self) -> tuple[int, ...]:
-        """The bits that updates may have. In the lock modes, no final round makes up for their rounding errors."""
+        """The bits that updates may have. Synchronous modes have no final round to make up for rounding errors."""
         return (PLAIN,) if self.locked else tuple(max(bits, UPDATE_BITS_MIN) for bits in self.upload_bits)
 
     @property
     def inboxes(self) -> int:
         """Number of updates that an agent may hold in shared memory at once.
 
-        The lock modes hold updates back until their step and may receive them in any order, so they need one inbox per
-        fragment and one more. With fewer, all learners could wait for an update that has no inbox to arrive in.
+        The synchronous modes hold updates back until their step and may receive them in any order, so they need one
+        inbox per fragment and one more. With fewer, all learners could wait for an update that has no inbox.
         """
         return self.fragments + 1 if self.locked else self.downloads_max
 
@@ -419,7 +419,7 @@ class RunConfig(Method):
         return max(0, reached - (reached - fragment) % self.fragments)
 
     def quorum_of(self, ready: int, behind: int = 0) -> int:
-        """Return how many learners a slot needs: max(1, min(K, ready)), or all ready ones in the lock modes.
+        """Return how many learners a slot needs: max(1, min(K, ready)), or all ready ones in the synchronous modes.
 
         By default, K is half of the ready learners that are not `behind`, so slow learners never set the pace (R3).
         """

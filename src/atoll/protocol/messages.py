@@ -25,13 +25,13 @@ from atoll.common.limits import (
     Word,
 )
 from atoll.common.version import __version__
-from atoll.protocol.config import INTERVAL_MAX, NO_LENGTH, RATE_FACTOR_MAX, SHARDS_MAX, Length
+from atoll.protocol.config import INTERVAL_MAX, LR_FACTOR_MAX, NO_LENGTH, SHARDS_MAX, Length
 from atoll.protocol.reasons import Reason
 from atoll.protocol.recipe import FIXED_RECIPE, Recipe
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import CONSTANTS_BYTES_MAX, EXTRA_LENGTH_MAX, TENSORS_MAX, TensorName, TensorSpec
 
-PROTOCOL_VERSION = 13
+PROTOCOL_VERSION = 14
 ADDRESS_LENGTH_MAX = 300
 FINGERPRINT_ROWS = 32
 ROWS_MAX = 2**40
@@ -108,12 +108,12 @@ NO_ROWS = RowsRead()
 
 
 class Progress(NamedTuple):
-    """[done, per_step, length, epochs, passes, slowest, rate_factor, begun]: the progress of the run.
+    """[done, per_step, length, epochs, passes, slowest, lr_factor, begun]: the progress of the run.
 
     `done` goes from 0 to 1. Until the next slot, it grows by `per_step` with each step of the receiver.
     `epochs` counts the fleet's passes over the data, and already includes `passes` of the receiver. With private data,
     epochs follow the learner with the fewest passes, and `slowest` is True if that is the receiver.
-    `rate_factor` multiplies the learning rate of all learners. They make no step until the run has `begun`.
+    `lr_factor` multiplies the learning rate of all learners. They make no step until the run has `begun`.
     """
 
     done: float = 0.0
@@ -122,7 +122,7 @@ class Progress(NamedTuple):
     epochs: float = 0.0
     passes: float = 0.0
     slowest: bool = False
-    rate_factor: Annotated[float, Meta(ge=1, le=RATE_FACTOR_MAX)] = 1.0
+    lr_factor: Annotated[float, Meta(ge=1, le=LR_FACTOR_MAX)] = 1.0
     begun: bool = True
 
 
@@ -261,6 +261,8 @@ class Announce:
     """Part of the final round. A regular contribution may name the same slot if a stop shortened the run."""
     bits: Annotated[int, Meta(le=PLAIN)] = PLAIN
     """Bits per parameter to which the agent quantizes it. `size_bytes` is the size before that."""
+    decay: Annotated[bytes, Meta(max_length=4 * TENSORS_MAX)] = b""
+    """For each parameter of the fragment, the share that weight decay removed in these steps, as fp32. Empty: none."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,17 +2,11 @@
 
 If N learners divide the epochs, each makes only 1/N of the recipe's steps, and averaging their work moves the model no
 further. So learners accumulate fewer batches per step, which gives the steps back. For the steps that are still
-missing, Atoll raises the learning rate and merges more often:
+missing, Atoll raises the learning rate (method/inner_lr.py) and merges more often:
 
-    divisor     = the largest divisor of the accumulation, up to the declared N, that leaves at most 1,536 steps
-    interval    = steps per learner / 64                6, 12 or 24; chosen once, like the divisor
-    measured N  = (sum of speeds)^2 / sum of speeds^2   over the learners that train now
-    shortfall   = measured N / divisor                  the recipe's steps per step of the fleet
-    power       = max(16 intervals, 192 steps) / steps  between 1/2 and 1
-    rate factor = min(2, shortfall ^ power) ^ fade      fade falls from 1 to 0 between 256 and 768 steps per learner
+    divisor  = the largest divisor of the accumulation, up to the declared N, that leaves at most 1,536 steps
+    interval = steps per learner / 64                6, 12 or 24; chosen once, like the divisor
 
-A power of 1/2 is Adam's rule for larger batches (arXiv 2205.10287), and the outer momentum adds the rest. A short
-run ends before the momentum can do that, so the rate has to make up for the whole shortfall.
 docs/reference/quality.md has the trials.
 """
 
@@ -20,12 +14,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from math import sqrt
 from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
-from atoll.protocol.config import INTERVAL, RATE_FACTOR_MAX, STEPS_MAX, Length, RunConfig
+from atoll.protocol.config import INTERVAL, LR_FACTOR_MAX, STEPS_MAX, Length, RunConfig
 from atoll.tensors.layout import TensorSpec
 
 ACCUMULATION_MAX = 2**20
@@ -34,24 +27,18 @@ ROUNDS = 64
 """Rounds that a run should have. The outer momentum needs eight to warm up, and only then moves the model further."""
 SHORT_STEPS = ROUNDS * INTERVAL
 """A run with fewer steps per learner is *short*."""
-ROUNDS_MIN = 16
-"""With fewer rounds, a fleet that lacks steps clearly falls behind the recipe."""
-STEPS_MIN = 192
-"""With fewer steps, a cautious recipe can fall behind even at the shortest interval."""
 FRAGMENT_VALUES_MAX = 2**27
 """A shorter interval means fewer and larger fragments. Beyond this size, their buffers would take too much memory."""
-FADE_FROM_STEPS, FADE_TO_STEPS = 256, 768
-"""In a long run, the outer momentum makes up for the missing steps, and a higher rate would harm a tuned recipe."""
-TINY_RATE = 2e-6
-"""At such a rate, a round of Adam moves a weight of 0.02 by less than half the spacing of bf16."""
+TINY_LR = 2e-6
+"""At such a learning rate, a round of Adam moves a weight of 0.02 by less than half the spacing of bf16."""
 
 
 class Recipe(NamedTuple):
-    """[accumulation, scales_rate, tiny_steps, steps_per_epoch, private]: the facts about a script that shape a run."""
+    """[accumulation, scales_lr, tiny_steps, steps_per_epoch, private]: the facts about a script that shape a run."""
 
     accumulation: Annotated[int, Meta(ge=1, le=ACCUMULATION_MAX)] = 1
     """Batches per optimizer step, if they may be reduced."""
-    scales_rate: bool = False
+    scales_lr: bool = False
     tiny_steps: bool = False
     """Whether updates in bf16 would hide steps that the script would notice by itself."""
     steps_per_epoch: Annotated[int, Meta(le=STEPS_MAX)] = 0
@@ -78,7 +65,7 @@ def adapted(
     if length.epochs and not recipe.private:
         divisors = [each for each in range(1, readers + 1) if recipe.accumulation % each == 0]
         divisor = max((each for each in divisors if each * steps <= SHORT_STEPS), default=1)
-        config = replace(config, batch_divisor=divisor, rate_factor_max=RATE_FACTOR_MAX if recipe.scales_rate else 1.0)
+        config = replace(config, batch_divisor=divisor, lr_factor_max=LR_FACTOR_MAX if recipe.scales_lr else 1.0)
     if keeps_interval:
         return config
     wanted = max((each for each in INTERVALS if each * ROUNDS <= steps * config.batch_divisor), default=0)
@@ -97,18 +84,3 @@ def ignored(config: RunConfig, length: Length, asked: Length, recipe: Recipe) ->
         yield f"this run lasts {length}, not the {asked} that the script asks for; {remedy}"
     if recipe.tiny_steps and config.payload != "fp32" and not config.bits:
         yield "this run exchanges bf16, which is too coarse for the script's learning rate; start a new run with --init"
-
-
-def rate_factor(shortfall: float, steps: float, interval: int, most: float) -> float:
-    """Return the factor on the learning rate. shortfall: the recipe's steps, divided by the fleet's `steps`."""
-    fade = (FADE_TO_STEPS - steps) / (FADE_TO_STEPS - FADE_FROM_STEPS)
-    power = min(1.0, max(0.5, max(ROUNDS_MIN * interval, STEPS_MIN) / steps))
-    return float(min(most, max(1.0, shortfall) ** power) ** min(1.0, max(0.0, fade)))
-
-
-def length_factor(shortfall: float, rounds: float, factor: float) -> float:
-    """Estimate by what factor a run must be longer to match a cautious recipe. factor: that of its learning rate.
-
-    It never exceeds the shortfall, because each learner would then make all of the recipe's steps.
-    """
-    return min(shortfall, shortfall / factor / max(1.0, sqrt(4 * rounds / ROUNDS_MIN)))

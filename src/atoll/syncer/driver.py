@@ -641,7 +641,7 @@ class SyncerServer:
             self._show(f"the model is in {path}")
 
     async def _export_early(self) -> None:
-        """Write the final model while learners download it, which takes long on a thin link."""
+        """Write the final model while learners download it, which takes long on a slow link."""
         with suppress(OSError, DamagedError):  # the end of the run retries, and reports the error
             await self._export()
 

@@ -10,9 +10,6 @@ from typing import NamedTuple
 import numpy as np
 
 BLOCK_VALUES = 65_536
-CANCELLED_BELOW = 2.0**-20
-"""Norm below which a sum of unit vectors counts as zero. Rescaling it would amplify fp32 rounding (about 2**-24)."""
-
 SKETCH_VALUES = 2039
 """A prime, so that the columns of a matrix spread over the whole sketch."""
 SIGNS = np.where(np.frombuffer(shake_128(b"atoll").digest(1024), dtype=np.uint8) & 1, 1, -1).astype(np.float32)

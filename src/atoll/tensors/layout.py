@@ -46,7 +46,6 @@ EXTRA_LENGTH_MAX = 8000
 PARAMETER, BUFFER, CONSTANT = "parameter", "buffer", "constant"
 KINDS = (PARAMETER, BUFFER, CONSTANT)
 PYTORCH = "pytorch"
-EMBEDDING_WORDS = ("embed", "wte", "wpe", "lm_head", "unembed")
 
 
 PAYLOAD_BYTES = {"bf16": 2, "fp32": 4}
@@ -55,7 +54,7 @@ PAYLOAD_BYTES = {"bf16": 2, "fp32": 4}
 
 @dataclass(frozen=True, slots=True)
 class TensorSpec:
-    """One tensor of the run's model. `averaged` marks embedding-like tensors, which every rule averages.
+    """One tensor of the run's model. `embedding` marks lookup tables, which the paper's rule averages.
 
     A tied tensor is listed once, under its first name; `aliases` are its learner names, sorted.
     """
@@ -63,7 +62,7 @@ class TensorSpec:
     name: TensorName
     shape: Annotated[tuple[Annotated[int, Meta(le=2**48)], ...], Meta(max_length=DIMENSIONS_MAX)]
     dtype: Word
-    averaged: bool = False
+    embedding: bool = False
     aliases: Annotated[tuple[TensorName, ...], Meta(max_length=ALIASES_MAX)] = ()
     kind: Word = PARAMETER
     """parameter: trained and merged. buffer: floating-point, averaged. constant: integers, which keep their
@@ -101,7 +100,7 @@ class TensorSpec:
     def slice_rows(self, first: int, count: int) -> RowSlice:
         """Return `count` indices of the first dimension, from `first` on."""
         shape = count, *self.shape[1:]
-        return RowSlice(self.name, shape, self.dtype, self.averaged, self.aliases, of=self, first_row=first)
+        return RowSlice(self.name, shape, self.dtype, self.embedding, self.aliases, of=self, first_row=first)
 
     def identity(self) -> str:
         """Return the description on which two models must agree. Sites may train in different precisions."""
@@ -111,7 +110,7 @@ class TensorSpec:
         """Return `name float32[3,4]` with aliases and merge kind."""
         shape = ",".join(map(str, self.shape))
         tied = f" = {' = '.join(self.aliases)}" if self.aliases else ""
-        marks = f"{' averaged' if self.averaged else ''}{'' if self.kind == PARAMETER else f' {self.kind}'}"
+        marks = f"{' embedding' if self.embedding else ''}{'' if self.kind == PARAMETER else f' {self.kind}'}"
         framework = "" if self.framework == PYTORCH else f" ({self.framework})"
         return f"{self.name}{tied} {self.dtype}[{shape}]{marks}{framework}"
 
@@ -245,11 +244,6 @@ class Layout:
         """All tensors, whole and sorted by name."""
         everything = {*(t.whole for fragment in self.fragments for t in fragment.tensors), *self.constants}
         return tuple(sorted(everything, key=lambda t: t.name))
-
-
-def is_embedding_like(name: str) -> bool:
-    """Whether the name suggests an embedding or output head. Module types take precedence if they are known."""
-    return any(word in part for part in name.lower().split(".") for word in EMBEDDING_WORDS)
 
 
 def check_tensors(tensors: Sequence[TensorSpec]) -> None:

@@ -52,6 +52,8 @@ class Part(Fragment):
     """Index of each range in the grid of the whole fragment."""
     values: tuple[tuple[int, int], ...] = ()
     """Value ranges within the whole fragment: (start, stop)."""
+    tensor_places: tuple[int, ...] = ()
+    """Index of each tensor in the whole fragment."""
 
 
 def values_of(fragment: Fragment) -> tuple[tuple[int, int], ...]:

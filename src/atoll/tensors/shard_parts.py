@@ -1,7 +1,7 @@
 """Assigns the ranges of each fragment to the syncer's shards.
 
-Each shard holds whole ranges. The ranges of a tensor that merges by direction stay together, because its norm covers
-the whole tensor; those of embedding-like tensors and buffers can be separated. Bundles are assigned largest first, each
+Each shard holds whole ranges. The ranges of a parameter stay together, because its norm covers
+the whole tensor; those of buffers can be separated. Bundles are assigned largest first, each
 to the shard that holds the least of this fragment, then the least overall. A fragment that cannot be divided is
 therefore on one shard only.
 """
@@ -74,7 +74,7 @@ def _bundles(fragment: Fragment, ranges: Sequence[Range]) -> Iterator[list[int]]
     for place in range(1, len(ranges)):
         tensor = ranges[place].segments[0].tensor
         spec = fragment.tensors[tensor]
-        if tensor != ranges[place - 1].segments[-1].tensor or spec.averaged or spec.kind != PARAMETER:
+        if tensor != ranges[place - 1].segments[-1].tensor or spec.kind != PARAMETER:
             yield bundle
             bundle = []
         bundle.append(place)
@@ -98,7 +98,8 @@ def _part(fragment: Fragment, ranges: Sequence[Range], places: Sequence[int]) ->
     for tensor in tensor_indices:
         spec = fragment.tensors[tensor]
         tensors.append(spec if sizes[tensor] == spec.size else replace(spec, shape=(sizes[tensor],)))
-    return Part(fragment.index, tuple(tensors), tuple(part_ranges), tuple(places), _intervals(ranges, places))
+    in_whole = tuple(places), _intervals(ranges, places), tuple(tensor_indices)
+    return Part(fragment.index, tuple(tensors), tuple(part_ranges), *in_whole)
 
 
 def _intervals(ranges: Sequence[Range], places: Sequence[int]) -> tuple[tuple[int, int], ...]:

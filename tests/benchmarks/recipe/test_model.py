@@ -38,9 +38,9 @@ def test_mini__is_small_and_has_even_fragments():
     assert largest_balanced_fragments(specs, limit=24, divides=24) == 8
 
 
-def test_model__embedding_and_head_are_averaged_and_nothing_else():
-    averaged = [spec.name for spec in specs_of(build_model("tiny", 0)) if spec.averaged]
-    assert averaged == ["embed.weight", "lm_head.weight"]
+def test_model__has_one_embedding():
+    embeddings = [spec.name for spec in specs_of(build_model("tiny", 0)) if spec.embedding]
+    assert embeddings == ["embed.weight"]
 
 
 def test_model__begins_near_the_uniform_loss():

@@ -64,7 +64,7 @@ class OneClock:
         self._run_steps = line.steps
 
     def _counts_once(self, line: SlotLine) -> None:
-        weights = [each.weight / each.shrink**2 for each in line.merged]
+        weights = [each.weight / each.clip**2 for each in line.merged]
         for each, weight in zip(line.merged, weights, strict=True):
             has_step = each.own_step - each.c_steps < self._in_outage.get(each.id.session, -1) <= each.own_step
             if has_step and 0 <= line.slot - self._stalled_slot <= FRESH_ROUNDS * self._config.fragments:
@@ -73,7 +73,7 @@ class OneClock:
         assert times < 1.001, f"fragment {line.fragment} received the work of an outage {times:.2f} times (R43)"
 
     def _rate_fits_the_fleet(self, line: TrafficLine) -> None:
-        ready, factor = self._world.checkers.shadow.ready(), line.rate_factor
+        ready, factor = self._world.checkers.shadow.ready(), line.lr_factor
         assert factor <= max(1, len(ready)), f"{len(ready)} learners train at {factor} times the rate"
         assert factor == 1 or self._run_steps < LONG_STEPS, f"a long run trains at {factor} times the rate"
         assert len(ready) >= self._ready_max or factor <= self._factor_max, "the loss of a learner raised the rate"

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from atoll.protocol.config import AUTO_RATE
+from atoll.method.outer_step import AUTO_RATE, OuterRates
 from atoll.protocol.messages import SessionId
 from atoll.storage.tape.records import ClosedLine, MemberLine, Record, ResumedLine, SettingsLine, SlotLine
-from atoll.syncer.machine.events import Merge, OuterRates, SettingsRequested
+from atoll.syncer.machine.events import Merge, SettingsRequested
 from atoll.syncer.machine.slots.tuning import TUNABLE
 
 if TYPE_CHECKING:

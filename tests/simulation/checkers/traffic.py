@@ -46,7 +46,7 @@ class Traffic:
     def _changed(self, line: TrafficLine) -> None:
         config = self._config
         assert bool(line.stretch_reason) == (line.stretch > 1)
-        assert 1 <= line.rate_factor <= config.rate_factor_max
+        assert 1 <= line.lr_factor <= config.lr_factor_max
         assert 1 <= line.stretch <= config.stretch_max, "an explicit interval wins"
         if line.stretch != self.stretch:
             rounds = 1 if line.stretch > self.stretch else 2

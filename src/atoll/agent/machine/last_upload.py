@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 
 from atoll.agent.machine.events import AgentAction, Refill
 from atoll.agent.machine.upload_queues import UploadQueues
+from atoll.method import weight_decay
 from atoll.protocol.agent_messages import Handover
 from atoll.protocol.config import next_slot
 from atoll.protocol.messages import Announce, Merged, Outcome, Pace, SyncerMessage, UpdateReady, Welcome
@@ -114,6 +115,7 @@ class LastUpload:
         if self._merged.get(fragment, 0) >= sent.seq:
             if spare is not None:
                 rest = replace(spare, c_steps=spare.c_steps - sent.c_steps, c_tokens=spare.c_tokens - sent.c_tokens)
+                rest = replace(rest, decay=weight_decay.subtract(spare.decay, sent.decay))
                 self._refill(work, rest, subtract_sent=True)
             return spare is not None
         if outcome is None or outcome.seq != sent.seq:

@@ -18,6 +18,7 @@ from atoll.learner.jax.statistics import omitted_statistics
 from atoll.learner.join import JoinArguments, check_framework, join_run
 from atoll.learner.notes import note_local_state
 from atoll.learner.options import DEFAULTS, JoinOptions
+from atoll.method.inner_lr import warmup_factor
 from atoll.protocol.config import length_of
 from atoll.storage.models.weight_files import open_weights
 from atoll.tensors.layout import Fragment
@@ -32,6 +33,11 @@ class Learner(BaseLearner):
         super().__init__(backend, rank)
         self._backend = backend
 
+    @property
+    def lr_factor(self) -> float:
+        """Warm-up after joining a run in progress. Multiply the learning rate by it if your optimizer is new."""
+        return warmup_factor(self.steps, self.progress_at_join)
+
     def step(
         self,
         params: Params,
@@ -39,6 +45,7 @@ class Learner(BaseLearner):
         loss: Any = None,
         skipped: bool = False,
         metrics: dict[str, Any] | None = None,
+        decay: Any = 0.0,
     ) -> Params:
         """Exchange work with the run. Call this after each optimizer step, outside `jit`, while `running` is True.
 
@@ -48,6 +55,8 @@ class Learner(BaseLearner):
             loss: Mean loss over them. Pass arrays as they are: Atoll reads them in the background.
             skipped: Whether the optimizer skipped this step, so that it does not count.
             metrics: Your own metrics for `atoll track`, such as `{"grad_norm": norm}`.
+            decay: `learning_rate * weight_decay` of this step, if the decay is decoupled, as in `optax.adamw`. Pass one
+                Python number, or a pytree of them that is a prefix of `params`. Without it, merges amplify the decay.
 
         Returns:
             The parameters to continue with. After the last step, these are the run's final parameters.
@@ -61,7 +70,7 @@ class Learner(BaseLearner):
         try:
             if not self.steps:
                 self._backend.check()
-            self.exchange(tokens, loss, skipped, metrics)
+            self.exchange(tokens, loss, skipped, metrics, self._backend.decay_by_name(decay))
         finally:
             params = self._backend.release()
         return params

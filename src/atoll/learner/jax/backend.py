@@ -17,7 +17,7 @@ from atoll.errors import ConfigError, LayoutError
 from atoll.learner.backend import DeviceScalar, ModelBackend
 from atoll.learner.jax.statistics import kinds_of
 from atoll.learner.options import shares_buffer
-from atoll.tensors.layout import PARAMETER, Fragment, RowSlice, TensorSpec, is_embedding_like
+from atoll.tensors.layout import PARAMETER, Fragment, RowSlice, TensorSpec
 
 
 class JaxBackend(ModelBackend):
@@ -39,10 +39,7 @@ class JaxBackend(ModelBackend):
                 self.local_names.append(name)
             else:
                 array = leaves[position] = _concrete(name, leaf)
-                averaged = kind == PARAMETER and is_embedding_like(name)
-                self._specs.append(
-                    TensorSpec(name, array.shape, array.dtype.name, averaged, kind=kind, framework="jax")
-                )
+                self._specs.append(TensorSpec(name, array.shape, array.dtype.name, kind=kind, framework="jax"))
                 self._positions[name] = position
         if not self._specs:
             raise ConfigError(
@@ -66,6 +63,22 @@ class JaxBackend(ModelBackend):
         """Raise ConfigError or LayoutError if the held parameters are not like those at `join`."""
         for spec in self._specs:
             self._array(spec)
+
+    def decay_by_name(self, decay: Any) -> dict[str, float]:
+        """Spread a number, or a pytree of numbers, over the held parameters. Raises ConfigError."""
+        try:
+            leaves, structure = jax.tree.flatten(decay)
+            if not any(values := list(map(float, leaves))):
+                return {}
+            counts = [len(jax.tree.leaves(part)) for part in structure.flatten_up_to(self._params)]
+        except (TypeError, ValueError):
+            raise ConfigError(
+                f"decay={decay!r:.60} must be a number, or a pytree of numbers that matches params"
+            ) from None
+        if wrong := [value for value in values if not 0 <= value < 1]:
+            raise ConfigError(f"decay={wrong[0]} must be at least 0 and below 1; pass learning_rate * weight_decay")
+        by_leaf = np.repeat(values, counts).tolist()
+        return {name: by_leaf[position] for name, position in self._positions.items()}
 
     def specs(self) -> tuple[TensorSpec, ...]:
         return tuple(sorted(self._specs, key=lambda spec: spec.name))

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from atoll.common.state_machine import Wake
+from atoll.method.weight_decay import StepDecay
 from atoll.protocol.agent_messages import (
     AnchorOffered,
     Handover,
@@ -49,6 +50,7 @@ class Stepped:
     private: bool = False
     surplus: bool = False
     """Whether its data is from beyond the run's last epoch."""
+    decay: StepDecay = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

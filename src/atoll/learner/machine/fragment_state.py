@@ -24,7 +24,7 @@ class Unsettled:
     uploaded: bool = False
     """The uplink has finished with it."""
     passed: bool = False
-    """An update of its slot or a later one was applied that does not contain it. The lock modes stop waiting for it."""
+    """An update of its slot or a later one was applied that does not contain it. Synchronous modes stop waiting."""
 
     @property
     def seq(self) -> int:

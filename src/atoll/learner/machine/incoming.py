@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container
 
-from atoll.learner.machine.events import ApplyUpdate, Free, LearnerAction, Revert
+from atoll.learner.machine.events import KEEP, ApplyUpdate, Free, LearnerAction, Revert
 from atoll.learner.machine.fragment_state import LearnerFragment, PendingUpdate
 from atoll.learner.machine.outgoing import OutgoingContributions
 from atoll.learner.machine.slot_forecast import Forecast
@@ -89,7 +89,7 @@ class IncomingUpdates:
             self._act(Revert(outcome.fragment))
 
     def _held_back(self, own: LearnerFragment) -> bool:
-        """Whether the update must wait: the lock modes apply updates exactly `overlap` steps after the capture."""
+        """Whether the update must wait: the synchronous modes apply it exactly `overlap` steps after the capture."""
         unsettled = own.unsettled
         return self._config.locked and unsettled is not None and not self._outgoing.older_than_overlap(unsettled)
 
@@ -130,6 +130,7 @@ class IncomingUpdates:
             own.anchor = update.version
             return
         own.ledger.apply(contains_in_flight=contains, overwrite=applying.how == "overwrite")
+        own.ledger.local_decay *= KEEP.get(applying.how, 0.0)
         own.applied(update, contains=contains)
         if contains:
             self.idle_since = self._forecast.closed

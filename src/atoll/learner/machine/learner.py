@@ -12,6 +12,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import assert_never
 
+import numpy as np
+
 from atoll.common.state_machine import Average, Table, Wake
 from atoll.errors import MAY_HAVE_FINISHED
 from atoll.learner.machine.capture import CapturePlanner
@@ -38,6 +40,7 @@ from atoll.learner.machine.offline import OfflineProgress
 from atoll.learner.machine.outgoing import OutgoingContributions
 from atoll.learner.machine.shutdown import Shutdown
 from atoll.learner.machine.slot_forecast import Forecast
+from atoll.method.weight_decay import StepDecay
 from atoll.protocol.agent_messages import (
     AgentHistory,
     AnchorOffered,
@@ -206,9 +209,9 @@ class LearnerMachine:
         return self._offline.length
 
     @property
-    def rate_factor(self) -> float:
+    def lr_factor(self) -> float:
         """The run's factor on the learning rate."""
-        return self._offline.rate_factor
+        return self._offline.lr_factor
 
     def must_save(self, now_ns: int, *, script_ended: bool = False) -> bool:
         """Return whether it must save the model if it ends now, because the run may be lost (R28)."""
@@ -366,6 +369,8 @@ class LearnerMachine:
             return
         assert self.state == "training", "step() comes after the first parameters and before the end"
         self.ledger.step(event.tokens, event.loss)
+        if event.decay:
+            self._count_decay(event.decay)
         self._offline.passes += event.passes
         self._offline.private = event.private
         if self._boundary_ns is not None:
@@ -382,6 +387,10 @@ class LearnerMachine:
             self._out.capture_planned(self._planner(), self._now_ns)
         self._report_if_due(surplus=event.surplus)
         self._check_offline()
+
+    def _count_decay(self, decay: StepDecay) -> None:
+        for fragment, ledger in zip(self._layout.fragments, self.ledger.fragments, strict=True):
+            ledger.local_decay += np.array([decay.get(tensor.name, 0.0) for tensor in fragment.parameters.tensors])
 
     def _report_if_due(self, *, surplus: bool) -> None:
         self._offline.look(self.ledger.steps, self._now_ns)
@@ -510,7 +519,7 @@ class LearnerMachine:
         self._end(True, "terminated by SIGTERM", "terminated")
 
     def _may_finish(self) -> bool:
-        """Whether the last slot has closed and, in the lock modes, every capture is `overlap` steps old."""
+        """Whether the last slot has closed and, in the synchronous modes, every capture is `overlap` steps old."""
         if self._last.last_slot is None:
             return False
         return not self._config.locked or all(map(self._out.older_than_overlap, self._out.unsettled))

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+import numpy as np
+
 from atoll.protocol.messages import Counters
 
 
@@ -18,6 +20,9 @@ class FragmentLedger:
     local_tokens: int = 0
     in_flight_steps: int = 0
     in_flight_tokens: int = 0
+    local_decay: np.ndarray | float = 0.0
+    """Sum of lr * weight_decay over the local steps, for each parameter of the fragment; 0 if none has any."""
+    in_flight_decay: np.ndarray | float = 0.0
     detached: bool = False
     """An overwrite removed the work in flight from the model. If it is missed too, it counts as overwritten."""
     merged: int = 0
@@ -41,7 +46,8 @@ class FragmentLedger:
         assert self.in_flight_steps == 0, "one contribution per fragment is unsettled (R6)"
         assert self.local_steps > 0, "an empty contribution is never captured"
         self.in_flight_steps, self.in_flight_tokens = self.local_steps, self.local_tokens
-        self.local_steps = self.local_tokens = 0
+        self.in_flight_decay = self.local_decay
+        self._clear_local()
         self.detached = False
         return self.in_flight_steps, self.in_flight_tokens
 
@@ -53,7 +59,7 @@ class FragmentLedger:
             self._clear_in_flight()
         if overwrite:
             self.overwritten += self.local_tokens
-            self.local_steps = self.local_tokens = 0
+            self._clear_local()
             self.detached = self.in_flight_steps > 0
 
     def missed(self) -> None:
@@ -63,6 +69,7 @@ class FragmentLedger:
         else:
             self.local_steps += self.in_flight_steps
             self.local_tokens += self.in_flight_tokens
+            self.local_decay += self.in_flight_decay
         self._clear_in_flight()
 
     def refused(self) -> bool:
@@ -73,17 +80,20 @@ class FragmentLedger:
         self._clear_in_flight()
         if revert:
             self.lost += self.local_tokens
-            self.local_steps = self.local_tokens = 0
+            self._clear_local()
         return revert
 
     def end(self) -> None:
         """Count everything pending as lost: the session ends."""
         self.lost += self.pending
-        self.local_steps = self.local_tokens = 0
+        self._clear_local()
         self._clear_in_flight()
 
+    def _clear_local(self) -> None:
+        self.local_steps, self.local_tokens, self.local_decay = 0, 0, 0.0
+
     def _clear_in_flight(self) -> None:
-        self.in_flight_steps = self.in_flight_tokens = 0
+        self.in_flight_steps, self.in_flight_tokens, self.in_flight_decay = 0, 0, 0.0
         self.detached = False
 
 

@@ -45,9 +45,9 @@ class OfflineProgress:
         return self._received.length if any(self._received.length) else self._config.length
 
     @property
-    def rate_factor(self) -> float:
+    def lr_factor(self) -> float:
         """The syncer's newest factor on the learning rate."""
-        return self._received.rate_factor
+        return self._received.lr_factor
 
     @property
     def begun(self) -> bool:

@@ -1,7 +1,7 @@
 """Contributions on their way to the syncer.
 
-`learner.machine.capture` chooses the fragments that are sent ahead of their slots. In the lock modes the next one in
-turn is sent every s steps.
+`learner.machine.capture` chooses the fragments that are sent ahead of their slots. In the synchronous modes the next
+one in turn is sent every s steps.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from atoll.learner.machine.events import Capture, Divert, LearnerAction, SendMes
 from atoll.learner.machine.fragment_state import LearnerFragment, Unsettled
 from atoll.learner.machine.ledger import LearnerLedger
 from atoll.learner.machine.link import LinkEstimate
+from atoll.method import weight_decay
 from atoll.protocol.agent_messages import UploadDone
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Announce
@@ -54,7 +55,7 @@ class OutgoingContributions:
         return sorted((own.unsettled for own in self._fragments if own.unsettled is not None), key=lambda u: u.seq)
 
     def older_than_overlap(self, unsettled: Unsettled) -> bool:
-        """Whether a capture is `overlap` steps old, after which the lock modes wait for it."""
+        """Whether a capture is `overlap` steps old, after which the synchronous modes wait for it."""
         return self._ledger.steps >= unsettled.captured_step + self._config.overlap
 
     def uploaded(self, event: UploadDone) -> None:
@@ -110,6 +111,7 @@ class OutgoingContributions:
             counters=self._ledger.counters(),
             size_bytes=own.wire_bytes[PLAIN],
             bits=self._link.bits,
+            decay=weight_decay.encode(own.ledger.in_flight_decay + own.ledger.local_decay),
         )
 
     def captured(self, fragment: int, now_ns: int) -> None:

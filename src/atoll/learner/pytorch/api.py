@@ -18,10 +18,12 @@ from atoll.learner.machine.events import Revert
 from atoll.learner.notes import note
 from atoll.learner.options import DEFAULTS, JoinOptions
 from atoll.learner.pytorch.data_order import Batch, DataOrder
+from atoll.learner.pytorch.decay import DecayReader
 from atoll.learner.pytorch.local_model import LocalModel
+from atoll.learner.pytorch.lr_factor import ScaledLearningRates, is_scalable
 from atoll.learner.pytorch.optimizers import OptimizerState, OptimizerSteps
-from atoll.learner.pytorch.rate_factor import ScaledRates, is_scalable
 from atoll.learner.pytorch.schedules import Schedules
+from atoll.method.inner_lr import warmup_factor
 from atoll.protocol.config import NO_LENGTH, Length, between
 from atoll.protocol.recipe import ACCUMULATION_MAX, SHORT_STEPS
 
@@ -36,21 +38,22 @@ class Learner(BaseLearner):
     ) -> None:
         super().__init__(local.backend, rank)
         self._local, self._values.loss_scaling = local, options.loss_scaling
-        scales = self.settings.rate_factor_max > 1 and is_scalable(local.optimizers) and not options.keep_rate
-        self._rates = ScaledRates(local.optimizers if scales else ())
-        self._rates.follow(rank.status.rate_factor)
+        self._decay = DecayReader(local.optimizers, local.reported_parameters())
+        self._raises_lr = self.settings.lr_factor_max > 1 and is_scalable(local.optimizers) and not options.keep_lr
+        self._rates = ScaledLearningRates(() if self.settings.keep_recipe else local.optimizers)
         self._optimizer_steps = OptimizerSteps(local.optimizers)
         self._state = OptimizerState(local.backend.model, self._optimizer_steps, self.name, self.settings.run_id)
         self._data_order = DataOrder(rank.data, seed=lambda: self.data_seed, epochs=lambda: self.length.epochs)
         self._by_epoch = bool(script_length.epochs)
         self._surplus = self._warned_of_epochs = False
         self._schedules = Schedules(local.optimizers, script_length, self._data_order, lambda: rank.status)
+        self._follow_lr_factor()
         rank.report_hooks.append(local.diagnostics.add_to)
         local.diagnostics.joined(self.progress)
 
     @property
-    def rate_factor(self) -> float:
-        """Factor by which Atoll raises the learning rate in the next step. Multiply the rate by it for your logs."""
+    def lr_factor(self) -> float:
+        """Atoll's factor on the next step's learning rate, in a short run or a warm-up. Use it for your logs."""
         return self._rates.factor
 
     def step(
@@ -89,14 +92,19 @@ class Learner(BaseLearner):
         self._local.diagnostics.after_optimizer_step(self.steps)
         if (copies := self._local.backend.gpu_copies) is not None:
             copies.stepped()
-        running = self.exchange(tokens, loss, skipped, metrics)
+        running = self.exchange(tokens, loss, skipped, metrics, self._decay.take())
         self._schedules.stepped()
-        self._follow_rate_factor()
+        self._follow_lr_factor()
         return running
 
-    def _follow_rate_factor(self) -> None:
-        """Wait while a schedule is held, because it would restore the scaled rate as the script's own."""
-        self._rates.follow(1.0 if self._schedules.is_held else self._rank.status.rate_factor)
+    def _follow_lr_factor(self) -> None:
+        warmup = warmup_factor(self.steps, self.progress_at_join)
+        if warmup == 1 and not self._raises_lr:
+            self._rates.close()
+        elif self._schedules.is_held:  # it would restore the scaled learning rate as the script's own
+            self._rates.follow(1.0)
+        else:
+            self._rates.follow(self._rank.status.lr_factor if self._raises_lr else 1.0, warmup)
 
     def _undo_step(self) -> bool:
         """Restore the run's final parameters after a step on a surplus batch."""
@@ -134,7 +142,7 @@ class Learner(BaseLearner):
             ConfigError: An argument is invalid.
         """
         self._schedules.follow(scheduler, total)
-        self._follow_rate_factor()
+        self._follow_lr_factor()
 
     def batches(
         self, loader: Iterable[Batch], *, shared: bool = True, verify: bool | None = None, accumulation: int = 1
@@ -216,6 +224,7 @@ class Learner(BaseLearner):
         """
         self._local.diagnostics.close()
         self._rates.close()
+        self._decay.close()
         super().close(error)
 
     def shares_parameters(self, model: nn.Module) -> bool:

@@ -14,7 +14,7 @@ from atoll.learner.pytorch.local_tensors import LocalTensors, local_of
 from atoll.learner.pytorch.names import ModelTensors, name_order
 from atoll.learner.pytorch.parallelism import GlobalNames
 from atoll.learner.pytorch.regions import Region, flat_regions, regions_of
-from atoll.tensors.layout import CONSTANT, TensorSpec, is_embedding_like
+from atoll.tensors.layout import CONSTANT, TensorSpec
 
 View = Callable[[Tensor], Tensor]
 
@@ -52,21 +52,18 @@ class HeldBlocks(LocalTensors):
             local = replace(local, value=local.value * self.names.stack_of(local.name).ranks)  # `unite` picks the rows
         elif self.has_masters:  # DeepSpeed has converted the model, but the run trains its master weights
             local = replace(local, dtype="float32")
-        averaged = local.averaged or (
-            len(aliases) > len(local.aliases) and any(map(is_embedding_like, aliases + [name]))
-        )
-        return replace(local, name=name, aliases=tuple(aliases), shape=self.whole_shape(local.name), averaged=averaged)
+        return replace(local, name=name, aliases=tuple(aliases), shape=self.whole_shape(local.name))
 
     def whole_shape(self, local: str) -> tuple[int, ...]:
         """Return the shape that a local tensor has in the whole model."""
-        shape, ranks = zero.shape_of(self._tensor(local)), self.names.stack_of(local).ranks
+        shape, ranks = zero.shape_of(self.tensor(local)), self.names.stack_of(local).ranks
         if ranks > 1 and not shape:
             raise ConfigError(f"expert {local!r} is a scalar, so it cannot be stacked; give it the shape [1]")
         return (ranks * shape[0], *shape[1:]) if ranks > 1 else shape
 
     def blocks(self, local: str, name: str) -> list[Block]:
         """Return the blocks of a local tensor, whose name in the whole model is `name`."""
-        tensor, place, blocks = self._tensor(local), self.names.stack_of(local).rank, []
+        tensor, place, blocks = self.tensor(local), self.names.stack_of(local).rank, []
         for index, (region, view) in enumerate(_parts_of(local, tensor)):
             key = local if view is None else f"{local} (part {index})"
             if view is not None:
@@ -77,9 +74,10 @@ class HeldBlocks(LocalTensors):
     def release(self, written: Iterable[str] = ()) -> None:
         """End an access to the blocks. written: names of the local tensors that changed, on this rank or another."""
         if self.has_masters:
-            self._masters.release(filter(zero.is_managed, map(self._tensor, written)))
+            self._masters.release(filter(zero.is_managed, map(self.tensor, written)))
 
-    def _tensor(self, local: str) -> Tensor:
+    def tensor(self, local: str) -> Tensor:
+        """Return a tensor as the script and its optimizer see it."""
         return ModelTensors.__getitem__(self, local)
 
     def several(self, specs: tuple[TensorSpec, ...]) -> list[Tensor | None]:
@@ -89,7 +87,7 @@ class HeldBlocks(LocalTensors):
         if key not in self._parts:
             return super().__getitem__(key)
         local, view = self._parts[key]
-        tensor = self._tensor(local)
+        tensor = self.tensor(local)
         return view(self._masters[tensor] if zero.is_managed(tensor) else local_of(tensor).detach())
 
 

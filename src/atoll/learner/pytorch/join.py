@@ -34,15 +34,16 @@ from atoll.learner.pytorch.checks.arguments import (
 )
 from atoll.learner.pytorch.checks.settings import settings_of
 from atoll.learner.pytorch.copy_path import copies_setting
+from atoll.learner.pytorch.decay import warn_of_unknown_decay
 from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.pytorch.local_tensors import reshard
+from atoll.learner.pytorch.lr_factor import is_scalable
 from atoll.learner.pytorch.parallelism import GlobalNames, module_of, place_in
 from atoll.learner.pytorch.ranks.blocks import Share
 from atoll.learner.pytorch.ranks.follower import Follower
 from atoll.learner.pytorch.ranks.leader import Leader
 from atoll.learner.pytorch.ranks.rendezvous import Group, group_of, rendezvous
 from atoll.learner.pytorch.ranks.union import Role, unite
-from atoll.learner.pytorch.rate_factor import is_scalable
 from atoll.learner.pytorch.schedules import torch_scheduler
 from atoll.learner.step_timers import Timers
 from atoll.protocol.config import length_of
@@ -87,7 +88,7 @@ def join(
     Args:
         model: The model to train, a DeepSpeed engine, or this rank's pipeline stage or list of stages. Parameters with
             `requires_grad` are exchanged.
-        optimizer: Your optimizer, or a list of several. In a short run by epochs, see `Learner.rate_factor`.
+        optimizer: Your optimizer, or a list of several. In a short run by epochs, see `Learner.lr_factor`.
         address: A join ticket, HOST:PORT of the syncer, or the run's directory on a shared disk. Default: `ATOLL_JOIN`,
             which `atoll run` sets and prints. A ticket contains the token and the syncer's certificate. For HOST:PORT
             they come from the folder in `ATOLL_CREDENTIALS`.
@@ -146,7 +147,7 @@ def _start(create: Callable[..., LocalModel], arguments: JoinArguments, group: G
         local = create(leads=True)
         with _without_garbage_collection():
             [role] = unite([local.holding])
-            prepared = prepare(role.tensors, arguments, scales_rate=is_scalable(local.optimizers))
+            prepared = prepare(role.tensors, arguments, scales_lr=is_scalable(local.optimizers))
         return local, start_driver(local.backend, prepared, partial(_attach, local, role))
     rank = (Follower if group.rank else Leader)(partial(create, leads=not group.rank), arguments, rendezvous(group))
     return rank.local, rank
@@ -170,6 +171,7 @@ def _local_model(
         warn_of_environment()
         warn_of_local_state(model, local.specs)
         warn_of_optimizers(optimizers)
+        warn_of_unknown_decay(optimizers)
     return local
 
 

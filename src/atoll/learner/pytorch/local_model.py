@@ -7,6 +7,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from torch import Tensor
+
 from atoll.errors import ConfigError
 from atoll.learner.action_executor import DONE, PendingCopy
 from atoll.learner.machine.events import ApplyUpdate, CaptureSeed, ModelAction, Revert
@@ -87,6 +89,13 @@ class LocalModel:
         set_constants(backend.tensors, dict(self._own_constants(share.whole, constants)))
         self._layout = self._local_layout(share.whole)
         self.diagnostics = Diagnostics(backend, self._layout, self.optimizers, leads=leads)
+
+    def reported_parameters(self) -> Iterator[tuple[str, Tensor]]:
+        """Yield the tensors whose first value this rank uploads, with their names in the run."""
+        local_specs = self._local_specs(self.share.whole)
+        for block in (part.block for parts in self.share.parts for part in parts):
+            if block.uploads and not any(block.region.starts):
+                yield from ((block.name, self.backend.tensors.tensor(own.name)) for own in local_specs[block.name])
 
     def _local_specs(self, layout: Layout) -> dict[str, list[TensorSpec]]:
         """Return the local tensors that belong to each tensor of the run."""

@@ -29,7 +29,6 @@ from atoll.tensors.layout import (
     PARAMETER,
     Fragment,
     TensorSpec,
-    is_embedding_like,
 )
 
 WRAPPER_ATTRIBUTES = frozenset({"_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module"})
@@ -169,8 +168,8 @@ def specs_of(
     """Return the tensors of `model` that take part in a run, sorted by name.
 
     Tied tensors appear once, under a name that transformers 4 finds, or else the one that sorts first.
-    `averaged` marks the weights of nn.Embedding and nn.EmbeddingBag, everything tied to them, and tensors whose name
-    suggests an embedding or head. buffers: see `JoinOptions.buffers`; its patterns match the `global_name`.
+    `embedding` marks the weights of nn.Embedding and nn.EmbeddingBag, and everything tied to them.
+    buffers: see `JoinOptions.buffers`; its patterns match the `global_name`.
     frozen: include frozen parameters.
     """
     groups, embeddings = _groups(model, frozen=frozen), _embedding_weights(model)
@@ -179,7 +178,7 @@ def specs_of(
             name=group.names[0],
             shape=tuple(group.tensor.shape),
             dtype=_dtype(group.tensor),
-            averaged=identity_of(group.tensor) in embeddings or any(map(is_embedding_like, group.names)),
+            embedding=identity_of(group.tensor) in embeddings,
             aliases=tuple(group.names[1:]),
         )
         for group in groups[PARAMETER]

@@ -103,6 +103,12 @@ def innermost(optimizer: Any, seen: frozenset[int] = frozenset()) -> list[Any]:
     return [found for each in inner for found in innermost(each, seen)] or [optimizer]
 
 
+def with_hooks(optimizers: Sequence[Any]) -> list[Any]:
+    """Return the innermost optimizers that accept hooks. Some subclasses skip `Optimizer.__init__`, and do not."""
+    found = (inner for each in optimizers for inner in innermost(unwrapped(each)))
+    return [each for each in found if hasattr(each, "_optimizer_step_post_hooks")]
+
+
 class OptimizerState:
     """The part of a learner that `torch.distributed.checkpoint` saves and loads.
 

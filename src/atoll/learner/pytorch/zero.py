@@ -16,6 +16,12 @@ import torch.distributed as dist
 from torch import Tensor
 
 JOIN_AFTER = "call deepspeed.initialize before atoll.join, and join with the engine and the optimizer that it returns"
+MASTER_GROUPS = (
+    ("single_partition_of_fp32_groups", "bit16_groups"),
+    ("fp32_partitioned_groups_flat", "fp16_groups"),
+    ("fp32_groups_flat_partition", "bf16_groups"),
+)
+"""Attributes with the master weights and the model's parameters: in ZeRO 1 and 2, in ZeRO 3, and in BF16_Optimizer."""
 
 
 def is_partitioned(tensor: Tensor) -> bool:
@@ -38,6 +44,14 @@ def is_deepspeed(optimizer: Any) -> bool:
     if type(optimizer).__module__.startswith("deepspeed.runtime.") and hasattr(optimizer, "optimizer"):
         return True
     return hasattr(optimizer, "optimizer") and is_deepspeed(optimizer.optimizer)
+
+
+def flat_masters(optimizer: Any) -> Iterator[tuple[Tensor, list[Tensor]]]:
+    """Yield each flat tensor that the innermost optimizer steps, with the model's parameters that it stands for."""
+    while is_deepspeed(optimizer):
+        for masters, members in MASTER_GROUPS:
+            yield from zip(getattr(optimizer, masters, ()), getattr(optimizer, members, ()), strict=False)
+        optimizer = optimizer.optimizer
 
 
 def is_scheduler(scheduler: Any) -> bool:

@@ -1,7 +1,7 @@
 """Contributions that are kept for an audit.
 
 contributions/slot-00000007/<name>-<generation>-<seq>.safetensors   "sent": [n] in its wire dtype; "buffers": fp32 [k]
-contributions/slot-00000007/flattened-<term>.safetensors            "delta": fp32 [n]
+contributions/slot-00000007/orthogonalized-<term>.safetensors            "delta": fp32 [n]
 contributions/slot-00000007/base-<term>.safetensors                 "theta", "momentum": fp32 [n + k]
 
 The base is kept for the first merge into values that came from a file, a learner or a checkpoint. Names
@@ -68,10 +68,10 @@ def keep_contribution(
 
 
 def keep_delta(directory: Location, slot: int, term: int, delta: np.ndarray, part: KeptPart | None = None) -> None:
-    """Write the flattened delta of a merge, fp32. Atomic but not synced."""
-    path = directory / f"slot-{slot:08d}" / _file(f"flattened-{term}", part)
+    """Write the orthogonalized delta of a merge, fp32. Atomic but not synced."""
+    path = directory / f"slot-{slot:08d}" / _file(f"orthogonalized-{term}", part)
     path.parent.mkdir(exist_ok=True)
-    metadata = {"flattened": msgspec.json.encode({"values": _values(part)}).decode()}
+    metadata = {"orthogonalized": msgspec.json.encode({"values": _values(part)}).decode()}
     _write(path, {"delta": ("fp32", delta.view(np.uint8).data)}, metadata)
 
 

@@ -20,7 +20,7 @@ from atoll.protocol.reasons import Reason
 from atoll.storage.tape.data_state import NO_DATA, DataState
 from atoll.tensors.bits import PLAIN
 
-TAPE_SCHEMA = 9
+TAPE_SCHEMA = 10
 VERSION_HISTORY = 64
 """Number of recent versions per fragment whose hashes are kept, so that a recovery can verify a learner's copy."""
 TIMED, ABANDONED, UNDO, BEST = "timed", "abandoned", "undo", "best"
@@ -185,7 +185,7 @@ class TrafficLine:
     bits_reason: str = ""
     stretch_reason: str = ""
     """The link that limits `bits`, and the one that limits `stretch`; empty while the value is the initial one."""
-    rate_factor: float = 1.0
+    lr_factor: float = 1.0
     """Factor on the learning rate of all learners."""
     full_fleet: tuple[int, float] = (0, 1.0)
     """The most learners that have divided the epochs at one time, and their newest factor."""
@@ -252,13 +252,13 @@ class RunLine:
     versions: dict[str, str]
     """Versions of Atoll, numpy and Python. Filled in by the driver."""
     layout: tuple[tuple[tuple[str, int, bool], ...], ...]
-    """Tensors of each fragment in order: (name or name[first row:end], number of values, averaged)."""
+    """Tensors of each fragment in order: (name or name[first row:end], number of values, is an embedding)."""
     buffer_sizes: tuple[int, ...] = ()
     """Number of buffer values at the end of each fragment; empty: no buffers."""
     shard_shares: tuple[float, ...] = ()
     """Share of the model's values that each of several shards holds."""
     matrices: tuple[tuple[tuple[int, int, int], ...], ...] = ()
-    """For each tensor of `layout`: rows and columns of its matrices (0: not flattened), and where a slice begins."""
+    """For each tensor of `layout`: rows and columns of its matrices (0: it has none), and where a slice begins."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -470,7 +470,7 @@ class MergedContribution:
     weight: float
     hash: str
     norm: float
-    shrink: float = 1.0
+    clip: float = 1.0
     """Factor applied to the delta; below 1 if its norm was far larger than the others'."""
     computed: Computed = NOTHING
     """The learner's totals at the announcement, since its next report may never arrive."""

@@ -9,6 +9,7 @@ from msgspec import Meta
 
 from atoll.common.limits import FragmentIndex, Hash, Hashes, PerFragment
 from atoll.common.state_machine import SetTimer, Wake
+from atoll.method.outer_step import Estimate, OuterRates
 from atoll.protocol.config import SHARDS_MAX
 from atoll.protocol.messages import Announce, ContributionId, SessionId, SyncerMessage, Version
 from atoll.protocol.messages import Hello as HelloMessage
@@ -274,19 +275,8 @@ class Input:
 
     id: ContributionId
     weight: float
-    shrink: float = 1.0
+    clip: float = 1.0
     """Factor applied to the delta; below 1 if its norm is far larger than the others'."""
-
-
-class OuterRates(NamedTuple):
-    """Rates of the outer Nesterov step of one slot."""
-
-    lr: float
-    momentum: float
-    scale: float = 1.0
-    """Factor applied to the merged delta, to correct for missing and slow learners (weights/weighting.py)."""
-    embedding_gain: float = 1.0
-    """Further factor under RDA for embedding-like tensors, whose plain mean shrinks with the number of learners."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -310,13 +300,6 @@ class Commit:
     """Append the line and store it: that is the commit. The driver retries until it can answer with CommitDone."""
 
     record: Record
-
-
-class Estimate(NamedTuple):
-    """Momentum estimate after a recovery: kept * saved momentum + moved * (saved theta - recovered theta)."""
-
-    kept: float = 1.0
-    moved: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

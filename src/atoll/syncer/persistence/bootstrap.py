@@ -14,6 +14,7 @@ from pathlib import Path
 from atoll.common.bucket import Location
 from atoll.common.version import __version__
 from atoll.errors import CANNOT_START, AtollError, ConfigError, RunError
+from atoll.method.orthogonalize import matrix_shape
 from atoll.protocol.config import STRETCH_MAX, Length, RunConfig, downloads_max_of
 from atoll.protocol.messages import Hello, Refuse
 from atoll.protocol.recipe import adapted
@@ -36,7 +37,6 @@ from atoll.syncer.machine.intake.handshake import wrong_syncer
 from atoll.syncer.memory_budget import check_disk, check_memory, memory_for_contributions
 from atoll.syncer.options import SyncerOptions
 from atoll.syncer.persistence.takeover import beating
-from atoll.tensors.flatten import matrix_shape
 from atoll.tensors.layout import Layout, balance_warning, check_tensors, fragments_of, make_layout
 from atoll.tensors.shard_parts import parts_of, shares_of
 
@@ -183,7 +183,7 @@ class Bootstrap:
             fragment_sizes=opened.layout.fragment_sizes,
             versions=versions() | dict(self._options.versions),
             layout=tuple(
-                tuple((tensor.label, tensor.size, tensor.averaged) for tensor in fragment.tensors)
+                tuple((tensor.label, tensor.size, tensor.embedding) for tensor in fragment.tensors)
                 for fragment in opened.layout.fragments
             ),
             buffer_sizes=opened.layout.buffer_sizes,

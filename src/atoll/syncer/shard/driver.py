@@ -16,6 +16,7 @@ from typing import assert_never
 import numpy as np
 
 from atoll.common.thread_pool import ThreadPool
+from atoll.method.rules import MERGE_RULES
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import ContributionId
 from atoll.storage.checkpoints.files import Tensors
@@ -49,7 +50,6 @@ from atoll.syncer.shard.merger import Merger, Sent
 from atoll.syncer.shard.versions import NOTHING, State
 from atoll.tensors.hashing import digest_text
 from atoll.tensors.layout import Layout
-from atoll.tensors.merge_rules import MERGE_RULES
 from atoll.tensors.ranges import values_of
 
 RETRY_S = 2.0
@@ -233,9 +233,10 @@ class Shard:
         sent = []
         for arrival, each in zip(arrivals, action.inputs, strict=True):
             assert arrival.payload is not None
-            sent.append(Sent(arrival.payload, arrival.norms, each.weight, each.shrink))
+            assert arrival.announce is not None
+            sent.append(Sent(arrival.payload, arrival.norms, each.weight, each.clip, arrival.announce.decay))
         # BLAS is not bit-stable, so an audit can only continue from the very delta that was applied.
-        keeps_delta = self._keeps and MERGE_RULES[self._config.merge].flattens
+        keeps_delta = self._keeps and MERGE_RULES[self._config.merge].orthogonalizes
         delta = np.empty(self._layout.fragments[action.fragment].parameters.size, np.float32) if keeps_delta else None
 
         def merged(result: tuple[MergeDone, State | None] | OSError) -> None:

@@ -1,8 +1,8 @@
 """Merges contributions and takes the outer optimizer step, range by range.
 
 A merge begins when all its contributions are complete and checked. The RDA rule needs the norm of a tensor's merged
-direction before it can scale any of its values. `tensors/kernels.py` and `tensors/flatten.py` do the arithmetic,
-and the number of threads changes no bit (R17).
+direction before it can scale any of its values. `method/` decides, and `tensors/kernels.py` does the sums.
+The number of threads changes no bit (R17).
 """
 
 from __future__ import annotations
@@ -17,20 +17,22 @@ from typing import NamedTuple
 import numpy as np
 
 from atoll.common.thread_pool import ThreadPool
+from atoll.method import weight_decay
+from atoll.method.orthogonalize import orthogonalize_values
+from atoll.method.outer_step import Estimate
+from atoll.method.rules import MERGE_RULES
+from atoll.method.weighting import normalized
 from atoll.protocol.config import RunConfig
 from atoll.protocol.quantized import encode_range
 from atoll.storage.checkpoints.files import Tensors
-from atoll.syncer.machine.events import Estimate, Merge, MergeDone, OuterRates
+from atoll.syncer.machine.events import Merge, MergeDone
 from atoll.syncer.shard.arrivals import allocate, norm, values_of
 from atoll.syncer.shard.versions import State, Update
 from atoll.tensors import kernels, kernels_numpy
 from atoll.tensors.bits import PLAIN
-from atoll.tensors.flatten import flatten_values
 from atoll.tensors.hashing import digest, digest_text, identity
 from atoll.tensors.layout import Layout
-from atoll.tensors.merge_rules import MERGE_RULES
-from atoll.tensors.merge_weights import normalised
-from atoll.tensors.ranges import RANGE_VALUES, Grid, Range, Segment, grids
+from atoll.tensors.ranges import RANGE_VALUES, Grid, Part, Range, Segment, grids
 
 
 class Sent(NamedTuple):
@@ -41,17 +43,20 @@ class Sent(NamedTuple):
     norms: tuple[float, ...]
     """Norm of each parameter, computed when the bytes arrived."""
     weight: float
-    shrink: float = 1.0
+    clip: float = 1.0
     """Factor applied to the delta; below 1 if its norm is far larger than the others'."""
+    decay: bytes = b""
+    """As in its `Announce`."""
 
 
 class Mix(NamedTuple):
-    """Coefficients of the merge of one tensor: scale * sum_l coefficient_l * Delta_l. Empty ones give zero."""
+    """The merge of one tensor: scale * sum_l coefficient_l * Delta_l."""
 
     coefficients: tuple[float, ...]
+    """One per contribution. With weight decay, a last one subtracts the published values, which are the anchor."""
     scale: float
-    gain: float = 1.0
-    """Extra factor for averaged tensors, because an average shrinks with the number of learners."""
+    kept: float = 1.0
+    """Share of the tensor that weight decay leaves."""
 
 
 class _Row(NamedTuple):
@@ -70,6 +75,7 @@ class _Scratch(threading.local):
 
     def __init__(self) -> None:
         self.delta = np.empty(RANGE_VALUES, dtype=np.float32)
+        self.theta = np.empty(RANGE_VALUES, dtype=np.float32)
         self.update = np.empty(RANGE_VALUES, dtype=np.float32)
 
 
@@ -83,6 +89,7 @@ class Merger:
         self, config: RunConfig, layout: Layout, pool: ThreadPool, hash_text: Callable[[bytes], str] = digest_text
     ) -> None:
         self._config, self._layout, self._pool = config, layout, pool
+        self._rule = MERGE_RULES[config.merge]
         self.hash_text = hash_text
         self._scratch = _Scratch()
         self.grids = grids(layout.fragments, config.payload)
@@ -126,8 +133,11 @@ class Merger:
 
     def estimate_momentum(self, fragment: int, state: State, loaded: State, how: Estimate) -> None:
         """Estimate the momentum, which learners do not hold, from how far the values have moved since a checkpoint."""
-        for here in (slice(each.start, each.stop) for each in self.grids[fragment].ranges if each.trained):
+        segments = (segment for each in self.grids[fragment].ranges if each.trained for segment in each.segments)
+        for here in (slice(each.start, each.stop) for each in segments):
             moved = loaded.theta[here] - state.theta[here]
+            if self._rule.decays_once:
+                moved = weight_decay.without_decay(moved, state.theta[here])
             state.momentum[here] = how.kept * loaded.momentum[here] + how.moved * moved
 
     # ------------------------------------------------------------ merging
@@ -141,22 +151,25 @@ class Merger:
         kept: receives the merged delta of the parameters, for an audit.
         """
         fragment, grid, kind = action.fragment, self.grids[action.fragment], self._config.payload
-        shares = normalised([each.weight for each in sent])
-        mixes = self._mixes(fragment, sent, shares, action.rates)
+        shares = normalized([each.weight for each in sent])
+        sources = [each.payload for each in sent]
+        if self._rule.decays_once and any(each.decay for each in sent) and len(state.update.data) == grid.cuts[-1]:
+            sources.append(np.frombuffer(state.update.data, dtype=np.uint8))
+        mixes = self._mixes(fragment, sent, sources, shares, action.rates.scale)
         theta, momentum = self._allocate_values(fragment), self._allocate_values(fragment)
         payload = theta.view(np.uint8) if action.exact else allocate(grid.cuts[-1])
 
         def step(index: int) -> _Row:
             found = grid.ranges[index]
-            here, payloads = slice(found.start, found.stop), [values_of(x.payload, grid, index, kind) for x in sent]
+            here, payloads = slice(found.start, found.stop), [values_of(each, grid, index, kind) for each in sources]
             if found.trained:
                 delta, update = self._delta(fragment, found, payloads, mixes, state), self._scratch_update(found)
                 if kept is not None:
                     kept[here] = delta
-                arrays = state.theta[here], state.momentum[here], theta[here], momentum[here], update
+                arrays = self._decayed(found, mixes, state), state.momentum[here], theta[here], momentum[here], update
                 finite, figures = kernels.outer(delta, kernels_numpy.State(*arrays, *action.rates[:2]))
             else:
-                theta[here], momentum[here] = kernels_numpy.mean(payloads, shares), 0.0
+                theta[here], momentum[here] = kernels_numpy.mean(payloads[: len(sent)], shares), 0.0
                 update, finite, figures = theta[here], bool(np.isfinite(theta[here]).all()), None
             if action.exact:
                 return _Row(digest(theta[here].data.cast("B")), finite, figures)
@@ -174,29 +187,43 @@ class Merger:
         made = State(theta, momentum, update, "" if code else "update", merged=True)
         return _figures(replace(done, coded_bytes=min(len(code), len(payload))), rows), made
 
-    def _mixes(self, fragment: int, sent: Sequence[Sent], shares: Sequence[float], rates: OuterRates) -> list[Mix]:
+    def _mixes(
+        self, fragment: int, sent: Sequence[Sent], sources: Sequence[np.ndarray], shares: Sequence[float], scale: float
+    ) -> list[Mix]:
         """Apply the merge rule to every parameter of the fragment (docs/internals/numerics.md, section 6)."""
-        tensors = self._layout.fragments[fragment].parameters.tensors
-        norms = [tuple(each.norms[index] * each.shrink for each in sent) for index in range(len(tensors))]
-        rules = [MERGE_RULES["average" if tensor.averaged else self._config.merge] for tensor in tensors]
-        shrinks = [each.shrink for each in sent]
-        factors = [
-            tuple(map(mul, rule.coefficients(shares, own), shrinks)) for rule, own in zip(rules, norms, strict=True)
+        tensors, clips = self._layout.fragments[fragment].parameters.tensors, [each.clip for each in sent]
+        norms = [[each.norms[index] * each.clip for each in sent] for index in range(len(tensors))]
+        rules = [
+            MERGE_RULES["average"] if t.embedding and self._rule.averages_embeddings else self._rule for t in tensors
         ]
-        scaled = {index: factors[index] for index, rule in enumerate(rules) if rule.scale is not None}
-        lengths = self._lengths(fragment, sent, scaled)
-        gain = rates.embedding_gain if MERGE_RULES[self._config.merge].scale else 1.0
-        mixes = []
-        for index, rule in enumerate(rules):
-            if rule.scale is None:
-                mixes.append(Mix(factors[index], rates.scale, gain))
-            elif lengths[index] < kernels_numpy.CANCELLED_BELOW:
-                mixes.append(Mix((), 0.0))
-            else:
-                mixes.append(Mix(factors[index], rule.scale(shares, norms[index], lengths[index]) * rates.scale))
+        decays = self._decays(fragment, sent, sources[-1]) if len(sources) > len(sent) else {}
+        mixes = [
+            _mix(rule.coefficients(shares, norms[index]), clips, decays.get(index), shares, scale)
+            for index, rule in enumerate(rules)
+        ]
+        gains = {index: rule.gain for index, rule in enumerate(rules) if rule.gain is not None}
+        for index, sum_norm in self._norms(fragment, sources, {i: mixes[i].coefficients for i in gains}).items():
+            mixes[index] = mixes[index]._replace(scale=gains[index](shares, norms[index], sum_norm) * scale)
         return mixes
 
-    def _lengths(self, fragment: int, sent: Sequence[Sent], factors: dict[int, tuple[float, ...]]) -> dict[int, float]:
+    def _decays(self, fragment: int, sent: Sequence[Sent], anchor: np.ndarray) -> dict[int, list[float]]:
+        """Return the decay of each contribution, for the tensors that have any."""
+        part = self._layout.fragments[fragment]
+        count = len(part.parameters.tensors)
+        places = list(part.tensor_places[:count] if isinstance(part, Part) else range(count))
+        claims = [weight_decay.decode(each.decay)[places].tolist() if each.decay else [0.0] * count for each in sent]
+        decayed = (index for index in range(count) if any(each[index] for each in claims))
+        return {
+            index: [
+                weight_decay.plausible(own[index], each.norms[index], anchor_norm)
+                for own, each in zip(claims, sent, strict=True)
+            ]
+            for index, anchor_norm in self._norms(fragment, [anchor], dict.fromkeys(decayed, (1.0,))).items()
+        }
+
+    def _norms(
+        self, fragment: int, sources: Sequence[np.ndarray], factors: dict[int, tuple[float, ...]]
+    ) -> dict[int, float]:
         """Return the norm of the weighted sum of each tensor in `factors`, which holds its coefficients."""
         grid, kind = self.grids[fragment], self._config.payload
         work = [
@@ -205,17 +232,25 @@ class Merger:
 
         def sum_range(index: int) -> list[tuple[int, list[float]]]:
             found = grid.ranges[index]
-            payloads = [values_of(each.payload, grid, index, kind) for each in sent]
-            wanted = [segment for segment in found.segments if segment.tensor in factors]
-            return [
-                (s.tensor, kernels.directions(_cut(payloads, found, s), factors[s.tensor]).tolist()) for s in wanted
-            ]
+            payloads = [values_of(each, grid, index, kind) for each in sources]
+            wanted = [(segment, factors[segment.tensor]) for segment in found.segments if segment.tensor in factors]
+            return [(s.tensor, kernels.directions(_cut(payloads[: len(c)], found, s), c).tolist()) for s, c in wanted]
 
         sums: dict[int, list[float]] = {index: [] for index in factors}
         for rows in self._pool.map(sum_range, work):
             for tensor, each in rows:
                 sums[tensor] += each
         return {index: norm(each) for index, each in sums.items()}
+
+    def _decayed(self, found: Range, mixes: Sequence[Mix], state: State) -> np.ndarray:
+        """Return a range of parameters after their weight decay, in memory that the thread may reuse."""
+        theta, decayed = state.theta[found.start : found.stop], self._scratch.theta[: found.stop - found.start]
+        if all(mixes[segment.tensor].kept == 1 for segment in found.segments):
+            return theta
+        for segment in found.segments:
+            before, after = _cut([theta, decayed], found, segment)
+            np.multiply(before, np.float32(mixes[segment.tensor].kept), out=after)
+        return decayed
 
     def _scratch_update(self, found: Range) -> np.ndarray:
         update = self._scratch.update
@@ -226,15 +261,16 @@ class Merger:
     ) -> np.ndarray:
         """Return the merged delta for a range of parameters, in memory that the thread reuses."""
         config, offsets = self._config, self._layout.fragments[fragment].offsets()
-        delta, flattens = self._scratch.delta[: found.stop - found.start], MERGE_RULES[config.merge].flattens
+        delta = self._scratch.delta[: found.stop - found.start]
         for segment in found.segments:
             (tensor, start, _), mix = offsets[segment.tensor], mixes[segment.tensor]
-            values, *inputs = _cut([delta, *payloads], found, segment)
-            gain = _gain_needed(inputs, mix) if flattens and mix.gain > 1 else mix.gain
-            kernels.delta(inputs, mix.coefficients, gain * mix.scale, values)
-            if flattens:
+            values, *inputs = _cut([delta, *payloads[: len(mix.coefficients)]], found, segment)
+            kernels.delta(inputs, mix.coefficients if mix.scale else (), mix.scale, values)
+            if self._rule.orthogonalizes:
                 before = state.theta[segment.start : segment.stop], state.momentum[segment.start : segment.stop]
-                flatten_values(values, *before, tensor, segment.start - start, config.band_rows, config.flatten_power)
+                orthogonalize_values(
+                    values, *before, tensor, segment.start - start, config.band_rows, config.spectral_power
+                )
         return delta
 
 
@@ -243,14 +279,19 @@ def _update_of(payload: np.ndarray, rows: Sequence[_Row]) -> Update:
     return Update(payload.data, identity(digests), b"".join(digests))
 
 
-def _gain_needed(inputs: Sequence[np.ndarray], mix: Mix) -> float:
-    """Return the gain that restores the inputs' mean norm, capped at `mix.gain`.
-
-    Learners nearly agree on the rare words of an output embedding, and the whole gain would overshoot there.
-    """
-    mean = math.fsum(share * norm(kernels.squares(each)) for share, each in zip(mix.coefficients, inputs, strict=True))
-    length = norm(kernels.directions(inputs, mix.coefficients))
-    return min(mix.gain, mean / length) if length else 1.0
+def _mix(
+    coefficients: Sequence[float],
+    clips: Sequence[float],
+    decays: Sequence[float] | None,
+    shares: Sequence[float],
+    scale: float,
+) -> Mix:
+    """Return the merge of a tensor before its rule's gain. Clipping a delta clips its decay too."""
+    clipped = tuple(map(mul, coefficients, clips))
+    if decays is None:
+        return Mix(clipped, scale)
+    kept = weight_decay.kept_share(shares, list(map(mul, decays, clips)), scale)
+    return Mix((*clipped, math.fsum(map(mul, clipped, decays))), scale, kept)
 
 
 def _encode(update: np.ndarray, shadow: memoryview, out: np.ndarray, found: Range, bits: int) -> bytes | None:

@@ -31,6 +31,7 @@ from atoll.learner.pytorch.ranks.remote_ranks import RemoteBlocks
 from atoll.learner.pytorch.ranks.rendezvous import Connections, common_options
 from atoll.learner.pytorch.ranks.union import Role
 from atoll.learner.step_timers import Timers
+from atoll.method.weight_decay import StepDecay
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Report, RowsGranted, SessionId
 from atoll.protocol.shared_memory import SharedMemory, plan_of
@@ -77,14 +78,13 @@ class Follower:
         memory.grow(plan_of(share.whole, self.settings))
         return memory
 
-    def step(self, tokens: int, loss: float | None, skipped: bool) -> End | None:
+    def step(self, tokens: int, loss: float | None, skipped: bool, decay: StepDecay) -> End | None:
         with self._sharing_errors():
             self.data.stepped()
             finite, progress = math.isfinite(loss or 0.0), self._executor.progress()
             units = self.data.rows.read.leased if self.data.rows.files else None
-            self._send(
-                Stepped(tokens, loss if finite else None, finite, skipped, progress, self._termination.left_s, units)
-            )
+            loss, left_s = loss if finite else None, self._termination.left_s
+            self._send(Stepped(tokens, loss, finite, skipped, progress, left_s, units, dict(decay)))
             return self._follow("ranks")
 
     def close(self, error: BaseException | None) -> None:

@@ -20,6 +20,7 @@ from atoll.learner.join import JoinArguments, prepare, start_driver
 from atoll.learner.machine.events import Captured, CaptureSeed, CopyOut, End, ModelAction, UpdateApplied
 from atoll.learner.process.connection import Connection
 from atoll.learner.pytorch.local_model import LocalModel
+from atoll.learner.pytorch.lr_factor import is_scalable
 from atoll.learner.pytorch.ranks.blocks import Share
 from atoll.learner.pytorch.ranks.messages import (
     Begin,
@@ -40,9 +41,9 @@ from atoll.learner.pytorch.ranks.remote_ranks import serve
 from atoll.learner.pytorch.ranks.rendezvous import Connections, check_agreement, common_options
 from atoll.learner.pytorch.ranks.replica_check import ReplicaCheck
 from atoll.learner.pytorch.ranks.union import unite
-from atoll.learner.pytorch.rate_factor import is_scalable
 from atoll.learner.step_timers import Timers
 from atoll.learner.step_values import mean_loss
+from atoll.method.weight_decay import StepDecay
 from atoll.protocol.agent_pipe import AgentCost
 
 
@@ -165,7 +166,7 @@ class Leader:
             self.local = local = create()
             others = group.answers()
             self._roles = roles = unite([local.holding, *(each.holding for each in others)])
-            prepared = prepare(roles[0].tensors, arguments, scales_rate=is_scalable(local.optimizers))
+            prepared = prepare(roles[0].tensors, arguments, scales_lr=is_scalable(local.optimizers))
             check_agreement([common_options(prepared, arguments), *(each.options for each in others)])
             group.scatter(roles[1:])
             self._driver: Driver = start_driver(local.backend, prepared, self._attach)
@@ -193,11 +194,12 @@ class Leader:
     def status(self) -> Status:
         return self._driver.status
 
-    def step(self, tokens: int, loss: float | None, skipped: bool) -> End | None:
+    def step(self, tokens: int, loss: float | None, skipped: bool, decay: StepDecay) -> End | None:
         with self._sharing_errors():
             others = self._receive_steps(skipped)
             batches = [(tokens, loss), *((each.tokens, each.loss if each.finite else math.nan) for each in others)]
-            end = self._driver.step(*total_of(batches, [role.data_rank for role in self._roles]), skipped)
+            decay = {name: value for each in others for name, value in each.decay.items()} | dict(decay)
+            end = self._driver.step(*total_of(batches, [role.data_rank for role in self._roles]), skipped, decay)
             self._release(end)
         return end
 

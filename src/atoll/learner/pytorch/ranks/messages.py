@@ -139,6 +139,8 @@ class Stepped(RankMessage, frozen=True):
     """Seconds until this rank is killed; None: it has received no SIGTERM."""
     units: int | None = None
     """Leased units of a stream that this rank has read in this session; None if it reads no stream."""
+    decay: dict[str, float] = {}
+    """lr * weight_decay of the parameters that this rank reports."""
 
 
 # ---------------------------------------------------------------- of a rank on another machine

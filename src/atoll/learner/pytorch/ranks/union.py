@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Sequence
@@ -15,6 +16,9 @@ from atoll.learner.pytorch.held_blocks import Block
 from atoll.learner.pytorch.parallelism import KEEP_NAMES
 from atoll.learner.pytorch.regions import Region
 from atoll.tensors.layout import CONSTANT, PARAMETER, TensorSpec
+
+SHARED = re.compile("embed|wte|wpe|lm_head", re.IGNORECASE)
+"""Names of tensors that several pipeline stages may hold."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,8 +96,8 @@ def _united_specs(holdings: Sequence[Holding]) -> dict[str, TensorSpec]:
                 f"rank {ranks[first]} has {first.describe()}, and rank {ranks[spec]} has {spec.describe()}; replicas "
                 f"must be equal, ranks must hold equally many experts, and {KEEP_NAMES}"
             )
-        if spec.averaged and not first.averaged:
-            rank, first = ranks[first], replace(first, averaged=True)
+        if spec.embedding and not first.embedding:
+            rank, first = ranks[first], replace(first, embedding=True)
             ranks[first] = rank
         united |= dict.fromkeys((first.name, *first.aliases), first)
     return united
@@ -190,7 +194,7 @@ def _declared_data_ranks(places: list[tuple[int, int] | None]) -> list[int]:
 def _stage_marks(holding: Holding) -> list[Hashable]:
     """Return keys that a rank shares only with its own pipeline stage. Different stages may share an embedding."""
     parameters = [spec for spec in holding.tensors if spec.kind == PARAMETER]
-    own = [spec.name for spec in parameters if not spec.averaged and not spec.aliases]
+    own = [spec.name for spec in parameters if not (spec.embedding or spec.aliases or SHARED.search(spec.name))]
     return [frozenset(spec.name for spec in parameters), *own]
 
 

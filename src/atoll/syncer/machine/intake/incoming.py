@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Container
 
+from atoll.method import weight_decay
 from atoll.protocol.messages import Announce, ContributionId
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.syncer.machine.context import Context
@@ -78,9 +79,12 @@ class IncomingContributions:
         config = self._ctx.config
         if not 0 <= message.fragment < config.fragments:
             return f"fragment {message.fragment} does not exist"
-        expected = self._ctx.layout.fragments[message.fragment].payload_bytes(config.payload)
+        fragment = self._ctx.layout.fragments[message.fragment]
+        expected = fragment.payload_bytes(config.payload)
         if message.size_bytes != expected:
             return f"fragment {message.fragment} has {message.size_bytes} bytes instead of {expected}"
+        if not weight_decay.is_valid(message.decay, len(fragment.parameters.tensors)):
+            return f"the weight decay of fragment {message.fragment} must be one share from 0 to 1 per parameter"
         if message.slot < 1 or config.fragment_of(message.slot) != message.fragment:
             return f"slot {message.slot} does not serve fragment {message.fragment}"
         newest = self._fragments.version(message.fragment) if self._fragments.seeded else None

@@ -45,19 +45,6 @@ CONTRIBUTION = Table(
 )
 
 
-class Work(NamedTuple):
-    """The size of one contribution."""
-
-    steps: int
-    tokens: int
-    rounds: float
-    """Rounds since its learner was last merged into this fragment, or joined; at least 1."""
-    data_weight: float = 0.0
-    """Weight of its private data; 0: shared data."""
-    norm: float = 1.0
-    """Norm of the delta, multiplied by `Contribution.shrink`."""
-
-
 @dataclass(slots=True)
 class Contribution:
     """One announced delta."""
@@ -70,7 +57,7 @@ class Contribution:
     hash: str = ""
     norm: float = 0.0
     """|Delta|, set when the contribution is complete."""
-    shrink: float = 1.0
+    clip: float = 1.0
     """Factor applied to the delta in the merge; below 1 if its norm is far larger than the others'."""
     upload_ns: int = 0
     """Time from the request for its bytes to their arrival."""

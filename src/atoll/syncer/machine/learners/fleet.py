@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from statistics import median_low
 
+from atoll.method.token_units import UNITS_FACTOR, units_problem
 from atoll.protocol.messages import Advice, Counters
-from atoll.protocol.token_units import UNITS_FACTOR, units_problem
 from atoll.storage.tape.records import FleetLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.data import free_rows

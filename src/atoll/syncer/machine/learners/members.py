@@ -17,14 +17,15 @@ from dataclasses import dataclass, field
 from statistics import fmean
 
 from atoll.common.state_machine import Average, Table
+from atoll.method.token_units import token_worth
+from atoll.method.weighting import Work
 from atoll.protocol.config import LAST_UPLOAD_NS, LEARNERS_MAX, SECOND_NS, RunConfig
 from atoll.protocol.messages import NO_LINK, Counters, LinkSpeed, Outcome, RowsRequest, SessionId, Timings
 from atoll.protocol.notice_rules import LOST_SHARE_MIN
 from atoll.protocol.reasons import HANDOVERS, NO_REASON, Reason, ReasonCode
-from atoll.protocol.token_units import token_worth
 from atoll.storage.tape.records import KnownSession, MemberLine, MergedWork, SessionEndLine
 from atoll.syncer.machine.context import Context
-from atoll.syncer.machine.learners.contributions import Contribution, Work
+from atoll.syncer.machine.learners.contributions import Contribution
 from atoll.syncer.machine.learners.ledger import SessionAccount
 
 GENERATION_SHIFT = 32

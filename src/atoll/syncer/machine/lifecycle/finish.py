@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from atoll.common.state_machine import Table
 from atoll.errors import ConfigError
+from atoll.method.weighting import FRESH_ROUNDS
 from atoll.protocol.config import SECOND_NS
 from atoll.protocol.messages import FinalRound, Finished, Finishing, Refuse
 from atoll.protocol.reasons import Reason, ReasonCode
@@ -25,10 +26,9 @@ from atoll.syncer.machine.lifecycle.checkpoints import Checkpoints
 from atoll.syncer.machine.model.fragments import CommittedFragments
 from atoll.syncer.machine.slots.engine import SlotEngine
 from atoll.syncer.machine.slots.tuning import ENDED, ENDING, described, length_in
-from atoll.syncer.machine.weights.weighting import FRESH_ROUNDS
 
 LOADING_WAITS = 4
-"""Factor on the wait at the start while all learners are connected. On a thin link, catching up takes many rounds."""
+"""Factor on the wait at the start while all learners are connected. On a slow link, catching up takes many rounds."""
 FINISH_TRANSFERS = 4
 DOWNLOAD_MAX_NS = 3600 * SECOND_NS
 BUSY_NOTICE_NS = 300 * SECOND_NS

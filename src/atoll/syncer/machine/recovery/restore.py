@@ -11,6 +11,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+from atoll.method.outer_step import estimate_momentum, outer_rates
+from atoll.method.rules import MERGE_RULES
 from atoll.protocol.messages import AnchorRequest, Anchors, ContributionId, SeedProgress, SessionId
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import Checkpoint, FragmentVersion, OutcomeLine, RecoveredLine
@@ -25,7 +27,6 @@ from atoll.syncer.machine.model.fragments import CommittedFragments
 from atoll.syncer.machine.model.shards import Shards
 from atoll.syncer.machine.recovery.holders import ALL_ABSENT_TIMEOUTS, Holder, Holders, quickest
 from atoll.syncer.machine.slots.engine import SlotEngine
-from atoll.syncer.machine.weights.weighting import estimate_momentum
 
 NAMED_MAX = 8
 REVIEW_NS = 250_000_000
@@ -245,7 +246,11 @@ class Recovery:
         holder.uploads.add(fragment)
         transfer = self._transfers[fragment] = _Transfer(holder, source, self._ctx.next_turn(), now_ns)
         ahead = 1 if self._base is None else source.merges - self._base.fragments[fragment].merges
-        momentum = estimate_momentum(ahead, self._slots.rates())
+        config, learners = self._ctx.config, max(1, len(self._roster.present()))
+        rates = outer_rates(
+            MERGE_RULES[config.merge], self._slots.rates(), learners, self._slots.reached / config.fragments
+        )
+        momentum = estimate_momentum(ahead, rates)
         self._ctx.act(ExpectValues(fragment, holder.member.session, transfer.turn, source.exact, momentum))
         self._ctx.send(holder.member.stream, AnchorRequest(fragment, source.version, transfer.turn, source.exact))
 

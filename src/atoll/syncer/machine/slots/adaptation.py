@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from math import ceil, hypot
 
+from atoll.method.inner_lr import length_factor, lr_factor
 from atoll.protocol.messages import Advice
-from atoll.protocol.recipe import length_factor, rate_factor
 from atoll.storage.tape.records import TrafficLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Roster
@@ -34,20 +34,20 @@ class Adaptation:
         """Return the effective number of learners, which jitter barely affects, divided by the batch divisor."""
         return (sum(speeds) / hypot(*speeds)) ** 2 / self._ctx.config.batch_divisor if speeds else 1.0
 
-    def with_rate_factor(self, line: TrafficLine, run_steps: float) -> TrafficLine:
-        """Return the line with the factor on all learners' rates.
+    def with_lr_factor(self, line: TrafficLine, run_steps: float) -> TrafficLine:
+        """Return the line with the factor on the learning rate.
 
         Without its fastest learner, a fleet looks more even, and so larger. Losing a learner must not raise the rate,
         so the full fleet's factor is the limit while any learner is missing.
         """
         config, speeds, (size, limit) = self._ctx.config, self._speeds(), line.full_fleet
-        if config.rate_factor_max == 1:
+        if config.lr_factor_max == 1:
             return line
         interval = config.interval * line.stretch
-        factor = round(rate_factor(self._shortfall(speeds), run_steps, interval, config.rate_factor_max), 1)
+        factor = round(lr_factor(self._shortfall(speeds), run_steps, interval, config.lr_factor_max), 1)
         if len(speeds) < size:
-            return replace(line, rate_factor=min(factor, limit))
-        return replace(line, rate_factor=factor, full_fleet=(len(speeds), factor))
+            return replace(line, lr_factor=min(factor, limit))
+        return replace(line, lr_factor=factor, full_fleet=(len(speeds), factor))
 
     def explain(self, run_steps: float) -> None:
         """Log the recipe's changes when the fleet reaches a new peak size. Warn once if the run is too short."""
@@ -58,14 +58,14 @@ class Adaptation:
         if len(sharing) > self._explained_learners and not config.keep_recipe:
             self._explained_learners = len(sharing)
             changes = [f"divides the gradient accumulation by {config.batch_divisor}"] * (config.batch_divisor > 1)
-            changes += [f"multiplies the learning rate by {traffic.rate_factor:g}"] * (traffic.rate_factor > 1)
+            changes += [f"multiplies the learning rate by {traffic.lr_factor:g}"] * (traffic.lr_factor > 1)
             fleet = f"{len(sharing)} learners" if sharing[1:] else "one learner"
             self._announce(
                 f"with {fleet}, the run takes about {run_steps:,.0f} steps. To match your "
                 f"recipe's result, Atoll {', '.join(changes)}{' and ' * bool(changes)}merges every {interval} steps "
                 "(--keep-recipe turns this off)"
             )
-        longer = length_factor(self._shortfall(sharing), run_steps / interval, traffic.rate_factor)
+        longer = length_factor(self._shortfall(sharing), run_steps / interval, traffic.lr_factor)
         if longer >= LONGER_MIN and not self._warned:
             # More epochs also bring more rounds, whose square root counts too.
             self._warned, epochs = True, ceil(10 * longer ** (2 / 3) * config.epochs) / 10

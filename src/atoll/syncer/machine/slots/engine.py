@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from atoll.common.state_machine import YOUNG, Average
+from atoll.method.outer_step import OuterRates
 from atoll.protocol.config import in_force
 from atoll.protocol.messages import Finishing, Pace, Progress, SessionId
 from atoll.protocol.notice_rules import is_power_of_two
 from atoll.protocol.reasons import HANDOVERS, Reason, ReasonCode
 from atoll.storage.tape.records import QuorumLine, RunState
 from atoll.syncer.machine.context import Context
-from atoll.syncer.machine.events import OuterRates
 from atoll.syncer.machine.learners.contributions import Contribution
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.outcomes import Outcomes
@@ -154,7 +154,7 @@ class SlotEngine:
             self._first_clock_ns = self._ctx.now_ns
 
     def _votes(self, number: int) -> int:
-        """Return how many ready learners vote for slot `number`: by clock, or in the lock modes by announcement."""
+        """Return how many ready learners vote for a slot: by clock, or in the synchronous modes by announcement."""
         ready = self._roster.ready()
         if self._config.locked:
             return sum(any(c.announce.slot >= number for c in member.open.values()) for member in ready)
@@ -391,7 +391,7 @@ class SlotEngine:
         """Stop collecting if enough has arrived or time is up. Return whether the slot moved on.
 
         Uploads get `overlap` steps if a quorum of them is complete, and half an interval otherwise, so that one slow
-        link cannot stall the merge (R5). The lock modes have no such deadline, and the final round has its own.
+        link cannot stall the merge (R5). The synchronous modes have no such deadline, and the final round has its own.
         """
         if slot.state != "collecting" or self._shards.away:
             return False

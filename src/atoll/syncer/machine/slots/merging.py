@@ -10,11 +10,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import fsum
 
+from atoll.method.outer_step import outer_rates
+from atoll.method.rules import MERGE_RULES, effective_learners
+from atoll.method.weighting import Absent, Weighted, Work, weigh, weigh_as_paper
 from atoll.protocol.messages import ContributionId
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import Input, Merge, MergeDone
-from atoll.syncer.machine.learners.contributions import Contribution, Work
+from atoll.syncer.machine.learners.contributions import Contribution
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.outcomes import Outcomes
 from atoll.syncer.machine.model.fragments import CommittedFragments
@@ -22,8 +25,6 @@ from atoll.syncer.machine.model.shards import Shards, merged
 from atoll.syncer.machine.slots.slot import Slot, slot_line
 from atoll.syncer.machine.weights.backlog import Backlog
 from atoll.syncer.machine.weights.screening import Screening
-from atoll.syncer.machine.weights.weighting import Absent, Weighted, weigh, weigh_as_paper
-from atoll.tensors.merge_rules import MERGE_RULES
 
 
 class Merging:
@@ -78,15 +79,17 @@ class Merging:
         for contribution in slot.inputs:
             contribution.merging = True
         assert slot.rates is not None
-        weights, rates = self._weigh(slot).with_settings(slot.rates)
+        weights, scale = self._weigh(slot)
+        rule, rounds = MERGE_RULES[self._config.merge], slot.number / self._config.fragments
+        rates = outer_rates(rule, slot.rates, effective_learners(weights), rounds)._replace(scale=scale)
         slot.backlog_weight = 0.0
         if any(map(self.backlog.includes, slot.inputs)):
             weights, slot.backlog_weight = self.backlog.weigh(slot.number, slot.inputs, weights)
             rates = rates._replace(scale=fsum(weights) / slot.backlog_weight)
         # A delta that is too long is also mostly noise.
-        weights = [weight * c.shrink * c.shrink for c, weight in zip(slot.inputs, weights, strict=True)]
-        slot.weighted = Weighted(weights, rates)
-        inputs = tuple(Input(c.id, weight, c.shrink) for c, weight in zip(slot.inputs, weights, strict=True))
+        weights = [weight * c.clip * c.clip for c, weight in zip(slot.inputs, weights, strict=True)]
+        slot.weighted = weights, rates
+        inputs = tuple(Input(c.id, weight, c.clip) for c, weight in zip(slot.inputs, weights, strict=True))
         version = self._fragments.next_version(fragment)
         self._ctx.act(Merge(slot.number, fragment, base, version, inputs, rates, slot.exact, slot.bits))
 
@@ -101,8 +104,7 @@ class Merging:
         ]
         if self._config.weighting == "paper":
             return weigh_as_paper(slot.works, absent)
-        rounds, flattened = slot.number / self._config.fragments, MERGE_RULES[self._config.merge].flattens
-        return weigh(slot.works, absent, slot.batch_tokens, rounds, flattened=flattened)
+        return weigh(slot.works, absent, slot.batch_tokens)
 
     def _work(self, contribution: Contribution, slot: Slot) -> Work:
         announce, member = contribution.announce, self._member(contribution)
@@ -111,7 +113,7 @@ class Merging:
             # Final contributions have few steps. Reuse the previous size, or other learners' old work would dominate.
             return last
         data_weight = (announce.counters.data_weight or 1.0) if self._ctx.fleet.private else 0.0
-        return Work(announce.c_steps, announce.c_tokens, rounds, data_weight, contribution.norm * contribution.shrink)
+        return Work(announce.c_steps, announce.c_tokens, rounds, data_weight, contribution.norm * contribution.clip)
 
     def _member(self, contribution: Contribution) -> Member:
         member = self._roster.by_session(contribution.session)

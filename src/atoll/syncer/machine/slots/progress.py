@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from atoll.method.token_units import stride_of
 from atoll.protocol.config import EPOCH_DECIMALS, EPOCHS_MAX, RunConfig
 from atoll.protocol.messages import Progress
-from atoll.protocol.token_units import stride_of
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.slots import rules
@@ -143,7 +143,7 @@ class RunProgress:
         It extrapolates a budget by its own tokens alone, because it cannot see whether the others still train.
         """
         slowest = member.passes > 0 and member.epochs <= self.epochs
-        passes, factor = (self.epochs, member.passes, slowest), self._ctx.traffic.rate_factor
+        passes, factor = (self.epochs, member.passes, slowest), self._ctx.traffic.lr_factor
         return Progress(done, self._per_step(member), self._config.length, *passes, factor, self.begun)
 
     def _per_step(self, member: Member) -> float:

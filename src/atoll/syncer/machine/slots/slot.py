@@ -12,13 +12,14 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from atoll.common.state_machine import Table
+from atoll.method.outer_step import OuterRates
+from atoll.method.weighting import Work
 from atoll.protocol.messages import Version
 from atoll.protocol.reasons import Reason
 from atoll.storage.tape.records import ClosedLine, Computed, MergedContribution, SlotLine
-from atoll.syncer.machine.events import MergeDone, OuterRates
-from atoll.syncer.machine.learners.contributions import Contribution, Work
+from atoll.syncer.machine.events import MergeDone
+from atoll.syncer.machine.learners.contributions import Contribution
 from atoll.syncer.machine.learners.members import Member
-from atoll.syncer.machine.weights.weighting import Weighted
 from atoll.tensors.bits import PLAIN
 
 COSINE_DECIMALS = 4
@@ -82,7 +83,8 @@ class Slot:
     """Learners that were ready when it closed."""
     works: list[Work] = field(default_factory=list)
     """Size of each input."""
-    weighted: Weighted | None = None
+    weighted: tuple[list[float], OuterRates] | None = None
+    """The weights and rates that its merge uses."""
     batch_tokens: float = 0.0
     """The run's batch when the inputs were weighted."""
     backlog_weight: float = 0.0
@@ -152,7 +154,7 @@ def _merged(c: Contribution, work: Work, weight: float) -> MergedContribution:
         weight,
         c.hash,
         c.norm,
-        c.shrink,
+        c.clip,
         Computed(c.announce.counters.steps, c.announce.counters.tokens, c.announce.counters.loss_sum),
         work.data_weight,
         c.upload_ns,

@@ -89,7 +89,7 @@ class TrafficControl:
         run_steps = self._progress.total_steps()
         stretch, stretch_cause = self._next_stretch(slot, ready, round_ns, run_steps)
         bits, bits_cause = self._next_bits(ready, stretch * round_ns)
-        line = self._adaptation.with_rate_factor(replace(before, bits=bits, stretch=stretch), run_steps)
+        line = self._adaptation.with_lr_factor(replace(before, bits=bits, stretch=stretch), run_steps)
         if line != before:
             line = replace(line, now_ns=self._ctx.now_ns, slot=slot, stretch_reason=stretch_cause)
             self._ctx.traffic = replace(line, bits_reason=bits_cause if bits < self._config.update_bits[0] else "")

@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import fsum
 
+from atoll.method.weighting import FRESH_ROUNDS, freshness
 from atoll.protocol.messages import SessionId
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.contributions import Contribution
 from atoll.syncer.machine.learners.members import Member, Roster
-from atoll.syncer.machine.weights.weighting import FRESH_ROUNDS, freshness
 
 OPEN_ROUNDS = 2
 """Rounds in which a further outage of the same learners keeps the shares, because some may not be taken yet."""

@@ -12,6 +12,15 @@ from dataclasses import dataclass, field
 from math import sqrt
 from statistics import fmean, median
 
+from atoll.method.agreement import (
+    NORM_RATIO_MAX,
+    Agreement,
+    Direction,
+    Size,
+    agreements,
+    clip_factor,
+    norm_ratios,
+)
 from atoll.protocol.messages import Advice
 from atoll.protocol.notice_rules import fault_text
 from atoll.protocol.sites import voter_of
@@ -20,16 +29,6 @@ from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.contributions import Contribution
 from atoll.syncer.machine.learners.fleet import Fleet
 from atoll.syncer.machine.learners.members import NAMES_MAX, Member, Roster
-from atoll.syncer.machine.weights.agreement import (
-    LENGTH_MAX,
-    SITES_MIN,
-    Agreement,
-    Direction,
-    Length,
-    agreements,
-    length_ratios,
-    shrink_of,
-)
 from atoll.tensors.kernels_numpy import SKETCH_VALUES
 from atoll.tensors.sketches import direction
 
@@ -43,8 +42,6 @@ DISAGREES_BELOW, AGREES_ABOVE = 0.25, 0.6
 """Thresholds for disagreeing and for agreeing again, as fractions of the expected agreement."""
 NOISE_FACTOR = 4
 """Agreement counts as evidence only if the other sites agree by this many standard deviations above chance."""
-OPPOSED = 0.1
-"""Two sites work against each other if their agreement is below -OPPOSED."""
 DECIMALS = 4
 
 
@@ -90,9 +87,9 @@ class Evidence:
         return "direction" if self.direction.faulty else "length" if self.length.faulty else ""
 
 
-def _length_ratios(contributions: Sequence[Contribution]) -> list[float]:
-    return length_ratios(
-        [Length(voter_of(c.session.name), c.norm, c.announce.c_steps, c.announce.c_tokens) for c in contributions]
+def _norm_ratios(contributions: Sequence[Contribution]) -> list[float]:
+    return norm_ratios(
+        [Size(voter_of(c.session.name), c.norm, c.announce.c_steps, c.announce.c_tokens) for c in contributions]
     )
 
 
@@ -111,7 +108,7 @@ class Screening:
     def compare(self, contributions: Sequence[Contribution]) -> None:
         """Compare a slot's contributions with each other. This may exclude or readmit their learners."""
         members, directions = [], []
-        for contribution, ratio in zip(contributions, _length_ratios(contributions), strict=True):
+        for contribution, ratio in zip(contributions, _norm_ratios(contributions), strict=True):
             member = self._roster.by_session(contribution.session)
             unit = direction(part.sketch for _, part in sorted(contribution.parts.items()))
             if member is not None and unit is not None:
@@ -132,8 +129,8 @@ class Screening:
         With private data, the longest delta comes from the site whose data the model fits worst, and it must count.
         """
         if not (self._ctx.config.locked or self._ctx.config.weighting == "paper" or self._ctx.fleet.private):
-            for contribution, ratio in zip(inputs, _length_ratios(inputs), strict=True):
-                contribution.shrink = shrink_of(ratio)
+            for contribution, ratio in zip(inputs, _norm_ratios(inputs), strict=True):
+                contribution.clip = clip_factor(ratio)
 
     def follow_settings(self) -> None:
         """Readmit all learners if an operator has turned exclusion off."""
@@ -160,23 +157,16 @@ class Screening:
             evidence.direction, evidence.length = Verdict(), Verdict()
         elif evidence.direction.faulty:
             agrees = own > (clear if expected is None else max(clear / 2, AGREES_ABOVE * expected))
-            evidence.direction.add(agrees and ratio <= LENGTH_MAX)
+            evidence.direction.add(agrees and ratio <= NORM_RATIO_MAX)
         elif expected is not None:
             evidence.direction.add(disagrees, expected)
-        elif self._has_two_sites():
-            evidence.direction.add(own < -max(clear, OPPOSED), -own)
         if expected is not None:
-            evidence.length.add((ratio > LENGTH_MAX) != evidence.length.faulty)
+            evidence.length.add((ratio > NORM_RATIO_MAX) != evidence.length.faulty)
         self._decide(member, faulty=evidence.direction.faulty, disagrees=disagrees)
         figures = round(own, DECIMALS), expected and round(expected, DECIMALS), round(ratio, DECIMALS)
         line = AgreementLine(self._ctx.now_ns, member.session, *figures, evidence.fault)
         self._ctx.write(line)
         self._announce(member, evidence, line)
-
-    def _has_two_sites(self) -> bool:
-        """Return whether exactly two sites train. If their work is opposed, both get a warning."""
-        sites = {voter_of(m.session.name) for m in self._roster if m.training}
-        return len(sites) == SITES_MIN - 1
 
     def _decide(self, member: Member, *, faulty: bool, disagrees: bool) -> None:
         """Exclude or readmit a learner. faulty: the verdict. disagrees: this round's evidence."""

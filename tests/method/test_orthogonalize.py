@@ -1,4 +1,4 @@
-"""Flattening evens out singular values, keeps the norm, and makes no step of rounding noise."""
+"""Orthogonalization evens out singular values, keeps the norm, and makes no step of rounding noise."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.tensors.flatten import bands, flatten, flatten_values, matrix_shape
+from atoll.method.orthogonalize import bands, matrix_shape, orthogonalize, orthogonalize_values
 from atoll.tensors.kernels_numpy import narrowed, widened
 from atoll.tensors.layout import BUFFER, TensorSpec
 from atoll.tensors.ranges import RANGE_VALUES
@@ -27,14 +27,14 @@ def matrix(rows: int, columns: int, singular_values: np.ndarray, seed: int = 0) 
     return ((left * singular_values) @ right.T).astype(np.float32)
 
 
-def flattened(values: np.ndarray, power: float = POWER) -> np.ndarray:
-    flatten(result := values.copy(), power)
+def orthogonalized(values: np.ndarray, power: float = POWER) -> np.ndarray:
+    orthogonalize(result := values.copy(), np.zeros_like(values), power)
     return result
 
 
 @pytest.mark.parametrize("shape", [(3, 50), (50, 3)])
 def test_singular_values__are_raised_to_one_minus_the_power(shape: tuple[int, int]) -> None:
-    found = np.linalg.svd(flattened(matrix(*shape, np.array([16.0, 4.0, 1.0])), 0.5), compute_uv=False)
+    found = np.linalg.svd(orthogonalized(matrix(*shape, np.array([16.0, 4.0, 1.0])), 0.5), compute_uv=False)
     assert found == pytest.approx(np.array([4, 2, 1]) * np.sqrt(273 / 21), rel=1e-3)
 
 
@@ -43,11 +43,11 @@ def test_any_spectrum__keeps_its_norm__and_is_within_the_audit_tolerance(
     rows: int, columns: int, decades: float, power: float, exponent: int, seed: int
 ) -> None:
     values = matrix(rows, columns, np.logspace(exponent, exponent - decades, min(rows, columns)), seed)
-    found, norm = flattened(values, power), np.linalg.norm(values.astype(np.float64))
+    found, norm = orthogonalized(values, power), np.linalg.norm(values.astype(np.float64))
     assert np.linalg.norm(found.astype(np.float64)) == pytest.approx(norm, rel=1e-3)
     assert (
         np.linalg.norm(
-            AUDIT["flattened"](torch.from_numpy(values), torch.zeros(1), torch.zeros(1), power).numpy() - found
+            AUDIT["orthogonalized"](torch.from_numpy(values), torch.zeros(1), torch.zeros(1), power).numpy() - found
         )
         < AUDIT["TOLERANCE"] * norm
     )
@@ -57,7 +57,7 @@ def test_any_spectrum__keeps_its_norm__and_is_within_the_audit_tolerance(
 @pytest.mark.parametrize("rank", [1, 4])
 def test_low_rank__does_not_turn_the_rounding_of_bf16_into_a_step(shape: tuple[int, int], rank: int) -> None:
     exact = matrix(*shape, np.ones(rank))
-    found = flattened(widened(narrowed(exact, np.dtype(np.uint16))))
+    found = orthogonalized(widened(narrowed(exact, np.dtype(np.uint16))))
     assert np.linalg.norm(found - exact) < 0.003 * np.linalg.norm(exact)
 
 
@@ -65,7 +65,7 @@ def test_low_rank__does_not_turn_the_rounding_of_bf16_into_a_step(shape: tuple[i
 def test_rows_and_columns_that_nobody_trained__stay_zero(shape: tuple[int, int]) -> None:
     values = matrix(*shape, np.logspace(0, -1, 20))
     values[3], values[:, 5] = 0, 0
-    found = flattened(values)
+    found = orthogonalized(values)
     assert not found[3].any()
     assert not found[:, 5].any()
     assert not np.allclose(found, values)
@@ -74,7 +74,7 @@ def test_rows_and_columns_that_nobody_trained__stay_zero(shape: tuple[int, int])
 @pytest.mark.parametrize("value", [0.0, 1e-40, 1e30, np.inf, np.nan])
 def test_a_band_without_a_decomposition__stays_as_it_is(value: float) -> None:
     values = np.triu(np.full((4, 6), value, dtype=np.float32))
-    assert flattened(values).tobytes() == values.tobytes()
+    assert orthogonalized(values).tobytes() == values.tobytes()
 
 
 def test_a_decomposition_that_fails__leaves_the_band(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -83,7 +83,7 @@ def test_a_decomposition_that_fails__leaves_the_band(monkeypatch: pytest.MonkeyP
 
     monkeypatch.setattr(np.linalg, "eigh", fail)
     values = matrix(4, 6, np.array([4.0, 1.0]))
-    assert np.array_equal(flattened(values), values)
+    assert np.array_equal(orthogonalized(values), values)
 
 
 @pytest.mark.parametrize(
@@ -98,13 +98,13 @@ def test_a_decomposition_that_fails__leaves_the_band(monkeypatch: pytest.MonkeyP
         ("pytorch", "cls_token", (1, 1, 64), None),
         ("jax", "conv.kernel", (3, 3, 32, 64), (32, 64)),
         ("jax", "query.kernel", (512, 8, 64), (512, 512)),
-        ("jax", "query.bias", (8, 64), None),
+        ("jax", "query.bias", (8, 64), (8, 64)),
         ("jax", "out.kernel", (8, 64, 512), (64, 512)),
         ("jax", "stacked.dense.kernel", (12, 512, 2048), (512, 2048)),
         ("jax", "stacked.query.kernel", (12, 512, 8, 64), (512, 512)),
         ("jax", "stacked.lora_a", (12, 512, 4), (512, 4)),
         ("jax", "stacked.lora_b", (12, 4, 512), (4, 512)),
-        ("jax", "stacked.norm.scale", (12, 512), None),
+        ("jax", "stacked.norm.scale", (12, 512), (12, 512)),
     ],
 )
 def test_matrices_of_a_tensor(framework: str, name: str, shape: tuple[int, ...], expected: tuple[int, int]) -> None:
@@ -112,26 +112,30 @@ def test_matrices_of_a_tensor(framework: str, name: str, shape: tuple[int, ...],
     assert matrix_shape(tensor) == matrix_shape(tensor.slice_rows(0, 1)) == expected
 
 
-def test_embeddings_and_buffers__are_not_flattened() -> None:
-    assert matrix_shape(TensorSpec("wte", (100, 64), "float32", averaged=True)) is None
+def test_embeddings__are_matrices__and_buffers_are_not() -> None:
+    assert matrix_shape(TensorSpec("wte", (100, 64), "float32", embedding=True)) == (100, 64)
     assert matrix_shape(TensorSpec("table", (100, 64), "float32", kind=BUFFER)) is None
 
 
 @pytest.mark.parametrize(("cosine", "power"), [(1.0, 0.0), (0.6, 0.64), (0.0, 1.0), (-0.9, 1.0)])
-def test_a_band_that_continues_the_momentum__is_flattened_less(cosine: float, power: float) -> None:
+def test_a_band_that_continues_the_momentum__is_orthogonalized_less(cosine: float, power: float) -> None:
     band, sideways = np.float32([[4, 0], [0, 3]]), np.float32([[0, 5], [0, 0]])
     momentum, values = cosine * band + (1 - cosine**2) ** 0.5 * sideways, band.flatten()
-    flatten_values(values, 0 * values, momentum.ravel(), TensorSpec("w", (2, 2), "float32"), 0, 128, 1.0)
-    assert values == pytest.approx(flattened(band, power).ravel())
+    orthogonalize_values(values, 0 * values, momentum.ravel(), TensorSpec("w", (2, 2), "float32"), 0, 128, 1.0)
+    assert values == pytest.approx(orthogonalized(band, power).ravel())
 
 
 @pytest.mark.parametrize(("share", "power"), [(1e-5, 0.0), (0.003, 0.0), (0.0065, 0.5), (0.01, 1.0), (np.inf, 1.0)])
-def test_a_band_that_barely_moves_its_weights__is_flattened_less__also_in_the_audit(share: float, power: float) -> None:
+def test_a_band_that_barely_moves_its_weights__is_orthogonalized_less__also_in_the_audit(
+    share: float, power: float
+) -> None:
     band = np.float32([[4, 0], [0, 3]])
     values, weights = band.flatten(), np.float32([0, 5 / share, 0, 0])
-    flatten_values(values, weights, 0 * values, TensorSpec("w", (2, 2), "float32"), 0, 128, 1.0)
-    assert values == pytest.approx(flattened(band, power).ravel())
-    assert values == pytest.approx(AUDIT["flattened"](*map(torch.tensor, (band, weights, 0.0)), 1.0).numpy().ravel())
+    orthogonalize_values(values, weights, 0 * values, TensorSpec("w", (2, 2), "float32"), 0, 128, 1.0)
+    assert values == pytest.approx(orthogonalized(band, power).ravel())
+    assert values == pytest.approx(
+        AUDIT["orthogonalized"](*map(torch.tensor, (band, weights, 0.0)), 1.0).numpy().ravel()
+    )
 
 
 @pytest.mark.parametrize("framework", ["pytorch", "jax"])
@@ -139,8 +143,8 @@ def test_an_idle_expert__is_not_mixed_with_a_busy_one__also_in_a_slice(framework
     whole = TensorSpec("experts", (4, 12, 20), "float32", framework=framework)
     busy, idle = matrix(12, 20, np.logspace(0, -1, 12)), 0.05 * matrix(12, 20, np.logspace(0, -1, 12), seed=1)
     values = np.concatenate([busy, idle]).ravel()
-    flatten_values(values, 0 * values, 0 * values, whole.slice_rows(1, 2), 0, 128, POWER)
-    assert np.array_equal(values.reshape(2, 12, 20), [flattened(busy), flattened(idle)])
+    orthogonalize_values(values, 0 * values, 0 * values, whole.slice_rows(1, 2), 0, 128, POWER)
+    assert np.array_equal(values.reshape(2, 12, 20), [orthogonalized(busy), orthogonalized(idle)])
 
 
 @given(st.integers(1, 3), st.integers(2, 400), st.integers(2, 3000), st.integers(2, 200), st.integers(0, 5))
@@ -159,5 +163,12 @@ def test_bands__are_those_of_the_audit(stack: int, rows: int, columns: int, band
 def test_a_weight_that_nobody_moved__stays__and_the_others_keep_the_norm(rows: int, columns: int, share: float) -> None:
     mask = np.random.default_rng(0).random((rows, columns)) < share
     values = matrix(rows, columns, np.array([1.0, 0.1])) * mask
-    assert not flattened(values)[~mask].any()
-    assert np.linalg.norm(flattened(values)) == pytest.approx(np.linalg.norm(values), rel=1e-3)
+    assert not orthogonalized(values)[~mask].any()
+    assert np.linalg.norm(orthogonalized(values)) == pytest.approx(np.linalg.norm(values), rel=1e-3)
+
+
+def test_zeros_from_quantization__are_not_mistaken_for_pruned_weights() -> None:
+    values = np.rint(60 * matrix(128, 512, np.array([3.0, *[0.2] * 127])))
+    assert (values == 0).mean() > 0.4
+    orthogonalize(values, matrix(128, 512, np.ones(128), seed=1), POWER)
+    assert np.linalg.norm(values, 2) ** 2 / (values**2).sum() == pytest.approx(1 / 128, rel=0.05)

@@ -1,4 +1,4 @@
-"""Flattens the singular values of a merged delta, so that a few sharp directions no longer limit the outer step.
+"""Orthogonalizes a merged delta, so that a few sharp directions no longer limit the outer step.
 
     X = U S V^T        X' = U S^(1 - power) V^T, scaled to the Frobenius norm of X
 
@@ -22,19 +22,17 @@ STRIDE_FROM, STRIDE_TO = 0.003, 0.01
 """Shares of a matrix's norm. Most rounds of a cautious fine-tuning move it less, and most at a tuned rate more."""
 MOMENTUM_MIN = 1e-12
 """Norm below which momentum counts as zero. An idle expert's momentum decays until its squares underflow."""
-VECTOR_NAMES = ("bias", "scale")
-"""Flax gives these vectors a dimension for heads or stacked layers."""
 
 
 def matrix_shape(tensor: TensorSpec) -> tuple[int, int] | None:
-    """Return (rows, columns) of the matrices that a tensor holds end to end; None if it is not flattened.
+    """Return (rows, columns) of the matrices that a tensor holds end to end; None if it is not orthogonalized.
 
     A shape does not say whether it is a convolution, a set of attention heads, or a stack of layers or experts. The
     split with the largest possible rank is right for the layouts of PyTorch and Flax. In Flax, the first dimension
     counts rows only if it is the largest, so that stacked adapters of low rank stay apart too.
     """
     shape, is_flax = tensor.whole.shape, tensor.whole.framework != PYTORCH
-    if tensor.averaged or tensor.kind != PARAMETER or (is_flax and tensor.name.endswith(VECTOR_NAMES)):
+    if tensor.kind != PARAMETER:
         return None
     first = 2 if is_flax and len(shape) > 2 and shape[0] < max(shape) else 1
     splits = [(shape[at - 1], prod(shape[at:])) for at in range(first, len(shape))]
@@ -58,8 +56,12 @@ def bands(values: np.ndarray, start: int, shape: tuple[int, int], band_rows: int
         yield from np.array_split(whole[low - first : high - first], count)
 
 
-def flatten(band: np.ndarray, power: float) -> None:
-    """Flatten an fp32 matrix in place. Zeros stay zero, and nothing changes if the decomposition fails."""
+def orthogonalize(band: np.ndarray, momentum: np.ndarray, power: float) -> None:
+    """Orthogonalize an fp32 matrix in place. Nothing changes if the decomposition fails.
+
+    A weight that has never moved may be masked or pruned, so it stays. Quantization makes zeros too, but those differ
+    from merge to merge, which shows in the momentum.
+    """
     wide = band if band.shape[0] <= band.shape[1] else band.T
     with np.errstate(all="ignore"):
         gram = wide @ wide.T
@@ -68,12 +70,12 @@ def flatten(band: np.ndarray, power: float) -> None:
         except np.linalg.LinAlgError:
             return
         mixer = (vectors * _gains(squares, power)) @ vectors.T
-        mixed = mixer @ wide
-        if not wide.all():  # a weight that no learner has moved may be masked or pruned
-            mixed *= wide != 0
-            mixed *= np.linalg.norm(wide) / np.linalg.norm(mixed)
+        mixed = mixer @ band if wide is band else band @ mixer
+        if not band.all() and not (has_moved := (band != 0) | (momentum != 0)).all():
+            mixed *= has_moved
+            mixed *= np.linalg.norm(band) / np.linalg.norm(mixed)
     if np.isfinite(mixed).all():
-        wide[:] = mixed
+        band[:] = mixed
 
 
 def _gains(squares: np.ndarray, power: float) -> np.ndarray:
@@ -103,7 +105,7 @@ def _stride(band: np.ndarray, weights: np.ndarray) -> float:
     return float(np.interp(share, (STRIDE_FROM, STRIDE_TO), (0, 1)))
 
 
-def flatten_values(
+def orthogonalize_values(
     values: np.ndarray,
     weights: np.ndarray,
     momentum: np.ndarray,
@@ -112,13 +114,13 @@ def flatten_values(
     band_rows: int,
     power: float,
 ) -> None:
-    """Flatten the fp32 delta `values` in place. All three arrays begin at position `start` of `tensor`.
+    """Orthogonalize the fp32 delta `values` in place. All three arrays begin at position `start` of `tensor`.
 
     A band that barely moves its weights, or keeps its direction from round to round, is limited by the learning rate,
-    not by sharp directions. Flattening would slow it down, so its power is lower.
+    not by sharp directions. Orthogonalization would slow it down, so its power is lower.
     """
     if (shape := matrix_shape(tensor)) is not None:
         parts = (bands(each, tensor.start + start, shape, band_rows) for each in (values, weights, momentum))
         for band, own, before in zip(*parts, strict=True):
             if stride := _stride(band, own):
-                flatten(band, power * stride * (1 - _persistence(band, before)))
+                orthogonalize(band, before, power * stride * (1 - _persistence(band, before)))

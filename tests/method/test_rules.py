@@ -7,7 +7,7 @@ import math
 import numpy as np
 import pytest
 
-from atoll.tensors.merge_rules import MERGE_RULES
+from atoll.method.rules import MERGE_RULES
 
 
 def merge(name: str, deltas: list[np.ndarray], weights: list[float]) -> np.ndarray:
@@ -17,7 +17,7 @@ def merge(name: str, deltas: list[np.ndarray], weights: list[float]) -> np.ndarr
     factors = rule.coefficients(shares, norms)
     result: np.ndarray = sum(factor * delta for factor, delta in zip(factors, deltas, strict=True))
     length = float(np.linalg.norm(result))
-    return result * (rule.scale(shares, norms, length) if rule.scale is not None and length else 1.0)
+    return result * (rule.gain(shares, norms, length) if rule.gain is not None and length else 1.0)
 
 
 @pytest.fixture

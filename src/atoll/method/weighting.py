@@ -1,4 +1,4 @@
-"""Chooses the weights of the contributions in a merge, and the size of its outer step.
+"""Chooses the weights of the contributions in a merge, and the scale of the result.
 
 The aim is that no machine makes the model worse. In one *round*, every fragment is merged once. Learner l uploads a
 delta from training on tokens_l tokens over rounds_l rounds. Its weight w_l and its influence i_l are
@@ -11,44 +11,38 @@ tokens_l is scaled down if the learner seems to count another unit (`token_worth
 its last contribution, and its i_l falls the longer it is absent. The merge rule combines the deltas with these weights.
 The outer optimizer then takes a Nesterov step along scale * delta:
 
-    n        = (sum w_l)^2 / sum w_l^2       the effective number of learners in this merge
-    warm     = min(1, rounds of the run / 8)
-    lr       = first + warm * (0.6 - first)  first is 1.1 with flattening, and 0.8 without
-    momentum = warm * min(0.8, 1 - 0.45 / n^(1/4))
-    scale    = boost * (sum of i_l over this merge) / (sum of i_l over all ready learners)
+    scale = boost * (sum of i_l over this merge) / (sum of i_l over all ready learners)
 
-`_boost` has the formula for boost, which is 1 with private data. Embeddings are averaged, which shortens the rows
-that only one learner has trained, so they get a further gain of min(1.5, sqrt(n)).
+`_boost` has the formula for boost, which is 1 with private data.
 
-Decoupled DiLoCo (arXiv 2604.21428) uses w_l = tokens_l^2 / steps_l and constant rates instead (`weigh_as_paper`).
-docs/reference/quality.md has the trials behind each difference, and docs/internals/numerics.md the order of the
-operations, which the audit repeats bit for bit (R17).
+Decoupled DiLoCo (arXiv 2604.21428) uses w_l = tokens_l^2 / steps_l instead (`weigh_as_paper`).
+docs/internals/numerics.md has the order of the operations, which the audit repeats bit for bit (R17).
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import fsum, sqrt
+from math import fsum, isfinite
 from typing import NamedTuple
 
-from atoll.protocol.config import AUTO_RATE
-from atoll.protocol.token_units import token_worth
-from atoll.syncer.machine.events import Estimate, OuterRates
-from atoll.syncer.machine.learners.contributions import Work
+from atoll.errors import ConfigError
+from atoll.method.token_units import token_worth
 
 FRESH_ROUNDS = 6
 """Work that spans more rounds is down-weighted, so that a returning learner does not repeat the others' progress."""
-WARMUP_ROUNDS = 8
-"""Rounds in which the outer momentum grows from 0. The first deltas are large, and momentum would overshoot."""
-LR_FIRST, LR = 0.8, 0.6
-"""Outer rate before and after the warm-up. It starts higher, or short runs would fall behind a single machine."""
-LR_FIRST_FLATTENED = 1.1
-"""Flattened deltas overshoot less, and short fine-tuning needs the longer first steps."""
-MOMENTUM_ONE, MOMENTUM_MAX = 0.55, 0.8
-"""Outer momentum after the warm-up for one learner, and its limit for many."""
-PAPER_LR, PAPER_MOMENTUM = 0.7, 0.5
-"""Outer rates that were tuned with the paper's weights."""
-EMBEDDING_GAIN_MAX = 1.5
+
+
+class Work(NamedTuple):
+    """The size of one contribution."""
+
+    steps: int
+    tokens: int
+    rounds: float
+    """Rounds since its learner was last merged into this fragment, or joined; at least 1."""
+    data_weight: float = 0.0
+    """Weight of its private data; 0: shared data."""
+    norm: float = 1.0
+    """Norm of the delta, multiplied by `Contribution.clip`."""
 
 
 class Absent(NamedTuple):
@@ -61,27 +55,14 @@ class Absent(NamedTuple):
 
 
 class Weighted(NamedTuple):
-    """The weights and outer rates of one merge."""
+    """The weights of one merge, and the factor on its merged delta."""
 
     weights: list[float]
-    rates: OuterRates
-
-    def with_settings(self, settings: OuterRates) -> Weighted:
-        """Return these numbers with the outer rate and momentum that the user has set, if any."""
-        lr = self.rates.lr if settings.lr == AUTO_RATE else settings.lr
-        momentum = self.rates.momentum if settings.momentum == AUTO_RATE else settings.momentum
-        return self._replace(rates=self.rates._replace(lr=lr, momentum=momentum))
+    scale: float
 
 
-def weigh(
-    present: Sequence[Work],
-    absent: Sequence[Absent],
-    batch_tokens: float,
-    run_rounds: float,
-    *,
-    flattened: bool = False,
-) -> Weighted:
-    """Return the default weights and rates. batch_tokens: the run's batch, or 0. run_rounds: rounds so far.
+def weigh(present: Sequence[Work], absent: Sequence[Absent], batch_tokens: float) -> Weighted:
+    """Return the default weights and scale. batch_tokens: the run's batch, or 0.
 
     Learners that take turns each bring the steps of several rounds, and their sum would overshoot. So the merged delta
     is scaled by this merge's share of the fleet's *influence*. Weak and rarely merged learners have little influence,
@@ -96,14 +77,8 @@ def weigh(
         influences = [(weight / span) * (weight / span) for weight, span in zip(weights, rounds, strict=True)]
     weights = weights[: len(present)]
     share = fsum(influences[: len(present)]) / fsum(influences)
-    # The mean of n independent deltas has 1/sqrt(n) of their noise, which leaves room for longer steps.
-    root_n = fsum(weights) / sqrt(fsum(weight * weight for weight in weights))
-    warm = min(1.0, run_rounds / WARMUP_ROUNDS)
-    first = LR_FIRST_FLATTENED if flattened else LR_FIRST
-    lr = first + warm * (LR - first)
-    momentum = warm * min(MOMENTUM_MAX, 1 - (1 - MOMENTUM_ONE) / sqrt(root_n))
     scale = share if present[0].data_weight else share * _boost(present, weights)
-    return Weighted(weights, OuterRates(lr, momentum, scale, min(EMBEDDING_GAIN_MAX, root_n)))
+    return Weighted(weights, scale)
 
 
 def freshness(rounds: float) -> float:
@@ -136,14 +111,16 @@ def weigh_as_paper(present: Sequence[Work], absent: Sequence[Absent]) -> Weighte
     """Return the weights of arXiv 2604.21428: tokens times tokens per step. All learners have equal influence."""
     weights = [work.tokens * (work.tokens / work.steps) for work in present]
     share = len(present) / (len(present) + len(absent))
-    return Weighted(weights, OuterRates(PAPER_LR, PAPER_MOMENTUM, share))
+    return Weighted(weights, share)
 
 
-def estimate_momentum(merges: int, settings: OuterRates) -> Estimate:
-    """Return how to estimate the momentum of values that are this many merges (at least 1) ahead of a checkpoint.
-
-    Nesterov steps with momenta b_1..b_k move theta by lr * (b_1 + ... + b_k + mu * (b_k - b_0)). The estimate takes
-    b_1..b_k to be equal, which is exact for one merge. The checkpoint's b_0 alone is worthless after ten.
-    """
-    lr, mu = Weighted([], OuterRates(LR, (MOMENTUM_ONE + MOMENTUM_MAX) / 2)).with_settings(settings).rates[:2]
-    return Estimate(mu / (merges + mu), 1 / (lr * (merges + mu)))
+def normalized(weights: Sequence[float]) -> list[float]:
+    """Return w_l / (w_0 + w_1 + ...). Every weight must be finite and positive."""
+    total = 0.0
+    for index, value in enumerate(weights):
+        if not (isfinite(value) and value > 0):
+            raise ConfigError(f"weight {value} of contribution {index} must be finite and above 0; refuse it")
+        total = total + value
+    if not isfinite(total):
+        raise ConfigError(f"the {len(weights)} weights add up to {total}; refuse the largest")
+    return [value / total for value in weights]

@@ -1,6 +1,6 @@
-"""Applies the run's factor to the learning rate. protocol/recipe.py has the reason.
+"""Applies Atoll's factors to the learning rate. method/inner_lr.py has the reasons.
 
-The rates are scaled only while an optimizer steps. So schedulers and checkpoints keep the script's own values, and
+The learning rate is scaled only during a step. So schedulers and checkpoints keep the script's own values, and
 neither a restart nor a resumed checkpoint can apply the factor twice.
 """
 
@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
-from atoll.learner.pytorch.optimizers import unwrapped
+from atoll.learner.pytorch.optimizers import unwrapped, with_hooks
 
 
 def is_scalable(optimizers: Sequence[Any]) -> bool:
-    """Return whether all optimizers are of Adam's kind. A rate in a tensor may belong to a CUDA graph, so it stays."""
+    """Return whether all optimizers are of Adam's kind. A learning rate in a tensor may belong to a CUDA graph."""
     return all(
         any("adam" in kind.__name__.lower() for kind in type(each).__mro__)
         and hasattr(each, "register_step_pre_hook")
@@ -24,22 +24,31 @@ def is_scalable(optimizers: Sequence[Any]) -> bool:
     )
 
 
-class ScaledRates:
-    """Hooks that multiply the rates of these optimizers by `factor` during each step."""
+class ScaledLearningRates:
+    """Hooks that multiply the learning rates of these optimizers by `factor` during each step."""
 
     def __init__(self, optimizers: Sequence[Any]) -> None:
-        self._optimizers, self.factor = list(map(unwrapped, optimizers)), 1.0
+        self._optimizers, self._run_factor, self._warmup = with_hooks(optimizers), 1.0, 1.0
+        self._is_fresh = not any(each.state for each in self._optimizers)
         self._own: list[tuple[dict[str, Any], float, float]] = []
-        """Each scaled parameter group, with the script's rate and the factor."""
+        """Each scaled parameter group, with the script's learning rate and the factor."""
         self._hooks = [each.register_step_pre_hook(self._before_step) for each in self._optimizers]
         self._hooks += [each.register_step_post_hook(self._restore) for each in self._optimizers]
+        self._hooks += [each.register_load_state_dict_post_hook(self._loaded) for each in self._optimizers]
 
-    def follow(self, factor: float) -> None:
-        """Use the run's newest factor from the next step on."""
-        self.factor = factor if self._optimizers else 1.0
+    @property
+    def factor(self) -> float:
+        return self._run_factor * (self._warmup if self._is_fresh else 1.0) if self._optimizers else 1.0
+
+    def follow(self, run_factor: float, warmup: float = 1.0) -> None:
+        """Use these factors from the next step on. warmup: applies unless the optimizers' state was restored."""
+        self._run_factor, self._warmup = run_factor, warmup
+
+    def _loaded(self, optimizer: Any) -> None:
+        self._is_fresh &= not optimizer.state
 
     def _before_step(self, _: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """Scale the rates, and return the step's arguments if it has a closure. `args` starts with the optimizer."""
+        """Scale the learning rates, and wrap the step's closure if it has one. `args` starts with the optimizer."""
         self._scale()
         if callable(kwargs.get("closure")):
             return args, {**kwargs, "closure": partial(self._call_unscaled, kwargs["closure"])}
@@ -48,7 +57,7 @@ class ScaledRates:
         return None
 
     def _call_unscaled(self, closure: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Run a closure with the script's own rates, which it may change. Lightning's contains `training_step`."""
+        """Run a closure with the script's learning rates, which it may change, as in Lightning's `training_step`."""
         self._restore()
         loss = closure(*args, **kwargs)
         self._scale()
@@ -57,7 +66,7 @@ class ScaledRates:
     def _scale(self) -> None:
         self._restore()  # the last step may have raised an error
         groups = [group for each in self._optimizers for group in each.param_groups]
-        self._own = [(group, group["lr"], self.factor) for group in groups if isinstance(group["lr"], (int, float))]
+        self._own = [(group, group["lr"], self.factor) for group in groups if isinstance(group.get("lr"), (int, float))]
         for group, rate, factor in self._own:
             group["lr"] = rate * factor
 
@@ -69,7 +78,7 @@ class ScaledRates:
 
     @contextlib.contextmanager
     def visible(self) -> Iterator[None]:
-        """Show the real rates within this block, for a logger."""
+        """Show the real learning rates within this block, for a logger."""
         self._scale()
         try:
             yield
@@ -77,7 +86,8 @@ class ScaledRates:
             self._restore()
 
     def close(self) -> None:
-        """Give the optimizers their own rates back for good."""
+        """Give the optimizers their own learning rates back for good."""
         self._restore()
-        for hook in self._hooks:
-            hook.remove()
+        self._optimizers = []
+        while self._hooks:
+            self._hooks.pop().remove()

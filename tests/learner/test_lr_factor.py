@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from atoll.learner.pytorch.rate_factor import ScaledRates
+from atoll.learner.pytorch.lr_factor import ScaledLearningRates
 
 pytestmark = pytest.mark.parametrize("factor", [1.0, 2.0])
 
@@ -15,7 +15,7 @@ def scaled(factor: float) -> tuple[torch.optim.Optimizer, dict]:
     weight = torch.zeros(1, requires_grad=True)
     weight.grad = torch.ones(1)
     optimizer = torch.optim.AdamW([weight], lr=1e-3, weight_decay=0)
-    ScaledRates([optimizer]).follow(factor)
+    ScaledLearningRates([optimizer]).follow(factor)
     return optimizer, optimizer.param_groups[0]
 
 

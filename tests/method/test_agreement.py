@@ -1,4 +1,4 @@
-"""Directions and lengths of contributions are compared with those of the other sites (R42)."""
+"""Directions and sizes of contributions are compared with those of the other sites (R42)."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from atoll.method.agreement import Direction, Size, agreements, clip_factor, norm_ratios
 from atoll.protocol.sites import voter_of
-from atoll.syncer.machine.weights.agreement import Direction, Length, agreements, length_ratios, shrink_of
 from atoll.syncer.shard.arrivals import InspectedRange, sketch_of
 from atoll.tensors import kernels
 from atoll.tensors.kernels_numpy import SKETCH_VALUES
@@ -46,31 +46,31 @@ def test_learners_of_a_site__share_a_vote__but_those_of_the_owner_do_not() -> No
     assert len({voter_of(name) for name in ("l1@lab", "l2@lab", "l1", "lab", "l1@home")}) == 4
 
 
-def shrinks(*lengths: tuple[str, float, int], batches: tuple[int, ...] = (64,) * 11) -> list[float]:
-    sized = [Length(*each, each[2] * batch) for each, batch in zip(lengths, batches, strict=False)]
-    return list(map(shrink_of, length_ratios(sized)))
+def clips(*sizes: tuple[str, float, int], batches: tuple[int, ...] = (64,) * 11) -> list[float]:
+    sized = [Size(*each, each[2] * batch) for each, batch in zip(sizes, batches, strict=False)]
+    return list(map(clip_factor, norm_ratios(sized)))
 
 
 def test_a_delta_that_is_too_long__gets_the_length_of_the_others() -> None:
-    assert shrinks(("a", 1, 24), ("b", 1, 24), ("c", 5, 24)) == pytest.approx([1, 1, 0.2])
-    assert shrinks(("a", 2, 24), ("b", 2, 24), ("slow", 5, 6)) == pytest.approx([1, 1, 0.2])
-    assert shrinks(("a", 1, 24), ("b", 1, 24), *[("c", 5, 24)] * 9) == pytest.approx([1, 1, *[0.2] * 9])
+    assert clips(("a", 1, 24), ("b", 1, 24), ("c", 5, 24)) == pytest.approx([1, 1, 0.2])
+    assert clips(("a", 2, 24), ("b", 2, 24), ("slow", 5, 6)) == pytest.approx([1, 1, 0.2])
+    assert clips(("a", 1, 24), ("b", 1, 24), *[("c", 5, 24)] * 9) == pytest.approx([1, 1, *[0.2] * 9])
 
 
 @pytest.mark.parametrize("growth", [0.5, 1.0, 2.0])
 @pytest.mark.parametrize("steps", [(24, 1, 1, 1), (24, 24, 24, 1), (24, 6, 6), (24, 24, 2400)])
 def test_learners_of_any_speed__are_not_cut(growth: float, steps: tuple[int, ...]) -> None:
-    assert set(shrinks(*((str(i), count**growth, count) for i, count in enumerate(steps)))) == {1}
+    assert set(clips(*((str(i), count**growth, count) for i, count in enumerate(steps)))) == {1}
 
 
 def test_a_small_batch__may_have_the_noise_of_sgd() -> None:
-    assert set(shrinks(("a", 1, 24), ("b", 1, 24), ("small", 4, 24), batches=(64, 64, 4))) == {1}
+    assert set(clips(("a", 1, 24), ("b", 1, 24), ("small", 4, 24), batches=(64, 64, 4))) == {1}
 
 
 def test_nobody_is_cut__by_one_other_site__or_by_idle_ones() -> None:
-    assert set(shrinks(("a", 1, 24), ("a", 1, 24), ("b", 5, 24))) == {1}
-    assert set(shrinks(("a", 1, 24), ("b", 1, 24), ("idle", 1e-9, 24))) == {1}
-    assert set(shrinks(("a", 1, 24), ("b", 0, 24), ("c", 0, 24))) == {1}
+    assert set(clips(("a", 1, 24), ("a", 1, 24), ("b", 5, 24))) == {1}
+    assert set(clips(("a", 1, 24), ("b", 1, 24), ("idle", 1e-9, 24))) == {1}
+    assert set(clips(("a", 1, 24), ("b", 0, 24), ("c", 0, 24))) == {1}
 
 
 @pytest.mark.parametrize("value", [0.0, np.inf, np.nan, 3e38])

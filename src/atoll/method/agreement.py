@@ -1,4 +1,4 @@
-"""Compares the contributions to one slot with each other, in direction and in length.
+"""Compares the contributions to one slot with each other, in direction and in norm.
 
 Sound learners agree less as models grow and training goes on, so a learner is compared with its peers, never with a
 constant. All learners of a site share one vote, and none of them is compared with its own site.
@@ -15,9 +15,9 @@ from typing import NamedTuple
 import numpy as np
 
 SITES_MIN = 3
-"""Sites needed to single out a faulty one. If only two differ, either may be at fault."""
-LENGTH_MAX = 1.5
-"""A delta that is longer than this many times its expected length is shortened to that length."""
+"""Sites needed to single out a faulty one. Near a minimum, even the deltas of two sound sites are opposed."""
+NORM_RATIO_MAX = 1.5
+"""A delta with more than this many times its expected norm is clipped to that norm."""
 
 
 class Direction(NamedTuple):
@@ -67,8 +67,8 @@ def _dot(a: np.ndarray, b: np.ndarray) -> float:
     return float((a * b).sum())
 
 
-class Length(NamedTuple):
-    """The length of one contribution."""
+class Size(NamedTuple):
+    """The norm of one contribution, and the work behind it."""
 
     voter: str
     norm: float
@@ -76,7 +76,7 @@ class Length(NamedTuple):
     tokens: int
 
 
-GROWTHS: tuple[Callable[[Length], float], ...] = (
+GROWTHS: tuple[Callable[[Size], float], ...] = (
     lambda each: sqrt(each.steps),  # steps that are mostly noise
     lambda each: each.steps * each.steps,  # aligned steps that speed up, as in a warm-up or with momentum
     lambda each: sqrt(each.tokens),  # steps that straighten as the batch grows, as with Adam
@@ -85,24 +85,24 @@ GROWTHS: tuple[Callable[[Length], float], ...] = (
 """Ways in which the norm of a sound delta can depend on its size."""
 
 
-def length_ratios(lengths: Sequence[Length]) -> list[float]:
+def norm_ratios(sizes: Sequence[Size]) -> list[float]:
     """Return each norm divided by the norm expected from the other sites; 1 with fewer than three sites.
 
     Each contribution gets the largest estimate of GROWTHS, so that a strong learner among slow ones is not cut, and
     neither is one with another batch size.
     """
     by_voter = defaultdict(list)
-    for each in lengths:
+    for each in sizes:
         by_voter[each.voter].append(each)
     if len(by_voter) < SITES_MIN:
-        return [1.0] * len(lengths)
+        return [1.0] * len(sizes)
     estimates = []
     for growth in GROWTHS:
         rates = {voter: median_high(x.norm / growth(x) for x in own) for voter, own in by_voter.items()}
         usual = _medians_of_others(rates)
-        estimates.append([usual[each.voter] * growth(each) for each in lengths])
+        estimates.append([usual[each.voter] * growth(each) for each in sizes])
     expected = map(max, *estimates)
-    return [each.norm / norm if norm else 1.0 for each, norm in zip(lengths, expected, strict=True)]
+    return [each.norm / norm if norm else 1.0 for each, norm in zip(sizes, expected, strict=True)]
 
 
 def _medians_of_others(values: dict[str, float]) -> dict[str, float]:
@@ -112,6 +112,6 @@ def _medians_of_others(values: dict[str, float]) -> dict[str, float]:
     return {key: values[ordered[middle + (rank <= middle)]] for rank, key in enumerate(ordered)}
 
 
-def shrink_of(ratio: float) -> float:
-    """Return the factor of a delta that has `ratio` times its expected length."""
-    return 1 / ratio if ratio > LENGTH_MAX else 1.0
+def clip_factor(ratio: float) -> float:
+    """Return the factor of a delta that has `ratio` times its expected norm."""
+    return 1 / ratio if ratio > NORM_RATIO_MAX else 1.0

@@ -1,0 +1,109 @@
+"""The pretraining recipe: a small GPT on an English dictionary, which is large enough that few samples repeat."""
+
+from __future__ import annotations
+
+import gzip
+import re
+from math import sqrt
+from pathlib import Path
+from statistics import fmean
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from atoll.errors import DataError
+from benchmarks.recipe.training import CLIP, WEIGHT_DECAY, make_optimizer
+from benchmarks.speedup.tasks import Batch, Task
+
+DICTIONARY = Path("/usr/share/dictd/gcide.dict.dz")
+CONTEXT, HEAD_WIDTH, LAYERS = 32, 32, 2
+HELD_OUT_ROWS, PIECE_CHARACTERS = 4096, 5000
+MUON_LR_RATIO = 2.5
+"""Muon's learning rate, relative to that of AdamW for the embeddings and the head."""
+
+
+def _tokens(folder: Path, vocabulary: int) -> np.ndarray:
+    """Return the whole dictionary as BPE tokens, which are cached in `folder`."""
+    if not (path := folder / f"gcide-{vocabulary}.npy").exists():
+        if not DICTIONARY.exists():
+            raise DataError(f"{DICTIONARY} is missing; install the Debian package dict-gcide")
+        from tokenizers import ByteLevelBPETokenizer
+
+        text = gzip.decompress(DICTIONARY.read_bytes()).decode(errors="ignore")
+        text = re.sub(r"\s+", " ", text.replace("[1913 Webster]", ""))
+        pieces = [text[start : start + PIECE_CHARACTERS] for start in range(0, len(text), PIECE_CHARACTERS)]
+        tokenizer = ByteLevelBPETokenizer()
+        tokenizer.train_from_iterator(pieces[::10], vocab_size=vocabulary, show_progress=False)
+        folder.mkdir(parents=True, exist_ok=True)
+        np.save(path, np.concatenate([np.array(tokenizer.encode(piece).ids, np.int16) for piece in pieces]))
+    return np.asarray(np.load(path))
+
+
+def _normalized(x: Tensor) -> Tensor:
+    return F.layer_norm(x, x.shape[-1:])
+
+
+class Block(nn.Module):
+    """Causal attention and an MLP. Shapes: B batch, T positions, C width."""
+
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        self.qkv, self.out = nn.Linear(width, 3 * width, bias=False), nn.Linear(width, width, bias=False)
+        self.up, self.down = nn.Linear(width, 4 * width, bias=False), nn.Linear(4 * width, width, bias=False)
+
+    def forward(self, x_BTC: Tensor) -> Tensor:
+        query, key, value = self.qkv(_normalized(x_BTC)).unflatten(-1, (3, -1, HEAD_WIDTH)).permute(2, 0, 3, 1, 4)
+        attended = F.scaled_dot_product_attention(query, key, value, is_causal=True)
+        x_BTC = x_BTC + self.out(attended.transpose(1, 2).flatten(2))
+        return x_BTC + self.down(F.relu(self.up(_normalized(x_BTC))))
+
+
+class Gpt(nn.Module):
+    """Maps tokens [B, T] to logits [B, T, vocabulary]."""
+
+    def __init__(self, width: int, vocabulary: int) -> None:
+        super().__init__()
+        self.words, self.positions = nn.Embedding(vocabulary, width), nn.Embedding(CONTEXT, width)
+        self.lm_head = nn.Linear(width, vocabulary, bias=False)
+        self.blocks = nn.Sequential(*(Block(width) for _ in range(LAYERS)))
+        for weight in self.parameters():
+            nn.init.normal_(weight, std=0.4 / sqrt(width))
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        return self.lm_head(_normalized(self.blocks(self.words(tokens) + self.positions.weight)))
+
+
+class Pretraining(Task):
+    """rows: the total batch, which the learners divide."""
+
+    row_tokens, clip = CONTEXT, CLIP
+
+    def __init__(
+        self, folder: Path, *, width: int = 64, rows: int = 64, vocabulary: int = 512, inner: str = "adamw"
+    ) -> None:
+        self.rows, self._width, self._vocabulary, self._inner = rows, width, vocabulary, inner
+        tokens = _tokens(folder, vocabulary)
+        windows = tokens[: len(tokens) - len(tokens) % (CONTEXT + 1)].reshape(-1, CONTEXT + 1)
+        shuffled = torch.tensor(np.random.default_rng(0).permutation(windows))
+        self._heldout, self._train = shuffled[:HELD_OUT_ROWS], shuffled[HELD_OUT_ROWS:]
+
+    def build(self, seed: int) -> nn.Module:
+        torch.manual_seed(seed)
+        return Gpt(self._width, self._vocabulary)
+
+    def optimizer(self, model: nn.Module, lr: float) -> torch.optim.Optimizer:
+        return make_optimizer(model, lr=lr, weight_decay=WEIGHT_DECAY, inner=self._inner, muon_lr=MUON_LR_RATIO * lr)
+
+    def row_ids(self, site: int | None) -> range:
+        return range(len(self._train))
+
+    def batch(self, row_ids: np.ndarray) -> Batch:
+        rows = self._train[row_ids].long()
+        return rows[:, :-1], rows[:, 1:]
+
+    def loss(self, model: nn.Module) -> float:
+        with torch.no_grad():
+            batches = self._heldout.long().split(16)
+            return fmean(float(F.cross_entropy(model(x[:, :-1]).flatten(0, 1), x[:, 1:].flatten())) for x in batches)

@@ -1,0 +1,91 @@
+"""Reads how much decoupled weight decay the script's optimizers apply. method/weight_decay.py has the reason.
+
+Reporting too little only leaves some decay to the outer step, but reporting too much would make weights grow. So decay
+counts only where it is certain: a script's own optimizer may be called Muon, and decay only half of its weights.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from atoll.learner.notes import note
+from atoll.learner.pytorch import zero
+from atoll.learner.pytorch.optimizers import with_hooks
+
+FLAGS = ("decoupled_weight_decay", "adam_w_mode", "adamw_mode")
+"""Keys of a parameter group, or attributes of an optimizer, that say which kind its decay is."""
+PACKAGES = ("torch", "torchao", "bitsandbytes", "muon", "lion_pytorch")
+DECOUPLED = re.compile("adamw|muon|lion|adafactor|ademamix", re.IGNORECASE)
+"""The optimizers of PACKAGES that multiply weights by 1 - lr * weight_decay."""
+PRECISE = (torch.float32, torch.float64)
+"""In 16 bits, the decay of one step is rounded away."""
+
+
+class DecayReader:
+    """Watches the optimizers' steps. Create it before other hooks restore the script's learning rate.
+
+    parameters: those to report, with their names in the run.
+    """
+
+    def __init__(self, optimizers: Sequence[Any], parameters: Iterable[tuple[str, Tensor]]) -> None:
+        self._names = {id(parameter): [name] for name, parameter in parameters}
+        for optimizer in optimizers:
+            for master, members in zero.flat_masters(optimizer):
+                self._names[id(master)] = [name for each in members for name in self._names.get(id(each), ())]
+        self._decay: dict[str, float] = {}
+        watched = with_hooks(optimizers)
+        self._hooks = [each.register_step_post_hook(torch.compiler.disable(self._stepped)) for each in watched]
+
+    def _stepped(self, optimizer: Any, *_: object) -> None:
+        for group in optimizer.param_groups:
+            if decay := _decay_of(optimizer, group):
+                stepped = (each for each in group["params"] if each.grad is not None and each.dtype in PRECISE)
+                # This is no sum, because the hook runs twice for a subclass that calls super().step().
+                self._decay.update((name, decay) for each in stepped for name in self._names.get(id(each), ()))
+
+    def take(self) -> dict[str, float]:
+        """Return lr * weight_decay by name, for the parameters that have stepped since the last call."""
+        decay, self._decay = self._decay, {}
+        return decay
+
+    def close(self) -> None:
+        for hook in self._hooks:
+            hook.remove()
+
+
+def warn_of_unknown_decay(optimizers: Sequence[Any]) -> None:
+    """Ask the user to declare weight decay that Atoll cannot classify."""
+    for optimizer in with_hooks(optimizers):
+        decaying = (group for group in optimizer.param_groups if _number(group.get("weight_decay")))
+        if any(_is_decoupled(optimizer, group) is None for group in decaying):
+            note(
+                f"merges may amplify the weight decay of {type(optimizer).__name__}. If it multiplies weights by "
+                '1 - lr * weight_decay, set "decoupled_weight_decay" to True in its parameter groups, else to False'
+            )
+
+
+def _decay_of(optimizer: Any, group: dict[str, Any]) -> float:
+    decay = _number(group.get("lr")) * _number(group.get("weight_decay"))
+    return decay if 0 < decay < 1 and _is_decoupled(optimizer, group) else 0.0
+
+
+def _number(value: Any) -> float:
+    """Return a hyperparameter, or 0 if it is missing or reading it would wait for a GPU."""
+    is_readable = value.is_cpu and value.numel() == 1 if isinstance(value, Tensor) else hasattr(value, "__float__")
+    return float(value) if is_readable else 0.0
+
+
+def _is_decoupled(optimizer: Any, group: dict[str, Any]) -> bool | None:
+    """Return None if that is unknown."""
+    for flag in FLAGS:
+        if (value := group.get(flag, getattr(optimizer, flag, None))) is not None:
+            return bool(value)
+    if type(optimizer).step.__module__.partition(".")[0] not in PACKAGES:
+        return None
+    kinds = (kind for kind in type(optimizer).__mro__ if kind.__module__.partition(".")[0] in PACKAGES)
+    return any(DECOUPLED.search(kind.__name__) for kind in kinds)

@@ -1,0 +1,86 @@
+"""Merge rules: how the deltas of one tensor become one pseudo-gradient, and how far the outer step follows it.
+
+    merged = gain * sum_l coefficient_l * Delta_l
+
+A rule chooses these numbers, and syncer/shard/merger.py does the sum. To try another rule or another schedule of the
+outer learning rate, add an entry to `MERGE_RULES`. `--merge NAME` then selects it in runs, and `--settings merge=NAME`
+in benchmarks. A rule that is no weighted sum, such as a median, needs a kernel of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from math import fsum, sqrt
+from typing import NamedTuple
+
+WARMUP_ROUNDS = 8
+"""Rounds in which the outer momentum grows from 0. The first deltas are large, and momentum would overshoot."""
+LR_FIRST, LR = 1.1, 0.6
+"""Outer learning rate before and after the warm-up. It starts higher, or short runs would fall behind one machine."""
+MOMENTUM_ONE, MOMENTUM_MAX = 0.55, 0.8
+"""Outer momentum after the warm-up for one learner, and its limit for many."""
+CANCELLED_BELOW = 2.0**-20
+"""Norm below which a sum of unit vectors counts as zero. Rescaling it would amplify fp32 rounding (about 2**-24)."""
+
+
+class MergeRule(NamedTuple):
+    """`shares` are the contributions' weights, which sum to 1, and `norms` their |Delta_l|."""
+
+    coefficients: Callable[[Sequence[float], Sequence[float]], Sequence[float]]
+    """(shares, norms) -> one factor per contribution."""
+    gain: Callable[[Sequence[float], Sequence[float], float], float] | None
+    """(shares, norms, norm of the weighted sum) -> factor of the sum. None: 1, which saves a pass over the bytes."""
+    schedule: Callable[[float, float], tuple[float, float]]
+    """(effective number of learners, rounds so far) -> learning rate and Nesterov momentum of the outer step."""
+    orthogonalizes: bool = False
+    """Whether each matrix of the result is orthogonalized (orthogonalize.py)."""
+    decays_once: bool = False
+    """Whether weight decay bypasses the merge and the outer optimizer (weight_decay.py)."""
+    averages_embeddings: bool = False
+    """Whether embeddings get the weighted mean instead, as in the paper."""
+
+
+def effective_learners(weights: Sequence[float]) -> float:
+    """Return the number of equal learners whose mean has as little noise as a mean with these weights."""
+    total = fsum(weights)
+    return total * total / fsum(weight * weight for weight in weights)
+
+
+def _mean(shares: Sequence[float], norms: Sequence[float]) -> Sequence[float]:
+    return shares
+
+
+def _mean_direction(shares: Sequence[float], norms: Sequence[float]) -> Sequence[float]:
+    return [share / norm if norm else 0.0 for share, norm in zip(shares, norms, strict=True)]
+
+
+def _to_mean_norm(shares: Sequence[float], norms: Sequence[float], sum_norm: float) -> float:
+    """Scale the sum to the mean norm, so that noise does not shorten the step: RDA of arXiv 2604.21428."""
+    mean = 0.0
+    for share, norm in zip(shares, norms, strict=True):
+        mean = mean + share * norm
+    return mean / sum_norm if sum_norm >= CANCELLED_BELOW else 0.0
+
+
+def _toward_mean_norm(shares: Sequence[float], norms: Sequence[float], sum_norm: float) -> float:
+    """Make up for no more than independent noise cancels. A smaller sum means opposed deltas, or nothing but decay."""
+    return _to_mean_norm(shares, norms, max(sum_norm, 1 / sqrt(effective_learners(shares))))
+
+
+def _warming_up(learners: float, rounds: float) -> tuple[float, float]:
+    """More learners average out more noise, which leaves room for more momentum."""
+    warm = min(1.0, rounds / WARMUP_ROUNDS)
+    momentum = min(MOMENTUM_MAX, 1 - (1 - MOMENTUM_ONE) / sqrt(sqrt(learners)))
+    return LR_FIRST + warm * (LR - LR_FIRST), warm * momentum
+
+
+def _constant(*, lr: float, momentum: float) -> Callable[[float, float], tuple[float, float]]:
+    return lambda learners, rounds: (lr, momentum)
+
+
+MERGE_RULES = {
+    "orthogonalize": MergeRule(_mean_direction, _toward_mean_norm, _warming_up, orthogonalizes=True, decays_once=True),
+    "rda": MergeRule(_mean_direction, _to_mean_norm, _constant(lr=0.7, momentum=0.5), averages_embeddings=True),
+    "average": MergeRule(_mean, None, _constant(lr=1.0, momentum=0.0)),
+}
+"""Atoll's rule, the paper's, and plain averaging of the learners' models."""

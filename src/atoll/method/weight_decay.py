@@ -1,0 +1,66 @@
+"""Applies the script's decoupled weight decay once, with any number of learners (R44).
+
+All learners decay their weights alike, so the merge's gain and the outer momentum would multiply that part of their
+deltas several times over. So a contribution says which share of each tensor its steps decayed, and the syncer moves
+that part around the outer optimizer:
+
+    decay_l = 1 - exp(-sum of lr * weight_decay over the contribution's steps)
+    Delta_l = Delta_l - decay_l * anchor
+    Theta   = (1 - scale * sum_l share_l * decay_l) * Theta - outer step
+
+This is the decay of plain averaging, with the merge's own shares and scale. It therefore also counts once if learners
+are unequal, take turns, or return from an outage.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from math import fsum
+from types import MappingProxyType
+from typing import TypeAlias
+
+import numpy as np
+
+StepDecay: TypeAlias = Mapping[str, float]
+"""lr * weight_decay of one step, by the parameter's name in the run. Parameters without decay may be missing."""
+NO_DECAY: StepDecay = MappingProxyType({})
+WIRE = np.dtype("<f4")
+
+
+def encode(sums: np.ndarray | float) -> bytes:
+    """Return `Announce.decay`, given the sum of lr * weight_decay of each parameter of a fragment."""
+    return bytes((-np.expm1(-sums)).astype(WIRE)) if np.any(sums) else b""
+
+
+def decode(decay: bytes) -> np.ndarray:
+    """Return the decayed share of each parameter; an empty array if none has decay."""
+    return np.frombuffer(decay, WIRE)
+
+
+def is_valid(decay: bytes, parameters: int) -> bool:
+    """Return whether `decay` is empty, or has a share from 0 to 1 for each of so many parameters."""
+    if len(decay) not in (0, parameters * WIRE.itemsize):
+        return False
+    return bool(np.all((decode(decay) >= 0) & (decode(decay) <= 1)))
+
+
+def subtract(whole: bytes, sent: bytes) -> bytes:
+    """Return the decay that a later capture adds to an earlier one from the same anchor."""
+    return np.maximum(decode(whole) - decode(sent), 0).tobytes() if whole and sent else whole
+
+
+def plausible(decay: float, delta_norm: float, anchor_norm: float) -> float:
+    """Limit a claimed decay to the size of its delta. Only deltas are screened, and a lie could erase the model."""
+    return min(decay, delta_norm / anchor_norm) if anchor_norm else 0.0
+
+
+def kept_share(shares: Sequence[float], decays: Sequence[float], scale: float) -> float:
+    """Return the factor that a merge applies to a tensor."""
+    return max(0.0, 1 - scale * fsum(share * decay for share, decay in zip(shares, decays, strict=True)))
+
+
+def without_decay(moved: np.ndarray, theta: np.ndarray) -> np.ndarray:
+    """Return a tensor's movement without its part along `theta`, where the amount of decay is not known."""
+    with np.errstate(all="ignore"):
+        along = np.vdot(moved, theta) / np.vdot(theta, theta)
+    return moved - along * theta if np.isfinite(along) else moved

@@ -1,0 +1,68 @@
+"""The decay that Atoll reads from an optimizer is the one that its step applies."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+import torch
+
+from atoll.learner.pytorch.decay import DecayReader, warn_of_unknown_decay
+from atoll.learner.pytorch.lr_factor import ScaledLearningRates
+
+
+def watched(kind, dtype: torch.dtype = torch.float32):
+    """Return a matrix of ones with a gradient of zero, its optimizer, and a reader."""
+    weight = torch.ones(2, 2, dtype=dtype, requires_grad=True)
+    weight.grad = torch.zeros_like(weight)
+    optimizer = kind([weight], lr=0.1, weight_decay=0.2)
+    return weight, optimizer, DecayReader([optimizer], [("w", weight)])
+
+
+DECOUPLED = [getattr(torch.optim, name) for name in ("AdamW", "Muon", "Adafactor") if hasattr(torch.optim, name)]
+
+
+@pytest.mark.parametrize("kind", [*DECOUPLED, partial(torch.optim.NAdam, decoupled_weight_decay=True)])
+def test_decoupled_decay__follows_the_schedule_and_the_runs_factor(kind) -> None:
+    weight, optimizer, reader = watched(kind)
+    ScaledLearningRates([optimizer]).follow(2.0)
+    for lr in (0.1, 0.03, torch.tensor(0.5)):
+        optimizer.param_groups[0]["lr"], before = lr, weight[0, 0].item()
+        optimizer.step()
+        assert reader.take() == {"w": pytest.approx(1 - weight[0, 0].item() / before, rel=1e-4)}
+        assert not reader.take()
+
+
+@pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.Adam, torch.optim.RMSprop, torch.optim.NAdam])
+def test_coupled_l2__is_left_alone(kind, caplog) -> None:
+    _, optimizer, reader = watched(kind)
+    optimizer.step()
+    warn_of_unknown_decay([optimizer])
+    assert not reader.take()
+    assert not caplog.text
+
+
+def test_parameters_without_a_gradient_or_in_bf16__report_nothing() -> None:
+    for dtype in (torch.float32, torch.bfloat16):
+        weight, optimizer, reader = watched(torch.optim.AdamW, dtype)
+        weight.grad = None if dtype == torch.float32 else weight.grad
+        optimizer.step()
+        assert not reader.take()
+
+
+class CautiousMuon(torch.optim.Optimizer):
+    def __init__(self, parameters, **defaults) -> None:
+        super().__init__(parameters, defaults)
+
+    def step(self) -> None: ...
+
+
+def test_a_scripts_own_optimizer__counts_once_it_is_declared(caplog) -> None:
+    _, optimizer, reader = watched(CautiousMuon)
+    warn_of_unknown_decay([optimizer])
+    optimizer.step()
+    assert not reader.take()
+    assert "decoupled_weight_decay" in caplog.text
+    optimizer.param_groups[0]["decoupled_weight_decay"] = True
+    optimizer.step()
+    assert reader.take() == {"w": pytest.approx(0.02)}
