@@ -46,3 +46,7 @@ def test_new_session__while_lost_files_are_recovered_after_the_last_slot__learns
 
 def test_syncer_that_checks_uploads_for_longer_than_half_an_interval__still_merges() -> None:
     run_plan(draw(1_798_501_674))
+
+
+def test_wait_for_the_start__does_not_count_as_a_slow_first_step() -> None:
+    run_plan(draw(187))

@@ -263,6 +263,8 @@ class LearnerMachine:
             self._offline.look(self.ledger.steps, now_ns)
             if self.state != "over" and self._at_boundary and self.waiting is not None:
                 self._while_waiting()
+            if self._at_boundary:  # a wait is no part of the next step
+                self._boundary_ns = now_ns
             self._at_boundary = self._at_boundary and self.waiting is not None
         actions = self._actions.copy()
         self._actions.clear()
@@ -375,7 +377,6 @@ class LearnerMachine:
         self._offline.private = event.private
         if self._boundary_ns is not None:
             self._step_ns.add(self._now_ns - self._boundary_ns)
-        self._boundary_ns = self._now_ns
         self._link.choose_bits(self._forecast.round_ns)
         self._apply_arrived()
         if self._may_finish():
@@ -491,8 +492,6 @@ class LearnerMachine:
         elif self._may_finish():
             self._enter_finish()
             self._finish()
-        if self.state != "over":
-            self._boundary_ns = self._now_ns
 
     def _stays_for_the_run(self, request: ShutdownRequested) -> bool:
         """Whether the learner uses the time left after SIGTERM to take part in the final round."""
