@@ -190,7 +190,8 @@ def orthogonalized(band, weights, before, power):
     u, s, v = torch.linalg.svd(band.double(), full_matrices=False)
     r = (s / s[0]).clamp(min=1e-15)
     flat = s * (1 + (r**-power - 1) * r**4 / (r**4 + 0.01**4))
-    mixed = (u * flat) @ v * ((band != 0) | (before != 0))
+    mixed = (u * flat * (s.norm() / flat.norm())) @ v * ((band != 0) | (before != 0))
+    mixed *= (1.2 * band.double().norm(dim=1) / mixed.norm(dim=1)).nan_to_num(1.0).clamp(max=1)[:, None]
     return mixed * (s.norm() / mixed.norm())
 
 

@@ -3,6 +3,7 @@ from __future__ import annotations
 from statistics import median
 
 import hypothesis.strategies as st
+import pytest
 from hypothesis import given
 
 from atoll.protocol.messages import Announce, Counters, SessionId, Version
@@ -127,13 +128,14 @@ def test_norms__of_very_long_work__may_grow_with_its_steps_and_are_not_remembere
     assert judge(history, []).usual == 1.0
 
 
-def test_norms__of_work_from_a_long_outage__do_not_get_it_refused() -> None:
+@pytest.mark.parametrize(("last_norm", "merged"), [(200.0, 1), (1e5, 0)])
+def test_norms__of_work_from_a_long_outage__may_grow_with_its_steps(last_norm: float, merged: int) -> None:
     bench = Bench(fragments=1, interval=2, overlap=1, steps=10_000)
     bench.join("a")
     steps = 0
     for slot, c_steps in enumerate([2] * 20 + [2000], start=1):
         steps += c_steps
         message = bench.announce("a", slot, slot, steps=steps, c_steps=c_steps, anchor=Version(1, slot - 1))
-        bench.arrive("a", message, norm=0.1 * c_steps)
+        bench.arrive("a", message, norm=0.2 if c_steps == 2 else last_norm)
         bench.report("a", steps)
-    assert [len(line.merged) for line in bench.written(SlotLine)] == [1] * 21
+    assert [len(line.merged) for line in bench.written(SlotLine)] == [1] * 20 + [merged]

@@ -18,8 +18,10 @@ from atoll.tensors.layout import PARAMETER, PYTORCH, TensorSpec
 
 NOISE_FLOOR = 0.01
 """Singular values far below this share of the largest are not amplified. Rounding to bf16 stays below 0.002."""
-STRIDE_FROM, STRIDE_TO = 0.003, 0.01
-"""Shares of a matrix's norm. Most rounds of a cautious fine-tuning move it less, and most at a tuned rate more."""
+ROW_GROWTH_MAX = 1.2
+"""Limit on a row's growth, before the band's norm is restored. Amplifying the rows of rare words harms fine-tuning."""
+UPDATE_RATIO_FROM, UPDATE_RATIO_TO = 0.003, 0.01
+"""Update-to-weight ratios. Most rounds at a low learning rate stay below, and most at a tuned one are above."""
 MOMENTUM_MIN = 1e-12
 """Norm below which momentum counts as zero. An idle expert's momentum decays until its squares underflow."""
 
@@ -71,11 +73,17 @@ def orthogonalize(band: np.ndarray, momentum: np.ndarray, power: float) -> None:
             return
         mixer = (vectors * _gains(squares, power)) @ vectors.T
         mixed = mixer @ band if wide is band else band @ mixer
-        if not band.all() and not (has_moved := (band != 0) | (momentum != 0)).all():
-            mixed *= has_moved
-            mixed *= np.linalg.norm(band) / np.linalg.norm(mixed)
-    if np.isfinite(mixed).all():
-        band[:] = mixed
+        if not band.all():
+            mixed *= (band != 0) | (momentum != 0)
+        before, after = _row_norms(band), _row_norms(mixed)
+        factors = np.fmin(1, ROW_GROWTH_MAX * before / after)
+        factors *= np.linalg.norm(before) / np.linalg.norm(factors * after)
+    if np.isfinite(factors).all():
+        np.multiply(mixed, factors, out=band)
+
+
+def _row_norms(matrix: np.ndarray) -> np.ndarray:
+    return np.asarray(np.sqrt(np.einsum("ij,ij->i", matrix, matrix)))[:, None]
 
 
 def _gains(squares: np.ndarray, power: float) -> np.ndarray:
@@ -98,11 +106,11 @@ def _persistence(band: np.ndarray, momentum: np.ndarray) -> float:
     return float(np.clip(cosine, 0, 1)) ** 2 if before > MOMENTUM_MIN and np.isfinite(cosine) else 0.0
 
 
-def _stride(band: np.ndarray, weights: np.ndarray) -> float:
-    """Return how far a band moves its weights: 0 up to STRIDE_FROM of their norm, and 1 from STRIDE_TO on."""
+def _movement(band: np.ndarray, weights: np.ndarray) -> float:
+    """Return how far a band moves its weights: 0 up to UPDATE_RATIO_FROM, and 1 from UPDATE_RATIO_TO on."""
     with np.errstate(all="ignore"):
         share = np.nan_to_num(np.linalg.norm(band) / np.linalg.norm(weights))
-    return float(np.interp(share, (STRIDE_FROM, STRIDE_TO), (0, 1)))
+    return float(np.interp(share, (UPDATE_RATIO_FROM, UPDATE_RATIO_TO), (0, 1)))
 
 
 def orthogonalize_values(
@@ -122,5 +130,5 @@ def orthogonalize_values(
     if (shape := matrix_shape(tensor)) is not None:
         parts = (bands(each, tensor.start + start, shape, band_rows) for each in (values, weights, momentum))
         for band, own, before in zip(*parts, strict=True):
-            if stride := _stride(band, own):
-                orthogonalize(band, before, power * stride * (1 - _persistence(band, before)))
+            if movement := _movement(band, own):
+                orthogonalize(band, before, power * movement * (1 - _persistence(band, before)))
