@@ -37,6 +37,7 @@ learner, params = atoll.jax.join(model.init(jax.random.key(0), held_out[0]), ste
 state, random = optimizer.init(params), np.random.default_rng(learner.data_seed)
 while learner.running:
     inputs, targets = make_batch(random)
-    params, state, loss = train_step(params, state, 5e-3 * (1 - learner.progress), inputs, targets)
+    learning_rate = 5e-3 * (1 - learner.progress) * learner.lr_factor
+    params, state, loss = train_step(params, state, learning_rate, inputs, targets)
     params = learner.step(params, tokens=len(inputs), loss=loss)
 print(f"held-out loss {loss_of(params, *held_out):.4f}")
