@@ -32,6 +32,8 @@ class MuonAdamW(torch.optim.Optimizer):
     effect.
     """
 
+    decoupled_weight_decay = True
+
     def __init__(self, muon: torch.optim.Optimizer, adamw: torch.optim.Optimizer) -> None:
         self._parts = (muon, adamw)
         super().__init__([*muon.param_groups, *adamw.param_groups], {})
@@ -148,7 +150,7 @@ def make_muon(matrices: list[nn.Parameter], *, lr: float, muon_lr: float, weight
     needs_own = matrices[0].device.type == "cpu" or local_of(matrices[0]) is not matrices[0]
     kind = OwnMuon if needs_own else torch.optim.Muon
     return kind(
-        [{"params": matrices, RATE_SHARE: muon_lr / lr, "decoupled_weight_decay": True}],
+        [{"params": matrices, RATE_SHARE: muon_lr / lr}],
         lr=muon_lr,
         weight_decay=weight_decay,
         momentum=0.95,

@@ -38,7 +38,7 @@ FLEETS: dict[str, tuple[str, tuple[Machine, ...]]] = {
     "slow": ("1 + 3 at a quarter of the speed", (ONE, *[SLOW] * 3)),
     "small": ("1 + 3 with a quarter of the batch", (ONE, *[Machine(batch=0.25)] * 3)),
     "thin": ("1 + 3 on slow links", (ONE, *[THIN] * 3)),
-    "slow-thin": ("1 + 3 slow, on slow links", (ONE, *[replace(SLOW, thin=True)] * 3)),
+    "slow-thin": ("1 + 3 slow machines on slow links", (ONE, *[replace(SLOW, thin=True)] * 3)),
     "8": ("8 equal", (ONE,) * 8),
     "late": ("3 equal, and 1 that joins after 48 steps", (ONE, ONE, ONE, Machine(joins_at=48))),
     "16": ("16 equal", (ONE,) * 16),

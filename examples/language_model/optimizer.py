@@ -13,6 +13,8 @@ class MuonAdamW(torch.optim.AdamW):
     matrix, so that a step changes all directions equally.
     """
 
+    decoupled_weight_decay = True  # so that Atoll applies the decay only once
+
     def __init__(self, model: nn.Module, lr: float) -> None:
         groups = [
             {"params": list(model.blocks.parameters()), "muon": True},

@@ -346,6 +346,10 @@ def rank(
     if "streams" in how:  # the model seems to be on a GPU, whose copies end late
         copy_path.accelerator_of = lambda devices: late_accelerator(number, prompt=True)
     job = Job(Net(0)) if "too late" in how else job_of(how, count)
+    if "divided" in how:
+        from torch.distributed.optim import ZeroRedundancyOptimizer
+
+        job.optimizer = ZeroRedundancyOptimizer(job.model.parameters(), torch.optim.AdamW)
     if "decay" in how:
         for group in job.optimizer.param_groups:
             group.update(lr=0.01, weight_decay=0.2, decoupled_weight_decay=True)

@@ -209,8 +209,8 @@ def test_pipeline_zero_and_one_process__train_one_model__that_passes_the_audit(s
 @pytest.mark.parametrize(
     ("how", "count", "data_ranks", "machines"),
     [
-        case(how, 2, 0)
-        for how in ("fsdp", "pipeline", "experts list", "zero1 bf16 fp32 gradients", "zero2 bf16", "zero3 bf16")
+        *(case(how, 2, 0) for how in ("fsdp", "ddp divided", "pipeline", "experts list")),
+        *(case(how, 2, 0) for how in ("zero1 bf16 fp32 gradients", "zero2 bf16", "zero3 bf16")),
     ],
 )
 def test_decay_of_every_parameter__reaches_rank_0(start, tmp_path, how, count, data_ranks, machines) -> None:

@@ -11,25 +11,34 @@ from atoll.learner.pytorch.decay import DecayReader, warn_of_unknown_decay
 from atoll.learner.pytorch.lr_factor import ScaledLearningRates
 
 
-def watched(kind, dtype: torch.dtype = torch.float32):
+def watched(kind, dtype: torch.dtype = torch.float32, factor: float = 1.0):
     """Return a matrix of ones with a gradient of zero, its optimizer, and a reader."""
     weight = torch.ones(2, 2, dtype=dtype, requires_grad=True)
     weight.grad = torch.zeros_like(weight)
     optimizer = kind([weight], lr=0.1, weight_decay=0.2)
+    ScaledLearningRates([optimizer]).follow(factor)
     return weight, optimizer, DecayReader([optimizer], [("w", weight)])
+
+
+class OwnAdamW(torch.optim.AdamW):
+    def step(self) -> None:
+        super().step()
+
+
+class Declared(OwnAdamW):
+    decoupled_weight_decay = True
 
 
 DECOUPLED = [getattr(torch.optim, name) for name in ("AdamW", "Muon", "Adafactor") if hasattr(torch.optim, name)]
 
 
-@pytest.mark.parametrize("kind", [*DECOUPLED, partial(torch.optim.NAdam, decoupled_weight_decay=True)])
+@pytest.mark.parametrize("kind", [*DECOUPLED, Declared, partial(torch.optim.NAdam, decoupled_weight_decay=True)])
 def test_decoupled_decay__follows_the_schedule_and_the_runs_factor(kind) -> None:
-    weight, optimizer, reader = watched(kind)
-    ScaledLearningRates([optimizer]).follow(2.0)
-    for lr in (0.1, 0.03, torch.tensor(0.5)):
+    weight, optimizer, reader = watched(kind, factor=2.0)
+    for lr in (0.1, 0.03):
         optimizer.param_groups[0]["lr"], before = lr, weight[0, 0].item()
         optimizer.step()
-        assert reader.take() == {"w": pytest.approx(1 - weight[0, 0].item() / before, rel=1e-4)}
+        assert reader.take(2.0) == {"w": pytest.approx(1 - weight[0, 0].item() / before, rel=1e-4)}
         assert not reader.take()
 
 
@@ -50,19 +59,20 @@ def test_parameters_without_a_gradient_or_in_bf16__report_nothing() -> None:
         assert not reader.take()
 
 
-class CautiousMuon(torch.optim.Optimizer):
-    def __init__(self, parameters, **defaults) -> None:
-        super().__init__(parameters, defaults)
-
-    def step(self) -> None: ...
-
-
 def test_a_scripts_own_optimizer__counts_once_it_is_declared(caplog) -> None:
-    _, optimizer, reader = watched(CautiousMuon)
+    _, optimizer, reader = watched(OwnAdamW)
     warn_of_unknown_decay([optimizer])
     optimizer.step()
     assert not reader.take()
     assert "decoupled_weight_decay" in caplog.text
-    optimizer.param_groups[0]["decoupled_weight_decay"] = True
+    optimizer.decoupled_weight_decay = True
     optimizer.step()
     assert reader.take() == {"w": pytest.approx(0.02)}
+
+
+@pytest.mark.slow
+def test_adafactor_as_the_trainer_makes_it__is_read() -> None:
+    kind = pytest.importorskip("transformers.optimization").Adafactor
+    weight, optimizer, reader = watched(partial(kind, scale_parameter=False, relative_step=False))
+    optimizer.step()
+    assert reader.take() == {"w": pytest.approx(1 - weight[0, 0].item(), rel=1e-4)}

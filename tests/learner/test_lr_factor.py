@@ -57,3 +57,10 @@ def test_decay_in_another_hook__stays__without_the_factor(factor: float) -> None
     for _ in range(3):
         optimizer.step()
     assert group["lr"] == pytest.approx(1e-3 * 0.9**3)
+
+
+def test_optimizer_that_is_reached_twice__keeps_its_learning_rate(factor: float) -> None:
+    optimizer = torch.optim.AdamW([torch.zeros(1, requires_grad=True)], lr=1e-3)
+    ScaledLearningRates([optimizer, optimizer]).follow(factor)
+    optimizer.step()
+    assert optimizer.param_groups[0]["lr"] == 1e-3

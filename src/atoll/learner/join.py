@@ -132,7 +132,7 @@ def prepare(
 ) -> Prepared:
     """Check the arguments and the environment.
 
-    leads: False on all ranks but the first, which need no tensors. scales_lr: the optimizer can follow a rate factor.
+    leads: False on all ranks but the first, which need no tensors. scales_lr: the optimizer can follow `lr_factor`.
     """
     options, source = arguments.options, source_of(arguments.address)
     options.check()

@@ -8,6 +8,8 @@ that part around the outer optimizer:
     Delta_l = Delta_l - decay_l * anchor
     Theta   = (1 - scale * sum_l share_l * decay_l) * Theta - outer step
 
+The newest published version stands in for each learner's anchor, which is at most a few merges older.
+
 This is the decay of plain averaging, with the merge's own shares and scale. It therefore also counts once if learners
 are unequal, take turns, or return from an outage.
 """

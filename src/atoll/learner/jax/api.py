@@ -36,7 +36,7 @@ class Learner(BaseLearner):
     @property
     def lr_factor(self) -> float:
         """Warm-up after joining a run in progress. Multiply the learning rate by it if your optimizer is new."""
-        return warmup_factor(self.steps, self.progress_at_join)
+        return 1.0 if self.settings.keep_recipe else warmup_factor(self.steps, self.progress_at_join)
 
     def step(
         self,

@@ -38,9 +38,9 @@ class Learner(BaseLearner):
     ) -> None:
         super().__init__(local.backend, rank)
         self._local, self._values.loss_scaling = local, options.loss_scaling
-        self._decay = DecayReader(local.optimizers, local.reported_parameters())
         self._raises_lr = self.settings.lr_factor_max > 1 and is_scalable(local.optimizers) and not options.keep_lr
         self._rates = ScaledLearningRates(() if self.settings.keep_recipe else local.optimizers)
+        self._decay = DecayReader(local.optimizers, local.reported_parameters())
         self._optimizer_steps = OptimizerSteps(local.optimizers)
         self._state = OptimizerState(local.backend.model, self._optimizer_steps, self.name, self.settings.run_id)
         self._data_order = DataOrder(rank.data, seed=lambda: self.data_seed, epochs=lambda: self.length.epochs)
@@ -92,7 +92,7 @@ class Learner(BaseLearner):
         self._local.diagnostics.after_optimizer_step(self.steps)
         if (copies := self._local.backend.gpu_copies) is not None:
             copies.stepped()
-        running = self.exchange(tokens, loss, skipped, metrics, self._decay.take())
+        running = self.exchange(tokens, loss, skipped, metrics, self._decay.take(self.lr_factor))
         self._schedules.stepped()
         self._follow_lr_factor()
         return running

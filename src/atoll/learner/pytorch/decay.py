@@ -18,16 +18,16 @@ from atoll.learner.pytorch import zero
 from atoll.learner.pytorch.optimizers import with_hooks
 
 FLAGS = ("decoupled_weight_decay", "adam_w_mode", "adamw_mode")
-"""Keys of a parameter group, or attributes of an optimizer, that say which kind its decay is."""
-PACKAGES = ("torch", "torchao", "bitsandbytes", "muon", "lion_pytorch")
-DECOUPLED = re.compile("adamw|muon|lion|adafactor|ademamix", re.IGNORECASE)
+"""Attributes of an optimizer that say which kind its decay is. Users set the first, DeepSpeed and Apex the others."""
+PACKAGES = ("torch", "torchao", "bitsandbytes", "transformers", "lion_pytorch")
+DECOUPLED = re.compile(r"adamw|muon|lion|adafactor|ademamix|bitsandbytes\.optim\.adam\.", re.IGNORECASE)
 """The optimizers of PACKAGES that multiply weights by 1 - lr * weight_decay."""
 PRECISE = (torch.float32, torch.float64)
 """In 16 bits, the decay of one step is rounded away."""
 
 
 class DecayReader:
-    """Watches the optimizers' steps. Create it before other hooks restore the script's learning rate.
+    """Watches the optimizers' steps. Create it after `ScaledLearningRates`, so that it sees the script's values.
 
     parameters: those to report, with their names in the run.
     """
@@ -48,10 +48,10 @@ class DecayReader:
                 # This is no sum, because the hook runs twice for a subclass that calls super().step().
                 self._decay.update((name, decay) for each in stepped for name in self._names.get(id(each), ()))
 
-    def take(self) -> dict[str, float]:
+    def take(self, lr_factor: float = 1.0) -> dict[str, float]:
         """Return lr * weight_decay by name, for the parameters that have stepped since the last call."""
         decay, self._decay = self._decay, {}
-        return decay
+        return decay if lr_factor == 1 else {name: lr_factor * value for name, value in decay.items()}
 
     def close(self) -> None:
         for hook in self._hooks:
@@ -65,7 +65,7 @@ def warn_of_unknown_decay(optimizers: Sequence[Any]) -> None:
         if any(_is_decoupled(optimizer, group) is None for group in decaying):
             note(
                 f"merges may amplify the weight decay of {type(optimizer).__name__}. If it multiplies weights by "
-                '1 - lr * weight_decay, set "decoupled_weight_decay" to True in its parameter groups, else to False'
+                "1 - lr * weight_decay, set optimizer.decoupled_weight_decay = True; otherwise set it to False"
             )
 
 
@@ -83,9 +83,13 @@ def _number(value: Any) -> float:
 def _is_decoupled(optimizer: Any, group: dict[str, Any]) -> bool | None:
     """Return None if that is unknown."""
     for flag in FLAGS:
-        if (value := group.get(flag, getattr(optimizer, flag, None))) is not None:
+        if (value := getattr(optimizer, flag, None)) is not None:
             return bool(value)
     if type(optimizer).step.__module__.partition(".")[0] not in PACKAGES:
         return None
+    if "decoupled_weight_decay" in group:
+        return bool(group["decoupled_weight_decay"])
+    if group.get("scale_parameter"):  # Adafactor of transformers then has a learning rate per tensor
+        return False
     kinds = (kind for kind in type(optimizer).__mro__ if kind.__module__.partition(".")[0] in PACKAGES)
-    return any(DECOUPLED.search(kind.__name__) for kind in kinds)
+    return any(DECOUPLED.search(f"{kind.__module__}.{kind.__name__}") for kind in kinds)

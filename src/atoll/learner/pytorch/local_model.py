@@ -17,6 +17,7 @@ from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.checks.diagnostics import Diagnostics
 from atoll.learner.pytorch.copy_path import choose_copies
 from atoll.learner.pytorch.names import set_constants
+from atoll.learner.pytorch.optimizers import unwrapped
 from atoll.learner.pytorch.parallelism import KEEP_NAMES, Place, batch_peers
 from atoll.learner.pytorch.ranks.block_copies import BlockFragments
 from atoll.learner.pytorch.ranks.blocks import Blocks, Share
@@ -93,8 +94,10 @@ class LocalModel:
     def reported_parameters(self) -> Iterator[tuple[str, Tensor]]:
         """Yield the tensors whose first value this rank uploads, with their names in the run."""
         local_specs = self._local_specs(self.share.whole)
+        # This optimizer steps each parameter on only one of its replicas.
+        is_divided = any(type(unwrapped(each)).__name__ == "ZeroRedundancyOptimizer" for each in self.optimizers)
         for block in (part.block for parts in self.share.parts for part in parts):
-            if block.uploads and not any(block.region.starts):
+            if (block.uploads or is_divided) and not any(block.region.starts):
                 yield from ((block.name, self.backend.tensors.tensor(own.name)) for own in local_specs[block.name])
 
     def _local_specs(self, layout: Layout) -> dict[str, list[TensorSpec]]:

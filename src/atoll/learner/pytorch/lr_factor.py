@@ -15,20 +15,27 @@ from atoll.learner.pytorch.optimizers import unwrapped, with_hooks
 
 
 def is_scalable(optimizers: Sequence[Any]) -> bool:
-    """Return whether all optimizers are of Adam's kind. A learning rate in a tensor may belong to a CUDA graph."""
+    """Return whether all optimizers are of Adam's kind."""
     return all(
         any("adam" in kind.__name__.lower() for kind in type(each).__mro__)
         and hasattr(each, "register_step_pre_hook")
-        and all(isinstance(group.get("lr"), int | float) for group in each.param_groups)
+        and _has_plain_lr(each)
         for each in map(unwrapped, optimizers)
     )
+
+
+def _has_plain_lr(optimizer: Any) -> bool:
+    """A learning rate in a tensor may belong to a CUDA graph, so it is never scaled."""
+    return all(isinstance(group.get("lr"), int | float) for group in optimizer.param_groups)
 
 
 class ScaledLearningRates:
     """Hooks that multiply the learning rates of these optimizers by `factor` during each step."""
 
     def __init__(self, optimizers: Sequence[Any]) -> None:
-        self._optimizers, self._run_factor, self._warmup = with_hooks(optimizers), 1.0, 1.0
+        hooked = with_hooks(optimizers)
+        self._optimizers = hooked if all(map(_has_plain_lr, hooked)) else []
+        self._run_factor = self._warmup = 1.0
         self._is_fresh = not any(each.state for each in self._optimizers)
         self._own: list[tuple[dict[str, Any], float, float]] = []
         """Each scaled parameter group, with the script's learning rate and the factor."""
@@ -65,7 +72,8 @@ class ScaledLearningRates:
 
     def _scale(self) -> None:
         self._restore()  # the last step may have raised an error
-        groups = [group for each in self._optimizers for group in each.param_groups]
+        # Optimizers may share a group.
+        groups = {id(group): group for each in self._optimizers for group in each.param_groups}.values()
         self._own = [(group, group["lr"], self.factor) for group in groups if isinstance(group.get("lr"), (int, float))]
         for group, rate, factor in self._own:
             group["lr"] = rate * factor

@@ -1,7 +1,7 @@
 """Contributions that are kept for an audit.
 
 contributions/slot-00000007/<name>-<generation>-<seq>.safetensors   "sent": [n] in its wire dtype; "buffers": fp32 [k]
-contributions/slot-00000007/orthogonalized-<term>.safetensors            "delta": fp32 [n]
+contributions/slot-00000007/orthogonalized-<term>.safetensors       "delta": fp32 [n]
 contributions/slot-00000007/base-<term>.safetensors                 "theta", "momentum": fp32 [n + k]
 
 The base is kept for the first merge into values that came from a file, a learner or a checkpoint. Names
