@@ -40,6 +40,8 @@ def accuracy(model: nn.Module) -> float:
 
 def train(address: str, name: str, model: nn.Module, whole: nn.Module, found: dict[str, nn.Module]) -> None:
     chance = torch.Generator().manual_seed(len(name))
+    whole(points(chance)[0])  # compile now, or the run ends before this learner has any statistics
+    model[0].reset_running_stats()
     model[0].num_batches_tracked += 5 if name == "a" else 50
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.02)
     learner = atoll.join(whole, optimizer, address=address, name=name, timeout_s=40.0)
