@@ -47,4 +47,4 @@ def test_faulty_sites__in_a_real_run(tmp_path: Path, capsys) -> None:
             launcher.kill()
     assert "has other data than learner" in log.read_text()
     assert "learner l3 disagrees" in (run / "logs" / "l3.log").read_text()
-    assert "0 bands were left unflattened" in audit(run)
+    assert "0 bands were skipped" in audit(run)
