@@ -73,7 +73,7 @@ def test_lightning__divides_its_batch__and_logs_the_real_rate(rates, tmp_path: P
 
 
 @pytest.mark.alone  # a syncer without CPU time lengthens the interval
-@pytest.mark.parametrize("merge", ["rda", "flatten"])
+@pytest.mark.parametrize("merge", ["rda", "orthogonalize"])
 def test_pretrained_classifier__is_as_good_on_two_learners_as_alone(start_atoll, start_python, tmp_path, merge) -> None:
     script = str(Path(__file__).parent.parent / "scripts/classifier.py")
     assert start_python(script).communicate(timeout=400)
@@ -94,7 +94,8 @@ def test_plain_loop__that_joins_late_with_a_scheduler__applies_the_factor_once(r
             model(inputs).sum().backward()
             optimizer.step()
             learner.step(1)
-    assert (set(rates), optimizer.param_groups[0]["lr"]) == ({0, 0.02}, 0.01)
+    assert rates == pytest.approx([0, 0, 0.006, 0.008, 0.01, 0.012]), "held at 0, then warming up toward 0.02"
+    assert optimizer.param_groups[0]["lr"] == 0.01
 
 
 @pytest.mark.parametrize(

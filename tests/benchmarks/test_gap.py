@@ -1,0 +1,25 @@
+"""The table of gaps compares with the best baseline, and the docs show what is stored."""
+
+from __future__ import annotations
+
+from benchmarks.common import OUT, ROOT
+from benchmarks.speedup import gap
+from benchmarks.speedup.results import RESULTS, Job, Results
+from benchmarks.speedup.trial import Outcome
+
+
+def test_atoll__is_compared_at_the_baselines_best_recipe(tmp_path) -> None:
+    results = Results(tmp_path / "none", OUT, None, again=False)
+    for lr, losses in {0.008: (3.0, 2.0), 0.004: (2.5, 2.6)}.items():
+        baseline = Job("pretrain", 1536, lr)
+        ours = baseline._replace(fleet="8", atoll=True, batch=1 / 8, settings="interval=24")
+        for job, loss in zip((baseline, ours), losses, strict=True):
+            results.stored[job] = Outcome(loss=loss, accuracies=[], tokens=1, time=1, curve=[])
+    lines = list(gap.table(gap.Options(), results))
+    assert "| 8 learners | +4.0% | 2.500 | 2.600 | 1 | 2 |" in lines
+    assert "not measured" in lines[1]
+
+
+def test_the_docs__show_the_stored_table() -> None:
+    table = "\n".join(gap.table(gap.Options(), Results(RESULTS, OUT, None, again=False)))
+    assert table in (ROOT / "docs/reference/quality.md").read_text()
