@@ -59,7 +59,7 @@ def test_pages__show_the_stored_results() -> None:
     stored = [line.split("|") for line in tables["gpt"] if "|" in line]
     shown = [line.split("|") for line in readme.splitlines() if line.startswith("|") and "±" in line]
     figures = {cells[1].strip(): (cells[2], cells[5]) for cells in stored}
-    fleets = ("1 machine", "2 equal", "4 equal", "1 + 3 on thin links", "1 + 3 at a quarter of the speed")
+    fleets = ("1 machine", "2 equal", "4 equal", "1 + 3 on slow links", "1 + 3 at a quarter of the speed")
     assert [(cells[2], cells[4]) for cells in shown] == [figures[fleet] for fleet in fleets]
 
 
