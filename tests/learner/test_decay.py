@@ -76,3 +76,10 @@ def test_adafactor_as_the_trainer_makes_it__is_read() -> None:
     weight, optimizer, reader = watched(partial(kind, scale_parameter=False, relative_step=False))
     optimizer.step()
     assert reader.take() == {"w": pytest.approx(1 - weight[0, 0].item(), rel=1e-4)}
+
+
+def test_learning_rate_in_a_cpu_tensor__is_read() -> None:
+    _, optimizer, reader = watched(torch.optim.AdamW)
+    optimizer.param_groups[0]["lr"] = torch.tensor(0.5)
+    optimizer.step()
+    assert reader.take() == {"w": pytest.approx(0.1)}

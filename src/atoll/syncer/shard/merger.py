@@ -53,7 +53,7 @@ class Mix(NamedTuple):
     """The merge of one tensor: scale * sum_l coefficient_l * Delta_l."""
 
     coefficients: tuple[float, ...]
-    """One per contribution. With weight decay, a last one subtracts the published values, which are the anchor."""
+    """One per contribution. With weight decay, a last one subtracts a share of the published values."""
     scale: float
     kept: float = 1.0
     """Share of the tensor that weight decay leaves."""
@@ -153,7 +153,8 @@ class Merger:
         fragment, grid, kind = action.fragment, self.grids[action.fragment], self._config.payload
         shares = normalized([each.weight for each in sent])
         sources = [each.payload for each in sent]
-        if self._rule.decays_once and any(each.decay for each in sent) and len(state.update.data) == grid.cuts[-1]:
+        has_same_format = len(state.update.data) == grid.cuts[-1]  # a run's last update is in fp32
+        if self._rule.decays_once and has_same_format and any(each.decay for each in sent):
             sources.append(np.frombuffer(state.update.data, dtype=np.uint8))
         mixes = self._mixes(fragment, sent, sources, shares, action.rates.scale)
         theta, momentum = self._allocate_values(fragment), self._allocate_values(fragment)
