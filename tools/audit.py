@@ -134,6 +134,11 @@ def effective(weights):
     return math.fsum(weights) * math.fsum(weights) / math.fsum(w * w for w in weights)
 
 
+def leading(shares, values):
+    weights = [(s * s) * (s * s) for s in shares]
+    return math.fsum(w * x for w, x in zip(weights, values)) / math.fsum(weights)
+
+
 def rda(deltas, shares, clips, scale, least=0.0, anchor=None, claims=()):
     """Return the merged delta of one tensor, and the share of it that weight decay keeps."""
     own, kept = [norm(d) for d in deltas], 1.0
@@ -142,10 +147,11 @@ def rda(deltas, shares, clips, scale, least=0.0, anchor=None, claims=()):
     if any(claims):
         size = norm(anchor)
         decays = [min(claim, n / size) if size else 0.0 for claim, n in zip(claims, own)]
-        kept = max(0.0, 1 - scale * math.fsum(s * (x * k) for s, x, k in zip(shares, decays, clips)))
+        kept = max(0.0, 1 - scale * leading(shares, [x * k for x, k in zip(decays, clips)]))
         deltas, factors = [*deltas, -anchor], [*factors, math.fsum(c * x for c, x in zip(factors, decays))]
     d = weighted_sum(deltas, factors)
-    m, length = add(share * n for share, n in zip(shares, norms)), max(norm(d), least)
+    m = leading(shares, norms) if least else add(share * n for share, n in zip(shares, norms))
+    length = max(norm(d), least)
     return torch.zeros(len(d)) if length < CANCELLED or not m else (d * (m / length * scale)).float(), kept
 
 
@@ -183,15 +189,14 @@ def bands(layout, matrices, most):
 
 
 def orthogonalized(band, weights, before, power):
-    stride = torch.nan_to_num(band.double().norm() / weights.double().norm())
-    power *= float(((stride - 0.003) / (0.01 - 0.003)).clamp(0, 1))
+    ratio = torch.nan_to_num(band.double().norm() / weights.double().norm())
+    power *= float(((ratio - 0.003) / (0.01 - 0.003)).clamp(0, 1))
     cosine = torch.nan_to_num((band.double() * before).sum() / band.double().norm() / before.double().norm())
-    power *= 1 - float(cosine.clamp(0, 1)) ** 2 * bool(before.norm() > TINY)
+    power *= 1 - float(((cosine - 0.5) / (0.8 - 0.5)).clamp(0, 1)) * bool(before.norm() > TINY)
     u, s, v = torch.linalg.svd(band.double(), full_matrices=False)
     r = (s / s[0]).clamp(min=1e-15)
     flat = s * (1 + (r**-power - 1) * r**4 / (r**4 + 0.01**4))
     mixed = (u * flat * (s.norm() / flat.norm())) @ v * ((band != 0) | (before != 0))
-    mixed *= (1.2 * band.double().norm(dim=1) / mixed.norm(dim=1)).nan_to_num(1.0).clamp(max=1)[:, None]
     return mixed * (s.norm() / mixed.norm())
 
 
@@ -286,20 +291,15 @@ class Run:
 
 
 def weigh(works, absent, batch):
-    """(weights, scale) by section 4. A work is (steps, tokens, rounds, data weight, norm)."""
+    """(weights, scale) by section 4. A work is (steps, tokens, rounds, data weight)."""
     count, private, everyone = len(works), works[0][3], works + [work for work, _ in absent]
     weights = []
-    for n, t, a, data, _ in everyone:
+    for n, t, a, data in everyone:
         worth, fresh = batch / (t / n) if t / n > 100 * batch > 0 else 1.0, min(1.0, 6 / a)
         weights.append((data or worth * (t / a)) * (fresh * fresh))
     spans = [work[2] for work in works] + [max(work[2], waited) for work, waited in absent]
     influences = weights if private else [(w / a) * (w / a) for w, a in zip(weights, spans)]
-    weights, scale = weights[:count], math.fsum(influences[:count]) / math.fsum(influences)
-    if not private:
-        n, _, a, _, length = works[weights.index(max(weights))]
-        steps, usual = (math.fsum(w * work[i] for w, work in zip(weights, works)) / math.fsum(weights) for i in (0, 4))
-        scale *= max(1.0, min(n / a / steps, length / usual)) if usual else 1.0
-    return weights, scale
+    return weights[:count], math.fsum(influences[:count]) / math.fsum(influences)
 
 
 def schedule(method, learners, rounds):
@@ -342,9 +342,7 @@ def check_weights(run, line, ready, first, last):
 
     for m in line["merged"]:
         k = tuple(m["id"][0])
-        remainder = line["exact"] and rounds(k) == 1 and k in last and last[k][1] and not paper
-        work = m["c_steps"], m["c_tokens"], rounds(k), m["data_weight"], m["norm"] * m["clip"]
-        works[k] = last[k][1] if remainder else work
+        works[k] = m["c_steps"], m["c_tokens"], rounds(k), m["data_weight"]
     absent = [(last[k][1], rounds(k) + 1) for k in ready if k in last and last[k][1] and k not in works]
     weights, scale = weigh([*works.values()], absent, line["batch_tokens"])
     if paper:

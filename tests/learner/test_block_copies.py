@@ -51,7 +51,7 @@ def test_learner_alone_whose_work_is_merged_whole__stays_where_it_is(bits: int) 
     for rank in ranks:
         rank.begin_capture(0).finish()
         rank.fetches_sent[0] = bits != 16
-    Wire(LAYOUT).send(0, heap.upload(0), None, bits)
+    Wire(LAYOUT).send(0, heap.upload(0), bits)
     sent = decode(bytes(heap.upload(0)), "bf16", FRAGMENT.size)
     assert (sent - torch.cat(trained).flatten()).abs().max() > (0.1 if bits == 2 else 0.0)
     heap.inbox(0, 2 * FRAGMENT.size)[:] = encode(sent, "bf16").numpy().data

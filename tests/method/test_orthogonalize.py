@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import runpy
 from pathlib import Path
-from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -12,7 +11,6 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.method import orthogonalize as module
 from atoll.method.orthogonalize import bands, matrix_shape, orthogonalize, orthogonalize_values
 from atoll.tensors.kernels_numpy import narrowed, widened
 from atoll.tensors.layout import BUFFER, TensorSpec
@@ -21,9 +19,6 @@ from atoll.tensors.ranges import RANGE_VALUES
 AUDIT = runpy.run_path(str(Path(__file__).parents[2] / "tools" / "audit.py"))
 POWER = 1.0
 SIDES = st.integers(2, 70)
-
-
-without_row_limit = patch.object(module, "ROW_GROWTH_MAX", np.inf)
 
 
 def matrix(rows: int, columns: int, singular_values: np.ndarray, seed: int = 0) -> np.ndarray:
@@ -38,7 +33,6 @@ def orthogonalized(values: np.ndarray, power: float = POWER) -> np.ndarray:
 
 
 @pytest.mark.parametrize("shape", [(3, 50), (50, 3)])
-@without_row_limit
 def test_singular_values__are_raised_to_one_minus_the_power(shape: tuple[int, int]) -> None:
     found = np.linalg.svd(orthogonalized(matrix(*shape, np.array([16.0, 4.0, 1.0])), 0.5), compute_uv=False)
     assert found == pytest.approx(np.array([4, 2, 1]) * np.sqrt(273 / 21), rel=1e-3)
@@ -123,12 +117,14 @@ def test_embeddings__are_matrices__and_buffers_are_not() -> None:
     assert matrix_shape(TensorSpec("table", (100, 64), "float32", kind=BUFFER)) is None
 
 
-@pytest.mark.parametrize(("cosine", "power"), [(1.0, 0.0), (0.6, 0.64), (0.0, 1.0), (-0.9, 1.0)])
+@pytest.mark.parametrize(("cosine", "power"), [(1.0, 0.0), (0.8, 0.0), (0.65, 0.5), (0.5, 1.0), (-0.9, 1.0)])
 def test_a_band_that_continues_the_momentum__is_orthogonalized_less(cosine: float, power: float) -> None:
     band, sideways = np.float32([[4, 0], [0, 3]]), np.float32([[0, 5], [0, 0]])
     momentum, values = cosine * band + (1 - cosine**2) ** 0.5 * sideways, band.flatten()
     orthogonalize_values(values, 0 * values, momentum.ravel(), TensorSpec("w", (2, 2), "float32"), 0, 128, 1.0)
     assert values == pytest.approx(orthogonalized(band, power).ravel())
+    audited = AUDIT["orthogonalized"](*map(torch.tensor, (band, 0.0, momentum)), 1.0)
+    assert values == pytest.approx(audited.numpy().ravel())
 
 
 @pytest.mark.parametrize(("share", "power"), [(1e-5, 0.0), (0.003, 0.0), (0.0065, 0.5), (0.01, 1.0), (np.inf, 1.0)])
@@ -173,18 +169,8 @@ def test_a_weight_that_nobody_moved__stays__and_the_others_keep_the_norm(rows: i
     assert np.linalg.norm(orthogonalized(values)) == pytest.approx(np.linalg.norm(values), rel=1e-3)
 
 
-@without_row_limit
 def test_zeros_from_quantization__are_not_mistaken_for_pruned_weights() -> None:
     values = np.rint(60 * matrix(128, 512, np.array([3.0, *[0.2] * 127])))
     assert (values == 0).mean() > 0.4
     orthogonalize(values, matrix(128, 512, np.ones(128), seed=1), POWER)
     assert np.linalg.norm(values, 2) ** 2 / (values**2).sum() == pytest.approx(1 / 128, rel=0.05)
-
-
-@pytest.mark.parametrize("shape", [(128, 768), (512, 64)])
-def test_the_rows_of_rare_words__are_amplified_less(shape: tuple[int, int]) -> None:
-    values = np.random.default_rng(0).standard_normal(shape, dtype=np.float32)
-    values[8:] *= 0.03
-    with without_row_limit:
-        unlimited = np.linalg.norm(orthogonalized(values)[8:])
-    assert np.linalg.norm(orthogonalized(values)[8:]) < 0.7 * unlimited

@@ -36,7 +36,7 @@ class Wire:
         self._layout = layout
         self.sent_bytes = self.sent_values = 0
 
-    def send(self, fragment: int, payload: memoryview, base: memoryview | None, bits: int) -> None:
+    def send(self, fragment: int, payload: memoryview, bits: int) -> None:
         """Replace `payload` with what its receiver gets."""
         grid = Grid(self._layout.fragments[fragment], "bf16")
         self.sent_values += self._layout.fragment_sizes[fragment]
@@ -45,7 +45,7 @@ class Wire:
             return
         for index, found in enumerate(grid.ranges):
             at = grid.bytes_of(index)
-            coded = encode_range(payload[at], None if base is None else base[at], found, bits)
+            coded = encode_range(payload[at], None, found, bits)
             assert coded is not None, "the training diverged"
             code, payload[at] = coded
             self.sent_bytes += len(code)
@@ -85,7 +85,7 @@ class ModelBody(ABC):
     def capture(self, announce: Announce) -> Tensor:
         """theta - A of a fragment, encoded."""
         self._fragments.capture(announce.fragment)
-        self.wire.send(announce.fragment, self._heap.upload(announce.fragment), None, announce.bits)
+        self.wire.send(announce.fragment, self._heap.upload(announce.fragment), announce.bits)
         return self._uploaded(announce.fragment)
 
     def subtract(self, fragment: int, whole: Tensor, sent: Tensor) -> Tensor:

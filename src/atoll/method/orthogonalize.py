@@ -18,10 +18,10 @@ from atoll.tensors.layout import PARAMETER, PYTORCH, TensorSpec
 
 NOISE_FLOOR = 0.01
 """Singular values far below this share of the largest are not amplified. Rounding to bf16 stays below 0.002."""
-ROW_GROWTH_MAX = 1.2
-"""Limit on a row's growth, before the band's norm is restored. Amplifying the rows of rare words harms fine-tuning."""
 UPDATE_RATIO_FROM, UPDATE_RATIO_TO = 0.003, 0.01
 """Update-to-weight ratios. Most rounds at a low learning rate stay below, and most at a tuned one are above."""
+COSINE_FROM, COSINE_TO = 0.5, 0.8
+"""Cosines between a delta and the momentum. Pretraining at a tuned learning rate stays below."""
 MOMENTUM_MIN = 1e-12
 """Norm below which momentum counts as zero. An idle expert's momentum decays until its squares underflow."""
 
@@ -75,15 +75,9 @@ def orthogonalize(band: np.ndarray, momentum: np.ndarray, power: float) -> None:
         mixed = mixer @ band if wide is band else band @ mixer
         if not band.all():
             mixed *= (band != 0) | (momentum != 0)
-        before, after = _row_norms(band), _row_norms(mixed)
-        factors = np.fmin(1, ROW_GROWTH_MAX * before / after)
-        factors *= np.linalg.norm(before) / np.linalg.norm(factors * after)
-    if np.isfinite(factors).all():
-        np.multiply(mixed, factors, out=band)
-
-
-def _row_norms(matrix: np.ndarray) -> np.ndarray:
-    return np.asarray(np.sqrt(np.einsum("ij,ij->i", matrix, matrix)))[:, None]
+            mixed *= np.linalg.norm(band) / np.linalg.norm(mixed)
+    if np.isfinite(mixer).all():
+        band[:] = mixed
 
 
 def _gains(squares: np.ndarray, power: float) -> np.ndarray:
@@ -98,19 +92,19 @@ def _gains(squares: np.ndarray, power: float) -> np.ndarray:
     return kept.astype(np.float32)
 
 
-def _persistence(band: np.ndarray, momentum: np.ndarray) -> float:
-    """Return the share of a band's squared norm that continues the momentum, from 0 to 1."""
-    with np.errstate(all="ignore"):
-        before = np.linalg.norm(momentum)
-        cosine = np.vdot(band, momentum) / np.linalg.norm(band) / before
-    return float(np.clip(cosine, 0, 1)) ** 2 if before > MOMENTUM_MIN and np.isfinite(cosine) else 0.0
+def _strength(band: np.ndarray, weights: np.ndarray, momentum: np.ndarray) -> float:
+    """Return how much to orthogonalize a band, from 0 to 1.
 
-
-def _movement(band: np.ndarray, weights: np.ndarray) -> float:
-    """Return how far a band moves its weights: 0 up to UPDATE_RATIO_FROM, and 1 from UPDATE_RATIO_TO on."""
+    A band that barely moves its weights, or keeps its direction from round to round, is limited by the learning rate,
+    not by sharp directions. Orthogonalization would only slow it down.
+    """
     with np.errstate(all="ignore"):
-        share = np.nan_to_num(np.linalg.norm(band) / np.linalg.norm(weights))
-    return float(np.interp(share, (UPDATE_RATIO_FROM, UPDATE_RATIO_TO), (0, 1)))
+        norm, momentum_norm = np.linalg.norm(band), np.linalg.norm(momentum)
+        update_ratio = norm / np.linalg.norm(weights)
+        cosine = np.vdot(band, momentum) / norm / momentum_norm if momentum_norm > MOMENTUM_MIN else 0.0
+    moves = np.interp(np.nan_to_num(update_ratio), (UPDATE_RATIO_FROM, UPDATE_RATIO_TO), (0, 1))
+    turns = np.interp(np.nan_to_num(cosine), (COSINE_FROM, COSINE_TO), (1, 0))
+    return float(moves * turns)
 
 
 def orthogonalize_values(
@@ -122,13 +116,9 @@ def orthogonalize_values(
     band_rows: int,
     power: float,
 ) -> None:
-    """Orthogonalize the fp32 delta `values` in place. All three arrays begin at position `start` of `tensor`.
-
-    A band that barely moves its weights, or keeps its direction from round to round, is limited by the learning rate,
-    not by sharp directions. Orthogonalization would slow it down, so its power is lower.
-    """
+    """Orthogonalize the fp32 delta `values` in place. All three arrays begin at position `start` of `tensor`."""
     if (shape := matrix_shape(tensor)) is not None:
         parts = (bands(each, tensor.start + start, shape, band_rows) for each in (values, weights, momentum))
         for band, own, before in zip(*parts, strict=True):
-            if movement := _movement(band, own):
-                orthogonalize(band, before, power * movement * (1 - _persistence(band, before)))
+            if strength := _strength(band, own, before):
+                orthogonalize(band, before, power * strength)

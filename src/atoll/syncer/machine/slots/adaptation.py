@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from math import ceil, hypot
+from math import ceil
 
 from atoll.method.inner_lr import length_factor, lr_factor
+from atoll.method.rules import effective_learners
 from atoll.protocol.messages import Advice
 from atoll.storage.tape.records import TrafficLine
 from atoll.syncer.machine.context import Context
@@ -32,7 +33,7 @@ class Adaptation:
 
     def _shortfall(self, speeds: list[float]) -> float:
         """Return the effective number of learners, which jitter barely affects, divided by the batch divisor."""
-        return (sum(speeds) / hypot(*speeds)) ** 2 / self._ctx.config.batch_divisor if speeds else 1.0
+        return effective_learners(speeds) / self._ctx.config.batch_divisor if speeds else 1.0
 
     def with_lr_factor(self, line: TrafficLine, run_steps: float) -> TrafficLine:
         """Return the line with the factor on the learning rate.
