@@ -40,7 +40,7 @@ class SimStandbys:
     def _beat(self) -> None:
         syncer = self._syncer
         if (self._is_loading or (syncer.alive and not syncer.asleep)) and not syncer.disk.full:
-            self.sign = self.sign._replace(beat=self._clock.now_ns)
+            self.sign = self.sign._replace(heartbeat=self._clock.now_ns)
         self._clock.call_after(int(BEAT_S * S), self._beat)
 
     def _ask(self, standby: Standby) -> None:

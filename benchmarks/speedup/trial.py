@@ -25,7 +25,7 @@ from atoll.method.weight_decay import StepDecay
 from atoll.protocol.config import INTERVAL, STRETCH_MAX, Length, RunConfig
 from atoll.protocol.messages import Announce, SessionId
 from atoll.protocol.recipe import TINY_LR, Recipe, adapted
-from atoll.storage.tape.records import AgreementLine, FleetLine, QuorumLine, SessionEndLine, SlotLine
+from atoll.storage.tape.records import FleetLine, QuorumLine, SessionEndLine, SimilarityLine, SlotLine
 from atoll.tensors.layout import Layout, TensorSpec, fragments_of, make_layout
 from benchmarks.recipe.schedule import rate_factor
 from benchmarks.recipe.training import WARMUP, set_rate
@@ -259,7 +259,7 @@ def _named(world: World) -> dict[str, float]:
     for line in world.syncer.tape:
         if isinstance(line, QuorumLine):
             slot = line.slot
-        elif isinstance(line, AgreementLine) and line.fault:
+        elif isinstance(line, SimilarityLine) and line.fault:
             named.setdefault(line.session.name, round(slot / world.config.fragments, 1))
     return named
 

@@ -16,6 +16,7 @@ from jax.sharding import PartitionSpec as P
 import atoll.jax
 from atoll.errors import ConfigError, LayoutError, RunError
 from atoll.learner.jax.backend import JaxBackend
+from atoll.method import weight_decay
 from atoll.tensors.layout import make_layout
 from tests.waiting import wait_for
 
@@ -95,9 +96,12 @@ def check_run(file: Path) -> None:
     check_errors(learner, params)
     assert any("compile" in name for name in compilations)
     compilations.clear()
-    while learner.running:
-        params, loss = step(params, loss)
-        params = learner.step(params, tokens=1, loss=loss, metrics={"count": params["count"]})
+    decay = {"layers": 0.0, "small": 0.1, "count": 0.0}
+    with mock.patch.object(weight_decay, "encode", wraps=weight_decay.encode) as announced:
+        while learner.running:
+            params, loss = step(params, loss)
+            params = learner.step(params, tokens=1, loss=loss, metrics={"count": params["count"]}, decay=decay)
+    assert any(np.any(call.args[0]) for call in announced.call_args_list), "contributions carry the decay"
     assert not compilations, compilations
     assert params["count"] == learner.steps, "integers stay with the learner"
     wait_for(file.exists, "the model file")

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from atoll.cli.main import main
-from atoll.storage.tape.records import AgreementLine, FleetLine, SlotLine
+from atoll.storage.tape.records import FleetLine, SimilarityLine, SlotLine
 from tests.end_to_end.test_reconnect import lines_of
 from tests.tapes import audit
 from tests.waiting import wait_for
@@ -26,7 +26,7 @@ def test_faulty_sites__in_a_real_run(tmp_path: Path, capsys) -> None:
     command = [sys.executable, "-m", "atoll", "run", "--run", str(run), *options.split(), str(SCRIPT)]
 
     def faults() -> dict[str, str]:
-        lines = lines_of(run, AgreementLine) if (run / "tape").exists() else []
+        lines = lines_of(run, SimilarityLine) if (run / "tape").exists() else []
         return {line.session.name: line.fault for line in lines if line.fault}
 
     def newest_merge() -> dict[str, float]:

@@ -18,7 +18,6 @@ from atoll.protocol.config import Method, RunConfig, settings_of
 from atoll.protocol.messages import PROTOCOL_VERSION, Heartbeat, Hello, SessionId
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import (
-    AgreementLine,
     GrantLine,
     NoticeLine,
     OutcomeLine,
@@ -26,6 +25,7 @@ from atoll.storage.tape.records import (
     ReportLine,
     SeedLine,
     SessionEndLine,
+    SimilarityLine,
     SlotLine,
 )
 from atoll.syncer.machine.events import Received, Started, StreamOpened, Write
@@ -74,7 +74,7 @@ def other_units(tape: list[Record]) -> list[Record]:
 
 
 def _with_fault(tape: list[Record], fault: str) -> list[Record]:
-    return [*tape, AgreementLine(tape[-1].now_ns, SessionId("l1", generation_of(tape, "l1")), -0.3, 0.2, 4.2, fault)]
+    return [*tape, SimilarityLine(tape[-1].now_ns, SessionId("l1", generation_of(tape, "l1")), -0.3, 0.2, 4.2, fault)]
 
 
 def disagrees(tape: list[Record]) -> list[Record]:
@@ -102,7 +102,7 @@ TOLD = {
     missed_round: r"l1 missed a whole round, with no fragment merged in between; the last: its slot "
     r"had closed \(slot 9\); its round trip is too long",
     other_units: r"l1 reports 128,000 tokens per step, but the run's batch is 1,000, so each of its steps counts as",
-    disagrees: r"learner l1 disagrees with the other sites .agreement -0.30, expected 0.20., and its work may harm",
+    disagrees: r"learner l1 disagrees with the other sites .similarity -0.30, expected 0.20., and its work may harm",
     too_long: r"learner l1 changes the model 4.2 times as much as the other sites do; check that it has their learning",
     left: r"l1 ended early \(its script ended before the run\) with 50\.0% of its work not merged: [\d,]+ ",
 }

@@ -8,10 +8,17 @@ import sys
 
 import torch
 from torch.distributed.fsdp import fully_shard
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, default_collate
 
 ROWS = (torch.arange(8)[:, None] * 5 + torch.arange(16)) % 64
 STEPS, RATE = 12, 0.1
+FIRST_ROWS: list = []
+
+
+def first_batch(rows: list):
+    """Collate this rank's first batch at every step. If a lease comes late, later batches may hold a row twice."""
+    FIRST_ROWS[:] = FIRST_ROWS or rows
+    return default_collate(FIRST_ROWS)
 
 
 def force_fsdp_onto_gloo() -> None:
@@ -40,7 +47,7 @@ def trainer(strategy: str) -> None:
         settings |= {"fsdp": True, "fsdp_config": config, "per_device_train_batch_size": len(ROWS) // 2}
     arguments = TrainingArguments("out", max_steps=STEPS, learning_rate=RATE, use_cpu=True, report_to=[], **settings)
     rows = [{"input_ids": row, "labels": row} for row in ROWS]
-    (own := Trainer(AutoModelForCausalLM.from_pretrained("../base"), arguments, train_dataset=rows)).train()
+    (own := Trainer(AutoModelForCausalLM.from_pretrained("../base"), arguments, first_batch, rows)).train()
     assert hasattr(next(own.model.parameters()), "placements") == (strategy != "auto")
     own.save_model()
 
@@ -69,7 +76,7 @@ def lightning(strategy: str) -> None:
     ranks = 1 if strategy == "auto" else 2
     chosen = ModelParallelStrategy(2, 1, save_distributed_checkpoint=False) if strategy == "fsdp2" else strategy
     own = lightning.Trainer(accelerator="cpu", devices=ranks, strategy=chosen, max_steps=STEPS, logger=False)
-    own.fit(Module(), DataLoader(ROWS, len(ROWS) // ranks))
+    own.fit(Module(), DataLoader(ROWS, len(ROWS) // ranks, collate_fn=first_batch))
     own.save_checkpoint("final.ckpt")
 
 

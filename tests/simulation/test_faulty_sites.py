@@ -12,12 +12,12 @@ from atoll.monitor.page_data import page_data
 from atoll.monitor.status import status
 from atoll.monitor.summary import fold
 from atoll.storage.tape.records import (
-    AgreementLine,
     FleetLine,
     MemberLine,
     Record,
     ReportLine,
     SessionEndLine,
+    SimilarityLine,
     SlotLine,
 )
 from atoll.tensors.kernels_numpy import SKETCH_VALUES
@@ -48,7 +48,7 @@ def merged_rounds(world: FaultWorld, name: str) -> set[int]:
 
 
 def named(world: FaultWorld) -> set[str]:
-    return {line.session.name for line in world.records(AgreementLine) if line.fault == "direction"}
+    return {line.session.name for line in world.records(SimilarityLine) if line.fault == "direction"}
 
 
 def test_it_is_excluded_after_three_rounds__and_taken_back_when_it_recovers() -> None:
@@ -72,7 +72,7 @@ def test_it_shows_in_status_and_dashboard() -> None:
     view = fold(tape[: len(tape) // 2])
     now, page = status(view), page_data(view)
     assert [row.state for row in now.learners] == ["ready"] * 3 + ["excluded"]
-    assert [round(row.agreement, 1) for row in now.learners] == [0.5, 0.5, 0.5, 0.0]
+    assert [round(row.similarity, 1) for row in now.learners] == [0.5, 0.5, 0.5, 0.0]
     [warning] = now.warnings
     assert warning.startswith("learner l3 disagrees with the other sites")
     assert page["verdict"].startswith("3 of 4 learners take part: l3 has been excluded")

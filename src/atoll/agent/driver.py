@@ -367,7 +367,7 @@ class AgentDriver:
             self._bulk = Bulk(self._memory, layout, config, self.dispatch)
             self._start_cpu_ns = cpu_ns()
             self._beat_interval_s = config.heartbeat_interval_ns / 1e9
-            self._loop.call_later(self._beat_interval_s, self._beat)
+            self._loop.call_later(self._beat_interval_s, self._heartbeat)
         if config.shards == 1:
             self._aim([self._syncer])
 
@@ -377,11 +377,11 @@ class AgentDriver:
 
     def _pulse(self) -> None:
         """Show the training process that this process does not hang."""
-        self._memory.beat()
+        self._memory.heartbeat()
         self._loop.call_later(PULSE_S, self._pulse)
 
-    def _beat(self) -> None:
-        self._loop.call_later(self._beat_interval_s, self._beat)
+    def _heartbeat(self) -> None:
+        self._loop.call_later(self._beat_interval_s, self._heartbeat)
         memory = self._memory
         self.dispatch(HeartbeatDue(memory.steps, memory.waiting, memory.progress_bytes))
 

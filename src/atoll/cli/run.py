@@ -97,8 +97,8 @@ class Run(RunOptions, IdleOptions, Shown):
         "Train on each site's own data, and weight sites equally. Pass this on every site.", False
     )
     data_weight: float | None = advanced(
-        "With --private-data: weight of each learner here, relative to the others, such as its number of rows. Give it "
-        "on all sites or on none."
+        "With --private-data: weight of each learner here, relative to the others, such as its number of samples. Give "
+        "it on all sites or on none."
     )
     stage: int = advanced(
         "If the command trains several times: which call of train() or fit() joins the run. Each learner runs the "
@@ -323,7 +323,7 @@ def joining_command(options: Run, *, anywhere: bool) -> str:
     """Return the command of another site. anywhere: False if only this machine can join, perhaps from elsewhere."""
     flags = ["--private-data"] * options.private_data + ["--no-attach"] * options.no_attach
     flags += ["--stage", str(options.stage)] * (options.stage > 1)
-    flags += [] if options.data_weight is None else ["--data-weight", "ROWS_OF_THAT_SITE"]
+    flags += [] if options.data_weight is None else ["--data-weight", "SAMPLES_OF_THAT_SITE"]
     words = [word if anywhere or not os.path.isfile(word) else os.path.abspath(word) for word in options.script]
     return shlex.join(["atoll", "run", *flags, *["--"] * (not words[0].endswith(".py")), *words])
 

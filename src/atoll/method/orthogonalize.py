@@ -73,7 +73,7 @@ def orthogonalize(band: np.ndarray, momentum: np.ndarray, power: float) -> None:
             return
         mixer = (vectors * _gains(squares, power)) @ vectors.T
         mixed = mixer @ band if wide is band else band @ mixer
-        if not band.all():
+        if (band == 0).any():
             mixed *= (band != 0) | (momentum != 0)
             mixed *= np.linalg.norm(band) / np.linalg.norm(mixed)
     if np.isfinite(mixer).all():

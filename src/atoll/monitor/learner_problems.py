@@ -71,9 +71,9 @@ def off_pace(view: RunView) -> Iterator[str]:
 
 def faulty(view: RunView) -> Iterator[str]:
     """Report learners whose work persistently differs from the other sites'."""
-    for name, line in sorted(view.agreements.items()):
+    for name, line in sorted(view.similarities.items()):
         if line.fault:
-            yield fault_text(name, line.fault, line.agreement, line.expected, line.length, name in view.fleet.excluded)
+            yield fault_text(name, line.fault, line.similarity, line.expected, line.length, name in view.fleet.excluded)
 
 
 def left(view: RunView) -> Iterator[str]:

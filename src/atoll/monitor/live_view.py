@@ -93,7 +93,7 @@ def _bar(now: Status, width: int) -> RenderableType:
 def _learners(rows: list[LearnerStatus], width: int) -> Table:
     wide = width >= NARROW
     table = Table(box=None, pad_edge=False, header_style="dim", expand=wide)
-    for name in ("learner", "state", "per step", "tokens/s", "took part", "tokens", "weight", "agrees"):
+    for name in ("learner", "state", "per step", "tokens/s", "took part", "tokens", "weight", "cosine"):
         table.add_column(name, justify="left" if name in ("learner", "state") else "right", no_wrap=True)
     if wide:
         for name in ("steps/merge", "for", "lag", "sessions"):
@@ -108,7 +108,7 @@ def _learners(rows: list[LearnerStatus], width: int) -> Table:
             share(row.merged),
             share(row.token_share),
             share(row.weight_share),
-            figure(row.agreement, ".2f"),
+            figure(row.similarity, ".2f"),
         ]
         if wide:
             last = row.last_outcome if row.state == "ready" else row.reason

@@ -63,7 +63,7 @@ def _of_learners(view: RunView, now: Status) -> Iterator[Metric]:
         ("takes_part", "Whether the learner's work reaches the model", [takes_part(view, row) for row in now.learners]),
         ("unmerged_slots", "Slots since the last merge of a ready learner", [row.lag_slots for row in now.learners]),
         ("merged_ratio", "Share of merges that included the ready learner", [row.merged for row in now.learners]),
-        ("agreement", "Cosine between its work and the other sites'", [row.agreement for row in now.learners]),
+        ("similarity", "Cosine between its work and the other sites'", [row.similarity for row in now.learners]),
     ):
         metric = GaugeMetricFamily(f"atoll_learner_{name}", text, labels=["learner"])
         for row, value in zip(now.learners, values, strict=True):

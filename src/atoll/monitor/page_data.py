@@ -99,7 +99,7 @@ def _qualified(view: RunView, level: str, sentence: str) -> tuple[str, str]:
     if limited := bottlenecks(view):
         names = [each.name for each in limited if each.cause == limited[0].cause]
         problem = f"{_named(names)} missed many merges because of {limited[0].cause}"
-    elif faulty := sorted(name for name, line in view.agreements.items() if line.fault):
+    elif faulty := sorted(name for name, line in view.similarities.items() if line.fault):
         problem = f"the work of {_named(faulty)} differs from that of the other sites"
     elif view.wasted:
         problem = "some work is wasted"
@@ -256,7 +256,7 @@ def _learner(view: RunView, learner: LearnerStatus, bins: Bins) -> dict[str, Any
         "merged": learner.merged,
         "token_share": learner.token_share,
         "weight_share": learner.weight_share,
-        "agreement": learner.agreement,
+        "similarity": learner.similarity,
         "merge_steps": learner.merge_steps,
         "steps": learner.steps,
         "tokens_s": learner.tokens_per_s,

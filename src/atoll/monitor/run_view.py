@@ -19,7 +19,6 @@ from atoll.storage.logs.evaluations import EvalLine
 from atoll.storage.tape.records import (
     NO_FLEET,
     SEEDING,
-    AgreementLine,
     CheckpointLine,
     ClosedLine,
     FleetLine,
@@ -40,6 +39,7 @@ from atoll.storage.tape.records import (
     SessionEndLine,
     SettingsLine,
     ShardLine,
+    SimilarityLine,
     SlotLine,
     StartLine,
     TrafficLine,
@@ -115,7 +115,7 @@ class RunView:
     """The run's clock at the newest quorum."""
     weights: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
     """Each learner's share of the weight, summed over all merges."""
-    agreements: dict[str, AgreementLine] = field(default_factory=dict)
+    similarities: dict[str, SimilarityLine] = field(default_factory=dict)
     """Newest comparison of each learner with the other sites."""
     sessions: dict[SessionId, SessionView] = field(default_factory=dict)
     merges: MergeTimes = field(default_factory=MergeTimes)
@@ -173,8 +173,8 @@ class RunView:
                 self._on_quorum(record)
             case OutcomeLine():
                 self._on_outcome(record)
-            case AgreementLine():
-                self.agreements[record.session.name] = record
+            case SimilarityLine():
+                self.similarities[record.session.name] = record
             case MemberLine():
                 self._on_member(record)
             case NoticeLine():
@@ -313,7 +313,7 @@ class RunView:
         over = [key for key, session in self.sessions.items() if session.end is not None]
         for key in () if self.all_sessions else over[:-LIVE_SESSIONS]:
             del self.sessions[key]
-        self.agreements = {name: line for name, line in self.agreements.items() if name in self.history.spans}
+        self.similarities = {name: line for name, line in self.similarities.items() if name in self.history.spans}
 
     # ------------------------------------------------------------ lines
 

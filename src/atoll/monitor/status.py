@@ -41,7 +41,7 @@ class LearnerStatus:
     """Its share of the weight of all merges."""
     merge_steps: float | None
     """Mean number of its own steps between two merges of a fragment."""
-    agreement: float | None
+    similarity: float | None
     """Mean cosine between its work and the other sites' in the newest round."""
 
 
@@ -197,7 +197,7 @@ def _learner(view: RunView, name: str, all_weight: float) -> LearnerStatus:
         ratio(view.totals["tokens", name], view.tokens),
         ratio(view.weights.get(name, 0.0), all_weight),
         ratio(view.totals["merged steps", name], view.totals["merged contributions", name]),
-        view.agreements[name].agreement if name in view.agreements else None,
+        view.similarities[name].similarity if name in view.similarities else None,
     )
 
 

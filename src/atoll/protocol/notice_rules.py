@@ -27,14 +27,14 @@ def other_weights(one: Sequence[float], other: Sequence[float]) -> bool:
     return one[:1] == other[:1] and any(abs(a - b) > FROZEN_DISTANCE + u + v for a, u, b, v in pairs)
 
 
-def fault_text(name: str, fault: str, agreement: float, expected: float | None, length: float, excluded: bool) -> str:
+def fault_text(name: str, fault: str, similarity: float, expected: float | None, length: float, excluded: bool) -> str:
     """Describe a learner's persistent fault, with its likely causes and what the syncer does about it."""
     if fault == "length":
         return (
             f"learner {name} changes the model {length:.1f} times as much as the other sites do; check that it "
             "has their learning rate, schedule, optimizer and batch size"
         )
-    figures = f"agreement {agreement:.2f}" + ("" if expected is None else f", expected {expected:.2f}")
+    figures = f"similarity {similarity:.2f}" + ("" if expected is None else f", expected {expected:.2f}")
     action = "is not merged until it agrees again (`atoll set RUN exclusion=off` merges it anyway)"
     return (
         f"learner {name} disagrees with the other sites ({figures}), and its work "

@@ -219,10 +219,10 @@ class SharedMemory:
         self._numbers[_PROGRESS] = value
 
     @property
-    def beats(self) -> int:
+    def heartbeats(self) -> int:
         """Number of the agent's heartbeats. Stands still if it hangs."""
         return self._numbers[_BEATS]
 
-    def beat(self) -> None:
+    def heartbeat(self) -> None:
         """Count one heartbeat of the agent."""
         self._numbers[_BEATS] += 1

@@ -184,7 +184,7 @@ class SyncerServer:
             await self._close(server, gateway)
             raise
         try:
-            for work in (self._tape_writer.follow(), self._beat(), self._poll()):
+            for work in (self._tape_writer.follow(), self._heartbeat(), self._poll()):
                 self._spawn(work)
             if self._bootstrap.resumed is not None:
                 self._resume(self._bootstrap.resumed)
@@ -348,17 +348,17 @@ class SyncerServer:
             self.dispatch(Wake())
         self._awake_ns = self._now_ns()
 
-    async def _beat(self) -> None:
+    async def _heartbeat(self) -> None:
         """Write heartbeats. Raises FencedError once another syncer has taken over."""
         thread, written_s = MergeThread(self._reserve, self._fail), time.monotonic()
-        beat = partial(terms.beat, self._options.run_dir, self.term)
+        heartbeat = partial(terms.heartbeat, self._options.run_dir, self.term)
         with closing(thread):
             while True:
                 await asyncio.sleep(BEAT_S)
                 # If a heartbeat fails or is slow, the tape tries the store at once, and reports what is wrong with it.
                 probe = self._loop.call_later(POLL_S, self._tape_writer.store_soon)
                 with suppress(OSError):
-                    await asyncio.wait_for(thread.wait(beat), CUT_OFF_S)
+                    await asyncio.wait_for(thread.wait(heartbeat), CUT_OFF_S)
                     probe.cancel()
                     written_s = time.monotonic()
                 if self._options.has_standby and time.monotonic() > written_s + CUT_OFF_S:

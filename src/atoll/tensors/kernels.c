@@ -83,7 +83,7 @@ INLINE double finish(double *left) {
     return left[0];
 }
 
-/* Of the last, short block: padded with zeros to a power of two, which changes nothing. */
+/* The sum of up to a block, padded with zeros to a power of two, which changes nothing. */
 INLINE double halved(double *values, i64 n) {
     i64 width = 1;
     while (width < n)
@@ -168,28 +168,16 @@ INLINE void mix(int count, const void *const *sent, const double *coefficients, 
 
 INLINE void directions(int count, const void *const *sent, const double *coefficients, int wide, i64 n, double *sums,
                        double *room) {
-    double parts[WAYS][PART];
-    i64 start = 0;
-    for (; start + BLOCK <= n; start += BLOCK) {
-        for (int from = 0; from < STRIDE; from += PART) {
-            for (int k = 0; k < WAYS; k++)
-                mix(count, sent, coefficients, wide, start + k * STRIDE + from, PART, parts[k]);
-            for (int i = 0; i < PART; i++) {
-#define AT(k) (parts[k][i] * parts[k][i])
-                room[from + i] = HALVE4(AT);
-#undef AT
-            }
-        }
-        *sums++ = finish(room);
-    }
-    if (start < n) {
-        for (i64 from = start; from < n; from += PART) {
-            int size = (int)(n - from < PART ? n - from : PART);
-            mix(count, sent, coefficients, wide, from, size, parts[0]);
+    double mixed[PART];
+    for (i64 start = 0; start < n; start += BLOCK) {
+        i64 length = n - start < BLOCK ? n - start : BLOCK;
+        for (i64 from = 0; from < length; from += PART) {
+            int size = (int)(length - from < PART ? length - from : PART);
+            mix(count, sent, coefficients, wide, start + from, size, mixed);
             for (int i = 0; i < size; i++)
-                room[from - start + i] = parts[0][i] * parts[0][i];
+                room[from + i] = mixed[i] * mixed[i];
         }
-        *sums = halved(room, n - start);
+        *sums++ = halved(room, length);
     }
 }
 

@@ -104,6 +104,8 @@ def squares(payload: Payload) -> np.ndarray:
 
 def directions(sent: Sequence[Payload], coefficients: Sequence[float]) -> np.ndarray:
     """Sums of squares of sum_l c_l * -sent_l, per block, fp64."""
+    if tuple(coefficients) == (1.0,):  # the same bits in less time
+        return squares(sent[0])
     library = _load()
     if isinstance(library, str):
         return kernels_numpy.directions(sent, coefficients)

@@ -79,7 +79,7 @@ class AgentClient:
         ours, theirs = socket.socketpair()
         self.pipe: Pipe | None = Pipe(ours)
         self._started_s = time.monotonic()
-        self._hung.begin(self.memory.beats, self._started_s)
+        self._hung.begin(self.memory.heartbeats, self._started_s)
         with theirs:
             numbers = [str(theirs.fileno()), str(self._memory_fd), str(self._pid)]
             try:
@@ -161,7 +161,7 @@ class AgentClient:
     # ------------------------------------------------------------ an agent that ends or hangs
 
     def _check_heartbeat(self) -> None:
-        if self._hung.seen(self.memory.beats, time.monotonic()):
+        if self._hung.seen(self.memory.heartbeats, time.monotonic()):
             raise PipeError(f"it has sent no heartbeat for {self._hung.limit_s:.0f} s")
 
     def _restart_if_hung(self) -> None:
@@ -285,17 +285,17 @@ class HangDetector:
         """Seconds that the agent may be silent at present."""
         return max(START_S, self._limit_s) if self._starting else self._limit_s
 
-    def begin(self, beats: int, now_s: float) -> None:
-        """Watch a new agent. beats: number of heartbeats of the agents before it."""
+    def begin(self, heartbeats: int, now_s: float) -> None:
+        """Watch a new agent. heartbeats: number of heartbeats of the agents before it."""
         self._starting = True
-        self._beats = beats
+        self._heartbeats = heartbeats
         self._changed_s = now_s
         self._suspect_s: float | None = None
 
-    def seen(self, beats: int, now_s: float) -> bool:
+    def seen(self, heartbeats: int, now_s: float) -> bool:
         """Check the number of heartbeats. Returns True if the agent hangs."""
-        if beats != self._beats:
-            self._starting, self._beats, self._changed_s, self._suspect_s = False, beats, now_s, None
+        if heartbeats != self._heartbeats:
+            self._starting, self._heartbeats, self._changed_s, self._suspect_s = False, heartbeats, now_s, None
         elif now_s >= self._changed_s + self.limit_s:
             if self._suspect_s is None:
                 self._suspect_s = now_s

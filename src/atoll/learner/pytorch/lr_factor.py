@@ -75,14 +75,14 @@ class ScaledLearningRates:
         # Optimizers may share a group.
         groups = {id(group): group for each in self._optimizers for group in each.param_groups}.values()
         self._own = [(group, group["lr"], self.factor) for group in groups if isinstance(group.get("lr"), (int, float))]
-        for group, rate, factor in self._own:
-            group["lr"] = rate * factor
+        for group, lr, factor in self._own:
+            group["lr"] = lr * factor
 
     def _restore(self, *_: object) -> None:
         while self._own:
-            group, rate, factor = self._own.pop()
-            # Another hook may have changed the scaled rate. Divide the factor out, or it would compound every step.
-            group["lr"] = rate if group["lr"] == rate * factor else group["lr"] / factor
+            group, lr, factor = self._own.pop()
+            # Another hook may have changed the scaled value. Divide the factor out, or it would compound every step.
+            group["lr"] = lr if group["lr"] == lr * factor else group["lr"] / factor
 
     @contextlib.contextmanager
     def visible(self) -> Iterator[None]:

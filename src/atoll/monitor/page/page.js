@@ -75,7 +75,7 @@ function drawLoss(runs) {
 function drawLearners(run) {
   const table = byId("learners"), head = element("tr"), body = element("tbody");
   for (const [text, kind] of [["", ""], ["from start to now", "strip"], ["took part", "number"], ["tokens", "number"], ["weight", "number"],
-    ["agrees", "number"], ["steps/merge", "number wide"], ["tokens/s", "number wide"], ["steps", "number wide"], ["now", "wide"]]) {
+    ["cosine", "number"], ["steps/merge", "number wide"], ["tokens/s", "number wide"], ["steps", "number wide"], ["now", "wide"]]) {
     head.append(element("th", text, kind));
   }
   for (const one of run.learners) {
@@ -87,7 +87,7 @@ function drawLearners(run) {
     strip.append(canvas);
     const now = (STATES[one.state] || one.state) + (one.sessions > 1 ? `, back ${one.sessions - 1}×` : "");
     row.append(element("td", one.name), strip, element("td", percent(one.merged), "number"), element("td", percent(one.token_share), "number"),
-      element("td", percent(one.weight_share), "number"), element("td", one.agreement == null ? "–" : one.agreement.toFixed(2), "number"),
+      element("td", percent(one.weight_share), "number"), element("td", one.similarity == null ? "–" : one.similarity.toFixed(2), "number"),
       element("td", short(one.merge_steps && Math.round(one.merge_steps)), "number wide"), element("td", short(one.tokens_s), "number wide"),
       element("td", one.steps.toLocaleString("en"), "number wide"), element("td", now, "wide"));
     body.append(row);

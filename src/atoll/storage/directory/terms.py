@@ -82,7 +82,7 @@ def check_term(run: Location, term: Term) -> None:
         )
 
 
-def beat(run: Location, term: Term) -> None:
+def heartbeat(run: Location, term: Term) -> None:
     """Show that the holder of a term is alive. Raises as `check_term`."""
     check_term(run, term)
     path = _file(run, term.number)

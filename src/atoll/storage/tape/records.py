@@ -535,12 +535,12 @@ class OutcomeLine:
 
 
 @dataclass(frozen=True, slots=True)
-class AgreementLine:
+class SimilarityLine:
     """A learner's work of about one round was compared with that of the other sites."""
 
     now_ns: int
     session: SessionId
-    agreement: float
+    similarity: float
     """Mean cosine between its deltas and those of the other sites."""
     expected: float | None = None
     """Mean cosine of the other sites with each other, reduced if its tokens differ; None without two of them."""
@@ -673,7 +673,7 @@ Record = (
     | ClosedLine
     | SlotLine
     | OutcomeLine
-    | AgreementLine
+    | SimilarityLine
     | PhaseLine
     | StopLine
     | SettingsLine

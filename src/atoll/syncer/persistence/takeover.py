@@ -18,7 +18,7 @@ from atoll.common.bucket import BucketPath, Location, local_folder, poll_s
 from atoll.common.limits import COUNT_MAX
 from atoll.errors import FencedError, RunError
 from atoll.storage.directory.run_directory import TAPE_FOLDER
-from atoll.storage.directory.terms import TERMS_FOLDER, Term, beat, newest_term, take_term
+from atoll.storage.directory.terms import TERMS_FOLDER, Term, heartbeat, newest_term, take_term
 from atoll.storage.tape.files import is_written, lock_of, past_of
 from atoll.syncer.machine.recovery.standby import Sign, Standby
 from atoll.syncer.persistence.log_once import LogOnce
@@ -69,9 +69,9 @@ def beating(run: Location, term: Term) -> Iterator[None]:
     def follow() -> None:
         while not done.wait(BEAT_S):
             with contextlib.suppress(OSError, FencedError):  # the first commit finds out too
-                beat(run, term)
+                heartbeat(run, term)
 
-    (thread := threading.Thread(target=follow, name="atoll-beat", daemon=True)).start()
+    (thread := threading.Thread(target=follow, name="atoll-heartbeat", daemon=True)).start()
     try:
         yield
     finally:

@@ -9,12 +9,12 @@ from typing import NamedTuple
 
 
 class Sign(NamedTuple):
-    """The newest term in the store. beat: any number that changes with each heartbeat."""
+    """The newest term in the store. heartbeat: any number that changes with each heartbeat."""
 
     term: int = 0
     released: bool = True
     offered: bool = False
-    beat: float = 0.0
+    heartbeat: float = 0.0
 
 
 class Standby:
@@ -34,7 +34,7 @@ class Standby:
 
     def store_failed(self) -> None:
         """Give the syncer its full time once the store is back, because it may be cut off too."""
-        self.sign, self.is_gone = self.sign._replace(beat=-1.0), False
+        self.sign, self.is_gone = self.sign._replace(heartbeat=-1.0), False
 
     @property
     def takes_over(self) -> bool:

@@ -1,6 +1,6 @@
 """Finds learners that upload faulty work, and keeps that work from harming the model (R42).
 
-agreement.py compares the contributions to each slot. Once per round, a learner's mean results go to the tape and count
+similarity.py compares the contributions to each slot. Once per round, a learner's mean results go to the tape and count
 as evidence. A fault begins and ends only after several such rounds in a row.
 """
 
@@ -12,19 +12,19 @@ from dataclasses import dataclass, field
 from math import sqrt
 from statistics import fmean, median
 
-from atoll.method.agreement import (
+from atoll.method.similarity import (
     NORM_RATIO_MAX,
-    Agreement,
     Direction,
+    Similarity,
     Size,
-    agreements,
     clip_factor,
     norm_ratios,
+    similarities,
 )
 from atoll.protocol.messages import Advice
 from atoll.protocol.notice_rules import fault_text
 from atoll.protocol.sites import voter_of
-from atoll.storage.tape.records import AgreementLine
+from atoll.storage.tape.records import SimilarityLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.contributions import Contribution
 from atoll.syncer.machine.learners.fleet import Fleet
@@ -35,13 +35,13 @@ from atoll.tensors.sketches import direction
 ROUNDS = 3
 """Rounds of evidence in a row that begin or end a fault."""
 EVIDENCE_MIN = 0.6
-"""Expected agreement, summed over rounds, needed to declare a fault. Weak agreement is noisy, so it takes longer."""
+"""Expected similarity, summed over rounds, needed to declare a fault. Weak similarity is noisy, so it takes longer."""
 DOUBLINGS_MAX = 4
 """Limit on how often the rounds needed to clear a fault can double: from 3 up to 48."""
 DISAGREES_BELOW, AGREES_ABOVE = 0.25, 0.6
-"""Thresholds for disagreeing and for agreeing again, as fractions of the expected agreement."""
+"""Thresholds for disagreeing and for agreeing again, as fractions of the expected similarity."""
 NOISE_FACTOR = 4
-"""Agreement counts as evidence only if the other sites agree by this many standard deviations above chance."""
+"""Similarity counts as evidence only if the other sites agree by this many standard deviations above chance."""
 DECIMALS = 4
 
 
@@ -77,8 +77,8 @@ class Evidence:
 
     direction: Verdict
     length: Verdict = field(default_factory=Verdict)
-    comparisons: list[tuple[Agreement, float]] = field(default_factory=list)
-    """Agreement and relative length in each slot."""
+    comparisons: list[tuple[Similarity, float]] = field(default_factory=list)
+    """Similarity and relative length in each slot."""
     announced: tuple[str, bool] = ("", False)
     """The fault, and whether the learner was excluded, at the last notice."""
 
@@ -116,10 +116,10 @@ class Screening:
                 votes = not self._roster.is_excluded(member)
                 members.append((member, ratio))
                 directions.append(Direction(voter_of(member.session.name), unit, tokens, votes))
-        for (member, ratio), agreement in zip(members, agreements(directions), strict=True):
-            if agreement is not None:
+        for (member, ratio), similarity in zip(members, similarities(directions), strict=True):
+            if similarity is not None:
                 evidence = self._evidence_of(member.session.name)
-                evidence.comparisons.append((agreement, ratio))
+                evidence.comparisons.append((similarity, ratio))
                 if len(evidence.comparisons) == self._ctx.config.fragments:
                     self._judge(member, evidence)
 
@@ -164,7 +164,7 @@ class Screening:
             evidence.length.add((ratio > NORM_RATIO_MAX) != evidence.length.faulty)
         self._decide(member, faulty=evidence.direction.faulty, disagrees=disagrees)
         figures = round(own, DECIMALS), expected and round(expected, DECIMALS), round(ratio, DECIMALS)
-        line = AgreementLine(self._ctx.now_ns, member.session, *figures, evidence.fault)
+        line = SimilarityLine(self._ctx.now_ns, member.session, *figures, evidence.fault)
         self._ctx.write(line)
         self._announce(member, evidence, line)
 
@@ -184,7 +184,7 @@ class Screening:
         sound = [m for m in training if not self._evidence_of(m.session.name).direction.suspect]
         return 2 * sum(map(self._roster.throughput, sound)) > sum(map(self._roster.throughput, training))
 
-    def _announce(self, member: Member, evidence: Evidence, line: AgreementLine) -> None:
+    def _announce(self, member: Member, evidence: Evidence, line: SimilarityLine) -> None:
         """Notify the operator and the learner if its fault or its exclusion has changed."""
         name, excluded = member.session.name, self._roster.is_excluded(member)
         if evidence.announced == (line.fault, excluded):
@@ -192,6 +192,6 @@ class Screening:
         evidence.announced = line.fault, excluded
         text = f"learner {name} is in line with the other sites again"
         if line.fault:
-            text = fault_text(name, line.fault, line.agreement, line.expected, line.length, excluded)
+            text = fault_text(name, line.fault, line.similarity, line.expected, line.length, excluded)
         self._ctx.notice(text)
         self._ctx.send(member.stream, Advice(text))

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.method.agreement import Direction, Size, agreements, clip_factor, norm_ratios
+from atoll.method.similarity import Direction, Size, clip_factor, norm_ratios, similarities
 from atoll.protocol.sites import voter_of
 from atoll.syncer.shard.arrivals import InspectedRange, sketch_of
 from atoll.tensors import kernels
@@ -21,24 +21,24 @@ X, Y = np.eye(2)
 
 
 @given(st.lists(st.sampled_from("abcde"), min_size=1, max_size=8), st.integers(0, 2**32))
-def test_agreements__are_mean_cosines_with_one_vote_per_site(voters: list[str], seed: int) -> None:
+def test_similarities__are_mean_cosines_with_one_vote_per_site(voters: list[str], seed: int) -> None:
     units = [each / np.linalg.norm(each) for each in np.random.default_rng(seed).standard_normal((len(voters), 5))]
     directions = [Direction(voter, unit, 100) for voter, unit in zip(voters, units, strict=True)]
     votes = {voter: np.mean([each.unit for each in directions if each.voter == voter], axis=0) for voter in voters}
-    for each, found in zip(directions, agreements(directions), strict=True):
+    for each, found in zip(directions, similarities(directions), strict=True):
         others = [vote for voter, vote in votes.items() if voter != each.voter]
         among = fmean(a @ b for a, b in combinations(others, 2)) if len(others) > 1 else None
         assert found == (pytest.approx((fmean(each.unit @ vote for vote in others), among)) if others else None)
 
 
 def test_an_excluded_learner__is_measured__but_has_no_vote() -> None:
-    found = agreements([Direction("a", X, 1), Direction("b", X, 1), Direction("c", -X, 1, votes=False)])
+    found = similarities([Direction("a", X, 1), Direction("b", X, 1), Direction("c", -X, 1, votes=False)])
     assert found == [(1, None), (1, None), (-1, 1)]
 
 
 @pytest.mark.parametrize("tokens", [100, 25_600])
 def test_a_learner_with_other_tokens__is_expected_to_agree_less(tokens: int) -> None:
-    found = agreements([Direction("a", X, 1600), Direction("b", X, 1600), Direction("c", Y, tokens)])
+    found = similarities([Direction("a", X, 1600), Direction("b", X, 1600), Direction("c", Y, tokens)])
     assert found[2] == (0, 0.25)
 
 

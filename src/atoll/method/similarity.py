@@ -30,7 +30,7 @@ class Direction(NamedTuple):
     """Whether the others are compared with it."""
 
 
-class Agreement(NamedTuple):
+class Similarity(NamedTuple):
     """Mean cosines of one contribution."""
 
     own: float
@@ -39,8 +39,8 @@ class Agreement(NamedTuple):
     """Mean cosine among the other sites, reduced if its token count differs from theirs; None with fewer than two."""
 
 
-def agreements(directions: Sequence[Direction]) -> list[Agreement | None]:
-    """Return the agreement of each contribution; None if no other site votes. The work is linear in their number."""
+def similarities(directions: Sequence[Direction]) -> list[Similarity | None]:
+    """Return the similarity of each contribution; None if no other site votes. The work is linear in their number."""
     by_voter = defaultdict(list)
     for each in directions:
         if each.votes:
@@ -52,15 +52,15 @@ def agreements(directions: Sequence[Direction]) -> list[Agreement | None]:
     total = np.sum([*votes.values()], axis=0)
     all_squares, all_strengths = sum(squares.values()), sum(strengths.values())
 
-    def agreement(each: Direction) -> Agreement | None:
+    def similarity(each: Direction) -> Similarity | None:
         count, others = len(votes) - (each.voter in votes), total - votes.get(each.voter, 0.0)
         if count < SITES_MIN - 1:
-            return Agreement(_dot(each.unit, others), None) if count else None
+            return Similarity(_dot(each.unit, others), None) if count else None
         among = (_dot(others, others) - all_squares + squares.get(each.voter, 0.0)) / (count * (count - 1))
         own, strength = sqrt(each.tokens), (all_strengths - strengths.get(each.voter, 0.0)) / count
-        return Agreement(_dot(each.unit, others) / count, among * min(own, strength) / max(own, strength))
+        return Similarity(_dot(each.unit, others) / count, among * min(own, strength) / max(own, strength))
 
-    return list(map(agreement, directions))
+    return list(map(similarity, directions))
 
 
 def _dot(a: np.ndarray, b: np.ndarray) -> float:
