@@ -342,7 +342,8 @@ def check_weights(run, line, ready, first, last):
 
     for m in line["merged"]:
         k = tuple(m["id"][0])
-        works[k] = m["c_steps"], m["c_tokens"], rounds(k), m["data_weight"]
+        remainder = line["exact"] and rounds(k) == 1 and k in last and last[k][1] and not paper
+        works[k] = last[k][1] if remainder else (m["c_steps"], m["c_tokens"], rounds(k), m["data_weight"])
     absent = [(last[k][1], rounds(k) + 1) for k in ready if k in last and last[k][1] and k not in works]
     weights, scale = weigh([*works.values()], absent, line["batch_tokens"])
     if paper:

@@ -109,6 +109,9 @@ class Merging:
     def _work(self, contribution: Contribution, slot: Slot) -> Work:
         announce, member = contribution.announce, self._member(contribution)
         rounds = member.rounds_since_merge(slot.number, self._config)
+        if slot.exact and rounds == 1 and (last := _last_work(member, slot)) and self._config.weighting == "auto":
+            # Final contributions have few steps. Reuse the previous size, or other learners' old work would dominate.
+            return last
         data_weight = (announce.counters.data_weight or 1.0) if self._ctx.fleet.private else 0.0
         return Work(announce.c_steps, announce.c_tokens, rounds, data_weight)
 
