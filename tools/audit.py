@@ -134,11 +134,6 @@ def effective(weights):
     return math.fsum(weights) * math.fsum(weights) / math.fsum(w * w for w in weights)
 
 
-def leading(shares, values):
-    weights = [(s * s) * (s * s) for s in shares]
-    return math.fsum(w * x for w, x in zip(weights, values)) / math.fsum(weights)
-
-
 def rda(deltas, shares, clips, scale, least=0.0, anchor=None, claims=()):
     """Return the merged delta of one tensor, and the share of it that weight decay keeps."""
     own, kept = [norm(d) for d in deltas], 1.0
@@ -147,11 +142,10 @@ def rda(deltas, shares, clips, scale, least=0.0, anchor=None, claims=()):
     if any(claims):
         size = norm(anchor)
         decays = [min(claim, n / size) if size else 0.0 for claim, n in zip(claims, own)]
-        kept = max(0.0, 1 - scale * leading(shares, [x * k for x, k in zip(decays, clips)]))
+        kept = max(0.0, 1 - scale * math.fsum(s * (x * k) for s, x, k in zip(shares, decays, clips)))
         deltas, factors = [*deltas, -anchor], [*factors, math.fsum(c * x for c, x in zip(factors, decays))]
     d = weighted_sum(deltas, factors)
-    m = leading(shares, norms) if least else add(share * n for share, n in zip(shares, norms))
-    length = max(norm(d), least)
+    m, length = add(share * n for share, n in zip(shares, norms)), max(norm(d), least)
     return torch.zeros(len(d)) if length < CANCELLED or not m else (d * (m / length * scale)).float(), kept
 
 
@@ -291,15 +285,20 @@ class Run:
 
 
 def weigh(works, absent, batch):
-    """(weights, scale) by section 4. A work is (steps, tokens, rounds, data weight)."""
+    """(weights, scale) by section 4. A work is (steps, tokens, rounds, data weight, norm)."""
     count, private, everyone = len(works), works[0][3], works + [work for work, _ in absent]
     weights = []
-    for n, t, a, data in everyone:
+    for n, t, a, data, _ in everyone:
         worth, fresh = batch / (t / n) if t / n > 100 * batch > 0 else 1.0, min(1.0, 6 / a)
         weights.append((data or worth * (t / a)) * (fresh * fresh))
     spans = [work[2] for work in works] + [max(work[2], waited) for work, waited in absent]
     influences = weights if private else [(w / a) * (w / a) for w, a in zip(weights, spans)]
-    return weights[:count], math.fsum(influences[:count]) / math.fsum(influences)
+    weights, scale = weights[:count], math.fsum(influences[:count]) / math.fsum(influences)
+    if not private:
+        n, _, a, _, length = works[weights.index(max(weights))]
+        steps, usual = (math.fsum(w * work[i] for w, work in zip(weights, works)) / math.fsum(weights) for i in (0, 4))
+        scale *= max(1.0, min(n / a / steps, length / usual)) if usual else 1.0
+    return weights, scale
 
 
 def schedule(method, learners, rounds):
@@ -343,7 +342,8 @@ def check_weights(run, line, ready, first, last):
     for m in line["merged"]:
         k = tuple(m["id"][0])
         remainder = line["exact"] and rounds(k) == 1 and k in last and last[k][1] and not paper
-        works[k] = last[k][1] if remainder else (m["c_steps"], m["c_tokens"], rounds(k), m["data_weight"])
+        work = m["c_steps"], m["c_tokens"], rounds(k), m["data_weight"], m["norm"] * m["clip"]
+        works[k] = last[k][1] if remainder else work
     absent = [(last[k][1], rounds(k) + 1) for k in ready if k in last and last[k][1] and k not in works]
     weights, scale = weigh([*works.values()], absent, line["batch_tokens"])
     if paper:

@@ -77,6 +77,11 @@ def test_a_band_without_a_decomposition__stays_as_it_is(value: float) -> None:
     assert orthogonalized(values).tobytes() == values.tobytes()
 
 
+def test_a_pruned_band_whose_norm_overflows__stays_as_it_is() -> None:
+    values = np.diag(np.full(8, 1e19, np.float32))
+    assert np.array_equal(orthogonalized(values), values)
+
+
 def test_a_decomposition_that_fails__leaves_the_band(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(_: np.ndarray) -> None:
         raise np.linalg.LinAlgError

@@ -47,14 +47,7 @@ class TestEveryRule:
         assert len(factors) == 2
         assert all(map(math.isfinite, factors))
 
-
-@pytest.mark.parametrize("norm", [0.25, 0.5, 2.0])
-def test_weak_learners__turn_the_step__but_barely_change_its_norm(norm: float) -> None:
-    strong, *weak = np.eye(4)
-    merged = merge("orthogonalize", [strong, *(norm * each for each in weak)], [4, 1, 1, 1])
-    assert merged == pytest.approx(np.array([4, 1, 1, 1]) / math.sqrt(19), rel=0.015)
-
-
-def test_equal_learners__step_by_their_mean_norm__unless_they_oppose_each_other() -> None:
-    assert merge("orthogonalize", [np.array([1.4]), np.array([1.0])], [1, 1]) == pytest.approx([1.2])
-    assert np.linalg.norm(merge("orthogonalize", [np.array([1, 0.01]), np.array([-1, 0.01])], [1, 1])) < 0.02
+    def test_the_heaviest_learner__cannot_freeze_a_tensor(self, name: str, deltas: list[np.ndarray]) -> None:
+        """A weak site may be the only one that trains an expert."""
+        found = merge(name, [0 * deltas[0], deltas[1]], [4.0, 1.0])
+        assert np.linalg.norm(found) > 0.04 * np.linalg.norm(deltas[1])

@@ -43,6 +43,16 @@ def test_weak_learners__neither_shorten_the_step_when_absent__nor_take_one_alone
     assert weigh([weak], [Absent(STRONG, 2.0)], BATCH).scale < 0.02
 
 
+@pytest.mark.parametrize("norm", [0.25, 0.5, 1.0])
+def test_slow_learners__do_not_shorten_the_step(norm: float) -> None:
+    weights, scale = weigh([STRONG, *[Work(6, 600, 1.0, norm=norm)] * 3], [], BATCH)
+    assert scale * (weights[0] + 3 * weights[1] * norm) / sum(weights) == pytest.approx(STRONG.norm)
+
+
+def test_a_long_delta__stretches_no_merge_of_equal_steps() -> None:
+    assert weigh([STRONG._replace(norm=1.4), STRONG], [], BATCH).scale == 1
+
+
 @given(st.integers(1, 32))
 def test_equal_learners_that_take_turns__make_one_step_together(count: int) -> None:
     work = Work(24 * count, 2400 * count, count)
@@ -58,7 +68,7 @@ def test_momentum__warms_up__grows_with_the_fleet__and_yields_to_a_setting() -> 
 
 
 COUNTS, ROUNDS = st.integers(1, COUNT_MAX), st.floats(1, 1e12)
-WORKS = st.builds(Work, COUNTS, COUNTS, ROUNDS, st.just(0.0))
+WORKS = st.builds(Work, COUNTS, COUNTS, ROUNDS, st.just(0.0), st.floats(0, 1e38))
 
 
 @given(
@@ -71,4 +81,4 @@ def test_any_counts_that_the_wire_allows__give_a_bounded_step(
 ) -> None:
     weights, scale = weigh(present, absent, batch)
     assert all(0 < weight < math.inf for weight in weights)
-    assert 0 <= scale <= 1
+    assert 0 <= scale <= 4.001

@@ -76,7 +76,7 @@ def orthogonalize(band: np.ndarray, momentum: np.ndarray, power: float) -> None:
         if (band == 0).any():
             mixed *= (band != 0) | (momentum != 0)
             mixed *= np.linalg.norm(band) / np.linalg.norm(mixed)
-    if np.isfinite(mixer).all():
+    if np.isfinite(mixed).all():
         band[:] = mixed
 
 

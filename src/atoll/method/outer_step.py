@@ -20,7 +20,7 @@ class OuterRates(NamedTuple):
     lr: float
     momentum: float
     scale: float = 1.0
-    """Factor on the merged delta, which corrects for missing learners (weighting.py)."""
+    """Factor on the merged delta, which corrects for missing and slow learners (weighting.py)."""
 
 
 class Estimate(NamedTuple):

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from math import fsum, sqrt
-from operator import mul
 from typing import NamedTuple
 
 WARMUP_ROUNDS = 8
@@ -47,15 +46,6 @@ def effective_learners(weights: Sequence[float]) -> float:
     return total * total / fsum(weight * weight for weight in weights)
 
 
-def leading_mean(shares: Sequence[float], values: Sequence[float]) -> float:
-    """Return a mean that the strongest learners dominate. For equal learners, it is the plain mean.
-
-    A slow learner's delta improves the direction, but it is short. A plain mean would let it slow the run down.
-    """
-    weights = [(share * share) * (share * share) for share in shares]
-    return fsum(map(mul, weights, values)) / fsum(weights)
-
-
 def _mean(shares: Sequence[float], norms: Sequence[float]) -> Sequence[float]:
     return shares
 
@@ -72,9 +62,9 @@ def _to_mean_norm(shares: Sequence[float], norms: Sequence[float], sum_norm: flo
     return mean / sum_norm if sum_norm >= CANCELLED_BELOW else 0.0
 
 
-def _to_leading_norm(shares: Sequence[float], norms: Sequence[float], sum_norm: float) -> float:
+def _toward_mean_norm(shares: Sequence[float], norms: Sequence[float], sum_norm: float) -> float:
     """Make up for no more than independent noise cancels. A smaller sum means opposed deltas, or nothing but decay."""
-    return leading_mean(shares, norms) / max(sum_norm, 1 / sqrt(effective_learners(shares)))
+    return _to_mean_norm(shares, norms, max(sum_norm, 1 / sqrt(effective_learners(shares))))
 
 
 def _warming_up(learners: float, rounds: float) -> tuple[float, float]:
@@ -89,7 +79,7 @@ def _constant(*, lr: float, momentum: float) -> Callable[[float, float], tuple[f
 
 
 MERGE_RULES = {
-    "orthogonalize": MergeRule(_mean_direction, _to_leading_norm, _warming_up, orthogonalizes=True, decays_once=True),
+    "orthogonalize": MergeRule(_mean_direction, _toward_mean_norm, _warming_up, orthogonalizes=True, decays_once=True),
     "rda": MergeRule(_mean_direction, _to_mean_norm, _constant(lr=0.7, momentum=0.5), averages_embeddings=True),
     "average": MergeRule(_mean, None, _constant(lr=1.0, momentum=0.0)),
 }

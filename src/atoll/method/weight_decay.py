@@ -6,23 +6,22 @@ that part around the outer optimizer:
 
     decay_l = 1 - exp(-sum of lr * weight_decay over the contribution's steps)
     Delta_l = Delta_l - decay_l * anchor
-    Theta   = (1 - scale * leading_mean(decay_l)) * Theta - outer step
+    Theta   = (1 - scale * sum_l share_l * decay_l) * Theta - outer step
 
 The newest published version stands in for each learner's anchor, which is at most a few merges older.
 
-The decay gets the same mean and scale as the norm of the merged delta. It therefore also counts once if learners
+This is the decay of plain averaging, with the merge's own shares and scale. It therefore also counts once if learners
 are unequal, take turns, or return from an outage.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from math import fsum
 from types import MappingProxyType
 from typing import TypeAlias
 
 import numpy as np
-
-from atoll.method.rules import leading_mean
 
 StepDecay: TypeAlias = Mapping[str, float]
 """lr * weight_decay of one step, by the parameter's name in the run. Parameters without decay may be missing."""
@@ -59,7 +58,7 @@ def plausible(decay: float, delta_norm: float, anchor_norm: float) -> float:
 
 def kept_share(shares: Sequence[float], decays: Sequence[float], scale: float) -> float:
     """Return the factor that a merge applies to a tensor."""
-    return max(0.0, 1 - scale * leading_mean(shares, decays))
+    return max(0.0, 1 - scale * fsum(share * decay for share, decay in zip(shares, decays, strict=True)))
 
 
 def without_decay(moved: np.ndarray, theta: np.ndarray) -> np.ndarray:

@@ -11,7 +11,9 @@ tokens_l is scaled down if the learner seems to count another unit (`token_worth
 its last contribution, and its i_l falls the longer it is absent. The merge rule combines the deltas with these weights.
 The outer optimizer then takes a Nesterov step along scale * delta:
 
-    scale = (sum of i_l over this merge) / (sum of i_l over all ready learners)
+    scale = boost * (sum of i_l over this merge) / (sum of i_l over all ready learners)
+
+`_boost` has the formula for boost, which is 1 with private data.
 
 Decoupled DiLoCo (arXiv 2604.21428) uses w_l = tokens_l^2 / steps_l instead (`weigh_as_paper`).
 docs/internals/numerics.md has the order of the operations, which the audit repeats bit for bit (R17).
@@ -39,6 +41,8 @@ class Work(NamedTuple):
     """Rounds since its learner was last merged into this fragment, or joined; at least 1."""
     data_weight: float = 0.0
     """Weight of its private data; 0: shared data."""
+    norm: float = 1.0
+    """Norm of the delta, multiplied by `Contribution.clip`."""
 
 
 class Absent(NamedTuple):
@@ -71,13 +75,31 @@ def weigh(present: Sequence[Work], absent: Sequence[Absent], batch_tokens: float
         weights = [_throughput(work, batch_tokens) * freshness(work.rounds) for work in works]
         rounds = [work.rounds for work in present] + [max(each.last.rounds, each.rounds) for each in absent]
         influences = [(weight / span) * (weight / span) for weight, span in zip(weights, rounds, strict=True)]
-    return Weighted(weights[: len(present)], fsum(influences[: len(present)]) / fsum(influences))
+    weights = weights[: len(present)]
+    share = fsum(influences[: len(present)]) / fsum(influences)
+    scale = share if present[0].data_weight else share * _boost(present, weights)
+    return Weighted(weights, scale)
 
 
 def freshness(rounds: float) -> float:
     """Down-weight old work by (6 / rounds)^2. This factor falls faster than the length of a delta can grow."""
     ratio = min(1.0, FRESH_ROUNDS / rounds)
     return ratio * ratio
+
+
+def _boost(present: Sequence[Work], weights: Sequence[float]) -> float:
+    """Return the factor that compensates for averaging the highest-weighted delta with shorter ones.
+
+        boost = max(1, min(steps_h / rounds_h / mean steps, norm_h / mean norm))
+
+    h is the learner with the largest weight, and the means are weighted. Without this factor, adding a slow machine
+    would shorten the outer step.
+    """
+    mean_steps = fsum(weight * work.steps for weight, work in zip(weights, present, strict=True)) / fsum(weights)
+    mean_norm = fsum(weight * work.norm for weight, work in zip(weights, present, strict=True)) / fsum(weights)
+    heaviest = present[weights.index(max(weights))]
+    most = heaviest.steps / heaviest.rounds / mean_steps
+    return max(1.0, min(most, heaviest.norm / mean_norm)) if mean_norm else 1.0
 
 
 def _throughput(work: Work, batch_tokens: float) -> float:

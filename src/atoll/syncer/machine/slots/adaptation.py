@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from math import ceil
+from math import ceil, hypot
 
 from atoll.method.inner_lr import length_factor, lr_factor
-from atoll.method.rules import effective_learners
 from atoll.protocol.messages import Advice
 from atoll.storage.tape.records import TrafficLine
 from atoll.syncer.machine.context import Context
@@ -33,7 +32,8 @@ class Adaptation:
 
     def _shortfall(self, speeds: list[float]) -> float:
         """Return the effective number of learners, which jitter barely affects, divided by the batch divisor."""
-        return effective_learners(speeds) / self._ctx.config.batch_divisor if speeds else 1.0
+        # Unlike the squares in `effective_learners`, hypot cannot underflow if a learner reports a tiny speed.
+        return (sum(speeds) / hypot(*speeds)) ** 2 / self._ctx.config.batch_divisor if speeds else 1.0
 
     def with_lr_factor(self, line: TrafficLine, run_steps: float) -> TrafficLine:
         """Return the line with the factor on the learning rate.

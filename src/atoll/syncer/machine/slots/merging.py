@@ -113,7 +113,7 @@ class Merging:
             # Final contributions have few steps. Reuse the previous size, or other learners' old work would dominate.
             return last
         data_weight = (announce.counters.data_weight or 1.0) if self._ctx.fleet.private else 0.0
-        return Work(announce.c_steps, announce.c_tokens, rounds, data_weight)
+        return Work(announce.c_steps, announce.c_tokens, rounds, data_weight, contribution.norm * contribution.clip)
 
     def _member(self, contribution: Contribution) -> Member:
         member = self._roster.by_session(contribution.session)
