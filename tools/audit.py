@@ -151,7 +151,6 @@ def rda(deltas, shares, clips, scale, least=0.0, anchor=None, claims=()):
 
 def merge(deltas, weights, layout, method, clips, scale=1.0, anchor=None, decays=()):
     """Return the merged delta of a fragment's parameters, and the share of each value that weight decay keeps."""
-    must(method in ("average", "rda", "orthogonalize"), f"this audit lacks the merge rule {method}: add it to `merge`")
     shares, parts, start = [w / add(weights) for w in weights], [], 0
     for index, (_, size, is_embedding) in enumerate(layout):
         if start == len(deltas[0]):  # the rest are buffers
@@ -302,6 +301,8 @@ def weigh(works, absent, batch):
 
 
 def schedule(method, learners, rounds):
+    known = method in ("average", "rda", "orthogonalize")
+    must(known, f"this audit lacks the merge rule {method}: add it to `schedule` and `merge`")
     warm = min(1.0, rounds / 8)
     warming = 1.1 + warm * (0.6 - 1.1), warm * min(0.8, 1 - (1 - 0.55) / math.sqrt(math.sqrt(learners)))
     return {"rda": (0.7, 0.5), "average": (1.0, 0.0)}.get(method, warming)

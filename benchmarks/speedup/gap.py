@@ -20,11 +20,11 @@ from statistics import fmean
 from typing import NamedTuple
 
 from atoll.common.options import option
-from atoll.protocol.config import between, choice
+from atoll.protocol.config import RunConfig, between, choice
 from benchmarks import charts
 from benchmarks.cli import run_module
 from benchmarks.common import OUT, ROOT
-from benchmarks.speedup.results import RECIPES, RESULTS, Job, Results, spread
+from benchmarks.speedup.results import RECIPES, RESULTS, Job, Results, setting_of, spread
 from benchmarks.speedup.trial import DOWN_STEPS
 
 PAPER = "apply=overwrite merge=rda weighting=paper"
@@ -129,6 +129,7 @@ def draw(options: Options, results: Results, path: Path) -> None:
 def main(options: Options) -> int:
     """Train, print and draw."""
     between("seeds", options.seeds, 0, 100)
+    RunConfig(run_id="check", steps=1, fragments=1, **{"interval": 24} | dict(map(setting_of, options.settings)))
     rows = [ROWS[choice("row", name, tuple(ROWS))] for name in options.rows or ROWS]
     pool = ThreadPoolExecutor(1)
     try:

@@ -8,6 +8,9 @@ import numpy as np
 import pytest
 
 from atoll.method.rules import MERGE_RULES
+from atoll.storage.tape.records import SlotLine
+from simulator.specs import LearnerSpec
+from simulator.world import World
 
 
 def merge(name: str, deltas: list[np.ndarray], weights: list[float]) -> np.ndarray:
@@ -51,3 +54,11 @@ class TestEveryRule:
         """A weak site may be the only one that trains an expert."""
         found = merge(name, [0 * deltas[0], deltas[1]], [4.0, 1.0])
         assert np.linalg.norm(found) > 0.04 * np.linalg.norm(deltas[1])
+
+
+def test_a_schedule__can_follow_the_progress(monkeypatch: pytest.MonkeyPatch) -> None:
+    falling = MERGE_RULES["orthogonalize"]._replace(schedule=lambda learners, rounds, progress: (1 - progress / 2, 0))
+    monkeypatch.setitem(MERGE_RULES, "orthogonalize", falling)
+    world = World(seed=0, learners=[LearnerSpec(name="a")], steps=96, interval=24, fragments=1)
+    world.run()
+    assert [line.lr for line in world.records(SlotLine)][:4] == pytest.approx([0.875, 0.75, 0.625, 0.5])

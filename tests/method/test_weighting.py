@@ -63,8 +63,8 @@ def test_equal_learners_that_take_turns__make_one_step_together(count: int) -> N
 def test_momentum__warms_up__grows_with_the_fleet__and_yields_to_a_setting() -> None:
     cases = ((1, 0.0), (1, 4.0), (1, LATE), (16, LATE), (1000, LATE))
     rule = MERGE_RULES["orthogonalize"]
-    assert [rule.schedule(*each)[1] for each in cases] == pytest.approx([0, 0.275, 0.55, 0.775, 0.8])
-    assert outer_rates(rule, OuterRates(AUTO_RATE, 0.0), 16, LATE)[:2] == (0.6, 0.0)
+    assert [rule.schedule(*each, 0.5)[1] for each in cases] == pytest.approx([0, 0.275, 0.55, 0.775, 0.8])
+    assert outer_rates(rule, OuterRates(AUTO_RATE, 0.0), 16, LATE, 0.5)[:2] == (0.6, 0.0)
 
 
 COUNTS, ROUNDS = st.integers(1, COUNT_MAX), st.floats(1, 1e12)

@@ -30,9 +30,9 @@ class Estimate(NamedTuple):
     moved: float = 0.0
 
 
-def outer_rates(rule: MergeRule, settings: OuterRates, learners: float, rounds: float) -> OuterRates:
+def outer_rates(rule: MergeRule, settings: OuterRates, learners: float, rounds: float, progress: float) -> OuterRates:
     """Return the learning rate and momentum of the rule's schedule, unless the user has set them."""
-    lr, momentum = rule.schedule(learners, rounds)
+    lr, momentum = rule.schedule(learners, rounds, progress)
     return OuterRates(
         lr if settings.lr == AUTO_RATE else settings.lr,
         momentum if settings.momentum == AUTO_RATE else settings.momentum,

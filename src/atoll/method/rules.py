@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from math import fsum, sqrt
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 WARMUP_ROUNDS = 8
 """Rounds in which the outer momentum grows from 0. The first deltas are large, and momentum would overshoot."""
@@ -22,6 +22,12 @@ MOMENTUM_ONE, MOMENTUM_MAX = 0.55, 0.8
 CANCELLED_BELOW = 2.0**-20
 """Norm below which a sum of unit vectors counts as zero. Rescaling it would amplify fp32 rounding (about 2**-24)."""
 
+Schedule: TypeAlias = Callable[[float, float, float], tuple[float, float]]
+"""(effective number of learners, rounds so far, progress from 0 to 1) -> outer learning rate and Nesterov momentum.
+
+A round merges every fragment once, so the count is fractional.
+"""
+
 
 class MergeRule(NamedTuple):
     """`shares` are the contributions' weights, which sum to 1, and `norms` their |Delta_l|."""
@@ -30,8 +36,7 @@ class MergeRule(NamedTuple):
     """(shares, norms) -> one factor per contribution."""
     gain: Callable[[Sequence[float], Sequence[float], float], float] | None
     """(shares, norms, norm of the weighted sum) -> factor of the sum. None: 1, which saves a pass over the bytes."""
-    schedule: Callable[[float, float], tuple[float, float]]
-    """(effective number of learners, rounds so far) -> learning rate and Nesterov momentum of the outer step."""
+    schedule: Schedule
     orthogonalizes: bool = False
     """Whether each matrix of the result is orthogonalized (orthogonalize.py)."""
     decays_once: bool = False
@@ -67,15 +72,15 @@ def _toward_mean_norm(shares: Sequence[float], norms: Sequence[float], sum_norm:
     return _to_mean_norm(shares, norms, max(sum_norm, 1 / sqrt(effective_learners(shares))))
 
 
-def _warming_up(learners: float, rounds: float) -> tuple[float, float]:
+def _warming_up(learners: float, rounds: float, progress: float) -> tuple[float, float]:
     """More learners average out more noise, which leaves room for more momentum."""
     warm = min(1.0, rounds / WARMUP_ROUNDS)
     momentum = min(MOMENTUM_MAX, 1 - (1 - MOMENTUM_ONE) / sqrt(sqrt(learners)))
     return LR_FIRST + warm * (LR - LR_FIRST), warm * momentum
 
 
-def _constant(*, lr: float, momentum: float) -> Callable[[float, float], tuple[float, float]]:
-    return lambda learners, rounds: (lr, momentum)
+def _constant(*, lr: float, momentum: float) -> Schedule:
+    return lambda learners, rounds, progress: (lr, momentum)
 
 
 MERGE_RULES = {

@@ -191,7 +191,10 @@ def check_optimizers(model: nn.Module, optimizers: list[Any]) -> None:
     for parameter in held:  # an optimizer may hold frozen parameters, which torch skips
         if id(parameter) not in own:
             shape = list(parameter.shape)
-            raise ConfigError(f"the optimizer holds a tensor {shape} that is not a parameter of the model")
+            raise ConfigError(
+                f"the optimizer holds a tensor {shape} that is not a parameter of the model; to train several "
+                "networks, pass them in one nn.ModuleDict"
+            )
 
 
 def _check_masters(model: nn.Module) -> None:

@@ -247,7 +247,9 @@ class Recovery:
         transfer = self._transfers[fragment] = _Transfer(holder, source, self._ctx.next_turn(), now_ns)
         ahead = 1 if self._base is None else source.merges - self._base.fragments[fragment].merges
         rule, rounds = MERGE_RULES[self._ctx.config.merge], self._slots.reached / self._ctx.config.fragments
-        rates = outer_rates(rule, self._slots.rates(), max(1, len(self._roster.present())), rounds)
+        rates = outer_rates(
+            rule, self._slots.rates(), max(1, len(self._roster.present())), rounds, self._slots.progress.done
+        )
         momentum = estimate_momentum(ahead, rates)
         self._ctx.act(ExpectValues(fragment, holder.member.session, transfer.turn, source.exact, momentum))
         self._ctx.send(holder.member.stream, AnchorRequest(fragment, source.version, transfer.turn, source.exact))

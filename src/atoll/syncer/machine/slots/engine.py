@@ -238,6 +238,7 @@ class SlotEngine:
         self.reached = number
         self._first_clock_ns = None
         unmerged_slots = self.progress.reach(needed, self._step_ns()) - slot.stretch
+        slot.progress = self.progress.done
         if unmerged_slots >= slot.stretch * self._config.fragments:
             self.merging.backlog.begin(number)
         if self.progress.done >= 1:

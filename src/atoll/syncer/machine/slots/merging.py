@@ -81,7 +81,7 @@ class Merging:
         assert slot.rates is not None
         weights, scale = self._weigh(slot)
         rule, rounds = MERGE_RULES[self._config.merge], slot.number / self._config.fragments
-        rates = outer_rates(rule, slot.rates, effective_learners(weights), rounds)._replace(scale=scale)
+        rates = outer_rates(rule, slot.rates, effective_learners(weights), rounds, slot.progress)._replace(scale=scale)
         slot.backlog_weight = 0.0
         if any(map(self.backlog.includes, slot.inputs)):
             weights, slot.backlog_weight = self.backlog.weigh(slot.number, slot.inputs, weights)

@@ -74,6 +74,8 @@ class Slot:
     """Time for which its bytes waited for memory."""
     exact: bool = False
     """Whether it belongs to the final round, whose updates are in fp32."""
+    progress: float = 1.0
+    """Progress of the run when the slot reached its quorum."""
     rates: OuterRates | None = None
     """Rates that were set when the slot reached its quorum."""
     bits: int = PLAIN
