@@ -11,7 +11,6 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any, Protocol
 
-from atoll.method.outer_step import Estimate
 from atoll.method.weight_decay import StepDecay
 from atoll.protocol.messages import Announce, SessionId
 from atoll.syncer.machine.events import ContributionArrived, Merge
@@ -54,8 +53,8 @@ class SimulatedModel(Protocol):
 class Merger(Protocol):
     """Arithmetic of the syncer. A *state* is one version of a fragment, and never changes."""
 
-    def state_of(self, fragment: int, payload: Any, loaded: Any, how: Estimate) -> Any:
-        """Return the state with these published values, and a momentum estimated from `loaded` unless that is None."""
+    def state_of(self, fragment: int, payload: Any, loaded: Any = None) -> Any:
+        """Return the state with these published values, and the momentum of `loaded`, if any."""
 
     def measured(self, found: ContributionArrived, payload: Any) -> ContributionArrived:
         """Return the result of a contribution's check, with what its values add to it."""
@@ -131,7 +130,7 @@ class FakeMerger:
     def __init__(self, world: Environment) -> None:
         self._world = world
 
-    def state_of(self, fragment: int, payload: Any, loaded: Any, how: Estimate) -> int:
+    def state_of(self, fragment: int, payload: Any, loaded: Any = None) -> int:
         return int(payload)
 
     def measured(self, found: ContributionArrived, payload: Any) -> ContributionArrived:

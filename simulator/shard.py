@@ -13,7 +13,6 @@ from dataclasses import dataclass, replace
 from math import hypot, sqrt
 from typing import Any, Protocol, assert_never
 
-from atoll.method.outer_step import Estimate
 from atoll.protocol.messages import Announce, ContributionId, Merged, SessionId, Version
 from atoll.syncer.machine.events import (
     Accept,
@@ -323,9 +322,7 @@ class SimShard:
             [(full, states)] = found
             for index, state in states.items():
                 before = self._loaded.get(index)
-                self._loaded[index] = (
-                    state if full else merger.state_of(index, merger.payload(state), before, Estimate())
-                )
+                self._loaded[index] = state if full else merger.state_of(index, merger.payload(state), before)
         self._later(self._merge_duration_ns(), lambda: self._answer(answer))
 
     def _prune(self, action: Prune) -> None:
@@ -342,9 +339,7 @@ class SimShard:
         if wanted is None or (wanted.session, wanted.turn) != (key.session, admission):
             answer("unwanted")
             return True
-        made = self._made[fragment] = self._merger.state_of(
-            fragment, payload, self._loaded.get(fragment), wanted.momentum
-        )
+        made = self._made[fragment] = self._merger.state_of(fragment, payload)
         del self._wanted[fragment]
         self._answer(ValuesArrived(fragment, admission, True, self._merger.hash(made)))
         answer("ok")

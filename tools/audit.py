@@ -403,7 +403,6 @@ class Fragment:
         self.run, self.p, self.trained, self.cuts = run, p, run.trained[p], run.cuts[p]
         self.version, self.values, self.slot, self.lost = tuple(row[0]), Values(row[2]), 0, False
         self.momentum = None  # until a kept base shows what was loaded
-        self.estimated = False  # whether values came from a learner, whose momentum the syncer can only estimate
         self.momenta = set(self.ranges(torch.zeros(self.cuts[-1])))
         self.sources = {tuple(x["source"]) for x in run.kind("recoveredline") if x["fragment"] == p}
         self.sources |= {tuple(x["sources"][p]) for x in run.kind("reopenedline")}
@@ -454,7 +453,7 @@ class Fragment:
         files = sorted((self.run.dir / f"contributions/slot-{slot:08d}").glob(f"base-{term}.*"))
         kept = whole(files, "base", self.trained, self.cuts[-1])[0]
         self.check_theta(kept["theta"], f"the base of slot {slot}")
-        known = self.estimated or self.momenta.issuperset(self.ranges(kept["momentum"]))
+        known = self.momenta.issuperset(self.ranges(kept["momentum"]))
         must(known, f"slot {slot}: the run never had this momentum")
         return kept["theta"], kept["momentum"], self.values.shadow if self.values.thetas else kept["theta"]
 
@@ -500,7 +499,6 @@ def redo_recovery(line, fragment, merged, seen):
     """Contributions that are returned to their learners no longer count as merged."""
     where, before = f"line {line['i']}", fragment.values.merges
     fragment.return_to(line["source"], line["continues"], where)
-    fragment.estimated |= bool(line["learner"])
     must(before - fragment.values.merges == line["undone_merges"] >= 0, f"{where}: undone merges are not reported")
     for outcome in line["returned"]:
         key = (*outcome["id"][0], outcome["id"][2])

@@ -3,7 +3,7 @@
     python -m benchmarks.speedup.takeovers
 
 Four equal machines train the tiny GPT in virtual time. Three times, just before a checkpoint is due, the syncer's
-machine is lost and a standby takes over. It estimates the momentum, or for comparison begins without one.
+machine is lost and a standby takes over. It begins without outer momentum.
 """
 
 from __future__ import annotations
@@ -12,11 +12,9 @@ import argparse
 from pathlib import Path
 from unittest.mock import patch
 
-from atoll.method.outer_step import Estimate
 from atoll.protocol.config import INTERVAL
 from atoll.storage.tape.records import RecoveredLine
 from atoll.syncer.machine.lifecycle import checkpoints
-from atoll.syncer.machine.recovery import restore as recovery
 from benchmarks.common import circumstances, write
 from benchmarks.speedup.results import FLEETS, RECIPES, spread, task_of
 from benchmarks.speedup.trial import STEP_NS, Trial, decoupled
@@ -50,14 +48,12 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--lr", type=float, default=RECIPES["gpt"].lr)
     args = parser.parse_args()
-    calm, estimated = ([loss(seed, args.lr, takeovers=each) for seed in range(args.seeds)] for each in (False, True))
-    with patch.object(recovery, "estimate_momentum", lambda *_: Estimate(0.0, 0.0)):
-        fresh = [loss(seed, args.lr, takeovers=True) for seed in range(args.seeds)]
-    changes = {
-        name: spread([100 * (each / base - 1) for each, base in zip(losses, calm, strict=True)], "+.2f")
-        for name, losses in (("estimated_momentum_percent", estimated), ("no_momentum_percent", fresh))
+    pairs = [[loss(seed, args.lr, takeovers=each) for each in (False, True)] for seed in range(args.seeds)]
+    figures = {
+        "undisturbed": spread([calm for calm, _ in pairs], ".4f"),
+        "change_percent": spread([100 * (disturbed / calm - 1) for calm, disturbed in pairs], "+.2f"),
     }
-    write("takeovers", circumstances() | {"lr": args.lr, "undisturbed": spread(calm, ".4f")} | changes)
+    write("takeovers", circumstances() | {"lr": args.lr} | figures)
 
 
 if __name__ == "__main__":

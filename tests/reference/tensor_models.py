@@ -12,7 +12,6 @@ from torch import Tensor, nn
 from atoll.common.thread_pool import ThreadPool
 from atoll.learner.model_fragments import LocalBuffers, ModelFragments
 from atoll.learner.pytorch.backend import TorchBackend
-from atoll.method.outer_step import Estimate
 from atoll.method.weight_decay import StepDecay
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Announce
@@ -136,12 +135,12 @@ class TensorMerger:
         self.wire = Wire(layout)
         """Counts the quantized updates."""
 
-    def state_of(self, fragment: int, payload: Tensor, loaded: State | None, how: Estimate) -> State:
+    def state_of(self, fragment: int, payload: Tensor, loaded: State | None = None) -> State:
         """Return version 0 of a fragment, or one that was recovered."""
-        state = self._merger.restore(fragment, Tensors(update=payload.numpy()))
+        state = self._merger.restore(
+            fragment, Tensors(None, None if loaded is None else loaded.momentum, payload.numpy())
+        )
         assert state is not None
-        if loaded is not None:
-            self._merger.estimate_momentum(fragment, state, loaded, how)
         return state
 
     def _inspect(self, fragment: int, payload: Tensor) -> tuple[tuple[float, ...], bytes]:

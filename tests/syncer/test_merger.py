@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from atoll.common.thread_pool import ThreadPool
-from atoll.method.outer_step import OuterRates, estimate_momentum
+from atoll.method.outer_step import OuterRates
 from atoll.method.rules import MERGE_RULES
 from atoll.method.weighting import normalized
 from atoll.protocol.config import RunConfig
@@ -251,19 +251,3 @@ def test_published_values_alone__give_the_same_update__and_no_momentum(tmp_path)
 def test_values_that_are_not_finite__are_no_version() -> None:
     bench = Bench(specs=SPECS[:1])
     assert bench.merger.restore(0, Tensors(np.full(15, np.inf, np.float32))) is None
-
-
-@pytest.mark.parametrize(("merges", "error_max"), [(1, 1e-5), (10, 0.15)])
-def test_estimated_momentum__is_exact_after_one_merge__and_follows_a_steady_drift(
-    merges: int, error_max: float
-) -> None:
-    bench = Bench(payload="fp32", merge="rda")
-    bench.merge([bench.sent(1, 1.0)])
-    saved = bench.adopt()
-    for n in range(merges):
-        bench.merge([bench.sent(2, 1.0)], n + 2)
-        lost = bench.adopt()
-    found = bench.merger.restore(0, Tensors(lost.theta.copy()))
-    bench.merger.estimate_momentum(0, found, saved, estimate_momentum(merges, RATES))
-    assert np.linalg.norm(found.momentum - lost.momentum) < error_max * np.linalg.norm(lost.momentum)
-    assert not found.momentum[-7:].any()

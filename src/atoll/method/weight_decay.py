@@ -59,10 +59,3 @@ def plausible(decay: float, delta_norm: float, anchor_norm: float) -> float:
 def kept_share(shares: Sequence[float], decays: Sequence[float], scale: float) -> float:
     """Return the factor that a merge applies to a tensor."""
     return max(0.0, 1 - scale * fsum(share * decay for share, decay in zip(shares, decays, strict=True)))
-
-
-def without_decay(moved: np.ndarray, theta: np.ndarray) -> np.ndarray:
-    """Return a tensor's movement without its part along `theta`, where the amount of decay is not known."""
-    with np.errstate(all="ignore"):
-        along = np.vdot(moved, theta) / np.vdot(theta, theta)
-    return moved - along * theta if np.isfinite(along) else moved

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
 from atoll.common.limits import FragmentIndex, Hash, Hashes, PerFragment
 from atoll.common.state_machine import SetTimer, Wake
-from atoll.method.outer_step import Estimate, OuterRates
+from atoll.method.outer_step import OuterRates
 from atoll.protocol.config import SHARDS_MAX
 from atoll.protocol.messages import Announce, ContributionId, SessionId, SyncerMessage, Version
 from atoll.protocol.messages import Hello as HelloMessage
@@ -306,7 +306,7 @@ class Commit:
 class ExpectValues:
     """Receive a fragment from this learner, or read it from the initial model file if `session` is None.
 
-    It replaces an earlier request for the fragment. Without a loaded checkpoint, the momentum is zero.
+    It replaces an earlier request for the fragment. The momentum starts at zero, because learners do not hold it.
     """
 
     fragment: FragmentIndex
@@ -314,7 +314,6 @@ class ExpectValues:
     turn: int
     """Number of the request. It grows with each new one."""
     exact: bool = False
-    momentum: Estimate = field(default_factory=Estimate)
 
 
 @dataclass(frozen=True, slots=True)

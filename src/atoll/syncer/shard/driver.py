@@ -168,14 +168,11 @@ class Shard:
 
     def _restore(self, action: ExpectValues, payload: np.ndarray | None) -> None:
         """Build a version from an uploaded payload or, if that is None, from the initial model file."""
-        fragment, loaded = action.fragment, self._loaded.get(action.fragment)
+        fragment = action.fragment
 
         def work() -> State | None:
             theta = self._init(fragment) if payload is None and self._init is not None else None
-            state = self._merger.restore(fragment, Tensors(theta, None, payload), exact=action.exact)
-            if state is not None and loaded is not None:
-                self._merger.estimate_momentum(fragment, state, loaded, action.momentum)
-            return state
+            return self._merger.restore(fragment, Tensors(theta, None, payload), exact=action.exact)
 
         def done(made: State | OSError | None) -> None:
             wanted = self._wanted.get(fragment) is action

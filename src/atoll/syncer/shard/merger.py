@@ -19,7 +19,6 @@ import numpy as np
 from atoll.common.thread_pool import ThreadPool
 from atoll.method import weight_decay
 from atoll.method.orthogonalize import orthogonalize_values
-from atoll.method.outer_step import Estimate
 from atoll.method.rules import MERGE_RULES
 from atoll.method.weighting import normalized
 from atoll.protocol.config import RunConfig
@@ -130,15 +129,6 @@ class Merger:
 
         rows = self._pool.map(complete, range(len(grid)))
         return State(values, zeros, _update_of(payload, rows), derived) if all(row.finite for row in rows) else None
-
-    def estimate_momentum(self, fragment: int, state: State, loaded: State, how: Estimate) -> None:
-        """Estimate the momentum, which learners do not hold, from how far the values have moved since a checkpoint."""
-        segments = (segment for each in self.grids[fragment].ranges if each.trained for segment in each.segments)
-        for here in (slice(each.start, each.stop) for each in segments):
-            moved = loaded.theta[here] - state.theta[here]
-            if self._rule.decays_once:
-                moved = weight_decay.without_decay(moved, state.theta[here])
-            state.momentum[here] = how.kept * loaded.momentum[here] + how.moved * moved
 
     # ------------------------------------------------------------ merging
 

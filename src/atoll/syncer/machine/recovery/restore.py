@@ -11,8 +11,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from atoll.method.outer_step import estimate_momentum, outer_rates
-from atoll.method.rules import MERGE_RULES
 from atoll.protocol.messages import AnchorRequest, Anchors, ContributionId, SeedProgress, SessionId
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import Checkpoint, FragmentVersion, OutcomeLine, RecoveredLine
@@ -245,13 +243,7 @@ class Recovery:
             holder.moved_ns = holder.delivered_ns = now_ns
         holder.uploads.add(fragment)
         transfer = self._transfers[fragment] = _Transfer(holder, source, self._ctx.next_turn(), now_ns)
-        ahead = 1 if self._base is None else source.merges - self._base.fragments[fragment].merges
-        rule, rounds = MERGE_RULES[self._ctx.config.merge], self._slots.reached / self._ctx.config.fragments
-        rates = outer_rates(
-            rule, self._slots.rates(), max(1, len(self._roster.present())), rounds, self._slots.progress.done
-        )
-        momentum = estimate_momentum(ahead, rates)
-        self._ctx.act(ExpectValues(fragment, holder.member.session, transfer.turn, source.exact, momentum))
+        self._ctx.act(ExpectValues(fragment, holder.member.session, transfer.turn, source.exact))
         self._ctx.send(holder.member.stream, AnchorRequest(fragment, source.version, transfer.turn, source.exact))
 
     def _goes_on(

@@ -127,7 +127,7 @@ class SlotEngine:
     def quorum_size(self) -> int:
         return self._ctx.tuned.quorum_of(len(self._roster.ready()), self._roster.behind())
 
-    def rates(self) -> OuterRates:
+    def _rates(self) -> OuterRates:
         """Return the outer rates that the user has set; AUTO_RATE otherwise."""
         return OuterRates(self._ctx.tuned.outer_lr, self._ctx.tuned.outer_momentum)
 
@@ -229,7 +229,7 @@ class SlotEngine:
         now_ns = self._ctx.now_ns
         first_ns = self._first_clock_ns if self._first_clock_ns is not None else now_ns
         self._xi_quorum.add_steady(now_ns - first_ns, self._step_ns())
-        fragment, rates = self._config.fragment_of(number), self.rates()
+        fragment, rates = self._config.fragment_of(number), self._rates()
         slot = Slot(number, fragment, first_ns=first_ns, quorum_ns=now_ns, needed=needed, rates=rates)
         slot.move("quorum")
         slot.grace_ns, slot.bits = self._grace_ns(), self._ctx.traffic.bits
@@ -306,7 +306,7 @@ class SlotEngine:
             if self._fragments[self._config.fragment_of(number)].settled_slot >= number:
                 continue
             fragment, now_ns = self._config.fragment_of(number), self._ctx.now_ns
-            slot = Slot(number, fragment, quorum_ns=now_ns, exact=True, rates=self.rates())
+            slot = Slot(number, fragment, quorum_ns=now_ns, exact=True, rates=self._rates())
             slot.move("final round")
             self.live[number] = slot
 
