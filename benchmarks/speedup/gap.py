@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import count, takewhile
+from math import inf
 from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
@@ -28,6 +29,7 @@ from benchmarks.speedup.results import RECIPES, RESULTS, Job, Results, setting_o
 from benchmarks.speedup.trial import DOWN_STEPS
 
 PAPER = "apply=overwrite merge=rda weighting=paper"
+PAPER_OUTER = tuple(f"outer_lr={lr} outer_momentum={momentum}" for lr in (0.4, 0.7, 1.0) for momentum in (0.5, 0.8))
 
 
 class Row(NamedTuple):
@@ -38,6 +40,8 @@ class Row(NamedTuple):
     learners: int = 8
     settings: str = ""
     kills: int = 0
+    sweep: tuple[str, ...] = ()
+    """Further settings that `--tune` tries on the first seed. The best stored one counts."""
 
 
 FLEET_ROWS = {str(n): Row(f"{n} learners", learners=n) for n in (2, 8, 16, 32)}
@@ -47,7 +51,7 @@ ROWS = FLEET_ROWS | {
     "kills": Row("8 learners, 64 kills, against no kills", kills=64),
     "muon": Row("8 learners with Muon", "pretrain-muon"),
     "bits": Row("8 learners, 2 bits", settings="bits=2"),
-    "paper": Row("8 learners, the paper's rule", settings=PAPER),
+    "paper": Row("8 learners, the paper's rule", settings=PAPER, sweep=PAPER_OUTER),
     "large": Row("8 learners, 2M parameters", "pretrain-256"),
 }
 
@@ -58,7 +62,7 @@ class Options:
 
     rows: tuple[str, ...] = option(f"Row to train; can be repeated. Default: all of {', '.join(ROWS)}.", ())
     seeds: int = option("Train until each row has this many seeds.", 0)
-    tune: bool = option("Tune the baseline's learning rate and weight decay first.", False)
+    tune: bool = option("Tune the baseline's learning rate and weight decay first, and the paper's outer step.", False)
     settings: tuple[str, ...] = option("Settings of Atoll as NAME=VALUE, such as merge=average.", ())
     again: bool = option("Repeat the trials of Atoll. Baselines are kept.", False)
     results: Path = RESULTS
@@ -77,11 +81,17 @@ def _tune(recipe: str, results: Results) -> None:
     results.of(best._replace(decay_factor=factor) for factor in (0.25, 3.0))
 
 
+def _candidates(row: Row, options: Options, results: Results) -> list[Job]:
+    """Return Atoll's job at the baseline's best recipe, once for each setting of the row's sweep."""
+    job = _tried(row.recipe, results)[0]._replace(fleet=str(row.learners), atoll=True, batch=1 / row.learners)
+    words = (["interval=24", row.settings, each, *options.settings] for each in row.sweep or ("",))
+    return [job._replace(settings=" ".join(filter(None, each))) for each in words]
+
+
 def _jobs(row: Row, options: Options, results: Results) -> tuple[Job, Job]:
     """Return the baseline's job and Atoll's. A run with kills lasts longer, so that it computes as many tokens."""
-    baseline = _tried(row.recipe, results)[0]
-    settings = " ".join(["interval=24", *row.settings.split(), *options.settings])
-    ours = baseline._replace(fleet=str(row.learners), atoll=True, batch=1 / row.learners, settings=settings)
+    baseline, stored = _tried(row.recipe, results)[0], results.stored
+    ours = min(_candidates(row, options, results), key=lambda job: stored[job].loss if job in stored else inf)
     if not row.kills:
         return baseline, ours
     return ours, ours._replace(kills=row.kills, steps=ours.steps + row.kills * DOWN_STEPS // row.learners)
@@ -137,6 +147,7 @@ def main(options: Options) -> int:
         for row in rows:
             if options.tune:
                 _tune(row.recipe, results)
+                results.of(_candidates(row, options, results) if row.sweep else ())
             results.of(job._replace(seed=seed) for seed in range(options.seeds) for job in _jobs(row, options, results))
     finally:
         pool.shutdown(cancel_futures=True)

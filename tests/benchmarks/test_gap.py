@@ -20,6 +20,15 @@ def test_atoll__is_compared_at_the_baselines_best_recipe(tmp_path) -> None:
     assert "not measured" in lines[1]
 
 
+def test_the_papers_rule__gets_its_best_outer_step(tmp_path) -> None:
+    results, baseline = Results(tmp_path / "none", OUT, None, again=False), Job("pretrain", 1536, 0.008)
+    fleet = baseline._replace(fleet="8", atoll=True, batch=1 / 8)
+    swept = [fleet._replace(settings=f"interval=24 {gap.PAPER} {each}") for each in gap.PAPER_OUTER[:3]]
+    for job, loss in zip([baseline, *swept], (2.0, 2.4, 2.2, 2.3), strict=True):
+        results.stored[job] = Outcome(loss=loss, accuracies=[], tokens=1, time=1, curve=[])
+    assert "the paper's rule | +10.0% |" in "".join(gap.table(gap.Options(), results))
+
+
 def test_the_docs__show_the_stored_table() -> None:
     table = "\n".join(gap.table(gap.Options(), Results(RESULTS, OUT, None, again=False)))
     assert table in (ROOT / "docs/reference/quality.md").read_text()

@@ -19,9 +19,9 @@ from atoll.tensors.layout import PARAMETER, PYTORCH, TensorSpec
 NOISE_FLOOR = 0.01
 """Singular values far below this share of the largest are not amplified. Rounding to bf16 stays below 0.002."""
 UPDATE_RATIO_FROM, UPDATE_RATIO_TO = 0.003, 0.01
-"""Update-to-weight ratios. Most rounds at a low learning rate stay below, and most at a tuned one are above."""
+"""Range of |delta| / |weights| over which orthogonalization fades in. Tuned learning rates are mostly above it."""
 COSINE_FROM, COSINE_TO = 0.5, 0.8
-"""Cosines between a delta and the momentum. Pretraining at a tuned learning rate stays below."""
+"""Range of cos(delta, momentum) over which orthogonalization fades out. Tuned pretraining stays below it."""
 MOMENTUM_MIN = 1e-12
 """Norm below which momentum counts as zero. An idle expert's momentum decays until its squares underflow."""
 

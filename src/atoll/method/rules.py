@@ -68,7 +68,10 @@ def _to_mean_norm(shares: Sequence[float], norms: Sequence[float], sum_norm: flo
 
 
 def _toward_mean_norm(shares: Sequence[float], norms: Sequence[float], sum_norm: float) -> float:
-    """Make up for no more than independent noise cancels. A smaller sum means opposed deltas, or nothing but decay."""
+    """Scale the sum toward the mean norm, treating its own norm as at least 1/sqrt(n).
+
+    That is the norm for n independent deltas. A smaller one means that they conflict, or contain only weight decay.
+    """
     return _to_mean_norm(shares, norms, max(sum_norm, 1 / sqrt(effective_learners(shares))))
 
 

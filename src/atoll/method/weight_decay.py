@@ -1,8 +1,8 @@
 """Applies the script's decoupled weight decay once, with any number of learners (R44).
 
 All learners decay their weights alike, so the merge's gain and the outer momentum would multiply that part of their
-deltas several times over. So a contribution says which share of each tensor its steps decayed, and the syncer moves
-that part around the outer optimizer:
+deltas several times over. So each contribution reports the fraction by which each tensor decayed, and the syncer
+applies that decay directly, bypassing the outer optimizer:
 
     decay_l = 1 - exp(-sum of lr * weight_decay over the contribution's steps)
     Delta_l = Delta_l - decay_l * anchor
@@ -52,7 +52,7 @@ def subtract(whole: bytes, sent: bytes) -> bytes:
 
 
 def plausible(decay: float, delta_norm: float, anchor_norm: float) -> float:
-    """Limit a claimed decay to the size of its delta. Only deltas are screened, and a lie could erase the model."""
+    """Cap a reported decay at |delta| / |anchor|. Only deltas are screened, so a false value could erase the model."""
     return min(decay, delta_norm / anchor_norm) if anchor_norm else 0.0
 
 
