@@ -63,7 +63,7 @@ FAIL_POINTS = [
 @pytest.mark.slow
 def test_shards_and_syncer__killed_in_turn__cost_no_merge_that_anyone_has_seen(start, tmp_path) -> None:
     run, port = tmp_path / "run", free_port()
-    settings = {**FAST, "steps": 900, "learners": 2, "fragments": 4, "shards": 2}
+    settings = {**FAST, "steps": 1800, "learners": 2, "fragments": 4, "shards": 2}
     address = f"127.0.0.1:{port}"
     syncer = start("syncer", settings=settings, port=port)
     other = start("shard", syncer=address, run_dir=str(run), number=1)
