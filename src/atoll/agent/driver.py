@@ -106,7 +106,7 @@ class AgentDriver:
         self._bulk: Bulk | None = None
         self._session = SessionId("", 0)
         self._timer: asyncio.TimerHandle | None = None
-        self._beat_interval_s = 0.0
+        self._heartbeat_interval_s = 0.0
         self._run_id = ""
         self._start_cpu_ns = 0
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -366,8 +366,8 @@ class AgentDriver:
             self._memory.grow(plan_of(layout, config))
             self._bulk = Bulk(self._memory, layout, config, self.dispatch)
             self._start_cpu_ns = cpu_ns()
-            self._beat_interval_s = config.heartbeat_interval_ns / 1e9
-            self._loop.call_later(self._beat_interval_s, self._heartbeat)
+            self._heartbeat_interval_s = config.heartbeat_interval_ns / 1e9
+            self._loop.call_later(self._heartbeat_interval_s, self._heartbeat)
         if config.shards == 1:
             self._aim([self._syncer])
 
@@ -381,7 +381,7 @@ class AgentDriver:
         self._loop.call_later(PULSE_S, self._pulse)
 
     def _heartbeat(self) -> None:
-        self._loop.call_later(self._beat_interval_s, self._heartbeat)
+        self._loop.call_later(self._heartbeat_interval_s, self._heartbeat)
         memory = self._memory
         self.dispatch(HeartbeatDue(memory.steps, memory.waiting, memory.progress_bytes))
 
