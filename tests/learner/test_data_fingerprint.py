@@ -4,23 +4,67 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
+import pytest
 import torch
+from PIL import Image
 from torch.utils.data import DataLoader, Dataset
 
 from atoll.learner.pytorch.data_fingerprint import data_fingerprint
+from atoll.protocol.messages import Fingerprint
+from atoll.syncer.machine.learners.data import _difference
 
 
-def fingerprint(row: Callable[[int], Any]) -> tuple[int, ...]:
+def fingerprint(row: Callable[[int], Any]) -> Fingerprint:
     dataset = type("Rows", (Dataset,), {"__len__": lambda _: 100, "__getitem__": lambda _, index: row(index)})
     return data_fingerprint(DataLoader(dataset()))
 
 
-def test_other_rows__differ() -> None:
-    for row in (lambda n: {"ids": torch.arange(n + 1)}, lambda n: (torch.rand(2), np.int64(n)), str):
-        assert not set(fingerprint(row)) & set(fingerprint(lambda n, row=row: row(n + 100)))
+def values(seed: int) -> np.ndarray:
+    return np.random.default_rng(seed).integers(256, size=(8, 8))
+
+
+ROWS: dict[str, Callable[[int], Any]] = {
+    "tokens": lambda n: {"ids": torch.tensor(values(n)[0]), "mask": [1] * 8},
+    "a long prompt": lambda n: {"ids": [*range(500), n]},
+    "only labels": lambda n: (n % 100, np.int64(values(n)[0, 0] % 2)),
+    "augmented inputs": lambda n: (torch.rand(2), np.int64(n)),
+    "text": str,
+    "messages": lambda n: {"messages": [{"content": f"count to {n}"}]},
+    "bytes": lambda n: values(n).tobytes(),
+    "uint16": lambda n: values(n).astype(np.uint16),
+    "floats": lambda n: 1e6 + values(n),
+    "scaled floats": lambda n: values(n % 100) / (255 if n < 100 else 1),
+    "a list of floats": lambda n: {"x": (values(n) / 7).tolist()},
+    "bf16": lambda n: torch.tensor(values(n)).bfloat16(),
+    "masks": lambda n: torch.tensor(values(n) > 128),
+    "images": lambda n: Image.fromarray(values(n).astype(np.uint8)),
+    "objects": lambda n: SimpleNamespace(ids=values(n)),
+}
+
+
+@pytest.mark.parametrize("kind", ROWS)
+def test_other_rows__differ(kind: str) -> None:
+    assert _difference(ours := fingerprint(ROWS[kind]), fingerprint(lambda n: ROWS[kind](n + 100)))
+    assert ours == fingerprint(ROWS[kind])
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        lambda n, day: {"ids": [1, *[day] * day, 2, *values(n).ravel().tolist()][:40]},
+        lambda n, day: {"ids": [token for line in values(n)[: 1 + n % 5].tolist() for token in (1, day, 2, *line)]},
+        lambda n, day: {"text": f"Today is {day} May. Count to {n}."},
+        lambda n, day: values(n) * (1 + 1e-5 * values(day)),
+    ],
+    ids=["truncated", "packed", "text", "rounding"],
+)
+def test_the_date_and_the_machine__do_not_count(row: Callable[[int, int], Any]) -> None:
+    assert fingerprint(lambda n: row(n, 3))
+    assert not _difference(fingerprint(lambda n: row(n, 3)), fingerprint(lambda n: row(n, 4)))
 
 
 def test_augmentation__floats_and_folders__do_not_count() -> None:

@@ -21,6 +21,7 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
+from atoll.learner.pytorch import replay
 from atoll.learner.pytorch.data_order import DataOrder
 from tests.learner.test_shared_rows import Reader
 from tests.learner.test_stream_leases import LIVES, Fleet
@@ -185,3 +186,43 @@ def test_a_new_loader__never_gets_the_batches_of_the_old_one() -> None:
     for rows, size in ((ROWS[:100], 2), (ROWS[100:200], 4)):
         batch = next(order.batches(DataLoader(ROWS, size, sampler=SubsetRandomSampler(rows)))).tolist()
         assert len(set(batch) & set(rows)) == size
+
+
+@pytest.mark.parametrize("kind", ["subset", "endless"])
+def test_an_epoch_of_many_chunks__reads_each_row_once(kind: str, monkeypatch) -> None:
+    monkeypatch.setattr(replay, "CHUNK_ROWS", 100)
+    test_an_epoch__reads_each_row_once(kind, "killed")
+    private = batches_of(ONCE["subset"](), 501, Reader(), shared=False)
+    assert sorted(row for batch in private for row in batch) == list(ROWS)
+
+
+def test_250_million_rows__are_not_listed() -> None:
+    rows = range(250_000_000)
+
+    class Counting(RandomSampler):
+        def __iter__(self) -> Iterator[int]:
+            yield from rows[:200_000]
+            raise AssertionError("it has drawn more than a chunk")
+
+    assert batches_of(DataLoader(rows, 2, sampler=Counting(rows)), 2, Reader()) == [[0, 1], [2, 3]]
+    ranks = (DataLoader(rows, BATCH, sampler=DistributedSampler(rows, 2, rank)) for rank in range(2))
+    assert len(np.unique([batches_of(loader, 5, Reader(), shared=False) for loader in ranks])) == 2 * 5 * BATCH
+
+
+class Prefetching:
+    """Wraps a DataLoader as timm does, with few of its attributes."""
+
+    def __init__(self) -> None:
+        self.loader = ONCE["plain"]()
+        self.dataset, self.sampler = self.loader.dataset, self.loader.sampler
+
+    def __len__(self) -> int:
+        return len(self.loader)
+
+    def __iter__(self) -> Iterator[Any]:
+        yield from self.loader
+
+
+def test_a_wrapped_loader__is_compared_and_divided() -> None:
+    assert len((fleet := Fleet(Prefetching)).train(LIVES["three"])) >= 0.98 * len(ROWS)
+    assert fleet.learners[0].rows.fingerprint

@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader
 from atoll.errors import ConfigError
 from atoll.learner.data import stream_leases
 from atoll.learner.data.leases import Leases
-from atoll.learner.data.stream_leases import Piece, share_of
+from atoll.learner.data.stream_leases import Piece, rescaled, share_of
 from atoll.learner.pytorch.data_order import DataOrder
 from atoll.learner.pytorch.stream_files import files_of
 from atoll.protocol.messages import RowsGranted, SessionId
@@ -300,3 +300,37 @@ def test_ranks_in_lockstep__cover_an_epoch__although_their_shares_differ(tars: l
         rows.update([*leader.step(), *(int(row) for loop in loops for row in next(loop))])
         leader.rows.slowest = min(each.rows.read.leased for each in followers)
     assert_divided(rows)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("shuffled", "workers"), [("mix", 0), ("mix", 2), ("sources", 0), ("nothing", 0)])
+@pytest.mark.parametrize(("share", "until"), [(0.25, "first_exhausted"), (0.5, "all_exhausted")])
+def test_a_mix_of_streams__is_divided__and_keeps_its_weights(shuffled, workers, share, until) -> None:
+    datasets = pytest.importorskip("datasets")
+
+    def make() -> DataLoader:
+        rows = {5: range(SAMPLES // 4), 12: range(SAMPLES // 4, SAMPLES)}
+        sources = [datasets.Dataset.from_dict({"row": each}).to_iterable_dataset(n) for n, each in rows.items()]
+        sources = [each.shuffle() if shuffled == "sources" else each for each in sources]
+        mix = datasets.interleave_datasets(sources, [share, 1 - share], stopping_strategy=until)
+        return DataLoader(mix.shuffle() if shuffled == "mix" else mix, BATCH, num_workers=workers)
+
+    rows = Fleet(make, epochs=0.3).train(LIVES["three"])
+    assert np.mean([row < SAMPLES // 4 for row in rows.elements()]) == pytest.approx(share, abs=0.04)
+    assert sum(count > 1 for row, count in rows.items() if row >= SAMPLES // 4) < 0.03 * len(rows)
+    assert len(rows) > (0.97 if until == "first_exhausted" else 0.8) * rows.total()
+
+
+@given(st.integers(1, 9), st.integers(1, 9), st.integers(1, 5))
+def test_the_pieces_of_a_mix__hold_each_sample_of_a_source_once(total: int, files: int, parts: int) -> None:
+    units = [Piece(file, part / parts, (part + 1) / parts) for file in range(total) for part in range(parts)]
+    counts = np.zeros((files, 50), int)
+    for piece in (each for unit in units for each in rescaled([unit], total, files)):
+        counts[piece.file] += piece.holds(np.arange(50))
+    assert (counts == 1).all()
+
+
+def test_files_in_another_order__have_another_checksum(tars: list[str]) -> None:
+    lists = tars, [f"/elsewhere{each}" for each in tars], tars[::-1]
+    first, moved, reordered = (files_of(webdataset.WebDataset(each, shardshuffle=False), 0, 1).order for each in lists)
+    assert first == moved != reordered

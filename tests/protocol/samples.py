@@ -46,7 +46,7 @@ EXAMPLES: tuple[Any, ...] = (
     core.Heartbeat(41, True, 10**9),
     core.Announce(7, 1, 12, V1, 40, 4, 8192, COUNTERS, 128, True, 4, bytes(4)),
     core.Declare(),
-    core.RowsRequest(3, 10_000, 640, 64, (7, 2**32 - 1)),
+    core.RowsRequest(3, 10_000, 640, 64, (("ids", b"rows"),)),
     core.Leave(Reason(ReasonCode.FAILED, "ValueError"), COUNTERS, TIMINGS),
     core.Welcome(
         *(SESSION.generation, 1, False, (("run_id", "run-1"), ("steps", 100), ("momentum", 0.9)), 11, 10**8, "running"),

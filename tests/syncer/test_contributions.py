@@ -6,7 +6,7 @@ import hypothesis.strategies as st
 import pytest
 from hypothesis import given
 
-from atoll.protocol.messages import Announce, Counters, SessionId, Version
+from atoll.protocol.messages import Announce, Counters, Outcome, Report, SessionId, Version
 from atoll.storage.tape.records import SlotLine
 from atoll.syncer.machine.learners.contributions import Contribution, NormCheck, NormHistory
 from tests.syncer.helpers import Bench
@@ -139,3 +139,16 @@ def test_norms__of_work_from_a_long_outage__may_grow_with_its_steps(last_norm: f
         bench.arrive("a", message, norm=0.2 if c_steps == 2 else last_norm)
         bench.report("a", steps)
     assert [len(line.merged) for line in bench.written(SlotLine)] == [1] * 20 + [merged]
+
+
+@pytest.mark.parametrize(("lrs", "refused"), [((1e-5, 3e-3), 0), ((3e-3, 3e-3), 6), ((1e-5, 2e-5), 6)])
+def test_norms__may_jump_with_the_schedule__and_only_then(lrs: tuple[float, float], refused: int) -> None:
+    bench = Bench(fragments=1, interval=2, steps=200)
+    bench.join("a")
+    for slot in range(1, 31):
+        bench.say("a", Report(Counters(2 * slot - 1, 100 * (2 * slot - 1)), lr=lrs[slot > 24]))
+        message = bench.announce("a", slot, slot, steps=2 * slot, anchor=bench.core.fragments.version(0))
+        bench.arrive("a", message, norm=300.0 if slot > 24 else 1.0)
+        bench.report("a", 2 * slot)
+        bench.now_ns += 10**8
+    assert len(bench.told("a", Outcome)) == refused

@@ -126,8 +126,8 @@ def test_restart__goes_on_with_the_leases_on_the_tape() -> None:
 def test_data_sets_of_different_length__are_refused__and_both_learners_named() -> None:
     bench = two()
     ask(bench, "a", 1)
-    refused = ask(bench, "b", 1, rows=999)
-    assert "learner b has 999 rows of data, but learner a has 1,000" in refused.fault
+    refused = ask(bench, "b", 1, rows=980)
+    assert "learner b has 980 rows of data, but learner a has 1,000" in refused.fault
     assert refused.ranges == ()
     assert [line.text for line in bench.written(NoticeLine)] == [refused.fault]
 
@@ -137,16 +137,18 @@ def test_data_set__with_other_rows__is_refused__unless_only_a_few_differ() -> No
     fingerprints = {"a": (1, 2, 3, 4), "b": (1, 2, 0, 0), "c": (1, 2, 3, 0), "d": ()}
     for name, fingerprint in fingerprints.items():
         bench.join(name)
-        bench.say(name, RowsRequest(1, ROWS, 5, 1, fingerprint, strict=True))
+        bench.say(name, RowsRequest(1, ROWS, 5, 1, (("ids", bytes(fingerprint)),), strict=True))
     faults = {name: bench.told(name, RowsGranted)[-1].fault for name in fingerprints}
-    assert faults.pop("b").startswith("learner b has other data than learner a in 2 of 4 rows; give all learners")
+    assert faults.pop("b").startswith(
+        "learner b has other data than learner a in 2 of 4 rows (field 'ids'); give all learners"
+    )
     assert set(faults.values()) == {""}
 
 
 def test_data_set__with_other_rows__is_named_to_the_operator_and_both_sites__if_it_is_not_strict() -> None:
     bench = two()
     for name, fingerprint in {"a": (1, 2, 3, 4), "b": (1, 2, 0, 0)}.items():
-        bench.say(name, RowsRequest(1, ROWS, 5, 1, fingerprint))
+        bench.say(name, RowsRequest(1, ROWS, 5, 1, (("ids", bytes(fingerprint)),)))
     [advice] = bench.told("b", Advice)
     assert bench.told("a", Advice) == [advice]
     assert advice.text.startswith("learner b has other data than learner a in 2 of 4 rows")
@@ -231,4 +233,31 @@ def test_samplers_that_differ__get_rows__and_a_notice_of_what_an_epoch_covers() 
         bench.say(name, RowsRequest(1, ROWS, 5, 1, order=order))
     assert bench.told("c", RowsGranted)[-1].ranges
     [notice] = bench.written(NoticeLine)
-    assert "learners c and a draw different batches, so an epoch may cover only 75%" in notice.text
+    assert "learner c and learner a order their data differently, so some rows will repeat" in notice.text
+
+
+def test_data_set__with_a_few_more_rows__is_accepted_with_a_notice__and_the_epoch_goes_on() -> None:
+    bench = two()
+    [first] = ask(bench, "a", 1).ranges
+    assert ask(bench, "b", 1, rows=ROWS + 3).ranges[0].start == first.stop
+    assert ask(bench, "a", 2).ranges[0].stop < ROWS
+    [notice] = bench.written(NoticeLine)
+    assert "num_proc" in notice.text
+
+
+def test_other_rows__do_not_lock_out_a_replacement__and_a_restart_does_not_undo_a_refusal() -> None:
+    bench = two()
+
+    def is_refused(name: str) -> bool:
+        bench.say(name, RowsRequest(1, ROWS, 5, 1, (("ids", name.encode()),), strict=True))
+        return bool(bench.told(name, RowsGranted)[-1].fault)
+
+    assert [is_refused("a"), is_refused("b")] == [False, True]
+    leave(bench, "b", 0, 0)
+    for steps in range(1, 9):
+        bench.report("a", steps)
+        bench.pass_ns(S)
+    for name in "bc":
+        bench.join(name)
+    assert [is_refused("b"), is_refused("c")] == [True, False]
+    assert "learner c has other data" in bench.told("c", Advice)[-1].text

@@ -47,7 +47,7 @@ class Learner:
         anchor = core.fragments.version(slot % FRAGMENTS)
         return [
             Announce(self.steps, slot % FRAGMENTS, slot, anchor, self.steps, 1, TOKENS, counted, 20),
-            RowsRequest(self.steps, 1000, 10, 1, (7,)),
+            RowsRequest(self.steps, 1000, 10, 1, (("ids", b"7"),)),
             Heartbeat(self.steps, False),
             lies.report(counted),
             lies.leave(counted),

@@ -31,9 +31,9 @@ from atoll.protocol.recipe import FIXED_RECIPE, Recipe
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import CONSTANTS_BYTES_MAX, EXTRA_LENGTH_MAX, TENSORS_MAX, TensorName, TensorSpec
 
-PROTOCOL_VERSION = 14
+PROTOCOL_VERSION = 15
 ADDRESS_LENGTH_MAX = 300
-FINGERPRINT_ROWS = 32
+FINGERPRINT_ROWS, FIELDS_MAX, FIELD_LENGTH_MAX = 32, 16, 40
 ROWS_MAX = 2**40
 RANGES_MAX = 16
 MILLION = 1_000_000
@@ -49,6 +49,10 @@ LOCAL_STATE: Topic = "local"
 """Topic of notes and notices: the model file lacks tensors that the model needs."""
 Note = tuple[Topic, Annotated[str, Meta(max_length=NOTE_LENGTH_MAX)]]
 METRICS_MAX = 32
+FieldHashes = tuple[
+    Annotated[str, Meta(max_length=FIELD_LENGTH_MAX)], Annotated[bytes, Meta(max_length=FINGERPRINT_ROWS)]
+]
+Fingerprint = Annotated[tuple[FieldHashes, ...], Meta(max_length=FIELDS_MAX)]
 Metrics = Annotated[tuple[tuple[MetricName, float], ...], Meta(max_length=METRICS_MAX)]
 
 
@@ -228,6 +232,10 @@ class Report:
     """Topic and text of the learner's warnings for the run's operator. The list only grows."""
     uneven: bool = False
     """Whether its data is not shuffled row by row, so that it may read another kind than the others do."""
+    first_batches: Count = 0
+    """Checksum of this session's first inputs; 0 if it is unknown, or if the syncer divides the data."""
+    lr: float = 0.0
+    """The script's highest learning rate in its newest step; 0 if it is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -289,17 +297,17 @@ class RowsRequest:
     number: int
     """Counts from 1 in each session. The same number gets the same answer."""
     dataset_rows: Annotated[int, Meta(le=ROWS_MAX)]
-    """Length of the data set, which must be equal for all learners."""
+    """Length of the data set, which must be nearly equal for all learners."""
     wanted: Count
     least: Count
-    fingerprint: Annotated[tuple[Count, ...], Meta(max_length=FINGERPRINT_ROWS)] = ()
-    """Checksums of a few rows; empty if the learner's data is not compared."""
+    fingerprint: Fingerprint = ()
+    """Name of each field, with a checksum byte for each of a few rows; empty if the learner's data is not compared."""
     strict: bool = False
-    """Whether to refuse the request if its checksums differ from another learner's. Otherwise the syncer warns."""
+    """Whether checksums that differ from another learner's are an error at the run's start, or only a warning."""
     files: Count = 0
     """Number of files of a stream, which must be equal for all learners."""
     order: Count = 0
-    """Checksum of the first batches of a custom sampler. Learners that differ in it draw independently."""
+    """Checksum of the order of a sampler or of a stream's files. Learners that differ in it draw independently."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ import itertools
 import math
 import time
 from collections.abc import Callable, Generator, Iterable
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from atoll.errors import ConfigError
 from atoll.learner.data.leases import Leases
@@ -37,6 +37,8 @@ EARLY_SHARE = 0.5
 """Share of a lease that counts toward the epoch before its end. It would count twice after a kill."""
 SURPLUS_SHARE = 0.25
 """Weight of leases beyond the run's last epoch. They must not end the run while others still read that epoch."""
+TEAM_MAX = 8
+"""Maximum number of ranks that split the same files. Separate files would save I/O, but give unequal shares."""
 GOLDEN = (math.sqrt(5) - 1) / 2
 
 
@@ -53,12 +55,15 @@ class Piece(NamedTuple):
         return (self.start <= place) & (place < self.stop)
 
 
+@runtime_checkable
 class Files(Protocol):
     """A loader whose stream can be read in pieces."""
 
     count: int
     readers: int
     """Processes of this learner that read at the same time."""
+    order: int
+    """Checksum of the files' names in their order; 0 if that is unknown, or does not matter."""
     shuffles: bool
     mixes: bool
     """Whether it reads several files at once."""
@@ -86,6 +91,35 @@ def share_of(pieces: list[Piece], reader: int, readers: int) -> list[Piece]:
     return share
 
 
+def rank_share(pieces: list[Piece], rank: int, ranks: int) -> list[Piece]:
+    """Return one rank's share of a lease."""
+    size = max(each for each in range(1, TEAM_MAX + 1) if ranks % each == 0)
+    team, member = divmod(rank, size)
+    return [part for each in share_of(pieces, team, ranks // size) for part in share_of([each], member, size)]
+
+
+def rescaled(pieces: list[Piece], total: int, files: int, turn: int = 0) -> list[Piece]:
+    """Map pieces of a mix of `total` files to the same fractions of one source, which has `files` of them.
+
+    turn: how often the mix has exhausted this share of the source. Each turn gets another one.
+    """
+    found, shift = [], turn * GOLDEN % 1 * files
+    for piece in pieces:
+        start, stop = ((piece.file + end) * files / total + shift for end in piece[1:])
+        touched = range(math.floor(start), math.ceil(stop))
+        found += [Piece(file % files, max(0, start - file), min(1, stop - file)) for file in touched]
+    return _joined(found)
+
+
+def _joined(pieces: Iterable[Piece]) -> list[Piece]:
+    """Join adjacent pieces of a file, because each would read all of it."""
+    joined: list[Piece] = []
+    for piece in pieces:
+        continues = joined and (joined[-1].file, joined[-1].stop) == piece[:2]
+        joined.append(piece._replace(start=joined.pop().start) if continues else piece)
+    return joined
+
+
 class LeasedStream:
     """An endless iterator over a learner's leases of a stream. It counts its own passes over the data.
 
@@ -111,7 +145,11 @@ class LeasedStream:
 
     def _leased(self) -> Generator[Any, None, None]:
         rows = self._reader.rows
-        rows.files, rows.demand = self._files.count, self._demand(rows.received, batches=0)
+        rows.files, rows.order, rows.demand = (
+            self._files.count,
+            self._files.order,
+            self._demand(rows.received, batches=0),
+        )
         while self._read_batches or self._read_units < 2 * self._units:
             self._reader.share(self._units)
             self._reader.wait_for_lease()
@@ -165,13 +203,7 @@ class LeasedStream:
 
     def _pieces(self, lease: RowRange) -> list[Piece]:
         """Return the pieces at these positions, which count over all epochs."""
-        pieces: list[Piece] = []
-        for file, part in self._places(lease):
-            piece = Piece(file, part / self._parts, (part + 1) / self._parts)
-            if pieces and pieces[-1].file == file and pieces[-1].stop == piece.start:
-                piece = piece._replace(start=pieces.pop().start)
-            pieces.append(piece)
-        return pieces
+        return _joined(Piece(file, part / self._parts, (part + 1) / self._parts) for file, part in self._places(lease))
 
     def _places(self, lease: RowRange) -> list[tuple[int, int]]:
         """Return the file and the part of each position."""

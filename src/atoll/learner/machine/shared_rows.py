@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from atoll.common.state_machine import Average
 from atoll.protocol.config import SECOND_NS
-from atoll.protocol.messages import RowRange, RowsGranted, RowsRead, RowsRequest
+from atoll.protocol.messages import Fingerprint, RowRange, RowsGranted, RowsRead, RowsRequest
 
 LEASE_NS = 60 * SECOND_NS
 """Target training time per lease, if the epoch has enough rows left."""
@@ -38,12 +38,12 @@ class SharedRows:
     def __init__(self) -> None:
         self.dataset_rows = 0
         """Length of the data set; 0: this learner does not share data."""
-        self.fingerprint: tuple[int, ...] | None = None
+        self.fingerprint: Fingerprint | None = None
         """Checksums of a few rows, which the syncer compares with those of other learners; None: not computed."""
         self.strict = False
         """Whether a difference in these rows is an error instead of a warning."""
         self.files = self.order = 0
-        """Number of a stream's files, and checksum of a custom sampler's batches. The syncer compares them too."""
+        """Number of a stream's files, and checksum of their order or of a sampler's. The syncer compares them too."""
         self.slowest: int | None = None
         """Leased rows that the slowest other rank has read. None if ranks keep pace by themselves."""
         self.first_rows = self.first_least = 1
@@ -98,7 +98,8 @@ class SharedRows:
             self._offset = (offset + self.dataset_rows // 2) % self.dataset_rows
         count = max(self._per_step, self._stop - self.received)  # the count doubles while a loader fills its queue
         if self.demand is not None:  # a rank that is only a little ahead must not fall a whole lease behind
-            count = min(self.demand.wanted, 1 + (self._offset - offset - self.dataset_rows // 2) % self.dataset_rows)
+            repeated = (self._offset - offset - self.dataset_rows // 2) % self.dataset_rows
+            count = 1 + min(self._granted_rows, repeated)
         start, stop = self._offset, min(self._offset + count, self.dataset_rows)
         self._append(RowRange(epoch * self.dataset_rows + start, epoch * self.dataset_rows + stop), repeated=True)
         self._offset = stop % self.dataset_rows

@@ -48,7 +48,7 @@ class Learner(BaseLearner):
         self._surplus = self._warned_of_epochs = False
         self._schedules = Schedules(local.optimizers, script_length, self._data_order, lambda: rank.status)
         self._follow_lr_factor()
-        rank.report_hooks.append(local.diagnostics.add_to)
+        rank.report_hooks.extend((local.diagnostics.add_to, self._decay.add_to))
         local.diagnostics.joined(self.progress)
 
     @property
@@ -85,7 +85,7 @@ class Learner(BaseLearner):
         """
         if self._surplus:
             return self._undo_step()
-        self._local.diagnostics.after_batch()
+        self._local.diagnostics.after_batch(is_divided=bool(self._rank.data.rows.dataset_rows))
         if not self._optimizer_steps.ends_step(skipped=skipped):
             self.accumulate(tokens, loss, metrics)
             return True
@@ -160,8 +160,8 @@ class Learner(BaseLearner):
             loader: A `DataLoader`, or anything else that yields batches.
             shared: Set this to False if each learner has its own data. Before the first step, this has the same
                 effect as `shared=False` in `atoll.join`.
-            verify: By default, Atoll reads a few rows and warns if they differ from another learner's. With True it
-                raises an error instead, and with False it reads none.
+            verify: By default, Atoll reads a few rows and warns if they differ from another learner's. With True that
+                is an error at the run's start, and with False it reads none.
             accumulation: Batches per optimizer step. Pass it if a custom sampler composes whole steps, so that each
                 goes to one learner.
 

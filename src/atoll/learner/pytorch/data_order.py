@@ -19,17 +19,19 @@ from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
+import torch
 from torch.utils.data import BatchSampler, IterableDataset, SequentialSampler
 from torch.utils.data.distributed import DistributedSampler
 
 from atoll.learner.api import SEED_MAX
 from atoll.learner.data.leases import Leases
-from atoll.learner.data.sampler import Sampler
+from atoll.learner.data.permutation import rows_at
+from atoll.learner.data.sampler import CHUNK_ROWS, Sampler
 from atoll.learner.data.stream_leases import LEAST_STEPS, LeasedStream, units_of
 from atoll.learner.data.streams import Stream, batch_count, no_batches
 from atoll.learner.notes import note
 from atoll.learner.pytorch.data_fingerprint import data_fingerprint
-from atoll.learner.pytorch.replay import Replay, rotated, samplers_of
+from atoll.learner.pytorch.replay import Replay, replace_iter, rotated, samplers_of
 from atoll.learner.pytorch.stream_files import chain_of, files_of, reorder_web, web_shuffles
 
 Batch = TypeVar("Batch")
@@ -166,7 +168,7 @@ class DataOrder:
                 return stream
         reader = self._reader if may_share and not self._open_loops else None
         self._streams.append(stream := self._new_stream(loader, reader))
-        if reader and self._epochs() and not getattr(stream, "divides", True) and not isinstance(loader, Iterator):
+        if reader and not getattr(stream, "divides", True) and not isinstance(loader, Iterator):
             note(UNDIVIDED)
         if isinstance(loader, Iterator) and not self._open_loops:  # the script creates an iterator for each epoch
             stream.length = stream.length or self.batches_per_pass
@@ -220,10 +222,8 @@ def _one_pass(loader: Any, restore: Callable[[], None]) -> Iterator[Any]:
 def share(loader: Any, reader: Leases) -> Callable[[], None] | None:
     """Let the next pass draw this learner's rows. Returns a function that undoes this; None for a custom sampler."""
     for outer, own in itertools.pairwise([loader, *samplers_of(loader)]):
-        is_whole = isinstance(own, DistributedSampler) or batch_count(own) == _rows_of(loader)
-        is_plain = type(own).__name__ in PLAIN and is_whole and not getattr(own, "replacement", False)
-        if is_plain and type(outer).__iter__ is BatchSampler.__iter__:
-            outer.sampler = Sampler(loader.dataset, shuffle=getattr(own, "shuffle", type(own) is not SequentialSampler))
+        if is_plain := _is_plain(loader, outer, own):
+            outer.sampler = Sampler(loader.dataset, shuffle=_shuffles(own))
         if isinstance(inner := getattr(outer, "sampler", None), Sampler):
             inner.reader, inner.split_again = reader, type(loader).__module__.startswith("accelerate.")
             return partial(setattr, outer, "sampler", own) if is_plain else lambda: None
@@ -235,5 +235,30 @@ def reorder(loader: Any, seed: int, ranks: int, accumulation: int = 1, epoch: in
     samplers = samplers_of(loader)
     if not samplers or _is_stream(loader) or isinstance(samplers[-1], Sampler):
         return lambda: None
-    replay = Replay(str(seed) if ranks == 1 or _has_own_rows(loader) else "", accumulation)
+    *_, outer, own = loader, *samplers
+    same_on_all_ranks = ranks == 1 or _has_own_rows(loader)
+    if _is_plain(loader, outer, own):
+        chance = random.Random(f"{seed} {epoch} {same_on_all_ranks or torch.initial_seed()}")
+        return replace_iter(own, partial(_plain_rows, own, _rows_of(loader), chance))
+    replay = Replay(str(seed) if same_on_all_ranks else "", accumulation)
     return replay.install(loader, partial(replay.whole, itertools.count(epoch), random.Random(seed)))
+
+
+def _is_plain(loader: Any, outer: Any, own: Any) -> bool:
+    """Return whether the sampler `own` draws each row once, and `outer` only batches them."""
+    is_whole = isinstance(own, DistributedSampler) or batch_count(own) == _rows_of(loader)
+    is_known = type(own).__name__ in PLAIN and type(outer).__iter__ is BatchSampler.__iter__
+    return is_known and is_whole and not getattr(own, "replacement", False)
+
+
+def _shuffles(plain: Any) -> bool:
+    return getattr(plain, "shuffle", not isinstance(plain, SequentialSampler))
+
+
+def _plain_rows(plain: Any, rows: int, chance: random.Random) -> Iterator[int]:
+    """Yield a pass of a plain sampler, which would itself list all rows. A fixed order begins anywhere."""
+    rank, ranks, key = getattr(plain, "rank", 0), getattr(plain, "num_replicas", 1), chance.getrandbits(48)
+    for start in range(0, end := len(plain) * ranks, CHUNK_ROWS * ranks):
+        stop = min(start + CHUNK_ROWS * ranks, end)
+        found = rows_at(start, stop, rows, str(key)) if _shuffles(plain) else range(key + start, key + stop)
+        yield from (int(row) % rows for row in found[rank::ranks])

@@ -6,8 +6,10 @@ counts only where it is certain: a script's own optimizer may be called Muon, an
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -16,6 +18,7 @@ from torch import Tensor
 from atoll.learner.notes import note
 from atoll.learner.pytorch import zero
 from atoll.learner.pytorch.optimizers import with_hooks
+from atoll.protocol.messages import Report
 
 FLAGS = ("decoupled_weight_decay", "adam_w_mode", "adamw_mode")
 """Attributes of an optimizer that say which kind its decay is. Users set the first, DeepSpeed and Apex the others."""
@@ -38,10 +41,12 @@ class DecayReader:
             for master, members in zero.flat_masters(optimizer):
                 self._names[id(master)] = [name for each in members for name in self._names.get(id(each), ())]
         self._decay: dict[str, float] = {}
+        self._lrs: dict[int, float] = {}
         watched = with_hooks(optimizers)
         self._hooks = [each.register_step_post_hook(torch.compiler.disable(self._stepped)) for each in watched]
 
     def _stepped(self, optimizer: Any, *_: object) -> None:
+        self._lrs[id(optimizer)] = max(_number(group.get("lr")) for group in optimizer.param_groups)
         for group in optimizer.param_groups:
             if decay := _decay_of(optimizer, group):
                 stepped = (each for each in group["params"] if each.grad is not None and each.dtype in PRECISE)
@@ -52,6 +57,10 @@ class DecayReader:
         """Return lr * weight_decay by name, for the parameters that have stepped since the last call."""
         decay, self._decay = self._decay, {}
         return decay if lr_factor == 1 else {name: lr_factor * value for name, value in decay.items()}
+
+    def add_to(self, report: Report) -> Report:
+        """Return the report with the highest learning rate of the newest step."""
+        return replace(report, lr=max(filter(math.isfinite, self._lrs.values()), default=0.0))
 
     def close(self) -> None:
         for hook in self._hooks:

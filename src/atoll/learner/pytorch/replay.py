@@ -2,15 +2,20 @@
 
 An epoch's batches are spread evenly over the positions of that epoch, and a learner reads those in its leases. So
 learners whose samplers differ, for example in their batch size, still work: they just draw independently.
+
+The epoch of a large data set is drawn in *chunks*, of which only two are in memory. A sampler has no random access, so a
+learner that joins late must still run it up to the current chunk.
 """
 
 from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 import operator
 import random
 import zlib
+from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -21,10 +26,10 @@ from atoll.learner.data.leases import Leases
 from atoll.learner.data.sampler import FIRST_ROWS, leased_positions
 from atoll.learner.data.streams import batch_count, no_batches
 
-LENGTH_MAX = 2**24
-"""A sampler that claims more batches than this counts as endless."""
-ENDLESS_ROWS = 2**21
-"""So does one without a length, once it has drawn this many rows, and twice as many as the data set has."""
+CHUNK_ROWS = 2**17
+"""Rows of the data set per chunk."""
+DRAWN_ROWS_MAX = 2**20
+"""Limit on a chunk of a sampler that draws far more rows than the data set has."""
 Group = list[Any]
 """Consecutive batches that one learner must read."""
 
@@ -38,35 +43,40 @@ class Replay:
     """
 
     def __init__(self, seed: str, accumulation: int = 1) -> None:
-        self._seed, self._accumulation, self._drawn_epochs = seed, accumulation, 0
+        self._seed, self._accumulation, self._next_chunk = seed, accumulation, 0
         self._sampler: Any = None
-        self._epochs: dict[int, list[Group]] = {}
-        self._unfinished: Iterator[Any] | None = None
+        self._chunks: dict[int, list[Group]] = {}
+        self._source: Iterator[Any] | None = None
+        """The pass over the sampler that is in progress."""
+        self._ahead: list[Any] = []
+        """Batches that were drawn from it, and belong to later chunks."""
         self.length = 0
         """Batches of the loader in the newest epoch. Some samplers only estimate their `len`."""
 
     def install(self, loader: Any, draw: Callable[[], Iterator[Any]]) -> Callable[[], None]:
         """Let new passes over the loader take their batches from `draw`. Returns a function that undoes this."""
         name = "sampler" if getattr(loader, "batch_sampler", None) is None else "batch_sampler"
-        if (sampler := getattr(loader, name)) is not self._sampler:  # a new one may have other rows or batch sizes
-            self._epochs, self._unfinished = {}, None
-        self._loader, self._sampler, self._kind = loader, sampler, (kind := type(sampler))
         self._rows = batch_count(getattr(loader, "dataset", None))
+        self._parts = math.ceil(self._rows / CHUNK_ROWS) or 1
+        if (sampler := getattr(loader, name)) is not self._sampler:  # a new one may have other rows or batch sizes
+            self._chunks = {}
+            self._rewind(self._next_chunk)
+        self._loader, self._sampler, self._kind = loader, sampler, type(sampler)
         try:  # wrappers of the loader and its persistent workers refer to this very object
-            _set_class(sampler, type(kind.__name__, (kind,), {"__iter__": lambda _: draw(), "__slots__": ()}))
+            return replace_iter(sampler, draw)
         except TypeError:  # the class of a list or a generator cannot change
             methods = {"__iter__": lambda _: iter(sampler), "__len__": lambda _: len(sampler)}
             vars(getattr(loader, "base_dataloader", loader))[name] = type("Batches", (), methods)()
             return self.install(loader, draw)
-        return lambda: _set_class(sampler, kind)
 
     def leased(self, reader: Leases) -> Iterator[Any]:
         """Yield the batches in a learner's leases, without end."""
-        if not self._drawn_epochs:
+        if not reader.rows.order:
             reader.rows.order = zlib.crc32(repr([each[0] for each in self._groups(0)[:16]]).encode())
         for index, position in leased_positions(reader, self._rows, FIRST_ROWS):
-            epoch, row = divmod(position, self._rows)
-            width = self._rows / len(groups := self._groups(epoch))
+            chunk = position * self._parts // self._rows
+            first, stop = (-(-each * self._rows // self._parts) for each in (chunk, chunk + 1))
+            row, width = position - first, (stop - first) / len(groups := self._groups(chunk))
             # A group belongs to a single position, so no lease can cut it in two.
             for group in groups[round(row / width) : round((row + 1) / width)]:
                 for number, batch in enumerate(group, 1):
@@ -75,48 +85,76 @@ class Replay:
 
     def whole(self, epochs: Iterator[int], chance: random.Random) -> Iterator[Any]:
         """Yield the next epoch. It begins anywhere, so that restarts do not repeat the start of a fixed order."""
-        for group in rotated(self._build(next(epochs)), chance):
-            yield from group
+        first = self._next_chunk = next(epochs) * self._parts
+        for chunk in rotated(range(first, first + self._parts), chance):
+            yield from itertools.chain.from_iterable(rotated(self._groups(chunk), chance))
 
-    def _groups(self, epoch: int) -> list[Group]:
-        """Return an epoch. Earlier ones are drawn too, because a sampler may shuffle in place."""
-        if epoch not in self._epochs:
-            for each in range(min(self._drawn_epochs, epoch), epoch + 1):
-                self._epochs = {**dict(list(self._epochs.items())[-1:]), each: self._build(each)}
-            self._drawn_epochs = max(self._drawn_epochs, epoch + 1)
-        return self._epochs[epoch]
+    def _groups(self, chunk: int) -> list[Group]:
+        """Return a chunk. Earlier epochs are drawn too, because a sampler may shuffle in place."""
+        if chunk not in self._chunks:
+            if chunk < self._next_chunk:
+                self._rewind(chunk)
+            for each in range(self._next_chunk, chunk + 1):
+                if batches := self._build(each, keep=each >= chunk - 1):
+                    # The last step must be whole.
+                    batches += random.Random(each).choices(batches, k=-len(batches) % self._accumulation)
+                    self._chunks = dict(
+                        [*list(self._chunks.items())[-1:], (each, _grouped(batches, self._accumulation))]
+                    )
+            self._next_chunk = chunk + 1
+        return self._chunks[chunk]
 
-    def _build(self, epoch: int) -> list[Group]:
-        with self._seeded(epoch), contextlib.ExitStack() as stack:
+    def _rewind(self, chunk: int) -> None:
+        """Go back to the start of this chunk's epoch."""
+        self._next_chunk, self._source, self._ahead = chunk - chunk % self._parts, None, []
+
+    def _build(self, chunk: int, *, keep: bool) -> list[Any]:
+        """Return the batches of the next chunk, or skip them."""
+        with self._seeded(chunk), contextlib.ExitStack() as stack:
             stack.callback(_set_class, self._sampler, type(self._sampler))
             _set_class(self._sampler, self._kind)
-            batches = self._draw()
+            if self._source is None:
+                self._source = iter(self._sampler)
+                self._look_ahead(1)
+            if not self._ahead:
+                raise no_batches(self._loader)
+            claimed = batch_count(self._sampler)
+            size, total = self._size(chunk % self._parts, claimed)
             # A wrapper of the loader may make one batch of several items of the sampler.
-            self.length = len(batches) // max(1, round(batch_count(self._sampler) / (batch_count(self._loader) or 1)))
-        batches += random.Random(epoch).choices(batches, k=-len(batches) % self._accumulation)  # the last step is whole
-        return _grouped(batches, self._accumulation)
+            self.length = total // max(1, round(claimed / (batch_count(self._loader) or 1)))
+            if keep:
+                self._look_ahead(size)
+            batches, self._ahead = self._ahead[:size], self._ahead[size:]
+            deque(itertools.islice(self._source, size - len(batches)), maxlen=0)
+            self._source = self._source if self._look_ahead(1) else None
+        return batches if keep else []
 
-    def _draw(self) -> list[Any]:
-        """Return a whole pass. A sampler that has not ended at twice its length is endless, and continues later."""
-        length, batches, rows = batch_count(self._sampler), [], 0
-        source, self._unfinished = self._unfinished or iter(self._sampler), None
-        for batch in source:
-            batches.append(batch[:] if isinstance(batch, list) else batch)  # the sampler may reuse its list
-            rows += batch_count(batch) or 1
-            if len(batches) > 2 * length if 0 < length <= LENGTH_MAX else rows > max(2 * self._rows, ENDLESS_ROWS):
-                half = len(batches) // 2 or 1
-                batches, self._unfinished = batches[:half], itertools.chain(batches[half:], source)
-                break
-        if not batches:
-            raise no_batches(self._loader)
-        return batches
+    def _size(self, part: int, claimed: int) -> tuple[int, int]:
+        """Return the number of batches in this part of an epoch, and in all of it. claimed: the sampler's `len`, or 0.
+
+        That may be an estimate, so the last part takes the rest of the pass. A sampler that does not end soon after is
+        endless, and continues in the next epoch.
+        """
+        step, batch_rows = self._accumulation, batch_count(self._ahead[0]) or 1
+        total = claimed or math.ceil((self._rows or CHUNK_ROWS) / batch_rows)
+        start, stop = (each * total // self._parts // step for each in (part, part + 1))
+        size = step * max(1, min(stop - start, DRAWN_ROWS_MAX // batch_rows // step))
+        if part == self._parts - 1 and not self._look_ahead(2 * (size if claimed else CHUNK_ROWS // batch_rows) + step):
+            return len(self._ahead), total if part else len(self._ahead)
+        return size, total
+
+    def _look_ahead(self, count: int) -> bool:
+        """Draw until this many batches are waiting. Returns False if the pass ends first."""
+        missing = itertools.islice(self._source or (), max(0, count - len(self._ahead)))
+        self._ahead += (batch[:] if isinstance(batch, list) else batch for batch in missing)  # it may reuse its list
+        return len(self._ahead) >= count
 
     @contextlib.contextmanager
-    def _seeded(self, epoch: int) -> Iterator[None]:
-        """Set the epoch and the random state of the sampler, and of all samplers in it."""
-        chance = random.Random(f"{self._seed} {epoch}")
+    def _seeded(self, chunk: int) -> Iterator[None]:
+        """Seed the global generators. Before an epoch or a pass, also seed the sampler and all samplers in it."""
+        chance, (epoch, is_within) = random.Random(f"{self._seed} {chunk}"), divmod(chunk, self._parts)
         with global_seed(chance.getrandbits(30)) if self._seed else contextlib.nullcontext():
-            for part in samplers_of(self._loader):
+            for part in () if is_within and self._ahead else samplers_of(self._loader):
                 if hasattr(part, "set_epoch"):
                     part.set_epoch(epoch)
                 for name, value in list(getattr(part, "__dict__", {}).items()) if self._seed else ():
@@ -133,8 +171,15 @@ class Replay:
             yield
 
 
+def replace_iter(part: Any, draw: Callable[[], Iterator[Any]]) -> Callable[[], None]:
+    """Let loops over this object call `draw`. Returns a function that undoes this."""
+    kind = type(part)
+    _set_class(part, type(kind.__name__, (kind,), {"__iter__": lambda _: draw(), "__slots__": ()}))
+    return lambda: _set_class(part, kind)
+
+
 def _set_class(part: Any, kind: type) -> None:
-    object.__setattr__(part, "__class__", kind)  # this works for a frozen dataclass too
+    vars(object)["__class__"].__set__(part, kind)  # frozen dataclasses and Accelerate's loaders refuse an assignment
 
 
 def _grouped(batches: list[Any], accumulation: int) -> list[Group]:

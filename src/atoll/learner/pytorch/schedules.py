@@ -159,7 +159,8 @@ class Schedules:
         """Learning rates as the followed schedulers left them."""
         self._warned = False
         # Schedules that read `learner.progress` are created after `join`, so they do not count here.
-        self._unfollowed = any("initial_lr" in group for each in optimizers for group in each.param_groups)
+        steps = (getattr(each, "step", None) for each in (*optimizers, *map(unwrapped, optimizers)))
+        self._unfollowed = any(hasattr(step, "_wrapped_by_lr_sched") for step in steps)
 
     @property
     def is_held(self) -> bool:

@@ -9,6 +9,7 @@ import itertools
 import os
 import re
 import zlib
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
@@ -16,16 +17,16 @@ from typing import Any
 import numpy as np
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
-from atoll.learner.data.stream_leases import Piece, share_of
+from atoll.learner.data.stream_leases import Files, Piece, rank_share, rescaled, share_of
 
-TEAM_MAX = 8
-"""Maximum number of ranks that split the same files. Separate files would save I/O, but give unequal shares."""
 WEB_SPLITTERS = {"split_by_node", "single_node_only", "split_by_worker"}
 WEB_SHUFFLERS = {"_shuffle", "detshuffle"}
 WEB_READERS = {"StreamingOpen", "FileCache", "tar_file_expander", "group_by_keys", "tarfile_samples"}
 """Stages of a WebDataset that turn URLs into samples."""
 HUB_SOURCES = {"ExamplesIterable", "ArrowExamplesIterable"}
-HUB_STAGES = re.compile(r"RebatchedArrow|SelectColumns|Mapped|Filtered|Formatted|InterleavedShards|BufferShuffled")
+HUB_STAGES = re.compile(
+    r"RebatchedArrow|SelectColumns|Mapped|Filtered|Formatted|InterleavedShards|BufferShuffled|(Randomly)?Cycling"
+)
 """Stages of a Hugging Face stream that work on any part of it. Others, such as `skip`, need all of it."""
 
 
@@ -40,6 +41,7 @@ class WebSource:
         self._later = [each for each in dataset.pipeline[stop:] if _name(each) != "check_empty"]
         self._urls = sorted(dataset.pipeline[0].urls) if web_shuffles(dataset) else dataset.pipeline[0].urls
         self.count, self.shuffles = len(self._urls), web_shuffles(dataset)
+        self.names = list(map(_label, self._urls))
 
     @classmethod
     def of(cls, dataset: Any) -> WebSource | None:
@@ -52,48 +54,76 @@ class WebSource:
         return cls(dataset, reading[0], reading[-1] + 1) if known else None
 
     def samples(self, pieces: list[Piece], seed: int) -> Iterator[Any]:
-        return iter(_copy(self._dataset, pipeline=[partial(self._raw, pieces), *self._later]))
+        return iter(copy_with(self._dataset, pipeline=[partial(self._raw, pieces), *self._later]))
 
     def _raw(self, pieces: list[Piece]) -> Iterator[Any]:
         for piece in pieces:
-            file = _copy(self._dataset, pipeline=[[{"url": self._urls[piece.file]}], *self._stages])
+            file = copy_with(self._dataset, pipeline=[[{"url": self._urls[piece.file]}], *self._stages])
             yield from (sample for index, sample in enumerate(file) if piece.holds(index))
 
 
 class HubSource:
-    """An `IterableDataset` of Hugging Face with a single source."""
+    """An `IterableDataset` of Hugging Face. If it interleaves sources, a piece holds an equal fraction of each."""
 
-    def __init__(self, dataset: Any, stages: list[Any], source: Any) -> None:
-        self._dataset, self._stages, self._source = dataset, stages, source
-        self.count = source.num_shards
+    def __init__(self, dataset: Any, stages: list[Any]) -> None:
+        self._dataset = dataset
         self.shuffles = self.mixes = any("Shuffled" in type(stage).__name__ for stage in stages)
-        self._order = list(range(self.count))
-        if self.shuffles:  # `shuffle` has reordered the files, perhaps differently on each learner
-            lists = [each for each in source.kwargs.values() if isinstance(each, list) and len(each) == self.count]
-            self._order.sort(key=lambda index: [_label(each[index]) for each in lists])
+        self._files = {id(each): HubFiles(each, sort=self.shuffles) for each in stages if not _inputs(each)}
+        self.names = [name for files in self._files.values() for name in files.names]
+        self.count = len(self.names)
 
     @classmethod
     def of(cls, dataset: Any) -> HubSource | None:
         """Return None for other data sets, and for streams that cannot be read in pieces."""
-        stages, stage = [], getattr(dataset, "_ex_iterable", None)
-        while HUB_STAGES.match(type(stage).__name__) and not getattr(stage, "with_indices", False):
-            stages.append(stage)
-            stage = getattr(stage, "ex_iterable", None)
-        return cls(dataset, stages, stage) if type(stage).__name__ in HUB_SOURCES else None
+        stages = [getattr(dataset, "_ex_iterable", None)]
+        for stage in stages:
+            name = type(stage).__name__
+            if not (HUB_STAGES.match(name) or name in HUB_SOURCES) or getattr(stage, "with_indices", False):
+                return None
+            stages += _inputs(stage)
+        return cls(dataset, stages)
 
     def samples(self, pieces: list[Piece], seed: int) -> Iterator[Any]:
         # In a worker, the library reads only every n-th file. So each piece is listed n times.
         workers = worker.num_workers if (worker := get_worker_info()) else 1
-        listed = [piece for piece in pieces for _ in range(workers)]
-        stage = type(self._source)(self._tables if self._source.iter_arrow else self._examples, {"pieces": listed})
-        for outer in reversed(self._stages):
-            stage = _copy(outer, ex_iterable=stage, _state_dict=None)
-            if hasattr(stage, "generator"):
-                stage.generator = np.random.default_rng(seed)
-        return iter(_copy(self._dataset, _ex_iterable=stage, _distributed=None, _epoch=0, _starting_state_dict=None))
+        stage = self._over(self._dataset._ex_iterable, [piece for piece in pieces for _ in range(workers)], seed)
+        fresh = {"_distributed": None, "_epoch": 0, "_starting_state_dict": None}
+        return iter(copy_with(self._dataset, _ex_iterable=stage, **fresh))
+
+    def _over(self, stage: Any, pieces: list[Piece], seed: int) -> Any:
+        """Return a copy of a stage and its inputs that reads only these pieces."""
+        if not (inputs := [self._over(each, pieces, seed) for each in _inputs(stage)]):
+            return type(stage)(self._files[id(stage)].reader(self.count), {"pieces": pieces})
+        changes = {"ex_iterable": inputs[0], "ex_iterables": inputs, "generator": np.random.default_rng(seed)}
+        return copy_with(stage, _state_dict=None, **{name: changes[name] for name in changes if hasattr(stage, name)})
+
+
+def _inputs(stage: Any) -> list[Any]:
+    return [stage.ex_iterable] if hasattr(stage, "ex_iterable") else getattr(stage, "ex_iterables", [])
+
+
+class HubFiles:
+    """The files of one source. sort: `shuffle` has reordered them, perhaps differently on each learner."""
+
+    def __init__(self, source: Any, *, sort: bool) -> None:
+        self._source, self._count = source, (count := source.num_shards)
+        lists = [each for each in source.kwargs.values() if isinstance(each, list) and len(each) == count]
+        labels = [[_label(each[index]) for each in lists] for index in range(count)]
+        self._order = sorted(range(count), key=labels.__getitem__) if sort else range(count)
+        self.names = ["".join(labels[index]) for index in self._order]
+
+    def reader(self, total: int) -> Callable[[list[Piece]], Iterator[Any]]:
+        """Return a function that reads pieces of a mix of `total` files. A mix that oversamples calls it again."""
+        read, turns = self._tables if self._source.iter_arrow else self._examples, Counter[tuple[Piece, ...]]()
+
+        def next_turn(pieces: list[Piece]) -> Iterator[Any]:
+            yield from read(rescaled(pieces, total, self._count, turns[tuple(pieces)]))
+            turns[tuple(pieces)] += 1
+
+        return next_turn
 
     def _file(self, piece: Piece) -> Any:
-        return self._source.shard_data_sources(self.count, self._order[piece.file])
+        return self._source.shard_data_sources(self._count, self._order[piece.file])
 
     def _examples(self, pieces: list[Piece]) -> Iterator[Any]:
         for piece in pieces:
@@ -152,24 +182,25 @@ class LoaderFiles:
         self._chain, self._source, self._rank, self._ranks = chain, source, rank, ranks
         self._loader = next((each for each in reversed(chain) if isinstance(each, DataLoader)), None)
         self.count, self.shuffles, self.mixes = source.count, source.shuffles, source.mixes
+        self.order = zlib.crc32(ascii(list(map(os.path.basename, source.names))).encode())
         self.readers = ranks * max(1, getattr(self._loader, "num_workers", 0))
         self._rest: list[Any] = []
 
     def read(self, pieces: list[Piece], seed: int) -> Iterable[Any]:
-        size = max(each for each in range(1, TEAM_MAX + 1) if self._ranks % each == 0)
-        team, member = divmod(self._rank, size)
-        own = [part for each in share_of(pieces, team, self._ranks // size) for part in share_of([each], member, size)]
+        own = rank_share(pieces, self._rank, self._ranks)
         part: Any = _Pieces(partial(self._source.samples, seed=seed), own, self._loader, self._rest)
         for outer in reversed(self._chain[:-1]):
             name = _inner_name(outer)
-            part = _copy(outer, **{name: [part, *outer.pipeline[1:]] if name == "pipeline" else part})
+            part = copy_with(outer, **{name: [part, *outer.pipeline[1:]] if name == "pipeline" else part})
             if "persistent_workers" in vars(part):
                 vars(part).update(persistent_workers=False, _iterator=None)
         return part  # type: ignore[no-any-return]
 
 
-def files_of(loader: Any, rank: int, ranks: int) -> LoaderFiles | None:
+def files_of(loader: Any, rank: int, ranks: int) -> Files | None:
     """Return the files of a loader; None if it has none that Atoll can divide."""
+    if isinstance(loader, Files):
+        return loader
     chain = chain_of(loader)
     source, names = WebSource.of(chain[-1]) or HubSource.of(chain[-1]), {type(each).__name__ for each in chain}
     if source is None or any(_is_web(each) and each.repetitions != 1 for each in chain):
@@ -226,7 +257,7 @@ def _name(stage: Any) -> str:
     return str(getattr(function, "__name__", type(function).__name__))
 
 
-def _copy(original: Any, **changes: Any) -> Any:
+def copy_with(original: Any, **changes: Any) -> Any:
     """Return a shallow copy with other attributes. DataLoader forbids assignments, and Accelerate's `copy.copy`."""
     copy = object.__new__(type(original))
     vars(copy).update(vars(original), **changes)

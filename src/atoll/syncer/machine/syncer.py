@@ -75,7 +75,7 @@ from atoll.syncer.machine.learners.admission import Admission
 from atoll.syncer.machine.learners.data import SharedData
 from atoll.syncer.machine.learners.fleet import Fleet
 from atoll.syncer.machine.learners.members import Member, Roster
-from atoll.syncer.machine.learners.notices import show_notes, warn_of_another_base
+from atoll.syncer.machine.learners.notices import show_notes, warn_of_another_base, warn_of_same_batches
 from atoll.syncer.machine.learners.outcomes import Outcomes, outcome_of
 from atoll.syncer.machine.lifecycle.checkpoints import Checkpoints
 from atoll.syncer.machine.lifecycle.early_end import EarlyEnd
@@ -125,6 +125,7 @@ class Syncer:
         self._checkpoints = Checkpoints(self._ctx, self.roster, self.slots, self.shards)
         self.finish = Finish(self._ctx, self.roster, self.fragments, outcomes, self.slots, self._checkpoints)
         self._early_end = EarlyEnd(self._ctx, self.roster, self.slots, self.finish, self.fragments, self._checkpoints)
+        self._first_batches: dict[int, str] = {}
         self._shown_notes: set[str] = set()
         self._handshake = Handshake(config, layout, self.roster, self.finish, learners_max)
         self._seeding = Seeding(self._ctx, self.roster, self._checkpoints, self._expel, self.shards)
@@ -482,6 +483,7 @@ class Syncer:
         member.timings, member.link = message.timings, message.link
         self.roster.time_report(member, message.sent_ns)
         self.roster.advance(member, message.counters.steps, waiting=False)
+        self.fragments.follow_lr(message.lr, has_trained=member.reported_steps > 0)
         new_steps = self.roster.reported(member, message.counters.steps)
         self._fleet.reported(member, new_steps)
         self.slots.progress.count_passes(member, message.passes)
@@ -492,6 +494,7 @@ class Syncer:
             self._ctx.write(MetricsLine(self._ctx.now_ns, member.session, dict(message.metrics)))
         member.frozen, member.uneven = message.frozen, message.uneven
         show_notes(self._ctx, member, message.notes, self._shown_notes)
+        warn_of_same_batches(self._ctx, member, message.first_batches, self._first_batches)
         warn_of_another_base(self._ctx, self.roster, member)
 
     def _write_report(self, member: Member) -> None:

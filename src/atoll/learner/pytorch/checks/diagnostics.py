@@ -12,6 +12,7 @@ from atoll.errors import ConfigError
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.checks.checksums import FrozenChecksums
 from atoll.learner.pytorch.checks.early_copies import EarlyCopies
+from atoll.learner.pytorch.checks.first_batches import FirstBatches
 from atoll.learner.pytorch.checks.model_monitor import ModelMonitor
 from atoll.learner.pytorch.checks.optimizer_weights import OptimizerWeights
 from atoll.protocol.messages import Report
@@ -68,12 +69,17 @@ class Diagnostics:
         self._frozen = Guarded("different frozen weights", lambda: FrozenChecksums(model), enabled=has_base)
         self._optimizer = Guarded("weights in the optimizer", lambda: OptimizerWeights(optimizers), enabled=plain)
         self._copies = Guarded("copies of the model", lambda: EarlyCopies(model))
+        self._batches = Guarded("identical batches", lambda: FirstBatches(model), enabled=samples)
 
     def joined(self, progress: float) -> None:
         """Note that the model holds the run's parameters."""
         self._copies(lambda check: check.joined(at_the_start=not progress))
 
-    def after_batch(self) -> None:
+    def after_batch(self, *, is_divided: bool = False) -> None:
+        """is_divided: the syncer leases this learner's data, so its batches need no check."""
+        if is_divided:
+            self._batches.close()
+        self._batches(FirstBatches.after_batch)
         self._frozen(FrozenChecksums.stepped)
 
     def after_optimizer_step(self, step: int) -> None:
@@ -90,10 +96,12 @@ class Diagnostics:
 
     def add_to(self, report: Report) -> Report:
         """Return the report with the checksums that the syncer compares between learners."""
-        return replace(report, frozen=self._frozen(lambda check: check.checksums) or ())
+        frozen, batches = self._frozen(lambda check: check.checksums), self._batches(FirstBatches.checksum)
+        return replace(report, frozen=frozen or (), first_batches=batches or 0)
 
     def close(self) -> None:
         """Remove all hooks from the model."""
         self._monitor.close()
         self._frozen.close()
         self._copies.close()
+        self._batches.close()

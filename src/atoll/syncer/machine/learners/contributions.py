@@ -24,6 +24,8 @@ NORM_HISTORY_MIN = 16
 NORM_MEDIAN_MIN = 4
 """Minimum size of the history before its median counts as the usual norm. Small, to capture the large early norms."""
 NORM_FACTOR_MAX = 10.0
+LR_JUMP_MIN = 3.0
+"""Factor on the run's highest learning rate from which earlier norms no longer predict later ones."""
 
 CONTRIBUTION = Table(
     name="contribution",

@@ -2,20 +2,30 @@
 
 from __future__ import annotations
 
-from atoll.protocol.messages import ROWS_MAX, WASTED, Advice, RowRange, RowsGranted, RowsRequest
+from collections import deque
+from dataclasses import replace
+
+from atoll.protocol.messages import ROWS_MAX, WASTED, Advice, Fingerprint, RowRange, RowsGranted, RowsRequest
 from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.records import DataLine, DataReturnLine
 from atoll.syncer.machine.context import Context
-from atoll.syncer.machine.learners.members import Member, Roster
+from atoll.syncer.machine.learners.members import NAMES_MAX, Member, Roster
 
 LEAST_MAX = 2**22
 """Cap on the minimum lease size that a learner may request. Keeps positions within 64 bits."""
 DIFFERENT_MAX = 0.25
 """Share of a fingerprint's rows that may differ, because a learner can overlook a rare random augmentation."""
+LENGTH_TOLERANCE = 0.01
+"""Share by which the lengths of two data sets may differ. Packing the same text with more processes adds a few rows."""
 UNREAD_SHARE_MAX = 0.03
 """Share of the data that may be unread at the end without a notice. The last leases never end at the same time."""
 UNREAD_MAX = 2**14
 """Ranges that a learner may hold without having reported that it read them."""
+SAME_DATA = (
+    "give all learners the same data set, tokenizer and num_proc, with a fixed seed for any random split, or start a "
+    "new run with --private-data (or shared=False) on all of them"
+)
+INDEPENDENT = "so some rows will repeat, and an epoch may cover only 75% of them, or 63% with many such learners"
 
 
 def free_rows(ctx: Context, member: Member, before: int | None = None) -> None:
@@ -38,6 +48,8 @@ class SharedData:
     def __init__(self, ctx: Context, roster: Roster) -> None:
         self._ctx = ctx
         self._roster = roster
+        self._refused: deque[str] = deque(maxlen=NAMES_MAX)
+        """Learners that were refused at the start. A restart must not let them in."""
 
     @property
     def ledger(self) -> DataLedger:
@@ -55,24 +67,17 @@ class SharedData:
             return f"it asked for rows with number {message.number} after {number}, of {message.dataset_rows} rows"
         if share is not None and len(share.unread) > UNREAD_MAX:
             return f"it asked for rows again and again without reading them ({len(share.unread)} ranges)"
-        if difference := self._difference(member, message):
-            fault = (
-                f"{difference}; give all learners the same data set, with a fixed seed for any random split, or start "
-                "a new run with --private-data (or shared=False) on all of them"
-            )
-            if message.strict or message.files or message.dataset_rows != self.ledger.rows:
-                self._ctx.notice(fault)
-                self._ctx.send(member.stream, RowsGranted(message.number, fault=fault))
-                return ""
-            self._ctx.notice(fault, WASTED)
-            for each in filter(None, (member, self._reader())):  # either may be the wrong one
-                self._ctx.send(each.stream, Advice(fault))
-        self._compare_orders(member, message)
+        is_near = abs(message.dataset_rows - self.ledger.rows) <= LENGTH_TOLERANCE * self.ledger.rows
+        if (other := self._reader()) and (fault := self._compare(member, other, message, is_near=is_near)):
+            self._ctx.notice(fault)
+            self._ctx.send(member.stream, RowsGranted(message.number, fault=fault))
+            return ""
         member.rows_request = message
-        self.ledger.use(message.dataset_rows)
+        if not is_near:
+            self.ledger.use(message.dataset_rows)
         ranges = self._offer(message.wanted, min(message.least, LEAST_MAX))
         now_ns = self._ctx.now_ns
-        self._ctx.write(DataLine(now_ns, member.session, message.number, message.dataset_rows, ranges), sync=True)
+        self._ctx.write(DataLine(now_ns, member.session, message.number, self.ledger.rows, ranges), sync=True)
         if self._roster.is_excluded(member):
             free_rows(self._ctx, member)
         self._ctx.send(member.stream, RowsGranted(message.number, ranges))
@@ -87,32 +92,47 @@ class SharedData:
                 free_rows(self._ctx, member, reached if 0 < end <= reached else reached // rows * rows)
         return self.ledger.offer(wanted, least, len(self._roster.ready()), end)
 
-    def _compare_orders(self, member: Member, message: RowsRequest) -> None:
-        other = self._reader()
-        if message.number == 1 and other and (other.rows_request or message).order != message.order:
-            self._ctx.notice(
-                f"the samplers of learners {member.session.name} and {other.session.name} draw different batches, so "
-                "an epoch may cover only 75% of the rows, or 63% with many such learners; give all the same batch "
-                "size, accumulation, number of GPUs and seed"
-            )
-
-    def _difference(self, member: Member, message: RowsRequest) -> str:
-        """Describe how a learner's data set differs from the run's; empty if it does not."""
-        if (other := self._reader()) is None:
-            return ""
-        name, other_name = member.session.name, other.session.name
-        known = other.rows_request or message
+    def _compare(self, member: Member, other: Member, message: RowsRequest, *, is_near: bool) -> str:
+        """Return why a learner is refused, if it is. Lesser differences from the other learner's data get a notice."""
+        ours, theirs = f"learner {member.session.name}", f"learner {other.session.name}"
+        known = other.rows_request or replace(message, dataset_rows=self.ledger.rows)
+        lengths = f"{ours} has {message.dataset_rows:,} rows of data, but {theirs} has {known.dataset_rows:,}"
         if known.files != message.files:
-            return f"learner {name} streams {message.files:,} files, but learner {other_name} streams {known.files:,}"
-        if self.ledger.rows != message.dataset_rows:
-            rows = f"{message.dataset_rows:,} rows of data"
-            return f"learner {name} has {rows}, but learner {other_name} has {self.ledger.rows:,}"
-        same = [ours == theirs for ours, theirs in zip(message.fingerprint, known.fingerprint, strict=False)]
-        if message.number == 1 and same.count(False) > DIFFERENT_MAX * len(same):
-            return f"learner {name} has other data than learner {other_name} in {same.count(False)} of {len(same)} rows"
+            return f"{ours} streams {message.files:,} files, but {theirs} streams {known.files:,}; {SAME_DATA}"
+        if not is_near:
+            return f"{lengths}; {SAME_DATA}"
+        if message.number > 1:
+            return ""
+        if known.dataset_rows != message.dataset_rows:
+            self._ctx.notice(f"{lengths}, {INDEPENDENT}; prepare the same files with the same num_proc everywhere")
+        elif difference := _difference(message.fingerprint, known.fingerprint):
+            fault = f"{ours} has other data than {theirs} in {difference}; {SAME_DATA}"
+            # Other packing looks like other data. So only the start is strict, and no replacement is locked out.
+            if message.strict and (member.founder or member.session.name in self._refused):
+                self._refused.append(member.session.name)
+                return fault
+            self._ctx.notice(fault, WASTED)
+            for each in (member, other):  # either may be the wrong one
+                self._ctx.send(each.stream, Advice(fault))
+        elif known.order != message.order:
+            remedy = "sorted list of files" if message.files else "batch size, accumulation, number of GPUs and seed"
+            self._ctx.notice(
+                f"{ours} and {theirs} order their data differently, {INDEPENDENT}; give all the same {remedy}"
+            )
         return ""
 
     def _reader(self) -> Member | None:
-        """Return a learner that reads the data set and has been in contact since this syncer started."""
-        shares = self.ledger.shares
-        return next((m for m in self._roster if m.session in shares and (m.stream is not None or m.echo_at_ns)), None)
+        """Return a learner that reads the data set: a connected one, or else one that this syncer has seen."""
+        readers = (
+            m for m in self._roster if m.session in self.ledger.shares and (m.stream is not None or m.echo_at_ns)
+        )
+        return min(readers, key=lambda member: member.stream is None, default=None)
+
+
+def _difference(ours: Fingerprint, theirs: Fingerprint) -> str:
+    """Describe the first field in which two data sets differ; empty if there is none."""
+    for name, hashes in ours:
+        same = [one == other for one, other in zip(hashes, dict(theirs).get(name, b""), strict=False)]
+        if same.count(False) > DIFFERENT_MAX * len(same):
+            return f"{same.count(False)} of {len(same)} rows (field {name!a})"
+    return ""

@@ -127,6 +127,7 @@ class Member:
     frozen: tuple[float, ...] = ()
     """Checksums of its frozen parameters, from its newest report."""
     base_warned: bool = False
+    batches_compared: bool = False
     units_warned: bool = False
     notes: int = 0
     """Number of its notes that were handled."""

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from atoll.protocol.messages import WASTED, Advice
 from atoll.protocol.notice_rules import other_weights
 from atoll.syncer.machine.context import Context
-from atoll.syncer.machine.learners.members import Member, Roster
+from atoll.syncer.machine.learners.members import NAMES_MAX, Member, Roster
 
 SHOWN_MAX = 64
 
@@ -34,3 +34,20 @@ def warn_of_another_base(ctx: Context, roster: Roster, member: Member) -> None:
             ctx.notice(text, WASTED)
             for each in (member, other):
                 ctx.send(each.stream, Advice(text))
+
+
+def warn_of_same_batches(ctx: Context, member: Member, checksum: int, seen: dict[int, str]) -> None:
+    """Warn a session that begins with the batches of an earlier one. seen: the learner's name for each checksum."""
+    if not checksum or member.batches_compared:
+        return
+    name, member.batches_compared = member.session.name, True
+    if checksum in seen:
+        other = "before its restart" if seen[checksum] == name else f"learner {seen[checksum]}"
+        text = (
+            f"learner {name} trains on the same batches as {other}, which wastes its work; seed your data with "
+            "learner.data_seed after atoll.join, or read your files through atoll.files"
+        )
+        ctx.notice(text, WASTED)
+        ctx.send(member.stream, Advice(text))
+    elif len(seen) < NAMES_MAX:
+        seen[checksum] = name

@@ -8,7 +8,7 @@ from atoll.protocol.messages import Merged, SessionId, UpdateReady, Version
 from atoll.storage.tape.records import RunState
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import Publish
-from atoll.syncer.machine.learners.contributions import NormHistory
+from atoll.syncer.machine.learners.contributions import LR_JUMP_MIN, NormHistory
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.tensors.bits import PLAIN
 
@@ -31,6 +31,7 @@ class CommittedFragments:
         self._ctx = ctx
         self._roster = roster
         self._states = [FragmentState() for _ in range(ctx.config.fragments)]
+        self._peak_lr = 0.0
         self.seeded = False
         """Whether version 0 is committed."""
         self.lost: set[int] = set()
@@ -42,6 +43,16 @@ class CommittedFragments:
         for index, (history, settled) in enumerate(zip(standing.seen, standing.settled, strict=True)):
             settled = max(settled, self._ctx.config.newest_slot_of(index, reached))
             self._states[index] = FragmentState(settled, history=NormHistory(*history))
+
+    def follow_lr(self, lr: float, *, has_trained: bool) -> None:
+        """Forget the usual norms when a schedule jumps to a new peak, as after a warm-up by epochs (R25).
+
+        A learner that *starts* with such a learning rate is misconfigured, so the history must still refuse its work.
+        """
+        if has_trained and 0 < LR_JUMP_MIN * self._peak_lr < lr:
+            for state in self._states:
+                state.history = NormHistory()
+        self._peak_lr = max(self._peak_lr, lr)
 
     def __getitem__(self, index: int) -> FragmentState:
         return self._states[index]

@@ -1,0 +1,55 @@
+"""A checksum of a learner's first inputs, by which the syncer recognizes learners that train on the same batches.
+
+Their deltas would not show it, because they differ as soon as one learner is faster or joins later.
+"""
+
+from __future__ import annotations
+
+import zlib
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves
+
+from atoll.learner.pytorch.flat import sample
+from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
+
+BATCHES, VALUES = 3, 256
+
+
+class FirstBatches:
+    """Watches a few batches. It begins after the first, so that a compiled model is traced without its hook."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model, self._batches = model, 0
+        self._samples: list[AsyncHostCopy] = []
+        self._inputs: list[Any] = []
+        self._hook: Any = None
+
+    def after_batch(self) -> None:
+        tensors = (each for each in tree_leaves(self._inputs) if type(each) is Tensor and each.layout == torch.strided)
+        self._samples += [AsyncHostCopy(sample(each, VALUES)) for each in tensors]
+        self._inputs.clear()
+        self._batches += 1
+        if self._batches == 1 and not isinstance(self._model, torch.jit.ScriptModule):
+            self._hook = self._model.register_forward_pre_hook(partial(_record, self._inputs), with_kwargs=True)
+        elif self._batches == 1 + BATCHES:
+            self.close()
+
+    def checksum(self) -> int:
+        """Return 0 while it is unknown, or if the inputs never change, so that the data must be elsewhere."""
+        if self._batches <= BATCHES or not all(each.ready for each in self._samples):
+            return 0
+        samples = [each.get().numpy().tobytes() for each in self._samples]
+        return zlib.crc32(b"".join(samples)) if BATCHES * len(set(samples)) > len(samples) else 0
+
+    def close(self) -> None:
+        if self._hook is not None:
+            self._hook.remove()
+
+
+def _record(inputs: list[Any], _: nn.Module, *arguments: Any) -> None:
+    if not torch.compiler.is_compiling() and torch.is_grad_enabled():
+        inputs[:] = arguments
