@@ -45,8 +45,10 @@ test: dev
 	$(MAKE) --no-print-directory --jobs 2 --output-sync lint docs
 	$(PYTEST) -m "not slow"
 
-$(VENV)/.slow: $(VENV)/.dev
+$(VENV)/.slow: $(VENV)/.dev tests/scripts/titan/requirements.txt
 	$(PIP) -e ".[torch,jax,dev,slow]"
+	$(BIN)/pip install --quiet --disable-pip-version-check $(PIP_ARGS) --upgrade --no-deps --target $(VENV)/titan \
+		-r tests/scripts/titan/requirements.txt
 	touch $@
 
 slow: $(VENV)/.slow

@@ -5,6 +5,7 @@ hooks: [tools/site_files.py]
 nav:
   - Start: README.md
   - Adopt:
+      - Pretrain across sites: guide/pretraining.md
       - Your training loop: guide/training-loop.md
       - TRL, Trainer, Lightning, Accelerate: guide/hugging-face.md
       - Several GPUs per learner: guide/multi-gpu.md

@@ -4,6 +4,7 @@ GROUPS = {
     "tools": ("integrations/test_attach.py", "integrations/test_libraries.py", "integrations/test_slow_sites.py"),
     "ranks": ("end_to_end/test_cluster_jobs.py", "end_to_end/test_ranks.py", "integrations/test_sharded.py"),
     "clusters": ("clusters/", "launcher/test_bucket.py", "launcher/test_failing_store.py"),
+    "programs": ("integrations/test_torchtitan.py", "integrations/test_accelerate.py", "integrations/test_restarts.py"),
     "trainers": ("integrations/",),
     "devices": ("devices/", "cases/", "examples/"),
     "runs": ("end_to_end/",),

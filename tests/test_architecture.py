@@ -128,7 +128,9 @@ def test_nothing_is_unpickled() -> None:
 def test_a_framework_stays_in_its_folder(package: str, folder: str) -> None:
     gates = {"__init__.py", "jax.py", "cli/pretrained.py"}  # these check that it is installed
     gates |= {f"integrations/{name}.py" for name in ("transformers", "lightning", "trainers", "reference_model")}
-    gates.add("integrations/trial_script.py")
+    gates |= {
+        f"integrations/{name}.py" for name in ("trial_script", "accelerate", "torchtitan/trainer", "torchtitan/data")
+    }
     for path in modules():
         file = path.relative_to(SOURCE).as_posix()
         uses = [name for name in imports(path) if package in name.split(".") or f"learner.{folder}" in name]

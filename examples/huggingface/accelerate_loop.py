@@ -7,7 +7,7 @@ import torch
 from accelerate import Accelerator
 from torch import nn
 
-import atoll
+from atoll.integrations.accelerate import run_epochs
 
 accelerator = Accelerator(gradient_accumulation_steps=4)
 points = torch.rand(4096, 2, generator=torch.Generator().manual_seed(0)) * 2 - 1
@@ -20,12 +20,10 @@ model, optimizer, loader = accelerator.prepare(
     torch.utils.data.DataLoader(data, batch_size=32, shuffle=True),
 )
 
-learner = atoll.join(model, optimizer, steps=300)
-for inputs, targets in learner.batches(loader):
-    with accelerator.accumulate(model):
-        loss = nn.functional.cross_entropy(model(inputs), targets)
-        accelerator.backward(loss)
-        optimizer.step()
-        optimizer.zero_grad()
-    if not learner.step(tokens=len(inputs), loss=loss):  # batches count together with their optimizer step
-        break
+for _epoch in run_epochs(accelerator, steps=300):
+    for inputs, targets in loader:
+        with accelerator.accumulate(model):
+            loss = nn.functional.cross_entropy(model(inputs), targets)
+            accelerator.backward(loss)
+            optimizer.step()
+            optimizer.zero_grad()

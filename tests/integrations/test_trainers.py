@@ -11,8 +11,9 @@ import pytest
 import torch
 from torch import nn
 
+from atoll.common.script_state import own_folder
 from atoll.integrations.reference_model import ReferenceModel
-from atoll.integrations.trainers import batch_size, learner_name, own_folder, thaws_layers
+from atoll.integrations.trainers import batch_size, learner_name, thaws_layers
 from atoll.learner.process.default_name import hold_default_name, release_name
 
 IDS, IMAGES, LABELS = torch.ones(3, 5, dtype=torch.int64), torch.rand(3, 2, 4, 4), torch.arange(3)

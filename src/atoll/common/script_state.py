@@ -27,6 +27,11 @@ def lender_pid() -> int:
     return int(text) if text.isdecimal() and os.path.exists(f"/proc/{text}") else 0
 
 
+def own_folder(folder: str | os.PathLike[str], name: str) -> str:
+    """Return the learner's folder inside `folder`, unless that already is the learner's, or lies directly in it."""
+    return os.fspath(folder) if name in Path(folder).parts[-2:] else os.path.join(folder, name)
+
+
 def report_state(state: str) -> None:
     """Write the state of this script, if a launcher wants it."""
     path = os.environ.get(STATE_FILE)

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from atoll.common.script_state import ATTACH, OVER, STATE_FILE, read_state, stages_file
+from atoll.common.script_state import ATTACH, OVER, STATE_FILE, own_folder, read_state, stages_file
 from atoll.errors import ConfigError
 
 HELPERS_DEEP = 3
@@ -68,6 +68,13 @@ def has_trained() -> None:
 def may_train_again() -> None:
     """Let the next trainer attach after a failure. A script may retry, for example with a smaller batch."""
     os.environ[ATTACH] = "1"
+
+
+def separate_output_dir(args: Any, name: str) -> None:
+    """Point Hugging Face's `TrainingArguments` to the learner's folder. The model keeps its name on the Hub."""
+    args.output_dir = own_folder(args.output_dir, name)
+    if (folder := Path(args.output_dir).absolute()).name == name:
+        args.hub_model_id = args.hub_model_id or folder.parent.name
 
 
 def calls_join(part: Any) -> bool:

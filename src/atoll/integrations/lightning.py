@@ -9,9 +9,11 @@ import math
 import os
 import sys
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 import atoll
+from atoll.common.script_state import own_folder
 from atoll.errors import ConfigError
 from atoll.integrations.attach import (
     attaches,
@@ -30,11 +32,12 @@ from atoll.integrations.trainers import (
     check_checkpoint,
     divided,
     expected_run,
+    has_failed,
     has_schedule,
     join_arguments,
     learner_name,
+    mark_failure,
     name_tracker_runs,
-    own_folder,
     own_name,
     thaws_layers,
     wrap,
@@ -103,6 +106,13 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         for callback in trainer.checkpoint_callbacks:
             folder = getattr(callback, "dirpath", None) or os.path.join(trainer.default_root_dir, "checkpoints")
             callback.dirpath = own_folder(folder, self._name)
+        if stage == "fit":
+            wrap(trainer._checkpoint_connector, "resume_start", partial(self._resume, trainer))
+
+    def _resume(self, trainer: Any, resume: Callable[..., None], path: Any = None, *args: Any, **kwargs: Any) -> None:
+        """Skip a checkpoint with which an earlier start has failed."""
+        del trainer._checkpoint_connector.resume_start
+        resume(None if has_failed(path) else path, *args, **kwargs)
 
     def on_save_checkpoint(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
         """Mark the checkpoint as this run's."""
@@ -246,6 +256,7 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
 
     def on_exception(self, trainer: Any, module: Any, exception: BaseException) -> None:
         """Leave the run."""
+        mark_failure(trainer.state.fn == "fit" and trainer.ckpt_path, self.learner, exception)
         self._patches.close()
         if self._is_running:
             self.learner.close(exception)
@@ -270,13 +281,13 @@ def attach() -> None:
     def create_loggers(create: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         del trainer._logger_connector.on_trainer_init
         create(*args, **kwargs)
-        _separate_logs(trainer, callback._arguments.get("name") or os.environ.get("ATOLL_NAME") or process_name())
+        _separate_outputs(trainer, callback._arguments.get("name") or os.environ.get("ATOLL_NAME") or process_name())
 
     wrap(trainer._logger_connector, "on_trainer_init", create_loggers)
 
 
-def _separate_logs(trainer: Any, name: str) -> None:
-    """Give the learner its own folder in each logger, its own runs in trackers, and its own copy of the config."""
+def _separate_outputs(trainer: Any, name: str) -> None:
+    """Give the learner its own folders, its own runs in trackers, and its own copy of the config."""
     name_tracker_runs(name)
     for logger in trainer.loggers:
         if _is_a(logger, *FOLDER_LOGGERS):
@@ -284,6 +295,9 @@ def _separate_logs(trainer: Any, name: str) -> None:
         for key in ("name", "id"):
             if (settings := getattr(logger, "_wandb_init", {})).get(key):
                 settings[key] = own_name(settings[key], name)
+    for callback in trainer.checkpoint_callbacks:
+        if getattr(callback, "dirpath", None) and not early_stage():  # ckpt_path="last" is resolved before any hook
+            callback.dirpath = own_folder(callback.dirpath, name)
     for callback in trainer.callbacks:
         if hasattr(callback, "config_filename"):  # LightningCLI would refuse to start a learner for the second time
             callback.overwrite = True

@@ -7,8 +7,10 @@ import dis
 import fcntl
 import functools
 import inspect
+import logging
 import os
 import re
+import zlib
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -18,7 +20,8 @@ import torch
 from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
-from atoll.errors import ConfigError, JoinError
+from atoll.common.script_state import report_warning
+from atoll.errors import AtollError, ConfigError, DivergedError, JoinError
 from atoll.learner.options import DEFAULTS
 from atoll.learner.process.default_name import NAME_LENGTH_MAX, process_name
 from atoll.learner.pytorch import zero
@@ -27,6 +30,9 @@ from atoll.learner.pytorch.ranks.rendezvous import collective_device
 from atoll.protocol.model_settings import with_settings
 from atoll.protocol.ticket import access_to, source_of
 
+_log = logging.getLogger("atoll")
+PROVEN_STEPS = 32
+"""Steps after which an error is no longer blamed on the resumed checkpoint."""
 ENDLESS = 10**12
 """Given to a trainer as the length of an epoch, because the run decides when it ends."""
 RUN_MARK = "atoll_run"
@@ -43,11 +49,6 @@ def learner_name(given: str | None) -> str:
     padded = torch.tensor(list(name.ljust(NAME_LENGTH_MAX).encode()), device=collective_device(None, None))
     torch.distributed.broadcast(padded, 0)
     return bytes(padded.tolist()).decode().strip()
-
-
-def own_folder(folder: str | os.PathLike[str], name: str) -> str:
-    """Return the learner's folder inside `folder`, which may be that one already."""
-    return os.fspath(folder) if os.path.basename(folder) == name else os.path.join(folder, name)
 
 
 def own_name(text: str, name: str) -> str:
@@ -139,6 +140,38 @@ def check_checkpoint(path: object, its_run: str, run: str) -> None:
             f"checkpoint {path} is from another run, so it cannot be resumed; turn off resuming, or use a new "
             "folder. To start from its weights, load them as the model"
         )
+
+
+def mark_failure(checkpoint: Any, learner: Any, error: BaseException) -> None:
+    """Keep the next start from resuming a checkpoint that may have caused this error.
+
+    Its state can be unusable in many ways, such as NaN, another optimizer or another number of GPUs. A wrong guess costs
+    only the optimizer's state, because the model comes from the run.
+    """
+    is_unrelated = isinstance(error, AtollError | SystemExit | KeyboardInterrupt) and type(error) is not DivergedError
+    if checkpoint and not is_unrelated and (learner is None or learner.steps < PROVEN_STEPS):
+        with contextlib.suppress(OSError):
+            _failure_mark(checkpoint).touch()
+
+
+def has_failed(checkpoint: Any) -> bool:
+    """Return whether any rank has marked a failure since this checkpoint was written. Call on all ranks."""
+    failed = False
+    with contextlib.suppress(OSError, TypeError):  # a rank may have None
+        written_ns = max(each.stat().st_mtime_ns for each in (Path(checkpoint), *Path(checkpoint).glob("*")))
+        failed = _failure_mark(checkpoint).stat().st_mtime_ns >= written_ns
+    if torch.distributed.is_initialized():
+        torch.distributed.all_reduce(count := torch.tensor(int(failed), device=collective_device(None, None)))
+        failed = bool(count)
+    if failed:
+        _log.addFilter(report_warning)  # `atoll.join` has not done so yet
+        _log.warning("an earlier start failed soon after resuming %s, so this one uses a fresh optimizer", checkpoint)
+    return failed
+
+
+def _failure_mark(checkpoint: Any) -> Path:
+    """Return a name that no script mistakes for a checkpoint."""
+    return Path(checkpoint).parent / f".atoll-failed-{zlib.crc32(os.fsencode(Path(checkpoint).name)):08x}"
 
 
 def has_schedule(scheduler: Any) -> bool:

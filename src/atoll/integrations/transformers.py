@@ -20,7 +20,7 @@ from transformers import __version__ as transformers_version
 from transformers.trainer_utils import get_last_checkpoint
 
 import atoll
-from atoll.common.script_state import read_state
+from atoll.common.script_state import own_folder, read_state
 from atoll.errors import ConfigError
 from atoll.integrations.attach import (
     attaches,
@@ -31,6 +31,7 @@ from atoll.integrations.attach import (
     has_trained,
     is_wanted,
     may_train_again,
+    separate_output_dir,
 )
 from atoll.integrations.reference_model import ReferenceModel
 from atoll.integrations.trainers import (
@@ -41,12 +42,13 @@ from atoll.integrations.trainers import (
     check_checkpoint,
     divided,
     expected_run,
+    has_failed,
     has_schedule,
     join_arguments,
     learner_name,
+    mark_failure,
     name_tracker_runs,
     one_writer,
-    own_folder,
     own_name,
     wrap,
 )
@@ -124,14 +126,15 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
     def _train(self, train: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Resume only a checkpoint of this run, if there is one. Leave the run after an error."""
         self._resumed, self._accumulation = None, self._trainer.args.gradient_accumulation_steps
-        if args and args[0]:
+        if args and args[0] is not False:
             self._resumed = self._checkpoint(args[0])
             args = (self._resumed, *args[1:])
-        elif kwargs.get("resume_from_checkpoint"):
+        elif kwargs.get("resume_from_checkpoint", False) is not False:
             self._resumed = kwargs["resume_from_checkpoint"] = self._checkpoint(kwargs["resume_from_checkpoint"])
         try:
             return train(*args, **kwargs)
         except BaseException as error:
+            mark_failure(self._resumed, self.learner, error)
             if self.learner is not None:
                 self.learner.close(error)
             raise
@@ -139,16 +142,22 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
             self._trainer.args.gradient_accumulation_steps = self._accumulation
 
     def _checkpoint(self, wanted: Any) -> str | None:
-        """Return the checkpoint to resume. In the learner's own folder, this run's newest one replaces any other."""
+        """Return the checkpoint to resume. In the learner's own folder, this run's newest one replaces any other.
+
+        That includes None: the script may have searched a path that Atoll could not point to the learner's folder.
+        """
         folder, run = Path(self._trainer.args.output_dir), expected_run(self._arguments)
-        if wanted is not True and (_run_of(wanted) == run or Path(wanted).resolve().parent != folder.resolve()):
+        is_path = wanted and wanted is not True
+        if is_path and (_run_of(wanted) == run or Path(wanted).resolve().parent != folder.resolve()):
             check_checkpoint(wanted, _run_of(wanted), run)
-            return str(wanted)
-        found = sorted(folder.glob("checkpoint-[0-9]*"), key=lambda path: (len(path.name), path.name), reverse=True)
-        own = [each for each in found if _run_of(each) == run or not run]
-        if found and not own:
+            if not has_failed(wanted):
+                return str(wanted)
+        found = sorted(folder.glob("checkpoint-[0-9]*"), key=_saved_ns, reverse=True)
+        own = [each for each in found if (_run_of(each) == run if run else wanted)]
+        if wanted and found and not own:
             _log.warning("the checkpoints in %s are from another run, so none is resumed", folder)
-        return next(map(str, filter(_is_whole, own)), None)
+        newest = next(map(str, filter(_is_whole, own)), None)
+        return None if has_failed(newest) else newest
 
     def _remove_limits(self, compute: Callable[..., Any], *args: Any, **kwargs: Any) -> tuple[Any, ...]:
         """Make the Trainer's loops over epochs and batches endless. `max_steps` remains the script's length."""
@@ -209,6 +218,7 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
             args.gradient_accumulation_steps = divided(self._accumulation, self.learner)
         if self._resumed:
             check_checkpoint(self._resumed, _run_of(self._resumed), self.learner.settings.run_id)
+            _log.warning("resumed the optimizer, with its settings, from %s", self._resumed)
         if self._is_attached and args.process_index == 0:
             folder = os.path.dirname(args.output_dir)
             note(f"attached to {type(self._trainer).__name__}; each learner saves to its own subfolder of {folder}")
@@ -342,7 +352,7 @@ def attach(trainer: Any) -> None:
 def _separate_outputs(trainer: Any, name: str) -> None:
     """Give the learner its own folders, and its own runs in trackers."""
     args = trainer.args
-    args.output_dir = own_folder(args.output_dir, name)
+    separate_output_dir(args, name)
     args.run_name = args.run_name and own_name(args.run_name, name)
     Path(args.output_dir).mkdir(parents=True, exist_ok=True)
     name_tracker_runs(name)
@@ -356,6 +366,11 @@ def _vocabulary(processor: Any) -> dict[str, Any]:
     tokenizer = getattr(processor, "tokenizer", processor)
     ids = tokenizer.get_vocab() if hasattr(tokenizer, "get_vocab") else {}
     return {"the tokenizer's vocabulary": sorted(ids, key=lambda token: (ids[token], token))} if ids else {}
+
+
+def _saved_ns(checkpoint: Path) -> int:
+    """Step numbers start over with a fresh optimizer, so the highest is not always the newest."""
+    return (mark if (mark := checkpoint / RUN_MARK).exists() else checkpoint).stat().st_mtime_ns
 
 
 def _run_of(checkpoint: str | Path) -> str:

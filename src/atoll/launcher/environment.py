@@ -7,16 +7,18 @@ import functools
 import os
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
 import psutil
 
 from atoll.common.cores import usable_cores
-from atoll.common.script_state import OWN_GPUS
+from atoll.common.script_state import OWN_GPUS, own_folder
 
 HOOK = str(Path(__file__).parent.parent / "integrations" / "hook")
+OUTPUT_OPTIONS = ("--output_dir", "--output-dir")
 THREADS = "OMP_NUM_THREADS"
 CUDA, HIP, XPU = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ZE_AFFINITY_MASK"
 NO_PREALLOCATION = {"XLA_PYTHON_CLIENT_PREALLOCATE": "false"}
@@ -85,6 +87,18 @@ def learner_environment(environ: Mapping[str, str], learner: int, learners: int)
         share[OWN_GPUS] = f"{gpus.variable}={share[gpus.variable]}"
         defaults |= NO_PREALLOCATION if learners > len(gpus.names) else {}
     return {**defaults, **environ, **share, "PYTHONUNBUFFERED": "1"}
+
+
+def with_own_output(command: Sequence[str], name: str) -> list[str]:
+    """Point `--output_dir` to the learner's own folder, so that every path that the script derives from it agrees."""
+    words = list(command)
+    for index, (before, word) in enumerate(pairwise(command), 1):
+        option, _, value = word.partition("=")
+        if before in OUTPUT_OPTIONS:
+            words[index] = own_folder(word, name)
+        elif option in OUTPUT_OPTIONS and value:
+            words[index] = f"{option}={own_folder(value, name)}"
+    return words
 
 
 def spare_gpus(environ: Mapping[str, str], learners: int) -> dict[str, str]:

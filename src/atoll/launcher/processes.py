@@ -8,9 +8,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields
 
 from atoll.common.bucket import Location, local_folder
-from atoll.common.script_state import STATE_FILE, warnings_file
+from atoll.common.script_state import ATTACH, STATE_FILE, warnings_file
 from atoll.launcher.child import Backoff, Child, Script
-from atoll.launcher.environment import hooked_path, learner_environment, spare_gpus
+from atoll.launcher.environment import hooked_path, learner_environment, spare_gpus, with_own_output
 from atoll.launcher.options import RunOptions
 from atoll.launcher.preflight import free_port
 from atoll.launcher.process_registry import SYNCER, TRACKER
@@ -86,8 +86,9 @@ class Processes:
             all_of_it = learner_environment(self.environ, index, len(names)) | own | dict(environ or {})
             if len(names) > 1:  # each learner's torchrun would take port 29500
                 all_of_it["PET_MASTER_PORT"] = str(free_port("127.0.0.1"))
+            words = with_own_output(command, name) if all_of_it.get(ATTACH) else command
             child = Child(
-                name=name, command=command, log=logs / f"{name}.log", environ=all_of_it, grace_s=shutdown_timeout_s
+                name=name, command=words, log=logs / f"{name}.log", environ=all_of_it, grace_s=shutdown_timeout_s
             )
             scripts.append(Script(child=child, state_file=state_file))
         return scripts

@@ -1,8 +1,9 @@
 """Runs at the start of every Python process of a learner, because `atoll run` puts this folder on PYTHONPATH.
 
-It attaches Atoll to Hugging Face's Trainer, refuses settings that cannot work, and leaves advice for the launcher if an
-optimizer steps. All this happens when the command itself imports the library. Most of these processes never train, and
-their environment may lack Atoll, so this file imports only modules that Python has already loaded.
+It attaches Atoll to the Trainers of Hugging Face and torchtitan, refuses settings that cannot work, and leaves advice
+for the launcher if an optimizer steps. All this happens when the command itself imports the library. Most of these
+processes never train, and their environment may lack Atoll, so this file imports only modules that Python has already
+loaded.
 """
 
 import os
@@ -10,7 +11,7 @@ import sys
 
 ATTACH, STATE_FILE, OWN_GPUS = "ATOLL_ATTACH", "ATOLL_STATE_FILE", "ATOLL_OWN_GPUS"
 """Environment variables of common/script_state.py."""
-JOIN_LINE = "learner = atoll.join(model, optimizer, epochs=N, steps_per_epoch=len(loader))"
+JOIN_LINE = "learner = atoll.join(model, optimizer, epochs=N, steps_per_epoch=len(loader))  # or steps=N"
 TRAINERS = {"transformers": "transformers", "lightning": "lightning", "pytorch_lightning": "lightning"}
 """The integration of each package that has a Trainer."""
 WRAPPERS = ("torch.", "accelerate.", "lightning.fabric.", "lightning_fabric.", "importlib.", "sitecustomize.")
@@ -79,16 +80,37 @@ def advise(text):
         return
 
 
+def integration(name):
+    """Import a module of atoll.integrations."""
+    from importlib import import_module, util
+
+    if getattr(util.find_spec("atoll"), "origin", None) is None:  # a folder named atoll has none
+        raise SystemExit(f"atoll: Atoll is not installed for {sys.executable}; install it there, beside your tool")
+    return import_module(f"atoll.integrations.{name}")
+
+
 def attach(trainer, *_):
-    if not os.environ.get(ATTACH) and "atoll.integrations.attach" not in sys.modules:
-        return
+    if os.environ.get(ATTACH) or "atoll.integrations.attach" in sys.modules:
+        integration("transformers").attach(trainer)
+
+
+def attach_torchtitan(module):
+    """Attach once the Trainer is imported. Old releases lack its module, and get their error at once."""
     from importlib.util import find_spec
 
-    if getattr(find_spec("atoll"), "origin", None) is None:  # a folder named atoll has none
-        raise SystemExit(f"atoll: Atoll is not installed for {sys.executable}; install it there, beside your tool")
-    from atoll.integrations.transformers import attach
+    if os.environ.get(ATTACH) and (module.__name__ == "torchtitan.trainer" or not find_spec("torchtitan.trainer")):
+        integration("torchtitan").attach()
 
-    attach(trainer)
+
+def find_own_checkpoints(module):
+    """Let `get_last_checkpoint` search the learner's folder, even if a script passes its parent."""
+    find = module.get_last_checkpoint
+
+    def get_last_checkpoint(folder):
+        own = os.path.join(folder, os.environ.get("ATOLL_NAME", ""))
+        return find(own if os.path.isdir(own) else folder)
+
+    module.get_last_checkpoint = get_last_checkpoint
 
 
 def advice_for(frame):
@@ -104,6 +126,8 @@ def advice_for(frame):
         return f"install Atoll for {sys.executable}, or give its Trainer the AtollCallback"
     if {"site-packages", "dist-packages"} & set(file.split(os.sep)):
         return f"Atoll cannot attach to the training loop in {file}; it needs a Trainer, or a call of atoll.join"
+    if any(type(each).__name__ == "Accelerator" for each in frame.f_locals.values()):
+        return f"in {file}, loop over run_epochs(accelerator, args) of atoll.integrations.accelerate instead of a range"
     return f"add this line before the loop at {file}:{frame.f_lineno} (see the README):  {JOIN_LINE}"
 
 
@@ -125,9 +149,12 @@ def check_launch():
         )
 
 
-def check_arguments(arguments):
+def adapt_arguments(arguments):
+    """Refuse FSDP1, and give the learner its own folder before the script looks for checkpoints."""
     if arguments.fsdp and (getattr(arguments, "fsdp_plugin_args", None) or {}).get("fsdp_version") == 1:
         raise SystemExit("atoll: FSDP1 is not supported; set `version: 2` in the Trainer's fsdp_config")
+    if os.environ.get(ATTACH) and "ATOLL_NAME" in os.environ and not integration("attach").early_stage():
+        integration("attach").separate_output_dir(arguments, os.environ["ATOLL_NAME"])
 
 
 def separate_ports(module):
@@ -187,7 +214,10 @@ def run_the_users_own():
 
 PATCHES = {
     "transformers.trainer": lambda module: after_call(module.Trainer, "__init__", attach),
-    "transformers.training_args": lambda module: after_call(module.TrainingArguments, "__post_init__", check_arguments),
+    "transformers.training_args": lambda module: after_call(module.TrainingArguments, "__post_init__", adapt_arguments),
+    "transformers.trainer_utils": find_own_checkpoints,
+    "torchtitan": attach_torchtitan,
+    "torchtitan.trainer": attach_torchtitan,
     "accelerate.commands.launch": separate_ports,
     "torch.optim.optimizer": watch_torch,
     "optax": watch_optax,

@@ -1,0 +1,118 @@
+"""A training loop of Accelerate as a learner: `for epoch in run_epochs(accelerator, args)`.
+
+A hook alone would be unsound, because it cannot end the script's loop over epochs when the run ends.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+from unittest.mock import patch
+
+from torch import nn
+
+import atoll
+from atoll.errors import ConfigError
+from atoll.integrations.trainers import batch_size, has_schedule, join_arguments, learner_name
+from atoll.learner.data.streams import batch_count
+from atoll.learner.pytorch.replay import replace_iter
+from atoll.learner.pytorch.stream_files import copy_with
+
+
+def run_epochs(accelerator: Any, args: Any = None, *, loader: Any = None, **arguments: Any) -> Iterator[int]:
+    """Join a run with the objects that `accelerator.prepare` returned, and yield the run's epochs until it is over.
+
+    Inside this loop, the training loader yields this learner's share of the epoch, and the schedulers follow the run.
+    After it, the model holds the run's final weights.
+
+    Args:
+        accelerator: The script's `Accelerator`.
+        args: The script's arguments. Their `max_train_steps` is the default length of the run, and no longer ends the
+            script's loops.
+        loader: The training loader. Default: the first one that was prepared.
+        **arguments: Arguments of `atoll.join`, such as `epochs=3`.
+
+    Raises:
+        ConfigError: A model, an optimizer or a loader was not prepared, or the script trains on another loader.
+    """
+    models = [model for model in accelerator._models if any(each.requires_grad for each in model.parameters())]
+    loader = next(iter(accelerator._dataloaders), None) if loader is None else loader
+    if not models or not accelerator._optimizers or loader is None:
+        raise ConfigError("run_epochs needs a model, an optimizer and a loader; pass them to accelerator.prepare first")
+    model, limit = nn.ModuleList(models) if models[1:] else models[0], getattr(args, "max_train_steps", None)
+    name, inferred = learner_name(arguments.get("name")), {"loss_scaling": accelerator.scaler is not None}
+    arguments = join_arguments(arguments, name, {"steps": limit} if limit else {}, model, (), inferred)
+    arguments.setdefault("steps_per_epoch", math.ceil(batch_count(loader) / accelerator.gradient_accumulation_steps))
+    learner = atoll.join(model, accelerator._optimizers, **arguments)
+    for wrapper in accelerator._schedulers:
+        if has_schedule(wrapper.scheduler):
+            learner.follow(wrapper)
+    with Loop(accelerator, learner, loader) as loop:
+        if limit:
+            loop.enter_context(patch.object(args, "max_train_steps", Unreachable(limit)))
+        epoch, last = next(learner.epochs()), math.ceil(arguments.get("epochs") or 0) - 1
+        while learner.running or (last >= 0 and epoch != last):  # many scripts save only in their last epoch
+            epoch = learner.epoch if learner.running else last
+            yield epoch
+            loop.end_epoch()
+
+
+class Unreachable(int):
+    """A number that no counter reaches, but that keeps its value in arithmetic. The run decides when training ends."""
+
+    __lt__ = __le__ = __eq__ = lambda *_: False
+    __gt__ = __ge__ = __ne__ = lambda *_: True
+    __hash__ = int.__hash__
+
+    def __reduce__(self) -> tuple[type, tuple[int]]:
+        return int, (int(self),)
+
+
+class Loop(contextlib.ExitStack):
+    """Patches the loader and the accelerator until it is closed. A batch is reported when the next one is drawn."""
+
+    def __init__(self, accelerator: Any, learner: Any, loader: Any) -> None:
+        super().__init__()
+        self._accelerator, self._learner, self._loader = accelerator, learner, copy_with(loader)
+        self._size: Any = None
+        self._loss: Any = None
+        self._has_trained = False
+        self.callback(replace_iter(loader, self._batches))
+        self.enter_context(patch.object(accelerator, "backward", partial(self._backward, accelerator.backward)))
+        # The run stores the position in the data, and the end of a lease must not end an optimizer step.
+        self.enter_context(patch.object(accelerator, "skip_first_batches", lambda dataloader, *_, **__: dataloader))
+        self.enter_context(patch.dict(accelerator.gradient_state.plugin_kwargs, sync_with_dataloader=False))
+
+    def _batches(self) -> Iterator[Any]:
+        accumulation = self._accelerator.gradient_accumulation_steps
+        for batch in self._learner.batches(self._loader, verify=True, accumulation=accumulation):
+            self._size = batch_size(batch)
+            yield batch
+            self._report()
+
+    def _backward(self, backward: Callable[..., None], loss: Any, **kwargs: Any) -> None:
+        if self._size is None:
+            raise ConfigError(
+                "the script trains on a loader that Atoll does not divide; pass it as run_epochs(..., loader=...), "
+                "loop over it in each epoch, and skip batches only with accelerator.skip_first_batches"
+            )
+        self._loss, self._has_trained = loss.detach(), True
+        backward(loss, **kwargs)
+
+    def end_epoch(self) -> None:
+        """Raise ConfigError after an epoch without training, or the run would never end."""
+        self._report()  # the script may have left its loop over batches early
+        if not self._has_trained and self._learner.running:
+            with self._learner:
+                raise ConfigError("an epoch ended without a call of accelerator.backward; use it, not loss.backward")
+        self._has_trained = False
+
+    def _report(self) -> None:
+        """Report the last batch, if the script has trained on it."""
+        size, loss, self._size, self._loss = self._size, self._loss, None, None
+        if loss is not None:
+            skipped = self._accelerator.sync_gradients and self._accelerator.optimizer_step_was_skipped
+            self._learner.step(size, loss, skipped)

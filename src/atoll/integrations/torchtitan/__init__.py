@@ -1,0 +1,49 @@
+"""torchtitan as a learner. Its interface changes with every release, so this module checks it before any other loads."""
+
+from __future__ import annotations
+
+import inspect
+import pkgutil
+import sys
+
+RELEASE = "0.4.0"
+INTERFACE = {
+    "trainer:Trainer.__init__": "config",
+    "trainer:Trainer.train": "",
+    "trainer:Trainer.train_step": "data_iterator",
+    "trainer:Trainer.microbatch_generator": "data_iterable",
+    "trainer:Trainer.should_continue_training": "",
+    "training_engine:TrainingEngine.forward_backward": (
+        "microbatch_groups global_loss_token_counts global_routing_token_counts"
+    ),
+    "training_engine:TrainingEngine.optim_step": "",
+    "training_engine:TrainingEngine.load_checkpoint": "",
+    "training_engine:TrainingEngine.save_checkpoint": "last_step",
+    "components.checkpointer:BaseCheckpointManager._find_load_step": "folder max_step",
+    "components.data.dataset:SingleDatasetConfig._build_iter_dataset": "dataset context dataset_iteration_policy",
+    "components.data.loader:GrainDataLoader.__init__": (
+        "config dp_world_size dp_rank tokenizer max_context_length num_tokens_per_microbatch kwargs"
+    ),
+}
+"""The methods that Atoll wraps or calls, with their parameters."""
+
+
+def attach() -> None:
+    """Let torchtitan's Trainer join the run. Exits with one line if this release has another interface."""
+    for method, parameters in INTERFACE.items():
+        if _parameters(method) != ["self", *parameters.split()]:
+            version = getattr(sys.modules["torchtitan"], "__version__", "of an unknown version")
+            raise SystemExit(
+                f"atoll: cannot attach to torchtitan {version}, whose {method.partition(':')[2]} is missing or has "
+                f"changed; pip install torchtitan=={RELEASE}, or pass --no-attach if your script calls atoll.join"
+            )
+    from atoll.integrations.torchtitan.trainer import patch_trainer
+
+    patch_trainer()
+
+
+def _parameters(method: str) -> list[str]:
+    try:
+        return list(inspect.signature(pkgutil.resolve_name(f"torchtitan.{method}")).parameters)
+    except (ImportError, AttributeError):
+        return []

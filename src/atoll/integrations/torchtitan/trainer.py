@@ -1,0 +1,121 @@
+"""Wraps the methods of torchtitan's Trainer and its engine, so that their loop follows the run."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from torch.distributed.checkpoint import CheckpointException
+from torchtitan.components.checkpointer import DATALOADER
+from torchtitan.trainer import Trainer
+
+import atoll
+from atoll.common.script_state import PRIVATE_DATA, own_folder
+from atoll.errors import ConfigError
+from atoll.integrations.attach import attaches, has_trained
+from atoll.integrations.torchtitan.data import shared_loader
+from atoll.integrations.trainers import expected_run, has_failed, learner_name, mark_failure, name_tracker_runs, wrap
+from atoll.learner.notes import note
+
+
+def patch_trainer() -> None:
+    """Make each new Trainer a learner, unless it calls `atoll.join` by itself."""
+    create = Trainer.__init__
+
+    def create_learner(trainer: Any, config: Any) -> None:
+        if config.create_seed_checkpoint or not attaches([trainer]):
+            create(trainer, config)
+            return
+        if config.optim.enable_cuda_graph:
+            raise ConfigError("optim.enable_cuda_graph=True hides the weight decay from Atoll; set it to False")
+        _separate_outputs(config, learner_name(None))
+        create(trainer, config)
+        Attached(trainer)
+
+    Trainer.__init__ = create_learner
+
+
+def _separate_outputs(config: Any, name: str) -> None:
+    """torchtitan resumes any checkpoint in its folder, so each learner and each run needs its own."""
+    name_tracker_runs(name)
+    config.dump_folder = own_folder(config.dump_folder, name)
+    if (saving := config.checkpointer) is not None:
+        is_elsewhere = os.path.isabs(saving.folder) or "://" in saving.folder
+        saving.folder = os.path.join(saving.folder, name if is_elsewhere else "", expected_run({}))
+
+
+class Attached:
+    """A Trainer as a learner. torchtitan's step counter keeps counting this learner's own steps."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer, self._engine = trainer, (engine := trainer.engine)
+        self._learner: Any = None
+        self._resumed: str | None = None
+        self._cleanup = contextlib.ExitStack()
+        wrap(trainer, "train", self._train)
+        wrap(trainer, "microbatch_generator", self._microbatches)
+        wrap(trainer, "should_continue_training", lambda _: self._learner.running)
+        wrap(engine, "load_checkpoint", self._resume_and_join)
+        wrap(engine, "forward_backward", self._forward_backward)
+        wrap(engine, "optim_step", self._optim_step)
+        wrap(engine, "save_checkpoint", lambda save, **_: save(last_step=not self._learner.running))
+
+    def _train(self, train: Callable[[], None]) -> None:
+        try:
+            with self._cleanup:
+                train()
+        except (Exception, CheckpointException) as error:
+            mark_failure(self._resumed, self._learner, error)
+            raise
+        has_trained()
+
+    def _resume_and_join(self, load: Callable[[], bool]) -> bool:
+        engine, optim, config = self._engine, self._engine.optim, self._trainer.config
+        loaded = config.checkpointer is not None and self._resume(load)
+        for optimizer in optim.optimizers:
+            if type(optimizer).__name__ == "DistMuon":
+                optimizer.decoupled_weight_decay = True
+        layout, steps = engine.parallelism_context, config.training.steps
+        self._data_group = layout.get_mesh("dp") if layout.dp_enabled else torch.distributed.new_subgroups(1)[0]
+        model = engine.model_parts if layout.pp_enabled else engine.model_parts[0]
+        learner = atoll.join(model, list(optim.optimizers), steps=steps, data_group=self._data_group)
+        self._learner = self._cleanup.enter_context(learner)
+        for scheduler in optim.lr_schedulers:
+            learner.follow(scheduler, steps)
+        if torch.distributed.get_rank() == 0:
+            note(f"attached to torchtitan; each learner saves to its own folder, such as {config.dump_folder}")
+        return loaded
+
+    def _resume(self, load: Callable[[], bool]) -> bool:
+        """Load the newest checkpoint, unless an earlier start has failed with it."""
+        checkpointer = self._engine.checkpointer
+        if not os.environ.get(PRIVATE_DATA):  # the run stores the position in shared data
+            checkpointer.states[DATALOADER] = {}
+        if (step := checkpointer._find_load_step()) >= 0:
+            if has_failed(newest := os.path.join(checkpointer.folder, f"step-{step}")):
+                self._engine.num_completed_steps = step  # the next checkpoint must count as newer
+                return False
+            self._resumed = newest
+        return load()
+
+    def _microbatches(self, generate: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
+        if self._learner.data_choice.shared:
+            loader = shared_loader(self._trainer, self._data_group, self._learner.settings.run_id)
+        return generate(self._cleanup.enter_context(contextlib.closing(self._learner.batches(loader))))
+
+    def _forward_backward(self, compute: Callable[..., Any], **step: Any) -> Any:
+        """Record this rank's tokens and their mean loss. torchtitan divides their sum by the tokens of all ranks."""
+        result, engine = compute(**step), self._engine
+        batches = (batch for group in step["microbatch_groups"] for batch in group)
+        self._tokens = sum(int(batch.loss_token_counts.flatten()[0]) for batch in batches)
+        # Each rank of context parallelism has only a part of that sum, and Atoll averages over them.
+        scale = step["global_loss_token_counts"].flatten()[0] * engine.parallelism_context.cp / max(1, self._tokens)
+        self._loss = result.loss * scale if engine.pp_has_last_stage else None
+        return result
+
+    def _optim_step(self, step: Callable[[], Any]) -> Any:
+        self._learner.step(self._tokens, self._loss, metrics={"grad_norm": (norm := step())})
+        return norm

@@ -1,0 +1,67 @@
+"""`run_epochs` in a loop that has the shape of `run_clm_no_trainer` and of the examples of diffusers."""
+
+from __future__ import annotations
+
+import json
+import sys
+from argparse import Namespace
+from pathlib import Path
+
+import pytest
+import torch
+from accelerate.state import AcceleratorState, GradientState
+from safetensors.torch import load_file
+
+from atoll.errors import ConfigError
+from atoll.integrations.accelerate import run_epochs
+from tests.scripts import no_trainer
+from tests.scripts.no_trainer import ACCUMULATION, BATCH, LR, prepare, train
+
+
+@pytest.fixture(autouse=True)
+def own_state():
+    """Accelerate keeps its settings in singletons, which the Trainers of other tests have set."""
+    AcceleratorState._reset_state(reset_partial_state=True)
+    yield
+    GradientState._reset_state()
+
+
+@pytest.mark.parametrize("length", [12, 60])
+def test_the_run__ends_the_loop__whatever_the_script_counts(run, steps, tmp_path: Path, length: int) -> None:
+    run(steps=length)
+    epochs = train(args := Namespace(max_train_steps=24, output_dir=tmp_path / "out", kill_at=0))
+    assert length <= len(steps) / ACCUMULATION < length + 12
+    assert {step.tokens for step in steps} == {BATCH}
+    assert steps[length * ACCUMULATION // 2].rate == pytest.approx(LR / 2, rel=0.35)
+    assert epochs == list(range(len(epochs))), "the script's limit never cuts an epoch short"
+    assert type(args.max_train_steps) is int
+
+
+def test_the_scripts_last_epoch__comes_even_if_the_run_ends_sooner(run, tmp_path: Path) -> None:
+    run(epochs=2)
+    assert train(Namespace(max_train_steps=80, output_dir=tmp_path / "out", kill_at=0), epochs=5) == [0, 1, 4]
+
+
+def test_training_on_another_loader__is_an_error_at_the_first_batch(run) -> None:
+    run()
+    accelerator, model, *_ = prepare(8)
+    next(epochs := run_epochs(accelerator, steps=8))
+    with pytest.raises(ConfigError, match=r"run_epochs\(..., loader=...\)"):
+        accelerator.backward(model(torch.zeros(2)).sum())
+    with pytest.raises(ConfigError, match=r"without a call of accelerator\.backward"):
+        next(epochs)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_a_killed_learner__resumes__and_saves_the_merged_model(start_atoll, tmp_path: Path, ranks: int) -> None:
+    command = sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}"
+    script = no_trainer.__file__, "--output_dir", "out", "--max_train_steps", "96", "--kill_at", "50"
+    process = start_atoll("run", "--run", "run", "--listen", "127.0.0.1:0", "--interval", "8", "--", *command, *script)
+    out = process.communicate(timeout=280)[0]
+    assert (process.returncode, out.count("restarting it")) == (0, 1), out
+    assert "resumed out/l1/step_40" in (tmp_path / "run/logs/l1.log").read_text()
+    summary = json.loads((tmp_path / "run/summary.json").read_text())
+    assert summary["tokens"]["computed"] == summary["learner_steps"] * ranks * BATCH * ACCUMULATION
+    saved, merged = (load_file(tmp_path / folder / "model.safetensors") for folder in ("out/l1", "run/model"))
+    assert all(torch.equal(saved[name].bfloat16(), merged[name].bfloat16()) for name in merged)

@@ -1,0 +1,132 @@
+"""An unchanged torchtitan under `atoll run`. tests/scripts/titan/on_cpu.py lets it run without a GPU."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+from pathlib import Path
+
+import psutil
+import pytest
+import torch
+from safetensors.torch import load_file
+from tokenizers import Tokenizer, models, pre_tokenizers
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
+
+from atoll.launcher.environment import HOOK
+from tests.waiting import wait_for
+
+PACKAGES = Path(sys.prefix, "titan")
+ON_CPU = Path(__file__).parent.parent / "scripts/titan/on_cpu.py"
+ROW_TOKENS, PEAK_LR = 16, 8e-4
+
+
+@pytest.fixture
+def titan(start_atoll, tmp_path: Path):
+    """titan(RECIPE, OPTIONS, ranks=, steps=): start `atoll run`. Each row of data begins with its file and line."""
+    if not PACKAGES.exists():
+        pytest.skip("`make slow` installs torchtitan")
+    for folder in ("data", "tokenizer"):
+        (tmp_path / folder).mkdir()
+    tokenizer = Tokenizer(models.WordLevel({str(number): number for number in range(2000)}, unk_token="0"))
+    tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    tokenizer.add_special_tokens(["<s>", "</s>"])
+    tokenizer.save(str(tmp_path / "tokenizer/tokenizer.json"))
+    (tmp_path / "tokenizer/tokenizer_config.json").write_text('{"bos_token": "<s>", "eos_token": "</s>"}')
+    for file in range(20):
+        texts = (" ".join(map(str, [file, line, *range(ROW_TOKENS - 3)])) for line in range(200))
+        (tmp_path / f"data/{file:02}.jsonl").write_text("\n".join(json.dumps({"text": text}) for text in texts))
+
+    def start(recipe: str, *options: str, ranks: int = 1, steps: int = 100):
+        torchrun = f"-m torch.distributed.run --standalone --local-addr 127.0.0.1 --nproc-per-node {ranks}".split()
+        command = sys.executable, *torchrun, str(ON_CPU), "--module", "recipes", "--config", recipe
+        environ = {
+            "PYTHONPATH": os.pathsep.join([str(PACKAGES), *sys.path]),
+            "STEPS": str(steps),
+            "HF_HUB_OFFLINE": "1",
+        }
+        return start_atoll("run", "--run", "run", "--listen", "127.0.0.1:0", *options, "--", *command, **environ)
+
+    return start
+
+
+def steps_of(folder: Path, rank: str = "*") -> list[dict]:
+    return [json.loads(line) for file in folder.glob(f"{rank}.steps") for line in file.read_text().split("\n")[:-1]]
+
+
+def rows_of(folder: Path) -> list[tuple[int, int]]:
+    return [tuple(row) for step in steps_of(folder) for row in step["rows"]]
+
+
+def output_of(process) -> str:
+    output = process.communicate(timeout=600)[0]
+    assert process.returncode == 0, output
+    return output
+
+
+@pytest.mark.slow
+@pytest.mark.alone
+def test_two_learners_with_two_ranks__train_one_model_through_a_kill(titan, tmp_path: Path) -> None:
+    process = titan("indexed", "--learners", "2", ranks=2, steps=240)
+    wait_for(lambda: len(steps_of(tmp_path, "l2.0")) > 50, "a checkpoint", of=process, deadline_s=400)
+    survivor, killed = (steps_of(tmp_path, rank)[0]["pid"] for rank in ("l1.0", "l2.0"))
+    os.kill(killed, signal.SIGKILL)
+    wait_for(lambda: len(steps_of(tmp_path, "l1.0")) > 120, "half of the run", of=process)
+    psutil.Process(survivor).suspend()  # or it would finish while the other one imports torchtitan
+    wait_for(lambda: steps_of(tmp_path, "l2.0")[-1]["pid"] != killed, "the restart", of=process)
+    psutil.Process(survivor).resume()
+    assert "attached to torchtitan" in output_of(process)
+
+    first, *_, last = (step for step in steps_of(tmp_path, "l2.0") if step["pid"] != killed)
+    assert first["adam_steps"] in (40, 60)
+    assert last["lr"] < 0.05 * PEAK_LR < first["lr"] < 0.9 * PEAK_LR, "the schedule follows the run"
+    assert len(set(rows := rows_of(tmp_path))) > 0.85 * len(rows), "only the interrupted leases repeat"
+    merged = load_file(tmp_path / "run/model/model.safetensors")
+    for name in ("l1", "l2"):
+        newest = max(tmp_path.glob(f"outputs/{name}/checkpoint/*/step-*"), key=lambda path: int(path.name[5:]))
+        dcp_to_torch_save(newest, tmp_path / "saved.pt")
+        saved = torch.load(tmp_path / "saved.pt")
+        assert torch.equal(saved["lm_head.weight"].bfloat16(), merged["lm_head.weight"].bfloat16())
+
+
+@pytest.mark.slow
+def test_tokens_and_loss__are_those_of_all_ranks(titan, tmp_path: Path) -> None:
+    output_of(titan("indexed", "--keep-contributions", ranks=2, steps=24))
+    summary = json.loads((tmp_path / "run/summary.json").read_text())
+    assert summary["tokens"]["computed"] == ROW_TOKENS * len(rows_of(tmp_path))
+    losses = [
+        a["loss"] + b["loss"] for a, b in zip(steps_of(tmp_path, "l1.0"), steps_of(tmp_path, "l1.1"), strict=True)
+    ]
+    assert min(losses) <= summary["train_loss"] <= sum(losses) / len(losses) * 1.1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("recipe", "share"), [("mixed", 0.75), ("unknown", 0.5)])
+def test_other_data__is_divided__and_keeps_its_weights(titan, tmp_path: Path, recipe: str, share: float) -> None:
+    output_of(titan(recipe, "--learners", "2"))
+    assert min(len(steps_of(tmp_path, rank)) for rank in ("l1.0", "l2.0")) > 20
+    assert len(set(rows := rows_of(tmp_path))) > 0.98 * len(rows)
+    assert sum(file < 10 for file, _ in rows) / len(rows) == pytest.approx(share, abs=0.08)
+
+
+@pytest.mark.slow
+def test_a_damaged_checkpoint__costs_one_more_start(titan, tmp_path: Path) -> None:
+    process = titan("indexed")
+    wait_for(lambda: len(steps_of(tmp_path)) > 50, "a checkpoint", of=process)
+    os.kill(steps_of(tmp_path)[0]["pid"], signal.SIGKILL)
+    for file in tmp_path.glob("outputs/**/*.distcp"):
+        file.write_bytes(b"")
+    assert "uses a fresh optimizer" in output_of(process)
+
+
+@pytest.mark.parametrize("module", ["train", "trainer"])
+def test_another_release__gets_one_line(start_python, tmp_path: Path, module: str) -> None:
+    (tmp_path / "torchtitan").mkdir()
+    (tmp_path / "torchtitan/__init__.py").write_text("__version__ = '0.9'")
+    (tmp_path / f"torchtitan/{module}.py").write_text("class Trainer: ...")
+    path = os.pathsep.join([HOOK, *sys.path])
+    [line] = start_python("-c", f"import torchtitan.{module}", PYTHONPATH=path, ATOLL_ATTACH="1").stdout
+    assert "cannot attach to torchtitan 0.9" in line
+    assert "pip install torchtitan==0.4.0" in line

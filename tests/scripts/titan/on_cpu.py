@@ -1,0 +1,70 @@
+"""`python -m torchtitan.train` on CPUs, with the PyTorch that Atoll pins. Nothing here is about Atoll."""
+
+import functools
+import os
+import runpy
+import sys
+from importlib.machinery import ModuleSpec
+from types import SimpleNamespace
+from unittest.mock import MagicMock
+
+import torch
+import torch._inductor.compile_fx  # PyTorch must not take the stand-ins below for Triton
+import torch.nn.attention.varlen
+import torch.utils.flop_counter
+from torch.distributed import fsdp, pipelining
+
+
+class StandIns:
+    """An import finder that stands in for packages of GPU kernels and chat templates, which no recipe here calls."""
+
+    def find_spec(self, name, path=None, target=None):
+        if name.partition(".")[0] in ("triton", "attn_gym", "renderers"):
+            return ModuleSpec(name, self, is_package=True)
+        return None
+
+    def create_module(self, spec):
+        return MagicMock(__version__="0")
+
+    def exec_module(self, module):
+        pass
+
+
+def without(function, *names):
+    """Return a function that drops arguments which only a newer PyTorch has."""
+
+    @functools.wraps(function, updated=())
+    def older(*args, **kwargs):
+        return function(*args, **{name: value for name, value in kwargs.items() if name not in names})
+
+    return older
+
+
+def causal_attention(self, q, k, v, **_):
+    heads_first = (each.transpose(0, 1) for each in (q, k, v))
+    return torch.nn.functional.scaled_dot_product_attention(*heads_first, is_causal=True).transpose(0, 1)
+
+
+def patch():
+    os.environ["TORCHDYNAMO_DISABLE"] = "1"
+    sys.meta_path.append(StandIns())
+    pipelining.analyze_pipeline_activation_liveness = pipelining.PipelineStageInfo = object
+    torch.distributed.set_timeout = torch.distributed.distributed_c10d._set_pg_timeout
+    torch.cpu.get_device_name = lambda _: "CPU"
+    torch.cpu.current_device = lambda: 0
+    torch.cpu.get_device_properties = lambda _: SimpleNamespace(total_memory=1)
+    torch.cpu.memory_stats = torch.cpu.empty_cache = torch.cpu.reset_peak_memory_stats = lambda *_: {}
+    torch._utils._get_available_device_type = lambda: "cpu"
+
+    from torchtitan.distributed import fsdp as sharding
+    from torchtitan.models.common.attention import VarlenInnerAttention
+
+    VarlenInnerAttention.forward = functools.wraps(VarlenInnerAttention.forward)(causal_attention)
+    sharding.MixedPrecisionPolicy = without(fsdp.MixedPrecisionPolicy, "param_dtype_override_fn")
+    fsdp.FSDPModule.set_gradient_divide_factor = lambda *_: None  # gloo lacks this sum, and Adam ignores the scale
+    sharding.resolve_fsdp_mesh = lambda context, **_: (context.get_mesh("dp_shard"), None)
+
+
+if __name__ == "__main__":
+    patch()
+    runpy.run_module("torchtitan.train", run_name="__main__")

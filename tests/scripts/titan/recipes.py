@@ -1,0 +1,61 @@
+"""Recipes for torchtitan: one layer of its debug model, on the files in ./data with the tokenizer in ./tokenizer.
+
+Each rank appends its steps to NAME.RANK.steps.
+"""
+
+import json
+import os
+from dataclasses import replace
+from pathlib import Path
+
+from torchtitan.components.checkpointer import CheckpointManager
+from torchtitan.components.data.dataset import DatasetMixConfig, WeightedDataset
+from torchtitan.components.data.sources import HuggingFaceStreamingSource, IndexedJsonlSource
+from torchtitan.training_engine import TrainingEngine
+from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
+
+
+def indexed():
+    config = llama3_debugmodel(seq_len=16)
+    config.model.layers, config.hf_assets_path, config.activation_remat = config.model.layers[:1], "tokenizer", None
+    config.training.steps, config.training.mixed_precision_param = int(os.environ.get("STEPS", 200)), "float32"
+    config.training.num_tokens_per_microbatch_per_dp_rank = 32
+    config.checkpointer = CheckpointManager.Config(interval=20, keep_latest_k=2)
+    packed, source = config.dataloader.dataset, IndexedJsonlSource.Config(patterns=("data/*",))
+    config.dataloader.dataset = replace(packed, dataset=replace(packed.dataset, source=source))
+    config.dataloader.shuffle = True
+    return config
+
+
+def mixed():
+    """A stream of files 0 to 9 with a weight of 3, and files 10 to 19 with random access."""
+    packed, files = (config := indexed()).dataloader.dataset, {"data_files": "data/0*"}
+    sources = {
+        3: HuggingFaceStreamingSource.Config(path="json", split="train", load_dataset_kwargs=files),
+        1: IndexedJsonlSource.Config(patterns=("data/1*",)),
+    }
+    parts = [WeightedDataset(dataset=replace(packed.dataset, source=each), weight=n) for n, each in sources.items()]
+    config.dataloader.dataset = replace(packed, dataset=DatasetMixConfig(datasets=tuple(parts)))
+    return config
+
+
+def unknown():
+    """Data that Atoll cannot look into, and an optimizer step of two batches."""
+    packed = (config := indexed()).dataloader.dataset
+    config.dataloader.dataset = type("Custom", (), {"build": staticmethod(packed.build)})()
+    config.training.num_tokens_per_train_step = 64
+    return config
+
+
+def record(engine, compute=TrainingEngine.forward_backward, **step):
+    result, [optimizer] = compute(engine, **step), engine.optim.optimizers
+    batches = [batch for group in step["microbatch_groups"] for batch in group]
+    rows = [row[1:3] for batch in batches for row in batch.input[~batch.padding_mask].view(-1, 16).tolist()]
+    line = {"pid": os.getpid(), "rows": rows, "loss": result.loss.item(), "lr": optimizer.param_groups[0]["lr"]}
+    line["adam_steps"] = max((int(state["step"]) for state in optimizer.state.values()), default=0)
+    with Path(f"{os.environ.get('ATOLL_NAME')}.{os.environ['RANK']}.steps").open("a") as file:
+        file.write(json.dumps(line) + "\n")
+    return result
+
+
+TrainingEngine.forward_backward = record
