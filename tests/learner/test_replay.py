@@ -188,12 +188,12 @@ def test_a_new_loader__never_gets_the_batches_of_the_old_one() -> None:
         assert len(set(batch) & set(rows)) == size
 
 
-@pytest.mark.parametrize("kind", ["subset", "endless"])
+@pytest.mark.parametrize("kind", ["subset", "endless", "token budget"])
 def test_an_epoch_of_many_chunks__reads_each_row_once(kind: str, monkeypatch) -> None:
     monkeypatch.setattr(replay, "CHUNK_ROWS", 100)
     test_an_epoch__reads_each_row_once(kind, "killed")
-    private = batches_of(ONCE["subset"](), 501, Reader(), shared=False)
-    assert sorted(row for batch in private for row in batch) == list(ROWS)
+    private = batches_of(ONCE["subset"](), 2 * 501, Reader(), shared=False)
+    assert sorted(row for batch in private for row in batch) == sorted([*ROWS] * 2)
 
 
 def test_250_million_rows__are_not_listed() -> None:

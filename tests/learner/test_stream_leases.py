@@ -304,21 +304,21 @@ def test_ranks_in_lockstep__cover_an_epoch__although_their_shares_differ(tars: l
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("shuffled", "workers"), [("mix", 0), ("mix", 2), ("sources", 0), ("nothing", 0)])
-@pytest.mark.parametrize(("share", "until"), [(0.25, "first_exhausted"), (0.5, "all_exhausted")])
-def test_a_mix_of_streams__is_divided__and_keeps_its_weights(shuffled, workers, share, until) -> None:
+@pytest.mark.parametrize(("share", "small"), [(0.25, SAMPLES // 4), (0.2, 20)])
+def test_a_mix_of_streams__is_divided__and_keeps_its_weights(shuffled, workers, share, small) -> None:
     datasets = pytest.importorskip("datasets")
 
     def make() -> DataLoader:
-        rows = {5: range(SAMPLES // 4), 12: range(SAMPLES // 4, SAMPLES)}
+        rows = {5: range(small), 12: range(small, SAMPLES)}
         sources = [datasets.Dataset.from_dict({"row": each}).to_iterable_dataset(n) for n, each in rows.items()]
         sources = [each.shuffle() if shuffled == "sources" else each for each in sources]
-        mix = datasets.interleave_datasets(sources, [share, 1 - share], stopping_strategy=until)
+        mix = datasets.interleave_datasets(sources, [share, 1 - share], seed=0)
         return DataLoader(mix.shuffle() if shuffled == "mix" else mix, BATCH, num_workers=workers)
 
     rows = Fleet(make, epochs=0.3).train(LIVES["three"])
-    assert np.mean([row < SAMPLES // 4 for row in rows.elements()]) == pytest.approx(share, abs=0.04)
-    assert sum(count > 1 for row, count in rows.items() if row >= SAMPLES // 4) < 0.03 * len(rows)
-    assert len(rows) > (0.97 if until == "first_exhausted" else 0.8) * rows.total()
+    assert np.mean([row < small for row in rows.elements()]) == pytest.approx(share, abs=0.04)
+    assert sum(count > 1 for row, count in rows.items() if row >= small) < 0.03 * len(rows)
+    assert len(rows) > min(0.97 * rows.total(), small + 0.29 * (SAMPLES - small))
 
 
 @given(st.integers(1, 9), st.integers(1, 9), st.integers(1, 5))

@@ -261,3 +261,11 @@ def test_other_rows__do_not_lock_out_a_replacement__and_a_restart_does_not_undo_
         bench.join(name)
     assert [is_refused("b"), is_refused("c")] == [True, False]
     assert "learner c has other data" in bench.told("c", Advice)[-1].text
+
+
+def test_other_floats__get_only_a_warning() -> None:
+    bench = two()
+    for name in "ab":
+        bench.say(name, RowsRequest(1, ROWS, 5, 1, (("~latents", name.encode()),), strict=True))
+    assert bench.told("b", Advice)
+    assert bench.told("b", RowsGranted)[-1].ranges

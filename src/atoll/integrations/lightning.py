@@ -32,13 +32,13 @@ from atoll.integrations.trainers import (
     check_checkpoint,
     divided,
     expected_run,
-    has_failed,
     has_schedule,
     join_arguments,
     learner_name,
     mark_failure,
     name_tracker_runs,
     own_name,
+    resumable,
     thaws_layers,
     wrap,
 )
@@ -112,7 +112,7 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
     def _resume(self, trainer: Any, resume: Callable[..., None], path: Any = None, *args: Any, **kwargs: Any) -> None:
         """Skip a checkpoint with which an earlier start has failed."""
         del trainer._checkpoint_connector.resume_start
-        resume(None if has_failed(path) else path, *args, **kwargs)
+        resume(resumable(path), *args, **kwargs)
 
     def on_save_checkpoint(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
         """Mark the checkpoint as this run's."""

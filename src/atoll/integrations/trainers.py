@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
-from atoll.common.script_state import report_warning
+from atoll.common.script_state import STATE_FILE, report_warning
 from atoll.errors import AtollError, ConfigError, DivergedError, JoinError
 from atoll.learner.options import DEFAULTS
 from atoll.learner.process.default_name import NAME_LENGTH_MAX, process_name
@@ -145,8 +145,8 @@ def check_checkpoint(path: object, its_run: str, run: str) -> None:
 def mark_failure(checkpoint: Any, learner: Any, error: BaseException) -> None:
     """Keep the next start from resuming a checkpoint that may have caused this error.
 
-    Its state can be unusable in many ways, such as NaN, another optimizer or another number of GPUs. A wrong guess costs
-    only the optimizer's state, because the model comes from the run.
+    Its state can be unusable in many ways, such as NaN, another optimizer or another number of GPUs. A wrong guess
+    costs only the optimizer's state, because the model comes from the run.
     """
     is_unrelated = isinstance(error, AtollError | SystemExit | KeyboardInterrupt) and type(error) is not DivergedError
     if checkpoint and not is_unrelated and (learner is None or learner.steps < PROVEN_STEPS):
@@ -155,23 +155,36 @@ def mark_failure(checkpoint: Any, learner: Any, error: BaseException) -> None:
 
 
 def has_failed(checkpoint: Any) -> bool:
-    """Return whether any rank has marked a failure since this checkpoint was written. Call on all ranks."""
-    failed = False
-    with contextlib.suppress(OSError, TypeError):  # a rank may have None
-        written_ns = max(each.stat().st_mtime_ns for each in (Path(checkpoint), *Path(checkpoint).glob("*")))
-        failed = _failure_mark(checkpoint).stat().st_mtime_ns >= written_ns
-    if torch.distributed.is_initialized():
-        torch.distributed.all_reduce(count := torch.tensor(int(failed), device=collective_device(None, None)))
-        failed = bool(count)
-    if failed:
-        _log.addFilter(report_warning)  # `atoll.join` has not done so yet
-        _log.warning("an earlier start failed soon after resuming %s, so this one uses a fresh optimizer", checkpoint)
-    return failed
+    """Return whether a failure was marked since this checkpoint was written."""
+    files, mark = (Path(checkpoint), *Path(checkpoint).glob("*")), _failure_mark(checkpoint)
+    return mark.exists() and all(each.stat().st_mtime_ns <= mark.stat().st_mtime_ns for each in files if each.exists())
+
+
+def resumable(checkpoint: Any) -> Any:
+    """Return the checkpoint if all ranks have found it and none has failed with it, or else None. Call on all ranks."""
+    name = zlib.crc32(os.fsencode(Path(checkpoint or "").name))
+    failed, most, negative_least = highest(bool(checkpoint) and has_failed(checkpoint), name, -name)
+    if not checkpoint or (not failed and most == -negative_least):
+        return checkpoint
+    _log.addFilter(report_warning)  # `atoll.join` has not done so yet
+    reason = "an earlier start failed soon after resuming" if failed else "some ranks cannot see"
+    _log.warning("%s %s, so this start uses a fresh optimizer", reason, checkpoint)
+    return None
+
+
+def highest(*numbers: int) -> list[int]:
+    """Return the maximum of each number over all ranks."""
+    if not torch.distributed.is_initialized():
+        return list(numbers)
+    found = torch.tensor(numbers, device=collective_device(None, None))
+    torch.distributed.all_reduce(found, torch.distributed.ReduceOp.MAX)
+    return list(found.tolist())
 
 
 def _failure_mark(checkpoint: Any) -> Path:
-    """Return a name that no script mistakes for a checkpoint."""
-    return Path(checkpoint).parent / f".atoll-failed-{zlib.crc32(os.fsencode(Path(checkpoint).name)):08x}"
+    """Return a local file that no script mistakes for a checkpoint."""
+    beside = os.environ.get(STATE_FILE, "") if "://" in str(checkpoint) else checkpoint
+    return Path(beside).parent / f".atoll-failed-{zlib.crc32(os.fsencode(os.path.abspath(checkpoint))):08x}"
 
 
 def has_schedule(scheduler: Any) -> bool:

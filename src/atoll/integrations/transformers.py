@@ -50,6 +50,7 @@ from atoll.integrations.trainers import (
     name_tracker_runs,
     one_writer,
     own_name,
+    resumable,
     wrap,
 )
 from atoll.learner.data.streams import batch_count
@@ -127,10 +128,10 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         """Resume only a checkpoint of this run, if there is one. Leave the run after an error."""
         self._resumed, self._accumulation = None, self._trainer.args.gradient_accumulation_steps
         if args and args[0] is not False:
-            self._resumed = self._checkpoint(args[0])
+            self._resumed = resumable(self._checkpoint(args[0]))
             args = (self._resumed, *args[1:])
-        elif kwargs.get("resume_from_checkpoint", False) is not False:
-            self._resumed = kwargs["resume_from_checkpoint"] = self._checkpoint(kwargs["resume_from_checkpoint"])
+        elif (wanted := kwargs.get("resume_from_checkpoint", False)) is not False:
+            self._resumed = kwargs["resume_from_checkpoint"] = resumable(self._checkpoint(wanted))
         try:
             return train(*args, **kwargs)
         except BaseException as error:
@@ -156,8 +157,7 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         own = [each for each in found if (_run_of(each) == run if run else wanted)]
         if wanted and found and not own:
             _log.warning("the checkpoints in %s are from another run, so none is resumed", folder)
-        newest = next(map(str, filter(_is_whole, own)), None)
-        return None if has_failed(newest) else newest
+        return next(map(str, filter(_is_whole, own)), None)
 
     def _remove_limits(self, compute: Callable[..., Any], *args: Any, **kwargs: Any) -> tuple[Any, ...]:
         """Make the Trainer's loops over epochs and batches endless. `max_steps` remains the script's length."""

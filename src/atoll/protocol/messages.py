@@ -53,6 +53,8 @@ FieldHashes = tuple[
     Annotated[str, Meta(max_length=FIELD_LENGTH_MAX)], Annotated[bytes, Meta(max_length=FINGERPRINT_ROWS)]
 ]
 Fingerprint = Annotated[tuple[FieldHashes, ...], Meta(max_length=FIELDS_MAX)]
+FLOATS = "~"
+"""Prefix of a field that has only floats. Each machine may sample its own, so a difference is never an error."""
 Metrics = Annotated[tuple[tuple[MetricName, float], ...], Meta(max_length=METRICS_MAX)]
 
 

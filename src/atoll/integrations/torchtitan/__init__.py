@@ -1,4 +1,4 @@
-"""torchtitan as a learner. Its interface changes with every release, so this module checks it before any other loads."""
+"""torchtitan as a learner. Its interface changes with every release, so this module checks that first."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""Divides torchtitan's data among the learners. For each lease, its loader is built again over a share of each source.
-
-A lease lasts until every source has delivered its share. A source whose weight makes it finish early continues with
-another share, so that the mix keeps its weights.
-"""
+"""Divides torchtitan's data: for each lease, its loader is built again over a share of each source."""
 
 from __future__ import annotations
 
@@ -21,83 +17,92 @@ from torchtitan.components.data.dataset import DatasetConcatConfig, SingleDatase
 from torchtitan.components.data.loader import GrainDataLoader
 
 from atoll.learner.data.stream_leases import Piece, rank_share, rescaled
-from atoll.learner.pytorch.parallelism import Place, place_in
-from atoll.learner.pytorch.stream_files import HubSource
+from atoll.learner.pytorch.parallelism import Place
+from atoll.learner.pytorch.stream_files import HubSource, order_of
 
-FILE_ROWS = 1024
+FILE_ROWS = 2**14
 """This many rows of a source with random access count as one file."""
 
 
-def shared_loader(trainer: Any, data_group: Any, run_id: str) -> Any:
-    """Return the Trainer's data as `Files`. If a source is unknown, return its loader, which is read as a stream."""
+def shared_loader(trainer: Any, place: Place, run_id: str) -> Any:
+    """Return the Trainer's data as `Files`, or as a plain stream if a source is unknown."""
+    trainer.dataloader.close()
     if type(trainer.dataloader) is GrainDataLoader:
         with contextlib.suppress(NotImplementedError):
-            return GrainFiles(trainer, place_in("data_group", data_group), zlib.crc32(run_id.encode()) // 2)
-    return trainer.dataloader
+            return GrainFiles(trainer, place, zlib.crc32(run_id.encode()) // 2)
+    # A lease may lie behind the last one, and torchtitan's loaders cannot start over.
+    return type("Stream", (), {"__iter__": lambda _: _batches(trainer, place)})()
+
+
+def _batches(trainer: Any, place: Place, **changes: Any) -> Iterator[Any]:
+    """Yield the batches of a new loader, with these changes to its config."""
+    loader = replace(trainer.config.dataloader, **changes).build(
+        dp_world_size=place.ranks,
+        dp_rank=place.rank,
+        tokenizer=trainer.tokenizer,
+        max_context_length=trainer.config.training.max_context_length,
+        num_tokens_per_microbatch=trainer.config.training.num_tokens_per_microbatch_per_dp_rank,
+    )
+    with contextlib.closing(loader):
+        yield from loader
 
 
 class GrainFiles:
     """The `Files` of torchtitan's loader. run_seed: shuffles sources with random access alike on all learners."""
 
     shuffles = mixes = False
-    order = 0
 
     def __init__(self, trainer: Any, place: Place, run_seed: int) -> None:
         self._trainer, self._place, self.readers = trainer, place, place.ranks
         self._sources: list[Source] = []
 
-        def record(config: Any, **arguments: Any) -> Any:
-            self._sources.append(Source(config, **arguments))
+        def record(config: Any, weight: float, **arguments: Any) -> Any:
+            self._sources.append(Source(config, weight, **arguments))
             return _Dataset(iter(()))
 
-        self._loader(record, run_seed).close()
+        list(self._over(record, run_seed))
         self.count = sum(source.count for source in self._sources)
+        self.order = zlib.crc32(repr([source.order for source in self._sources]).encode())
 
     def read(self, pieces: list[Piece], seed: int) -> Iterator[Any]:
-        sources, unfinished = iter(self._sources), set(self._sources)
+        sources, main = iter(self._sources), max(self._sources, key=lambda source: (source.weight, source.count))
 
         def samples(source: Source) -> Iterator[Any]:
-            for turn in itertools.takewhile(lambda _: unfinished, itertools.count()):
+            for turn in [0] if source is main else itertools.count():
                 if own := rank_share(rescaled(pieces, self.count, source.count, turn), *self._place):
                     yield from source.read(own, seed)
-                unfinished.discard(source)
 
-        with contextlib.closing(self._loader(lambda *_, **__: _Dataset(samples(next(sources))), seed)) as loader:
-            yield from loader
+        return self._over(lambda *_, **__: _Dataset(samples(next(sources))), seed)
 
-    def _loader(self, build: Callable[..., Any], seed: int) -> Any:
-        """Return the recipe's loader, with `build` in place of the `build` method of each source."""
-        config, training = self._trainer.config.dataloader, self._trainer.config.training
-        return replace(config, dataset=_with_sources(config.dataset, build), seed=seed).build(
-            dp_world_size=1,
-            dp_rank=0,
-            tokenizer=self._trainer.tokenizer,
-            max_context_length=training.max_context_length,
-            num_tokens_per_microbatch=training.num_tokens_per_microbatch_per_dp_rank,
-        )
+    def _over(self, build: Callable[..., Any], seed: int) -> Iterator[Any]:
+        """Yield the recipe's batches, with `build` in place of the `build` method of each source."""
+        dataset = _with_sources(self._trainer.config.dataloader.dataset, build)
+        return _batches(self._trainer, Place(), dataset=dataset, seed=seed)
 
 
-def _with_sources(node: Any, build: Callable[..., Any]) -> Any:
+def _with_sources(node: Any, build: Callable[..., Any], weight: float = 1.0) -> Any:
     """Copy a tree of mixes and packers, and replace its leaves. Raises NotImplementedError for an unknown node."""
     if isinstance(node, SingleDatasetConfig | DatasetConcatConfig):
-        return SimpleNamespace(build=partial(build, node))
-    if isinstance(node, tuple | list):
-        return tuple(_with_sources(each, build) for each in node)
+        return SimpleNamespace(build=partial(build, node, weight))
+    if isinstance(node, tuple | list) and all(hasattr(each, "weight") for each in node):
+        total = sum(each.weight for each in node)
+        return tuple(_with_sources(each, build, weight * each.weight / total) for each in node)
     for name in {"dataset", "datasets"} & {each.name for each in (fields(node) if is_dataclass(node) else ())}:
-        return replace(node, **{name: _with_sources(getattr(node, name), build)})
+        return replace(node, **{name: _with_sources(getattr(node, name), build, weight)})
     raise NotImplementedError
 
 
 class Source:
     """A data set with random access, or a stream of Hugging Face. Raises NotImplementedError for any other."""
 
-    def __init__(self, config: Any, context: Any, dataset_iteration_policy: Any) -> None:
+    def __init__(self, config: Any, weight: float, context: Any, dataset_iteration_policy: Any) -> None:
+        self.weight = weight
         self._config, self._context, self._policy = config, context, replace(dataset_iteration_policy, repeat=False)
         self._rows, self._stream = config.build(context=context, dataset_iteration_policy=self._policy), None
         if isinstance(self._rows, grain.MapDataset):
-            self.count = math.ceil(len(self._rows) / FILE_ROWS)
+            self.count, self.order = math.ceil(len(self._rows) / FILE_ROWS), len(self._rows)
         elif stream := HubSource.of(getattr(config.source.build(), "_dataset", None)):
-            self._stream, self.count = stream, stream.count
+            self._stream, self.count, self.order = stream, stream.count, order_of(stream)
         else:
             raise NotImplementedError
 

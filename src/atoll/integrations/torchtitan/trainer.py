@@ -6,6 +6,7 @@ import contextlib
 import os
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest.mock import patch
 
 import torch
 from torch.distributed.checkpoint import CheckpointException
@@ -17,8 +18,17 @@ from atoll.common.script_state import PRIVATE_DATA, own_folder
 from atoll.errors import ConfigError
 from atoll.integrations.attach import attaches, has_trained
 from atoll.integrations.torchtitan.data import shared_loader
-from atoll.integrations.trainers import expected_run, has_failed, learner_name, mark_failure, name_tracker_runs, wrap
+from atoll.integrations.trainers import (
+    expected_run,
+    highest,
+    learner_name,
+    mark_failure,
+    name_tracker_runs,
+    resumable,
+    wrap,
+)
 from atoll.learner.notes import note
+from atoll.learner.pytorch.parallelism import place_in
 
 
 def patch_trainer() -> None:
@@ -53,6 +63,7 @@ class Attached:
     def __init__(self, trainer: Any) -> None:
         self._trainer, self._engine = trainer, (engine := trainer.engine)
         self._learner: Any = None
+        self._loader = trainer.dataloader
         self._resumed: str | None = None
         self._cleanup = contextlib.ExitStack()
         wrap(trainer, "train", self._train)
@@ -79,12 +90,16 @@ class Attached:
             if type(optimizer).__name__ == "DistMuon":
                 optimizer.decoupled_weight_decay = True
         layout, steps = engine.parallelism_context, config.training.steps
-        self._data_group = layout.get_mesh("dp") if layout.dp_enabled else torch.distributed.new_subgroups(1)[0]
+        data_group = layout.get_mesh("dp") if layout.dp_enabled else torch.distributed.new_subgroups(1)[0]
+        if not os.environ.get(PRIVATE_DATA):  # indexing may take long, so it comes before the run expects steps
+            self._loader = shared_loader(self._trainer, place_in("data_group", data_group), expected_run({}))
         model = engine.model_parts if layout.pp_enabled else engine.model_parts[0]
-        learner = atoll.join(model, list(optim.optimizers), steps=steps, data_group=self._data_group)
+        learner = atoll.join(model, list(optim.optimizers), steps=steps, data_group=data_group)
         self._learner = self._cleanup.enter_context(learner)
         for scheduler in optim.lr_schedulers:
             learner.follow(scheduler, steps)
+        if optim.ema is not None and not self._resumed:
+            optim.ema.load_state_dict({})  # this copies the run's weights
         if torch.distributed.get_rank() == 0:
             note(f"attached to torchtitan; each learner saves to its own folder, such as {config.dump_folder}")
         return loaded
@@ -94,17 +109,17 @@ class Attached:
         checkpointer = self._engine.checkpointer
         if not os.environ.get(PRIVATE_DATA):  # the run stores the position in shared data
             checkpointer.states[DATALOADER] = {}
-        if (step := checkpointer._find_load_step()) >= 0:
-            if has_failed(newest := os.path.join(checkpointer.folder, f"step-{step}")):
-                self._engine.num_completed_steps = step  # the next checkpoint must count as newer
-                return False
-            self._resumed = newest
-        return load()
+        step = checkpointer._find_load_step()
+        self._resumed = resumable(os.path.join(checkpointer.folder, f"step-{step}") if step >= 0 else None)
+        if self._resumed:
+            return load()
+        with patch.object(checkpointer, "_find_load_step", lambda: -1):  # frozen weights still need their initial load
+            loaded = load()
+        self._engine.num_completed_steps = max(self._engine.num_completed_steps, *highest(step))  # the next is newest
+        return loaded
 
-    def _microbatches(self, generate: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
-        if self._learner.data_choice.shared:
-            loader = shared_loader(self._trainer, self._data_group, self._learner.settings.run_id)
-        return generate(self._cleanup.enter_context(contextlib.closing(self._learner.batches(loader))))
+    def _microbatches(self, generate: Callable[[Any], Iterator[Any]], _: Any) -> Iterator[Any]:
+        return generate(self._cleanup.enter_context(contextlib.closing(self._learner.batches(self._loader))))
 
     def _forward_backward(self, compute: Callable[..., Any], **step: Any) -> Any:
         """Record this rank's tokens and their mean loss. torchtitan divides their sum by the tokens of all ranks."""

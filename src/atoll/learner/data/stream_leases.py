@@ -3,6 +3,9 @@
 A stream with few files would leave whole files over at the end of an epoch. So the leased *unit* is an equal part of
 a file, and a stream has at least 384 units. Each lease is one pass over the loader: only when a pass has ended is
 it certain that no shuffle buffer or worker still holds its samples.
+
+A lease of a *mix* holds the same fraction of each source, and ends with the share of the source that weighs most. If
+another source runs out before that, it continues elsewhere, so that the mix keeps its weights.
 """
 
 from __future__ import annotations
@@ -39,6 +42,7 @@ SURPLUS_SHARE = 0.25
 """Weight of leases beyond the run's last epoch. They must not end the run while others still read that epoch."""
 TEAM_MAX = 8
 """Maximum number of ranks that split the same files. Separate files would save I/O, but give unequal shares."""
+TURNS_MAX = 24
 GOLDEN = (math.sqrt(5) - 1) / 2
 
 
@@ -101,12 +105,13 @@ def rank_share(pieces: list[Piece], rank: int, ranks: int) -> list[Piece]:
 def rescaled(pieces: list[Piece], total: int, files: int, turn: int = 0) -> list[Piece]:
     """Map pieces of a mix of `total` files to the same fractions of one source, which has `files` of them.
 
-    turn: how often the mix has exhausted this share of the source. Each turn gets another one.
+    turn: how often the mix has exhausted this share of the source. Each further turn gets another share, of twice the
+    size, because even a tiny one costs the reading of a file.
     """
-    found, shift = [], turn * GOLDEN % 1 * files
+    found, shift, size = [], turn * GOLDEN % 1 * files, files << min(max(0, turn - 1), TURNS_MAX)
     for piece in pieces:
-        start, stop = ((piece.file + end) * files / total + shift for end in piece[1:])
-        touched = range(math.floor(start), math.ceil(stop))
+        start, stop = ((piece.file + end) * size / total + shift for end in piece[1:])
+        touched = range(math.floor(start), math.ceil(stop := min(stop, start + files)))
         found += [Piece(file % files, max(0, start - file), min(1, stop - file)) for file in touched]
     return _joined(found)
 

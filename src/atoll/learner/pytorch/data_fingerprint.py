@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader
 
 from atoll.learner.pytorch.flat import sample
 from atoll.learner.pytorch.replay import global_seed
-from atoll.protocol.messages import FIELD_LENGTH_MAX, FIELDS_MAX, FINGERPRINT_ROWS, Fingerprint
+from atoll.protocol.messages import FIELD_LENGTH_MAX, FIELDS_MAX, FINGERPRINT_ROWS, FLOATS, Fingerprint
 
 VALUES_MAX = 4096
 """At most this many values of a field are read."""
@@ -67,7 +67,7 @@ def _min_hashes(column: list[Field]) -> bytes:
 def _fields(row: Any) -> dict[str, Field]:
     """Return the fields of a row, and change torch's seed, from which some data sets derive their augmentation."""
     torch.default_generator.manual_seed(random.getrandbits(32))
-    return {str(name)[:FIELD_LENGTH_MAX]: _field(value) for name, value in _parts(row) or [(0, row)]}
+    return dict(itertools.starmap(_field, _parts(row) or [(0, row)]))
 
 
 def _parts(value: Any) -> list[tuple[Any, Any]]:
@@ -82,12 +82,13 @@ def _parts(value: Any) -> list[tuple[Any, Any]]:
     return [(name, getattr(value, name, None)) for name in sorted(names) if not name.startswith("_")]
 
 
-def _field(value: Any) -> Field:
+def _field(name: Any, value: Any) -> tuple[str, Field]:
     values = list(itertools.islice(_values(value), VALUES_MAX))
     exact = [each for each in values if not isinstance(each, float)]
     floats = np.array([each for each in values if isinstance(each, float)])
     shingles = [*itertools.pairwise([None, *exact]), _summary(floats[np.isfinite(floats)])]
-    return Field(_checksum(values), frozenset(map(_checksum, shingles)))
+    name = f"{FLOATS if values and not exact else ''}{name}"[:FIELD_LENGTH_MAX]
+    return name, Field(_checksum(values), frozenset(map(_checksum, shingles)))
 
 
 def _summary(floats: np.ndarray) -> str:

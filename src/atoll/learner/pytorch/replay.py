@@ -3,8 +3,8 @@
 An epoch's batches are spread evenly over the positions of that epoch, and a learner reads those in its leases. So
 learners whose samplers differ, for example in their batch size, still work: they just draw independently.
 
-The epoch of a large data set is drawn in *chunks*, of which only two are in memory. A sampler has no random access, so a
-learner that joins late must still run it up to the current chunk.
+The epoch of a large data set is drawn in *chunks*, of which only two are in memory. A sampler has no random access, so
+a learner that joins late must still run it up to the current chunk.
 """
 
 from __future__ import annotations
@@ -28,7 +28,9 @@ from atoll.learner.data.streams import batch_count, no_batches
 
 CHUNK_ROWS = 2**17
 """Rows of the data set per chunk."""
-DRAWN_ROWS_MAX = 2**20
+WHOLE_ROWS_MAX = 2**22
+"""Up to this size, a custom batch sampler is drawn whole, because its `len` may be missing or only an estimate."""
+DRAWN_ROWS_MAX = 2**22
 """Limit on a chunk of a sampler that draws far more rows than the data set has."""
 Group = list[Any]
 """Consecutive batches that one learner must read."""
@@ -57,7 +59,10 @@ class Replay:
         """Let new passes over the loader take their batches from `draw`. Returns a function that undoes this."""
         name = "sampler" if getattr(loader, "batch_sampler", None) is None else "batch_sampler"
         self._rows = batch_count(getattr(loader, "dataset", None))
-        self._parts = math.ceil(self._rows / CHUNK_ROWS) or 1
+        is_regular = name == "sampler" or any(
+            type(each) is torch.utils.data.BatchSampler for each in samplers_of(loader)
+        )
+        self._parts = math.ceil(self._rows / CHUNK_ROWS) if self._rows > WHOLE_ROWS_MAX * (not is_regular) else 1
         if (sampler := getattr(loader, name)) is not self._sampler:  # a new one may have other rows or batch sizes
             self._chunks = {}
             self._rewind(self._next_chunk)
@@ -86,6 +91,8 @@ class Replay:
     def whole(self, epochs: Iterator[int], chance: random.Random) -> Iterator[Any]:
         """Yield the next epoch. It begins anywhere, so that restarts do not repeat the start of a fixed order."""
         first = self._next_chunk = next(epochs) * self._parts
+        if self._parts > 1:  # the last epoch has ended in the middle of a pass
+            self._rewind(first)
         for chunk in rotated(range(first, first + self._parts), chance):
             yield from itertools.chain.from_iterable(rotated(self._groups(chunk), chance))
 
@@ -139,7 +146,8 @@ class Replay:
         total = claimed or math.ceil((self._rows or CHUNK_ROWS) / batch_rows)
         start, stop = (each * total // self._parts // step for each in (part, part + 1))
         size = step * max(1, min(stop - start, DRAWN_ROWS_MAX // batch_rows // step))
-        if part == self._parts - 1 and not self._look_ahead(2 * (size if claimed else CHUNK_ROWS // batch_rows) + step):
+        unsized = max(8 * size, CHUNK_ROWS // batch_rows)  # later batches may be far smaller than the first
+        if part == self._parts - 1 and not self._look_ahead(2 * (size if claimed else unsized) + step):
             return len(self._ahead), total if part else len(self._ahead)
         return size, total
 

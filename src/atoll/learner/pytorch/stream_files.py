@@ -12,12 +12,13 @@ import zlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from operator import itemgetter
 from typing import Any
 
 import numpy as np
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
-from atoll.learner.data.stream_leases import Files, Piece, rank_share, rescaled, share_of
+from atoll.learner.data.stream_leases import TURNS_MAX, Files, Piece, rank_share, rescaled, share_of
 
 WEB_SPLITTERS = {"split_by_node", "single_node_only", "split_by_worker"}
 WEB_SHUFFLERS = {"_shuffle", "detshuffle"}
@@ -90,12 +91,32 @@ class HubSource:
         fresh = {"_distributed": None, "_epoch": 0, "_starting_state_dict": None}
         return iter(copy_with(self._dataset, _ex_iterable=stage, **fresh))
 
-    def _over(self, stage: Any, pieces: list[Piece], seed: int) -> Any:
+    def _over(self, stage: Any, pieces: list[Piece], seed: int, *, is_main: bool = True) -> Any:
         """Return a copy of a stage and its inputs that reads only these pieces."""
-        if not (inputs := [self._over(each, pieces, seed) for each in _inputs(stage)]):
-            return type(stage)(self._files[id(stage)].reader(self.count), {"pieces": pieces})
+        main, own = _main_source(stage), enumerate(_inputs(stage))
+        if not (inputs := [self._over(each, pieces, seed, is_main=is_main and main in (None, n)) for n, each in own]):
+            return type(stage)(self._files[id(stage)].reader(self.count, is_main=is_main), {"pieces": pieces})
         changes = {"ex_iterable": inputs[0], "ex_iterables": inputs, "generator": np.random.default_rng(seed)}
-        return copy_with(stage, _state_dict=None, **{name: changes[name] for name in changes if hasattr(stage, name)})
+        copy = copy_with(stage, _state_dict=None, **{name: changes[name] for name in changes if hasattr(stage, name)})
+        return copy if main is None else _ending_with(copy, main)
+
+
+def _main_source(stage: Any) -> int | None:
+    """Return the index of the input that ends a lease; None if the stage reads each input exactly once."""
+    if getattr(stage, "stopping_strategy", None) not in ("first_exhausted", "all_exhausted"):
+        return None
+    weights = getattr(stage, "probabilities", None)
+    return int(np.argmax([each.num_shards for each in _inputs(stage)] if weights is None else weights))
+
+
+def _ending_with(mix: Any, source: int) -> Any:
+    """Let a mix end with the source of this index, and likewise the copies that the library makes for its workers."""
+    mix.bool_strategy_func = itemgetter(source)
+    for name in filter(partial(hasattr, mix), ("shard_data_sources", "shift_rngs")):
+        setattr(
+            mix, name, partial(lambda make, *args, **kw: _ending_with(make(*args, **kw), source), getattr(mix, name))
+        )
+    return mix
 
 
 def _inputs(stage: Any) -> list[Any]:
@@ -112,13 +133,17 @@ class HubFiles:
         self._order = sorted(range(count), key=labels.__getitem__) if sort else range(count)
         self.names = ["".join(labels[index]) for index in self._order]
 
-    def reader(self, total: int) -> Callable[[list[Piece]], Iterator[Any]]:
+    def reader(self, total: int, *, is_main: bool) -> Callable[[list[Piece]], Iterator[Any]]:
         """Return a function that reads pieces of a mix of `total` files. A mix that oversamples calls it again."""
         read, turns = self._tables if self._source.iter_arrow else self._examples, Counter[tuple[Piece, ...]]()
 
         def next_turn(pieces: list[Piece]) -> Iterator[Any]:
-            yield from read(rescaled(pieces, total, self._count, turns[tuple(pieces)]))
-            turns[tuple(pieces)] += 1
+            for _ in range(1 if is_main else TURNS_MAX):  # an empty share would cost the source its weight
+                samples = read(rescaled(pieces, total, self._count, turns[tuple(pieces)]))
+                turns[tuple(pieces)] += not is_main
+                for first in samples:
+                    yield from itertools.chain([first], samples)
+                    return
 
         return next_turn
 
@@ -182,7 +207,7 @@ class LoaderFiles:
         self._chain, self._source, self._rank, self._ranks = chain, source, rank, ranks
         self._loader = next((each for each in reversed(chain) if isinstance(each, DataLoader)), None)
         self.count, self.shuffles, self.mixes = source.count, source.shuffles, source.mixes
-        self.order = zlib.crc32(ascii(list(map(os.path.basename, source.names))).encode())
+        self.order = order_of(source)
         self.readers = ranks * max(1, getattr(self._loader, "num_workers", 0))
         self._rest: list[Any] = []
 
@@ -210,6 +235,11 @@ def files_of(loader: Any, rank: int, ranks: int) -> Files | None:
     if "DataLoaderShard" in names and ranks > 1:  # Accelerate has left this rank only some of the files
         return None
     return LoaderFiles(chain, source, rank, ranks)
+
+
+def order_of(source: WebSource | HubSource) -> int:
+    """Return a checksum of the files' names, without their folders, which differ between machines."""
+    return zlib.crc32(ascii(list(map(os.path.basename, source.names))).encode())
 
 
 def chain_of(loader: Any) -> list[Any]:

@@ -483,7 +483,7 @@ class Syncer:
         member.timings, member.link = message.timings, message.link
         self.roster.time_report(member, message.sent_ns)
         self.roster.advance(member, message.counters.steps, waiting=False)
-        self.fragments.follow_lr(message.lr, has_trained=member.reported_steps > 0)
+        self.fragments.follow_lr(message.lr, has_trained=member.lr > 0)
         new_steps = self.roster.reported(member, message.counters.steps)
         self._fleet.reported(member, new_steps)
         self.slots.progress.count_passes(member, message.passes)
@@ -492,7 +492,7 @@ class Syncer:
         self._ctx.write_rows(member.session, message.counters.rows)
         if message.metrics:
             self._ctx.write(MetricsLine(self._ctx.now_ns, member.session, dict(message.metrics)))
-        member.frozen, member.uneven = message.frozen, message.uneven
+        member.frozen, member.uneven, member.lr = message.frozen, message.uneven, message.lr or member.lr
         show_notes(self._ctx, member, message.notes, self._shown_notes)
         warn_of_same_batches(self._ctx, member, message.first_batches, self._first_batches)
         warn_of_another_base(self._ctx, self.roster, member)

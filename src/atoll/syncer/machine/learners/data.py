@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import replace
 
-from atoll.protocol.messages import ROWS_MAX, WASTED, Advice, Fingerprint, RowRange, RowsGranted, RowsRequest
+from atoll.protocol.messages import FLOATS, ROWS_MAX, WASTED, Advice, Fingerprint, RowRange, RowsGranted, RowsRequest
 from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.records import DataLine, DataReturnLine
 from atoll.syncer.machine.context import Context
@@ -107,8 +107,9 @@ class SharedData:
             self._ctx.notice(f"{lengths}, {INDEPENDENT}; prepare the same files with the same num_proc everywhere")
         elif difference := _difference(message.fingerprint, known.fingerprint):
             fault = f"{ours} has other data than {theirs} in {difference}; {SAME_DATA}"
+            exact = tuple(each for each in message.fingerprint if message.strict and not each[0].startswith(FLOATS))
             # Other packing looks like other data. So only the start is strict, and no replacement is locked out.
-            if message.strict and (member.founder or member.session.name in self._refused):
+            if _difference(exact, known.fingerprint) and (member.founder or member.session.name in self._refused):
                 self._refused.append(member.session.name)
                 return fault
             self._ctx.notice(fault, WASTED)

@@ -128,6 +128,7 @@ class Member:
     """Checksums of its frozen parameters, from its newest report."""
     base_warned: bool = False
     batches_compared: bool = False
+    lr: float = 0.0
     units_warned: bool = False
     notes: int = 0
     """Number of its notes that were handled."""
