@@ -65,3 +65,12 @@ def test_a_killed_learner__resumes__and_saves_the_merged_model(start_atoll, tmp_
     assert summary["tokens"]["computed"] == summary["learner_steps"] * ranks * BATCH * ACCUMULATION
     saved, merged = (load_file(tmp_path / folder / "model.safetensors") for folder in ("out/l1", "run/model"))
     assert all(torch.equal(saved[name].bfloat16(), merged[name].bfloat16()) for name in merged)
+
+
+def test_a_half_written_checkpoint__fails_only_one_start(run, steps, tmp_path: Path) -> None:
+    run()
+    (tmp_path / "a/step_20").mkdir(parents=True)
+    with pytest.raises(FileNotFoundError):
+        train(args := Namespace(max_train_steps=8, output_dir=tmp_path / "a", kill_at=0))
+    train(args)
+    assert steps

@@ -28,7 +28,7 @@ def lender_pid() -> int:
 
 
 def own_folder(folder: str | os.PathLike[str], name: str) -> str:
-    """Return the learner's folder inside `folder`, unless that already is the learner's, or lies directly in it."""
+    """Return `folder/name`, or `folder` unchanged if it or its parent is already called `name`."""
     return os.fspath(folder) if name in Path(folder).parts[-2:] else os.path.join(folder, name)
 
 

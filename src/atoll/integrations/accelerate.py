@@ -1,22 +1,26 @@
-"""A training loop of Accelerate as a learner: `for epoch in run_epochs(accelerator, args)`.
+"""An Accelerate loop as a learner: `for epoch in run_epochs(accelerator, args)`.
 
 A hook alone would be unsound, because it cannot end the script's loop over epochs when the run ends.
+Importing this module wraps `Accelerator.load_state`, because scripts resume before that loop.
 """
 
 from __future__ import annotations
 
 import contextlib
 import math
+import os
 from collections.abc import Callable, Iterator
 from functools import partial
+from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+from accelerate import Accelerator
 from torch import nn
 
 import atoll
 from atoll.errors import ConfigError
-from atoll.integrations.trainers import batch_size, has_schedule, join_arguments, learner_name
+from atoll.integrations.trainers import batch_size, blaming, has_schedule, join_arguments, learner_name, resumable
 from atoll.learner.data.streams import batch_count
 from atoll.learner.pytorch.replay import replace_iter
 from atoll.learner.pytorch.stream_files import copy_with
@@ -115,4 +119,17 @@ class Loop(contextlib.ExitStack):
         size, loss, self._size, self._loss = self._size, self._loss, None, None
         if loss is not None:
             skipped = self._accelerator.sync_gradients and self._accelerator.optimizer_step_was_skipped
-            self._learner.step(size, loss, skipped)
+            with blaming(getattr(self._accelerator, "atoll_resumed", None), self._learner):
+                self._learner.step(size, loss, skipped)
+
+
+def _load_state(accelerator: Any, input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
+    """Skip a checkpoint in the learner's own folder if an earlier start has failed with it."""
+    is_own = os.environ.get("ATOLL_NAME") in Path(input_dir or "").parts
+    accelerator.atoll_resumed = is_own and resumable(input_dir)
+    if accelerator.atoll_resumed or not is_own:
+        with blaming(accelerator.atoll_resumed, None):
+            _load_any_state(accelerator, input_dir, *args, **kwargs)
+
+
+_load_any_state, Accelerator.load_state = Accelerator.load_state, _load_state

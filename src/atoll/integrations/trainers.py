@@ -154,6 +154,16 @@ def mark_failure(checkpoint: Any, learner: Any, error: BaseException) -> None:
             _failure_mark(checkpoint).touch()
 
 
+@contextlib.contextmanager
+def blaming(checkpoint: Any, learner: Any) -> Iterator[None]:
+    """Pass an error of this block to `mark_failure`."""
+    try:
+        yield
+    except BaseException as error:
+        mark_failure(checkpoint, learner, error)
+        raise
+
+
 def has_failed(checkpoint: Any) -> bool:
     """Return whether a failure was marked since this checkpoint was written."""
     files, mark = (Path(checkpoint), *Path(checkpoint).glob("*")), _failure_mark(checkpoint)

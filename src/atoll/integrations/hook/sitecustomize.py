@@ -127,7 +127,7 @@ def advice_for(frame):
     if {"site-packages", "dist-packages"} & set(file.split(os.sep)):
         return f"Atoll cannot attach to the training loop in {file}; it needs a Trainer, or a call of atoll.join"
     if any(type(each).__name__ == "Accelerator" for each in frame.f_locals.values()):
-        return f"in {file}, loop over run_epochs(accelerator, args) of atoll.integrations.accelerate instead of a range"
+        return f"in {file}, use `for epoch in run_epochs(accelerator, args)`, from atoll.integrations.accelerate"
     return f"add this line before the loop at {file}:{frame.f_lineno} (see the README):  {JOIN_LINE}"
 
 

@@ -9,7 +9,6 @@ from typing import Any
 from unittest.mock import patch
 
 import torch
-from torch.distributed.checkpoint import CheckpointException
 from torchtitan.components.checkpointer import DATALOADER
 from torchtitan.trainer import Trainer
 
@@ -19,10 +18,10 @@ from atoll.errors import ConfigError
 from atoll.integrations.attach import attaches, has_trained
 from atoll.integrations.torchtitan.data import shared_loader
 from atoll.integrations.trainers import (
+    blaming,
     expected_run,
     highest,
     learner_name,
-    mark_failure,
     name_tracker_runs,
     resumable,
     wrap,
@@ -75,12 +74,8 @@ class Attached:
         wrap(engine, "save_checkpoint", lambda save, **_: save(last_step=not self._learner.running))
 
     def _train(self, train: Callable[[], None]) -> None:
-        try:
-            with self._cleanup:
-                train()
-        except (Exception, CheckpointException) as error:
-            mark_failure(self._resumed, self._learner, error)
-            raise
+        with self._cleanup:
+            train()
         has_trained()
 
     def _resume_and_join(self, load: Callable[[], bool]) -> bool:
@@ -96,6 +91,7 @@ class Attached:
         model = engine.model_parts if layout.pp_enabled else engine.model_parts[0]
         learner = atoll.join(model, list(optim.optimizers), steps=steps, data_group=data_group)
         self._learner = self._cleanup.enter_context(learner)
+        self._cleanup.enter_context(blaming(self._resumed, learner))
         for scheduler in optim.lr_schedulers:
             learner.follow(scheduler, steps)
         if optim.ema is not None and not self._resumed:
@@ -112,7 +108,8 @@ class Attached:
         step = checkpointer._find_load_step()
         self._resumed = resumable(os.path.join(checkpointer.folder, f"step-{step}") if step >= 0 else None)
         if self._resumed:
-            return load()
+            with blaming(self._resumed, None):
+                return load()
         with patch.object(checkpointer, "_find_load_step", lambda: -1):  # frozen weights still need their initial load
             loaded = load()
         self._engine.num_completed_steps = max(self._engine.num_completed_steps, *highest(step))  # the next is newest

@@ -160,8 +160,8 @@ class Learner(BaseLearner):
             loader: A `DataLoader`, or anything else that yields batches.
             shared: Set this to False if each learner has its own data. Before the first step, this has the same
                 effect as `shared=False` in `atoll.join`.
-            verify: By default, Atoll reads a few rows and warns if they differ from another learner's. With True that
-                is an error at the run's start, and with False it reads none.
+            verify: By default, Atoll reads a few rows and warns if they differ from another learner's. True makes a
+                mismatch in integers or text an error at the start of the run. False skips the check.
             accumulation: Batches per optimizer step. Pass it if a custom sampler composes whole steps, so that each
                 goes to one learner.
 

@@ -25,7 +25,7 @@ NORM_MEDIAN_MIN = 4
 """Minimum size of the history before its median counts as the usual norm. Small, to capture the large early norms."""
 NORM_FACTOR_MAX = 10.0
 LR_JUMP_MIN = 3.0
-"""Factor on the run's highest learning rate from which earlier norms no longer predict later ones."""
+"""Multiple of the run's peak learning rate above which the norm history is reset."""
 
 CONTRIBUTION = Table(
     name="contribution",
