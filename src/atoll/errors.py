@@ -19,6 +19,8 @@ SCHEME = re.compile(r"[a-z][a-z0-9+.-]*://|(s3|gs|az)(:|//)", re.IGNORECASE)
 """The start of a URL. A mistyped bucket matches too, or it would silently become a local directory."""
 STORE_FAILS, STORE_WORKS = "the run's store fails", "the run's store works again"
 """Beginnings of the syncer's warnings, by which a learner knows whether its work can be saved there."""
+FRESH_OPTIMIZER = "this start uses a fresh optimizer"
+"""Part of a warning that comes before `atoll.join`, so that only the launcher can show it."""
 CONTINUE_WITH = "if the run is lost, unset ATOLL_JOIN and continue with: "
 """Precedes the command that starts a new run from a learner's saved model."""
 MAY_HAVE_FINISHED = "this learner has reached the end of the run, which may have finished without it"

@@ -21,7 +21,7 @@ from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from atoll.common.script_state import STATE_FILE, report_warning
-from atoll.errors import AtollError, ConfigError, DivergedError, JoinError
+from atoll.errors import FRESH_OPTIMIZER, AtollError, ConfigError, DivergedError, JoinError
 from atoll.learner.options import DEFAULTS
 from atoll.learner.process.default_name import NAME_LENGTH_MAX, process_name
 from atoll.learner.pytorch import zero
@@ -178,7 +178,7 @@ def resumable(checkpoint: Any) -> Any:
         return checkpoint
     _log.addFilter(report_warning)  # `atoll.join` has not done so yet
     reason = "an earlier start failed soon after resuming" if failed else "some ranks cannot see"
-    _log.warning("%s %s, so this start uses a fresh optimizer", reason, checkpoint)
+    _log.warning("%s %s, so %s", reason, checkpoint, FRESH_OPTIMIZER)
     return None
 
 

@@ -22,7 +22,7 @@ from typing import Any
 from atoll.common.script_state import OVER, TRAINED
 from atoll.common.stdio import EndRequests, ending_signals
 from atoll.common.thread_pool import in_background
-from atoll.errors import CANNOT_START, CONTINUE_WITH, MAY_HAVE_FINISHED, RunError
+from atoll.errors import CANNOT_START, CONTINUE_WITH, FRESH_OPTIMIZER, MAY_HAVE_FINISHED, RunError
 from atoll.launcher import keeper
 from atoll.launcher.child import Child, Script, changed_ns
 from atoll.launcher.idle.lender import Lender
@@ -189,7 +189,7 @@ class LocalRun:
             self.show(text)
         for script in self.scripts:
             for text in script.child.new_warnings():
-                if self.syncer is None or script.state == OVER or CONTINUE_WITH in text:
+                if self.syncer is None or script.state == OVER or CONTINUE_WITH in text or FRESH_OPTIMIZER in text:
                     self.show(f"{script.child.name}: {text}")
 
     def _watch_silence(self) -> None:

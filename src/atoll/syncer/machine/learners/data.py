@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections import deque
 from dataclasses import replace
 
 from atoll.protocol.messages import FLOATS, ROWS_MAX, WASTED, Advice, Fingerprint, RowRange, RowsGranted, RowsRequest
 from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.records import DataLine, DataReturnLine
 from atoll.syncer.machine.context import Context
-from atoll.syncer.machine.learners.members import NAMES_MAX, Member, Roster
+from atoll.syncer.machine.learners.members import Member, Roster
 
 LEAST_MAX = 2**22
 """Cap on the minimum lease size that a learner may request. Keeps positions within 64 bits."""
@@ -48,8 +47,6 @@ class SharedData:
     def __init__(self, ctx: Context, roster: Roster) -> None:
         self._ctx = ctx
         self._roster = roster
-        self._refused: deque[str] = deque(maxlen=NAMES_MAX)
-        """Learners that were refused at the start. A restart must not let them in."""
 
     @property
     def ledger(self) -> DataLedger:
@@ -109,8 +106,7 @@ class SharedData:
             fault = f"{ours} has other data than {theirs} in {difference}; {SAME_DATA}"
             exact = tuple(each for each in message.fingerprint if message.strict and not each[0].startswith(FLOATS))
             # Other packing looks like other data. So only the start is strict, and no replacement is locked out.
-            if _difference(exact, known.fingerprint) and (member.founder or member.session.name in self._refused):
-                self._refused.append(member.session.name)
+            if _difference(exact, known.fingerprint) and member.founder:
                 return fault
             self._ctx.notice(fault, WASTED)
             for each in (member, other):  # either may be the wrong one
