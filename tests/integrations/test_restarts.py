@@ -10,11 +10,13 @@ import torch
 from torch.utils.data import DataLoader
 
 from atoll.errors import DivergedError, JoinError
+from atoll.integrations import transformers
 from atoll.integrations.lightning import AtollCallback
 from atoll.integrations.trainers import has_failed, mark_failure
 from atoll.launcher.environment import with_own_output
 from tests.integrations.test_attach import RUN
 from tests.integrations.test_lightning import BATCH, DATA, IGNORE_TIPS, QUIET, Module
+from tests.scripts.tiny_gpt2 import trainer_of
 
 SCRIPT = str(Path(__file__).parent.parent / "scripts" / "resumes.py")
 
@@ -76,3 +78,9 @@ def test_lightning__finds_its_last_checkpoint__and_skips_it_after_a_failure(run,
     for error in (KeyError, TimeoutError, TimeoutError):
         fit(error)
     assert resumed == [False, True, False, True]
+
+
+def test_the_arguments_of_swift__are_beside_the_learners_checkpoints(tmp_path: Path) -> None:
+    (tmp_path / "args.json").write_text("{}")
+    trainer_of(tmp_path, transformers.AtollCallback(name="a"))
+    assert (tmp_path / "a/args.json").exists()

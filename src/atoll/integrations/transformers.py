@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import logging
 import math
@@ -351,10 +352,12 @@ def attach(trainer: Any) -> None:
 
 def _separate_outputs(trainer: Any, name: str) -> None:
     """Give the learner its own folders, and its own runs in trackers."""
-    args = trainer.args
+    args, before = trainer.args, Path(trainer.args.output_dir)
     separate_output_dir(args, name)
     args.run_name = args.run_name and own_name(args.run_name, name)
     Path(args.output_dir).mkdir(parents=True, exist_ok=True)
+    with contextlib.suppress(OSError):  # ms-swift chooses its folder late, and copies this file into each checkpoint
+        shutil.copy(before / "args.json", args.output_dir)
     name_tracker_runs(name)
     for callback in trainer.callback_handler.callbacks:
         if getattr(callback, "logging_dir", None):  # TensorBoard's comes from the environment

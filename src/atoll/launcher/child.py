@@ -33,7 +33,7 @@ ADVICE_AFTER_S = 5.0
 """Seconds that a script has to join after an optimizer step. It may only be warming up."""
 HOOKLESS_S = 20.0
 SILENT_NOTICE_S = 300.0
-ADD_JOIN = "Atoll attaches to the Trainers of Hugging Face, Lightning and torchtitan; others must call atoll.join"
+ADD_JOIN = "Atoll attaches to Hugging Face's Trainer, Lightning and torchtitan; any other script must call atoll.join"
 KEEP_PATH = "its command replaces PYTHONPATH, so Atoll cannot attach to a Trainer; use PYTHONPATH=$PYTHONPATH:DIR"
 ERROR = re.compile(r"atoll: (.+)|(?:\[rank\d+\]: )?([\w.]*(?:Error|Exception): .+)")
 """A line that explains an end: one of Atoll's, or the last one of a traceback."""
