@@ -57,7 +57,8 @@ def run_epochs(accelerator: Any, args: Any = None, *, loader: Any = None, **argu
     with Loop(accelerator, learner, loader) as loop:
         if limit:
             loop.enter_context(patch.object(args, "max_train_steps", Unreachable(limit)))
-        epoch, last = next(learner.epochs()), math.ceil(arguments.get("epochs") or 0) - 1
+        epoch = next(learner.epochs())  # from now on, each loop over batches ends with the run's epoch
+        last = math.ceil(arguments.get("epochs") or 0) - 1
         while learner.running or (last >= 0 and epoch != last):  # many scripts save only in their last epoch
             epoch = learner.epoch if learner.running else last
             yield epoch

@@ -24,12 +24,12 @@ FILE_ROWS = 2**14
 """This many rows of a source with random access count as one file."""
 
 
-def shared_loader(trainer: Any, place: Place, run_id: str) -> Any:
+def shared_loader(trainer: Any, place: Place) -> Any:
     """Return the Trainer's data as `Files`, or as a plain stream if a source is unknown."""
     trainer.dataloader.close()
     if type(trainer.dataloader) is GrainDataLoader:
         with contextlib.suppress(NotImplementedError):
-            return GrainFiles(trainer, place, zlib.crc32(run_id.encode()) // 2)
+            return GrainFiles(trainer, place)
     # A lease may lie behind the last one, and torchtitan's loaders cannot start over.
     return type("Stream", (), {"__iter__": lambda _: _batches(trainer, place)})()
 
@@ -48,11 +48,11 @@ def _batches(trainer: Any, place: Place, **changes: Any) -> Iterator[Any]:
 
 
 class GrainFiles:
-    """The `Files` of torchtitan's loader. run_seed: shuffles sources with random access alike on all learners."""
+    """The `Files` of torchtitan's loader. The recipe's seed shuffles sources with random access on all learners."""
 
     shuffles = mixes = False
 
-    def __init__(self, trainer: Any, place: Place, run_seed: int) -> None:
+    def __init__(self, trainer: Any, place: Place) -> None:
         self._trainer, self._place, self.readers = trainer, place, place.ranks
         self._sources: list[Source] = []
 
@@ -60,9 +60,9 @@ class GrainFiles:
             self._sources.append(Source(config, weight, **arguments))
             return _Dataset(iter(()))
 
-        list(self._over(record, run_seed))
+        list(self._over(record, seed := trainer.config.dataloader.seed))
         self.count = sum(source.count for source in self._sources)
-        self.order = zlib.crc32(repr([source.order for source in self._sources]).encode())
+        self.order = zlib.crc32(repr([seed, *(source.order for source in self._sources)]).encode())
 
     def read(self, pieces: list[Piece], seed: int) -> Iterator[Any]:
         sources, main = iter(self._sources), max(self._sources, key=lambda source: (source.weight, source.count))

@@ -87,7 +87,7 @@ class Attached:
         layout, steps = engine.parallelism_context, config.training.steps
         data_group = layout.get_mesh("dp") if layout.dp_enabled else torch.distributed.new_subgroups(1)[0]
         if not os.environ.get(PRIVATE_DATA):  # indexing may take long, so it comes before the run expects steps
-            self._loader = shared_loader(self._trainer, place_in("data_group", data_group), expected_run({}))
+            self._loader = shared_loader(self._trainer, place_in("data_group", data_group))
         model = engine.model_parts if layout.pp_enabled else engine.model_parts[0]
         learner = atoll.join(model, list(optim.optimizers), steps=steps, data_group=data_group)
         self._learner = self._cleanup.enter_context(learner)

@@ -43,6 +43,7 @@ SURPLUS_SHARE = 0.25
 TEAM_MAX = 8
 """Maximum number of ranks that split the same files. Separate files would save I/O, but give unequal shares."""
 TURNS_MAX = 24
+"""Limit on how often the share of an oversampled source doubles."""
 GOLDEN = (math.sqrt(5) - 1) / 2
 
 

@@ -93,7 +93,8 @@ class Replay:
         first = self._next_chunk = next(epochs) * self._parts
         if self._parts > 1:  # the last epoch has ended in the middle of a pass
             self._rewind(first)
-        for chunk in rotated(range(first, first + self._parts), chance):
+        chunks = range(first, first + self._parts)
+        for chunk in rotated(chunks, chance) if self._seed else chunks:  # only a seeded pass can be drawn again
             yield from itertools.chain.from_iterable(rotated(self._groups(chunk), chance))
 
     def _groups(self, chunk: int) -> list[Group]:
@@ -105,9 +106,7 @@ class Replay:
                 if batches := self._build(each, keep=each >= chunk - 1):
                     # The last step must be whole.
                     batches += random.Random(each).choices(batches, k=-len(batches) % self._accumulation)
-                    self._chunks = dict(
-                        [*list(self._chunks.items())[-1:], (each, _grouped(batches, self._accumulation))]
-                    )
+                    self._chunks = dict(list(self._chunks.items())[-1:]) | {each: _grouped(batches, self._accumulation)}
             self._next_chunk = chunk + 1
         return self._chunks[chunk]
 

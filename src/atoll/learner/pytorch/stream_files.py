@@ -111,11 +111,13 @@ def _main_source(stage: Any) -> int | None:
 
 def _ending_with(mix: Any, source: int) -> Any:
     """Let a mix end with the source of this index, and likewise the copies that the library makes for its workers."""
+
+    def copy(make: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        return _ending_with(make(*args, **kwargs), source)
+
     mix.bool_strategy_func = itemgetter(source)
-    for name in filter(partial(hasattr, mix), ("shard_data_sources", "shift_rngs")):
-        setattr(
-            mix, name, partial(lambda make, *args, **kw: _ending_with(make(*args, **kw), source), getattr(mix, name))
-        )
+    for name in {"shard_data_sources", "shift_rngs"} & set(dir(mix)):
+        setattr(mix, name, partial(copy, getattr(mix, name)))
     return mix
 
 

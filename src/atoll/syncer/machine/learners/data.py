@@ -112,7 +112,11 @@ class SharedData:
             for each in (member, other):  # either may be the wrong one
                 self._ctx.send(each.stream, Advice(fault))
         elif known.order != message.order:
-            remedy = "sorted list of files" if message.files else "batch size, accumulation, number of GPUs and seed"
+            remedy = (
+                "seed and sorted list of files"
+                if message.files
+                else "batch size, accumulation, number of GPUs and seed"
+            )
             self._ctx.notice(
                 f"{ours} and {theirs} order their data differently, {INDEPENDENT}; give all the same {remedy}"
             )
