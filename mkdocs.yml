@@ -25,6 +25,7 @@ nav:
       - Settings: guide/configuration.md
       - What to expect: guide/scaling.md
       - Model quality: reference/quality.md
+      - The paper's experiments: reference/paper.md
       - Performance: reference/performance.md
       - Beside other systems: benchmarks/faults/peers/README.md
       - Benchmarks: benchmarks/README.md
@@ -39,7 +40,6 @@ nav:
       - Messages: internals/wire-format.md
       - Tape: internals/tape.md
       - summary.json: reference/summary-json.md
-      - Research simulators: internals/paper.md
   - Contribute:
       - Change and test: CONTRIBUTING.md
       - Simulation: internals/simulation.md

@@ -25,15 +25,6 @@ class Curve:
     points: Sequence[tuple[float, float]] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class Dot:
-    """A mean and its standard deviation."""
-
-    name: str
-    value: float
-    deviation: float = 0.0
-
-
 def percentages(title: str, curves: Sequence[Curve], ticks: Sequence[tuple[float, str]], xlabel: str) -> Figure:
     """Plot percentages over a logarithmic axis, whose ticks are given as (value, label)."""
     figure = _figure(title, 4.2)
@@ -48,17 +39,6 @@ def percentages(title: str, curves: Sequence[Curve], ticks: Sequence[tuple[float
     axes.yaxis.set_major_formatter("{x:.0f}%")
     axes.grid(alpha=0.3)
     figure.legend(loc="outside right center", frameon=False)
-    return figure
-
-
-def dots(title: str, rows: Sequence[Dot]) -> Figure:
-    """Plot one mean per row, with its standard deviation as an error bar."""
-    figure = _figure(title, 1 + 0.3 * len(rows))
-    axes = figure.subplots()
-    values, deviations = [row.value for row in rows], [row.deviation for row in rows]
-    axes.errorbar(values, [row.name for row in rows], xerr=deviations, fmt="o", markersize=4, capsize=3)
-    axes.invert_yaxis()
-    axes.grid(alpha=0.3)
     return figure
 
 

@@ -6,8 +6,9 @@ import functools
 import json
 import math
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import Executor, as_completed
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Executor, ThreadPoolExecutor, as_completed
+from contextlib import contextmanager
 from dataclasses import asdict, fields, replace
 from itertools import pairwise
 from pathlib import Path
@@ -17,7 +18,7 @@ from typing import Any, NamedTuple
 import torch
 
 from atoll.protocol.config import Method, choice
-from benchmarks.common import ROOT, circumstances
+from benchmarks.common import OUT, ROOT, circumstances
 from benchmarks.recipe.data import load_corpus
 from benchmarks.speedup.faults import FAULTS
 from benchmarks.speedup.pretraining_task import Pretraining
@@ -204,6 +205,16 @@ class Results:
         losses = [outcome.loss for outcome in self.of(jobs)]
         best = jobs[losses.index(min(losses))]
         return job if best == job else self.tuned(best)
+
+
+@contextmanager
+def stored_trials(path: Path, *, again: bool) -> Iterator[Results]:
+    """Yield results that train one missing trial at a time. An error cancels those that have not begun."""
+    pool = ThreadPoolExecutor(1)
+    try:
+        yield Results(path, OUT, pool, again=again)
+    finally:
+        pool.shutdown(cancel_futures=True)
 
 
 def speedup(loss: float, solo: Mapping[int, float]) -> float:

@@ -4,7 +4,6 @@
     python -m benchmarks.speedup --recipes gpt --fleets 16 --seeds 1
     python -m benchmarks.speedup --recipes gpt --fleets 4 --settings bits=1
     python -m benchmarks.speedup --recipes gpu --seeds 1   # needs a CUDA device
-    python -m benchmarks.speedup --paper
     python -m benchmarks.speedup --short
 
 Speedup is how many times longer the strongest machine would have to train by itself, without Atoll, to reach the same
@@ -26,7 +25,7 @@ from statistics import fmean
 from atoll.common.options import option
 from atoll.protocol.config import between, choice
 from benchmarks.common import OUT, ROOT
-from benchmarks.speedup import paper, short_runs
+from benchmarks.speedup import short_runs
 from benchmarks.speedup.faults import FAULTS
 from benchmarks.speedup.results import FLEETS, PRIVATE, RECIPES, RESULTS, Job, Results, speedup, spread
 from benchmarks.speedup.trial import Machine, Outcome
@@ -53,7 +52,6 @@ class Options:
     fleets: tuple[str, ...] = option("Names in FLEETS. Default: those of each recipe.", ())
     seeds: int = 3
     settings: tuple[str, ...] = option("Settings of Atoll as NAME=VALUE, such as weighting=paper.", ())
-    paper: bool = option("Run the paper's experiments on borrowed and on unequal machines instead.", False)
     short: bool = option("Run short recipes whose rows the learners divide instead.", False)
     again: bool = option("Repeat the trials of Atoll. Baselines are kept.", False)
     results: Path = RESULTS
@@ -195,9 +193,6 @@ def main(options: Options) -> int:
     pool = ProcessPoolExecutor(options.jobs, multiprocessing.get_context("spawn"))
     try:
         results, studies = Results(options.results, options.data, pool, again=options.again), []
-        if options.paper:
-            print("\n".join([*paper.scavenging(results, options.seeds), *paper.unequal(results, options.seeds)]))
-            return 0
         if options.short:
             print("\n".join(short_runs.tables(results, options.seeds)))
             return 0

@@ -7,7 +7,7 @@ steps. `data_parallel` is the baseline without Atoll; with one machine, it is th
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from itertools import accumulate
 from statistics import fmean
@@ -183,8 +183,8 @@ class TraineeBody(ModelBody):
         return self._fault.upload(super().capture(announce))
 
 
-def decoupled(trial: Trial, task: Task, disturb: Callable[[World], None] = lambda world: None) -> Outcome:
-    """Train with Atoll. disturb: schedules faults in the world before it runs."""
+def decoupled(trial: Trial, task: Task) -> Outcome:
+    """Train with Atoll."""
     tensors = specs_of(task.build(trial.seed))
     settings = _settings(trial, task, tensors)
     layout = make_layout(tensors, settings["fragments"])
@@ -202,7 +202,6 @@ def decoupled(trial: Trial, task: Task, disturb: Callable[[World], None] = lambd
         make_merger=merger,
         **settings,
     )
-    disturb(world)
     _schedule_kills(world, trial)
     if borrowed := [spec for spec, machine in specs.items() if machine.borrowed]:
         _follow_days(world, borrowed, lent=False)
@@ -297,13 +296,10 @@ def _spec(trial: Trial, index: int, machine: Machine, task: Task, layout: Layout
     )
 
 
-def data_parallel(trial: Trial, task: Task, present: Sequence[Sequence[int]] | None = None) -> Outcome:
-    """Train one model on the same tokens with a perfect network: each machine adds the rows that it has time for.
-
-    present: the machines that take part in each step. Default: as in the trial.
-    """
+def data_parallel(trial: Trial, task: Task) -> Outcome:
+    """Train one model on the same tokens with a perfect network. Each machine adds the rows it has time for."""
     everyone = range(len(trial.machines))
-    present = _present(trial) if present is None else present
+    present = _present(trial)
     trainee, readers = Trainee(trial, task), [Reader(trial, task, index) for index in everyone]
     rows = [round(task.rows * machine.batch * machine.speed) for machine in trial.machines]
     rows_before = [0, *accumulate(sum(rows[index] for index in machines) for machines in present)]

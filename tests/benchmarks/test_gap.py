@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from benchmarks.common import OUT, ROOT
-from benchmarks.speedup import gap
+from benchmarks.paper import gap
 from benchmarks.speedup.results import RESULTS, Job, Results
 from benchmarks.speedup.trial import Outcome
 
@@ -32,3 +32,10 @@ def test_the_papers_rule__gets_its_best_outer_step(tmp_path) -> None:
 def test_the_docs__show_the_stored_table() -> None:
     table = "\n".join(gap.table(gap.Options(), Results(RESULTS, OUT, None, again=False)))
     assert table in (ROOT / "docs/reference/quality.md").read_text()
+
+
+def test_the_readme__shows_stored_gaps() -> None:
+    table = "\n".join(gap.table(gap.Options(), Results(RESULTS, OUT, None, again=False)))
+    shown = [line for line in (ROOT / "README.md").read_text().splitlines() if line.endswith("% |")]
+    assert shown
+    assert [line for line in shown if line not in table] == []

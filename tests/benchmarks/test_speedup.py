@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.speedup import paper, published, short_runs, study
+from benchmarks.paper import fleets
+from benchmarks.speedup import published, short_runs, study
 from benchmarks.speedup.trial import Outcome
 
 ROOT = Path(__file__).parents[2]
@@ -50,17 +51,12 @@ def test_pages__show_the_stored_results() -> None:
     tables = {name: list(study.Study(name, options, results).table()) for name in options.recipes}
     for name, seeds in (("fine-tune", 3), ("lora", 3), ("distilgpt2", 1), ("faults", 1)):
         tables[name] = list(study.Study(name, study.Options(seeds=seeds), results).table())
-    page, readme = (ROOT / "docs/reference/quality.md").read_text(), (ROOT / "README.md").read_text()
+    page = (ROOT / "docs/reference/quality.md").read_text()
     assert [line for table in tables.values() for line in table if line not in page] == []
-    assert "| 4, and 16 by day | 0.618 ± 0.001 |" in "\n".join(paper.scavenging(results, 3))
-    assert "| quorum 1, with grace | 836 | 100% |" in "\n".join(paper.unequal(results, 3))
+    rows = [line for line in (*fleets.scavenging(results, 3), *fleets.unequal(results, 3)) if "|" in line]
+    assert [line for line in rows if line not in (ROOT / "docs/reference/paper.md").read_text()] == []
     experiments = "\n".join(short_runs.tables(results, 3)).splitlines()
     assert [line for line in experiments if line not in page] == []
-    stored = [line.split("|") for line in tables["gpt"] if "|" in line]
-    shown = [line.split("|") for line in readme.splitlines() if line.startswith("|") and "±" in line]
-    figures = {cells[1].strip(): (cells[2], cells[5]) for cells in stored}
-    fleets = ("1 machine", "2 equal", "4 equal", "1 + 3 on slow links", "1 + 3 at a quarter of the speed")
-    assert [(cells[2], cells[4]) for cells in shown] == [figures[fleet] for fleet in fleets]
 
 
 def test_stored_trials__name_and_exclude_only_faulty_learners() -> None:

@@ -37,7 +37,7 @@ class Goodput:
     """Simulate failures, and say which share of the paid chip time trains.
 
     The rules of slots are the core's own. Every figure stands with its 95% interval. What was fitted:
-    docs/internals/paper.md.
+    docs/reference/paper.md.
     """
 
     chips: str = option("Chips of all learners together.", "1.2M")
@@ -260,7 +260,7 @@ def _tables(found: dict[str, Any]) -> Iterator[str]:
         f"95% intervals: at most ±{max(cell.ours.within for cell in cells):.1f}. Within tolerance of the "
         f"{right['cells']} cells that were not fitted:\n{right['simulated']} simulated, {right['formula']} by the "
         f"formula 1 / (1 + 24 s x chips per learner / MTBI),\n{right['interpolated']} by interpolation between the "
-        "fitted rows. So this table proves little; docs/internals/paper.md says what does."
+        "fitted rows. So this table proves little."
     )
     yield table(_unequal_rows(found["unequal"]))
 

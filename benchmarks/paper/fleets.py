@@ -1,16 +1,23 @@
 """The paper's experiments on borrowed and on unequal machines (arXiv 2604.21428, Tables 4 and 5), as real training.
 
+    python -m benchmarks.paper.fleets
+
 All runs of a table train on the same number of tokens. Atoll uses the learning rate that is best for one machine, and
 data-parallel training the one that is best for four.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from statistics import fmean
 
+from atoll.common.options import option
+from atoll.protocol.config import between
+from benchmarks.cli import run_module
 from benchmarks.paper.published import table
-from benchmarks.speedup.results import FLEETS, RECIPES, Job, Results, spread
+from benchmarks.speedup.results import FLEETS, RECIPES, RESULTS, Job, Results, spread, stored_trials
 from benchmarks.speedup.trial import Outcome
 
 SCAVENGING = ("4", "4-5", "4-6", "4-8", "4-16")
@@ -21,6 +28,14 @@ UNEQUAL = (
     ("quorum 1, with grace", "quorum=1", "K=1+grace"),
 )
 """Title, settings, and the paper's row. Its quorum of 8 makes learners wait, and Atoll's does not."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Options:
+    """Print the tables for borrowed and for unequal machines. Runs the trials that are not stored yet."""
+
+    seeds: int = 3
+    again: bool = option("Repeat the trials of Atoll. Baselines are kept.", False)
 
 
 def _solo(results: Results, recipe: str) -> Job:
@@ -63,3 +78,15 @@ def unequal(results: Results, seeds: int) -> Iterator[str]:
         published, score = (f"{paper['goodput'][name]}%", str(paper["score"][name])) if name else ("", "")
         yield f"| {' | '.join((title, f'{time:.0f}', f'{goodput:.0%}', published, *losses, score))} |"
     yield ""
+
+
+def main(options: Options) -> int:
+    """Train and print."""
+    between("seeds", options.seeds, 1, 100)
+    with stored_trials(RESULTS, again=options.again) as results:
+        print("\n".join([*scavenging(results, options.seeds), *unequal(results, options.seeds)]))
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(run_module("benchmarks.paper.fleets", Options, main, None))

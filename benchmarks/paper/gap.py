@@ -1,8 +1,8 @@
 """The paper's main experiment: do learners pretrain as well as data-parallel training, at the same batch and tokens?
 
-    python -m benchmarks.speedup.gap                      # the stored table, and docs/images/gap.svg
-    python -m benchmarks.speedup.gap --rows 8 --seeds 3   # first trains the trials of this row that are missing
-    python -m benchmarks.speedup.gap --rows 8 --tune      # first tunes its baseline
+    python -m benchmarks.paper.gap                      # the stored table, and docs/images/gap.svg
+    python -m benchmarks.paper.gap --rows 8 --seeds 3   # first trains the trials of this row that are missing
+    python -m benchmarks.paper.gap --rows 8 --tune      # first tunes its baseline
 
 The gap is the held-out loss above the baseline's. Atoll gets the baseline's best stored recipe, and merges every 24
 steps. Training needs `tokenizers` and the Debian package dict-gcide, and takes minutes per trial.
@@ -12,9 +12,8 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from itertools import count, takewhile
+from itertools import count, product, takewhile
 from math import inf
 from pathlib import Path
 from statistics import fmean
@@ -25,11 +24,14 @@ from atoll.protocol.config import RunConfig, between, choice
 from benchmarks import charts
 from benchmarks.cli import run_module
 from benchmarks.common import OUT, ROOT
-from benchmarks.speedup.results import RECIPES, RESULTS, Job, Results, setting_of, spread
+from benchmarks.speedup.results import RECIPES, RESULTS, Job, Results, setting_of, spread, stored_trials
 from benchmarks.speedup.trial import DOWN_STEPS
 
 PAPER = "apply=overwrite merge=rda weighting=paper"
-PAPER_OUTER = tuple(f"outer_lr={lr} outer_momentum={momentum}" for lr in (0.4, 0.7, 1.0) for momentum in (0.5, 0.8))
+PAPER_OUTER = tuple(
+    f"outer_lr={lr} outer_momentum={momentum}"
+    for lr, momentum in [*product((0.4, 0.7, 1.0), (0.5, 0.8)), (0.2, 0.8), (0.2, 0.9)]
+)
 
 
 class Row(NamedTuple):
@@ -141,16 +143,12 @@ def main(options: Options) -> int:
     between("seeds", options.seeds, 0, 100)
     RunConfig(run_id="check", steps=1, fragments=1, **{"interval": 24} | dict(map(setting_of, options.settings)))
     rows = [ROWS[choice("row", name, tuple(ROWS))] for name in options.rows or ROWS]
-    pool = ThreadPoolExecutor(1)
-    try:
-        results = Results(options.results, OUT, pool, again=options.again)
+    with stored_trials(options.results, again=options.again) as results:
         for row in rows:
             if options.tune:
                 _tune(row.recipe, results)
                 results.of(_candidates(row, options, results) if row.sweep else ())
             results.of(job._replace(seed=seed) for seed in range(options.seeds) for job in _jobs(row, options, results))
-    finally:
-        pool.shutdown(cancel_futures=True)
     print("\n".join(table(options, results)))
     picture = (ROOT / "docs/images" if options == Options() else OUT) / "gap.svg"
     draw(options, results, picture)
@@ -159,4 +157,4 @@ def main(options: Options) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(run_module("benchmarks.speedup.gap", Options, main, None))
+    sys.exit(run_module("benchmarks.paper.gap", Options, main, None))
