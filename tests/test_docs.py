@@ -16,8 +16,10 @@ from atoll.cli.main import main
 
 ROOT = Path(__file__).parent.parent
 PROTOCOL = (ROOT / "docs/internals/protocol.md").read_text()
-RULES = PROTOCOL + (ROOT / "docs/internals/tuning.md").read_text()
-ROWS = [line for line in RULES.splitlines() if re.match(r"\| R\d+ ", line)]
+TUNING = (ROOT / "docs/internals/tuning.md").read_text()
+RULES = [line.strip("| ").split(" | ")[:4] for line in PROTOCOL.splitlines() if re.match(r"\| R\d+ ", line)]
+RULES += [re.split(r"\n(?:- Code:|- Tests:)|(?<=\d\))\n", section) for section in TUNING.split("\n### ")[1:]]
+"""Name, text, functions and tests of each rule."""
 
 
 def names_in(path: Path) -> set[str]:
@@ -26,9 +28,8 @@ def names_in(path: Path) -> set[str]:
     return names | {t.id for n in tree.body if isinstance(n, ast.Assign) for t in n.targets if isinstance(t, ast.Name)}
 
 
-@pytest.mark.parametrize("row", ROWS, ids=lambda row: row.split()[1])
-def test_every_rule_names_a_function_and_a_test_that_exist(row: str) -> None:
-    cells = [cell.strip() for cell in row.strip("|").split(" | ")]
+@pytest.mark.parametrize("cells", RULES, ids=lambda cells: cells[0])
+def test_every_rule_names_a_function_and_a_test_that_exist(cells: list[str]) -> None:
     functions, tests = (re.findall(r"`([^`]+)`", cell) for cell in cells[2:4])
     assert functions
     assert tests

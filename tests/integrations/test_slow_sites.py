@@ -1,4 +1,4 @@
-"""The README's `trl sft` at the pace of a large model."""
+"""The guide's `trl sft` at the pace of a large model."""
 
 from __future__ import annotations
 
