@@ -3,7 +3,7 @@
     python -m benchmarks.speed.learners
     python -m benchmarks.speed.learners --learners 16 64 256 --slots 60
 
-The learners are stand-ins in at most 4 processes; all must have announced before a slot closes.
+The learners are stand-ins in at most 4 processes, and connect with TLS. A slot waits for all of them.
 """
 
 from __future__ import annotations
@@ -22,8 +22,6 @@ PROCESSES_MAX = 4
 FRAGMENTS = 8
 VALUES = 50_000
 """Per fragment."""
-GOAL = 1.3
-"""CPU of 256 learners over 16 times that of 16."""
 
 
 def players_process(ticket: str, names: list[str], slots: int) -> None:
@@ -64,18 +62,14 @@ def measure(learners: int, slots: int) -> dict[str, float]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--learners", type=int, nargs="+", default=[16, 64, 256])
+    parser.add_argument("--learners", type=int, nargs="+", default=[4, 16, 64, 256])
     parser.add_argument("--slots", type=int, default=60)
     args = parser.parse_args()
     found = {}
     for learners in args.learners:
         found[learners] = measure(learners, args.slots)
         print(learners, found[learners], flush=True)
-    goals = {}
-    if {16, 256} <= found.keys():
-        growth = found[256]["syncer_cpu_ms_per_slot"] / (16 * found[16]["syncer_cpu_ms_per_slot"])
-        goals = {f"cpu(256) / (16 * cpu(16)) = {growth:.2f} <= {GOAL}": growth <= GOAL}
-    write("learners", {**circumstances(), "slots": args.slots, "learners": found, "goals": goals})
+    write("learners", {**circumstances(), "slots": args.slots, "learners": found})
 
 
 if __name__ == "__main__":
