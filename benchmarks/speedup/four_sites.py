@@ -9,7 +9,6 @@ a fixed duration, so that the sites do not compete for cores. All times count fr
 from __future__ import annotations
 
 import json
-import multiprocessing
 import os
 import signal
 import subprocess
@@ -17,7 +16,6 @@ import sys
 import tempfile
 import time
 from collections.abc import Sequence
-from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -31,7 +29,7 @@ from atoll.protocol.config import between
 from atoll.storage.checkpoints.merged_model import MergedReader, write_merged
 from benchmarks.cli import run_module
 from benchmarks.common import OUT, ROOT, circumstances, write
-from benchmarks.speedup.results import RECIPES, RESULTS, Job, Results, speedup, spread, task_of
+from benchmarks.speedup.results import RECIPES, RESULTS, Job, speedup, spread, stored_trials, task_of
 from benchmarks.speedup.study import LENGTHS
 from benchmarks.speedup.trial import Machine, Reader, Trainee, Trial
 from tests.launcher.looking import pid_of
@@ -222,8 +220,7 @@ def four_sites(options: FourSites) -> int:
     between("steps", options.steps, 48, 10**6)
     rows, seeds = task_of(RECIPE, options.data).rows, range(options.seeds)
     task_of(RECIPE, options.data).build(0)  # building the model downloads it
-    with ProcessPoolExecutor(2, multiprocessing.get_context("spawn")) as pool, tempfile.TemporaryDirectory() as scratch:
-        results = Results(RESULTS, options.data, pool, again=False)
+    with stored_trials(RESULTS, options.data, again=False, jobs=2) as results, tempfile.TemporaryDirectory() as scratch:
         lr = results.tuned(Job(RECIPE, options.steps, RECIPES[RECIPE].lr)).lr
         start_s, folder = startup_s(options), (options.keep or Path(scratch)).resolve()
         runs = [real_run(options, seed, lr, folder / str(seed)) for seed in seeds]

@@ -5,9 +5,10 @@ from __future__ import annotations
 import functools
 import json
 import math
+import multiprocessing
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import Executor, ThreadPoolExecutor, as_completed
+from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor, as_completed
 from contextlib import contextmanager
 from dataclasses import asdict, fields, replace
 from itertools import pairwise
@@ -208,11 +209,11 @@ class Results:
 
 
 @contextmanager
-def stored_trials(path: Path, *, again: bool) -> Iterator[Results]:
-    """Yield results that train one missing trial at a time. An error cancels those that have not begun."""
-    pool = ThreadPoolExecutor(1)
+def stored_trials(path: Path, data: Path = OUT, *, again: bool, jobs: int = 1) -> Iterator[Results]:
+    """Yield results that train `jobs` missing trials at a time. An error cancels those that have not begun."""
+    pool = ProcessPoolExecutor(jobs, multiprocessing.get_context("spawn")) if jobs > 1 else ThreadPoolExecutor(1)
     try:
-        yield Results(path, OUT, pool, again=again)
+        yield Results(path, data, pool, again=again)
     finally:
         pool.shutdown(cancel_futures=True)
 

@@ -13,9 +13,7 @@ rate of the shortest one. Trials are stored in benchmarks/speedup/results.jsonl:
 
 from __future__ import annotations
 
-import multiprocessing
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, replace
 from itertools import groupby
 from operator import truediv
@@ -27,7 +25,7 @@ from atoll.protocol.config import between, choice
 from benchmarks.common import OUT, ROOT
 from benchmarks.speedup import short_runs
 from benchmarks.speedup.faults import FAULTS
-from benchmarks.speedup.results import FLEETS, PRIVATE, RECIPES, RESULTS, Job, Results, speedup, spread
+from benchmarks.speedup.results import FLEETS, PRIVATE, RECIPES, RESULTS, Job, Results, speedup, spread, stored_trials
 from benchmarks.speedup.trial import Machine, Outcome
 
 TUNED_RECIPE, TUNED_FLEET = "gpt", "4"
@@ -190,17 +188,14 @@ def main(options: Options) -> int:
     for kind, names, known in (("recipe", options.recipes, RECIPES), ("fleet", options.fleets, FLEETS)):
         for name in names:
             choice(kind, name, tuple(known))
-    pool = ProcessPoolExecutor(options.jobs, multiprocessing.get_context("spawn"))
-    try:
-        results, studies = Results(options.results, options.data, pool, again=options.again), []
+    studies = []
+    with stored_trials(options.results, options.data, again=options.again, jobs=options.jobs) as results:
         if options.short:
             print("\n".join(short_runs.tables(results, options.seeds)))
             return 0
         for name in options.recipes:
             studies.append(Study(name, options, results))
             print("\n".join(studies[-1].table()), flush=True)
-    finally:
-        pool.shutdown(cancel_futures=True)
     is_default = replace(options, again=False, jobs=Options.jobs) == Options()
     picture = (ROOT / "docs/images" if is_default else OUT) / "speedup.png"
     draw(studies, picture)
