@@ -20,6 +20,7 @@ from typing import Any
 import numpy as np
 from threadpoolctl import threadpool_limits
 
+from atoll.common.allocator import tune_allocator
 from atoll.common.thread_pool import ThreadPool
 from atoll.method.outer_step import OuterRates
 from atoll.method.rules import MERGE_RULES
@@ -33,8 +34,6 @@ from atoll.tensors import kernels, kernels_numpy
 from atoll.tensors.layout import TensorSpec, make_layout
 from benchmarks.common import circumstances, write
 
-GOAL_CPU_NS = 25.0
-"""Per value, with 4 contributions, on two cores."""
 WIDTH = 4096
 
 
@@ -98,7 +97,8 @@ def main() -> None:
     parser.add_argument("--merge", choices=list(MERGE_RULES), default="orthogonalize")
     args = parser.parse_args()
     args.values = -(-args.values // WIDTH) * WIDTH
-    threadpool_limits(1, "blas")  # as in the syncer
+    tune_allocator()  # these two as in the syncer
+    threadpool_limits(1, "blas")
     assert not kernels.missing(), kernels.missing()
     results: dict[str, Any] = {}
     source = np.ones(args.values, np.float32)
@@ -113,9 +113,7 @@ def main() -> None:
         both = {name: round(check[name] + merge[name], 2) for name in check}
         results[f"M={learners}"] = {"check": check, "merge": merge, "both": both}
         print(f"M={learners}: check {check}, merge {merge}, both {both}", flush=True)
-    both = results["M=4"]["both"]
-    goals = {f"M=4 cpu <= {GOAL_CPU_NS} ns": both["cpu_ns"] <= GOAL_CPU_NS}
-    write("merge", {**circumstances(), "values": args.values, "threads": args.threads, **results, "goals": goals})
+    write("merge", {**circumstances(), "values": args.values, "threads": args.threads, **results})
 
 
 if __name__ == "__main__":

@@ -135,7 +135,7 @@ class Player:
                 self._connect(self._down)
             case SeedRequest():
                 for fragment in range(len(self._captured)):
-                    await self._upload(fragment, 0)
+                    await self._upload(fragment, 0, message.turn)
                 self._asking = asyncio.create_task(self._ask())
             case UpdateReady():
                 await self._fetch(message)

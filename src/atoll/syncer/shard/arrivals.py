@@ -8,9 +8,7 @@ A quantized upload is decoded and checked once all of its code has arrived.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
-import mmap
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -23,6 +21,7 @@ from atoll.common.thread_pool import ThreadPool
 from atoll.protocol.messages import Announce, ContributionId
 from atoll.protocol.quantized import decode_range, frames_of
 from atoll.protocol.validation import WireError
+from atoll.syncer.shard.buffers import allocate
 from atoll.tensors import kernels
 from atoll.tensors.hashing import DIGEST_BYTES, digest, identity
 from atoll.tensors.ranges import Grid, Range
@@ -30,8 +29,6 @@ from atoll.tensors.sketches import combined, range_signs
 
 DAMAGED_MAX = 3
 """Number of damaged uploads of one contribution after which the sender is at fault, not the network."""
-OWN_PAGES_BYTES = 1024 * 1024
-"""Larger buffers get pages of their own, which return to the system at once; an allocator would keep them."""
 COPY_BYTES = 128 * 1024
 """Larger chunks are copied in a thread instead of the event loop."""
 
@@ -44,18 +41,6 @@ def values_of(payload: np.ndarray, grid: Grid, index: int, kind: str) -> np.ndar
     part = payload[grid.bytes_of(index)]
     narrow = kind == "bf16" and grid.ranges[index].trained
     return np.require(part.view(np.uint16 if narrow else np.float32), requirements="A")
-
-
-def allocate(size_bytes: int) -> np.ndarray:
-    """Return an uninitialized buffer, uint8 [size_bytes]. Raises OSError if the system refuses the memory."""
-    if size_bytes < OWN_PAGES_BYTES:
-        return np.empty(size_bytes, dtype=np.uint8)
-    pages = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
-    if hasattr(mmap, "MADV_HUGEPAGE"):
-        # Small pages work too, although their first use takes five times as long.
-        with contextlib.suppress(OSError):
-            pages.madvise(mmap.MADV_HUGEPAGE)
-    return np.frombuffer(pages, dtype=np.uint8)
 
 
 async def _finish(job: asyncio.Future[None]) -> None:

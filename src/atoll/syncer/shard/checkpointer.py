@@ -17,7 +17,7 @@ from atoll.protocol.validation import one_line
 from atoll.storage.checkpoints.files import Tensors, file_of, prune, read_tensors, remove_files, write_tensors
 from atoll.syncer.machine.events import CheckpointFiles, Load, Loaded, Prune, Save, Saved, SaveFailed
 from atoll.syncer.open_files import reason_of
-from atoll.syncer.shard.arrivals import allocate
+from atoll.syncer.shard.buffers import allocate
 from atoll.syncer.shard.merge_thread import MergeThread
 from atoll.syncer.shard.merger import Merger
 from atoll.syncer.shard.versions import State, Update

@@ -25,7 +25,8 @@ from atoll.protocol.config import RunConfig
 from atoll.protocol.quantized import encode_range
 from atoll.storage.checkpoints.files import Tensors
 from atoll.syncer.machine.events import Merge, MergeDone
-from atoll.syncer.shard.arrivals import allocate, norm, values_of
+from atoll.syncer.shard.arrivals import norm, values_of
+from atoll.syncer.shard.buffers import allocate
 from atoll.syncer.shard.versions import State, Update
 from atoll.tensors import kernels, kernels_numpy
 from atoll.tensors.bits import PLAIN

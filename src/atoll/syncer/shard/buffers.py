@@ -1,0 +1,58 @@
+"""Memory for uploads and versions.
+
+The system zeroes each new page, which took a fifth of a syncer's CPU time at 1B parameters. So the pages of a freed
+buffer are reused. Meanwhile the system may take them back (MADV_FREE), so that they need no room in the memory budget.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+import weakref
+from collections import deque
+
+import numpy as np
+
+OWN_PAGES_BYTES = 1024 * 1024
+"""Larger buffers get pages of their own, because an allocator would never give its pages back."""
+SIZE_BITS = 5
+"""Sizes are rounded up to this many leading bits, so that fragments of nearly equal size can share pages."""
+SPARES_MAX = 12
+"""Enough for what one merge of eight learners frees."""
+
+_spares: deque[mmap.mmap] = deque(maxlen=SPARES_MAX)
+
+
+def allocate(size_bytes: int) -> np.ndarray:
+    """Return an uninitialized buffer, uint8 [size_bytes]. Raises OSError if the system refuses the memory."""
+    if size_bytes < OWN_PAGES_BYTES:
+        return np.empty(size_bytes, dtype=np.uint8)
+    unit_bytes = 1 << size_bytes.bit_length() - SIZE_BITS
+    pages = _take(-(-size_bytes // unit_bytes) * unit_bytes)
+    buffer = np.frombuffer(pages, dtype=np.uint8, count=size_bytes)
+    # Every view keeps `buffer` alive. At exit it may still be in use, by a thread that writes a checkpoint.
+    weakref.finalize(buffer, _release, pages).atexit = False
+    return buffer
+
+
+def _take(size_bytes: int) -> mmap.mmap:
+    for pages in _spares.copy():
+        if len(pages) == size_bytes:
+            with contextlib.suppress(ValueError):  # another thread took it first
+                _spares.remove(pages)
+                return pages
+    try:
+        pages = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    except OSError:
+        _spares.clear()  # they still count against `ulimit -v`
+        pages = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    # Small pages work too, although their first use takes five times as long.
+    with contextlib.suppress(OSError, AttributeError):
+        pages.madvise(mmap.MADV_HUGEPAGE)
+    return pages
+
+
+def _release(pages: mmap.mmap) -> None:
+    with contextlib.suppress(OSError, AttributeError):  # without MADV_FREE, the pages are unmapped
+        pages.madvise(mmap.MADV_FREE)
+        _spares.append(pages)

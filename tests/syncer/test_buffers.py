@@ -1,0 +1,57 @@
+"""Pages are reused, but never while anything still refers to them."""
+
+from __future__ import annotations
+
+import mmap
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+from unittest import mock
+
+import numpy as np
+import pytest
+
+from atoll.syncer.shard import buffers
+from atoll.syncer.shard.buffers import allocate
+
+SIZE_BYTES = 2 * buffers.OWN_PAGES_BYTES
+VIEWS: dict[str, Callable[[np.ndarray], Any]] = {
+    "slice of a view": lambda buffer: buffer.view(np.float32)[4:],
+    "memoryview": lambda buffer: buffer.data[4:].cast("f"),
+    "array over a memoryview": lambda buffer: np.frombuffer(buffer.data, np.uint16)[4:],
+}
+
+
+@pytest.fixture(autouse=True)
+def no_spares() -> None:
+    buffers._spares.clear()
+
+
+def test_freed_pages__serve_a_buffer_of_nearly_the_same_size() -> None:
+    allocate(SIZE_BYTES).fill(7)
+    with mock.patch("mmap.mmap", side_effect=AssertionError):
+        assert len(allocate(SIZE_BYTES - 100)) == SIZE_BYTES - 100
+    assert not allocate(SIZE_BYTES + 1).any()
+
+
+@pytest.mark.parametrize("name", VIEWS)
+def test_view__keeps_the_pages_of_its_buffer(name: str) -> None:
+    view = VIEWS[name](allocate(SIZE_BYTES))
+    allocate(SIZE_BYTES).fill(7)
+    assert not np.any(view)
+
+
+def test_threads__never_share_pages() -> None:
+    def keeps(value: int) -> bool:
+        (buffer := allocate(SIZE_BYTES)).fill(value)
+        return bool((buffer == value).all())
+
+    with ThreadPoolExecutor(8) as pool:
+        assert all(pool.map(keeps, range(256)))
+
+
+def test_refused_memory__is_requested_again_without_the_spares() -> None:
+    allocate(SIZE_BYTES)
+    with mock.patch("mmap.mmap", side_effect=[OSError, mmap.mmap(-1, 2 * SIZE_BYTES)]):
+        buffer = allocate(2 * SIZE_BYTES)
+    assert (len(buffer), len(buffers._spares)) == (2 * SIZE_BYTES, 0)
