@@ -132,6 +132,10 @@ class Job(NamedTuple):
     kills: int = 0
 
 
+PRETRAINING = Job("pretrain", RECIPES["pretrain"].steps, RECIPES["pretrain"].lr, decay_factor=0.25)
+"""Data-parallel pretraining, with the best learning rate and decay that `benchmarks.paper.gap --tune` found."""
+
+
 @functools.cache
 def task_of(recipe: str, data: Path) -> Task:
     """Load a task once per process."""

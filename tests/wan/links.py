@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-HUB = "10.88.0.1"
+HUB, ALL_MACHINES = "10.88.0.1", "10.88.0.0/16"
 PACKET_BITS = 12_000
 _numbers = itertools.count()
 
@@ -122,6 +122,13 @@ def network(links: Sequence[Link]) -> Iterator[tuple[Machine, list[Machine]]]:
         yield hub, sites
 
 
+def connect_sites(hub: Machine, sites: Sequence[Machine]) -> None:
+    """Let the sites reach each other through the hub."""
+    hub.run("cd /proc/sys/net/ipv4; echo 1 > ip_forward; echo 1 > conf/all/proxy_arp")
+    for site in sites:
+        site.run(f"ip route add {ALL_MACHINES} dev {site.device} congctl cubic")
+
+
 def _machine(stack: ExitStack) -> Machine:
     machine = Machine(f"atoll-{os.getpid()}-{next(_numbers)}", stack)
     subprocess.run(["ip", "netns", "add", machine.namespace], check=True)
@@ -156,7 +163,8 @@ def _netem_link(hub: Machine, site: Machine, link: Link, subnet: str) -> None:
     """Put netem on a router in between: on the sender itself, TCP would notice the queue and hold back."""
     router = _machine(site.stack)
     router.run("cd /proc/sys/net/ipv4; echo 1 > ip_forward; echo 1 > conf/all/proxy_arp")
-    for device, peer, target, mbit in (("inner", hub, HUB, link.up_mbit), ("outer", site, subnet, link.down_mbit)):
+    sides = ("inner", hub, ALL_MACHINES, link.up_mbit), ("outer", site, subnet, link.down_mbit)
+    for device, peer, target, mbit in sides:
         router.run(f"ip link add {device} type veth peer name {site.device} netns {peer.namespace}")
         router.run(f"{_attach(device, '10.88.0.2', target)}; echo 0 > /proc/sys/net/ipv4/neigh/{device}/proxy_delay")
         router.run(f"ip link set {device} up; tc qdisc add dev {device} root {_netem(link, mbit)}")
