@@ -27,7 +27,7 @@ nav:
       - Model quality: reference/quality.md
       - The paper's experiments: reference/paper.md
       - Performance: reference/performance.md
-      - Beside other systems: benchmarks/faults/peers/README.md
+      - Four sites, beside torchft: benchmarks/faults/peers/README.md
       - Benchmarks: benchmarks/README.md
   - Changes: CHANGELOG.md
   - How it works: guide/how-it-works.md

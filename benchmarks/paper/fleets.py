@@ -2,8 +2,7 @@
 
     python -m benchmarks.paper.fleets
 
-All runs of a table train on the same number of tokens. Atoll uses the learning rate that is best for one machine, and
-data-parallel training the one that is best for four.
+All runs use the tuned pretraining recipe of `gap.py`, and train on its number of tokens.
 """
 
 from __future__ import annotations
@@ -17,17 +16,16 @@ from atoll.common.options import option
 from atoll.protocol.config import between
 from benchmarks.cli import run_module
 from benchmarks.paper.published import table
-from benchmarks.speedup.results import FLEETS, RECIPES, RESULTS, Job, Results, spread, stored_trials
+from benchmarks.speedup.results import FLEETS, PRETRAINING, RESULTS, Job, Results, spread, stored_trials
 from benchmarks.speedup.trial import Outcome
 
-SCAVENGING = ("4", "4-5", "4-6", "4-8", "4-16")
+SCAVENGING = ("4", "4-8", "4-16")
 UNEQUAL = (
-    ("every learner waits for all (`mode=streaming`)", "mode=streaming", "K=8"),
-    ("quorum 8", "quorum=8", ""),
+    ("every learner waits for all (`mode=streaming`)", "mode=streaming merge=orthogonalize", "K=8"),
     ("quorum 1, without grace", "grace_factor=0 quorum=1", "K=1"),
     ("quorum 1, with grace", "quorum=1", "K=1+grace"),
 )
-"""Title, settings, and the paper's row. Its quorum of 8 makes learners wait, and Atoll's does not."""
+"""Title, settings, and the paper's row. Its quorum of 8 makes learners wait, like our `mode=streaming`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,8 +36,10 @@ class Options:
     again: bool = option("Repeat the trials of Atoll. Baselines are kept.", False)
 
 
-def _solo(results: Results, recipe: str) -> Job:
-    return results.tuned(Job(recipe, RECIPES[recipe].steps, RECIPES[recipe].lr))
+def _divided(fleet: str, learners: int, settings: str = "") -> Job:
+    """Return Atoll's job, in which this many learners divide the recipe's batch."""
+    job = PRETRAINING._replace(fleet=fleet, atoll=True, settings=f"interval=24 {settings}".strip())
+    return job._replace(batch=1 / learners, batches=job.steps)
 
 
 def _change(runs: Sequence[Outcome], base: Sequence[Outcome]) -> str:
@@ -48,11 +48,9 @@ def _change(runs: Sequence[Outcome], base: Sequence[Outcome]) -> str:
 
 def scavenging(results: Results, seeds: int) -> Iterator[str]:
     """Yield a table for four learners that are joined by borrowed ones for half of the tokens."""
-    solo, paper = _solo(results, "gpt-long"), table("goodput")["scavenging"]
-    four = results.tuned(solo._replace(fleet="4"))
-    batches = 4 * solo.steps
-    ours = results.of_seeds([solo._replace(fleet=each, atoll=True, batches=batches) for each in SCAVENGING], seeds)
-    parallel = results.of_seeds([four, four._replace(fleet=SCAVENGING[-1], batches=batches)], seeds)
+    paper, ours = table("goodput")["scavenging"], results.of_seeds([_divided(each, 4) for each in SCAVENGING], seeds)
+    elastic = PRETRAINING._replace(fleet=SCAVENGING[-1], batch=1 / 4, batches=PRETRAINING.steps)
+    parallel = results.of_seeds([PRETRAINING, elastic], seeds)
     losses = (spread([one.loss for one in runs[0]], ".3f") for runs in (ours, parallel))
     yield "Scavenging. With four learners, the loss is {} with Atoll and {} data-parallel.\n".format(*losses)
     yield "| Learners | Time | Paper | Loss vs. four | Paper | Data-parallel, loss vs. four |\n" + "|---" * 6 + "|"
@@ -60,22 +58,21 @@ def scavenging(results: Results, seeds: int) -> Iterator[str]:
         time = spread([one.time / base.time for one, base in zip(ours[index], ours[0], strict=True)], ".3f")
         compared = f"{paper['loss_change_with_16']:+.2%}", _change(parallel[1], parallel[0])
         changes = _change(ours[index], ours[0]), *(compared if fleet == SCAVENGING[-1] else ("", ""))
-        yield f"| {' | '.join((FLEETS[fleet][0], time, format(paper['time'][index], '.2f'), *changes))} |"
+        yield f"| {' | '.join((FLEETS[fleet][0], time, format(paper['time'][index - len(SCAVENGING)], '.2f'), *changes))} |"
     yield ""
 
 
 def unequal(results: Results, seeds: int) -> Iterator[str]:
     """Yield a table for eight learners of two speeds. Goodput is the share of their time in which they train."""
-    solo, paper = _solo(results, "gpt"), table("goodput")["heterogeneous"]
-    job = solo._replace(fleet="unequal", atoll=True, batches=8 * solo.steps)
-    rows = results.of_seeds([job._replace(settings=settings) for _, settings, _ in UNEQUAL], seeds)
+    paper = table("goodput")["heterogeneous"]
+    rows = results.of_seeds([_divided("unequal", 8, settings) for _, settings, _ in UNEQUAL], seeds)
     speed = sum(machine.speed for machine in FLEETS["unequal"][1])
     yield f"Unequal hardware: {FLEETS['unequal'][0]}.\n"
     yield "| Run | Time in steps | Goodput | Paper | Loss | Loss vs. waiting | Paper's score |\n" + "|---" * 7 + "|"
     for (title, _, name), runs in zip(UNEQUAL, rows, strict=True):
         time, goodput = fmean(one.time for one in runs), fmean(one.steps / speed / one.time for one in runs)
         losses = spread([one.loss for one in runs], ".3f"), "" if runs is rows[0] else _change(runs, rows[0])
-        published, score = (f"{paper['goodput'][name]}%", str(paper["score"][name])) if name else ("", "")
+        published, score = (f"{paper['goodput'][name]}%", str(paper["score"][name]))
         yield f"| {' | '.join((title, f'{time:.0f}', f'{goodput:.0%}', published, *losses, score))} |"
     yield ""
 

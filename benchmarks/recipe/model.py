@@ -1,6 +1,6 @@
 """A small byte-level transformer.
 
-Shapes: B batch, T positions, C width, N heads, D head width, F hidden, V vocabulary, E experts, K active ones, S = B*T.
+Shapes: B batch, T positions, C width, N heads, D head width, F hidden, V vocabulary.
 
 Sizes are chosen so that whole tensors pack evenly into fragments: no tensor exceeds 1/19 of the model, so P = 24 stays
 within max/mean 1.25. The head is not tied to the embedding; with 256 bytes that costs only 4% of `tiny`.
@@ -36,26 +36,19 @@ class ModelConfig:
     """Largest number of positions."""
     vocabulary: int = VOCABULARY
     """Number of byte values."""
-    experts: int = 1
-    """Experts in each block's MLP; 1: an ordinary MLP."""
-    active: int = 1
-    """Experts that process each position."""
 
     def __post_init__(self) -> None:
-        for field in ("layers", "width", "heads", "hidden", "context", "vocabulary", "experts", "active"):
+        for field in ("layers", "width", "heads", "hidden", "context", "vocabulary"):
             if getattr(self, field) < 1:
                 raise ConfigError(f"{field}={getattr(self, field)} must be at least 1")
         if self.width % (2 * self.heads):
             raise ConfigError(f"width={self.width} must be a multiple of 2*heads={2 * self.heads}")
-        if self.active > self.experts:
-            raise ConfigError(f"active={self.active} must be at most experts={self.experts}")
 
 
 MODELS = {
     "micro": ModelConfig(layers=2, width=32, heads=2, hidden=88, context=256),
     "mini": ModelConfig(layers=2, width=64, heads=2, hidden=168, context=256),
     "tiny": ModelConfig(layers=4, width=128, heads=4, hidden=336, context=256),
-    "tiny-moe": ModelConfig(layers=4, width=128, heads=4, hidden=168, context=256, experts=4, active=2),
     "wide": ModelConfig(layers=2, width=256, heads=4, hidden=680, context=256),
     "small": ModelConfig(layers=6, width=384, heads=6, hidden=1024, context=512),
 }
@@ -108,35 +101,6 @@ class SwiGLU(nn.Module):
         return self.down(F.silu(self.gate(x_BTC)) * self.up(x_BTC))
 
 
-class Experts(nn.Module):
-    """Mixture of experts: the router selects `active` experts per position, weighted by a softmax over them.
-
-    `balance` of the last forward pass is E * sum_e (share of positions sent to e) * (mean router probability of e),
-    which is 1 if all are used equally (arXiv 2101.03961). The training loop adds a small multiple of it to the loss.
-    """
-
-    def __init__(self, config: ModelConfig) -> None:
-        super().__init__()
-        self.active = config.active
-        self.router = nn.Linear(config.width, config.experts, bias=False)
-        self.experts = nn.ModuleList(SwiGLU(config) for _ in range(config.experts))
-        self.balance: Tensor | None = None
-
-    def forward(self, x_BTC: Tensor) -> Tensor:
-        """[B, T, C] -> [B, T, C]."""
-        x_SC = x_BTC.flatten(0, 1)
-        scores_SE = self.router(x_SC)
-        best_SK, chosen_SK = scores_SE.topk(self.active, dim=-1)
-        weight_SK = best_SK.softmax(dim=-1)
-        out_SC = torch.zeros_like(x_SC)
-        for index, expert in enumerate(self.experts):
-            row, column = (chosen_SK == index).nonzero(as_tuple=True)
-            out_SC = out_SC.index_add(0, row, expert(x_SC[row]) * weight_SK[row, column, None])
-        sent_E = F.one_hot(chosen_SK, len(self.experts)).sum(dim=1).float().mean(dim=0) / self.active
-        self.balance = len(self.experts) * (sent_E * scores_SE.softmax(dim=-1).mean(dim=0)).sum()
-        return out_SC.view_as(x_BTC)
-
-
 class Block(nn.Module):
     """Pre-norm residual block."""
 
@@ -145,7 +109,7 @@ class Block(nn.Module):
         self.attention_norm = nn.RMSNorm(config.width)
         self.attention = Attention(config)
         self.mlp_norm = nn.RMSNorm(config.width)
-        self.mlp = SwiGLU(config) if config.experts == 1 else Experts(config)
+        self.mlp = SwiGLU(config)
 
     def forward(self, x_BTC: Tensor) -> Tensor:
         """[B, T, C] -> [B, T, C]."""
@@ -167,14 +131,8 @@ class ByteModel(nn.Module):
         for block in self.blocks:
             # Each block starts as the identity.
             nn.init.zeros_(block.attention.out.weight)
-            for mlp in [block.mlp] if config.experts == 1 else block.mlp.experts:
-                nn.init.zeros_(mlp.down.weight)
+            nn.init.zeros_(block.mlp.down.weight)
         nn.init.normal_(self.lm_head.weight, std=0.02)
-
-    def balance(self) -> Tensor | float:
-        """Return the mean balance of all blocks in the last forward pass; 0 without experts."""
-        found = [b.mlp.balance for b in self.blocks if isinstance(b.mlp, Experts) and b.mlp.balance is not None]
-        return torch.stack(found).mean() if found else 0.0
 
     def forward(self, tokens_BT: Tensor) -> Tensor:
         """Map int64 [B, T], T <= context, to logits [B, T, V]."""

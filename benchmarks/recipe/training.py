@@ -10,7 +10,6 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from atoll.errors import DivergedError
-from benchmarks.recipe.model import ByteModel
 from benchmarks.recipe.muon import MUON_LR, RATE_SHARE, MuonAdamW, hidden_matrices, make_muon
 
 INNERS = ("adamw", "muon")
@@ -20,8 +19,6 @@ WEIGHT_DECAY = 0.1
 """Weight decay, applied to matrices only."""
 CLIP = 1.0
 """Largest gradient norm."""
-BALANCE_WEIGHT = 0.01
-"""Weight of the experts' balance in the loss (arXiv 2101.03961)."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,7 +38,6 @@ PRESETS = {
     "mini": Preset(batch=8, length=64, lr=4e-3),
     "wide": Preset(batch=8, length=32, lr=2e-3),
     "tiny": Preset(batch=8, length=128, lr=4e-3),
-    "tiny-moe": Preset(batch=8, length=128, lr=4e-3),
     "small": Preset(batch=4, length=256, lr=1e-3),
 }
 
@@ -78,17 +74,14 @@ def train_step(
     clip: float,
     who: str,
 ) -> float:
-    """Train one step on int64 [B, T] inputs and targets; return the loss in nats per byte, without the experts'
-    balance.
+    """Train one step on int64 [B, T] inputs and targets; return the loss in nats per token.
 
     Raises DivergedError before a non-finite step is applied.
     """
     loss = F.cross_entropy(model(inputs).flatten(0, -2), targets.flatten())
     value: float = loss.item()  # this call waits for the device
     optimizer.zero_grad(set_to_none=True)
-    plain = getattr(model, "module", model)
-    balance = plain.balance() if isinstance(plain, ByteModel) else 0.0
-    (loss + BALANCE_WEIGHT * balance if isinstance(balance, Tensor) else loss).backward()
+    loss.backward()
     if not math.isfinite(value):
         raise DivergedError(f"loss {value} of {who} is not finite; lower the learning rate or check the data")
     norm = nn.utils.clip_grad_norm_(model.parameters(), clip).item()  # this call waits for the device

@@ -49,7 +49,7 @@ FLEETS: dict[str, tuple[str, tuple[Machine, ...]]] = {
     **{fault: (text, (ONE, ONE, ONE, Machine(fault=fault))) for fault, text in FAULTS.items()},
     "all-thin": ("4 equal, all on slow links", (THIN,) * 4),
     "strong-thin": ("1 on a slow link + 1 slow", (THIN, SLOW)),
-    **{f"4-{n}": (f"4, and {n} by day", (ONE,) * 4 + (BORROWED,) * (n - 4)) for n in (5, 6, 8, 16)},
+    **{f"4-{n}": (f"4, and {n} by day", (ONE,) * 4 + (BORROWED,) * (n - 4)) for n in (8, 16)},
     "unequal": ("8 learners with 10% jitter, half of them 18% slower", (JITTERY,) * 4 + (LAGGING,) * 4),
     "private": ("2 sites with private data", (SITE_A, SITE_B)),
     "private-small": ("site B has a quarter of the batch", (SITE_A, replace(SITE_B, batch=0.25))),

@@ -316,10 +316,10 @@ def _present(trial: Trial) -> list[Sequence[int]]:
         return [everyone] * trial.steps
     by_night = [index for index in everyone if not trial.machines[index].borrowed]
     steps: list[Sequence[int]] = []
-    batches = 0
+    batches = 0.0
     while batches < trial.batches:
         steps.append(everyone if is_day(batches / trial.batches) else by_night)
-        batches += len(steps[-1])
+        batches += sum(trial.machines[index].batch for index in steps[-1])
     return steps
 
 

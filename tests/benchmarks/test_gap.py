@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from benchmarks.common import OUT, ROOT
+from benchmarks.faults.peers import compare
 from benchmarks.paper import gap
 from benchmarks.speedup.results import RESULTS, Job, Results
 from benchmarks.speedup.trial import Outcome
@@ -39,3 +40,8 @@ def test_the_readme__shows_stored_gaps() -> None:
     shown = [line for line in (ROOT / "README.md").read_text().splitlines() if line.endswith("% |")]
     assert shown
     assert [line for line in shown if line not in table] == []
+
+
+def test_four_sites__the_page_shows_the_stored_runs() -> None:
+    table = "\n".join(compare.table(compare.Runs(compare.Options())))
+    assert f"{table}\n\n" in (ROOT / "benchmarks/faults/peers/README.md").read_text()

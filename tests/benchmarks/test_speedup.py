@@ -53,8 +53,8 @@ def test_pages__show_the_stored_results() -> None:
         tables[name] = list(study.Study(name, study.Options(seeds=seeds), results).table())
     page = (ROOT / "docs/reference/quality.md").read_text()
     assert [line for table in tables.values() for line in table if line not in page] == []
-    assert "| 4, and 16 by day | 0.618 ± 0.001 |" in "\n".join(fleets.scavenging(results, 3))
-    assert "| quorum 1, with grace | 836 | 100% |" in "\n".join(fleets.unequal(results, 3))
+    assert "| 4, and 16 by day | 0.607 ± 0.002 |" in "\n".join(fleets.scavenging(results, 3))
+    assert "| quorum 1, with grace | 1668 | 100% |" in "\n".join(fleets.unequal(results, 3))
     rows = [line for line in (*fleets.scavenging(results, 3), *fleets.unequal(results, 3)) if "|" in line]
     assert [line for line in rows if line not in (ROOT / "docs/reference/paper.md").read_text()] == []
     experiments = "\n".join(short_runs.tables(results, 3)).splitlines()

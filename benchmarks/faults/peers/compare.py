@@ -31,7 +31,13 @@ from benchmarks.faults.peers.train import Site
 from benchmarks.speedup.results import PRETRAINING, RESULTS, spread, stored_trials, task_of
 
 STEP_S = 0.1
-SYSTEMS = {"atoll": "Atoll", "diloco": "torchft's DiLoCo", "synchronous": "Synchronous"}
+SYSTEMS = {
+    "Atoll": Site("atoll", 0),
+    "torchft's DiLoCo": Site("diloco", 0),
+    "Synchronous": Site("synchronous", 0),
+    "torchft's DiLoCo without overlap": Site("diloco", 0, delay_steps=0, alpha=0.0),
+}
+"""The settings of each system before any tuning."""
 CHOICES: dict[str, tuple[Any, ...]] = {
     "outer_momentum": (0.5, 0.7, 0.9),
     "outer_lr": (0.4, 0.7, 1.0),
@@ -100,8 +106,9 @@ class Runs:
 
     def best(self, system: str) -> Site:
         """Return the settings with the lowest stored loss on the first seed, without links and faults."""
-        tried = [site for site in self._stored if (site.system, site.step_s, site.seed) == (system, 0, 0)]
-        return min(tried, key=lambda site: self._stored[site].loss, default=Site(system, 0))
+        first = SYSTEMS[system]
+        tried = [site for site in self._stored if site._replace(**{x: getattr(first, x) for x in CHOICES}) == first]
+        return min(tried, key=lambda site: self._stored[site].loss, default=first)
 
     def seeds_of(self, system: str, step_s: float) -> list[Run]:
         """Return the stored outcomes with the best settings, by seed."""
@@ -112,10 +119,10 @@ class Runs:
 def table(runs: Runs) -> Iterator[str]:
     """Yield the lines of the results in Markdown."""
     yield "| System | Held-out loss | Million tokens | Seconds | Longest step, seconds | Seeds |\n" + "|---" * 6 + "|"
-    for system, title in SYSTEMS.items():
+    for system in SYSTEMS:
         if rows := [(x.loss, x.tokens / 1e6, x.curve[-1][0], x.longest_step_s) for x in runs.seeds_of(system, STEP_S)]:
             cells = map(spread, zip(*rows, strict=True), (".3f", ".2f", ".0f", ".1f"))
-            yield f"| {title} | {' | '.join(cells)} | {len(rows)} |"
+            yield f"| {system} | {' | '.join(cells)} | {len(rows)} |"
 
 
 def draw(runs: Runs, ideal_loss: float, path: Path) -> None:
@@ -128,13 +135,13 @@ def draw(runs: Runs, ideal_loss: float, path: Path) -> None:
         span_s = outage.start * length_s, outage.stop * length_s
         axes.axvspan(*span_s, color="0.92")
         axes.text(sum(span_s) / 2, 1.02, outage.title, transform=axes.get_xaxis_transform(), ha="center", size=9)
-    for (system, title), color in zip(SYSTEMS.items(), ("C0", "C1", "0.35"), strict=True):
+    for system, color in zip(SYSTEMS, ("C0", "C1", "0.35"), strict=False):
         for run in runs.seeds_of(system, STEP_S)[:1]:
             axes.plot(*zip(*run.curve, strict=True), color=color, linewidth=2, marker="o", markevery=[-1])
-            axes.annotate(f"{title}: {run.loss:.2f}", run.curve[-1], (8, -3), textcoords="offset points", color=color)
+            axes.annotate(f"{system}: {run.loss:.2f}", run.curve[-1], (8, -3), textcoords="offset points", color=color)
     axes.hlines(ideal_loss, 0, length_s, color="0.35", linestyle=":")
-    axes.text(2, ideal_loss - 0.13, f"final loss in one data center, without faults: {ideal_loss:.2f}", size=9)
-    axes.set(xlabel="seconds", ylabel="held-out loss", xlim=(0, None), ylim=(ideal_loss - 0.2, ideal_loss + 2.3))
+    axes.text(2, ideal_loss - 0.19, f"final loss in one data center, without faults: {ideal_loss:.2f}", size=9)
+    axes.set(xlabel="seconds", ylabel="held-out loss", xlim=(0, None), ylim=(ideal_loss - 0.3, None))
     axes.spines[["top", "right"]].set_visible(False)
     path.parent.mkdir(exist_ok=True)
     charts.save(figure, path)
@@ -145,9 +152,9 @@ def main(options: Options) -> int:
     between("seeds", options.seeds, 0, 100)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # SIGTERM acts like Ctrl-C, so that all processes end
     runs = Runs(options)
-    for name, values in CHOICES.items() if options.tune else ():
-        for value in values:
-            runs.of(runs.best("diloco")._replace(**{name: value}))
+    for system, name in product(SYSTEMS if options.tune else (), CHOICES):
+        for value in CHOICES[name] if SYSTEMS[system].system == "diloco" else ():
+            runs.of(runs.best(system)._replace(**{name: value}))
     for seed, system in product(range(options.seeds), SYSTEMS):
         runs.of(runs.best(system)._replace(step_s=STEP_S, seed=seed))
     print("\n".join(table(runs)))

@@ -8,7 +8,7 @@ import torch
 from atoll.errors import ConfigError
 from atoll.learner.pytorch.names import specs_of
 from atoll.tensors.layout import BALANCE_MAX, largest_balanced_fragments, make_layout
-from benchmarks.recipe.model import MODELS, ByteModel, Experts, ModelConfig, build_model, rotate
+from benchmarks.recipe.model import MODELS, ByteModel, ModelConfig, build_model, rotate
 
 NANO = ModelConfig(layers=2, width=16, heads=2, hidden=24, context=12)
 
@@ -95,28 +95,3 @@ def test_model__wrong_names_lengths_and_shapes_are_refused():
         ModelConfig(layers=1, width=18, heads=2, hidden=8, context=8)
     with pytest.raises(ConfigError, match="layers=0"):
         ModelConfig(layers=0, width=16, heads=2, hidden=8, context=8)
-
-
-def test_experts__each_position_goes_through_its_best_and_balance_is_1_where_all_are_used_alike() -> None:
-    config = ModelConfig(layers=1, width=16, heads=2, hidden=8, context=8, experts=4, active=2)
-    layer = Experts(config)
-    x = torch.randn(3, 8, 16, generator=torch.Generator().manual_seed(1))
-    best, chosen = layer.router(x).topk(2, dim=-1)
-    every = torch.stack([expert(x) for expert in layer.experts], dim=-2)
-    picked = torch.gather(every, -2, chosen[..., None].expand(-1, -1, -1, 16))
-    expected = (picked * best.softmax(dim=-1)[..., None]).sum(dim=-2)
-    torch.testing.assert_close(layer(x), expected)
-    torch.nn.init.zeros_(layer.router.weight)
-    layer(x)
-    assert layer.balance is not None
-    assert layer.balance.item() == pytest.approx(1.0)
-
-
-def test_experts__one_of_many_that_gets_all_is_out_of_balance() -> None:
-    layer = Experts(ModelConfig(layers=1, width=16, heads=2, hidden=8, context=8, experts=4, active=1))
-    torch.nn.init.zeros_(layer.router.weight)
-    with torch.no_grad():
-        layer.router.weight[2] = 1.0
-    layer(torch.ones(1, 8, 16))
-    assert layer.balance is not None
-    assert layer.balance.item() > 3.9
