@@ -37,6 +37,11 @@ class SimStandbys:
         """Record that a syncer serves the run again."""
         self.sign, self._is_loading = Sign(self.sign.term + (not self._is_loading), released=False), False
 
+    def offered(self) -> None:
+        """Record that the syncer has paused. One that was deposed in its sleep releases only its own, older term."""
+        if not self._is_loading:
+            self.sign = self.sign._replace(released=True, offered=True)
+
     def _beat(self) -> None:
         syncer = self._syncer
         if (self._is_loading or (syncer.alive and not syncer.asleep)) and not syncer.disk.full:

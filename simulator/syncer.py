@@ -156,7 +156,7 @@ class SimSyncer:
 
     def _paused(self) -> None:
         if self.die(PAUSED_NS) and self.standbys:  # the simulated pause is that of SIGTERM
-            self.standbys.sign = self.standbys.sign._replace(released=True, offered=True)
+            self.standbys.offered()
 
     def roll_back(self, target: Checkpoint, code: ReasonCode, for_ns: int = 0) -> bool:
         """End the syncer, and return the run to a checkpoint. False if the syncer cannot end now."""

@@ -56,9 +56,10 @@ def scavenging(results: Results, seeds: int) -> Iterator[str]:
     yield "| Learners | Time | Paper | Loss vs. four | Paper | Data-parallel, loss vs. four |\n" + "|---" * 6 + "|"
     for index, fleet in list(enumerate(SCAVENGING))[1:]:
         time = spread([one.time / base.time for one, base in zip(ours[index], ours[0], strict=True)], ".3f")
+        published = paper["time"][paper["learners"].index(len(FLEETS[fleet][1]))]
         compared = f"{paper['loss_change_with_16']:+.2%}", _change(parallel[1], parallel[0])
         changes = _change(ours[index], ours[0]), *(compared if fleet == SCAVENGING[-1] else ("", ""))
-        yield f"| {' | '.join((FLEETS[fleet][0], time, format(paper['time'][index - len(SCAVENGING)], '.2f'), *changes))} |"
+        yield f"| {' | '.join((FLEETS[fleet][0], time, format(published, '.2f'), *changes))} |"
     yield ""
 
 
