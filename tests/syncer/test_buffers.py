@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import mmap
+import weakref
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -24,7 +25,7 @@ VIEWS: dict[str, Callable[[np.ndarray], Any]] = {
 
 @pytest.fixture(autouse=True)
 def no_spares() -> None:
-    buffers._spares.clear()
+    buffers.drop_spares()
 
 
 def test_freed_pages__serve_a_buffer_of_nearly_the_same_size() -> None:
@@ -52,6 +53,12 @@ def test_threads__never_share_pages() -> None:
 
 def test_refused_memory__is_requested_again_without_the_spares() -> None:
     allocate(SIZE_BYTES)
-    with mock.patch("mmap.mmap", side_effect=[OSError, mmap.mmap(-1, 2 * SIZE_BYTES)]):
-        buffer = allocate(2 * SIZE_BYTES)
-    assert (len(buffer), len(buffers._spares)) == (2 * SIZE_BYTES, 0)
+    spare, pages = weakref.ref(buffers._spares[0]), mmap.mmap(-1, 2 * SIZE_BYTES)
+
+    def map_if_there_is_room(*_: object, **__: object) -> mmap.mmap:
+        if spare() is not None:
+            raise OSError
+        return pages
+
+    with mock.patch("mmap.mmap", map_if_there_is_room):
+        assert len(allocate(2 * SIZE_BYTES)) == 2 * SIZE_BYTES

@@ -13,6 +13,7 @@ from atoll.common.memory_limits import free_memory, gib
 from atoll.errors import ConfigError, RunError
 from atoll.protocol.config import SHARDS_MAX, RunConfig
 from atoll.syncer.machine.learners.admission import memory_bytes_min
+from atoll.syncer.shard.buffers import drop_spares
 from atoll.tensors.layout import Layout
 from atoll.tensors.shard_parts import layout_of, parts_of
 
@@ -50,6 +51,7 @@ def check_memory(config: RunConfig, layout: Layout, *, shard: int | None = None)
 
     shard: this shard's index, or None for the syncer. A syncer with several shards holds no parameters itself.
     """
+    drop_spares()  # they would count twice, as free and as resident
     if (memory := free_memory()) is None or (shard is None and config.shards > 1):
         return
     own = layout if shard is None else layout_of(layout, parts_of(layout, config.shards)[shard])

@@ -28,23 +28,33 @@ def allocate(size_bytes: int) -> np.ndarray:
     if size_bytes < OWN_PAGES_BYTES:
         return np.empty(size_bytes, dtype=np.uint8)
     unit_bytes = 1 << size_bytes.bit_length() - SIZE_BITS
-    pages = _take(-(-size_bytes // unit_bytes) * unit_bytes)
+    rounded_bytes = -(-size_bytes // unit_bytes) * unit_bytes
+    pages = _take_spare(rounded_bytes) or _map(rounded_bytes)
     buffer = np.frombuffer(pages, dtype=np.uint8, count=size_bytes)
     # Every view keeps `buffer` alive. At exit it may still be in use, by a thread that writes a checkpoint.
     weakref.finalize(buffer, _release, pages).atexit = False
     return buffer
 
 
-def _take(size_bytes: int) -> mmap.mmap:
+def drop_spares() -> None:
+    """Unmap the pages that wait to be reused."""
+    _spares.clear()
+
+
+def _take_spare(size_bytes: int) -> mmap.mmap | None:
     for pages in _spares.copy():
         if len(pages) == size_bytes:
             with contextlib.suppress(ValueError):  # another thread took it first
                 _spares.remove(pages)
                 return pages
+    return None
+
+
+def _map(size_bytes: int) -> mmap.mmap:
     try:
         pages = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     except OSError:
-        _spares.clear()  # they still count against `ulimit -v`
+        drop_spares()  # they still count against `ulimit -v`
         pages = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     # Small pages work too, although their first use takes five times as long.
     with contextlib.suppress(OSError, AttributeError):
