@@ -370,12 +370,11 @@ class SimSyncer:
     # ------------------------------------------------------------ called by the network
 
     def stream_opened(self, stream: int, agent: Peer, hello: Hello) -> None:
-        def opened() -> None:
+        if self.asleep:  # an earlier event in the queue may end the syncer, so the checks are repeated
+            self.awake(partial(self.stream_opened, stream, agent, hello))
+        elif self.alive:
             self.streams[stream] = agent
             self.feed(StreamOpened(stream, hello))
-
-        if self.alive:
-            self.awake(opened)
         else:
             agent.syncer_died(stream)
 

@@ -50,3 +50,7 @@ def test_syncer_that_checks_uploads_for_longer_than_half_an_interval__still_merg
 
 def test_wait_for_the_start__does_not_count_as_a_slow_first_step() -> None:
     run_plan(draw(187))
+
+
+def test_syncer_that_pauses_after_a_standby_has_deposed_it__leaves_the_run_to_that_standby() -> None:
+    run_plan(draw(1_798_605_937))
