@@ -47,11 +47,6 @@ LINKS = {
 }
 
 
-def limited_to(bytes_per_s: float) -> Link:
-    """Return a short link with this rate in both directions."""
-    return Link(0, 8e-6 * bytes_per_s, 8e-6 * bytes_per_s, queue_ms=300)
-
-
 @dataclass
 class Machine:
     """A namespace. device: a site's end of its link; the hub's end has the same name."""

@@ -110,9 +110,9 @@ class Runs:
         tried = [site for site in self._stored if site._replace(**{x: getattr(first, x) for x in CHOICES}) == first]
         return min(tried, key=lambda site: self._stored[site].loss, default=first)
 
-    def seeds_of(self, system: str, step_s: float) -> list[Run]:
+    def seeds_of(self, system: str) -> list[Run]:
         """Return the stored outcomes with the best settings, by seed."""
-        sites = (self.best(system)._replace(step_s=step_s, seed=seed) for seed in count())
+        sites = (self.best(system)._replace(step_s=STEP_S, seed=seed) for seed in count())
         return [self._stored[site] for site in takewhile(self._stored.__contains__, sites)]
 
 
@@ -120,7 +120,7 @@ def table(runs: Runs) -> Iterator[str]:
     """Yield the lines of the results in Markdown."""
     yield "| System | Held-out loss | Million tokens | Seconds | Longest step, seconds | Seeds |\n" + "|---" * 6 + "|"
     for system in SYSTEMS:
-        if rows := [(x.loss, x.tokens / 1e6, x.curve[-1][0], x.longest_step_s) for x in runs.seeds_of(system, STEP_S)]:
+        if rows := [(x.loss, x.tokens / 1e6, x.curve[-1][0], x.longest_step_s) for x in runs.seeds_of(system)]:
             cells = map(spread, zip(*rows, strict=True), (".3f", ".2f", ".0f", ".1f"))
             yield f"| {system} | {' | '.join(cells)} | {len(rows)} |"
 
@@ -136,7 +136,7 @@ def draw(runs: Runs, ideal_loss: float, path: Path) -> None:
         axes.axvspan(*span_s, color="0.92")
         axes.text(sum(span_s) / 2, 1.02, outage.title, transform=axes.get_xaxis_transform(), ha="center", size=9)
     for system, color in zip(SYSTEMS, ("C0", "C1", "0.35"), strict=False):
-        for run in runs.seeds_of(system, STEP_S)[:1]:
+        for run in runs.seeds_of(system)[:1]:
             axes.plot(*zip(*run.curve, strict=True), color=color, linewidth=2, marker="o", markevery=[-1])
             axes.annotate(f"{system}: {run.loss:.2f}", run.curve[-1], (8, -3), textcoords="offset points", color=color)
     axes.hlines(ideal_loss, 0, length_s, color="0.35", linestyle=":")

@@ -1,4 +1,4 @@
-"""One site of the comparison. compare.py starts it with a `Site` as JSON."""
+"""One site of the comparison. processes.py starts it with a `Site` as JSON."""
 
 from __future__ import annotations
 
@@ -179,7 +179,7 @@ def train_with_diloco(training: Training) -> None:
     overlap = {"fragment_sync_delay": site.delay_steps, "fragment_update_alpha": site.alpha, "use_bucketization": True}
     with DiLoCo(manager, fragments, training.optimizer, outer, sync_every=INTERVAL, **overlap) as diloco:
         for step, share in enumerate(training.ticks()):
-            if share >= 1 and step % turn_steps == 0 and site.number == 0:  # compare.py ends the other sites
+            if share >= 1 and step % turn_steps == 0 and site.number == 0:  # processes.py ends the other sites
                 break
             training.backward()
             training.update(share)
