@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import weakref
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from atoll.storage.directory.terms import newest_number
 from atoll.syncer import memory_budget
 from atoll.syncer.options import SyncerOptions
 from atoll.syncer.persistence.bootstrap import Bootstrap, Opened
+from atoll.syncer.shard import buffers
 from atoll.tensors.layout import TensorSpec, fingerprint
 from tests.storage.fake_run import FakeRun
 
@@ -77,6 +79,13 @@ def test_too_little_memory__is_refused__and_the_advised_shards_fit(tmp_path: Pat
         memory_budget.check_memory(opened.config, opened.layout, shard=shard)
     with pytest.raises(RunError, match=r"shard 1 needs 4\d\.\d+ GiB .* --shards 3`"):
         memory_budget.check_memory(replace(opened.config, shards=2), opened.layout, shard=1)
+
+
+def test_spare_pages__are_unmapped_by_the_memory_check(tmp_path: Path, monkeypatch) -> None:
+    buffers.allocate(buffers.OWN_PAGES_BYTES)
+    spare = weakref.ref(buffers._spares[-1])
+    first_join(tmp_path / "run", monkeypatch, 128)
+    assert spare() is None
 
 
 @pytest.mark.parametrize("standby", [False, True])
