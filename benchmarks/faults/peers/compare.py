@@ -1,6 +1,6 @@
 """Four distant sites pretrain through faults: with Atoll, with torchft's DiLoCo, and synchronously.
 
-    python -m benchmarks.faults.peers.compare              # the stored table, and docs/images/four-sites.svg
+    python -m benchmarks.faults.peers.compare              # the stored tables, and docs/images/four-sites.svg
     python -m benchmarks.faults.peers.compare --seeds 3    # first makes the runs that are missing; needs root
     python -m benchmarks.faults.peers.compare --tune       # first tunes torchft's DiLoCo
 
@@ -40,12 +40,13 @@ SYSTEMS = {
 """The settings of each system before any tuning."""
 CHOICES: dict[str, tuple[Any, ...]] = {
     "outer_momentum": (0.5, 0.7, 0.9),
-    "outer_lr": (0.4, 0.7, 1.0),
+    "outer_lr": (0.4, 0.7, 1.0, 1.4),
     "decay_factor": (0.06, 0.25, 1.0),
     "alpha": (0.0, 0.5, 0.8),
     "lr": (0.004, 0.008),
 }
 """What `--tune` tries for torchft's DiLoCo, one setting after the other."""
+TUNED = [system for system, site in SYSTEMS.items() if site.system == "diloco"]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -110,9 +111,9 @@ class Runs:
         tried = [site for site in self._stored if site._replace(**{x: getattr(first, x) for x in CHOICES}) == first]
         return min(tried, key=lambda site: self._stored[site].loss, default=first)
 
-    def seeds_of(self, system: str) -> list[Run]:
+    def seeds_of(self, system: str, step_s: float = STEP_S) -> list[Run]:
         """Return the stored outcomes with the best settings, by seed."""
-        sites = (self.best(system)._replace(step_s=STEP_S, seed=seed) for seed in count())
+        sites = (self.best(system)._replace(step_s=step_s, seed=seed) for seed in count())
         return [self._stored[site] for site in takewhile(self._stored.__contains__, sites)]
 
 
@@ -123,6 +124,14 @@ def table(runs: Runs) -> Iterator[str]:
         if rows := [(x.loss, x.tokens / 1e6, x.curve[-1][0], x.longest_step_s) for x in runs.seeds_of(system)]:
             cells = map(spread, zip(*rows, strict=True), (".3f", ".2f", ".0f", ".1f"))
             yield f"| {system} | {' | '.join(cells)} | {len(rows)} |"
+
+
+def equal_tokens_table(runs: Runs) -> Iterator[str]:
+    """Yield torchft's results without links and faults, in Markdown."""
+    yield "| System | Held-out loss at equal tokens | Seeds |\n|---|---|---|"
+    for system in TUNED:
+        if losses := [run.loss for run in runs.seeds_of(system, step_s=0)]:
+            yield f"| {system} | {spread(losses, '.3f')} | {len(losses)} |"
 
 
 def draw(runs: Runs, ideal_loss: float, path: Path) -> None:
@@ -152,12 +161,13 @@ def main(options: Options) -> int:
     between("seeds", options.seeds, 0, 100)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # SIGTERM acts like Ctrl-C, so that all processes end
     runs = Runs(options)
-    for system, name in product(SYSTEMS if options.tune else (), CHOICES):
-        for value in CHOICES[name] if SYSTEMS[system].system == "diloco" else ():
+    for system, name in product(TUNED if options.tune else (), CHOICES):
+        for value in CHOICES[name]:
             runs.of(runs.best(system)._replace(**{name: value}))
     for seed, system in product(range(options.seeds), SYSTEMS):
-        runs.of(runs.best(system)._replace(step_s=STEP_S, seed=seed))
-    print("\n".join(table(runs)))
+        for step_s in (0, STEP_S) if system in TUNED else (STEP_S,):
+            runs.of(runs.best(system)._replace(step_s=step_s, seed=seed))
+    print(*table(runs), "", *equal_tokens_table(runs), sep="\n")
     picture = (ROOT / "docs/images" if options == Options() else OUT) / "four-sites.svg"
     with stored_trials(RESULTS, again=False) as results:
         draw(runs, results.stored[PRETRAINING].loss, picture)
