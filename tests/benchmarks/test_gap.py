@@ -43,5 +43,7 @@ def test_the_readme__shows_stored_gaps() -> None:
 
 
 def test_four_sites__the_page_shows_the_stored_runs() -> None:
-    table = "\n".join(compare.table(compare.Runs(compare.Options())))
-    assert f"{table}\n\n" in (ROOT / "benchmarks/faults/peers/README.md").read_text()
+    runs, page = compare.Runs(compare.Options()), (ROOT / "benchmarks/faults/peers/README.md").read_text()
+    assert "\n".join(compare.table(runs)) + "\n\n" in page
+    _, with_overlap, without_overlap = compare.equal_tokens_table(runs)
+    assert f"{without_overlap}\n{with_overlap}\n" in page
