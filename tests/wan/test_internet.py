@@ -142,14 +142,7 @@ def test_queue_of_two_seconds__costs_no_work(tmp_path: Path, filled_by: str) -> 
             wait_for_port(hub, 5201)
             far.start("iperf3", "-c", HUB, "-t", 0, "-P", 4, stdout=subprocess.DEVNULL)
         run = WanRun(hub, tmp_path, *ENDLESS, "--listen", "0.0.0.0:7700", "--address", HUB)
-        try:
-            # Atoll cannot shorten the queue of another program, so a round must then last several round trips.
-            train(run, hub, far, {}, *((4e6, 0.1) if filled_by == "atoll" else (2e5, 0.5)))
-        except AssertionError:
-            # The syncer drops a connection that takes over 10 s to open. With 20 s, test_silent_crowd.py fails.
-            if filled_by != "atoll" and re.search("JoinError: no (syncer answers|first parameters)", run.log("far")):
-                pytest.xfail("a join through a full queue can time out (docs/guide/networks.md)")
-            print(run.log("far"))
-            raise
+        # Atoll cannot shorten the queue of another program, so a round must then last several round trips.
+        train(run, hub, far, {}, *((4e6, 0.1) if filled_by == "atoll" else (2e5, 0.5)))
         wait_for_far_merges(run)
         no_work_is_lost(run)
