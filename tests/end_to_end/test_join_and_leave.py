@@ -10,6 +10,9 @@ from torch import nn
 
 import atoll
 from atoll.errors import ConfigError, RunError
+from atoll.learner.process.connection import Connection, connect
+from atoll.learner.step_timers import Timers
+from atoll.protocol.agent_pipe import Setup
 from tests.end_to_end.conftest import Start
 from tests.relay import Relay
 
@@ -56,6 +59,20 @@ def test_join__two_models_that_share_only_what_is_frozen__are_two_learners(start
         atoll.join(models[1], optimizers[1], address=address, name="b", timeout_s=30.0),
     ):
         pass
+
+
+@pytest.mark.slow
+def test_join__connected_at_the_last_moment__still_waits_for_the_parameters(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def connect_late(setup: Setup, deadline_s: float, timers: Timers) -> Connection:
+        connection = connect(setup, deadline_s, timers)
+        time.sleep(max(0, deadline_s - time.monotonic()))
+        return connection
+
+    monkeypatch.setattr("atoll.learner.join.connect", connect_late)
+    with atoll.join(*small_model(), address=serving(start), name="a", timeout_s=15.0) as learner:
+        assert learner.step(100, 1.0)
 
 
 @pytest.mark.slow

@@ -170,13 +170,12 @@ def start_driver(
     backend: ModelBackend, prepared: Prepared, attach: Callable[[Connection, Timers], ActionExecutor]
 ) -> Driver:
     """Connect, `attach` the model to the session, and wait for the parameters. Leaves nothing behind on failure."""
-    deadline_s, timers = time.monotonic() + prepared.timeout_s, Timers()
-    connection = connect(prepared.setup, deadline_s, timers)
-    timeout_s, offline_timeout_s = deadline_s - time.monotonic(), prepared.options.offline_timeout_s
+    timers, offline_timeout_s = Timers(), prepared.options.offline_timeout_s
+    connection = connect(prepared.setup, time.monotonic() + prepared.timeout_s, timers)
     try:
         driver = Driver(connection, attach(connection, timers), timers, prepared.logs, offline_timeout_s)
         driver.data.choice = prepared.data_choice
-        driver.start(timeout_s)
+        driver.start(prepared.timeout_s)  # in full, because a link that was slow to connect is slow here too
     except BaseException:
         connection.client.abandon()
         prepared.logs.close(wait_s=0.0)
