@@ -112,7 +112,7 @@ def join(
             modules or parameters that are split evenly over the ranks of its group. The entries of a `ModuleList` are
             numbered across the ranks; all other tensors are concatenated along their first dimension.
         tied: Parameters of different pipeline stages that are one, such as `{"lm_head.weight": "embed.weight"}`.
-        timeout_s: Seconds to wait for the syncer to answer, and the longest that loading the model may stall.
+        timeout_s: Seconds to wait for the syncer, and again for the parameters. Any progress restarts the second wait.
         options: Settings that few scripts need.
 
     Returns:
