@@ -1,10 +1,15 @@
 """The usual script without Atoll: a pretrained encoder with a new head, a cautious rate, and the best checkpoint."""
 
+import os
 import random
+import time
 
+from torch.optim.optimizer import register_optimizer_step_post_hook
 from transformers import AutoModelForSequenceClassification, AutoTokenizer, Trainer, TrainingArguments, set_seed
 
 ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
+PAUSE_S = float(os.environ.get("PAUSE_S", "0"))
+"""Time per step in which the CPU is free, as it is while a GPU computes."""
 TOPICS = [
     ["bread", "soup", "cheese", "apple", "rice", "pepper"],
     ["goal", "tennis", "coach", "league", "runner", "stadium"],
@@ -19,6 +24,7 @@ def row(label: int) -> dict:
     return {**tokenizer(" ".join(random.sample(words, 3))), "labels": label}
 
 
+register_optimizer_step_post_hook(lambda *_: time.sleep(PAUSE_S))
 set_seed(0)
 tokenizer = AutoTokenizer.from_pretrained(ENCODER)
 rows = [row(number % 4) for number in range(960 + 256)]
