@@ -204,6 +204,13 @@ def test_run__address_that_is_no_host__is_refused(here, capsys, address: str) ->
     assert not (here / "run").exists()
 
 
+@pytest.mark.parametrize("ticket", ["", " \n"])
+def test_run__empty_ticket__starts_no_run_of_its_own(here, capsys, monkeypatch, ticket: str) -> None:
+    monkeypatch.setenv("ATOLL_JOIN", ticket)
+    assert "ATOLL_JOIN is empty" in refused(capsys, "run", "--listen", "127.0.0.1:0", "--", "touch", "started")
+    assert not (here / "started").exists()
+
+
 def test_run__truncated_ticket__is_refused_before_the_script_starts(here, capsys, monkeypatch) -> None:
     monkeypatch.setenv("ATOLL_JOIN", "atoll1:q1ZKTUzO...")
     assert "copy the whole line again" in refused(capsys, "run", "--", "touch", "started")

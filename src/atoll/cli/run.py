@@ -151,6 +151,8 @@ def main(options: Run) -> int:
     if not options.script:
         raise ConfigError("the script is missing; give it last, such as: atoll run --learners 2 train.py")
     check_idle_options(options)
+    if JOIN in os.environ and not os.environ[JOIN].strip():  # a site without its secret must not train a second model
+        raise ConfigError(f"{JOIN} is empty; set it to a run's ticket, or unset it to start a new run")
     if options.when_idle and not os.environ.get(JOIN):
         raise ConfigError(f"--when-idle lends this machine to a run elsewhere; set {JOIN} to that run's ticket")
     learners = options.learners

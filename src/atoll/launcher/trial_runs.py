@@ -38,7 +38,8 @@ def trial_run(mode: str) -> str:
     learners, launcher = (2, []) if mode in MODES else (1, torchrun)
     run = atoll_command("run", "--run", "run", "--listen", "127.0.0.1:0", "--interval", "8", f"--learners={learners}")
     script = [sys.executable, *launcher, "-m", "atoll.integrations.trial_script", mode, str(learners)]
-    environ = os.environ | {JOIN: ""} | selecting(os.environ, gpus_of(os.environ).names[:2])
+    environ = os.environ | selecting(os.environ, gpus_of(os.environ).names[:2])
+    environ.pop(JOIN, None)
     with tempfile.TemporaryDirectory(prefix="atoll-doctor-", ignore_cleanup_errors=True) as folder:
         try:
             done = subprocess.run(
