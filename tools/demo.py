@@ -72,6 +72,7 @@ def main(run: Path) -> int:
         print(f"--- demo: the earlier run is now {aside}", flush=True)
     began_s = time.monotonic()
     options = ["--learners", str(LEARNERS), "--steps", str(STEPS), "--keep-contributions", "--run", str(run)]
+    options += ["--listen", "127.0.0.1:0"]
     script = os.path.relpath(EXAMPLE / "train.py")
     print(f"--- demo: atoll run {' '.join(options)} {script}", flush=True)
     launcher = subprocess.Popen([sys.executable, "-m", "atoll", "run", *options, script])
