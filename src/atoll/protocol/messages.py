@@ -67,7 +67,7 @@ def protocol_fault(spoken: int, who: str = "learner") -> str:
     if spoken == PROTOCOL_VERSION:
         return ""
     versions = f"the {who} speaks protocol {spoken}, the syncer {PROTOCOL_VERSION} (Atoll {__version__})"
-    upgrade = "To keep training the model of an older run, start a new run with `--init OLD/model/model.safetensors`"
+    upgrade = "To keep training the model of an older run, start a new run with `--init OLD/model`"
     return f"{versions}; install the same version on both" + (f". {upgrade}" if who == "learner" else "")
 
 
