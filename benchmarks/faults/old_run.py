@@ -8,9 +8,9 @@ file is full, which is the worst case.
 
 from __future__ import annotations
 
+import argparse
 import itertools
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -106,4 +106,6 @@ def main(merges: int) -> None:
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]) if sys.argv[1:] else MERGES)
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("merges", nargs="?", type=int, default=MERGES)
+    main(parser.parse_args().merges)

@@ -49,7 +49,7 @@ class Row(NamedTuple):
 FLEET_ROWS = {str(n): Row(f"{n} learners", learners=n) for n in (2, 8, 16, 32)}
 ROWS = FLEET_ROWS | {
     "long": Row("8 learners, 6,144 steps", "pretrain-long"),
-    "wide": Row("8 learners, width 128", "pretrain-128"),
+    "wide": Row("8 learners, width 128, 3,072 steps", "pretrain-128"),
     "kills": Row("8 learners, 64 kills, against no kills", kills=64),
     "muon": Row("8 learners with Muon", "pretrain-muon"),
     "bits": Row("8 learners, 2 bits", settings="bits=2"),
@@ -102,7 +102,7 @@ def _jobs(row: Row, options: Options, results: Results) -> tuple[Job, Job]:
 def _losses(jobs: tuple[Job, Job], results: Results) -> list[list[float]]:
     """Return the losses of both jobs, for each stored seed."""
     pairs = ([job._replace(seed=seed) for job in jobs] for seed in count())
-    return [[each.loss for each in results.of(pair)] for pair in takewhile(set(results.stored).issuperset, pairs)]
+    return [[results.stored[job].loss for job in pair] for pair in takewhile(set(results.stored).issuperset, pairs)]
 
 
 def _gaps(losses: list[list[float]]) -> list[float]:
@@ -148,7 +148,9 @@ def main(options: Options) -> int:
             if options.tune:
                 _tune(row.recipe, results)
                 results.of(_candidates(row, options, results) if row.sweep else ())
-            results.of(job._replace(seed=seed) for seed in range(options.seeds) for job in _jobs(row, options, results))
+            jobs = _jobs(row, options, results)
+            seeds = options.seeds or len(_losses(jobs, results))
+            results.of(job._replace(seed=seed) for seed in range(seeds) for job in jobs)
     print("\n".join(table(options, results)))
     picture = (ROOT / "docs/images" if options == Options() else OUT) / "gap.svg"
     draw(options, results, picture)

@@ -8,6 +8,7 @@ copy takes no time here, as if it were only queued on a GPU. The baseline makes 
 
 from __future__ import annotations
 
+import argparse
 import statistics
 import time
 from collections import defaultdict
@@ -51,5 +52,6 @@ def step_ms(*, in_thread: bool) -> float:
 
 
 if __name__ == "__main__":
+    argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
     figures = {"step_ms": step_ms(in_thread=True), "without_thread_ms": step_ms(in_thread=False)}
     write("block-copies", circumstances() | figures)

@@ -9,6 +9,7 @@ rank 0 compares samples of every rank. The figure is CPU time, because the stand
 
 from __future__ import annotations
 
+import argparse
 import multiprocessing as mp
 import socket
 import tempfile
@@ -88,4 +89,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
     main()

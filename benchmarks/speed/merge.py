@@ -96,6 +96,8 @@ def main() -> None:
     parser.add_argument("--repeat", type=int, default=5)
     parser.add_argument("--merge", choices=list(MERGE_RULES), default="orthogonalize")
     args = parser.parse_args()
+    if min(args.values, args.threads, args.repeat) < 1:
+        parser.error("--values, --threads and --repeat must be at least 1")
     args.values = -(-args.values // WIDTH) * WIDTH
     tune_allocator()  # these two as in the syncer
     threadpool_limits(1, "blas")

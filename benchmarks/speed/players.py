@@ -280,7 +280,8 @@ class Watched:
         command = [sys.executable, "-m", "atoll", "syncer", "--run", str(run), "--listen", "127.0.0.1:0", *words]
         self.popen = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
         assert self.popen.stdout is not None
-        assert any("listens at" in line for line in self.popen.stdout)
+        if not any("listens at" in line for line in self.popen.stdout):
+            sys.exit(self.popen.wait())  # the syncer has printed its error
         self.ticket = (run / "ticket").read_text().strip()
         self._process = psutil.Process(self.popen.pid)
         self.anonymous_bytes = self.resident_bytes = 0

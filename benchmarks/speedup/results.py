@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from atoll.errors import DataError
 from atoll.protocol.config import Method, choice
 from benchmarks.common import OUT, ROOT, circumstances
 from benchmarks.recipe.data import load_corpus
@@ -182,14 +183,18 @@ class Results:
     def __init__(self, path: Path, data: Path, pool: Executor, *, again: bool) -> None:
         self._path, self._data, self._pool = path, data, pool
         self._circumstances = {key: value for key, value in circumstances().items() if key in ("commit", "processor")}
-        lines = map(json.loads, path.read_text().splitlines() if path.exists() else [])
-        stored = {Job(**line["job"]): Outcome(**line["outcome"]) for line in lines}
-        self.stored = {job: outcome for job, outcome in stored.items() if not (again and job.atoll)}
+        try:
+            lines = map(json.loads, path.read_text().splitlines() if path.exists() else [])
+            self.stored = {Job(**line["job"]): Outcome(**line["outcome"]) for line in lines}
+        except (ValueError, KeyError, TypeError) as error:
+            raise DataError(f"results={str(path)!r} is not a file of trials ({error}); give another path") from error
+        self._to_repeat = {job for job in self.stored if again and job.atoll}
 
     def of(self, jobs: Iterable[Job]) -> list[Outcome]:
         """Return the outcomes of these jobs; run and store those that are missing."""
         jobs = list(jobs)
-        missing = [job for job in dict.fromkeys(jobs) if job not in self.stored]
+        missing = [job for job in dict.fromkeys(jobs) if job not in self.stored or job in self._to_repeat]
+        self._to_repeat.difference_update(missing)
         futures = {self._pool.submit(train, job, self._data): job for job in missing}
         for future in as_completed(futures):
             job = futures[future]

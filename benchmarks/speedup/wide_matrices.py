@@ -1,4 +1,4 @@
-"""How close does orthogonalization in bands come to orthogonalization the whole matrix, for real deltas of GPT-2?
+"""How close does orthogonalization in bands come to orthogonalizing the whole matrix, for real deltas of GPT-2?
 
     python -m benchmarks.speedup.wide_matrices
 
@@ -7,6 +7,7 @@ Prints the mean cosine between the two results, for the matrices of every fourth
 
 from __future__ import annotations
 
+import argparse
 import sysconfig
 from pathlib import Path
 
@@ -62,4 +63,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
     main()

@@ -47,3 +47,13 @@ def test_four_sites__the_page_shows_the_stored_runs() -> None:
     assert "\n".join(compare.table(runs)) + "\n\n" in page
     _, with_overlap, without_overlap = compare.equal_tokens_table(runs)
     assert f"{without_overlap}\n{with_overlap}\n" in page
+
+
+def test_again__repeats_the_trials_of_the_table__once_each(tmp_path, monkeypatch) -> None:
+    stored, trained = Results(RESULTS, OUT, None, again=False).stored, []
+    monkeypatch.setattr("benchmarks.speedup.results.train", lambda job, _: trained.append(job) or stored[job])
+    monkeypatch.setattr(gap, "draw", lambda *_: None)
+    (copy := tmp_path / "results.jsonl").write_bytes(RESULTS.read_bytes())
+    gap.main(gap.Options(rows=("paper", "8", "kills"), again=True, results=copy))
+    assert trained[0].settings.endswith("outer_lr=0.4 outer_momentum=0.8")
+    assert [(job.kills, job.seed) for job in trained[1:]] == [(kills, seed) for kills in (0, 64) for seed in range(3)]
