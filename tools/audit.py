@@ -183,7 +183,7 @@ def bands(layout, matrices, most):
 
 def orthogonalized(band, weights, before, power):
     ratio = torch.nan_to_num(band.double().norm() / weights.double().norm())
-    power *= float(((ratio - 0.003) / (0.01 - 0.003)).clamp(0, 1))
+    power *= float(((ratio - 0.003) / (0.02 - 0.003)).clamp(0, 1))
     cosine = torch.nan_to_num((band.double() * before).sum() / band.double().norm() / before.double().norm())
     power *= 1 - float(((cosine - 0.5) / (0.8 - 0.5)).clamp(0, 1)) * bool(before.norm() > TINY)
     u, s, v = torch.linalg.svd(band.double(), full_matrices=False)

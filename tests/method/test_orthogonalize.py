@@ -132,7 +132,7 @@ def test_a_band_that_continues_the_momentum__is_orthogonalized_less(cosine: floa
     assert values == pytest.approx(audited.numpy().ravel())
 
 
-@pytest.mark.parametrize(("share", "power"), [(1e-5, 0.0), (0.003, 0.0), (0.0065, 0.5), (0.01, 1.0), (np.inf, 1.0)])
+@pytest.mark.parametrize(("share", "power"), [(1e-5, 0.0), (0.003, 0.0), (0.0115, 0.5), (0.02, 1.0), (np.inf, 1.0)])
 def test_a_band_that_barely_moves_its_weights__is_orthogonalized_less__also_in_the_audit(
     share: float, power: float
 ) -> None:

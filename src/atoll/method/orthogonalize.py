@@ -18,7 +18,7 @@ from atoll.tensors.layout import PARAMETER, PYTORCH, TensorSpec
 
 NOISE_FLOOR = 0.01
 """Singular values far below this share of the largest are not amplified. Rounding to bf16 stays below 0.002."""
-UPDATE_RATIO_FROM, UPDATE_RATIO_TO = 0.003, 0.01
+UPDATE_RATIO_FROM, UPDATE_RATIO_TO = 0.003, 0.02
 """Range of |delta| / |weights| over which orthogonalization fades in. Tuned learning rates are mostly above it."""
 COSINE_FROM, COSINE_TO = 0.5, 0.8
 """Range of cos(delta, momentum) over which orthogonalization fades out. Tuned pretraining stays below it."""
