@@ -126,7 +126,8 @@ class RunProgress:
         self._electing = missing and self._ctx.now_ns < self._first_slot_ns + config.start_wait_ns
         trained = roster.ended_tokens + sum(map(roster.budget_tokens, roster.with_open())) + self._unmerged(step_ns)
         limit = min(UNELECTED_MAX, self.steps * UNELECTED_PER_STEP) if self._electing else 1.0
-        self.done = max(self.done, min(trained / config.tokens, limit))
+        spent = round(trained / config.tokens, 12)  # or a spent budget may fall just short of 1, and add a slot
+        self.done = max(self.done, min(spent, limit))
 
     def _unmerged(self, step_ns: int) -> float:
         """Return the unmerged tokens that are expected to arrive. Those of offline learners are trained again."""
