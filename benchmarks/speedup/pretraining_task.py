@@ -1,4 +1,7 @@
-"""The pretraining recipe: a small GPT on an English dictionary, which is large enough that few samples repeat."""
+"""The pretraining recipes: a small GPT or Llama on an English dictionary, which is so large that few samples repeat.
+
+Shapes: B batch, T positions, C width, N heads, D head width.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +25,9 @@ CONTEXT, HEAD_WIDTH, LAYERS = 32, 32, 2
 HELD_OUT_ROWS, PIECE_CHARACTERS = 4096, 5000
 MUON_LR_RATIO = 2.5
 """Muon's learning rate, relative to that of AdamW for the embeddings and the head."""
+RMS_EPS, ROPE_BASE = 1e-6, 1000
+ANGLES = torch.arange(CONTEXT)[:, None] * ROPE_BASE ** (-torch.arange(0, HEAD_WIDTH, 2) / HEAD_WIDTH)
+COS, SIN = ANGLES.cos(), ANGLES.sin()
 
 
 def _tokens(folder: Path, vocabulary: int) -> np.ndarray:
@@ -45,8 +51,29 @@ def _normalized(x: Tensor) -> Tensor:
     return F.layer_norm(x, x.shape[-1:])
 
 
+def _heads(qkv: Tensor) -> Tensor:
+    """Split [B, T, 3 C] into queries, keys and values [3, B, N, T, D]."""
+    return qkv.unflatten(-1, (3, -1, HEAD_WIDTH)).permute(2, 0, 3, 1, 4)
+
+
+def _attend(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+    """Return the causal attention of [B, N, T, D] as [B, T, C]."""
+    return F.scaled_dot_product_attention(query, key, value, is_causal=True).transpose(1, 2).flatten(2)
+
+
+def _rotated(x_BNTD: Tensor) -> Tensor:
+    left, right = x_BNTD.chunk(2, -1)
+    return torch.cat([left * COS - right * SIN, left * SIN + right * COS], -1)
+
+
+def _initialize(model: nn.Module, width: int) -> None:
+    for weight in model.parameters():
+        if weight.dim() == 2:
+            nn.init.normal_(weight, std=0.4 / sqrt(width))
+
+
 class Block(nn.Module):
-    """Causal attention and an MLP. Shapes: B batch, T positions, C width."""
+    """Causal attention and an MLP."""
 
     def __init__(self, width: int) -> None:
         super().__init__()
@@ -54,9 +81,7 @@ class Block(nn.Module):
         self.up, self.down = nn.Linear(width, 4 * width, bias=False), nn.Linear(4 * width, width, bias=False)
 
     def forward(self, x_BTC: Tensor) -> Tensor:
-        query, key, value = self.qkv(_normalized(x_BTC)).unflatten(-1, (3, -1, HEAD_WIDTH)).permute(2, 0, 3, 1, 4)
-        attended = F.scaled_dot_product_attention(query, key, value, is_causal=True)
-        x_BTC = x_BTC + self.out(attended.transpose(1, 2).flatten(2))
+        x_BTC = x_BTC + self.out(_attend(*_heads(self.qkv(_normalized(x_BTC)))))
         return x_BTC + self.down(F.relu(self.up(_normalized(x_BTC))))
 
 
@@ -68,11 +93,42 @@ class Gpt(nn.Module):
         self.words, self.positions = nn.Embedding(vocabulary, width), nn.Embedding(CONTEXT, width)
         self.lm_head = nn.Linear(width, vocabulary, bias=False)
         self.blocks = nn.Sequential(*(Block(width) for _ in range(LAYERS)))
-        for weight in self.parameters():
-            nn.init.normal_(weight, std=0.4 / sqrt(width))
+        _initialize(self, width)
 
     def forward(self, tokens: Tensor) -> Tensor:
         return self.lm_head(_normalized(self.blocks(self.words(tokens) + self.positions.weight)))
+
+
+class LlamaBlock(nn.Module):
+    """Causal attention with rotary positions, and SwiGLU. Both follow an RMSNorm with gains."""
+
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        self.attention_norm, self.mlp_norm = nn.RMSNorm(width, RMS_EPS), nn.RMSNorm(width, RMS_EPS)
+        self.qkv, self.out = nn.Linear(width, 3 * width, bias=False), nn.Linear(width, width, bias=False)
+        self.gate, self.up = nn.Linear(width, 3 * width, bias=False), nn.Linear(width, 3 * width, bias=False)
+        self.down = nn.Linear(3 * width, width, bias=False)
+
+    def forward(self, x_BTC: Tensor) -> Tensor:
+        query, key, value = _heads(self.qkv(self.attention_norm(x_BTC)))
+        x_BTC = x_BTC + self.out(_attend(_rotated(query), _rotated(key), value))
+        normalized_BTC = self.mlp_norm(x_BTC)
+        return x_BTC + self.down(F.silu(self.gate(normalized_BTC)) * self.up(normalized_BTC))
+
+
+class Llama(nn.Module):
+    """Maps tokens [B, T] to logits [B, T, vocabulary]. Compiling it halves the time of a trial, and needs g++."""
+
+    def __init__(self, width: int, vocabulary: int) -> None:
+        super().__init__()
+        self.words, self.lm_head = nn.Embedding(vocabulary, width), nn.Linear(width, vocabulary, bias=False)
+        self.blocks = nn.Sequential(*(LlamaBlock(width) for _ in range(LAYERS)))
+        self.norm = nn.RMSNorm(width, RMS_EPS)
+        _initialize(self, width)
+        self.compile(dynamic=False)
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        return self.lm_head(self.norm(self.blocks(self.words(tokens))))
 
 
 class Pretraining(Task):
@@ -81,8 +137,16 @@ class Pretraining(Task):
     row_tokens, clip = CONTEXT, CLIP
 
     def __init__(
-        self, folder: Path, *, width: int = 64, rows: int = 64, vocabulary: int = 512, inner: str = "adamw"
+        self,
+        folder: Path,
+        *,
+        model: type[Gpt | Llama] = Gpt,
+        width: int = 64,
+        rows: int = 64,
+        vocabulary: int = 512,
+        inner: str = "adamw",
     ) -> None:
+        self._model = model
         self.rows, self._width, self._vocabulary, self._inner = rows, width, vocabulary, inner
         tokens = _tokens(folder, vocabulary)
         windows = tokens[: len(tokens) - len(tokens) % (CONTEXT + 1)].reshape(-1, CONTEXT + 1)
@@ -91,7 +155,7 @@ class Pretraining(Task):
 
     def build(self, seed: int) -> nn.Module:
         torch.manual_seed(seed)
-        return Gpt(self._width, self._vocabulary)
+        return self._model(self._width, self._vocabulary)
 
     def optimizer(self, model: nn.Module, lr: float) -> torch.optim.Optimizer:
         return make_optimizer(model, lr=lr, weight_decay=WEIGHT_DECAY, inner=self._inner, muon_lr=MUON_LR_RATIO * lr)

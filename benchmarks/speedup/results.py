@@ -23,7 +23,7 @@ from atoll.protocol.config import Method, choice
 from benchmarks.common import OUT, ROOT, circumstances
 from benchmarks.recipe.data import load_corpus
 from benchmarks.speedup.faults import FAULTS
-from benchmarks.speedup.pretraining_task import Pretraining
+from benchmarks.speedup.pretraining_task import Llama, Pretraining
 from benchmarks.speedup.tasks import Example, GpuText, Images, Intents, Languages, PretrainedText, Task, Text
 from benchmarks.speedup.toy_tasks import Gan, SmallData
 from benchmarks.speedup.trial import Machine, Outcome, Trial, data_parallel, decoupled
@@ -104,6 +104,9 @@ RECIPES = {
     "pretrain-words": Recipe(
         "Pretraining, 8,192 words", functools.partial(Pretraining, rows=16, vocabulary=8192), 768, 4e-3
     ),
+    "llama": Recipe("Llama", functools.partial(Pretraining, model=Llama), 1536, 8e-3),
+    "llama-muon": Recipe("Llama, Muon", functools.partial(Pretraining, model=Llama, inner="muon"), 1536, 4e-3),
+    "llama-256": Recipe("Llama, width 256", functools.partial(Pretraining, model=Llama, width=256), 768, 2e-3),
     "gan": Recipe("Tiny GAN", lambda _: Gan(), 600, 5e-4, ("2",), False),
     "small-data": Recipe("Classifier, 2,048 samples", lambda _: SmallData(), 640, 1e-2, ("2",), False),
     "languages": Recipe("Two languages", lambda _: Languages(), 300, 1e-3, ("minority",), by_speedup=False),
