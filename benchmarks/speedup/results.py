@@ -171,6 +171,7 @@ def setting_of(word: str) -> tuple[str, Any]:
             "band_rows",
             "spectral_power",
             "keep_recipe",
+            "recipe_batch_tokens",
             "lr_factor_max",
         ),
     )

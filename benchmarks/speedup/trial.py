@@ -18,9 +18,10 @@ import torch
 from torch import nn
 
 from atoll.learner.pytorch.decay import DecayReader
-from atoll.learner.pytorch.lr_factor import is_scalable
+from atoll.learner.pytorch.hyperparameters import Hyperparameters, is_scalable
 from atoll.learner.pytorch.names import parameters_by_name, specs_of
 from atoll.method.inner_lr import warmup_factor
+from atoll.method.translation import Translation
 from atoll.method.weight_decay import StepDecay
 from atoll.protocol.config import INTERVAL, STRETCH_MAX, Length, RunConfig
 from atoll.protocol.messages import Announce, SessionId
@@ -130,10 +131,10 @@ class Trainee:
         self._lr, self._task = trial.lr, task
         self.losses: list[float] = []
 
-    def train(self, progress: float, batch: Batch, factor: float = 1.0) -> None:
+    def train(self, progress: float, batch: Batch) -> None:
         """Train one step at `progress` of the schedule. Raises DivergedError if the loss is not finite."""
         schedule = rate_factor(progress, warmup=WARMUP) if self._task.has_schedule else 1.0
-        set_rate(self.optimizer, factor * self._lr * schedule)
+        set_rate(self.optimizer, self._lr * schedule)
         self.losses.append(self._task.step(self.model, self.optimizer, batch))
 
 
@@ -165,6 +166,7 @@ class TraineeBody(ModelBody):
         self._reader = Reader(trial, task, index, restarts)
         self._world, self._session, self._row_tokens = world, session, task.row_tokens
         self._progress = self._progress_at_join = 0.0
+        self._hyperparameters = Hyperparameters([self.trainee.optimizer])
         self._decay = DecayReader([self.trainee.optimizer], parameters_by_name(self.model).items())
         self.trainee.optimizer.register_step_pre_hook(
             lambda *_: self._fault.spoil_gradients(self.model, self._progress)
@@ -176,8 +178,10 @@ class TraineeBody(ModelBody):
         if not steps and not self._world.config.keep_recipe:
             self._progress_at_join = core.progress
         batch = self._fault.batch(*self._reader.draw(tokens // self._row_tokens))
-        self.trainee.train(core.progress, batch, core.lr_factor * warmup_factor(steps, self._progress_at_join))
-        return self._decay.take()
+        translation, warmup = Translation(core.batch_ratio), warmup_factor(steps, self._progress_at_join)
+        self._hyperparameters.follow(core.lr_factor * translation.lr_factor, warmup, translation)
+        self.trainee.train(core.progress, batch)
+        return self._decay.take(self._hyperparameters.step_decay_factor)
 
     def capture(self, announce: Announce) -> torch.Tensor:
         return self._fault.upload(super().capture(announce))

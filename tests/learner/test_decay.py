@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from atoll.learner.pytorch.decay import DecayReader, warn_of_unknown_decay
-from atoll.learner.pytorch.lr_factor import ScaledLearningRates
+from atoll.learner.pytorch.hyperparameters import Hyperparameters
 
 
 def watched(kind, dtype: torch.dtype = torch.float32, factor: float = 1.0):
@@ -16,7 +16,7 @@ def watched(kind, dtype: torch.dtype = torch.float32, factor: float = 1.0):
     weight = torch.ones(2, 2, dtype=dtype, requires_grad=True)
     weight.grad = torch.zeros_like(weight)
     optimizer = kind([weight], lr=0.1, weight_decay=0.2)
-    ScaledLearningRates([optimizer]).follow(factor)
+    Hyperparameters([optimizer]).follow(factor)
     return weight, optimizer, DecayReader([optimizer], [("w", weight)])
 
 

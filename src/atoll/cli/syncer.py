@@ -151,9 +151,10 @@ def check_settings(options: SyncerCommand) -> None:
     """Raise ConfigError if an option contradicts the settings with which the run began."""
     began = read_settings(options.run)
     names = {field.name: field.name for field in fields(Method)} | {"shards": "shards", "min_ready": "learners"}
-    for given, name in (names | {"keep_recipe": "keep_recipe"}).items():
+    recipe = options.recipe_settings()
+    for given, name in (names | {name: name for name in recipe}).items():
         value = getattr(options, given)
-        if name in began and value not in (getattr(SyncerCommand, given), began[name]):
+        if name in began and value != getattr(SyncerCommand, given) and recipe.get(name, value) != began[name]:
             raise ConfigError(f"{given}={value} differs from {began[name]} in {options.run}/run.toml; omit it")
 
 
@@ -215,7 +216,7 @@ def syncer_options_of(
 ) -> SyncerOptions:
     """Convert the command line to options of the syncer. Raises ConfigError if no model could work with them."""
     settings = settings_of(options, learners=options.min_ready, counted_as="min_ready") | options.length()._asdict()
-    settings |= {"hang_timeout_ns": int(1e9 * options.hang_timeout_s), "keep_recipe": int(options.keep_recipe)}
+    settings |= {"hang_timeout_ns": int(1e9 * options.hang_timeout_s)} | options.recipe_settings()
     host, port = where_to_listen(options.run, options.listen)
     credentials, address = access_of(options, options.run, host, port)
 

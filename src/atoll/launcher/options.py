@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import MISSING, dataclass, fields
+from math import ceil
 from pathlib import Path
 
 from atoll.common.options import advanced, option
@@ -28,6 +29,10 @@ class RunOptions(Method):
     )
     tokens: str | None = option(
         "Length of the run in tokens of all learners together, such as 2B. More learners finish sooner."
+    )
+    recipe_batch_tokens: str | None = option(
+        "For pretraining: the batch, in tokens per step, for which you tuned the recipe, such as 4M. Give each learner "
+        "a part of it, and Atoll adapts the learning rate, the weight decay and Adam's beta2 to that part."
     )
     init: Path | None = option(
         "Safetensors file to start from, such as another run's final model. Default: the first learner's weights."
@@ -69,6 +74,12 @@ class RunOptions(Method):
     @property
     def hang_timeout_s(self) -> float:
         return interval_s("hang_timeout", self.hang_timeout)
+
+    def recipe_settings(self) -> dict[str, int]:
+        """Return the fields of RunConfig that say how the recipe may change. Raises ConfigError."""
+        given = self.recipe_batch_tokens
+        tokens = 0 if given is None else ceil(quantity(given, "count", "recipe_batch_tokens"))
+        return {"keep_recipe": int(self.keep_recipe), "recipe_batch_tokens": tokens}
 
     def length(self) -> Length:
         """Return the length on the command line; NO_LENGTH leaves it to the script. Raises ConfigError."""

@@ -20,6 +20,7 @@ from atoll.learner.machine.events import End
 from atoll.learner.notes import with_notes
 from atoll.learner.process.signals import EXIT_TERMINATED
 from atoll.learner.step_values import StepValues
+from atoll.method.translation import Translation
 from atoll.method.weight_decay import NO_DECAY, StepDecay
 from atoll.protocol.agent_pipe import AgentCost
 from atoll.protocol.config import Length
@@ -58,7 +59,7 @@ class BaseLearner:
         self._values = StepValues(backend.scalar)
         self._pid = os.getpid()
         self._end_reason = self._failure = ""
-        self._finished = False
+        self._finished = self._knows_translation = False
         rank.report_hooks += [self._values.add_to, with_notes]
         _learners.add(self)
         _close_all_at_exit()
@@ -87,6 +88,16 @@ class BaseLearner:
     def length(self) -> Length:
         """Length of the run: one of its `steps`, `tokens` and `epochs` is above 0."""
         return self._rank.status.length
+
+    @property
+    def translation(self) -> Translation:
+        """Changes to the recipe for the next step: `lr_factor`, `decay_factor` and `beta2(recipe_beta2)`.
+
+        They are neutral without `--recipe-batch-tokens`, and can change in a run's first rounds. Atoll applies them to
+        PyTorch's optimizers. A JAX script must apply them itself.
+        """
+        self._knows_translation = True
+        return Translation(self._rank.status.batch_ratio)
 
     @property
     def steps(self) -> int:

@@ -59,6 +59,7 @@ class Status(NamedTuple):
     epochs: float = 0.0
     length: Length = NO_LENGTH
     lr_factor: float = 1.0
+    batch_ratio: float = 1.0
 
 
 class Rank(Protocol):
@@ -120,10 +121,9 @@ class Driver:
 
     @property
     def status(self) -> Status:
-        machine = self._machine
-        return Status(
-            self._core.session, self._core.steps, machine.progress, machine.epochs, machine.length, machine.lr_factor
-        )
+        core, machine = self._core, self._machine
+        factors = machine.lr_factor, machine.batch_ratio
+        return Status(core.session, core.steps, machine.progress, machine.epochs, machine.length, *factors)
 
     def start(self, timeout_s: float) -> None:
         """Wait until the model holds the run's parameters. Raises JoinError after `timeout_s` without a transfer."""

@@ -242,6 +242,8 @@ class RunConfig(Method):
     """Largest factor by which the syncer may lengthen the interval for slow links."""
     keep_recipe: int = 0
     """1: the script keeps its batch and learning rate, and short runs keep the default interval."""
+    recipe_batch_tokens: int = 0
+    """The batch for which the script's hyperparameters were tuned; 0: they are not translated."""
     steps_per_epoch: int = 0
     """Optimizer steps in one pass over the first learner's loader; 0 if its script did not declare them."""
     batch_divisor: int = 1
@@ -289,6 +291,9 @@ class RunConfig(Method):
         if not any(length_of(*(value or None for value in self.length))):
             between("steps", self.steps, 1, STEPS_MAX)
         between("batch_tokens", self.batch_tokens, 0, COUNT_MAX)
+        between("recipe_batch_tokens", self.recipe_batch_tokens, 0, COUNT_MAX)
+        if self.recipe_batch_tokens and self.keep_recipe:
+            raise ConfigError("--recipe-batch-tokens changes the recipe, and --keep-recipe forbids that; give only one")
         between("seed", self.seed, -SEED_MAX, SEED_MAX)
         between("fragments", self.fragments, 1, FRAGMENTS_MAX)
         if self.interval < 1 or self.interval % self.fragments:

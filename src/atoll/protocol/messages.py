@@ -25,13 +25,14 @@ from atoll.common.limits import (
     Word,
 )
 from atoll.common.version import __version__
+from atoll.method.translation import BATCH_RATIO_MAX
 from atoll.protocol.config import INTERVAL_MAX, LR_FACTOR_MAX, NO_LENGTH, SHARDS_MAX, Length
 from atoll.protocol.reasons import Reason
 from atoll.protocol.recipe import FIXED_RECIPE, Recipe
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import CONSTANTS_BYTES_MAX, EXTRA_LENGTH_MAX, TENSORS_MAX, TensorName, TensorSpec
 
-PROTOCOL_VERSION = 15
+PROTOCOL_VERSION = 16
 ADDRESS_LENGTH_MAX = 300
 FINGERPRINT_ROWS, FIELDS_MAX, FIELD_LENGTH_MAX = 32, 16, 40
 ROWS_MAX = 2**40
@@ -114,12 +115,13 @@ NO_ROWS = RowsRead()
 
 
 class Progress(NamedTuple):
-    """[done, per_step, length, epochs, passes, slowest, lr_factor, begun]: the progress of the run.
+    """[done, per_step, length, epochs, passes, slowest, lr_factor, begun, batch_ratio]: the progress of the run.
 
     `done` goes from 0 to 1. Until the next slot, it grows by `per_step` with each step of the receiver.
     `epochs` counts the fleet's passes over the data, and already includes `passes` of the receiver. With private data,
     epochs follow the learner with the fewest passes, and `slowest` is True if that is the receiver.
     `lr_factor` multiplies the learning rate of all learners. They make no step until the run has `begun`.
+    `batch_ratio` is the k with which they translate their recipe (method/translation.py).
     """
 
     done: float = 0.0
@@ -130,6 +132,7 @@ class Progress(NamedTuple):
     slowest: bool = False
     lr_factor: Annotated[float, Meta(ge=1, le=LR_FACTOR_MAX)] = 1.0
     begun: bool = True
+    batch_ratio: Annotated[float, Meta(ge=1, le=BATCH_RATIO_MAX)] = 1.0
 
 
 NO_PROGRESS = Progress()

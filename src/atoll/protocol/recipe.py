@@ -7,6 +7,7 @@ missing, Atoll raises the learning rate (method/inner_lr.py) and merges more oft
     divisor  = the largest divisor of the accumulation, up to the declared N, that leaves at most 1,536 steps
     interval = steps per learner / 64                6, 12 or 24; chosen once, like the divisor
 
+With `--recipe-batch-tokens`, the user has divided the batch already, so only the interval can change.
 docs/reference/quality.md has the trials.
 """
 
@@ -62,7 +63,7 @@ def adapted(
     readers = 1 if recipe.private else config.learners
     step_epochs = readers / recipe.steps_per_epoch if recipe.steps_per_epoch else 0.0
     steps = round(length.in_steps(config.learners * config.batch_tokens, step_epochs), 0)
-    if length.epochs and not recipe.private:
+    if length.epochs and not recipe.private and not config.recipe_batch_tokens:
         divisors = [each for each in range(1, readers + 1) if recipe.accumulation % each == 0]
         divisor = max((each for each in divisors if each * steps <= SHORT_STEPS), default=1)
         config = replace(config, batch_divisor=divisor, lr_factor_max=LR_FACTOR_MAX if recipe.scales_lr else 1.0)

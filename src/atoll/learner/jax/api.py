@@ -62,10 +62,15 @@ class Learner(BaseLearner):
             The parameters to continue with. After the last step, these are the run's final parameters.
 
         Raises:
-            ConfigError: An argument is invalid.
+            ConfigError: An argument is invalid, or the run translates its recipe and the script does not.
             DivergedError: The loss is not finite.
             SystemExit: With status 143 after SIGTERM, once the remaining work is uploaded.
         """
+        if self.settings.recipe_batch_tokens and not self._knows_translation:
+            raise ConfigError(
+                "this run has --recipe-batch-tokens, but the script ignores learner.translation; apply it to the "
+                "optimizer (docs/guide/jax.md), or start a new run without the option"
+            )
         self._backend.hold(params)
         try:
             if not self.steps:

@@ -213,6 +213,11 @@ class LearnerMachine:
         """The run's factor on the learning rate."""
         return self._offline.lr_factor
 
+    @property
+    def batch_ratio(self) -> float:
+        """The k of the recipe's translation (R46)."""
+        return self._offline.batch_ratio
+
     def must_save(self, now_ns: int, *, script_ended: bool = False) -> bool:
         """Return whether it must save the model if it ends now, because the run may be lost (R28)."""
         if self._offline.connected or not self.trained:

@@ -50,6 +50,11 @@ class OfflineProgress:
         return self._received.lr_factor
 
     @property
+    def batch_ratio(self) -> float:
+        """The syncer's newest k for the translation of the recipe."""
+        return self._received.batch_ratio
+
+    @property
     def begun(self) -> bool:
         """Whether the learner may train. True while offline, because only the syncer can signal the start."""
         return self._received.begun or not self.connected

@@ -19,8 +19,8 @@ from atoll.learner.notes import note
 from atoll.learner.options import DEFAULTS, JoinOptions
 from atoll.learner.pytorch.data_order import Batch, DataOrder
 from atoll.learner.pytorch.decay import DecayReader
+from atoll.learner.pytorch.hyperparameters import Hyperparameters, is_scalable
 from atoll.learner.pytorch.local_model import LocalModel
-from atoll.learner.pytorch.lr_factor import ScaledLearningRates, is_scalable
 from atoll.learner.pytorch.optimizers import OptimizerState, OptimizerSteps
 from atoll.learner.pytorch.schedules import Schedules
 from atoll.method.inner_lr import warmup_factor
@@ -39,7 +39,7 @@ class Learner(BaseLearner):
         super().__init__(local.backend, rank)
         self._local, self._values.loss_scaling = local, options.loss_scaling
         self._raises_lr = self.settings.lr_factor_max > 1 and is_scalable(local.optimizers) and not options.keep_lr
-        self._rates = ScaledLearningRates(() if self.settings.keep_recipe else local.optimizers)
+        self._rates = Hyperparameters(() if self.settings.keep_recipe else local.optimizers)
         self._decay = DecayReader(local.optimizers, local.reported_parameters())
         self._optimizer_steps = OptimizerSteps(local.optimizers)
         self._state = OptimizerState(local.backend.model, self._optimizer_steps, self.name, self.settings.run_id)
@@ -53,8 +53,8 @@ class Learner(BaseLearner):
 
     @property
     def lr_factor(self) -> float:
-        """Atoll's factor on the next step's learning rate, in a short run or a warm-up. Use it for your logs."""
-        return self._rates.factor
+        """Atoll's factor on the next step's learning rate, including that of `translation`. Use it for your logs."""
+        return self._rates.lr_factor
 
     def step(
         self,
@@ -92,19 +92,20 @@ class Learner(BaseLearner):
         self._local.diagnostics.after_optimizer_step(self.steps)
         if (copies := self._local.backend.gpu_copies) is not None:
             copies.stepped()
-        running = self.exchange(tokens, loss, skipped, metrics, self._decay.take(self.lr_factor))
+        running = self.exchange(tokens, loss, skipped, metrics, self._decay.take(self._rates.step_decay_factor))
         self._schedules.stepped()
         self._follow_lr_factor()
         return running
 
     def _follow_lr_factor(self) -> None:
-        warmup = warmup_factor(self.steps, self.progress_at_join)
-        if warmup == 1 and not self._raises_lr:
+        warmup, translation = warmup_factor(self.steps, self.progress_at_join), self.translation
+        if warmup == 1 and not (self._raises_lr or self.settings.recipe_batch_tokens):
             self._rates.close()
         elif self._schedules.is_held:  # it would restore the scaled learning rate as the script's own
-            self._rates.follow(1.0)
+            self._rates.follow(1.0, translation=translation)
         else:
-            self._rates.follow(self._rank.status.lr_factor if self._raises_lr else 1.0, warmup)
+            lr_factor = self._rank.status.lr_factor if self._raises_lr else translation.lr_factor
+            self._rates.follow(lr_factor, warmup, translation)
 
     def _undo_step(self) -> bool:
         """Restore the run's final parameters after a step on a surplus batch."""

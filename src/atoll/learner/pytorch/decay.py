@@ -30,7 +30,7 @@ PRECISE = (torch.float32, torch.float64)
 
 
 class DecayReader:
-    """Watches the optimizers' steps. Create it after `ScaledLearningRates`, so that it sees the script's values.
+    """Watches the optimizers' steps. Create it after `Hyperparameters`, so that it sees the script's values.
 
     parameters: those to report, with their names in the run.
     """
@@ -53,10 +53,10 @@ class DecayReader:
                 # This is no sum, because the hook runs twice for a subclass that calls super().step().
                 self._decay.update((name, decay) for each in stepped for name in self._names.get(id(each), ()))
 
-    def take(self, lr_factor: float = 1.0) -> dict[str, float]:
-        """Return lr * weight_decay by name, for the parameters that have stepped since the last call."""
+    def take(self, factor: float = 1.0) -> dict[str, float]:
+        """Return factor * lr * weight_decay by name, for the parameters that have stepped since the last call."""
         decay, self._decay = self._decay, {}
-        return decay if lr_factor == 1 else {name: lr_factor * value for name, value in decay.items()}
+        return decay if factor == 1 else {name: factor * value for name, value in decay.items()}
 
     def add_to(self, report: Report) -> Report:
         """Return the report with the highest learning rate of the newest step."""
@@ -71,7 +71,7 @@ def warn_of_unknown_decay(optimizers: Sequence[Any]) -> None:
     """Ask the user to declare weight decay that Atoll cannot classify."""
     for optimizer in with_hooks(optimizers):
         decaying = (group for group in optimizer.param_groups if _number(group.get("weight_decay")))
-        if any(_is_decoupled(optimizer, group) is None for group in decaying):
+        if any(is_decoupled(optimizer, group) is None for group in decaying):
             note(
                 f"merges may amplify the weight decay of {type(optimizer).__name__}. If it multiplies weights by "
                 "1 - lr * weight_decay, set optimizer.decoupled_weight_decay = True; otherwise set it to False"
@@ -80,7 +80,7 @@ def warn_of_unknown_decay(optimizers: Sequence[Any]) -> None:
 
 def _decay_of(optimizer: Any, group: dict[str, Any]) -> float:
     decay = _number(group.get("lr")) * _number(group.get("weight_decay"))
-    return decay if 0 < decay < 1 and _is_decoupled(optimizer, group) else 0.0
+    return decay if 0 < decay < 1 and is_decoupled(optimizer, group) else 0.0
 
 
 def _number(value: Any) -> float:
@@ -89,8 +89,8 @@ def _number(value: Any) -> float:
     return float(value) if is_readable else 0.0
 
 
-def _is_decoupled(optimizer: Any, group: dict[str, Any]) -> bool | None:
-    """Return None if that is unknown."""
+def is_decoupled(optimizer: Any, group: dict[str, Any]) -> bool | None:
+    """Return whether a group's decay multiplies its weights by 1 - lr * weight_decay; None if that is unknown."""
     for flag in FLAGS:
         if (value := getattr(optimizer, flag, None)) is not None:
             return bool(value)

@@ -35,9 +35,9 @@ from atoll.learner.pytorch.checks.arguments import (
 from atoll.learner.pytorch.checks.settings import settings_of
 from atoll.learner.pytorch.copy_path import copies_setting
 from atoll.learner.pytorch.decay import warn_of_unknown_decay
+from atoll.learner.pytorch.hyperparameters import is_scalable
 from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.pytorch.local_tensors import reshard
-from atoll.learner.pytorch.lr_factor import is_scalable
 from atoll.learner.pytorch.parallelism import GlobalNames, module_of, place_in
 from atoll.learner.pytorch.ranks.blocks import Share
 from atoll.learner.pytorch.ranks.follower import Follower

@@ -16,6 +16,7 @@ from atoll.learner.model_fragments import ModelFragments
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.checks.diagnostics import Diagnostics
 from atoll.learner.pytorch.copy_path import choose_copies
+from atoll.learner.pytorch.hyperparameters import check_translatable
 from atoll.learner.pytorch.names import set_constants
 from atoll.learner.pytorch.optimizers import unwrapped
 from atoll.learner.pytorch.parallelism import KEEP_NAMES, Place, batch_peers
@@ -78,6 +79,8 @@ class LocalModel:
 
         memory: where the agent's buffers are. alone: this is the learner's only process.
         """
+        if settings.recipe_batch_tokens:
+            check_translatable(self.optimizers)
         backend, payload, self.share = self.backend, settings.payload, share
         # Any other rank copies its blocks through buffers of its own, so its GPU never touches the agent's.
         direct = memory if alone and isinstance(memory, SharedMemory) and share.own == share.whole else None

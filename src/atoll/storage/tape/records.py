@@ -189,6 +189,8 @@ class TrafficLine:
     """Factor on the learning rate of all learners."""
     full_fleet: tuple[int, float] = (0, 1.0)
     """The most learners that have divided the epochs at one time, and their newest factor."""
+    batch_ratio: float = 0.0
+    """The k of the recipe's translation; 0 until the run's batch is known, and without `recipe_batch_tokens`."""
 
 
 @dataclass(frozen=True, slots=True)

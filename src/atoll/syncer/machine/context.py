@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import count
 
+from atoll.method.translation import batch_ratio_of
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import RowsRead, SessionId, SyncerMessage
 from atoll.storage.tape.committed import Committed
@@ -36,6 +37,15 @@ class Context:
     def batch_tokens(self) -> float:
         """Tokens in one step of the run: the user's setting, or else the lead learner's batch; 0 while unknown."""
         return self.tuned.batch_tokens or self.fleet.batch_tokens
+
+    @property
+    def batch_ratio(self) -> float:
+        """The k of the recipe's translation. Until a batch is known, each expected learner has an equal part."""
+        config = self.tuned
+        if not config.recipe_batch_tokens:
+            return 1.0
+        expected_tokens = config.batch_tokens or config.recipe_batch_tokens / config.learners
+        return self.traffic.batch_ratio or batch_ratio_of(config.recipe_batch_tokens, expected_tokens)
 
     def begin(self, now_ns: int) -> None:
         assert now_ns >= self.now_ns, "the driver's clock is monotonic"

@@ -19,8 +19,8 @@ from atoll.learner.driver import Driver, Status
 from atoll.learner.join import JoinArguments, prepare, start_driver
 from atoll.learner.machine.events import Captured, CaptureSeed, CopyOut, End, ModelAction, UpdateApplied
 from atoll.learner.process.connection import Connection
+from atoll.learner.pytorch.hyperparameters import is_scalable
 from atoll.learner.pytorch.local_model import LocalModel
-from atoll.learner.pytorch.lr_factor import is_scalable
 from atoll.learner.pytorch.ranks.blocks import Share
 from atoll.learner.pytorch.ranks.messages import (
     Begin,

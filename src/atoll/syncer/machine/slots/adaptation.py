@@ -1,4 +1,4 @@
-"""Follows the fleet with the learning rate, and explains how the recipe has changed. See protocol/recipe.py."""
+"""Adapts the hyperparameters to the fleet, and explains how the recipe has changed. See protocol/recipe.py."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from dataclasses import replace
 from math import ceil, hypot
 
 from atoll.method.inner_lr import length_factor, lr_factor
+from atoll.method.translation import Translation, batch_ratio_of
 from atoll.protocol.messages import Advice
 from atoll.storage.tape.records import TrafficLine
 from atoll.syncer.machine.context import Context
@@ -13,10 +14,12 @@ from atoll.syncer.machine.learners.members import Roster
 
 LONGER_MIN = 1.3
 """Least estimated factor on the length that is worth a notice."""
+ELECTION_ROUNDS = 2
+"""Rounds in which the translation follows the run's batch. The first learners elect their lead in that time."""
 
 
 class Adaptation:
-    """Acts only in runs whose learners divide the epochs of shared data."""
+    """Translates the recipe if the user has stated its batch. Otherwise acts only if learners divide the epochs."""
 
     def __init__(self, ctx: Context, roster: Roster) -> None:
         self._ctx, self._roster = ctx, roster
@@ -26,7 +29,7 @@ class Adaptation:
     def _speeds(self) -> list[float]:
         """Return the recent speeds of the learners that divide the epochs now."""
         config = self._ctx.config
-        if not config.epochs or config.locked or self._ctx.fleet.private:
+        if not config.epochs or config.locked or config.recipe_batch_tokens or self._ctx.fleet.private:
             return []
         return [speed for m in self._roster.ready() if (speed := m.passes_per_ns)]
 
@@ -49,6 +52,23 @@ class Adaptation:
         if len(speeds) < size:
             return replace(line, lr_factor=min(factor, limit))
         return replace(line, lr_factor=factor, full_fleet=(len(speeds), factor))
+
+    def with_batch_ratio(self, line: TrafficLine, slot: int) -> TrafficLine:
+        """Return the line with the k of the translation, and announce it if it is new (R46).
+
+        After the first rounds, only the operator can change it. A new lead does not.
+        """
+        config, batch_tokens = self._ctx.tuned, self._ctx.batch_tokens
+        is_fixed = line.batch_ratio and slot > ELECTION_ROUNDS * config.fragments and not config.batch_tokens
+        if is_fixed or not (config.recipe_batch_tokens and batch_tokens):
+            return line
+        ratio = batch_ratio_of(config.recipe_batch_tokens, batch_tokens)
+        if ratio != line.batch_ratio:
+            batches = (
+                f"the recipe's batch has {config.recipe_batch_tokens:,} tokens, and a learner's {batch_tokens:,.0f}"
+            )
+            self._announce(f"{batches}, so {Translation(ratio).describe()}")
+        return replace(line, batch_ratio=ratio)
 
     def explain(self, run_steps: float) -> None:
         """Log the recipe's changes when the fleet reaches a new peak size. Warn once if the run is too short."""

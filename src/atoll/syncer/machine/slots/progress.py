@@ -145,7 +145,8 @@ class RunProgress:
         """
         slowest = member.passes > 0 and member.epochs <= self.epochs
         passes, factor = (self.epochs, member.passes, slowest), self._ctx.traffic.lr_factor
-        return Progress(done, self._per_step(member), self._config.length, *passes, factor, self.begun)
+        ratio = self._ctx.batch_ratio
+        return Progress(done, self._per_step(member), self._config.length, *passes, factor, self.begun, ratio)
 
     def _per_step(self, member: Member) -> float:
         if self._config.steps:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from atoll.learner.pytorch.lr_factor import ScaledLearningRates
+from atoll.learner.pytorch.hyperparameters import Hyperparameters
 
 pytestmark = pytest.mark.parametrize("factor", [1.0, 2.0])
 
@@ -15,7 +15,7 @@ def scaled(factor: float) -> tuple[torch.optim.Optimizer, dict]:
     weight = torch.zeros(1, requires_grad=True)
     weight.grad = torch.ones(1)
     optimizer = torch.optim.AdamW([weight], lr=1e-3, weight_decay=0)
-    ScaledLearningRates([optimizer]).follow(factor)
+    Hyperparameters([optimizer]).follow(factor)
     return optimizer, optimizer.param_groups[0]
 
 
@@ -61,6 +61,6 @@ def test_decay_in_another_hook__stays__without_the_factor(factor: float) -> None
 
 def test_optimizer_that_is_reached_twice__keeps_its_learning_rate(factor: float) -> None:
     optimizer = torch.optim.AdamW([torch.zeros(1, requires_grad=True)], lr=1e-3)
-    ScaledLearningRates([optimizer, optimizer]).follow(factor)
+    Hyperparameters([optimizer, optimizer]).follow(factor)
     optimizer.step()
     assert optimizer.param_groups[0]["lr"] == 1e-3

@@ -1,0 +1,194 @@
+"""Applies Atoll's changes to the optimizers' hyperparameters. method/inner_lr.py and translation.py have the reasons.
+
+The changes hold only during a step. So schedulers and checkpoints keep the script's own values, and neither a restart
+nor a resumed checkpoint can apply a change twice.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any, NamedTuple, TypeAlias
+
+from atoll.errors import ConfigError
+from atoll.learner.pytorch.decay import is_decoupled
+from atoll.learner.pytorch.optimizers import innermost, unwrapped, with_hooks
+from atoll.method.translation import UNTRANSLATED, Translation
+
+Group: TypeAlias = dict[str, Any]
+
+
+def is_scalable(optimizers: Sequence[Any]) -> bool:
+    """Return whether all optimizers are of Adam's kind."""
+    return all(
+        _is_named(each, "adam") and hasattr(each, "register_step_pre_hook") and _has_plain_lr(each)
+        for each in map(unwrapped, optimizers)
+    )
+
+
+def check_translatable(optimizers: Sequence[Any]) -> None:
+    """Raise ConfigError unless all optimizers can follow the translation of the recipe."""
+    for optimizer in (inner for each in optimizers for inner in innermost(unwrapped(each))):
+        if problem := _untranslatable(optimizer):
+            raise ConfigError(
+                f"this run has --recipe-batch-tokens, but {type(optimizer).__name__} {problem}, or start a new run "
+                "without the option"
+            )
+
+
+def _untranslatable(optimizer: Any) -> str:
+    """Return why an optimizer cannot follow the translation, with a remedy; "" if it can."""
+    groups = optimizer.param_groups
+    if not all(_is_adam(optimizer, group) or _is_muon(optimizer, group) for group in groups):
+        return "has a parameter group without Adam's betas or Muon's momentum; use AdamW or Muon"
+    if not with_hooks([optimizer]):
+        return "accepts no step hooks; call Optimizer.__init__ in its constructor"
+    for group in groups:
+        values = group.get("lr"), group.get("weight_decay", 0), group.get("momentum", 0), *group.get("betas", ())
+        if not all(map(_is_plain, values)):
+            return "keeps a hyperparameter in a tensor, which Atoll cannot change; use Python numbers"
+        if group.get("capturable"):
+            return "has capturable=True, and Atoll cannot change the steps of a CUDA graph; set it to False"
+    return ""
+
+
+def _is_named(optimizer: Any, word: str) -> bool:
+    return any(word in kind.__name__.lower() for kind in type(optimizer).__mro__)
+
+
+def _is_adam(optimizer: Any, group: Group) -> bool:
+    """Lion has betas too, with another meaning. Muon often comes with groups of Adam."""
+    return len(group.get("betas") or ()) == 2 and (_is_named(optimizer, "adam") or _is_named(optimizer, "muon"))
+
+
+def _is_muon(optimizer: Any, group: Group) -> bool:
+    return "momentum" in group and _is_named(optimizer, "muon")
+
+
+def _is_plain(value: Any) -> bool:
+    """A value in a tensor may belong to a CUDA graph, so it is never changed."""
+    return isinstance(value, int | float)
+
+
+def _has_plain_lr(optimizer: Any) -> bool:
+    return all(_is_plain(group.get("lr")) for group in optimizer.param_groups)
+
+
+class _Change(NamedTuple):
+    """A change of all hyperparameters. `lr_factor` includes that of the translation."""
+
+    lr_factor: float
+    translation: Translation
+
+    def inverse(self) -> _Change:
+        return _Change(1 / self.lr_factor, Translation(1 / self.translation.batch_ratio))
+
+    def values(self, optimizer: Any, group: Group) -> Group:
+        """Return the changed hyperparameters of a parameter group."""
+        translation, values = self.translation, {}
+        if _is_plain(group.get("lr")):
+            values["lr"] = group["lr"] * self.lr_factor
+        if translation == UNTRANSLATED:
+            return values
+        if group.get("weight_decay") and is_decoupled(optimizer, group) is not False:
+            values["weight_decay"] = group["weight_decay"] * translation.decay_factor
+        if _is_adam(optimizer, group):
+            values["betas"] = group["betas"][0], translation.beta2(group["betas"][1])
+        if _is_muon(optimizer, group):
+            values["momentum"] = translation.muon_momentum(group["momentum"])
+        return values
+
+
+class _ChangedGroup:
+    """Changes a parameter group until `restore`."""
+
+    def __init__(self, optimizer: Any, group: Group, change: _Change) -> None:
+        self._optimizer, self._group, self._change = optimizer, group, change
+        self._changed = change.values(optimizer, group)
+        self._own = {name: group[name] for name in self._changed}
+        group.update(self._changed)
+
+    def restore(self) -> None:
+        # Another hook may have replaced a changed value. Undo the change in it, or that would compound every step.
+        replaced = [name for name, value in self._changed.items() if self._group[name] != value]
+        undone = self._change.inverse().values(self._optimizer, self._group) if replaced else {}
+        self._group.update(self._own | {name: undone.get(name, self._group[name]) for name in replaced})
+
+
+class Hyperparameters:
+    """Hooks that change the hyperparameters of these optimizers during each step."""
+
+    def __init__(self, optimizers: Sequence[Any]) -> None:
+        hooked = with_hooks(optimizers)
+        self._optimizers = hooked if all(map(_has_plain_lr, hooked)) else []
+        self._run_factor = self._warmup = 1.0
+        self._translation = UNTRANSLATED
+        self._is_fresh = not any(each.state for each in self._optimizers)
+        self._changed: list[_ChangedGroup] = []
+        self._hooks = [each.register_step_pre_hook(self._before_step) for each in self._optimizers]
+        self._hooks += [each.register_step_post_hook(self._restore) for each in self._optimizers]
+        self._hooks += [each.register_load_state_dict_post_hook(self._loaded) for each in self._optimizers]
+
+    @property
+    def lr_factor(self) -> float:
+        """Factor on the learning rate."""
+        return self._run_factor * (self._warmup if self._is_fresh else 1.0) if self._optimizers else 1.0
+
+    @property
+    def step_decay_factor(self) -> float:
+        """Factor on lr * weight_decay."""
+        return self.lr_factor * self._translation.decay_factor
+
+    def follow(self, lr_factor: float, warmup: float = 1.0, translation: Translation = UNTRANSLATED) -> None:
+        """Use these changes from the next step on.
+
+        lr_factor: includes that of the translation. warmup: applies unless the optimizers' state was restored.
+        """
+        self._run_factor, self._warmup, self._translation = lr_factor, warmup, translation
+
+    def _loaded(self, optimizer: Any) -> None:
+        self._is_fresh &= not optimizer.state
+
+    def _before_step(self, _: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Apply the changes, and wrap the step's closure if it has one. `args` starts with the optimizer."""
+        self._apply()
+        if callable(kwargs.get("closure")):
+            return args, {**kwargs, "closure": partial(self._call_unchanged, kwargs["closure"])}
+        if len(args) > 1 and callable(args[1]):
+            return (args[0], partial(self._call_unchanged, args[1]), *args[2:]), kwargs
+        return None
+
+    def _call_unchanged(self, closure: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Run a closure with the script's own values, which it may change, as in Lightning's `training_step`."""
+        self._restore()
+        loss = closure(*args, **kwargs)
+        self._apply()
+        return loss
+
+    def _apply(self) -> None:
+        self._restore()  # the last step may have raised an error
+        # Optimizers may share a group.
+        groups = {id(group): (each, group) for each in self._optimizers for group in each.param_groups}.values()
+        change = _Change(self.lr_factor, self._translation)
+        self._changed = [_ChangedGroup(optimizer, group, change) for optimizer, group in groups]
+
+    def _restore(self, *_: object) -> None:
+        while self._changed:
+            self._changed.pop().restore()
+
+    @contextlib.contextmanager
+    def visible(self) -> Iterator[None]:
+        """Show the real values within this block, for a logger."""
+        self._apply()
+        try:
+            yield
+        finally:
+            self._restore()
+
+    def close(self) -> None:
+        """Give the optimizers their own values back for good."""
+        self._restore()
+        self._optimizers, self._translation = [], UNTRANSLATED
+        while self._hooks:
+            self._hooks.pop().remove()

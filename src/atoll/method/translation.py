@@ -1,0 +1,60 @@
+"""Translates a recipe that was tuned for a large batch to a learner that has 1/k of that batch (R46).
+
+    learning rate x k^(-1/3)
+    weight decay  x k^(1/3)       so that lr * weight_decay stays
+    Adam's beta2  ^ (1/k)         so that its memory in tokens stays
+
+A smaller batch has noisier gradients, and the outer step lengthens each update, so the recipe's own learning rate is
+too high. docs/reference/quality.md has the trials.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+LR_EXPONENT = 1 / 3
+BATCH_RATIO_MAX = 128.0
+"""Limit on k. Above it, the learners more likely count rows than tokens."""
+
+
+class Translation(NamedTuple):
+    """How a learner's hyperparameters differ from the recipe's. Without `--recipe-batch-tokens`, they are equal."""
+
+    batch_ratio: float = 1.0
+    """k: the recipe's batch, divided by the run's `batch_tokens`."""
+
+    @property
+    def lr_factor(self) -> float:
+        """Factor on the learning rate."""
+        return float(self.batch_ratio**-LR_EXPONENT)
+
+    @property
+    def decay_factor(self) -> float:
+        """Factor on decoupled weight decay."""
+        return float(self.batch_ratio**LR_EXPONENT)
+
+    def beta2(self, beta2: float) -> float:
+        """Return Adam's beta2, given the recipe's."""
+        return float(beta2 ** (1 / self.batch_ratio))
+
+    def muon_momentum(self, momentum: float) -> float:
+        """Return Muon's momentum, given the recipe's."""
+        return momentum
+
+    def describe(self) -> str:
+        """Return the changes as a clause for the console."""
+        if self.batch_ratio == 1:
+            return "Atoll keeps the recipe; with several learners, give each a part of that batch"
+        doubt = "; check that all scripts pass tokens to step(), not rows" * (self.batch_ratio == BATCH_RATIO_MAX)
+        return (
+            f"Atoll multiplies the learning rate by {self.lr_factor:.2g} and the weight decay by "
+            f"{self.decay_factor:.2g}, and raises Adam's beta2 to the power of 1/{self.batch_ratio:g}{doubt}"
+        )
+
+
+UNTRANSLATED = Translation()
+
+
+def batch_ratio_of(recipe_batch_tokens: int, batch_tokens: float) -> float:
+    """Return k, from 1 to its limit. It has two digits, because padding makes a measured batch vary."""
+    return min(max(1.0, float(f"{recipe_batch_tokens / batch_tokens:.2g}")), BATCH_RATIO_MAX)
