@@ -13,7 +13,7 @@ import tempfile
 import tomllib
 from base64 import b64decode
 from collections import defaultdict
-from itertools import pairwise
+from itertools import pairwise, product
 from pathlib import Path
 from statistics import median_high
 from struct import iter_unpack
@@ -168,22 +168,24 @@ def merge(deltas, weights, layout, method, clips, scale=1.0, anchor=None, decays
 
 
 def bands(layout, matrices, most):
-    """Yield (start, rows, columns) of every band of a fragment (section 6)."""
+    """Yield the positions [rows, columns] of every band of a fragment (section 6)."""
     start = 0
-    for (_, size, _), (rows, columns, offset) in zip(layout, matrices):
-        for cut in range(offset, offset + size, RANGE) if rows else ():
-            low, end = -(-cut // columns), min(cut + RANGE, offset + size) // columns
-            while low < end:
-                high = min(end, (low // rows + 1) * rows)
-                for band in torch.arange(low, high).tensor_split(1 if columns <= most else -((low - high) // most)):
-                    yield start + int(band[0]) * columns - offset, len(band), columns
-                low = high
+    for (_, size, _), shape in zip(layout, matrices):
+        for x in torch.arange(start, start + size).view(shape).permute(0, 2, 4, 1, 3).flatten(0, 2) if shape else ():
+            short, long = (x := x if len(x) <= len(x.T) else x.T).shape
+            for rows, columns in product(even(short, most), even(long, 2**24 // min(short, most))):
+                yield x[rows, columns]
         start += size
 
 
-def orthogonalized(band, weights, before, power):
+def even(size, most):
+    count = math.ceil(size / most)
+    return [slice(size * i // count, size * (i + 1) // count) for i in range(count)]
+
+
+def orthogonalized(band, weights, before, power, gate=True):
     ratio = torch.nan_to_num(band.double().norm() / weights.double().norm())
-    power *= float(((ratio - 0.003) / (0.02 - 0.003)).clamp(0, 1))
+    power *= float(((ratio - 0.003) / (0.02 - 0.003)).clamp(0, 1)) if gate else 1
     cosine = torch.nan_to_num((band.double() * before).sum() / band.double().norm() / before.double().norm())
     power *= 1 - float(((cosine - 0.5) / (0.8 - 0.5)).clamp(0, 1)) * bool(before.norm() > TINY)
     u, s, v = torch.linalg.svd(band.double(), full_matrices=False)
@@ -198,22 +200,18 @@ def check_orthogonalized(run, line, plain, theta, momentum):
     p, folder = line["fragment"], run.dir / f"contributions/slot-{line['slot']:08d}"
     files = sorted(folder.glob(f"orthogonalized-{line['version'][0]}.*"))
     kept = whole(files, "orthogonalized", run.trained[p], run.cuts[p][-1])[0]["delta"]
-    for start, rows, columns in bands(run.run["layout"][p], run.run["matrices"][p], run.set["band_rows"]):
-        ours, theirs, *before = (
-            x[start : start + rows * columns].view(rows, columns) for x in (plain, kept, theta, momentum)
-        )
+    for at in bands(run.run["layout"][p], run.run["matrices"][p], line["band_rows"]):
+        ours, theirs, *before = (x[at] for x in (plain, kept, theta, momentum))
         if not ours.any():
             continue
         run.bands += 1
-        error = (orthogonalized(ours, *before, run.set["spectral_power"]) - theirs).norm() / max(
-            float(ours.double().norm()), TINY
-        )
+        exact = orthogonalized(ours, *before, run.set["spectral_power"], run.set["update_ratio_gate"])
+        error = (exact - theirs).norm() / max(float(ours.double().norm()), TINY)
         if error <= TOLERANCE:
-            ours.copy_(theirs)
+            plain[at] = theirs
         else:  # the syncer leaves a band as it is if its decomposition fails
-            must(
-                torch.equal(ours, theirs), f"slot {line['slot']}: the band at {start} is off by {error:.2g} of its norm"
-            )
+            off = f"slot {line['slot']}: the band at {int(at[0, 0])} is off by {error:.2g} of its norm"
+            must(torch.equal(ours, theirs), off)
             run.skipped_bands += 1
     must(torch.equal(plain, kept), f"slot {line['slot']}: the merge does not give the kept delta")
     return kept
@@ -250,8 +248,8 @@ class Run:
         must([x["i"] for x in self.lines] == list(range(len(self.lines))), "lines of the tape are missing")
         self.run, self.set = self.lines[0], self.lines[0]["settings"]
         must(
-            self.run["kind"] == "runline" and self.heads[-1]["schema"] == 10,
-            "the tape does not begin a run, in schema 10",
+            self.run["kind"] == "runline" and self.heads[-1]["schema"] == 11,
+            "the tape does not begin a run, in schema 11",
         )
         self.P, self.s = self.set["fragments"], self.set["interval"] // self.set["fragments"]
         self.trained = self.run["fragment_sizes"]

@@ -1,10 +1,10 @@
-"""What merging costs the syncer, per value of a fragment: bytes checked, merged, outer step, update, digests.
+"""What merging costs the syncer: bytes checked, merged, orthogonalized, outer step, update, digests.
 
     python -m benchmarks.speed.merge
-    python -m benchmarks.speed.merge --values 16777216 --repeat 5 --merge rda
+    python -m benchmarks.speed.merge --width 1024 --learners 2 --merge rda
 
-Contributions are in bf16 and in no cache. For comparison, the same run
-measures a copy of as many fp32 values.
+The fragment is one layer of a Llama. At the default width, it has 218M parameters, and the benchmark needs 9 GB of
+memory. Contributions are in bf16 and in no cache. For comparison, the same run measures a copy of as many fp32 values.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from threadpoolctl import threadpool_limits
 
 from atoll.common.allocator import tune_allocator
 from atoll.common.thread_pool import ThreadPool
+from atoll.method.bands import BAND_ROWS
 from atoll.method.outer_step import OuterRates
 from atoll.method.rules import MERGE_RULES
 from atoll.protocol.config import RunConfig
@@ -34,7 +35,13 @@ from atoll.tensors import kernels, kernels_numpy
 from atoll.tensors.layout import TensorSpec, make_layout
 from benchmarks.common import circumstances, write
 
-WIDTH = 4096
+
+def layer(width: int) -> list[TensorSpec]:
+    """Return the matrices of a layer with the proportions of Llama 3."""
+    hidden, shared = 7 * width // 2, width // 4
+    rows = {"q": width, "k": shared, "v": shared, "out": width, "gate": hidden, "up": hidden}
+    shapes = {name: (count, width) for name, count in rows.items()} | {"down": (width, hidden)}
+    return [TensorSpec(name, shape, "float32") for name, shape in shapes.items()]
 
 
 def timed(work: Callable[[], Any], values: int, repeat: int) -> dict[str, float]:
@@ -49,14 +56,11 @@ def timed(work: Callable[[], Any], values: int, repeat: int) -> dict[str, float]
 
 
 class Bench:
-    """One fragment of `values` parameters, in matrices of 1,024 x 4,096 and one embedding."""
+    """A merger of one fragment."""
 
-    def __init__(self, values: int, threads: int, rule: str) -> None:
-        sizes = [min(4_194_304, values - start) for start in range(0, values, 4_194_304)]
-        specs = [
-            TensorSpec(f"t{i:03}", (size // WIDTH, WIDTH), "float32", embedding=i == 0) for i, size in enumerate(sizes)
-        ]
-        settings = {"run_id": "bench", "steps": 1, "fragments": 1, "interval": 1, "merge": rule}
+    def __init__(self, specs: list[TensorSpec], threads: int, rule: str) -> None:
+        values = sum(spec.size for spec in specs)
+        settings = {"run_id": "bench", "steps": 1, "fragments": 1, "interval": 1, "merge": rule, "update_ratio_gate": 0}
         self.pool, self.values = ThreadPool(threads), values
         self.merger = Merger(RunConfig.from_dict(settings), make_layout(specs, 1), self.pool)
         self.decay = np.full(len(specs), 1e-3, np.float32).tobytes()
@@ -82,40 +86,38 @@ class Bench:
             for payload, row in zip(payloads, rows, strict=True)
         ]
 
-    def merge(self, sent: list[Sent]) -> None:
+    def merge(self, sent: list[Sent], band_rows: int) -> None:
         """To the bytes of a new version, which is then forgotten."""
         inputs = tuple(Input(ContributionId(SessionId(f"l{i}", 1), 0, 1), each.weight) for i, each in enumerate(sent))
-        action = Merge(1, 0, Version(1, 0), Version(1, 1), inputs, OuterRates(0.7, 0.5))
+        action = Merge(1, 0, Version(1, 0), Version(1, 1), inputs, OuterRates(0.7, 0.5), band_rows=band_rows)
         assert self.merger.merge(action, self.state, sent)[0].finite
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--values", type=int, default=16_777_216)
+    parser.add_argument("--width", type=int, default=4096)
+    parser.add_argument("--learners", type=int, default=8)
     parser.add_argument("--threads", type=int, default=os.cpu_count() or 1)
-    parser.add_argument("--repeat", type=int, default=5)
+    parser.add_argument("--repeat", type=int, default=3)
     parser.add_argument("--merge", choices=list(MERGE_RULES), default="orthogonalize")
     args = parser.parse_args()
-    if min(args.values, args.threads, args.repeat) < 1:
-        parser.error("--values, --threads and --repeat must be at least 1")
-    args.values = -(-args.values // WIDTH) * WIDTH
+    if min(args.width // 8, args.learners, args.threads, args.repeat) < 1:
+        parser.error("--width must be at least 8, and --learners, --threads and --repeat at least 1")
     tune_allocator()  # these two as in the syncer
     threadpool_limits(1, "blas")
     assert not kernels.missing(), kernels.missing()
-    results: dict[str, Any] = {}
-    source = np.ones(args.values, np.float32)
-    target = np.empty_like(source)
-    results["copy_fp32"] = timed(lambda: np.copyto(target, source), args.values, args.repeat)
-    bench = Bench(args.values, args.threads, args.merge)
-    for learners in (2, 4, 8):
-        payloads = [bench.payload(seed) for seed in range(learners)]
-        sent = bench.check(payloads)
-        check = timed(partial(bench.check, payloads), args.values, args.repeat)
-        merge = timed(partial(bench.merge, sent), args.values, args.repeat)
-        both = {name: round(check[name] + merge[name], 2) for name in check}
-        results[f"M={learners}"] = {"check": check, "merge": merge, "both": both}
-        print(f"M={learners}: check {check}, merge {merge}, both {both}", flush=True)
-    write("merge", {**circumstances(), "values": args.values, "threads": args.threads, **results})
+    bench = Bench(layer(args.width), args.threads, args.merge)
+    measure = partial(timed, values=bench.values, repeat=args.repeat)
+    payloads = [bench.payload(seed) for seed in range(args.learners)]
+    results = {
+        "copy_fp32": measure(partial(np.copyto, np.ones(bench.values, np.float32), bench.state.theta)),
+        "check": measure(partial(bench.check, payloads)),
+    }
+    sent = bench.check(payloads)
+    for rows in BAND_ROWS if MERGE_RULES[args.merge].orthogonalizes else BAND_ROWS[:1]:
+        merge = measure(partial(bench.merge, sent, rows))
+        results[f"merge, {rows} rows"] = merge | {"latency_s": round(merge["wall_ns"] * bench.values / 1e9, 2)}
+    write("merge", {**circumstances(), **vars(args), "values": bench.values, **results})
 
 
 if __name__ == "__main__":

@@ -170,6 +170,7 @@ def setting_of(word: str) -> tuple[str, Any]:
             "grace_factor",
             "band_rows",
             "spectral_power",
+            "update_ratio_gate",
             "keep_recipe",
             "recipe_batch_tokens",
             "lr_factor_max",

@@ -245,7 +245,7 @@ def _settings(trial: Trial, task: Task, tensors: tuple[TensorSpec, ...]) -> dict
     recipe = Recipe(trial.accumulation, is_scalable([Trainee(trial, task).optimizer]), trial.lr <= TINY_LR)
     recipe = recipe._replace(steps_per_epoch=trial.steps, private=trial.machines[0].site is not None)
     config = adapted(config, length, recipe, tensors, keeps_interval=is_given or "fragments" in settings)
-    names = "interval", "stretch_max", "batch_divisor", "lr_factor_max", "payload"
+    names = "interval", "stretch_max", "batch_divisor", "lr_factor_max", "payload", "update_ratio_gate"
     chosen = {name: getattr(config, name) for name in names}
     return {
         "fragments": fragments_of(tensors, config.interval),

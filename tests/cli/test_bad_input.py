@@ -234,7 +234,7 @@ def test_joining_the_directory_of_an_older_run__says_so_at_once(here, capsys, mo
     Path("old").mkdir(parents=True)
     Path("old/run.toml").write_text('run_id = "old"\nstale_max = 6\nbatch_divisor = 1\n')
     monkeypatch.setenv("ATOLL_JOIN", "old")
-    assert "is from Atoll 0.6 or older" in refused(capsys, "run", "--", "true")
+    assert "is from Atoll 0.7 or older" in refused(capsys, "run", "--", "true")
 
 
 def test_init__with_the_directory_of_a_run__names_its_model(here, capsys) -> None:

@@ -15,7 +15,7 @@ from atoll.protocol.link_fit import LinkFit
 from atoll.storage.tape.records import PhaseLine, QuorumLine, RunLine, SlotLine, TrafficLine
 from atoll.storage.tape.run_snapshot import RunSnapshot
 from atoll.syncer.machine.events import PauseRequested
-from atoll.syncer.machine.slots.traffic import Hysteresis
+from atoll.syncer.machine.slots.hysteresis import Hysteresis
 from simulator.fake_models import FakeModel
 from simulator.specs import MS, LearnerSpec, S, Site
 from simulator.world import Unchecked

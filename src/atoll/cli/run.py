@@ -238,6 +238,7 @@ def join_run(options: Run, learners: int, run_dir: Location, command: Sequence[s
 def start_run(options: Run, learners: int, run_dir: Location, command: Sequence[str]) -> int:
     """Start a run, or continue the one in `run_dir`, with a syncer and learners."""
     settings_of(options, learners=options.min_ready or learners)
+    options.recipe_settings()
     evaluation = evaluation_of(options.eval)
     if options.track:
         check_tracker("track", options.track)

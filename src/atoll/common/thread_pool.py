@@ -38,14 +38,14 @@ class ThreadPool:
     """A fixed number of threads. Results keep the order of their items, so the thread count never changes a merge."""
 
     def __init__(self, threads: int) -> None:
-        self._running_max = threads + 1
+        self.threads, self._running_max = threads, threads + 1
         self._threads = ThreadPoolExecutor(threads, thread_name_prefix="atoll-range")
 
     def map(self, work: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
         """Apply `work` to all items and return the results in order. Do not call it from a thread of the pool.
 
-        Submits only a few items at a time, so that a long merge does not delay incoming data. If one fails, waits for
-        the running ones before raising, because they may still write to files that the caller closes.
+        Submits only a few items at a time, so that several callers take turns. If one fails, waits for the running
+        ones before raising, because they may still write to files that the caller closes.
         """
         if len(items) == 1:
             return [work(items[0])]

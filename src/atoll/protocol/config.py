@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from atoll.common.limits import COUNT_MAX, FRAGMENTS_MAX, NAME_PATTERN, NAME_RULE
 from atoll.common.options import advanced, option
 from atoll.errors import ConfigError
+from atoll.method.bands import BAND_ROWS
 from atoll.method.outer_step import AUTO_RATE
 from atoll.method.rules import MERGE_RULES
 from atoll.tensors.bits import BITS, PLAIN, UPDATE_BITS_MIN
@@ -32,7 +33,6 @@ STRETCH_MAX = 16
 """Limit on the factor by which slow links lengthen the default interval."""
 INTERVAL_MAX = STRETCH_MAX * INTERVAL
 LR_FACTOR_MAX = 2.0
-BAND_ROWS_MAX = 1024
 LEARNERS_MAX = 4096
 SHARDS_MAX = 1024
 STEPS_MAX = 10**12
@@ -232,8 +232,10 @@ class RunConfig(Method):
     """Format of contributions and updates on the wire."""
     downloads_max: int = INBOXES
     """Updates that a learner may download or hold at once. The syncer allows more if fragments are small."""
-    band_rows: int = 128
-    """Rows of a matrix that are orthogonalized together. More rows take more time per value."""
+    band_rows: int = BAND_ROWS[-1]
+    """Limit on the width of the bands that are orthogonalized. A slow syncer chooses narrower ones."""
+    update_ratio_gate: int = 1
+    """1: a band that barely moves its weights is orthogonalized less, which suits cautious fine-tunings."""
     spectral_power: float = 1.0
     """Largest power p of orthogonalization, which replaces each singular value s with s ** (1 - p). 0 turns it off."""
     exclusion: int = 1
@@ -292,8 +294,6 @@ class RunConfig(Method):
             between("steps", self.steps, 1, STEPS_MAX)
         between("batch_tokens", self.batch_tokens, 0, COUNT_MAX)
         between("recipe_batch_tokens", self.recipe_batch_tokens, 0, COUNT_MAX)
-        if self.recipe_batch_tokens and self.keep_recipe:
-            raise ConfigError("--recipe-batch-tokens changes the recipe, and --keep-recipe forbids that; give only one")
         between("seed", self.seed, -SEED_MAX, SEED_MAX)
         between("fragments", self.fragments, 1, FRAGMENTS_MAX)
         if self.interval < 1 or self.interval % self.fragments:
@@ -311,7 +311,8 @@ class RunConfig(Method):
         between("stretch_max", self.stretch_max, 1, 1 if self.locked else INTERVAL_MAX)
         between("steps_per_epoch", self.steps_per_epoch, 0, STEPS_MAX)
         between("batch_divisor", self.batch_divisor, 1, LEARNERS_MAX)
-        between("band_rows", self.band_rows, 2, BAND_ROWS_MAX)
+        between("band_rows", self.band_rows, 2, BAND_ROWS[-1])
+        between("update_ratio_gate", self.update_ratio_gate, 0, 1)
         between("keep_recipe", self.keep_recipe, 0, 1)
         between("exclusion", self.exclusion, 0, 1)
         between("stale_max", self.stale_max, 0, STEPS_MAX)
@@ -372,6 +373,11 @@ class RunConfig(Method):
     def update_bits(self) -> tuple[int, ...]:
         """The bits that updates may have. Synchronous modes have no final round to make up for rounding errors."""
         return (PLAIN,) if self.locked else tuple(max(bits, UPDATE_BITS_MIN) for bits in self.upload_bits)
+
+    @property
+    def first_band_rows(self) -> int:
+        """Width of the bands until merges have been timed. The synchronous modes never change it."""
+        return self.band_rows if self.locked else min(self.band_rows, BAND_ROWS[0])
 
     @property
     def inboxes(self) -> int:

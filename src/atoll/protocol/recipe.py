@@ -56,6 +56,8 @@ def adapted(
 ) -> RunConfig:
     """Return the settings of a new run, given the script of its first learner. Fragments are chosen afterward."""
     config = replace(config, steps_per_epoch=recipe.steps_per_epoch)
+    if config.recipe_batch_tokens:
+        config = replace(config, update_ratio_gate=0)
     if recipe.tiny_steps and not config.bits:
         config = replace(config, payload="fp32")
     if config.keep_recipe or config.locked:

@@ -71,6 +71,8 @@ class TensorSpec:
     """Values of a constant, row-major and little-endian. They may differ between learners when they join."""
     framework: Word = PYTORCH
     """Frameworks order the values of equal layers differently, so a run accepts only one."""
+    stack_axes: Annotated[tuple[int, ...], Meta(max_length=DIMENSIONS_MAX)] = ()
+    """Axes that count layers or experts, in ascending order. Leading ones need no entry (method/bands.py)."""
 
     @property
     def size(self) -> int:
@@ -111,6 +113,7 @@ class TensorSpec:
         shape = ",".join(map(str, self.shape))
         tied = f" = {' = '.join(self.aliases)}" if self.aliases else ""
         marks = f"{' embedding' if self.embedding else ''}{'' if self.kind == PARAMETER else f' {self.kind}'}"
+        marks += f" stacked along {','.join(map(str, self.stack_axes))}" * bool(self.stack_axes)
         framework = "" if self.framework == PYTORCH else f" ({self.framework})"
         return f"{self.name}{tied} {self.dtype}[{shape}]{marks}{framework}"
 
@@ -276,6 +279,8 @@ def _check_tensor(tensor: TensorSpec) -> None:
         raise LayoutError(f"tensor {tensor.describe()} is of an unknown kind; known: {', '.join(KINDS)}")
     if len(tensor.shape) > DIMENSIONS_MAX or any(n <= 0 for n in tensor.shape):
         raise LayoutError(f"tensor {tensor.describe()} must have at most {DIMENSIONS_MAX} dimensions, each above 0")
+    if list(tensor.stack_axes) != [axis for axis in range(len(tensor.shape)) if axis in tensor.stack_axes]:
+        raise LayoutError(f"tensor {tensor.describe()} must list axes of its shape, once each and in ascending order")
     if len(tensor.aliases) > ALIASES_MAX:
         raise LayoutError(
             f"tensor {tensor.name!r} has {len(tensor.aliases)} other names; at most {ALIASES_MAX} are supported, so "

@@ -202,18 +202,18 @@ def _check_file(file: Location, bytes_max: int) -> None:
 
 
 def check_version(path: Location) -> None:
-    """Raise RunError if `path` holds a run that a version before 0.7 has begun."""
+    """Raise RunError if `path` holds a run that a version before 0.8 has begun."""
     with contextlib.suppress(OSError, ValueError):
         _check_file(file := path / "run.toml", SETTINGS_BYTES_MAX)
         _current(read_toml(file), path)
 
 
 def _current(settings: dict[str, Value], path: Location) -> dict[str, Value]:
-    """Return a run's settings, unless they lack one that every run has had since 0.7."""
-    if "stale_max" in settings and "steps_per_epoch" not in settings:
+    """Return a run's settings, unless they lack one that every run has had since 0.8."""
+    if "stale_max" in settings and "recipe_batch_tokens" not in settings:
         step = "" if isinstance(path, Path) else f"download {path}/model and "
         raise RunError(
-            f"run {path} is from Atoll 0.6 or older, which this version cannot read. If it is paused or over, "
+            f"run {path} is from Atoll 0.7 or older, which this version cannot read. If it is paused or over, "
             f"{step}continue with another `--run` and `--init {'model' if step else path / 'model'}`; otherwise get "
             f"its newest model with the old `atoll export {path} --to DIR` (before 0.5: `atoll pull`)"
         )

@@ -14,13 +14,14 @@ from dataclasses import dataclass
 from math import sqrt
 from typing import NamedTuple
 
+from atoll.method.bands import BAND_ROWS
 from atoll.protocol.config import Length
 from atoll.protocol.messages import ContributionId, RowRange, RowsRead, SessionId, Version
 from atoll.protocol.reasons import Reason
 from atoll.storage.tape.data_state import NO_DATA, DataState
 from atoll.tensors.bits import PLAIN
 
-TAPE_SCHEMA = 10
+TAPE_SCHEMA = 11
 VERSION_HISTORY = 64
 """Number of recent versions per fragment whose hashes are kept, so that a recovery can verify a learner's copy."""
 TIMED, ABANDONED, UNDO, BEST = "timed", "abandoned", "undo", "best"
@@ -174,7 +175,7 @@ NO_FLEET = FleetLine(0)
 
 @dataclass(frozen=True, slots=True)
 class TrafficLine:
-    """The syncer has adapted the quantization, the interval or the learning rate to the fleet, from `slot` on."""
+    """The syncer has adapted the quantization, the interval, the bands or the recipe to the fleet, from `slot` on."""
 
     now_ns: int
     slot: int
@@ -191,6 +192,8 @@ class TrafficLine:
     """The most learners that have divided the epochs at one time, and their newest factor."""
     batch_ratio: float = 0.0
     """The k of the recipe's translation; 0 until the run's batch is known, and without `recipe_batch_tokens`."""
+    band_rows: int = BAND_ROWS[0]
+    """Largest width of the bands that are orthogonalized."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -259,8 +262,8 @@ class RunLine:
     """Number of buffer values at the end of each fragment; empty: no buffers."""
     shard_shares: tuple[float, ...] = ()
     """Share of the model's values that each of several shards holds."""
-    matrices: tuple[tuple[tuple[int, int, int], ...], ...] = ()
-    """For each tensor of `layout`: rows and columns of its matrices (0: it has none), and where a slice begins."""
+    matrices: tuple[tuple[tuple[int, ...], ...], ...] = ()
+    """For each tensor of `layout`: its `Matrices` (method/bands.py); empty if it has none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -522,6 +525,8 @@ class SlotLine:
     """Size of the update for a learner that holds the version before."""
     backlog_weight: float = 0.0
     """Weight of a whole outer step, so `scale = sum(weights) / backlog_weight`; 0 without work from an outage."""
+    band_rows: int = 0
+    """Largest width of the bands that were orthogonalized."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,7 @@ class Context:
         self.tuned = config
         """The settings including operators' changes. They apply to slots that have not reached their quorum yet."""
         self.fleet = NO_FLEET
-        self.traffic = TrafficLine(0, 1, config.update_bits[0])
+        self.traffic = TrafficLine(0, 1, config.update_bits[0], band_rows=config.first_band_rows)
         self.layout = layout
         self.now_ns = 0
         self.data = DataLedger()

@@ -7,8 +7,9 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
-from atoll.common.limits import FragmentIndex, Hash, Hashes, PerFragment
+from atoll.common.limits import Count, FragmentIndex, Hash, Hashes, PerFragment
 from atoll.common.state_machine import SetTimer, Wake
+from atoll.method.bands import BAND_ROWS
 from atoll.method.outer_step import OuterRates
 from atoll.protocol.config import SHARDS_MAX
 from atoll.protocol.messages import Announce, ContributionId, SessionId, SyncerMessage, Version
@@ -117,6 +118,9 @@ class MergeDone:
     """Norm of the momentum before the merge."""
     coded_bytes: int = 0
     """Size of the quantized difference; 0: there is none."""
+    bands_ns: Count = 0
+    """Wall time of the orthogonalization."""
+    threads: Count = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -293,6 +297,8 @@ class Merge:
     """Whether the update is sent in fp32, because it is the last one."""
     bits: int = PLAIN
     """Bits per parameter to which the update is quantized."""
+    band_rows: Annotated[int, Meta(ge=2, le=BAND_ROWS[-1])] = BAND_ROWS[0]
+    """Largest width of the bands that are orthogonalized."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ from pathlib import Path
 from atoll.common.bucket import Location
 from atoll.common.version import __version__
 from atoll.errors import CANNOT_START, AtollError, ConfigError, RunError
-from atoll.method.orthogonalize import matrix_shape
+from atoll.method.bands import matrices_of
 from atoll.protocol.config import STRETCH_MAX, Length, RunConfig, downloads_max_of
 from atoll.protocol.messages import Hello, Refuse
 from atoll.protocol.recipe import adapted
@@ -189,7 +189,7 @@ class Bootstrap:
             buffer_sizes=opened.layout.buffer_sizes,
             shard_shares=shares_of(parts_of(opened.layout, self.shards)) if self.shards > 1 else (),
             matrices=tuple(
-                tuple((*(matrix_shape(tensor) or (0, 0)), tensor.start) for tensor in fragment.tensors)
+                tuple(tuple(matrices_of(tensor) or ()) for tensor in fragment.tensors)
                 for fragment in opened.layout.fragments
             ),
         )

@@ -49,6 +49,8 @@ class ShardHost:
         self._reserve, self._dispatch, self._fail, self._notice = reserve, dispatch, fail, notice
         threadpool_limits(1, "blas")  # the pool uses all cores, and threads of BLAS would change its rounding
         self._pool = ThreadPool(threads or default_threads())
+        # A band can take a second, and uploads that waited for it would look like a slow link.
+        self._merge_pool = ThreadPool(self._pool.threads)
         self._bulk = BulkService(run_id, self._pool, self._uploaded, lambda session: dispatch(BulkProgress(session)))
         self._bulk.caps.whole = None if bytes_s is None else RateLimit(bytes_s)
         self._shard: Shard | None = None
@@ -88,7 +90,7 @@ class ShardHost:
             layout,
             rundir,
             self._bulk,
-            self._pool,
+            self._merge_pool,
             self._reserve,
             init=None if init is None else read,
             dispatch=self._dispatch,
@@ -137,4 +139,5 @@ class ShardHost:
         """Wait for the work in progress."""
         if self._shard is not None:
             self._shard.close()
+        self._merge_pool.close()
         self._pool.close()

@@ -1,4 +1,4 @@
-"""Merges contributions and takes the outer optimizer step, range by range.
+"""Merges contributions and takes the outer optimizer step, range by range and band by band.
 
 A merge begins when all its contributions are complete and checked. The RDA rule needs the norm of a tensor's merged
 direction before it can scale any of its values. `method/` decides, and `tensors/kernels.py` does the sums.
@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from operator import mul
 from typing import NamedTuple
@@ -18,7 +19,8 @@ import numpy as np
 
 from atoll.common.thread_pool import ThreadPool
 from atoll.method import weight_decay
-from atoll.method.orthogonalize import orthogonalize_values
+from atoll.method.bands import Band, bands_of
+from atoll.method.orthogonalize import orthogonalize, strength
 from atoll.method.rules import MERGE_RULES
 from atoll.method.weighting import normalized
 from atoll.protocol.config import RunConfig
@@ -150,18 +152,25 @@ class Merger:
         mixes = self._mixes(fragment, sent, sources, shares, action.rates.scale)
         theta, momentum = self._allocate_values(fragment), self._allocate_values(fragment)
         payload = theta.view(np.uint8) if action.exact else allocate(grid.cuts[-1])
+        # A band spans many ranges. The whole delta waits in the new momentum's buffer, so it needs no memory.
+        bands_ns = self._orthogonalize(action, state, sources, mixes, momentum) if self._rule.orthogonalizes else 0
 
         def step(index: int) -> _Row:
             found = grid.ranges[index]
-            here, payloads = slice(found.start, found.stop), [values_of(each, grid, index, kind) for each in sources]
+            here = slice(found.start, found.stop)
             if found.trained:
-                delta, update = self._delta(fragment, found, payloads, mixes, state), self._scratch_update(found)
+                delta, update = self._scratch.delta[: found.stop - found.start], self._scratch_update(found)
+                if self._rule.orthogonalizes:
+                    delta[:] = momentum[here]
+                else:
+                    self._sum(grid, index, sources, mixes, delta)
                 if kept is not None:
                     kept[here] = delta
                 arrays = self._decayed(found, mixes, state), state.momentum[here], theta[here], momentum[here], update
                 finite, figures = kernels.outer(delta, kernels_numpy.State(*arrays, *action.rates[:2]))
             else:
-                theta[here], momentum[here] = kernels_numpy.mean(payloads[: len(sent)], shares), 0.0
+                payloads = [values_of(each.payload, grid, index, kind) for each in sent]
+                theta[here], momentum[here] = kernels_numpy.mean(payloads, shares), 0.0
                 update, finite, figures = theta[here], bool(np.isfinite(theta[here]).all()), None
             if action.exact:
                 return _Row(digest(theta[here].data.cast("B")), finite, figures)
@@ -172,6 +181,7 @@ class Merger:
         rows = self._pool.map(step, range(len(grid)))
         update, finite = _update_of(payload, rows), all(row.finite for row in rows)
         done = MergeDone(action.slot, finite, self.hash_text(update.digests), len(payload), 0.0)
+        done = replace(done, bands_ns=bands_ns, threads=self._pool.threads)
         if not finite:
             return done, None
         if code := b"".join(row.code for row in rows):
@@ -248,22 +258,47 @@ class Merger:
         update = self._scratch.update
         return (update.view(np.uint16) if self._config.payload == "bf16" else update)[: found.stop - found.start]
 
-    def _delta(
-        self, fragment: int, found: Range, payloads: Sequence[np.ndarray], mixes: Sequence[Mix], state: State
-    ) -> np.ndarray:
-        """Return the merged delta for a range of parameters, in memory that the thread reuses."""
-        config, offsets = self._config, self._layout.fragments[fragment].offsets()
-        delta = self._scratch.delta[: found.stop - found.start]
+    def _sum(
+        self, grid: Grid, index: int, sources: Sequence[np.ndarray], mixes: Sequence[Mix], out: np.ndarray
+    ) -> None:
+        """Write the merged delta for a range of parameters to `out`."""
+        found, payloads = grid.ranges[index], [values_of(each, grid, index, self._config.payload) for each in sources]
         for segment in found.segments:
-            (tensor, start, _), mix = offsets[segment.tensor], mixes[segment.tensor]
-            values, *inputs = _cut([delta, *payloads[: len(mix.coefficients)]], found, segment)
+            mix = mixes[segment.tensor]
+            values, *inputs = _cut([out, *payloads[: len(mix.coefficients)]], found, segment)
             kernels.delta(inputs, mix.coefficients if mix.scale else (), mix.scale, values)
-            if self._rule.orthogonalizes:
-                before = state.theta[segment.start : segment.stop], state.momentum[segment.start : segment.stop]
-                orthogonalize_values(
-                    values, *before, tensor, segment.start - start, config.band_rows, config.spectral_power
-                )
-        return delta
+
+    def _orthogonalize(
+        self, action: Merge, state: State, sources: Sequence[np.ndarray], mixes: Sequence[Mix], delta: np.ndarray
+    ) -> int:
+        """Write a fragment's orthogonalized delta to `delta`. Return the wall time of its bands in nanoseconds."""
+        config, grid = self._config, self.grids[action.fragment]
+
+        def sum_range(index: int) -> None:
+            self._sum(grid, index, sources, mixes, delta[grid.ranges[index].start : grid.ranges[index].stop])
+
+        def orthogonalize_all(bands: Sequence[Band]) -> None:
+            for band in bands:
+                values, before = band.of(delta), band.of(state.momentum)
+                if share := strength(values, before, band.of(state.theta) if config.update_ratio_gate else None):
+                    orthogonalize(values, before, share * config.spectral_power)
+
+        self._pool.map(sum_range, [index for index, found in enumerate(grid.ranges) if found.trained])
+        started_ns = time.perf_counter_ns()
+        self._pool.map(orthogonalize_all, _jobs(bands_of(self._layout.fragments[action.fragment], action.band_rows)))
+        return time.perf_counter_ns() - started_ns
+
+
+def _jobs(bands: Iterable[Band]) -> list[list[Band]]:
+    """Group small bands. The largest come first, so that all threads end at about the same time."""
+    jobs, room = list[list[Band]](), 0
+    for band in sorted(bands, key=lambda each: -each.size):
+        if band.size > room:
+            jobs.append([])
+            room = RANGE_VALUES
+        jobs[-1].append(band)
+        room -= band.size
+    return jobs
 
 
 def _update_of(payload: np.ndarray, rows: Sequence[_Row]) -> Update:

@@ -82,4 +82,6 @@ def merged(fragment: int, answers: Mapping[int, MergeDone], join: Join) -> Merge
         hypot(*(part.step_norm for part in parts)),
         before,
         sum(part.coded_bytes for part in parts),
+        max(part.bands_ns for part in parts),
+        sum(part.threads for part in parts),
     )

@@ -64,9 +64,7 @@ class Adaptation:
             return line
         ratio = batch_ratio_of(config.recipe_batch_tokens, batch_tokens)
         if ratio != line.batch_ratio:
-            batches = (
-                f"the recipe's batch has {config.recipe_batch_tokens:,} tokens, and a learner's {batch_tokens:,.0f}"
-            )
+            batches = f"the recipe's batch is {config.recipe_batch_tokens:,} tokens and a learner's {batch_tokens:,.0f}"
             self._announce(f"{batches}, so {Translation(ratio).describe()}")
         return replace(line, batch_ratio=ratio)
 

@@ -430,7 +430,7 @@ class SlotEngine:
     def commit_done(self, number: int) -> None:
         """Apply the commit of a slot. Its duration shortens the grace of later slots."""
         slot = self.merging.commit_done(number)
-        self._traffic.committed(slot.merge_started_ns, slot.merge_started_ns + slot.merge_ns)
+        self._traffic.bands.committed(slot)
         self._xi_sync.add_steady(self._ctx.now_ns - slot.closed_ns, self._step_ns())
 
     def send_pace(self, member: Member) -> None:

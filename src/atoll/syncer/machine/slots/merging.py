@@ -91,7 +91,8 @@ class Merging:
         slot.weighted = weights, rates
         inputs = tuple(Input(c.id, weight, c.clip) for c, weight in zip(slot.inputs, weights, strict=True))
         version = self._fragments.next_version(fragment)
-        self._ctx.act(Merge(slot.number, fragment, base, version, inputs, rates, slot.exact, slot.bits))
+        slot.band_rows = self._ctx.traffic.band_rows
+        self._ctx.act(Merge(slot.number, fragment, base, version, inputs, rates, slot.exact, slot.bits, slot.band_rows))
 
     def _weigh(self, slot: Slot) -> Weighted:
         """Weight the inputs, accounting for ready learners that contributed to this fragment before but not now."""

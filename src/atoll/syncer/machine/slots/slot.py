@@ -90,6 +90,7 @@ class Slot:
     batch_tokens: float = 0.0
     """The run's batch when the inputs were weighted."""
     backlog_weight: float = 0.0
+    band_rows: int = 0
 
     def move(self, cause: str) -> None:
         self.state = SLOT.move(self.state, cause)
@@ -139,6 +140,7 @@ def slot_line(slot: Slot, before: Version, version: Version, now_ns: int) -> Slo
         slot.bits,
         done.coded_bytes or done.update_bytes,
         slot.backlog_weight,
+        slot.band_rows,
     )
 
 

@@ -7,54 +7,25 @@ doubles whenever an increase is soon reverted.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 from math import ceil
-from statistics import median
 
-from atoll.common.state_machine import YOUNG
 from atoll.protocol.link_fit import LinkFit, decisive, describe
 from atoll.protocol.messages import LinkSpeed
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.slots.adaptation import Adaptation
+from atoll.syncer.machine.slots.band_width import MERGE_SPARE, BandWidth
+from atoll.syncer.machine.slots.hysteresis import SPARE, Hysteresis
 from atoll.syncer.machine.slots.progress import RunProgress
 from atoll.tensors.bits import PLAIN, UPDATE_BITS_HARMLESS
 
-SPARE, PLAIN_SPARE = 1.3, 3.0
-"""Factor by which the links must be faster than necessary before the traffic rises. Ending the quantization needs
-more: it gains little, and TCP may move large updates at a far lower rate than small ones."""
-CALM_ROUNDS, CALM_ROUNDS_MAX = 2, 64
-MERGE_SPARE = 1.5
-"""Factor by which a round must outlast its merges, so that they do not queue up."""
+PLAIN_SPARE = 3.0
+"""Factor by which the links must be faster than necessary before the quantization ends. That gains little, and TCP may
+move large updates at a far lower rate than small ones."""
 RUN_ROUNDS_MIN = 8
 """The interval never grows so long that the run has fewer rounds."""
-
-
-class Hysteresis:
-    """Keeps a setting from oscillating. Higher values mean less traffic; it rises after a round of overload."""
-
-    def __init__(self, round_slots: int) -> None:
-        self._round_slots = round_slots
-        self._calm_rounds = CALM_ROUNDS
-        self._above: list[int] = []
-        self._below: list[int] = []
-        self._slots_since_fall: int | None = None
-
-    def next(self, value: int, needed: int, ample: int, *, at_once: bool = False) -> int:
-        """Return the value for the next slot. needed: the least that works. ample: the least with room to spare."""
-        self._above = [*self._above, needed] if needed > value else []
-        self._below = [*self._below, ample] if ample < value else []
-        since = self._slots_since_fall = None if self._slots_since_fall is None else self._slots_since_fall + 1
-        if len(self._above) >= (1 if at_once else self._round_slots):
-            if since is not None:
-                soon = since < CALM_ROUNDS_MAX * self._round_slots
-                self._calm_rounds = min(2 * self._calm_rounds, CALM_ROUNDS_MAX) if soon else CALM_ROUNDS
-            value, self._above, self._slots_since_fall = min(self._above), [], None
-        elif len(self._below) >= self._calm_rounds * self._round_slots:
-            value, self._below, self._slots_since_fall = max(self._below), [], 0
-        return value
 
 
 class TrafficControl:
@@ -68,19 +39,7 @@ class TrafficControl:
         self._adaptation = Adaptation(ctx, roster)
         self._stretch = Hysteresis(config.fragments)
         self._fewer_bits = Hysteresis(config.fragments)
-        self._merges: deque[tuple[int, int]] = deque(maxlen=max(YOUNG, config.fragments))
-        """For the newest merges: their own time without the queue, and the time to store their line."""
-        self._merged_ns = 0
-
-    def committed(self, started_ns: int, merged_ns: int) -> None:
-        """Record the times of a merge whose line is stored now. Merges run one at a time."""
-        self._merges.append((max(0, merged_ns - max(started_ns, self._merged_ns)), self._ctx.now_ns - merged_ns))
-        self._merged_ns = max(merged_ns, self._merged_ns)
-
-    def _merging_round_ns(self) -> float:
-        """Return the shortest round that the syncer can keep up with. Medians ignore an outage of the store."""
-        merge_ns, commit_ns = map(median, zip(*self._merges or [(0, 0)], strict=True))
-        return float(MERGE_SPARE * (self._config.fragments * merge_ns + commit_ns))
+        self.bands = BandWidth(ctx)
 
     def review(self, slot: int, step_ns: float) -> None:
         """Decide the traffic from `slot` on. step_ns: the duration of one step of the run."""
@@ -89,7 +48,8 @@ class TrafficControl:
         run_steps = self._progress.total_steps()
         stretch, stretch_cause = self._next_stretch(slot, ready, round_ns, run_steps)
         bits, bits_cause = self._next_bits(ready, stretch * round_ns)
-        line = self._adaptation.with_lr_factor(replace(before, bits=bits, stretch=stretch), run_steps)
+        line = replace(before, bits=bits, stretch=stretch, band_rows=self.bands.next_rows(slot, stretch * round_ns))
+        line = self._adaptation.with_lr_factor(line, run_steps)
         line = self._adaptation.with_batch_ratio(line, slot)
         if line != before:
             line = replace(line, now_ns=self._ctx.now_ns, slot=slot, stretch_reason=stretch_cause)
@@ -117,7 +77,7 @@ class TrafficControl:
         """
         member = self._decisive(ready, lambda link: self._fit.shortest_round(link)[0])
         link_ns, limit = self._fit.shortest_round(member.link)
-        merging_ns = self._merging_round_ns()
+        merging_ns = self.bands.shortest_round_ns()
         needs = [(link_ns, _cause(member, limit))]
         needs += [(merging_ns, f"the syncer needs {merging_ns / MERGE_SPARE / 1e9:.3g} s to merge a round")]
         if self._config.usual_stretch > 1:

@@ -1,0 +1,87 @@
+"""Chooses the widest bands that the syncer has time to orthogonalize (R47).
+
+Neither the time of a step nor the speed of the cores is known in advance. So a run begins with the narrowest bands, and
+the times of their merges predict those of wider ones.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from itertools import pairwise
+from math import ceil
+from statistics import median
+from typing import NamedTuple
+
+from atoll.common.state_machine import YOUNG
+from atoll.method.bands import BAND_ROWS, relative_work, rows_enough
+from atoll.syncer.machine.context import Context
+from atoll.syncer.machine.slots.hysteresis import CALM_ROUNDS, SPARE, Hysteresis
+from atoll.syncer.machine.slots.slot import Slot
+
+MERGE_SPARE = 1.5
+"""Factor by which a round must outlast its merges, so that they do not queue up."""
+
+
+class _Timing(NamedTuple):
+    """The times of one merge, without its wait in the queue."""
+
+    bands_ns_per_work: float
+    rest_ns: float
+    commit_ns: float
+
+
+class BandWidth:
+    """Times the merges, and derives the width of bands and the shortest possible round from them."""
+
+    def __init__(self, ctx: Context) -> None:
+        config = self._config = ctx.config
+        self._ctx = ctx
+        widths = sorted({min(rows, config.band_rows) for rows in BAND_ROWS})
+        self._work = {rows: relative_work(ctx.layout, rows) for rows in widths}
+        self._widths = widths[:1] + [wide for low, wide in pairwise(widths) if self._work[wide] > self._work[low]]
+        self._enough_rows = min(rows_enough(ctx.layout), self._widths[-1])
+        self._narrower = Hysteresis(config.fragments)
+        self._timings: deque[_Timing] = deque(maxlen=max(YOUNG, config.fragments))
+        self._merged_ns = self._threads = 0
+        self._reported_rows = self._enough_rows
+
+    def committed(self, slot: Slot) -> None:
+        """Record the times of a merge whose line is stored now. Merges run one at a time."""
+        assert slot.merge is not None
+        merged_ns = slot.merge_started_ns + slot.merge_ns
+        merge_ns = max(0, merged_ns - max(slot.merge_started_ns, self._merged_ns))
+        bands_ns, work = min(slot.merge.bands_ns, merge_ns), self._work.get(slot.band_rows)
+        self._timings.append(_Timing(bands_ns / work if work else 0, merge_ns - bands_ns, self._ctx.now_ns - merged_ns))
+        self._merged_ns, self._threads = max(merged_ns, self._merged_ns), slot.merge.threads
+
+    def shortest_round_ns(self, band_rows: int | None = None) -> float:
+        """Return the shortest round that the syncer can keep up with, by default with the narrowest bands.
+
+        Medians ignore an outage of the store.
+        """
+        usual = _Timing(*map(median, zip(*self._timings or [(0, 0, 0)], strict=True)))
+        merge_ns = usual.rest_ns + usual.bands_ns_per_work * self._work[band_rows or self._widths[0]]
+        return MERGE_SPARE * (self._config.fragments * merge_ns + usual.commit_ns)
+
+    def next_rows(self, slot: int, round_ns: float) -> int:
+        """Return the width from `slot` on. The synchronous modes keep theirs, so that timing changes no result."""
+        rows = self._ctx.traffic.band_rows
+        if self._config.locked or len(self._widths) == 1 or not self._timings:
+            return rows
+        needed, ample = self._fitting(round_ns), self._fitting(round_ns / SPARE)
+        rows = -self._narrower.next(-rows, -needed, -ample)  # negated, because fewer rows mean less load
+        if max(rows, ample) < self._reported_rows and slot > CALM_ROUNDS * self._config.fragments:
+            self._report(rows, round_ns)
+        return rows
+
+    def _fitting(self, round_ns: float) -> int:
+        return max((rows for rows in self._widths if self.shortest_round_ns(rows) <= round_ns), default=self._widths[0])
+
+    def _report(self, rows: int, round_ns: float) -> None:
+        self._reported_rows = rows
+        wanted = next(each for each in self._widths if each >= self._enough_rows)
+        cores = ceil(self._threads * SPARE * self.shortest_round_ns(wanted) / round_ns)
+        self._ctx.notice(
+            f"the syncer is too slow to orthogonalize bands of {wanted:,} rows, so it uses {rows}, which may raise the "
+            f"loss; it would need about {cores:,} cores instead of {self._threads}"
+        )
