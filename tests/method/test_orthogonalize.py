@@ -11,10 +11,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.method.orthogonalize import bands, matrix_shape, orthogonalize, orthogonalize_values
+from atoll.method.orthogonalize import orthogonalize, strength
 from atoll.tensors.kernels_numpy import narrowed, widened
-from atoll.tensors.layout import BUFFER, TensorSpec
-from atoll.tensors.ranges import RANGE_VALUES
 
 AUDIT = runpy.run_path(str(Path(__file__).parents[2] / "tools" / "audit.py"))
 POWER = 1.0
@@ -91,45 +89,13 @@ def test_a_decomposition_that_fails__leaves_the_band(monkeypatch: pytest.MonkeyP
     assert np.array_equal(orthogonalized(values), values)
 
 
-@pytest.mark.parametrize(
-    ("framework", "name", "shape", "expected"),
-    [
-        ("pytorch", "linear.weight", (512, 64), (512, 64)),
-        ("pytorch", "conv1d.weight", (64, 32, 5), (64, 160)),
-        ("pytorch", "conv2d.weight", (64, 32, 3, 3), (64, 288)),
-        ("pytorch", "depthwise.weight", (64, 1, 3, 3), (64, 9)),
-        ("pytorch", "experts.up_proj", (8, 512, 64), (512, 64)),
-        ("pytorch", "norm.weight", (64,), None),
-        ("pytorch", "cls_token", (1, 1, 64), None),
-        ("jax", "conv.kernel", (3, 3, 32, 64), (32, 64)),
-        ("jax", "query.kernel", (512, 8, 64), (512, 512)),
-        ("jax", "query.bias", (8, 64), (8, 64)),
-        ("jax", "out.kernel", (8, 64, 512), (64, 512)),
-        ("jax", "stacked.dense.kernel", (12, 512, 2048), (512, 2048)),
-        ("jax", "stacked.query.kernel", (12, 512, 8, 64), (512, 512)),
-        ("jax", "stacked.lora_a", (12, 512, 4), (512, 4)),
-        ("jax", "stacked.lora_b", (12, 4, 512), (4, 512)),
-        ("jax", "stacked.norm.scale", (12, 512), (12, 512)),
-    ],
-)
-def test_matrices_of_a_tensor(framework: str, name: str, shape: tuple[int, ...], expected: tuple[int, int]) -> None:
-    tensor = TensorSpec(name, shape, "float32", framework=framework)
-    assert matrix_shape(tensor) == matrix_shape(tensor.slice_rows(0, 1)) == expected
-
-
-def test_embeddings__are_matrices__and_buffers_are_not() -> None:
-    assert matrix_shape(TensorSpec("wte", (100, 64), "float32", embedding=True)) == (100, 64)
-    assert matrix_shape(TensorSpec("table", (100, 64), "float32", kind=BUFFER)) is None
-
-
 @pytest.mark.parametrize(("cosine", "power"), [(1.0, 0.0), (0.8, 0.0), (0.65, 0.5), (0.5, 1.0), (-0.9, 1.0)])
 def test_a_band_that_continues_the_momentum__is_orthogonalized_less(cosine: float, power: float) -> None:
     band, sideways = np.float32([[4, 0], [0, 3]]), np.float32([[0, 5], [0, 0]])
-    momentum, values = cosine * band + (1 - cosine**2) ** 0.5 * sideways, band.flatten()
-    orthogonalize_values(values, 0 * values, momentum.ravel(), TensorSpec("w", (2, 2), "float32"), 0, 128, 1.0)
-    assert values == pytest.approx(orthogonalized(band, power).ravel())
+    momentum = cosine * band + (1 - cosine**2) ** 0.5 * sideways
+    assert strength(band, momentum) == strength(band, momentum, 0 * band) == pytest.approx(power, abs=1e-6)
     audited = AUDIT["orthogonalized"](*map(torch.tensor, (band, 0.0, momentum)), 1.0)
-    assert values == pytest.approx(audited.numpy().ravel())
+    assert orthogonalized(band, power) == pytest.approx(audited.numpy())
 
 
 @pytest.mark.parametrize(("share", "power"), [(1e-5, 0.0), (0.003, 0.0), (0.0115, 0.5), (0.02, 1.0), (np.inf, 1.0)])
@@ -137,33 +103,29 @@ def test_a_band_that_barely_moves_its_weights__is_orthogonalized_less__also_in_t
     share: float, power: float
 ) -> None:
     band = np.float32([[4, 0], [0, 3]])
-    values, weights = band.flatten(), np.float32([0, 5 / share, 0, 0])
-    orthogonalize_values(values, weights, 0 * values, TensorSpec("w", (2, 2), "float32"), 0, 128, 1.0)
-    assert values == pytest.approx(orthogonalized(band, power).ravel())
-    assert values == pytest.approx(
-        AUDIT["orthogonalized"](*map(torch.tensor, (band, weights, 0.0)), 1.0).numpy().ravel()
-    )
+    weights = np.float32([[0, 5 / share], [0, 0]])
+    assert strength(band, 0 * band, weights) == pytest.approx(power, abs=1e-6)
+    audited = AUDIT["orthogonalized"](*map(torch.tensor, (band, weights, 0.0)), 1.0)
+    assert orthogonalized(band, power) == pytest.approx(audited.numpy())
 
 
-@pytest.mark.parametrize("framework", ["pytorch", "jax"])
-def test_an_idle_expert__is_not_mixed_with_a_busy_one__also_in_a_slice(framework: str) -> None:
-    whole = TensorSpec("experts", (4, 12, 20), "float32", framework=framework)
-    busy, idle = matrix(12, 20, np.logspace(0, -1, 12)), 0.05 * matrix(12, 20, np.logspace(0, -1, 12), seed=1)
-    values = np.concatenate([busy, idle]).ravel()
-    orthogonalize_values(values, 0 * values, 0 * values, whole.slice_rows(1, 2), 0, 128, POWER)
-    assert np.array_equal(values.reshape(2, 12, 20), [orthogonalized(busy), orthogonalized(idle)])
+def test_without_the_gate__a_band_that_barely_moves__is_fully_orthogonalized__also_in_the_audit() -> None:
+    band = np.float32([[4, 0], [0, 3]])
+    assert strength(band, 0 * band) == 1
+    audited = AUDIT["orthogonalized"](*map(torch.tensor, (band, 1e9, 0.0)), 1.0, gate=False)
+    assert audited.numpy() == pytest.approx(orthogonalized(band))
 
 
-@given(st.integers(1, 3), st.integers(2, 400), st.integers(2, 3000), st.integers(2, 200), st.integers(0, 5))
-def test_bands__are_those_of_the_audit(stack: int, rows: int, columns: int, band_rows: int, skipped: int) -> None:
-    positions, offset = np.arange(stack * rows * columns), skipped * columns
-    ours = [
-        (band[0, 0], *band.shape)
-        for cut in range(0, len(positions), RANGE_VALUES)
-        for band in bands(positions[cut : cut + RANGE_VALUES], offset + cut, (rows, columns), band_rows)
-    ]
-    assert ours == list(AUDIT["bands"]([("w", len(positions), False)], [(rows, columns, offset)], band_rows))
-    assert all(min(band[1:]) <= band_rows for band in ours)
+@pytest.mark.parametrize("view", [lambda x: x[0], lambda x: x[:, 0], lambda x: x[..., 0], lambda x: x[:, 1].T])
+def test_a_view_of_many_blocks__changes_in_place__and_nothing_else_does(view, monkeypatch: pytest.MonkeyPatch) -> None:
+    values = np.random.default_rng(0).standard_normal((9, 10, 11), np.float32)
+    values[values > 1] = 0
+    expected = values.copy()
+    view(expected)[:] = orthogonalized(view(values).copy())
+    monkeypatch.setattr("atoll.method.orthogonalize.BLOCK_VALUES", 1)
+    monkeypatch.setattr("atoll.method.orthogonalize.BLOCK_LENGTH_MIN", 4)
+    orthogonalize(view(values), view(0 * values), POWER)
+    assert values == pytest.approx(expected, abs=1e-3)
 
 
 @given(SIDES, SIDES, st.floats(0.01, 0.99))

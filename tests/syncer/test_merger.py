@@ -64,7 +64,7 @@ class Bench:
 
     def merge(self, sent: list[Sent], n: int = 1, *, exact: bool = False, rates: OuterRates = RATES, bits: int = 16):
         inputs = tuple(Input(ContributionId(SessionId(f"l{i}", 1), 0, 1), each.weight) for i, each in enumerate(sent))
-        action = Merge(n, 0, Version(1, n - 1), Version(1, n), inputs, rates, exact, bits)
+        action = Merge(n, 0, Version(1, n - 1), Version(1, n), inputs, rates, exact, bits, self.config.first_band_rows)
         done, self.made = self.merger.merge(action, self.state, sent)
         return done
 
@@ -159,13 +159,12 @@ def test_orthogonalized_merges__match_the_audit__whatever_the_threads() -> None:
         found.append(torch.tensor(bench.adopt().momentum))
     assert torch.equal(*found)
     expected = torch.cat([by_audit(bench, sent)[0], torch.zeros(7)])
-    layout, matrices = [(spec.name, spec.size, False) for spec in specs[:2]], [(1100, 1000, 0), (16, 72, 0)]
-    for start, rows, width in AUDIT["bands"](layout, matrices, 32):
-        wholes = found[0], expected, bench.theta
-        ours, plain, theta = (each[start : start + rows * width].view(rows, width) for each in wholes)
+    layout, matrices = [(spec.name, spec.size, False) for spec in specs[:2]], [(1, 1100, 1, 1000, 1), (1, 16, 1, 72, 1)]
+    for at in AUDIT["bands"](layout, matrices, 32):
+        ours, plain, theta = found[0][at], expected[at], bench.theta[at]
         assert (ours - plain).norm() > 0.05 * plain.norm()
         assert (ours - AUDIT["orthogonalized"](plain, theta, torch.zeros(1), 1.0)).norm() < 1e-5 * plain.norm()
-        plain.copy_(ours)
+        expected[at] = ours
     assert torch.equal(found[0], expected), "everything else has the same bits"
 
 

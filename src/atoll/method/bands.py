@@ -15,13 +15,15 @@ import numpy as np
 
 from atoll.tensors.layout import PARAMETER, PYTORCH, Fragment, Layout, TensorSpec
 
-BAND_ROWS = (128, 256, 512, 1024)
+BAND_ROWS = (64, 128, 256, 512, 1024)
 """The widths from which a syncer chooses."""
+FIRST_ROWS = 128
+"""The width with which a run begins. Its bands take about as long as the rest of a merge."""
 BAND_VALUES_MAX = 2**24
 """Longer bands are cut, so that one embedding does not keep all other cores waiting."""
 SHARE_ENOUGH = 1 / 4
 """Share of the shorter side from which wider bands did not lower the loss."""
-PASS_NS, PRODUCT_NS, DECOMPOSITION_NS = 3.0, 0.04, 0.25
+PASS_NS, PRODUCT_NS, DECOMPOSITION_NS = 6.0, 0.07, 0.5
 """Measured time per value, per value and row, and per cubed row. Only their ratios matter."""
 
 

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from atoll.common.limits import COUNT_MAX, FRAGMENTS_MAX, NAME_PATTERN, NAME_RULE
 from atoll.common.options import advanced, option
 from atoll.errors import ConfigError
-from atoll.method.bands import BAND_ROWS
+from atoll.method.bands import BAND_ROWS, FIRST_ROWS
 from atoll.method.outer_step import AUTO_RATE
 from atoll.method.rules import MERGE_RULES
 from atoll.tensors.bits import BITS, PLAIN, UPDATE_BITS_MIN
@@ -377,7 +377,7 @@ class RunConfig(Method):
     @property
     def first_band_rows(self) -> int:
         """Width of the bands until merges have been timed. The synchronous modes never change it."""
-        return self.band_rows if self.locked else min(self.band_rows, BAND_ROWS[0])
+        return self.band_rows if self.locked else min(self.band_rows, FIRST_ROWS)
 
     @property
     def inboxes(self) -> int:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from math import sqrt
 from typing import NamedTuple
 
-from atoll.method.bands import BAND_ROWS
+from atoll.method.bands import FIRST_ROWS
 from atoll.protocol.config import Length
 from atoll.protocol.messages import ContributionId, RowRange, RowsRead, SessionId, Version
 from atoll.protocol.reasons import Reason
@@ -192,7 +192,7 @@ class TrafficLine:
     """The most learners that have divided the epochs at one time, and their newest factor."""
     batch_ratio: float = 0.0
     """The k of the recipe's translation; 0 until the run's batch is known, and without `recipe_batch_tokens`."""
-    band_rows: int = BAND_ROWS[0]
+    band_rows: int = FIRST_ROWS
     """Largest width of the bands that are orthogonalized."""
 
 

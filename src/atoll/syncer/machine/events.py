@@ -9,7 +9,7 @@ from msgspec import Meta
 
 from atoll.common.limits import Count, FragmentIndex, Hash, Hashes, PerFragment
 from atoll.common.state_machine import SetTimer, Wake
-from atoll.method.bands import BAND_ROWS
+from atoll.method.bands import BAND_ROWS, FIRST_ROWS
 from atoll.method.outer_step import OuterRates
 from atoll.protocol.config import SHARDS_MAX
 from atoll.protocol.messages import Announce, ContributionId, SessionId, SyncerMessage, Version
@@ -297,7 +297,7 @@ class Merge:
     """Whether the update is sent in fp32, because it is the last one."""
     bits: int = PLAIN
     """Bits per parameter to which the update is quantized."""
-    band_rows: Annotated[int, Meta(ge=2, le=BAND_ROWS[-1])] = BAND_ROWS[0]
+    band_rows: Annotated[int, Meta(ge=2, le=BAND_ROWS[-1])] = FIRST_ROWS
     """Largest width of the bands that are orthogonalized."""
 
 

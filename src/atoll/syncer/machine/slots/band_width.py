@@ -1,7 +1,7 @@
 """Chooses the widest bands that the syncer has time to orthogonalize (R47).
 
-Neither the time of a step nor the speed of the cores is known in advance. So a run begins with the narrowest bands, and
-the times of their merges predict those of wider ones.
+Neither the time of a step nor the speed of the cores is known in advance. So a run begins with narrow bands, and the
+times of their merges predict those of other widths.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from statistics import median
 from typing import NamedTuple
 
 from atoll.common.state_machine import YOUNG
-from atoll.method.bands import BAND_ROWS, relative_work, rows_enough
+from atoll.method.bands import BAND_ROWS, FIRST_ROWS, relative_work, rows_enough
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.slots.hysteresis import CALM_ROUNDS, SPARE, Hysteresis
 from atoll.syncer.machine.slots.slot import Slot
@@ -36,10 +36,13 @@ class BandWidth:
     def __init__(self, ctx: Context) -> None:
         config = self._config = ctx.config
         self._ctx = ctx
-        widths = sorted({min(rows, config.band_rows) for rows in BAND_ROWS})
+        enough_rows = rows_enough(ctx.layout)
+        # In a narrow model, bands are a small part of the work, so going below the first width would save nothing.
+        offered = (rows for rows in BAND_ROWS if rows >= FIRST_ROWS or enough_rows > FIRST_ROWS)
+        widths = sorted({min(rows, config.band_rows) for rows in offered})
         self._work = {rows: relative_work(ctx.layout, rows) for rows in widths}
         self._widths = widths[:1] + [wide for low, wide in pairwise(widths) if self._work[wide] > self._work[low]]
-        self._enough_rows = min(rows_enough(ctx.layout), self._widths[-1])
+        self._enough_rows = min(enough_rows, self._widths[-1])
         self._narrower = Hysteresis(config.fragments)
         self._timings: deque[_Timing] = deque(maxlen=max(YOUNG, config.fragments))
         self._merged_ns = self._threads = 0
