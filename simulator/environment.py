@@ -92,6 +92,10 @@ class Environment:
         """Whether a merge of finite inputs is finite."""
         return True
 
+    def bands_ns(self, band_rows: int) -> int:
+        """Time that orthogonalization adds to a merge."""
+        return 0
+
     def download_is_whole(self) -> bool:
         """Whether a download's bytes match their hash."""
         return True

@@ -251,8 +251,10 @@ class SimShard:
             size_bytes,
             1.0,
             coded_bytes=self.part_bytes(coded_bytes),
+            bands_ns=world.bands_ns(action.band_rows),
         )
-        self._merged_ns = max(self._merged_ns, world.clock.now_ns) + self._merge_duration_ns()  # one merge at a time
+        duration_ns = self._merge_duration_ns() + done.bands_ns
+        self._merged_ns = max(self._merged_ns, world.clock.now_ns) + duration_ns  # one merge at a time
         self._later(self._merged_ns - world.clock.now_ns, lambda: self._answer(done))
 
     def _merge_duration_ns(self) -> int:

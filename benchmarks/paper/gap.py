@@ -5,7 +5,8 @@
     python -m benchmarks.paper.gap --rows 8 --tune      # first tunes its baseline
 
 The gap is the held-out loss above the baseline's. Atoll gets the baseline's best stored recipe, and merges every 24
-steps. Training needs `tokenizers` and the Debian package dict-gcide, and takes minutes per trial.
+steps. Each row runs with `--recipe-batch-tokens` and without it. Training needs `tokenizers`, g++ and the Debian
+package dict-gcide, and takes minutes per trial.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from itertools import count, product, takewhile
 from math import inf
 from pathlib import Path
 from statistics import fmean
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from atoll.common.options import option
 from atoll.protocol.config import RunConfig, between, choice
@@ -35,26 +36,51 @@ PAPER_OUTER = tuple(
 
 
 class Row(NamedTuple):
-    """One comparison. With kills, the baseline is the same fleet without them."""
+    """One comparison."""
 
     title: str
     recipe: str = "pretrain"
     learners: int = 8
     settings: str = ""
     kills: int = 0
+    fleet: str = ""
+    """One of FLEETS, if the learners are not equal ones on fast links."""
+    batch: int = 1
+    """The fleet's total batch, divided by the recipe's. The run has fewer steps, and the baseline is tuned again."""
+    is_relative: bool = False
+    """Whether the baseline is the same fleet, without the row's settings and kills."""
     sweep: tuple[str, ...] = ()
     """Further settings that `--tune` tries on the first seed. The best stored one counts."""
+    translations: tuple[bool, ...] = (True, False)
 
 
-FLEET_ROWS = {str(n): Row(f"{n} learners", learners=n) for n in (2, 8, 16, 32)}
+FLEET_ROWS = {str(n): Row(f"GPT, {n} learners", learners=n) for n in (2, 8, 16, 32)}
+AVERAGING: dict[str, Any] = {"learners": 2, "settings": "merge=average", "translations": (False,)}
 ROWS = FLEET_ROWS | {
-    "long": Row("8 learners, 6,144 steps", "pretrain-long"),
-    "wide": Row("8 learners, width 128, 3,072 steps", "pretrain-128"),
-    "kills": Row("8 learners, 64 kills, against no kills", kills=64),
-    "muon": Row("8 learners with Muon", "pretrain-muon"),
-    "bits": Row("8 learners, 2 bits", settings="bits=2"),
-    "paper": Row("8 learners, the paper's rule", settings=PAPER, sweep=PAPER_OUTER),
-    "large": Row("8 learners, 2M parameters", "pretrain-256"),
+    "long": Row("GPT, 8 learners, 6,144 steps", "pretrain-long"),
+    "wide": Row("GPT, 8 learners, width 128, 3,072 steps", "pretrain-128"),
+    "large": Row("GPT, 8 learners, 2M parameters", "pretrain-256"),
+    "double": Row("GPT, 8 learners, twice the recipe's batch", batch=2),
+    "kills": Row("GPT, 8 learners, 64 kills, against no kills", kills=64, is_relative=True),
+    "unequal": Row("GPT, 8 unequal learners", fleet="unequal", settings="quorum=1"),
+    "links": Row("GPT, 8 learners on slow links", fleet="8-thin"),
+    "bits": Row("GPT, 8 learners, 2 bits", settings="bits=2"),
+    "paper": Row("GPT, 8 learners, the paper's rule", settings=PAPER, sweep=PAPER_OUTER, translations=(False,)),
+    "muon": Row("GPT with Muon, 8 learners", "pretrain-muon"),
+    **{f"llama-{n}": Row(f"Llama, {n} learners", "llama", n) for n in (2, 8, 16)},
+    "llama-wide": Row("Llama, 8 learners, width 256, 768 steps", "llama-256"),
+    "bands": Row(
+        "The same with bands of a quarter, against whole matrices",
+        "llama-256",
+        settings="band_rows=64",
+        is_relative=True,
+        translations=(True,),
+    ),
+    "llama-wide-long": Row("Llama, 8 learners, width 256, 3,072 steps", "llama-256-long"),
+    **{f"muon-{n}": Row(f"Llama with Muon, {n} learners", "llama-muon", n) for n in (2, 8)},
+    "muon-average": Row("Llama with Muon, 2 learners, plain averaging", "llama-muon", **AVERAGING),
+    "no-decay": Row("Llama with Muon, 2 learners, no weight decay, 384 steps", "llama-muon-short", 2),
+    "no-decay-average": Row("The same with plain averaging", "llama-muon-short", **AVERAGING),
 }
 
 
@@ -70,67 +96,78 @@ class Options:
     results: Path = RESULTS
 
 
-def _tried(recipe: str, results: Results) -> list[Job]:
+def _tried(recipe: str, results: Results, batch: int = 1) -> list[Job]:
     """Return the stored baselines of the first seed, best first."""
-    first = Job(recipe, RECIPES[recipe].steps, RECIPES[recipe].lr)
+    first = Job(recipe, RECIPES[recipe].steps // batch, RECIPES[recipe].lr, batch=batch)
     jobs = [job for job in results.stored if job._replace(lr=first.lr, decay_factor=1.0) == first]
     return sorted(jobs, key=lambda job: results.stored[job].loss) or [first]
 
 
-def _tune(recipe: str, results: Results) -> None:
+def _tune(row: Row, results: Results) -> None:
     """Find the best learning rate within a factor of 2, and then try a quarter and three times the decay."""
-    best = results.tuned(_tried(recipe, results)[0]._replace(decay_factor=1.0))
+    best = results.tuned(_tried(row.recipe, results, row.batch)[0]._replace(decay_factor=1.0))
     results.of(best._replace(decay_factor=factor) for factor in (0.25, 3.0))
 
 
 def _candidates(row: Row, options: Options, results: Results) -> list[Job]:
     """Return Atoll's job at the baseline's best recipe, once for each setting of the row's sweep."""
-    job = _tried(row.recipe, results)[0]._replace(fleet=str(row.learners), atoll=True, batch=1 / row.learners)
+    job = _tried(row.recipe, results)[0]._replace(fleet=row.fleet or str(row.learners), atoll=True)
+    job = job._replace(batch=row.batch / row.learners, steps=job.steps // row.batch)
+    job = job._replace(batches=job.steps) if row.fleet else job  # slow machines must not shorten the run
     words = (["interval=24", row.settings, each, *options.settings] for each in row.sweep or ("",))
     return [job._replace(settings=" ".join(filter(None, each))) for each in words]
 
 
-def _jobs(row: Row, options: Options, results: Results) -> tuple[Job, Job]:
+def _jobs(row: Row, options: Options, results: Results, *, translated: bool) -> tuple[Job, Job]:
     """Return the baseline's job and Atoll's. A run with kills lasts longer, so that it computes as many tokens."""
-    baseline, stored = _tried(row.recipe, results)[0], results.stored
+    baseline, stored = _tried(row.recipe, results, row.batch)[0], results.stored
+    if row.is_relative:
+        baseline = _candidates(row._replace(settings=""), options, results)[0]._replace(translated=translated)
     ours = min(_candidates(row, options, results), key=lambda job: stored[job].loss if job in stored else inf)
-    if not row.kills:
-        return baseline, ours
-    return ours, ours._replace(kills=row.kills, steps=ours.steps + row.kills * DOWN_STEPS // row.learners)
+    steps = ours.steps + row.kills * DOWN_STEPS // row.learners
+    return baseline, ours._replace(kills=row.kills, steps=steps, translated=translated)
 
 
-def _losses(jobs: tuple[Job, Job], results: Results) -> list[list[float]]:
-    """Return the losses of both jobs, for each stored seed."""
-    pairs = ([job._replace(seed=seed) for job in jobs] for seed in count())
-    return [[results.stored[job].loss for job in pair] for pair in takewhile(set(results.stored).issuperset, pairs)]
+def _gaps(row: Row, options: Options, results: Results, *, translated: bool) -> list[float]:
+    """Return the gap of each stored seed."""
+    jobs, stored = _jobs(row, options, results, translated=translated), results.stored
+    pairs = takewhile(set(stored).issuperset, ([job._replace(seed=seed) for job in jobs] for seed in count()))
+    return [stored[ours].loss / stored[baseline].loss - 1 for baseline, ours in pairs]
 
 
-def _gaps(losses: list[list[float]]) -> list[float]:
-    return [ours / baseline - 1 for baseline, ours in losses]
+def _cell(gaps: list[float]) -> str:
+    if not gaps:
+        return "not measured"
+    return spread(gaps, "+.1%") + {1: " (1 seed)", 2: " (2 seeds)"}.get(len(gaps), "")
 
 
 def table(options: Options, results: Results) -> Iterator[str]:
-    """Yield the lines of the results in Markdown."""
-    yield "| Run | Gap | Baseline's loss | Atoll's loss | Seeds | Baseline recipes tried |\n" + "|---" * 6 + "|"
+    """Yield the lines of the results in Markdown. The baseline's loss is that of the first seed."""
+    yield "| Run | Gap | Without the option | Baseline's loss | Baseline recipes tried |\n" + "|---" * 5 + "|"
     for row in ROWS.values():
-        if not (losses := _losses(_jobs(row, options, results), results)):
-            yield f"| {row.title} | not measured | | | | |"
-            continue
-        means = " | ".join(f"{fmean(each):.3f}" for each in zip(*losses, strict=True))
-        tried = len(_tried(row.recipe, results))
-        yield f"| {row.title} | {spread(_gaps(losses), '+.1%')} | {means} | {len(losses)} | {tried} |"
+        gaps = {each: _cell(_gaps(row, options, results, translated=each)) for each in row.translations}
+        tried = [results.stored[job].loss for job in _tried(row.recipe, results, row.batch) if job in results.stored]
+        baseline = (f"{tried[0]:.3f}", str(len(tried))) if tried and not row.is_relative else ("", "")
+        yield f"| {' | '.join((row.title, gaps.get(True, ''), gaps.get(False, ''), *baseline))} |"
+
+
+def _curve(title: str, options: Options, results: Results, *, translated: bool) -> charts.Curve:
+    """Return the mean gap over the number of learners, with a dot for each seed."""
+    gaps = {row.learners: _gaps(row, options, results, translated=translated) for row in FLEET_ROWS.values()}
+    sizes = [learners for learners, own in gaps.items() if own]
+    points = [(learners, 100 * gap) for learners in sizes for gap in gaps[learners]]
+    return charts.Curve(title, sizes, [100 * fmean(gaps[learners]) for learners in sizes], points)
 
 
 def draw(options: Options, results: Results, path: Path) -> None:
-    """Draw the mean gap and that of each seed."""
-    gaps = {row.learners: _gaps(_losses(_jobs(row, options, results), results)) for row in FLEET_ROWS.values()}
-    sizes = [learners for learners, own in gaps.items() if own]
-    points = [(learners, 100 * gap) for learners in sizes for gap in gaps[learners]]
+    """Draw the gap of the GPT."""
+    sizes = [row.learners for row in FLEET_ROWS.values()]
     curves = [
-        charts.Curve("Atoll (a dot per seed)", sizes, [100 * fmean(gaps[learners]) for learners in sizes], points),
-        charts.Curve("data-parallel", list(gaps), [0] * len(gaps)),
+        _curve("Atoll (a dot per seed)", options, results, translated=True),
+        charts.Curve("data-parallel", sizes, [0] * len(sizes)),
+        _curve("without the option", options, results, translated=False),
     ]
-    title, ticks = "Held-out loss above data-parallel training, 0.17M parameters", [(n, str(n)) for n in gaps]
+    title, ticks = "Held-out loss above data-parallel training, 0.17M parameters", [(n, str(n)) for n in sizes]
     figure = charts.percentages(title, curves, ticks, "learners")
     figure.axes[0].autoscale(axis="y")
     figure.axes[0].yaxis.set_major_formatter("{x:g}%")
@@ -146,11 +183,12 @@ def main(options: Options) -> int:
     with stored_trials(options.results, again=options.again) as results:
         for row in rows:
             if options.tune:
-                _tune(row.recipe, results)
+                _tune(row, results)
                 results.of(_candidates(row, options, results) if row.sweep else ())
-            jobs = _jobs(row, options, results)
-            seeds = options.seeds or len(_losses(jobs, results))
-            results.of(job._replace(seed=seed) for seed in range(seeds) for job in jobs)
+            for translated in row.translations:
+                jobs = _jobs(row, options, results, translated=translated)
+                seeds = options.seeds or len(_gaps(row, options, results, translated=translated))
+                results.of(job._replace(seed=seed) for seed in range(seeds) for job in jobs)
     print("\n".join(table(options, results)))
     picture = (ROOT / "docs/images" if options == Options() else OUT) / "gap.svg"
     draw(options, results, picture)

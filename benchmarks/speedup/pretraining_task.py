@@ -145,8 +145,9 @@ class Pretraining(Task):
         rows: int = 64,
         vocabulary: int = 512,
         inner: str = "adamw",
+        decay: float = WEIGHT_DECAY,
     ) -> None:
-        self._model = model
+        self._model, self._decay = model, decay
         self.rows, self._width, self._vocabulary, self._inner = rows, width, vocabulary, inner
         tokens = _tokens(folder, vocabulary)
         windows = tokens[: len(tokens) - len(tokens) % (CONTEXT + 1)].reshape(-1, CONTEXT + 1)
@@ -158,7 +159,7 @@ class Pretraining(Task):
         return self._model(self._width, self._vocabulary)
 
     def optimizer(self, model: nn.Module, lr: float) -> torch.optim.Optimizer:
-        return make_optimizer(model, lr=lr, weight_decay=WEIGHT_DECAY, inner=self._inner, muon_lr=MUON_LR_RATIO * lr)
+        return make_optimizer(model, lr=lr, weight_decay=self._decay, inner=self._inner, muon_lr=MUON_LR_RATIO * lr)
 
     def row_ids(self, site: int | None) -> range:
         return range(len(self._train))

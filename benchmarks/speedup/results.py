@@ -49,6 +49,7 @@ FLEETS: dict[str, tuple[str, tuple[Machine, ...]]] = {
     "3": ("3 equal", (ONE,) * 3),
     **{fault: (text, (ONE, ONE, ONE, Machine(fault=fault))) for fault, text in FAULTS.items()},
     "all-thin": ("4 equal, all on slow links", (THIN,) * 4),
+    "8-thin": ("8 equal, all on slow links", (THIN,) * 8),
     "strong-thin": ("1 on a slow link + 1 slow", (THIN, SLOW)),
     **{f"4-{n}": (f"4, and {n} by day", (ONE,) * 4 + (BORROWED,) * (n - 4)) for n in (8, 16)},
     "unequal": ("8 learners with 10% jitter, half of them 18% slower", (JITTERY,) * 4 + (LAGGING,) * 4),
@@ -106,7 +107,13 @@ RECIPES = {
     ),
     "llama": Recipe("Llama", functools.partial(Pretraining, model=Llama), 1536, 8e-3),
     "llama-muon": Recipe("Llama, Muon", functools.partial(Pretraining, model=Llama, inner="muon"), 1536, 4e-3),
+    "llama-muon-short": Recipe(
+        "Llama, Muon, no weight decay", functools.partial(Pretraining, model=Llama, inner="muon", decay=0), 384, 8e-3
+    ),
     "llama-256": Recipe("Llama, width 256", functools.partial(Pretraining, model=Llama, width=256), 768, 2e-3),
+    "llama-256-long": Recipe(
+        "Llama, width 256, 3,072 steps", functools.partial(Pretraining, model=Llama, width=256), 3072, 2e-3
+    ),
     "gan": Recipe("Tiny GAN", lambda _: Gan(), 600, 5e-4, ("2",), False),
     "small-data": Recipe("Classifier, 2,048 samples", lambda _: SmallData(), 640, 1e-2, ("2",), False),
     "languages": Recipe("Two languages", lambda _: Languages(), 300, 1e-3, ("minority",), by_speedup=False),
@@ -134,6 +141,8 @@ class Job(NamedTuple):
     """If above 0, the fleet divides the recipe's batches, each of which has this many parts."""
     decay_factor: float = 1.0
     kills: int = 0
+    translated: bool = False
+    """Whether the run gets the recipe's batch as `recipe_batch_tokens`."""
 
 
 PRETRAINING = Job("pretrain", RECIPES["pretrain"].steps, RECIPES["pretrain"].lr, decay_factor=0.25)
@@ -150,12 +159,13 @@ def task_of(recipe: str, data: Path) -> Task:
 
 def train(job: Job, data: Path) -> Outcome:
     """Run one trial."""
-    settings = dict(map(setting_of, job.settings.split()))
+    task, settings = task_of(job.recipe, data), dict(map(setting_of, job.settings.split()))
+    if job.translated:
+        settings["recipe_batch_tokens"] = task.rows * task.row_tokens
     machines = tuple(replace(machine, batch=machine.batch * job.batch) for machine in FLEETS[job.fleet][1])
     trial = Trial(machines=machines, steps=job.steps, batches=job.batches, seed=job.seed, lr=job.lr, settings=settings)
     trial = replace(trial, by_epochs=job.accumulation > 0, accumulation=max(1, job.accumulation))
     trial = replace(trial, decay_factor=job.decay_factor, kills=job.kills)
-    task = task_of(job.recipe, data)
     return decoupled(trial, task) if job.atoll else data_parallel(trial, task)
 
 
@@ -172,7 +182,6 @@ def setting_of(word: str) -> tuple[str, Any]:
             "spectral_power",
             "update_ratio_gate",
             "keep_recipe",
-            "recipe_batch_tokens",
             "lr_factor_max",
         ),
     )

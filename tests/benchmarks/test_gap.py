@@ -11,13 +11,13 @@ from benchmarks.speedup.trial import Outcome
 
 def test_atoll__is_compared_at_the_baselines_best_recipe(tmp_path) -> None:
     results = Results(tmp_path / "none", OUT, None, again=False)
-    for lr, losses in {0.008: (3.0, 2.0), 0.004: (2.5, 2.6)}.items():
+    for lr, losses in {0.008: (3.0, 2.0, 2.0), 0.004: (2.5, 2.6, 2.55)}.items():
         baseline = Job("pretrain", 1536, lr)
         ours = baseline._replace(fleet="8", atoll=True, batch=1 / 8, settings="interval=24")
-        for job, loss in zip((baseline, ours), losses, strict=True):
+        for job, loss in zip((baseline, ours, ours._replace(translated=True)), losses, strict=True):
             results.stored[job] = Outcome(loss=loss, accuracies=[], tokens=1, time=1, curve=[])
     lines = list(gap.table(gap.Options(), results))
-    assert "| 8 learners | +4.0% | 2.500 | 2.600 | 1 | 2 |" in lines
+    assert "| GPT, 8 learners | +2.0% (1 seed) | +4.0% (1 seed) | 2.500 | 2 |" in lines
     assert "not measured" in lines[1]
 
 
@@ -27,7 +27,7 @@ def test_the_papers_rule__gets_its_best_outer_step(tmp_path) -> None:
     swept = [fleet._replace(settings=f"interval=24 {gap.PAPER} {each}") for each in gap.PAPER_OUTER[:3]]
     for job, loss in zip([baseline, *swept], (2.0, 2.4, 2.2, 2.3), strict=True):
         results.stored[job] = Outcome(loss=loss, accuracies=[], tokens=1, time=1, curve=[])
-    assert "the paper's rule | +10.0% |" in "".join(gap.table(gap.Options(), results))
+    assert "the paper's rule |  | +10.0% (1 seed) |" in "".join(gap.table(gap.Options(), results))
 
 
 def test_the_docs__show_the_stored_table() -> None:
@@ -56,4 +56,6 @@ def test_again__repeats_the_trials_of_the_table__once_each(tmp_path, monkeypatch
     (copy := tmp_path / "results.jsonl").write_bytes(RESULTS.read_bytes())
     gap.main(gap.Options(rows=("paper", "8", "kills"), again=True, results=copy))
     assert trained[0].settings.endswith("outer_lr=0.4 outer_momentum=0.8")
-    assert [(job.kills, job.seed) for job in trained[1:]] == [(kills, seed) for kills in (0, 64) for seed in range(3)]
+    plain = [(job.kills, job.seed) for job in trained[1:] if not job.translated]
+    assert plain == [(kills, seed) for kills in (0, 64) for seed in range(3)]
+    assert len(plain) + 1 < len(trained) == len(set(trained))

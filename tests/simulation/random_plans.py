@@ -61,6 +61,8 @@ def draw(seed: int) -> Plan:
     plan, chance = _draw(seed), random.Random(f"standbys/{seed}")
     if plan.settings.get("epochs"):
         plan = replace(plan, settings=plan.settings | {"lr_factor_max": 2.0})
+    else:
+        plan = replace(plan, settings=plan.settings | {"recipe_batch_tokens": 4096 * (seed % 2)})
     if seed not in STANDBY_SEEDS and (seed < FAULTY_FROM or chance.random() > STANDBYS):
         return plan
     sigterms = [Fault(kind="pause", at_ns=chance.randrange(plan.heal_at_ns), for_ns=for_ns) for for_ns in (S, 30 * S)]

@@ -19,6 +19,7 @@ class Traffic:
         self.stretch, self._bits = 1, 16 if world.config.locked else max(2, world.config.bits or 16)
         self._covered = self._stretch_slot = self._bits_slot = 0
         self._over = False
+        self._band_rows, self._batch_ratio = {world.config.first_band_rows}, 0.0
         self.of_slot: dict[int, tuple[int, int]] = {}
         """Stretch and bits of each regular slot."""
 
@@ -42,11 +43,18 @@ class Traffic:
                 assert not self._config.steps or record.progress == self._covered / self._config.slots
             case SlotLine() if record.merged:
                 assert record.bits == (16 if record.exact else self.of_slot[record.slot][1]), f"bits of {record.slot}"
+                assert record.band_rows in self._band_rows, "the tape has announced the width"
 
     def _changed(self, line: TrafficLine) -> None:
         config = self._config
         assert bool(line.stretch_reason) == (line.stretch > 1)
         assert 1 <= line.lr_factor <= config.lr_factor_max
+        assert line.band_rows == config.band_rows if config.locked else line.band_rows <= config.band_rows
+        self._band_rows.add(line.band_rows)
+        if line.batch_ratio != self._batch_ratio:
+            assert config.recipe_batch_tokens
+            assert not self._batch_ratio or line.slot <= 2 * config.fragments or config.batch_tokens, "k changes (R46)"
+            self._batch_ratio = line.batch_ratio
         assert 1 <= line.stretch <= config.stretch_max, "an explicit interval wins"
         if line.stretch != self.stretch:
             rounds = 1 if line.stretch > self.stretch else 2

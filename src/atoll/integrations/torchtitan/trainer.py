@@ -94,6 +94,7 @@ class Attached:
         self._cleanup.enter_context(blaming(self._resumed, learner))
         for scheduler in optim.lr_schedulers:
             learner.follow(scheduler, steps)
+        wrap(optim.lr_schedulers, "get_metrics", lambda get: {key: lr * learner.lr_factor for key, lr in get().items()})
         if optim.ema is not None and not self._resumed:
             optim.ema.load_state_dict({})  # this copies the run's weights
         if torch.distributed.get_rank() == 0:
