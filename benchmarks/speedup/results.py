@@ -105,10 +105,10 @@ RECIPES = {
     "pretrain-words": Recipe(
         "Pretraining, 8,192 words", functools.partial(Pretraining, rows=16, vocabulary=8192), 768, 4e-3
     ),
-    "llama": Recipe("Llama", functools.partial(Pretraining, model=Llama), 1536, 8e-3),
-    "llama-muon": Recipe("Llama, Muon", functools.partial(Pretraining, model=Llama, inner="muon"), 1536, 4e-3),
+    "llama": Recipe("Llama", functools.partial(Pretraining, model=Llama), 1536, 16e-3),
+    "llama-muon": Recipe("Llama, Muon", functools.partial(Pretraining, model=Llama, inner="muon"), 1536, 8e-3),
     "llama-muon-short": Recipe(
-        "Llama, Muon, no weight decay", functools.partial(Pretraining, model=Llama, inner="muon", decay=0), 384, 8e-3
+        "Llama, Muon, no weight decay", functools.partial(Pretraining, model=Llama, inner="muon", decay=0), 384, 16e-3
     ),
     "llama-256": Recipe("Llama, width 256", functools.partial(Pretraining, model=Llama, width=256), 768, 2e-3),
     "llama-256-long": Recipe(

@@ -17,7 +17,7 @@ class MuonAdamW(torch.optim.AdamW):
 
     def __init__(self, model: nn.Module, lr: float) -> None:
         groups = [
-            {"params": list(model.blocks.parameters()), "muon": True},
+            {"params": list(model.blocks.parameters()), "muon": True, "momentum": 0.95},
             {"params": [*model.embed.parameters(), *model.lm_head.parameters()], "muon": False},
         ]
         super().__init__(groups, lr=lr, betas=(0.9, 0.95), weight_decay=0.1)
@@ -27,8 +27,8 @@ class MuonAdamW(torch.optim.AdamW):
         for group in self.param_groups:
             for matrix in group["params"] if group["muon"] else ():
                 momentum = self.state[matrix].setdefault("momentum", torch.zeros_like(matrix))
-                momentum.lerp_(matrix.grad, 0.05)
-                update = orthogonalize(matrix.grad.lerp(momentum, 0.95))
+                momentum.lerp_(matrix.grad, 1 - group["momentum"])
+                update = orthogonalize(matrix.grad.lerp(momentum, group["momentum"]))
                 matrix.mul_(1 - group["lr"] * group["weight_decay"])
                 matrix.add_(update, alpha=-group["lr"] * max(1, matrix.shape[0] / matrix.shape[1]) ** 0.5)
         groups = self.param_groups

@@ -170,3 +170,24 @@ def test_join__of_a_run_in_progress__warms_up_only_a_fresh_optimizer(start: Star
     assert learning_rates("first") == [0.01] * 12
     assert learning_rates("fresh") == pytest.approx([0.001 * min(step, 10) for step in range(1, 13)])
     assert learning_rates("restored", restores=True) == [0.01] * 12
+
+
+def test_join__of_a_run_that_translates__changes_adamw_once__and_refuses_sgd(start: Start) -> None:
+    syncer = start("syncer", settings=SETTINGS | {"recipe_batch_tokens": 800})
+    address, (model, sgd), states = f"127.0.0.1:{syncer.expect('listening')['port']}", small_model(), []
+    with pytest.raises(ConfigError, match="--recipe-batch-tokens, but SGD"):
+        atoll.join(model, sgd, address=address, name="sgd", timeout_s=30.0)
+    for name in ("first", "resumed"):
+        optimizer, used = torch.optim.AdamW(model.parameters(), 0.01, (0.9, 0.95), weight_decay=0.1), {}
+        for state in states:
+            optimizer.load_state_dict(state)
+        with atoll.join(model, optimizer, address=address, name=name, timeout_s=30.0) as learner:
+            optimizer.register_step_pre_hook(lambda own, *_, used=used: used.update(own.param_groups[0]))
+            while used.get("lr", 0.01) == 0.01:
+                model(torch.ones(8)).sum().backward()
+                optimizer.step()
+                learner.step(100)
+            assert learner.lr_factor == learner.translation.lr_factor == 0.5
+            assert name == "first" or learner.steps == 1
+        assert (used["lr"], used["weight_decay"], used["betas"]) == (0.005, 0.2, (0.9, 0.95**0.125))
+        states.append(optimizer.state_dict())

@@ -73,7 +73,8 @@ class BandWidth:
             return rows
         needed, ample = self._fitting(round_ns), self._fitting(round_ns / SPARE)
         rows = -self._narrower.next(-rows, -needed, -ample)  # negated, because fewer rows mean less load
-        if max(rows, ample) < self._reported_rows and slot > CALM_ROUNDS * self._config.fragments:
+        is_settled = ample <= rows <= needed and slot > CALM_ROUNDS * self._config.fragments
+        if is_settled and rows < self._reported_rows:
             self._report(rows, round_ns)
         return rows
 

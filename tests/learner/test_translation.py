@@ -1,0 +1,106 @@
+"""Optimizers follow the translation during their steps, and only then (R46)."""
+
+from __future__ import annotations
+
+import copy
+from typing import Any
+
+import pytest
+import torch
+
+from atoll.errors import ConfigError
+from atoll.learner.pytorch.decay import DecayReader
+from atoll.learner.pytorch.hyperparameters import Hyperparameters, check_translatable
+from atoll.method.translation import Translation
+
+EIGHTH = Translation(8)
+RECIPE: dict[str, Any] = {"lr": 0.01, "weight_decay": 0.1, "betas": (0.9, 0.95)}
+BY_HAND: dict[str, Any] = {"lr": 0.005, "weight_decay": 0.2, "betas": (0.9, 0.95**0.125)}
+needs_muon = pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs torch 2.9")
+
+
+def weight() -> torch.Tensor:
+    return torch.ones(3, 4, requires_grad=True)
+
+
+def translated(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
+    check_translatable([optimizer])
+    Hyperparameters([optimizer]).follow(EIGHTH.lr_factor, translation=EIGHTH)
+    return optimizer
+
+
+def trained(optimizer: torch.optim.Optimizer, steps: range = range(6)) -> torch.Tensor:
+    [own] = optimizer.param_groups[0]["params"]
+    for step in steps:
+        own.grad = (1 + step) * torch.randn(3, 4, generator=torch.Generator().manual_seed(step))
+        optimizer.step()
+    return own.detach()
+
+
+def test_adamw__steps_as_if_translated_by_hand() -> None:
+    optimizer = translated(torch.optim.AdamW([weight()], **RECIPE))
+    assert torch.equal(trained(optimizer), trained(torch.optim.AdamW([weight()], **BY_HAND)))
+    assert RECIPE.items() <= optimizer.param_groups[0].items()
+
+
+def test_l2_regularization__is_part_of_the_loss__and_stays() -> None:
+    by_hand = torch.optim.Adam([weight()], **BY_HAND | {"weight_decay": 0.1})
+    assert torch.equal(trained(translated(torch.optim.Adam([weight()], **RECIPE))), trained(by_hand))
+
+
+@needs_muon
+def test_muon__steps_as_if_translated_by_hand() -> None:
+    by_hand = torch.optim.Muon([weight()], 0.005, weight_decay=0.2, momentum=0.8)
+    optimizer = translated(torch.optim.Muon([weight()], 0.01, weight_decay=0.1, momentum=0.95))
+    assert torch.equal(trained(optimizer), trained(by_hand))
+    assert optimizer.param_groups[0]["momentum"] == 0.95
+
+
+def test_a_checkpoint__is_not_translated_twice() -> None:
+    first = translated(torch.optim.AdamW([weight()], **RECIPE))
+    second = translated(torch.optim.AdamW([trained(first, range(3)).clone().requires_grad_()]))
+    second.load_state_dict(copy.deepcopy(first.state_dict()))
+    assert torch.equal(trained(second, range(3, 6)), trained(torch.optim.AdamW([weight()], **BY_HAND)))
+
+
+def test_a_hook_that_schedules_beta1__does_not_compound_beta2() -> None:
+    optimizer = translated(torch.optim.AdamW([weight()], **RECIPE))
+    [group] = optimizer.param_groups
+    optimizer.register_step_pre_hook(lambda *_: group.update(betas=(0.8, group["betas"][1])))
+    trained(optimizer)
+    assert group["betas"] == pytest.approx((0.8, 0.95))
+
+
+def test_the_reported_decay__is_the_real_one() -> None:
+    optimizer = torch.optim.AdamW([own := weight()], **RECIPE)
+    changes, reader = Hyperparameters([optimizer]), DecayReader([optimizer], [("w", own)])
+    changes.follow(EIGHTH.lr_factor, 0.3, EIGHTH)
+    own.grad = torch.zeros(3, 4)
+    optimizer.step()
+    assert reader.take(changes.step_decay_factor) == {"w": pytest.approx(1 - own[0, 0].item(), rel=1e-3)}
+
+
+class Lion(torch.optim.Optimizer):
+    def __init__(self, parameters: list[torch.Tensor]) -> None:
+        super().__init__(parameters, RECIPE)
+
+
+class AdamWithoutHooks(torch.optim.Optimizer):
+    def __init__(self, parameters: list[torch.Tensor]) -> None:
+        self.param_groups = [{"params": parameters, **RECIPE}]
+
+
+@pytest.mark.parametrize(
+    ("kind", "settings", "problem"),
+    [
+        (torch.optim.SGD, {"momentum": 0.9}, "SGD has a parameter group without Adam's betas"),
+        (torch.optim.RMSprop, {}, "use AdamW or Muon"),
+        (Lion, {}, "use AdamW or Muon"),
+        (AdamWithoutHooks, {}, "accepts no step hooks"),
+        (torch.optim.AdamW, {"lr": torch.tensor(0.1)}, "in a tensor"),
+        (torch.optim.AdamW, {"capturable": True}, "CUDA graph"),
+    ],
+)
+def test_an_optimizer_that_cannot_follow__is_refused(kind: type, settings: dict[str, Any], problem: str) -> None:
+    with pytest.raises(ConfigError, match=f"--recipe-batch-tokens.*{problem}"):
+        check_translatable([torch.optim.AdamW([weight()]), kind([weight()], **settings)])

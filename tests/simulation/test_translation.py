@@ -1,0 +1,81 @@
+"""All learners translate their recipe with one k, which outlasts every change of the fleet (R46)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from atoll.protocol.config import Length, RunConfig
+from atoll.protocol.recipe import Recipe, adapted
+from atoll.storage.tape.records import FleetLine, TrafficLine
+from atoll.syncer.machine.events import SettingsRequested
+from atoll.tensors.layout import TensorSpec
+from simulator.specs import MS, LearnerSpec, S
+from tests.simulation.test_recipes import notices
+from tests.simulation.world import World
+
+
+def world_of(*others: LearnerSpec, **settings: Any) -> World:
+    """Learner a has an eighth of the recipe's batch."""
+    learners = [LearnerSpec(name="a", tokens=1000), *others]
+    return World(seed=1, learners=learners, **{"recipe_batch_tokens": 8000} | settings)
+
+
+def ratios(world: World) -> set[float]:
+    world.run()
+    return {each.machine.batch_ratio for each in world.sessions}
+
+
+@pytest.mark.parametrize("mode", ["decoupled", "streaming"])
+def test_the_console__says_it_once(mode: str) -> None:
+    world = world_of(LearnerSpec(name="b"), mode=mode)
+    assert ratios(world) == {8}
+    assert notices(world).count("the learning rate by 0.5 and the weight decay by 2,") == 1
+
+
+def test_learners_that_come_and_go_and_a_new_syncer__change_nothing() -> None:
+    world = world_of(LearnerSpec(name="late", tokens=4000, joins_at_ns=3 * S), expected=1)
+    world.at(6 * S, lambda: world.crash("a", back_after_ns=6 * S))
+    world.at(9 * S, lambda: world.syncer.die(500 * MS))
+    assert ratios(world) == {8}
+    assert notices(world).count("the recipe's batch") == 1
+
+
+def test_a_new_lead__changes_nothing() -> None:
+    world = world_of(LearnerSpec(name="late", tokens=4000, joins_at_ns=3 * S), expected=1)
+    world.at(8 * S, lambda: world.crash("a"))
+    world.at(9 * S, lambda: world.syncer.core._fleet.evicted(world.syncer.core.roster.by_name("a")))
+    assert ratios(world) == {8}
+    assert world.records(FleetLine)[-1].batch_tokens == 4000
+
+
+def test_the_first_step__expects_equal_parts__unless_the_batch_is_given() -> None:
+    for settings, ratio in (({}, 2), ({"batch_tokens": 2000}, 4)):
+        world = world_of(LearnerSpec(name="b"), **settings)
+        world.run_until(lambda world=world: any(m.reported_steps for m in world.syncer.core.roster), limit_s=10)
+        assert {each.machine.batch_ratio for each in world.sessions} == {ratio}
+
+
+def test_the_operator__can_correct_the_batch() -> None:
+    world = world_of()
+    world.at(10 * S, lambda: world.syncer.feed(SettingsRequested("r", (("batch_tokens", 1200),))))
+    assert ratios(world) == {6.7}
+
+
+@pytest.mark.parametrize(
+    ("tokens", "ratio", "text"), [(0, 1, ""), (500, 1, "give each a part"), (4_000_000, 128, "not rows")]
+)
+def test_no_option_and_unlikely_batches(tokens: int, ratio: float, text: str) -> None:
+    world = world_of(recipe_batch_tokens=tokens)
+    assert ratios(world) == {ratio}
+    assert text in notices(world)
+    assert bool(world.records(TrafficLine)) == bool(tokens)
+
+
+@pytest.mark.parametrize(("tokens", "expected"), [(0, (4, 2, 1)), (8000, (1, 1, 0))])
+def test_the_option__replaces_the_raise_and_the_gate_of_short_runs(tokens: int, expected: tuple) -> None:
+    config = RunConfig(run_id="r", steps=1, fragments=1, interval=24, learners=4, recipe_batch_tokens=tokens)
+    recipe, tensors = Recipe(8, True, steps_per_epoch=400), [TensorSpec("w", (10,), "float32")]
+    config = adapted(config, Length(epochs=1), recipe, tensors, keeps_interval=False)
+    assert (config.batch_divisor, config.lr_factor_max, config.update_ratio_gate) == expected
