@@ -21,7 +21,7 @@ from atoll.learner.pytorch.decay import DecayReader
 from atoll.learner.pytorch.hyperparameters import Hyperparameters, is_scalable
 from atoll.learner.pytorch.names import parameters_by_name, specs_of
 from atoll.method.inner_lr import warmup_factor
-from atoll.method.translation import UNTRANSLATED, Translation
+from atoll.method.translation import Translation
 from atoll.method.weight_decay import StepDecay
 from atoll.protocol.config import INTERVAL, STRETCH_MAX, Length, RunConfig
 from atoll.protocol.messages import Announce, SessionId
@@ -178,8 +178,7 @@ class TraineeBody(ModelBody):
         if not steps and not self._world.config.keep_recipe:
             self._progress_at_join = core.progress
         batch = self._fault.batch(*self._reader.draw(tokens // self._row_tokens))
-        translation = Translation(core.batch_ratio) if self._world.config.recipe_batch_tokens else UNTRANSLATED
-        warmup = warmup_factor(steps, self._progress_at_join)
+        translation, warmup = Translation(core.batch_ratio), warmup_factor(steps, self._progress_at_join)
         self._hyperparameters.follow(core.lr_factor * translation.lr_factor, warmup, translation)
         self.trainee.train(core.progress, batch)
         return self._decay.take(self._hyperparameters.step_decay_factor)

@@ -15,10 +15,10 @@ def test_an_eighth_of_the_batch() -> None:
 
 
 def test_muon__keeps_a_low_momentum() -> None:
-    assert [Translation(1).muon_momentum(each) for each in (0.5, 0.95)] == [0.5, 0.8]
+    assert [Translation(2).muon_momentum(each) for each in (0.5, 0.95)] == [0.5, 0.8]
 
 
-def test_without_the_option__no_bit_changes() -> None:
+def test_the_whole_batch__changes_no_bit() -> None:
     assert (UNTRANSLATED.lr_factor, UNTRANSLATED.decay_factor) == (1, 1)
     assert (UNTRANSLATED.beta2(0.95), UNTRANSLATED.muon_momentum(0.95)) == (0.95, 0.95)
 

@@ -20,7 +20,7 @@ from atoll.learner.machine.events import End
 from atoll.learner.notes import with_notes
 from atoll.learner.process.signals import EXIT_TERMINATED
 from atoll.learner.step_values import StepValues
-from atoll.method.translation import UNTRANSLATED, Translation
+from atoll.method.translation import Translation
 from atoll.method.weight_decay import NO_DECAY, StepDecay
 from atoll.protocol.agent_pipe import AgentCost
 from atoll.protocol.config import Length
@@ -97,7 +97,7 @@ class BaseLearner:
         PyTorch's optimizers. A JAX script must apply them itself.
         """
         self._knows_translation = True
-        return Translation(self._rank.status.batch_ratio) if self.settings.recipe_batch_tokens else UNTRANSLATED
+        return Translation(self._rank.status.batch_ratio)
 
     @property
     def steps(self) -> int:

@@ -3,16 +3,17 @@
     learning rate    x k^(-1/3)
     weight decay     x k^(1/3)       so that lr * weight_decay stays
     Adam's beta2     ^ (1/k)         so that its memory in tokens stays
-    Muon's momentum  at most 0.8     with any k
+    Muon's momentum  at most 0.8     from k = 1.5 on
 
 A smaller batch has noisier gradients, and the outer step lengthens each update, so the recipe's own learning rate is
-too high. Muon's usual momentum spans about a round, and overshoots together with the outer momentum.
-docs/reference/quality.md has the trials.
+too high. The limit for Muon was found by trial. docs/reference/quality.md has the trials.
 """
 
 from __future__ import annotations
 
 from typing import NamedTuple
+
+from atoll.method.token_units import SIMILAR_FACTOR
 
 LR_EXPONENT = 1 / 3
 MUON_MOMENTUM_MAX = 0.8
@@ -25,7 +26,6 @@ class Translation(NamedTuple):
 
     batch_ratio: float = 1.0
     """k: the recipe's batch, divided by the run's `batch_tokens`."""
-    muon_momentum_max: float = MUON_MOMENTUM_MAX
 
     @property
     def lr_factor(self) -> float:
@@ -43,21 +43,21 @@ class Translation(NamedTuple):
 
     def muon_momentum(self, momentum: float) -> float:
         """Return Muon's momentum, given the recipe's."""
-        return min(momentum, self.muon_momentum_max)
+        return min(momentum, MUON_MOMENTUM_MAX) if self.batch_ratio >= SIMILAR_FACTOR else momentum
 
     def describe(self) -> str:
         """Return the changes as a clause for the console."""
-        muon = f"limits Muon's momentum to {self.muon_momentum_max:g}"
         if self.batch_ratio == 1:
-            return f"Atoll only {muon}; with several learners, give each a part of the recipe's batch"
+            return "Atoll keeps the recipe; with several learners, give each a part of its batch"
+        muon = f" (Muon's momentum: at most {MUON_MOMENTUM_MAX:g})" * (self.muon_momentum(1) < 1)
         doubt = "; check that all scripts pass tokens to step(), not rows" * (self.batch_ratio == BATCH_RATIO_MAX)
         return (
             f"Atoll multiplies the learning rate by {self.lr_factor:.2g} and the weight decay by "
-            f"{self.decay_factor:.2g}, raises Adam's beta2 to the power of 1/{self.batch_ratio:g}, and {muon}{doubt}"
+            f"{self.decay_factor:.2g}, and raises Adam's beta2 to the power of 1/{self.batch_ratio:g}{muon}{doubt}"
         )
 
 
-UNTRANSLATED = Translation(muon_momentum_max=1.0)
+UNTRANSLATED = Translation()
 
 
 def batch_ratio_of(recipe_batch_tokens: int, batch_tokens: float) -> float:

@@ -82,7 +82,7 @@ class _Change(NamedTuple):
     translation: Translation
 
     def inverse(self) -> _Change:
-        return _Change(1 / self.lr_factor, UNTRANSLATED._replace(batch_ratio=1 / self.translation.batch_ratio))
+        return _Change(1 / self.lr_factor, Translation(1 / self.translation.batch_ratio))
 
     def values(self, optimizer: Any, group: Group) -> Group:
         """Return the changed hyperparameters of a parameter group."""
