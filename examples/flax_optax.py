@@ -13,7 +13,6 @@ import optax
 import atoll.jax
 
 model = nn.Sequential([nn.Dense(256), nn.gelu, nn.Dense(256), nn.gelu, nn.Dense(1)])
-optimizer = optax.scale_by_adam()  # the learning rate follows the run, not this learner's steps
 
 
 def make_batch(random):
@@ -26,18 +25,19 @@ def loss_of(params, inputs, targets):
 
 
 @partial(jax.jit, donate_argnums=(0, 1))
-def train_step(params, state, learning_rate, inputs, targets):
+def train_step(params, state, learning_rate, beta2, inputs, targets):
     loss, gradients = jax.value_and_grad(loss_of)(params, inputs, targets)
-    directions, state = optimizer.update(gradients, state)
+    directions, state = optax.scale_by_adam(b2=beta2).update(gradients, state)
     return jax.tree.map(lambda p, d: p - learning_rate * d, params, directions), state, loss
 
 
 held_out = make_batch(np.random.default_rng(0))
 learner, params = atoll.jax.join(model.init(jax.random.key(0), held_out[0]), steps=1000)
-state, random = optimizer.init(params), np.random.default_rng(learner.data_seed)
+state, random = optax.scale_by_adam().init(params), np.random.default_rng(learner.data_seed)
 while learner.running:
     inputs, targets = make_batch(random)
-    learning_rate = 5e-3 * (1 - learner.progress) * learner.lr_factor
-    params, state, loss = train_step(params, state, learning_rate, inputs, targets)
+    # The schedule follows the run, not this learner's steps. The translation is neutral without --recipe-batch-tokens.
+    learning_rate = 5e-3 * (1 - learner.progress) * learner.lr_factor * learner.translation.lr_factor
+    params, state, loss = train_step(params, state, learning_rate, learner.translation.beta2(0.999), inputs, targets)
     params = learner.step(params, tokens=len(inputs), loss=loss)
 print(f"held-out loss {loss_of(params, *held_out):.4f}")

@@ -110,7 +110,7 @@ RECIPES = {
     "llama-muon-short": Recipe(
         "Llama, Muon, no weight decay", functools.partial(Pretraining, model=Llama, inner="muon", decay=0), 384, 16e-3
     ),
-    "llama-256": Recipe("Llama, width 256", functools.partial(Pretraining, model=Llama, width=256), 768, 2e-3),
+    "llama-256": Recipe("Llama, width 256", functools.partial(Pretraining, model=Llama, width=256), 768, 4e-3),
     "llama-256-long": Recipe(
         "Llama, width 256, 3,072 steps", functools.partial(Pretraining, model=Llama, width=256), 3072, 2e-3
     ),

@@ -123,7 +123,8 @@ def test_two_jax_learners__one_is_killed__and_pytorch_is_refused(install, tmp_pa
 
 @pytest.mark.slow
 def test_jax__with_donated_sharded_and_stacked_arrays__never_recompiles(start, start_python) -> None:  # noqa: F811
-    address = address_of(start("syncer", settings={"steps": 240, "interval": 24, "fragments": 3}))
+    settings = {"steps": 240, "interval": 24, "fragments": 3, "batch_tokens": 1, "recipe_batch_tokens": 8}
+    address = address_of(start("syncer", settings=settings))
     output_of(start_python("-m", "tests.devices.jax_checks", "run/model/model.safetensors", ATOLL_JOIN=address))
 
 

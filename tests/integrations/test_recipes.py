@@ -21,10 +21,16 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def rates(run, monkeypatch: pytest.MonkeyPatch) -> list[float]:
-    """The rates that Adam really uses, in a run that expects two learners and doubles the rate."""
+def rates(run, real_rates: list[float], monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """`real_rates` in a run that expects two learners and doubles the rate."""
     run(learners=2, start_wait_ns=0)
     monkeypatch.setattr(LearnerMachine, "lr_factor", 2.0)
+    return real_rates
+
+
+@pytest.fixture
+def real_rates(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """The rates that Adam really uses."""
     found, begin = [], torch.optim.Adam._init_group
     for kind in (torch.optim.AdamW, torch.optim.Adam):  # after any torch.compile, AdamW no longer inherits the method
         monkeypatch.setattr(kind, "_init_group", lambda o, g, *a: found.append(g["lr"]) or begin(o, g, *a))
@@ -40,6 +46,17 @@ def test_trainer__divides_its_batch__keeps_its_places__and_resumes_at_the_same_r
     (second := trainer_of(tmp_path, AtollCallback(), logging_steps=1, **settings)).train(resume_from_checkpoint=True)
     assert {step.tokens for step in steps} == {2 * 4 * LENGTH}
     assert set(rates) == set(logged(second, "learning_rate")) == {0.02}
+
+
+def test_trainer__in_a_translated_run__keeps_its_batch__and_logs_the_real_rate(
+    run, real_rates, steps, tmp_path
+) -> None:
+    run(learners=2, start_wait_ns=0, batch_tokens=4 * 4 * LENGTH, recipe_batch_tokens=8 * 4 * 4 * LENGTH)
+    settings = {"num_train_epochs": 4, "gradient_accumulation_steps": 4, "lr_scheduler_type": "constant"}
+    trainer_of(tmp_path, AtollCallback(), StopAt(6), save_strategy="steps", save_steps=4, **settings).train()
+    (second := trainer_of(tmp_path, AtollCallback(), logging_steps=1, **settings)).train(resume_from_checkpoint=True)
+    assert {step.tokens for step in steps} == {4 * 4 * LENGTH}
+    assert set(real_rates) == set(logged(second, "learning_rate")) == {0.005}
 
 
 @pytest.mark.parametrize("case", ["steps", "private", "grpo"])

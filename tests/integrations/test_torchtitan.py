@@ -103,6 +103,16 @@ def test_tokens_and_loss__are_those_of_all_ranks(titan, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_a_translated_recipe__logs_the_real_learning_rate__on_all_ranks(titan, tmp_path: Path) -> None:
+    output = output_of(titan("indexed", "--recipe-batch-tokens", "512", ranks=2, steps=24))
+    assert output.count("multiplies the learning rate by 0.5 ") == 1
+    for rank in ("l1.0", "l1.1"):
+        last = steps_of(tmp_path, rank)[-1]
+        assert last["logged_lr"] == pytest.approx(last["lr"] / 2)
+        assert last["lr"] > 0
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(("recipe", "share"), [("mixed", 0.75), ("unknown", 0.5)])
 def test_other_data__is_divided__and_keeps_its_weights(titan, tmp_path: Path, recipe: str, share: float) -> None:
     output_of(titan(recipe, "--learners", "2"))

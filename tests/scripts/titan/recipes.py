@@ -52,6 +52,7 @@ def record(engine, compute=TrainingEngine.forward_backward, **step):
     batches = [batch for group in step["microbatch_groups"] for batch in group]
     rows = [row[1:3] for batch in batches for row in batch.input[~batch.padding_mask].view(-1, 16).tolist()]
     line = {"pid": os.getpid(), "rows": rows, "loss": result.loss.item(), "lr": optimizer.param_groups[0]["lr"]}
+    [line["logged_lr"], *_] = engine.optim.lr_schedulers.get_metrics().values()
     line["adam_steps"] = max((int(state["step"]) for state in optimizer.state.values()), default=0)
     with Path(f"{os.environ.get('ATOLL_NAME')}.{os.environ['RANK']}.steps").open("a") as file:
         file.write(json.dumps(line) + "\n")
