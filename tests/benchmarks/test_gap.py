@@ -37,7 +37,7 @@ def test_the_docs__show_the_stored_table() -> None:
 
 def test_the_readme__shows_stored_gaps() -> None:
     table = "\n".join(gap.table(gap.Options(), Results(RESULTS, OUT, None, again=False)))
-    shown = [line for line in (ROOT / "README.md").read_text().splitlines() if line.endswith("% |")]
+    shown = [line for line in (ROOT / "README.md").read_text().splitlines() if line.startswith(("| GPT", "| Llama"))]
     assert shown
     assert [line for line in shown if line not in table] == []
 
