@@ -41,6 +41,9 @@ class Environment:
     dataset_rows: int
     """Length of the shared data set; 0: learners have data of their own."""
 
+    cores = 1
+    """Threads of each shard."""
+
     def __init__(self, seed: int, config: RunConfig, layout: Layout, sites: Sequence[Site]) -> None:
         self.seed, self.config, self.layout = seed, config, layout
         self.fragment_bytes = list(self.layout.payload_sizes(self.config.payload))

@@ -252,6 +252,7 @@ class SimShard:
             1.0,
             coded_bytes=self.part_bytes(coded_bytes),
             bands_ns=world.bands_ns(action.band_rows),
+            threads=world.cores,
         )
         duration_ns = self._merge_duration_ns() + done.bands_ns
         self._merged_ns = max(self._merged_ns, world.clock.now_ns) + duration_ns  # one merge at a time

@@ -70,7 +70,7 @@ def check_errors(learner: atoll.jax.Learner, params: dict) -> None:
         atoll.jax.join(object())
     with mock.patch("jax.process_count", return_value=2), pytest.raises(ConfigError, match="one learner per host"):
         atoll.jax.join(params)
-    with pytest.raises(ConfigError, match=r"ignores learner\.translation"):
+    with pytest.raises(ConfigError, match=r"has not read the current learner\.translation"):
         learner.step(params, 1)
     assert (learner.translation.lr_factor, learner.lr_factor) == (0.5, 1)
     with pytest.raises(ConfigError, match=r"outside jax\.jit"):

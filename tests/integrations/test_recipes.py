@@ -48,9 +48,7 @@ def test_trainer__divides_its_batch__keeps_its_places__and_resumes_at_the_same_r
     assert set(rates) == set(logged(second, "learning_rate")) == {0.02}
 
 
-def test_trainer__translated__keeps_its_batch__and_logs_the_real_rate(
-    run, real_rates, steps, tmp_path
-) -> None:
+def test_trainer__translated__keeps_its_batch__and_logs_the_real_rate(run, real_rates, steps, tmp_path) -> None:
     run(learners=2, start_wait_ns=0, batch_tokens=4 * 4 * LENGTH, recipe_batch_tokens=8 * 4 * 4 * LENGTH)
     settings = {"num_train_epochs": 4, "gradient_accumulation_steps": 4, "lr_scheduler_type": "constant"}
     trainer_of(tmp_path, AtollCallback(), StopAt(6), save_strategy="steps", save_steps=4, **settings).train()

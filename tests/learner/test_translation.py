@@ -85,6 +85,11 @@ class Lion(torch.optim.Optimizer):
         super().__init__(parameters, RECIPE)
 
 
+class OtherMuon(torch.optim.Optimizer):
+    def __init__(self, parameters: list[torch.Tensor], **settings: Any) -> None:
+        super().__init__(parameters, {"lr": 0.01, **settings})
+
+
 class AdamWithoutHooks(torch.optim.Optimizer):
     def __init__(self, parameters: list[torch.Tensor]) -> None:
         self.param_groups = [{"params": parameters, **RECIPE}]
@@ -96,6 +101,8 @@ class AdamWithoutHooks(torch.optim.Optimizer):
         (torch.optim.SGD, {"momentum": 0.9}, "SGD has a parameter group without Adam's betas"),
         (torch.optim.RMSprop, {}, "use AdamW or Muon"),
         (Lion, {}, "use AdamW or Muon"),
+        (OtherMuon, {"momentum": 0.95, "wd": 0.1}, "unknown hyperparameter 'wd'"),
+        (OtherMuon, {"mu": 0.95, "betas": (0.9, 0.95)}, "unknown hyperparameter 'mu'"),
         (AdamWithoutHooks, {}, "accepts no step hooks"),
         (torch.optim.AdamW, {"lr": torch.tensor(0.1)}, "in a tensor"),
         (torch.optim.AdamW, {"capturable": True}, "CUDA graph"),

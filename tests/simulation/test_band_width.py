@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from atoll.method.bands import relative_work
+from atoll.method.bands import work_of
 from atoll.storage.tape.records import SlotLine, TrafficLine
 from atoll.tensors.layout import TensorSpec, make_layout
 from simulator.specs import MS, LearnerSpec, S
@@ -17,16 +17,17 @@ from tests.simulation.world import World
 
 
 class Merging(World):
-    """A round takes 2.4 s. The widest bands of a round take `widest_s`."""
+    """A round takes 2.4 s. The widest bands of a round take `widest_s` on one core."""
 
-    def __init__(self, widest_s: float, width: int = 4096, **settings: Any) -> None:
-        self.widest_s = widest_s
+    def __init__(self, widest_s: float, width: int = 4096, cores: int = 1, **settings: Any) -> None:
+        self.widest_s, self.cores = widest_s, cores
         layout = make_layout([TensorSpec(f"w{index}", (width, 4 * width), "float32") for index in range(8)], 8)
         settings = {"steps": 480, "stretch_max": 16} | settings
         super().__init__(seed=1, learners=[LearnerSpec(name=name) for name in "ab"], layout=layout, **settings)
 
     def bands_ns(self, band_rows: int) -> int:
-        return int(self.widest_s * S / 8 * relative_work(self.layout, band_rows) / relative_work(self.layout, 1024))
+        share = work_of(self.layout, band_rows).span(self.cores) / work_of(self.layout, 1024).per_merge
+        return int(self.widest_s * S / 8 * share)
 
     def widths(self) -> list[int]:
         self.run()
@@ -45,10 +46,16 @@ def test_the_widest_bands_that_fit__are_chosen(widest_s: float, widths: list[int
 
 
 def test_the_cores_that_it_asks_for__are_enough() -> None:
-    (slow := Merging(7)).run()
+    (slow := Merging(3.5)).run()
     [cores] = map(int, re.findall(r"about (\d+) cores instead of 1", notices(slow)))
-    assert Merging(7 / cores).widths()[-1] == 1024
-    assert Merging(7 / (cores - 1)).widths()[-1] < 1024
+    assert Merging(3.5, cores=cores).widths()[-1] == 1024
+    assert Merging(3.5, cores=cores - 1).widths()[-1] < 1024
+
+
+def test_if_one_band_takes_too_long__it_does_not_try__and_asks_for_no_cores() -> None:
+    world = Merging(12, cores=64)
+    assert world.widths() == [128, 512]
+    assert "more cores would not be enough" in notices(world)
 
 
 def test_only_when_the_narrowest_bands_are_too_slow__the_interval_grows() -> None:

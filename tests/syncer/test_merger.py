@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import runpy
-from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -113,7 +112,7 @@ def test_two_merges__have_the_bits_of_plain_torch__whatever_the_threads(payload:
             update = encode_fragment(theta, bench.layout.fragments[0], payload).numpy()
             assert bytes(state.update.data) == update.tobytes()
             assert done.update_hash == payload_identity(update.tobytes(), bench.merger.grids[0].cuts)
-            found.append((threads, n, replace(done, threads=1)))
+            found.append((threads, n, done))
     assert [row[1:] for row in found[:2]] == [row[1:] for row in found[2:]]
 
 

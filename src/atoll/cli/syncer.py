@@ -239,7 +239,9 @@ def syncer_options_of(
             console.record(record)
 
     run_id = owner_of(options.run)
-    settings |= {} if run_id is None else {"run_id": run_id}
+    if run_id is not None:
+        stored_tokens = read_settings(options.run).get("recipe_batch_tokens")
+        settings |= {"run_id": run_id, "recipe_batch_tokens": stored_tokens or settings["recipe_batch_tokens"]}
     return SyncerOptions(
         run_dir=options.run,
         resume=after_term is not None,

@@ -59,7 +59,9 @@ class BaseLearner:
         self._values = StepValues(backend.scalar)
         self._pid = os.getpid()
         self._end_reason = self._failure = ""
-        self._finished = self._knows_translation = False
+        self._finished = False
+        self._read_ratio = 1.0
+        """The k of the newest `translation` that was read."""
         rank.report_hooks += [self._values.add_to, with_notes]
         _learners.add(self)
         _close_all_at_exit()
@@ -96,8 +98,8 @@ class BaseLearner:
         They are neutral without `--recipe-batch-tokens`, and can change in a run's first rounds. Atoll applies them to
         PyTorch's optimizers. A JAX script must apply them itself.
         """
-        self._knows_translation = True
-        return Translation(self._rank.status.batch_ratio)
+        self._read_ratio = self._rank.status.batch_ratio
+        return Translation(self._read_ratio)
 
     @property
     def steps(self) -> int:

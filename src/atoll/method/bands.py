@@ -105,14 +105,26 @@ def _all_matrices(layout: Layout) -> Iterator[Matrices]:
     return filter(None, (matrices_of(tensor) for fragment in layout.fragments for tensor in fragment.tensors))
 
 
-def relative_work(layout: Layout, band_rows: int) -> float:
-    """Estimate the time to orthogonalize a whole model, for comparison with other widths."""
-    work = 0.0
+class Work(NamedTuple):
+    """Estimated CPU time of orthogonalization, for comparison with that of other widths."""
+
+    per_merge: float
+    longest_band: float
+
+    def span(self, threads: int) -> float:
+        """Return the wall time of a merge. One thread does all the work of a band."""
+        return max(self.per_merge / threads, self.longest_band)
+
+
+def work_of(layout: Layout, band_rows: int) -> Work:
+    """Estimate the work for a model's bands of this width."""
+    total = longest = 0.0
     for matrices in _all_matrices(layout):
         (short, long), (across, along) = _sides(matrices), _counts(matrices, band_rows)
         rows, length = short / across, long / along
-        work += prod(matrices) * (PASS_NS + PRODUCT_NS * rows + DECOMPOSITION_NS * rows * rows / length)
-    return work
+        per_value = PASS_NS + PRODUCT_NS * rows + DECOMPOSITION_NS * rows * rows / length
+        total, longest = total + prod(matrices) * per_value, max(longest, rows * length * per_value)
+    return Work(total / len(layout.fragments), longest)
 
 
 def rows_enough(layout: Layout) -> float:

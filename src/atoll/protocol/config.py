@@ -9,7 +9,7 @@ from math import ceil, inf
 from typing import Any, NamedTuple
 
 from atoll.common.limits import COUNT_MAX, FRAGMENTS_MAX, NAME_PATTERN, NAME_RULE
-from atoll.common.options import advanced, option
+from atoll.common.options import advanced
 from atoll.errors import ConfigError
 from atoll.method.bands import BAND_ROWS, FIRST_ROWS
 from atoll.method.outer_step import AUTO_RATE
@@ -159,7 +159,7 @@ class Method:
         "overwrite drops it, as in the paper.",
         choices=APPLY_MODES,
     )
-    bits: int | None = option(
+    bits: int | None = advanced(
         "Bits per parameter on the wire: 16, 4, 3, 2 or 1. Use 2 where traffic costs money. Default: as many as the "
         "links can carry."
     )

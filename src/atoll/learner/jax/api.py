@@ -66,10 +66,10 @@ class Learner(BaseLearner):
             DivergedError: The loss is not finite.
             SystemExit: With status 143 after SIGTERM, once the remaining work is uploaded.
         """
-        if self.settings.recipe_batch_tokens and not self._knows_translation:
+        if self._read_ratio != self._rank.status.batch_ratio:
             raise ConfigError(
-                "this run has --recipe-batch-tokens, but the script ignores learner.translation; apply it to the "
-                "optimizer (docs/guide/jax.md), or start a new run without the option"
+                "this run has --recipe-batch-tokens, but the script has not read the current learner.translation; "
+                "apply it in every step (docs/guide/jax.md), or start a new run without the option"
             )
         self._backend.hold(params)
         try:

@@ -17,6 +17,8 @@ from atoll.learner.pytorch.optimizers import innermost, unwrapped, with_hooks
 from atoll.method.translation import UNTRANSLATED, Translation
 
 Group: TypeAlias = dict[str, Any]
+OTHER_NAMES = frozenset({"wd", "adamw_wd", "adamw_lr", "adamw_betas", "mu"})
+"""Variants of Muon keep hyperparameters under these keys, where they would stay untranslated."""
 
 
 def is_scalable(optimizers: Sequence[Any]) -> bool:
@@ -45,6 +47,8 @@ def _untranslatable(optimizer: Any) -> str:
     if not with_hooks([optimizer]):
         return "accepts no step hooks; call Optimizer.__init__ in its constructor"
     for group in groups:
+        if names := OTHER_NAMES & group.keys():
+            return f"has the unknown hyperparameter {min(names)!r}; use PyTorch's AdamW and Muon"
         values = group.get("lr"), group.get("weight_decay", 0), group.get("momentum", 0), *group.get("betas", ())
         if not all(map(_is_plain, values)):
             return "keeps a hyperparameter in a tensor, which Atoll cannot change; use Python numbers"

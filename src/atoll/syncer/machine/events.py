@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, NamedTuple
 
 from msgspec import Meta
@@ -118,9 +118,9 @@ class MergeDone:
     """Norm of the momentum before the merge."""
     coded_bytes: int = 0
     """Size of the quantized difference; 0: there is none."""
-    bands_ns: Count = 0
-    """Wall time of the orthogonalization."""
-    threads: Count = 1
+    bands_ns: Count = field(default=0, compare=False)
+    threads: Count = field(default=1, compare=False)
+    """Wall time of the orthogonalization, and the threads that shared it. Neither is part of the result."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,20 +6,21 @@ times of their merges predict those of other widths.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import deque
 from itertools import pairwise
-from math import ceil
 from statistics import median
 from typing import NamedTuple
 
 from atoll.common.state_machine import YOUNG
-from atoll.method.bands import BAND_ROWS, FIRST_ROWS, relative_work, rows_enough
+from atoll.method.bands import BAND_ROWS, FIRST_ROWS, rows_enough, work_of
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.slots.hysteresis import CALM_ROUNDS, SPARE, Hysteresis
 from atoll.syncer.machine.slots.slot import Slot
 
 MERGE_SPARE = 1.5
 """Factor by which a round must outlast its merges, so that they do not queue up."""
+CORES_MAX = 4096
 
 
 class _Timing(NamedTuple):
@@ -40,12 +41,12 @@ class BandWidth:
         # In a narrow model, bands are a small part of the work, so going below the first width would save nothing.
         offered = (rows for rows in BAND_ROWS if rows >= FIRST_ROWS or enough_rows > FIRST_ROWS)
         widths = sorted({min(rows, config.band_rows) for rows in offered})
-        self._work = {rows: relative_work(ctx.layout, rows) for rows in widths}
-        self._widths = widths[:1] + [wide for low, wide in pairwise(widths) if self._work[wide] > self._work[low]]
+        self._work = {rows: work_of(ctx.layout, rows) for rows in widths}
+        self._widths = widths[:1] + [wide for low, wide in pairwise(widths) if self._work[wide] != self._work[low]]
         self._enough_rows = min(enough_rows, self._widths[-1])
         self._narrower = Hysteresis(config.fragments)
         self._timings: deque[_Timing] = deque(maxlen=max(YOUNG, config.fragments))
-        self._merged_ns = self._threads = 0
+        self._merged_ns, self._threads = 0, 1
         self._reported_rows = self._enough_rows
 
     def committed(self, slot: Slot) -> None:
@@ -53,17 +54,19 @@ class BandWidth:
         assert slot.merge is not None
         merged_ns = slot.merge_started_ns + slot.merge_ns
         merge_ns = max(0, merged_ns - max(slot.merge_started_ns, self._merged_ns))
-        bands_ns, work = min(slot.merge.bands_ns, merge_ns), self._work.get(slot.band_rows)
-        self._timings.append(_Timing(bands_ns / work if work else 0, merge_ns - bands_ns, self._ctx.now_ns - merged_ns))
-        self._merged_ns, self._threads = max(merged_ns, self._merged_ns), slot.merge.threads
+        self._merged_ns, self._threads = max(merged_ns, self._merged_ns), max(self._threads, slot.merge.threads)
+        bands_ns, span = min(slot.merge.bands_ns, merge_ns), self._work[slot.band_rows].span(self._threads)
+        self._timings.append(_Timing(bands_ns / span if span else 0, merge_ns - bands_ns, self._ctx.now_ns - merged_ns))
 
-    def shortest_round_ns(self, band_rows: int | None = None) -> float:
-        """Return the shortest round that the syncer can keep up with, by default with the narrowest bands.
+    def shortest_round_ns(self, band_rows: int = 0, threads: int = 0) -> float:
+        """Return the shortest round that the syncer can keep up with. Default: the narrowest bands, and its threads.
 
         Medians ignore an outage of the store.
         """
         usual = _Timing(*map(median, zip(*self._timings or [(0, 0, 0)], strict=True)))
-        merge_ns = usual.rest_ns + usual.bands_ns_per_work * self._work[band_rows or self._widths[0]]
+        threads = threads or self._threads
+        bands_ns = usual.bands_ns_per_work * self._work[band_rows or self._widths[0]].span(threads)
+        merge_ns = bands_ns + usual.rest_ns * self._threads / threads
         return MERGE_SPARE * (self._config.fragments * merge_ns + usual.commit_ns)
 
     def next_rows(self, slot: int, round_ns: float) -> int:
@@ -84,8 +87,12 @@ class BandWidth:
     def _report(self, rows: int, round_ns: float) -> None:
         self._reported_rows = rows
         wanted = next(each for each in self._widths if each >= self._enough_rows)
-        cores = ceil(self._threads * SPARE * self.shortest_round_ns(wanted) / round_ns)
+        more, fits_ns = range(self._threads + 1, CORES_MAX), round_ns / SPARE
+        cores = more.start + bisect_left(more, True, key=lambda n: self.shortest_round_ns(wanted, n) <= fits_ns)
+        remedy = f"it would need about {cores:,} cores instead of {self._threads}"
+        if cores >= CORES_MAX:
+            remedy = "more cores would not be enough, but faster ones, a faster store or longer steps would help"
         self._ctx.notice(
             f"the syncer is too slow to orthogonalize bands of {wanted:,} rows, so it uses {rows}, which may raise the "
-            f"loss; it would need about {cores:,} cores instead of {self._threads}"
+            f"loss; {remedy}"
         )
