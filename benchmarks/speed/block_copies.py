@@ -19,10 +19,9 @@ import numpy as np
 
 from atoll.learner.action_executor import DONE, PendingCopy
 from atoll.learner.model_fragments import LocalBuffers
-from atoll.learner.pytorch.held_blocks import Block
-from atoll.learner.pytorch.ranks.block_copies import BlockFragments
-from atoll.learner.pytorch.ranks.blocks import Blocks, Share
-from atoll.learner.pytorch.regions import Region
+from atoll.learner.ranks.block_copies import BlockFragments
+from atoll.learner.ranks.blocks import Blocks, Share
+from atoll.learner.ranks.regions import Block, Region
 from atoll.tensors.layout import TensorSpec, make_layout
 from benchmarks.common import circumstances, write
 

@@ -23,10 +23,10 @@ from torch import nn
 from atoll.learner.join import JoinArguments
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.local_model import LocalModel
-from atoll.learner.pytorch.ranks.follower import Follower
-from atoll.learner.pytorch.ranks.leader import Leader
-from atoll.learner.pytorch.ranks.messages import RankSocket
-from atoll.learner.pytorch.ranks.rendezvous import Connections
+from atoll.learner.ranks.follower import Follower
+from atoll.learner.ranks.leader import Leader
+from atoll.learner.ranks.messages import RankSocket
+from atoll.learner.ranks.rendezvous import Connections
 from benchmarks.common import circumstances, write
 from benchmarks.speed.overhead import INTERVAL, start_syncer
 

@@ -17,9 +17,9 @@ import numpy as np
 import torch
 from torch import nn
 
-from atoll.learner.pytorch.decay import DecayReader
-from atoll.learner.pytorch.hyperparameters import Hyperparameters, is_scalable
 from atoll.learner.pytorch.names import parameters_by_name, specs_of
+from atoll.learner.pytorch.optim.decay import DecayReader
+from atoll.learner.pytorch.optim.hyperparameters import Hyperparameters, is_scalable
 from atoll.method.inner_lr import warmup_factor
 from atoll.method.translation import Translation
 from atoll.method.weight_decay import StepDecay

@@ -23,9 +23,9 @@ from atoll.learner.pytorch.checks.early_copies import EarlyCopies
 from atoll.learner.pytorch.copy_path import choose_copies, self_check
 from atoll.learner.pytorch.gpu import fragment_copies, streams
 from atoll.learner.pytorch.local_model import LocalModel
-from atoll.learner.pytorch.optimizers import OptimizerSteps
-from atoll.learner.pytorch.ranks.blocks import Share
-from atoll.learner.pytorch.ranks.rendezvous import collective_device
+from atoll.learner.pytorch.optim.optimizers import OptimizerSteps
+from atoll.learner.pytorch.parallel.collectives import collective_device
+from atoll.learner.ranks.blocks import Share
 from atoll.learner.step_values import StepValues
 from atoll.tensors.layout import make_layout
 from tests.devices import stand_in

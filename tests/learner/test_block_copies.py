@@ -11,11 +11,10 @@ from torch import nn
 from atoll.errors import RunError
 from atoll.learner.model_fragments import LocalBuffers
 from atoll.learner.pytorch.backend import TorchBackend
-from atoll.learner.pytorch.held_blocks import Block
-from atoll.learner.pytorch.ranks.block_copies import BlockFragments, TransferEvent
-from atoll.learner.pytorch.ranks.blocks import Blocks, Share
-from atoll.learner.pytorch.ranks.messages import LinkLostError
-from atoll.learner.pytorch.regions import Region
+from atoll.learner.ranks.block_copies import BlockFragments, TransferEvent
+from atoll.learner.ranks.blocks import Blocks, Share
+from atoll.learner.ranks.messages import LinkLostError
+from atoll.learner.ranks.regions import Block, Region
 from atoll.tensors.layout import TensorSpec, make_layout
 from tests.reference.codec import decode, encode
 from tests.reference.tensor_models import Wire

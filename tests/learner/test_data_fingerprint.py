@@ -13,7 +13,7 @@ import torch
 from PIL import Image
 from torch.utils.data import DataLoader, Dataset
 
-from atoll.learner.pytorch.data_fingerprint import data_fingerprint
+from atoll.learner.pytorch.data.fingerprint import data_fingerprint
 from atoll.protocol.messages import Fingerprint
 from atoll.syncer.machine.learners.data import _difference
 

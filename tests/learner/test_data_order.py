@@ -27,7 +27,7 @@ from atoll.learner.data import sampler as sampler_module
 from atoll.learner.data.leases import Leases, data_choice_of
 from atoll.learner.data.permutation import rows_at
 from atoll.learner.data.streams import can_reseed
-from atoll.learner.pytorch.data_order import DataOrder, reorder, share
+from atoll.learner.pytorch.data.order import DataOrder, reorder, share
 from atoll.protocol.messages import RowRange, RowsGranted
 from tests.learner.test_shared_rows import Reader
 

@@ -7,8 +7,8 @@ from functools import partial
 import pytest
 import torch
 
-from atoll.learner.pytorch.decay import DecayReader, warn_of_unknown_decay
-from atoll.learner.pytorch.hyperparameters import Hyperparameters
+from atoll.learner.pytorch.optim.decay import DecayReader, warn_of_unknown_decay
+from atoll.learner.pytorch.optim.hyperparameters import Hyperparameters
 
 
 def watched(kind, dtype: torch.dtype = torch.float32, factor: float = 1.0):

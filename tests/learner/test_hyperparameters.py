@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from atoll.learner.pytorch.hyperparameters import Hyperparameters
+from atoll.learner.pytorch.optim.hyperparameters import Hyperparameters
 
 pytestmark = pytest.mark.parametrize("factor", [1.0, 2.0])
 

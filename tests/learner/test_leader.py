@@ -17,11 +17,11 @@ from atoll.errors import ConfigError
 from atoll.learner.join import JoinArguments
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.local_model import LocalModel
-from atoll.learner.pytorch.ranks.follower import Follower
-from atoll.learner.pytorch.ranks.leader import Leader
-from atoll.learner.pytorch.ranks.messages import RankSocket
-from atoll.learner.pytorch.ranks.remote_ranks import SERVER_THREADS
-from atoll.learner.pytorch.ranks.rendezvous import Connections
+from atoll.learner.ranks.follower import Follower
+from atoll.learner.ranks.leader import Leader
+from atoll.learner.ranks.messages import RankSocket
+from atoll.learner.ranks.remote_ranks import SERVER_THREADS
+from atoll.learner.ranks.rendezvous import Connections
 from tests.end_to_end.conftest import start  # noqa: F401  (a fixture)
 from tests.end_to_end.test_real_run import address_of
 from tests.tapes import tape_lines
@@ -38,14 +38,14 @@ class CountingLink(RankSocket):
         super().send_frame(frame, descriptors)
 
 
-def train(address: str, change: Change) -> list[Any]:
+def train(address: str, change: Change, weight: Callable[[], torch.Tensor] = lambda: torch.zeros(64)) -> list[Any]:
     """Train to the end of the run. Returns for each rank its error, or its model and the frames that each step sent."""
     links, far = ({rank: [*map(CountingLink, socket.socketpair())] for rank in each} for each in (range(1, RANKS), FAR))
     connections = [Connections([pair[0] for pair in links.values()], {rank: pair[0] for rank, pair in far.items()})]
     connections += [Connections([links[rank][1]], {0: far[rank][1]} if rank in far else {}) for rank in links]
 
     def work(number: int) -> Any:
-        model = nn.ParameterList(torch.zeros(64) for _ in range(4))
+        model = nn.ParameterList(weight() for _ in range(4))
         create = lambda: LocalModel(TorchBackend(model), [], None)  # noqa: E731
         rank = (Follower if number else Leader)(create, JoinArguments(address, "a"), connections[number])
         link, frames, end = connections[number].links[0], [], None
@@ -61,7 +61,7 @@ def train(address: str, change: Change) -> list[Any]:
             return error
         finally:
             rank.close(None)
-        return torch.stack(list(model)), frames
+        return torch.stack([torch.empty(each.shape).copy_(each) for each in model]), frames
 
     with ThreadPoolExecutor(RANKS) as pool:
         return list(pool.map(work, range(RANKS)))
@@ -78,6 +78,27 @@ def test_step__costs_one_message_each_way__and_rounding_is_no_drift(address: str
         assert set(frames[:-1]) == {1}
         assert torch.equal(values, results[0][0])
     assert sum(bool(line["merged"]) for line in tape_lines(tmp_path / "run", "slotline")) >= 4
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")  # from importing torchao
+@pytest.mark.parametrize("kind", ["float8", "int8", "bitnet"])
+def test_replicas_of_torchaos_training_weights__train(address: str, kind: str) -> None:
+    pytest.importorskip("torchao")
+    from torchao.float8.float8_training_tensor import LinearMMConfig
+    from torchao.float8.fsdp_utils import WeightWithDynamicFloat8CastTensor
+    from torchao.prototype.quantized_training import bitnet
+    from torchao.prototype.quantized_training import int8_mixed_precision as int8
+
+    wrap, *settings = {
+        "float8": (WeightWithDynamicFloat8CastTensor, LinearMMConfig(), torch.float8_e4m3fn),
+        "int8": (int8.Int8MixedPrecisionTrainingLinearWeight, int8.Int8MixedPrecisionTrainingConfig()),
+        "bitnet": (bitnet.BitNetTrainingLinearWeight,),
+    }[kind]
+    results = train(
+        address, lambda _, model: [each.add_(0.01) for each in model], lambda: wrap(torch.zeros(8, 8), *settings)
+    )
+    assert all(torch.equal(values, results[0][0]) and values.min() > 0.5 for values, _ in results)
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from atoll.errors import ConfigError
-from atoll.learner.pytorch.optimizers import ACCUMULATION_MAX, OptimizerState, OptimizerSteps
+from atoll.learner.pytorch.optim.optimizers import ACCUMULATION_MAX, OptimizerState, OptimizerSteps
 from tests.learner.test_step_values import step_values
 
 

@@ -7,9 +7,10 @@ from torch import nn
 
 from atoll.errors import ConfigError, JoinError
 from atoll.learner.pytorch.checks.arguments import check_model
-from atoll.learner.pytorch.parallelism import module_of
-from atoll.learner.pytorch.ranks.messages import Failed
-from atoll.learner.pytorch.ranks.rendezvous import check_agreement, group_of
+from atoll.learner.pytorch.parallel.collectives import group_of
+from atoll.learner.pytorch.parallel.parallelism import module_of
+from atoll.learner.ranks.messages import Failed
+from atoll.learner.ranks.rendezvous import check_agreement
 
 OPTIONS = {"address": "a:1", "name": "x"}
 

@@ -21,8 +21,8 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
-from atoll.learner.pytorch import replay
-from atoll.learner.pytorch.data_order import DataOrder
+from atoll.learner.pytorch.data import replay
+from atoll.learner.pytorch.data.order import DataOrder
 from tests.learner.test_shared_rows import Reader
 from tests.learner.test_stream_leases import LIVES, Fleet
 

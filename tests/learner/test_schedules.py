@@ -14,7 +14,7 @@ from torch.optim import lr_scheduler as lr
 
 from atoll.errors import ConfigError
 from atoll.learner.driver import Status
-from atoll.learner.pytorch.schedules import Schedules
+from atoll.learner.pytorch.optim.schedules import Schedules
 from atoll.protocol.config import Length
 from atoll.protocol.messages import SessionId
 

@@ -21,8 +21,8 @@ from atoll.errors import ConfigError
 from atoll.learner.data import stream_leases
 from atoll.learner.data.leases import Leases
 from atoll.learner.data.stream_leases import Piece, rescaled, share_of
-from atoll.learner.pytorch.data_order import DataOrder
-from atoll.learner.pytorch.stream_files import files_of
+from atoll.learner.pytorch.data.order import DataOrder
+from atoll.learner.pytorch.data.stream_files import files_of
 from atoll.protocol.messages import RowsGranted, SessionId
 from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.records import DataLine, DataReadLine, DataReturnLine

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from atoll.errors import ConfigError
-from atoll.learner.pytorch.decay import DecayReader
-from atoll.learner.pytorch.hyperparameters import Hyperparameters, check_translatable
+from atoll.learner.pytorch.optim.decay import DecayReader
+from atoll.learner.pytorch.optim.hyperparameters import Hyperparameters, check_translatable
 from atoll.method.translation import Translation
 
 EIGHTH = Translation(8)

@@ -17,15 +17,14 @@ from torch import nn
 
 import atoll
 from atoll.errors import ConfigError, LayoutError
-from atoll.learner.pytorch import parallelism
 from atoll.learner.pytorch.backend import TorchBackend
-from atoll.learner.pytorch.held_blocks import Block
 from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.pytorch.names import specs_of
-from atoll.learner.pytorch.parallelism import GlobalNames, Place, module_of
-from atoll.learner.pytorch.ranks.leader import total_of
-from atoll.learner.pytorch.ranks.union import Holding, unite
-from atoll.learner.pytorch.regions import Region, flat_regions
+from atoll.learner.pytorch.parallel import parallelism
+from atoll.learner.pytorch.parallel.parallelism import GlobalNames, Place, module_of
+from atoll.learner.ranks.leader import total_of
+from atoll.learner.ranks.regions import Block, Region, flat_regions
+from atoll.learner.ranks.union import Holding, unite
 from atoll.tensors.layout import TensorSpec
 
 SHAPE = (5, 3)

@@ -10,8 +10,8 @@ import pytest
 import torch
 from torch import nn
 
-from atoll.learner.pytorch.decay import DecayReader
 from atoll.learner.pytorch.names import specs_of
+from atoll.learner.pytorch.optim.decay import DecayReader
 from atoll.method import weight_decay
 from atoll.method.weight_decay import StepDecay
 from atoll.tensors.layout import make_layout

@@ -14,7 +14,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from atoll.errors import ConfigError
-from atoll.learner.pytorch.regions import flat_regions, regions_of
+from atoll.learner.pytorch.parallel.placements import regions_of
+from atoll.learner.ranks.regions import flat_regions
 
 SHAPES = st.lists(st.integers(1, 9), min_size=1, max_size=3)
 

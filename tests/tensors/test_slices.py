@@ -12,10 +12,9 @@ from torch import nn
 from atoll.learner.model_fragments import LocalBuffers, ModelFragments
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.flat import gather, pieces, tensors_of
-from atoll.learner.pytorch.held_blocks import Block
-from atoll.learner.pytorch.ranks.block_copies import BlockFragments
-from atoll.learner.pytorch.ranks.blocks import Blocks, Share
-from atoll.learner.pytorch.regions import Region
+from atoll.learner.ranks.block_copies import BlockFragments
+from atoll.learner.ranks.blocks import Blocks, Share
+from atoll.learner.ranks.regions import Block, Region
 from atoll.protocol.messages import Version
 from atoll.storage.checkpoints.merged_model import MergedModel, write_merged
 from atoll.storage.models.final_model import FinalFragment, export_model

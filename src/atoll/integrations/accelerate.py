@@ -22,8 +22,8 @@ import atoll
 from atoll.errors import ConfigError
 from atoll.integrations.trainers import batch_size, blaming, has_schedule, join_arguments, learner_name, resumable
 from atoll.learner.data.streams import batch_count
-from atoll.learner.pytorch.replay import replace_iter
-from atoll.learner.pytorch.stream_files import copy_with
+from atoll.learner.pytorch.data.replay import replace_iter
+from atoll.learner.pytorch.data.stream_files import copy_with
 
 
 def run_epochs(accelerator: Any, args: Any = None, *, loader: Any = None, **arguments: Any) -> Iterator[int]:

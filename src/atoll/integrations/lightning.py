@@ -45,7 +45,7 @@ from atoll.integrations.trainers import (
 from atoll.learner.data.streams import batch_count
 from atoll.learner.notes import note
 from atoll.learner.process.default_name import process_name
-from atoll.learner.pytorch.data_order import reorder
+from atoll.learner.pytorch.data.order import reorder
 
 ROUNDING = 1e-6
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")

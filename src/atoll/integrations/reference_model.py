@@ -11,8 +11,8 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor
 
 from atoll.learner.notes import note, note_waste
-from atoll.learner.pytorch import zero
-from atoll.learner.pytorch.local_tensors import local_of
+from atoll.learner.pytorch.parallel import zero
+from atoll.learner.pytorch.parallel.local_tensors import local_of
 
 SAMPLES = 256
 """Values per tensor that are compared."""

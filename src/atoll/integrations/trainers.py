@@ -24,9 +24,9 @@ from atoll.common.script_state import STATE_FILE, report_warning
 from atoll.errors import FRESH_OPTIMIZER, AtollError, ConfigError, DivergedError, JoinError
 from atoll.learner.options import DEFAULTS
 from atoll.learner.process.default_name import NAME_LENGTH_MAX, process_name
-from atoll.learner.pytorch import zero
 from atoll.learner.pytorch.checks.arguments import has_peft_adapter
-from atoll.learner.pytorch.ranks.rendezvous import collective_device
+from atoll.learner.pytorch.parallel import zero
+from atoll.learner.pytorch.parallel.collectives import collective_device
 from atoll.protocol.model_settings import with_settings
 from atoll.protocol.ticket import access_to, source_of
 

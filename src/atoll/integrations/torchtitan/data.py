@@ -17,8 +17,8 @@ from torchtitan.components.data.dataset import DatasetConcatConfig, SingleDatase
 from torchtitan.components.data.loader import GrainDataLoader
 
 from atoll.learner.data.stream_leases import Piece, rank_share, rescaled
-from atoll.learner.pytorch.parallelism import Place
-from atoll.learner.pytorch.stream_files import HubSource, order_of
+from atoll.learner.pytorch.data.stream_files import HubSource, order_of
+from atoll.learner.pytorch.parallel.parallelism import Place
 
 FILE_ROWS = 2**14
 """This many rows of a source with random access count as one file."""

@@ -27,7 +27,7 @@ from atoll.integrations.trainers import (
     wrap,
 )
 from atoll.learner.notes import note
-from atoll.learner.pytorch.parallelism import place_in
+from atoll.learner.pytorch.parallel.parallelism import place_in
 
 
 def patch_trainer() -> None:

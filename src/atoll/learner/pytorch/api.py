@@ -17,12 +17,12 @@ from atoll.learner.driver import Rank
 from atoll.learner.machine.events import Revert
 from atoll.learner.notes import note
 from atoll.learner.options import DEFAULTS, JoinOptions
-from atoll.learner.pytorch.data_order import Batch, DataOrder
-from atoll.learner.pytorch.decay import DecayReader
-from atoll.learner.pytorch.hyperparameters import Hyperparameters, is_scalable
+from atoll.learner.pytorch.data.order import Batch, DataOrder
 from atoll.learner.pytorch.local_model import LocalModel
-from atoll.learner.pytorch.optimizers import OptimizerState, OptimizerSteps
-from atoll.learner.pytorch.schedules import Schedules
+from atoll.learner.pytorch.optim.decay import DecayReader
+from atoll.learner.pytorch.optim.hyperparameters import Hyperparameters, is_scalable
+from atoll.learner.pytorch.optim.optimizers import OptimizerState, OptimizerSteps
+from atoll.learner.pytorch.optim.schedules import Schedules
 from atoll.method.inner_lr import warmup_factor
 from atoll.protocol.config import NO_LENGTH, Length, between
 from atoll.protocol.recipe import ACCUMULATION_MAX, SHORT_STEPS

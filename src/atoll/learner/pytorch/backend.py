@@ -16,10 +16,10 @@ from atoll.learner.backend import DeviceScalar, ModelBackend
 from atoll.learner.pytorch.flat import PIECE_VALUES, TRACED, gather, scatter_, tensors_of
 from atoll.learner.pytorch.gpu import streams
 from atoll.learner.pytorch.gpu.fragment_copies import GpuCopies
-from atoll.learner.pytorch.held_blocks import HeldBlocks
-from atoll.learner.pytorch.local_tensors import local_of
 from atoll.learner.pytorch.names import specs_of
-from atoll.learner.pytorch.parallelism import GlobalNames
+from atoll.learner.pytorch.parallel.held_blocks import HeldBlocks
+from atoll.learner.pytorch.parallel.local_tensors import local_of
+from atoll.learner.pytorch.parallel.parallelism import GlobalNames
 from atoll.tensors.layout import Fragment, TensorSpec
 
 

@@ -7,7 +7,7 @@ import gc
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, cast
 
 import torch
 from torch import nn
@@ -19,7 +19,6 @@ from atoll.learner.driver import Rank
 from atoll.learner.join import JoinArguments, prepare, prepare_process, start_driver
 from atoll.learner.options import DEFAULTS, JoinOptions
 from atoll.learner.process.connection import Connection
-from atoll.learner.pytorch import zero
 from atoll.learner.pytorch.api import Learner
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.checks.arguments import (
@@ -34,17 +33,18 @@ from atoll.learner.pytorch.checks.arguments import (
 )
 from atoll.learner.pytorch.checks.settings import settings_of
 from atoll.learner.pytorch.copy_path import copies_setting
-from atoll.learner.pytorch.decay import warn_of_unknown_decay
-from atoll.learner.pytorch.hyperparameters import is_scalable
 from atoll.learner.pytorch.local_model import LocalModel
-from atoll.learner.pytorch.local_tensors import reshard
-from atoll.learner.pytorch.parallelism import GlobalNames, module_of, place_in
-from atoll.learner.pytorch.ranks.blocks import Share
-from atoll.learner.pytorch.ranks.follower import Follower
-from atoll.learner.pytorch.ranks.leader import Leader
-from atoll.learner.pytorch.ranks.rendezvous import Group, group_of, rendezvous
-from atoll.learner.pytorch.ranks.union import Role, unite
-from atoll.learner.pytorch.schedules import torch_scheduler
+from atoll.learner.pytorch.optim.decay import warn_of_unknown_decay
+from atoll.learner.pytorch.optim.schedules import torch_scheduler
+from atoll.learner.pytorch.parallel import zero
+from atoll.learner.pytorch.parallel.collectives import Group, group_of
+from atoll.learner.pytorch.parallel.local_tensors import reshard
+from atoll.learner.pytorch.parallel.parallelism import GlobalNames, module_of, place_in
+from atoll.learner.ranks.blocks import Share
+from atoll.learner.ranks.follower import Follower
+from atoll.learner.ranks.leader import Leader
+from atoll.learner.ranks.rendezvous import rendezvous
+from atoll.learner.ranks.union import Role, unite
 from atoll.learner.step_timers import Timers
 from atoll.protocol.config import length_of
 
@@ -147,10 +147,11 @@ def _start(create: Callable[..., LocalModel], arguments: JoinArguments, group: G
         local = create(leads=True)
         with _without_garbage_collection():
             [role] = unite([local.holding])
-            prepared = prepare(role.tensors, arguments, scales_lr=is_scalable(local.optimizers))
+            prepared = prepare(role.tensors, arguments, scales_lr=local.scales_lr)
         return local, start_driver(local.backend, prepared, partial(_attach, local, role))
-    rank = (Follower if group.rank else Leader)(partial(create, leads=not group.rank), arguments, rendezvous(group))
-    return rank.local, rank
+    connections, kind = rendezvous(group.rank, group.all_gather), Follower if group.rank else Leader
+    rank = kind(partial(create, leads=not group.rank), arguments, connections)
+    return cast(LocalModel, rank.local), rank
 
 
 @_without_garbage_collection()

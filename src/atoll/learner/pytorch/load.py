@@ -15,9 +15,10 @@ from safetensors import SafetensorError
 from torch import nn
 
 from atoll.errors import DOWNLOAD_FIRST, ConfigError, LayoutError, RunError, check_local
-from atoll.learner.pytorch.held_blocks import HeldBlocks
 from atoll.learner.pytorch.names import ModelTensors
-from atoll.learner.pytorch.parallelism import KEEP_NAMES, GlobalNames, module_of
+from atoll.learner.pytorch.parallel.held_blocks import HeldBlocks
+from atoll.learner.pytorch.parallel.parallelism import GlobalNames, module_of
+from atoll.learner.ranks.union import KEEP_NAMES
 from atoll.storage.models.weight_files import WeightFiles, open_weights
 
 _log = logging.getLogger("atoll")

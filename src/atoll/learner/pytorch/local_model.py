@@ -7,6 +7,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+import numpy as np
+import torch
 from torch import Tensor
 
 from atoll.errors import ConfigError
@@ -16,21 +18,24 @@ from atoll.learner.model_fragments import ModelFragments
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.checks.diagnostics import Diagnostics
 from atoll.learner.pytorch.copy_path import choose_copies
-from atoll.learner.pytorch.hyperparameters import check_translatable
+from atoll.learner.pytorch.flat import sample
+from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
 from atoll.learner.pytorch.names import set_constants
-from atoll.learner.pytorch.optimizers import unwrapped
-from atoll.learner.pytorch.parallelism import KEEP_NAMES, Place, batch_peers
-from atoll.learner.pytorch.ranks.block_copies import BlockFragments
-from atoll.learner.pytorch.ranks.blocks import Blocks, Share
-from atoll.learner.pytorch.ranks.remote_ranks import RemoteBlocks
-from atoll.learner.pytorch.ranks.union import Holding
+from atoll.learner.pytorch.optim.hyperparameters import check_translatable, is_scalable
+from atoll.learner.pytorch.optim.optimizers import unwrapped
+from atoll.learner.pytorch.parallel.parallelism import Place, batch_peers
+from atoll.learner.ranks.block_copies import BlockFragments
+from atoll.learner.ranks.blocks import Blocks, Share
+from atoll.learner.ranks.model import PendingSamples
+from atoll.learner.ranks.remote_ranks import RemoteBlocks
+from atoll.learner.ranks.union import KEEP_NAMES, Holding
 from atoll.protocol.config import RunConfig
 from atoll.protocol.shared_memory import SharedMemory
 from atoll.tensors.layout import PARAMETER, Fragment, Layout, TensorSpec
 
 
 class LocalModel:
-    """The model in this process. Its share, copies and diagnostics exist once `attach` was called.
+    """The `RankModel` of PyTorch. Its share, copies and diagnostics exist once `attach` was called.
 
     data_place: this rank's position in the script's `data_group`, if it has passed one.
     """
@@ -47,7 +52,7 @@ class LocalModel:
         data_place: Place | None = None,
     ) -> None:
         self.backend = backend
-        self.optimizers = optimizers
+        self.optimizers, self.scales_lr = optimizers, is_scalable(optimizers)
         self._gpu_buffer_bytes = gpu_buffer_bytes
         self.specs = backend.specs()
         """The tensors that take part, with their local names."""
@@ -125,6 +130,16 @@ class LocalModel:
         names = (dict.fromkeys(spec.name for spec in fragment.tensors) for fragment in layout.fragments)
         specs = (tuple(own for name in each for own in local_specs[name]) for each in names)
         return replace(layout, fragments=tuple(Fragment(index, each) for index, each in enumerate(specs)))
+
+    def sample(self, keys: Sequence[str], count: int) -> PendingSamples:
+        """Start copying up to `count` values of each of these blocks to the host."""
+        samples = [sample(self.backend.tensors[key], count) for key in keys]
+        self.backend.tensors.release()
+        if not samples:
+            return PendingSamples(lambda: True, list)
+        copy = AsyncHostCopy(torch.cat([each.to(samples[0].device) for each in samples]))
+        borders = np.cumsum([len(each) for each in samples[:-1]], dtype=int)
+        return PendingSamples(lambda: copy.ready, lambda: np.split(copy.get().numpy(), borders))
 
     def begin(self, action: ModelAction) -> PendingCopy:
         """Start an action. Reshards on every rank, even one with nothing to copy, or FSDP2 would deadlock."""

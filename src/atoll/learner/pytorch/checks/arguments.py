@@ -16,8 +16,8 @@ from atoll.common.cores import usable_cores
 from atoll.errors import ConfigError
 from atoll.learner.join import check_framework, has_lora
 from atoll.learner.notes import note_local_state, note_waste
-from atoll.learner.pytorch import zero
 from atoll.learner.pytorch.names import has_address, identity_of, local_names
+from atoll.learner.pytorch.parallel import zero
 from atoll.tensors.layout import DTYPES, TensorSpec
 
 _log = logging.getLogger("atoll")

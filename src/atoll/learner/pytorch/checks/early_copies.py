@@ -22,8 +22,8 @@ from torch import Tensor, nn
 from atoll.learner.notes import note
 from atoll.learner.pytorch.flat import sample
 from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
-from atoll.learner.pytorch.local_tensors import local_of
 from atoll.learner.pytorch.names import has_address
+from atoll.learner.pytorch.parallel.local_tensors import local_of
 
 VALUES = 32
 CHECK_EVERY_STEPS = 4

@@ -13,12 +13,12 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from atoll.errors import ConfigError, OptimizerError
 from atoll.learner.join import warn_of_coarse_dtypes
 from atoll.learner.notes import note_waste
-from atoll.learner.pytorch import zero
 from atoll.learner.pytorch.flat import sample
 from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
-from atoll.learner.pytorch.local_tensors import local_of
 from atoll.learner.pytorch.names import ModelTensors, identity_of
-from atoll.learner.pytorch.optimizers import innermost
+from atoll.learner.pytorch.optim.optimizers import innermost
+from atoll.learner.pytorch.parallel import zero
+from atoll.learner.pytorch.parallel.local_tensors import local_of
 from atoll.tensors.layout import PARAMETER, Layout
 
 CHECK_EVERY_STEPS = 16

@@ -158,13 +158,13 @@ class AsyncHostCopy:
     def __init__(self, values: Tensor) -> None:
         values = values.detach()
         self._copied: Any = None
-        if values.device.type != CUDA:
-            self._host = values.to("cpu", copy=True)
-            return
-        self._host = torch.empty(values.shape, dtype=values.dtype, device="cpu", pin_memory=True)
-        self._host.copy_(values, non_blocking=True)
-        self._copied = torch.cuda.Event()
-        self._copied.record(torch.cuda.current_stream(values.device))
+        on_gpu = values.device.type == CUDA
+        # `to` would keep a subclass, such as that of FP8 weights, which numpy cannot read.
+        self._host = torch.empty(values.shape, dtype=values.dtype, device="cpu", pin_memory=on_gpu)
+        self._host.copy_(values, non_blocking=on_gpu)
+        if on_gpu:
+            self._copied = torch.cuda.Event()
+            self._copied.record(torch.cuda.current_stream(values.device))
 
     @property
     def ready(self) -> bool:

@@ -15,8 +15,8 @@ from atoll.learner.action_executor import DONE, Event, PendingCopy
 from atoll.learner.backend import ModelBackend
 from atoll.learner.machine.events import CopyOut
 from atoll.learner.model_fragments import FastCopies, LocalBuffers, ModelFragments
-from atoll.learner.pytorch.ranks.blocks import Share
-from atoll.learner.pytorch.ranks.messages import LinkLostError
+from atoll.learner.ranks.blocks import Share
+from atoll.learner.ranks.messages import LinkLostError
 from atoll.tensors.layout import Fragment
 
 

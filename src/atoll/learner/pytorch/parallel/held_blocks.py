@@ -3,33 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 
 from torch import Tensor, nn
 
 from atoll.errors import ConfigError
-from atoll.learner.pytorch import zero
-from atoll.learner.pytorch.local_tensors import LocalTensors, local_of
 from atoll.learner.pytorch.names import ModelTensors, name_order
-from atoll.learner.pytorch.parallelism import GlobalNames
-from atoll.learner.pytorch.regions import Region, flat_regions, regions_of
+from atoll.learner.pytorch.parallel import zero
+from atoll.learner.pytorch.parallel.local_tensors import LocalTensors, local_of
+from atoll.learner.pytorch.parallel.parallelism import GlobalNames
+from atoll.learner.pytorch.parallel.placements import regions_of
+from atoll.learner.ranks.regions import Block, Region, flat_regions
 from atoll.tensors.layout import CONSTANT, TensorSpec
 
 View = Callable[[Tensor], Tensor]
-
-
-@dataclass(frozen=True, slots=True)
-class Block:
-    """A region of one of the whole model's tensors."""
-
-    key: str
-    """Finds its values in the `HeldBlocks` of its rank."""
-    name: str
-    region: Region
-    uploads: bool = True
-    """False if a lower rank holds the same values."""
-    is_replicated: bool = False
 
 
 class HeldBlocks(LocalTensors):

@@ -1,75 +1,18 @@
-"""Which blocks of a tensor one rank holds, given its placements or its range of a flat partition.
-
-Nothing here communicates with other ranks.
-"""
+"""Which blocks of a DTensor one rank holds, given its placements. Nothing here communicates with other ranks."""
 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
 from math import prod
-from typing import Any, TypeVar
+from typing import Any
 
 from atoll.errors import ConfigError
-from atoll.learner.pytorch.local_tensors import local_of
+from atoll.learner.pytorch.parallel.local_tensors import local_of
+from atoll.learner.ranks.regions import Region
 
-Array = TypeVar("Array", bound=Any)
 SHARD, STRIDED, REPLICATE = "Shard", "_StridedShard", "Replicate"
 """Class names of torch's placements. Importing the classes takes most of a second."""
-
-
-@dataclass(frozen=True, slots=True)
-class Region:
-    """A rectangular part of a tensor."""
-
-    starts: tuple[int, ...]
-    shape: tuple[int, ...]
-
-    @classmethod
-    def whole(cls, shape: Sequence[int]) -> Region:
-        """Return all of a tensor."""
-        return cls((0,) * len(shape), tuple(shape))
-
-    @property
-    def size(self) -> int:
-        """Number of values."""
-        return prod(self.shape)
-
-    def within(self, rows: slice) -> Region:
-        """Return the part in these rows of the tensor, counted from the first of them."""
-        first, last = max(rows.start, self.starts[0]), min(rows.stop, self.starts[0] + self.shape[0])
-        return Region((first - rows.start, *self.starts[1:]), (max(0, last - first), *self.shape[1:]))
-
-    def shifted(self, rows: int) -> Region:
-        """Return this region, moved down by `rows` rows."""
-        return Region((self.starts[0] + rows, *self.starts[1:]), self.shape) if rows else self
-
-    def of(self, whole: Array) -> Array:
-        """Return a view of this region in an array of the full shape, which may have additional trailing dimensions."""
-        index = tuple(slice(start, start + size) for start, size in zip(self.starts, self.shape, strict=True))
-        view: Array = whole[index]
-        return view
-
-
-def flat_regions(shape: Sequence[int], start: int, stop: int) -> Iterator[Region]:
-    """Yield the regions that make up the values `start:stop` of a tensor, in row-major order."""
-    if start >= stop:
-        return
-    if not shape:
-        yield Region((), ())
-        return
-    row_values = prod(shape[1:])
-    while start < stop:
-        row, offset = divmod(start, row_values)
-        if not offset and (rows := (stop - start) // row_values):
-            yield Region.whole((rows, *shape[1:])).shifted(row)
-            start += rows * row_values
-            continue
-        count = min(stop - start, row_values - offset)
-        for inner in flat_regions(shape[1:], offset, offset + count):
-            yield Region((row, *inner.starts), (1, *inner.shape))
-        start += count
 
 
 def regions_of(name: str, tensor: Any) -> list[tuple[Region, Region]]:

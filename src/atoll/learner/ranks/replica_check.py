@@ -6,19 +6,15 @@ These are replicas whose gradients are not averaged, undeclared experts, or pipe
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Sequence
 
 import numpy as np
-import torch
-from torch import Tensor
 
 from atoll.errors import ConfigError
-from atoll.learner.pytorch.flat import sample
-from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
-from atoll.learner.pytorch.held_blocks import Block
-from atoll.learner.pytorch.parallelism import KEEP_NAMES
-from atoll.learner.pytorch.ranks.blocks import Share
+from atoll.learner.ranks.messages import Samples
+from atoll.learner.ranks.model import PendingSamples, RankModel
+from atoll.learner.ranks.regions import Block
+from atoll.learner.ranks.union import KEEP_NAMES
 
 VALUES = 32
 TOLERANCE = 0.01
@@ -26,49 +22,38 @@ TOLERANCE = 0.01
 the gradient of a replicated weight by itself, and some GPU kernels are not deterministic."""
 
 
-class Samples(NamedTuple):
-    """How a rank's replicated blocks have changed since `join`."""
-
-    capture: int
-    """Number of the capture at which they were taken."""
-    changes: list[tuple[str, bytes]]
-    """Name and position of each block, with fp32 values."""
-
-
 class ReplicaSampler:
     """Samples one rank's replicated blocks at each capture. Never waits for the GPU after `joined`."""
 
-    def __init__(self, tensors: Mapping[str, Tensor], share: Share) -> None:
-        self._tensors = tensors
+    def __init__(self, model: RankModel) -> None:
+        self._model, share = model, model.share
         self._blocks = [[part.block for part in parts if part.block.is_replicated] for parts in share.parts]
         self._all = list({block.key: block for blocks in self._blocks for block in blocks}.values())
         self._at_join: dict[str, np.ndarray] = {}
         self._captures = 0
-        self._unreported: deque[tuple[int, list[Block], list[int], AsyncHostCopy]] = deque()
+        self._unreported: deque[tuple[int, list[Block], PendingSamples]] = deque()
 
     def joined(self) -> None:
         """Remember the run's values, which all ranks hold now."""
-        self._at_join = {block.key: self._sample(block).cpu().numpy().copy() for block in self._all}
+        self._at_join = dict(zip((block.key for block in self._all), self._sample(self._all).get(), strict=True))
 
-    def take(self, fragment: int) -> AsyncHostCopy | None:
+    def take(self, fragment: int) -> PendingSamples | None:
         """Begin a sample. In the first round it covers the whole model, so that no other fragment is merged either."""
         self._captures += 1
         if not (blocks := self._all if self._captures <= len(self._blocks) else self._blocks[fragment]):
             return None
-        samples = list(map(self._sample, blocks))
-        copy = AsyncHostCopy(torch.cat([each.to(samples[0].device) for each in samples]))
-        self._unreported.append((self._captures, blocks, list(map(len, samples)), copy))
-        return copy
+        self._unreported.append((self._captures, blocks, samples := self._sample(blocks)))
+        return samples
 
-    def _sample(self, block: Block) -> Tensor:
-        return sample(self._tensors[block.key], VALUES)
+    def _sample(self, blocks: Sequence[Block]) -> PendingSamples:
+        return self._model.sample([block.key for block in blocks], VALUES)
 
     def arrived(self) -> list[Samples]:
         """Return the samples that have reached the host since the last call."""
         found = []
-        while self._unreported and self._unreported[0][-1].ready:
-            capture, blocks, sizes, copy = self._unreported.popleft()
-            values = zip(blocks, np.split(copy.get().numpy(), np.cumsum(sizes[:-1])), strict=True)
+        while self._unreported and self._unreported[0][-1].ready():
+            capture, blocks, samples = self._unreported.popleft()
+            values = zip(blocks, samples.get(), strict=True)
             changes = [(_label(block), (now - self._at_join[block.key]).tobytes()) for block, now in values]
             found.append(Samples(capture, changes))
         return found

@@ -12,10 +12,10 @@ from functools import cache
 import numpy as np
 
 from atoll.errors import ConfigError
-from atoll.learner.pytorch.held_blocks import Block
-from atoll.learner.pytorch.parallelism import KEEP_NAMES
-from atoll.learner.pytorch.regions import Region
+from atoll.learner.ranks.regions import Block, Region
 from atoll.tensors.layout import CONSTANT, PARAMETER, TensorSpec
+
+KEEP_NAMES = "pipeline stages must keep the names that their layers have in the whole model"
 
 SHARED = re.compile("embed|wte|wpe|lm_head", re.IGNORECASE)
 """Names of tensors that several pipeline stages may hold."""

@@ -1,6 +1,6 @@
 """Messages between rank 0 and the others, and the socket that carries them.
 
-A socket instead of a collective of torch.distributed: the end of a rank is noticed at once, whatever the backend, and
+A socket instead of a collective of the framework: the end of a rank is noticed at once, whatever the backend, and
 no message waits behind the collectives of a training step. It is a Unix socket on one machine, otherwise TCP.
 """
 
@@ -13,7 +13,7 @@ import struct
 import weakref
 from collections.abc import Sequence
 from functools import cache
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import msgspec
 
@@ -21,8 +21,7 @@ from atoll import errors
 from atoll.errors import AtollError, RunError
 from atoll.learner.driver import Status
 from atoll.learner.machine.events import ApplyUpdate, Capture, CaptureSeed, CopyOut, Revert
-from atoll.learner.pytorch.ranks.replica_check import Samples
-from atoll.learner.pytorch.ranks.union import Holding, Role
+from atoll.learner.ranks.union import Holding, Role
 from atoll.protocol.codec import Kinds, Shape, encode
 from atoll.protocol.messages import RowsGranted
 from atoll.protocol.validation import WireError
@@ -107,7 +106,7 @@ class RankHello(RankMessage, frozen=True):
 
     rank: int
     secret: str
-    """Secret that the leader distributed through torch.distributed."""
+    """Secret that the leader distributed through a collective."""
     blocks: bool = False
     """This connection carries the blocks of a rank on another machine."""
 
@@ -117,6 +116,15 @@ class Introduction(RankMessage, frozen=True):
 
     holding: Holding
     options: dict[str, str]
+
+
+class Samples(NamedTuple):
+    """How a rank's replicated blocks have changed since `join`."""
+
+    capture: int
+    """Number of the capture at which they were taken."""
+    changes: list[tuple[str, bytes]]
+    """Name and position of each block, with fp32 values."""
 
 
 class Progress(RankMessage, frozen=True):

@@ -10,8 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 from atoll.learner.model_fragments import Buffers, copy_of, inbox_of, upload_of
-from atoll.learner.pytorch.held_blocks import Block
-from atoll.learner.pytorch.regions import Region
+from atoll.learner.ranks.regions import Block, Region
 from atoll.tensors.layout import PARAMETER, PAYLOAD_BYTES, Fragment, Layout, RowSlice, TensorSpec
 
 

@@ -30,9 +30,9 @@ from atoll.learner.data.sampler import CHUNK_ROWS, Sampler
 from atoll.learner.data.stream_leases import LEAST_STEPS, LeasedStream, units_of
 from atoll.learner.data.streams import Stream, batch_count, no_batches
 from atoll.learner.notes import note
-from atoll.learner.pytorch.data_fingerprint import data_fingerprint
-from atoll.learner.pytorch.replay import Replay, replace_iter, rotated, samplers_of
-from atoll.learner.pytorch.stream_files import chain_of, files_of, reorder_web, web_shuffles
+from atoll.learner.pytorch.data.fingerprint import data_fingerprint
+from atoll.learner.pytorch.data.replay import Replay, replace_iter, rotated, samplers_of
+from atoll.learner.pytorch.data.stream_files import chain_of, files_of, reorder_web, web_shuffles
 
 Batch = TypeVar("Batch")
 Counted = tuple[Any, int, int]

@@ -16,8 +16,8 @@ import torch
 from torch import Tensor
 
 from atoll.learner.notes import note
-from atoll.learner.pytorch import zero
-from atoll.learner.pytorch.optimizers import with_hooks
+from atoll.learner.pytorch.optim.optimizers import with_hooks
+from atoll.learner.pytorch.parallel import zero
 from atoll.protocol.messages import Report
 
 FLAGS = ("decoupled_weight_decay", "adam_w_mode", "adamw_mode")

@@ -6,10 +6,9 @@ from dataclasses import dataclass
 
 from atoll.learner.action_executor import ActionExecutor, Event, PendingCopy
 from atoll.learner.machine.events import Capture, ModelAction
-from atoll.learner.pytorch.gpu.streams import AsyncHostCopy
-from atoll.learner.pytorch.local_model import LocalModel
-from atoll.learner.pytorch.ranks.messages import EndCopies, Progress
-from atoll.learner.pytorch.ranks.replica_check import ReplicaSampler
+from atoll.learner.ranks.messages import EndCopies, Progress
+from atoll.learner.ranks.model import PendingSamples, RankModel
+from atoll.learner.ranks.replica_check import ReplicaSampler
 from atoll.learner.step_timers import Timers
 
 Order = ModelAction | EndCopies
@@ -20,10 +19,10 @@ class _SampledCapture:
     """The event of a capture whose sample of the replicas must have arrived too."""
 
     capture: Event | None
-    sample: AsyncHostCopy
+    sample: PendingSamples
 
     def query(self) -> bool:
-        return self.sample.ready and (self.capture is None or self.capture.query())
+        return self.sample.ready() and (self.capture is None or self.capture.query())
 
     def synchronize(self) -> None:
         self.sample.get()
@@ -34,10 +33,10 @@ class _SampledCapture:
 class RankExecutor(ActionExecutor):
     """A copy that is ready no longer needs the agent's memory, so rank 0 does not wait for the ranks to end it."""
 
-    def __init__(self, local: LocalModel, timers: Timers) -> None:
+    def __init__(self, local: RankModel, timers: Timers) -> None:
         super().__init__(self._begin_sampled, timers, async_copies=True)
         self._local = local
-        self.sampler = ReplicaSampler(local.backend.tensors, local.share)
+        self.sampler = ReplicaSampler(local)
 
     def execute(self, order: Order) -> None:
         """Carry out one order."""
@@ -54,5 +53,4 @@ class RankExecutor(ActionExecutor):
     def _begin_sampled(self, action: ModelAction) -> PendingCopy:
         copy = self._local.begin(action)
         sample = self.sampler.take(action.announce.fragment) if isinstance(action, Capture) else None
-        self._local.backend.tensors.release()
         return copy if sample is None else PendingCopy(_SampledCapture(copy.event, sample), copy.end)

@@ -10,11 +10,9 @@ import torch.distributed as dist
 from torch import nn
 
 from atoll.errors import ConfigError
-from atoll.learner.pytorch.local_tensors import is_fsdp
 from atoll.learner.pytorch.names import modules_of, refs_of
-from atoll.learner.pytorch.regions import REPLICATE
-
-KEEP_NAMES = "pipeline stages must keep the names that their layers have in the whole model"
+from atoll.learner.pytorch.parallel.local_tensors import is_fsdp
+from atoll.learner.pytorch.parallel.placements import REPLICATE
 
 
 class Stages(nn.ModuleList):  # type: ignore[misc]

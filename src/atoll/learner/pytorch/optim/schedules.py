@@ -17,9 +17,9 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau, SequentialL
 from atoll.errors import ConfigError
 from atoll.learner.driver import Status
 from atoll.learner.notes import note
-from atoll.learner.pytorch import zero
-from atoll.learner.pytorch.data_order import DataOrder
-from atoll.learner.pytorch.optimizers import unwrapped
+from atoll.learner.pytorch.data.order import DataOrder
+from atoll.learner.pytorch.optim.optimizers import unwrapped
+from atoll.learner.pytorch.parallel import zero
 from atoll.protocol.config import STEPS_MAX, Length
 
 OBSERVED_STEPS = 2

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from atoll.errors import ConfigError
 from atoll.learner.notes import note
-from atoll.learner.pytorch.zero import is_deepspeed
+from atoll.learner.pytorch.parallel.zero import is_deepspeed
 
 _log = logging.getLogger("atoll")
 ACCUMULATION_MAX = 256

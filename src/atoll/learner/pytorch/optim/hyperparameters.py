@@ -12,8 +12,8 @@ from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 
 from atoll.errors import ConfigError
-from atoll.learner.pytorch.decay import is_decoupled
-from atoll.learner.pytorch.optimizers import innermost, unwrapped, with_hooks
+from atoll.learner.pytorch.optim.decay import is_decoupled
+from atoll.learner.pytorch.optim.optimizers import innermost, unwrapped, with_hooks
 from atoll.method.translation import UNTRANSLATED, Translation
 
 Group: TypeAlias = dict[str, Any]

@@ -14,8 +14,8 @@ from collections.abc import Mapping
 import numpy as np
 
 from atoll.learner.model_fragments import Buffers
-from atoll.learner.pytorch.ranks.blocks import Blocks, Share
-from atoll.learner.pytorch.ranks.messages import GetBlocks, LinkLostError, PutBlocks, RankSocket
+from atoll.learner.ranks.blocks import Blocks, Share
+from atoll.learner.ranks.messages import GetBlocks, LinkLostError, PutBlocks, RankSocket
 
 _log = logging.getLogger("atoll")
 SERVER_THREADS = 4

@@ -14,9 +14,8 @@ from atoll.learner.driver import Status
 from atoll.learner.join import JoinArguments, prepare
 from atoll.learner.machine.events import End
 from atoll.learner.process.signals import DeferredInterrupt, Termination
-from atoll.learner.pytorch.local_model import LocalModel
-from atoll.learner.pytorch.ranks.blocks import Share
-from atoll.learner.pytorch.ranks.messages import (
+from atoll.learner.ranks.blocks import Share
+from atoll.learner.ranks.messages import (
     Failed,
     FirstRows,
     Introduction,
@@ -26,10 +25,11 @@ from atoll.learner.pytorch.ranks.messages import (
     ReportProgress,
     Stepped,
 )
-from atoll.learner.pytorch.ranks.rank_executor import RankExecutor
-from atoll.learner.pytorch.ranks.remote_ranks import RemoteBlocks
-from atoll.learner.pytorch.ranks.rendezvous import Connections, common_options
-from atoll.learner.pytorch.ranks.union import Role
+from atoll.learner.ranks.model import RankModel
+from atoll.learner.ranks.rank_executor import RankExecutor
+from atoll.learner.ranks.remote_ranks import RemoteBlocks
+from atoll.learner.ranks.rendezvous import Connections, common_options
+from atoll.learner.ranks.union import Role
 from atoll.learner.step_timers import Timers
 from atoll.method.weight_decay import StepDecay
 from atoll.protocol.config import RunConfig
@@ -41,7 +41,7 @@ from atoll.tensors.layout import make_layout
 class Follower:
     """The `Rank` of all ranks but the first. Creating it waits until the model holds the run's parameters."""
 
-    def __init__(self, create: Callable[[], LocalModel], arguments: JoinArguments, connections: Connections) -> None:
+    def __init__(self, create: Callable[[], RankModel], arguments: JoinArguments, connections: Connections) -> None:
         [self._link], self._far = connections.links, connections.far.get(0)
         self.timers, self.interrupt, self._termination = Timers(), DeferredInterrupt(), Termination()
         self.report_hooks: list[Callable[[Report], Report]] = []

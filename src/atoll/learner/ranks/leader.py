@@ -19,10 +19,8 @@ from atoll.learner.driver import Driver, Status
 from atoll.learner.join import JoinArguments, prepare, start_driver
 from atoll.learner.machine.events import Captured, CaptureSeed, CopyOut, End, ModelAction, UpdateApplied
 from atoll.learner.process.connection import Connection
-from atoll.learner.pytorch.hyperparameters import is_scalable
-from atoll.learner.pytorch.local_model import LocalModel
-from atoll.learner.pytorch.ranks.blocks import Share
-from atoll.learner.pytorch.ranks.messages import (
+from atoll.learner.ranks.blocks import Share
+from atoll.learner.ranks.messages import (
     Begin,
     EndCopies,
     Failed,
@@ -36,11 +34,12 @@ from atoll.learner.pytorch.ranks.messages import (
     Stepped,
     frame_of,
 )
-from atoll.learner.pytorch.ranks.rank_executor import Order, RankExecutor
-from atoll.learner.pytorch.ranks.remote_ranks import serve
-from atoll.learner.pytorch.ranks.rendezvous import Connections, check_agreement, common_options
-from atoll.learner.pytorch.ranks.replica_check import ReplicaCheck
-from atoll.learner.pytorch.ranks.union import unite
+from atoll.learner.ranks.model import RankModel
+from atoll.learner.ranks.rank_executor import Order, RankExecutor
+from atoll.learner.ranks.remote_ranks import serve
+from atoll.learner.ranks.rendezvous import Connections, check_agreement, common_options
+from atoll.learner.ranks.replica_check import ReplicaCheck
+from atoll.learner.ranks.union import unite
 from atoll.learner.step_timers import Timers
 from atoll.learner.step_values import mean_loss
 from atoll.method.weight_decay import StepDecay
@@ -160,13 +159,13 @@ class GroupExecutor(ActionExecutor):
 class Leader:
     """The `Rank` of rank 0: a driver that steps once for all ranks. Creating it joins the run."""
 
-    def __init__(self, create: Callable[[], LocalModel], arguments: JoinArguments, connections: Connections) -> None:
+    def __init__(self, create: Callable[[], RankModel], arguments: JoinArguments, connections: Connections) -> None:
         self._group = group = RankGroup(connections)
         with self._sharing_errors():
             self.local = local = create()
             others = group.answers()
             self._roles = roles = unite([local.holding, *(each.holding for each in others)])
-            prepared = prepare(roles[0].tensors, arguments, scales_lr=is_scalable(local.optimizers))
+            prepared = prepare(roles[0].tensors, arguments, scales_lr=local.scales_lr)
             check_agreement([common_options(prepared, arguments), *(each.options for each in others)])
             group.scatter(roles[1:])
             self._driver: Driver = start_driver(local.backend, prepared, self._attach)

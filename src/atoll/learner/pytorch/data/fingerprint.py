@@ -19,8 +19,8 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader
 
+from atoll.learner.pytorch.data.replay import global_seed
 from atoll.learner.pytorch.flat import sample
-from atoll.learner.pytorch.replay import global_seed
 from atoll.protocol.messages import FIELD_LENGTH_MAX, FIELDS_MAX, FINGERPRINT_ROWS, FLOATS, Fingerprint
 
 VALUES_MAX = 4096

@@ -15,7 +15,7 @@ from types import TracebackType
 import msgspec
 
 from atoll.errors import JoinError
-from atoll.learner.pytorch.ranks.messages import LinkLostError, RankHello, RankSocket
+from atoll.learner.ranks.messages import LinkLostError, RankHello, RankSocket
 
 WAIT_S = 60.0
 FIRST_WORD_S = 5.0
@@ -25,7 +25,7 @@ PATH_MAX = 100
 
 
 class Key(msgspec.Struct, frozen=True):
-    """What a rank needs to connect to the leader. All ranks receive it through torch.distributed."""
+    """What a rank needs to connect to the leader. All ranks receive it through a collective."""
 
     path: str = ""
     host: str = ""

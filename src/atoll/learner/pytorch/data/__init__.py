@@ -1,0 +1,1 @@
+"""Divides the data of a PyTorch loader among learners and ranks."""

@@ -1,1 +1,0 @@
-"""One learner of several ranks, each with some blocks of the model."""

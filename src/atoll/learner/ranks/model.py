@@ -1,0 +1,58 @@
+"""What a framework provides, so that several of its processes can be one learner."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple, Protocol
+
+import numpy as np
+
+from atoll.learner.action_executor import PendingCopy
+from atoll.learner.backend import ModelBackend
+from atoll.learner.machine.events import ModelAction
+from atoll.learner.ranks.blocks import Share
+from atoll.learner.ranks.remote_ranks import RemoteBlocks
+from atoll.learner.ranks.union import Holding
+from atoll.protocol.config import RunConfig
+from atoll.protocol.shared_memory import SharedMemory
+
+
+class PendingSamples(NamedTuple):
+    """Values that may still be on their way from a device."""
+
+    ready: Callable[[], bool]
+    """Returns whether `get` would return without waiting."""
+    get: Callable[[], list[np.ndarray]]
+    """Returns one fp32 array per block."""
+
+
+class RankModel(Protocol):
+    """One rank's part of a model. All calls come from the training thread, between two steps."""
+
+    holding: Holding
+    """The blocks that this rank holds."""
+    share: Share
+    """The share that was passed to `attach`."""
+    scales_lr: bool
+    """Whether the optimizers can follow a factor on the learning rate."""
+
+    @property
+    def backend(self) -> ModelBackend:
+        """Reads and writes this rank's blocks by their keys."""
+
+    def attach(
+        self,
+        share: Share,
+        settings: RunConfig,
+        memory: SharedMemory | RemoteBlocks,
+        constants: Mapping[str, bytes],
+        *,
+        leads: bool,
+    ) -> None:
+        """Prepare the copies between the model and the agent's `memory`, and write the run's integer tensors."""
+
+    def begin(self, action: ModelAction) -> PendingCopy:
+        """Start an action. All ranks start the same ones in the same order, so it may include collectives."""
+
+    def sample(self, keys: Sequence[str], count: int) -> PendingSamples:
+        """Start copying up to `count` values of each of these blocks, always from the same positions."""

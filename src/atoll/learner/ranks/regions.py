@@ -1,0 +1,76 @@
+"""Rectangular parts of tensors. With them, all kinds of parallelism look alike."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from math import prod
+from typing import Any, TypeVar
+
+Array = TypeVar("Array", bound=Any)
+
+
+@dataclass(frozen=True, slots=True)
+class Region:
+    """A rectangular part of a tensor."""
+
+    starts: tuple[int, ...]
+    shape: tuple[int, ...]
+
+    @classmethod
+    def whole(cls, shape: Sequence[int]) -> Region:
+        """Return all of a tensor."""
+        return cls((0,) * len(shape), tuple(shape))
+
+    @property
+    def size(self) -> int:
+        """Number of values."""
+        return prod(self.shape)
+
+    def within(self, rows: slice) -> Region:
+        """Return the part in these rows of the tensor, counted from the first of them."""
+        first, last = max(rows.start, self.starts[0]), min(rows.stop, self.starts[0] + self.shape[0])
+        return Region((first - rows.start, *self.starts[1:]), (max(0, last - first), *self.shape[1:]))
+
+    def shifted(self, rows: int) -> Region:
+        """Return this region, moved down by `rows` rows."""
+        return Region((self.starts[0] + rows, *self.starts[1:]), self.shape) if rows else self
+
+    def of(self, whole: Array) -> Array:
+        """Return a view of this region in an array of the full shape, which may have additional trailing dimensions."""
+        index = tuple(slice(start, start + size) for start, size in zip(self.starts, self.shape, strict=True))
+        view: Array = whole[index]
+        return view
+
+
+@dataclass(frozen=True, slots=True)
+class Block:
+    """A region of one of the whole model's tensors."""
+
+    key: str
+    """Finds its values in the backend of its rank."""
+    name: str
+    region: Region
+    uploads: bool = True
+    """False if a lower rank holds the same values."""
+    is_replicated: bool = False
+
+
+def flat_regions(shape: Sequence[int], start: int, stop: int) -> Iterator[Region]:
+    """Yield the regions that make up the values `start:stop` of a tensor, in row-major order."""
+    if start >= stop:
+        return
+    if not shape:
+        yield Region((), ())
+        return
+    row_values = prod(shape[1:])
+    while start < stop:
+        row, offset = divmod(start, row_values)
+        if not offset and (rows := (stop - start) // row_values):
+            yield Region.whole((rows, *shape[1:])).shifted(row)
+            start += rows * row_values
+            continue
+        count = min(stop - start, row_values - offset)
+        for inner in flat_regions(shape[1:], offset, offset + count):
+            yield Region((row, *inner.starts), (1, *inner.shape))
+        start += count

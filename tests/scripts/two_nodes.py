@@ -1,0 +1,26 @@
+"""One rank of a site. It appends its PID to `steps` in its working directory after each step."""
+
+import os
+import time
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+
+import atoll
+
+dist.init_process_group("gloo")
+model = torch.nn.Linear(8, 8)
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+learner = atoll.join(model, optimizer)
+while learner.running:
+    optimizer.zero_grad()
+    model(torch.randn(4, 8)).square().mean().backward()
+    for parameter in model.parameters():
+        dist.all_reduce(parameter.grad)
+    optimizer.step()
+    learner.step(tokens=4)
+    with Path("steps").open("a") as file:
+        print(os.getpid(), file=file)
+    time.sleep(0.03)  # the time of a real step
+dist.destroy_process_group()
