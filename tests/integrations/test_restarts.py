@@ -50,6 +50,24 @@ def test_a_checkpoint__is_not_blamed_for_an_outage_or_a_signal(tmp_path: Path, e
     assert has_failed(file) == (error in (ValueError, DivergedError))
 
 
+@pytest.mark.parametrize("is_wrapped", [False, True])
+@pytest.mark.parametrize(
+    "error",
+    [
+        torch.distributed.DistBackendError("NCCL error: remote process exited or there was a network error"),
+        torch.distributed.DistNetworkError("failed to recv, got 0 bytes"),
+        torch.distributed.DistStoreError("wait timeout"),
+        RuntimeError("[third_party/gloo/gloo/transport/tcp/pair.cc:537] Read error: Connection reset by peer"),
+    ],
+)
+def test_a_checkpoint__is_not_blamed_for_the_death_of_a_peer(tmp_path: Path, error: Exception, is_wrapped) -> None:
+    (file := tmp_path / "last.ckpt").touch()
+    wrapper = RuntimeError("a pipeline stage failed to run forward")
+    wrapper.__cause__ = error
+    mark_failure(file, None, wrapper if is_wrapped else error)
+    assert not has_failed(file)
+
+
 @pytest.mark.slow
 @IGNORE_TIPS
 @pytest.mark.filterwarnings("ignore::UserWarning")

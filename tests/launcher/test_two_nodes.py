@@ -23,9 +23,7 @@ def test_a_site__survives_more_crashes_than_a_broken_script_may_have(start_atoll
     ticket, port, nodes = (tmp_path / "run/ticket").read_text().strip(), free_port(), []
     for node in "01":
         (tmp_path / node).mkdir()
-        torchrun = (
-            f"-m torch.distributed.run --nnodes 2 --node-rank {node} --master-addr 127.0.0.1 --master-port {port}"
-        )
+        torchrun = f"-m torch.distributed.run --nnodes 2 --node-rank {node} --master-port {port}"
         command = "env", "--chdir", str(tmp_path / node), sys.executable, *torchrun.split(), str(SCRIPT)
         environ = {"ATOLL_JOIN": ticket, "ATOLL_NAME": "paris", "ATOLL_MACHINE": node}
         nodes.append(start_atoll("run", "--run", str(tmp_path / node / "site"), "--", *command, **environ))

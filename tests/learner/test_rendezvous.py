@@ -54,3 +54,22 @@ def test_without_a_process_group__there_are_no_ranks() -> None:
     assert group_of(None) is None
     with pytest.raises(ConfigError, match="not initialized"):
         group_of(object())
+
+
+MANY_RANKS = """
+import os, resource
+from atoll.learner.ranks.rendezvous import rendezvous
+resource.setrlimit(resource.RLIMIT_NOFILE, (32, 256))
+read, write = os.pipe()
+if os.fork():
+    print(len(rendezvous(0, lambda data: os.write(write, data) and [data] * 50).links))
+else:
+    info, links = os.read(read, 4096), []
+    resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))
+    for rank in range(1, 50):
+        links.append(rendezvous(rank, lambda _: [info] * 50))
+"""
+
+
+def test_rank_0__admits_more_ranks_than_its_soft_limit_of_open_files(start_python) -> None:
+    assert start_python("-c", MANY_RANKS).communicate(timeout=60)[0].split() == ["49"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections import deque
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -35,18 +36,19 @@ class SlowThread:
             then(result)
 
 
-def begun(tmp_path):
+def begun(tmp_path, notice=print):
     (tmp_path / "checkpoints").mkdir()
     bench, thread, answers = Bench(specs=SPECS[:1]), SlowThread(), []
-    saver = checkpointer.Checkpointer(tmp_path, 0, bench.merger, thread, answers.append)
+    saver = checkpointer.Checkpointer(tmp_path, 0, bench.merger, thread, answers.append, notice)
     saver.save(Save(NAME, True, 0), {0: bench.state})
     return bench, saver, thread, answers
 
 
 @pytest.mark.parametrize("has_memory", [True, False])
 def test_checkpoint__that_merges_overtake__has_the_update_of_its_instant(tmp_path, monkeypatch, has_memory) -> None:
-    monkeypatch.setattr(checkpointer, "HELD_BYTES_MAX", 1000 * has_memory)
-    bench, saver, thread, answers = begun(tmp_path)
+    monkeypatch.setattr(checkpointer, "HELD_BYTES_MIN", 0)
+    monkeypatch.setattr(checkpointer, "free_memory", lambda: SimpleNamespace(free_bytes=240 if has_memory else 239))
+    bench, saver, thread, answers = begun(tmp_path, (notices := []).append)
     before = bench.state
     for n in (1, 2):
         bench.merge([bench.sent(n, 1.0)], n)
@@ -57,6 +59,7 @@ def test_checkpoint__that_merges_overtake__has_the_update_of_its_instant(tmp_pat
     assert loaded.update.hash == before.update.hash
     assert np.array_equal(loaded.theta, before.theta) == has_memory
     assert np.array_equal(loaded.momentum, before.momentum * has_memory), "never a later one"
+    assert ["use a faster store" in each for each in notices] == [True] * (not has_memory)
 
 
 def test_checkpoint__leaves_the_last_space_to_the_tape(tmp_path, monkeypatch) -> None:

@@ -149,9 +149,18 @@ def mark_failure(checkpoint: Any, learner: Any, error: BaseException) -> None:
     costs only the optimizer's state, because the model comes from the run.
     """
     is_unrelated = isinstance(error, AtollError | SystemExit | KeyboardInterrupt) and type(error) is not DivergedError
-    if checkpoint and not is_unrelated and (learner is None or learner.steps < PROVEN_STEPS):
+    is_unproven = learner is None or learner.steps < PROVEN_STEPS
+    if checkpoint and is_unproven and not (is_unrelated or _is_lost_peer(error)):
         with contextlib.suppress(OSError):
             _failure_mark(checkpoint).touch()
+
+
+def _is_lost_peer(error: BaseException | None) -> bool:
+    """Return whether a collective has failed. If a checkpoint has ended another rank, that rank marks it."""
+    if error is None:
+        return False
+    is_gloo = "gloo/transport" in str(error)  # it raises a plain RuntimeError
+    return is_gloo or isinstance(error, torch.distributed.DistError) or _is_lost_peer(error.__cause__)
 
 
 @contextlib.contextmanager

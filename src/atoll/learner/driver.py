@@ -60,6 +60,8 @@ class Status(NamedTuple):
     length: Length = NO_LENGTH
     lr_factor: float = 1.0
     batch_ratio: float = 1.0
+    has_merged: bool = False
+    """Whether any work of this session is merged."""
 
 
 class Rank(Protocol):
@@ -108,7 +110,7 @@ class Driver:
         self._is_borrowed = bool(connection.setup.lender_pid)
         self._sizes = connection.layout.fragment_sizes
         self._connection_log, self._progress_log = ConnectionLog(self._address), ProgressLog()
-        self._empty_steps, self._active_s = 0, -math.inf
+        self._empty_steps, self._active_s, self._has_merged = 0, -math.inf, False
         self._copies: set[int] = set()
         """Fragments whose copy buffers hold an anchor, until the syncer serves them again."""
         session, timeout_ns = SessionId(self._name, connection.welcome.generation), int(offline_timeout_s * 1e9)
@@ -122,8 +124,8 @@ class Driver:
     @property
     def status(self) -> Status:
         core, machine = self._core, self._machine
-        factors = machine.lr_factor, machine.batch_ratio
-        return Status(core.session, core.steps, machine.progress, machine.epochs, machine.length, *factors)
+        rest = machine.lr_factor, machine.batch_ratio, self._has_merged
+        return Status(core.session, core.steps, machine.progress, machine.epochs, machine.length, *rest)
 
     def start(self, timeout_s: float) -> None:
         """Wait until the model holds the run's parameters. Raises JoinError after `timeout_s` without a transfer."""
@@ -269,7 +271,8 @@ class Driver:
 
     def _report_activity(self) -> None:
         self._active_s = time.monotonic()
-        report_activity(merged=any(fragment.merged for fragment in self._machine.ledger.fragments))
+        self._has_merged = any(fragment.merged for fragment in self._machine.ledger.fragments)
+        report_activity(merged=self._has_merged)
         trouble = self.client.bulk_trouble
         self._connection_log.shard_trouble(trouble if trouble and trouble.lasted_s >= SHARD_TIMEOUT_S else None)
 

@@ -23,6 +23,7 @@ from typing import Any
 
 import grpc
 
+from atoll.common.open_files_limit import raise_limit
 from atoll.common.priority import yield_to_training
 from atoll.common.script_state import report_line
 from atoll.common.state_machine import SetTimer, Wake
@@ -66,7 +67,7 @@ from atoll.syncer.machine.events import (
 )
 from atoll.syncer.machine.syncer import Syncer
 from atoll.syncer.memory_budget import memory_for_contributions
-from atoll.syncer.open_files import DescriptorReserve, raise_limit, reason_of
+from atoll.syncer.open_files import DescriptorReserve, reason_of
 from atoll.syncer.options import Listening, SyncerOptions
 from atoll.syncer.persistence.bootstrap import Bootstrap, Opened
 from atoll.syncer.persistence.final_write import save_locally, write_at_last

@@ -1,4 +1,4 @@
-"""Raises the limit of open files, and reserves some descriptors for the disk."""
+"""Reserves some descriptors for the disk, and explains when there are none left."""
 
 from __future__ import annotations
 
@@ -15,18 +15,6 @@ RESERVE = 16
 
 A commit, the tape and the model need a few at a time, even if connections use up the rest.
 """
-LIMIT_MAX = 65_536
-
-
-def raise_limit() -> int:
-    """Raise the soft limit to the hard one, up to LIMIT_MAX; return the new limit."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = LIMIT_MAX if hard == resource.RLIM_INFINITY else min(hard, LIMIT_MAX)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        with contextlib.suppress(OSError, ValueError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-            soft = wanted
-    return soft
 
 
 def reason_of(error: OSError) -> str:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import math
+import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from atoll.common.script_state import OVER, report_activity, report_state
 from atoll.errors import ConfigError, RunError
 from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.data.leases import FollowerData
-from atoll.learner.driver import Status
+from atoll.learner.driver import ACTIVITY_EVERY_S, Status
 from atoll.learner.join import JoinArguments, prepare
 from atoll.learner.machine.events import End
 from atoll.learner.process.signals import DeferredInterrupt, Termination
@@ -46,6 +48,7 @@ class Follower:
         self.timers, self.interrupt, self._termination = Timers(), DeferredInterrupt(), Termination()
         self.report_hooks: list[Callable[[Report], Report]] = []
         """Never called, because only rank 0 reports to the syncer."""
+        self._active_s = -math.inf
         with contextlib.ExitStack() as self._resources, self._sharing_errors():
             for link in filter(None, (self._link, self._far)):
                 self._resources.callback(link.close)
@@ -106,12 +109,21 @@ class Follower:
             match last:
                 case NextStep():
                     self.status = last.status
+                    self._report_activity()
                     return None
                 case Over():
                     self.status = last.status
+                    if last.kind in ("finished", "run over"):
+                        report_state(OVER)
                     return End(last.ok, last.reason, last.kind)
                 case ReportProgress():
                     self._send(self._executor.progress())
+
+    def _report_activity(self) -> None:
+        """Report to this node's launcher, which may not be that of rank 0."""
+        if time.monotonic() >= self._active_s + ACTIVITY_EVERY_S:
+            self._active_s = time.monotonic()
+            report_activity(merged=self.status.has_merged)
 
     def _first_rows(self) -> tuple[RowsGranted, ...]:
         with self._sharing_errors():

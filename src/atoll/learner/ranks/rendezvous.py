@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from atoll.common.open_files_limit import raise_limit
 from atoll.errors import ConfigError
 from atoll.learner.join import JoinArguments, Prepared
 from atoll.learner.ranks.listener import Key, Listener, connect
@@ -92,6 +93,7 @@ def rendezvous(rank: int, all_gather: AllGather) -> Connections:
             infos = _gather(all_gather, RankInfo("", listener.open_to_all() if listener else Key()))
         key = infos[0].key
         if listener is not None:
+            raise_limit()  # it holds up to two sockets per rank
             return Connections(*listener.admit(len(infos) - 1, far))
         if rank not in far:
             return Connections([connect(key, rank)], {})

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from atoll.common.bucket import Location
+from atoll.common.memory_limits import free_memory, gib
 from atoll.errors import DamagedError
 from atoll.protocol.validation import one_line
 from atoll.storage.checkpoints.files import Tensors, file_of, prune, read_tensors, remove_files, write_tensors
@@ -22,11 +23,13 @@ from atoll.syncer.shard.merge_thread import MergeThread
 from atoll.syncer.shard.merger import Merger
 from atoll.syncer.shard.versions import State, Update
 
-HELD_BYTES_MAX = 256 * 1024 * 1024
-"""Memory for parameters and momentum that merges have replaced before they were written."""
+HELD_BYTES_MIN, HELD_SHARE = 256 * 1024 * 1024, 1 / 2
+"""Memory for parameters and momentum that merges have replaced before they were written: a share of what is free."""
 SPARE_BYTES = 16 * 1024 * 1024
 """Disk space that a checkpoint leaves for the tape."""
 LOADS_AT_ONCE = 4
+STATE_BYTES = 8
+"""Bytes per value of the parameters and the momentum."""
 
 
 def _size_bytes(tensors: Tensors) -> int:
@@ -47,7 +50,7 @@ class _Saving:
 
 
 class Checkpointer:
-    """Saves and loads the checkpoint files of one shard. answer: receives the result of each Save."""
+    """Saves and loads the checkpoint files of one shard. answer: receives the result of each Save. notice: logs."""
 
     def __init__(
         self,
@@ -56,7 +59,9 @@ class Checkpointer:
         merger: Merger,
         thread: MergeThread,
         answer: Callable[[Saved | SaveFailed], None],
+        notice: Callable[[str], None],
     ) -> None:
+        self._notice, self._has_warned = notice, False
         self._run, self._shard, self._merger, self._thread, self._answer = run, shard, merger, thread, answer
         self._saving: _Saving | None = None
 
@@ -71,7 +76,7 @@ class Checkpointer:
     def replaced(self, fragment: int) -> None:
         """Limit the memory that a slow checkpoint holds when a merge replaces a fragment that it has not written yet.
 
-        Beyond HELD_BYTES_MAX, it saves only the old published weights (usually bf16). Newer momentum could bring
+        Without memory, it saves only the old published weights (usually bf16). Newer momentum could bring
         back the very spike that a rollback undoes.
         """
         saving = self._saving
@@ -82,10 +87,20 @@ class Checkpointer:
         ):
             return
         size_bytes = old.theta.nbytes + old.momentum.nbytes
-        if sum(saving.held_bytes.values()) + size_bytes <= HELD_BYTES_MAX:
+        held_bytes, memory = sum(saving.held_bytes.values()), free_memory()
+        spare_bytes = 0 if memory is None else memory.free_bytes + held_bytes
+        if held_bytes + size_bytes <= max(HELD_BYTES_MIN, HELD_SHARE * spare_bytes):
             saving.held_bytes[fragment] = size_bytes
-        else:
-            saving.unwritten[fragment] = old.update
+            return
+        if saving.action.full and not self._has_warned:
+            self._has_warned = True
+            whole_bytes = sum(grid.ranges[-1].stop for grid in self._merger.grids if grid.ranges) * STATE_BYTES
+            self._notice(
+                "checkpoints lack some of the outer momentum, so a rollback resets it: the store is slower than the "
+                f"merges, and only {gib(spare_bytes)} of memory is free; use a faster store, or free up to "
+                f"{gib(int(whole_bytes / HELD_SHARE))}"
+            )
+        saving.unwritten[fragment] = old.update
 
     def _check_space(self, size_bytes: int) -> None:
         if isinstance(self._run, Path) and shutil.disk_usage(self._run).free < size_bytes + SPARE_BYTES:

@@ -87,7 +87,7 @@ class Shard:
         self._log_once = LogOnce(notice)
         self._merger = Merger(config, layout, pool, digest_text if part is None else bytes.hex)
         self._threads = self._merging, self._keeping, saving = [MergeThread(reserve, fail) for _ in range(3)]
-        self._checkpointer = Checkpointer(rundir.path, part or 0, self._merger, saving, dispatch)
+        self._checkpointer = Checkpointer(rundir.path, part or 0, self._merger, saving, dispatch, notice)
         self._states: dict[int, State] = {}
         """The committed versions."""
         self._made: dict[int, State] = {}

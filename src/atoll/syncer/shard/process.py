@@ -21,6 +21,7 @@ from typing import Any
 import grpc
 
 from atoll.common.bucket import Location
+from atoll.common.open_files_limit import raise_limit
 from atoll.common.priority import yield_to_training
 from atoll.common.stdio import SafeCallbacks, ending_signals
 from atoll.common.version import __version__
@@ -36,7 +37,7 @@ from atoll.protocol.validation import WireError
 from atoll.storage.directory.shard_files import ShardFiles
 from atoll.syncer.machine.events import Publish, RunOver
 from atoll.syncer.memory_budget import check_memory
-from atoll.syncer.open_files import DescriptorReserve, raise_limit
+from atoll.syncer.open_files import DescriptorReserve
 from atoll.syncer.persistence.bootstrap import Opened
 from atoll.syncer.serving.access import AccessControl
 from atoll.syncer.serving.credentials import Credentials, environment_credentials
