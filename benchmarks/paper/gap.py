@@ -33,6 +33,8 @@ PAPER_OUTER = tuple(
     f"outer_lr={lr} outer_momentum={momentum}"
     for lr, momentum in [*product((0.4, 0.7, 1.0), (0.5, 0.8)), (0.2, 0.8), (0.2, 0.9)]
 )
+UNSLICED = "fragments=6"
+"""With 24 fragments, the layout would cut this small model's matrices into slices. A large model's stay whole."""
 
 
 class Row(NamedTuple):
@@ -47,8 +49,8 @@ class Row(NamedTuple):
     """One of FLEETS, if the learners are not equal ones on fast links."""
     batch: int = 1
     """The fleet's total batch, divided by the recipe's. The run has fewer steps, and the baseline is tuned again."""
-    is_relative: bool = False
-    """Whether the baseline is the same fleet, without the row's settings and kills."""
+    against: str | None = None
+    """If given, the baseline is the same fleet with these settings, and without kills."""
     sweep: tuple[str, ...] = ()
     """Further settings that `--tune` tries on the first seed. The best stored one counts."""
     translations: tuple[bool, ...] = (True, False)
@@ -61,22 +63,22 @@ ROWS = FLEET_ROWS | {
     "wide": Row("GPT, 8 learners, width 128, 3,072 steps", "pretrain-128"),
     "large": Row("GPT, 8 learners, 2M parameters", "pretrain-256"),
     "double": Row("GPT, 8 learners, twice the recipe's batch", batch=2),
-    "kills": Row("GPT, 8 learners, 64 kills, against no kills", kills=64, is_relative=True),
+    "kills": Row("GPT, 8 learners, 64 kills, against no kills", kills=64, against=""),
     "unequal": Row("GPT, 8 unequal learners", fleet="unequal", settings="quorum=1"),
     "links": Row("GPT, 8 learners on slow links", fleet="8-thin"),
     "bits": Row("GPT, 8 learners, 2 bits", settings="bits=2"),
     "paper": Row("GPT, 8 learners, the paper's rule", settings=PAPER, sweep=PAPER_OUTER, translations=(False,)),
     "muon": Row("GPT with Muon, 8 learners", "pretrain-muon"),
     **{f"llama-{n}": Row(f"Llama, {n} learners", "llama", n) for n in (2, 8, 16)},
-    "llama-wide": Row("Llama, 8 learners, width 256, 768 steps", "llama-256"),
+    "llama-wide": Row("Llama, 8 learners, width 256, 768 steps", "llama-256", settings=UNSLICED),
     "bands": Row(
         "The same with bands of a quarter, against whole matrices",
         "llama-256",
-        settings="band_rows=64",
-        is_relative=True,
+        settings=f"{UNSLICED} band_rows=64",
+        against=UNSLICED,
         translations=(True,),
     ),
-    "llama-wide-long": Row("Llama, 8 learners, width 256, 3,072 steps", "llama-256-long"),
+    "llama-wide-long": Row("Llama, 8 learners, width 256, 3,072 steps", "llama-256-long", settings=UNSLICED),
     **{f"muon-{n}": Row(f"Llama with Muon, {n} learners", "llama-muon", n) for n in (2, 8)},
     "muon-average": Row("Llama with Muon, 2 learners, plain averaging", "llama-muon", **AVERAGING),
     "no-decay": Row("Llama with Muon, 2 learners, no weight decay, 384 steps", "llama-muon-short", 2),
@@ -121,8 +123,8 @@ def _candidates(row: Row, options: Options, results: Results) -> list[Job]:
 def _jobs(row: Row, options: Options, results: Results, *, translated: bool) -> tuple[Job, Job]:
     """Return the baseline's job and Atoll's. A run with kills lasts longer, so that it computes as many tokens."""
     baseline, stored = _tried(row.recipe, results, row.batch)[0], results.stored
-    if row.is_relative:
-        baseline = _candidates(row._replace(settings=""), options, results)[0]._replace(translated=translated)
+    if row.against is not None:
+        baseline = _candidates(row._replace(settings=row.against), options, results)[0]._replace(translated=translated)
     ours = min(_candidates(row, options, results), key=lambda job: stored[job].loss if job in stored else inf)
     steps = ours.steps + row.kills * DOWN_STEPS // row.learners
     return baseline, ours._replace(kills=row.kills, steps=steps, translated=translated)
@@ -147,7 +149,7 @@ def table(options: Options, results: Results) -> Iterator[str]:
     for row in ROWS.values():
         gaps = {each: _cell(_gaps(row, options, results, translated=each)) for each in row.translations}
         tried = [results.stored[job].loss for job in _tried(row.recipe, results, row.batch) if job in results.stored]
-        baseline = (f"{tried[0]:.3f}", str(len(tried))) if tried and not row.is_relative else ("", "")
+        baseline = (f"{tried[0]:.3f}", str(len(tried))) if tried and row.against is None else ("", "")
         yield f"| {' | '.join((row.title, gaps.get(True, ''), gaps.get(False, ''), *baseline))} |"
 
 

@@ -19,7 +19,7 @@ import numpy as np
 
 from atoll.common.thread_pool import ThreadPool
 from atoll.method import weight_decay
-from atoll.method.bands import Band, bands_of
+from atoll.method.bands import FIRST_ROWS, Band, bands_of
 from atoll.method.orthogonalize import orthogonalize, strength
 from atoll.method.rules import MERGE_RULES
 from atoll.method.weighting import normalized
@@ -279,14 +279,21 @@ class Merger:
 
         def orthogonalize_all(bands: Sequence[Band]) -> None:
             for band in bands:
-                values, before = band.of(delta), band.of(state.momentum)
+                values, before = _gathered(view := band.of(delta)), _gathered(band.of(state.momentum))
                 if share := strength(values, before, band.of(state.theta) if config.update_ratio_gate else None):
                     orthogonalize(values, before, share * config.spectral_power)
+                    view[:] = values  # numpy skips this if they are the same
 
         self._pool.map(sum_range, [index for index, found in enumerate(grid.ranges) if found.trained])
         started_ns = time.perf_counter_ns()
         self._pool.map(orthogonalize_all, _jobs(bands_of(self._layout.fragments[action.fragment], action.band_rows)))
         return time.perf_counter_ns() - started_ns
+
+
+def _gathered(band: np.ndarray) -> np.ndarray:
+    """Return a band, or a copy if it is a few columns of a wide tensor. Each pass over those misses the cache."""
+    is_scattered = band.strides[1] > band.itemsize and len(band) <= FIRST_ROWS
+    return band.copy("K") if is_scattered and band.size <= 2 * RANGE_VALUES else band
 
 
 def _jobs(bands: Iterable[Band]) -> list[list[Band]]:
