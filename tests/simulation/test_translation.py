@@ -64,7 +64,7 @@ def test_the_operator__can_correct_the_batch() -> None:
 
 
 @pytest.mark.parametrize(
-    ("tokens", "ratio", "text"), [(0, 1, ""), (500, 1, "give each a part"), (4_000_000, 128, "not rows")]
+    ("tokens", "ratio", "text"), [(0, 1, ""), (500, 1, "give each script 1/N"), (4_000_000, 128, "not rows")]
 )
 def test_no_option_and_unlikely_batches(tokens: int, ratio: float, text: str) -> None:
     world = world_of(recipe_batch_tokens=tokens)

@@ -48,7 +48,7 @@ class Translation(NamedTuple):
     def describe(self) -> str:
         """Return the changes as a clause for the console."""
         if self.batch_ratio == 1:
-            return "Atoll keeps the recipe; with several learners, give each a part of its batch"
+            return "Atoll leaves the optimizer unchanged; with N learners, give each script 1/N of the recipe's batch"
         muon = f" (Muon's momentum: at most {MUON_MOMENTUM_MAX:g})" * (self.muon_momentum(1) < 1)
         doubt = "; check that all scripts pass tokens to step(), not rows" * (self.batch_ratio == BATCH_RATIO_MAX)
         return (

@@ -97,8 +97,8 @@ class Checkpointer:
             whole_bytes = sum(grid.ranges[-1].stop for grid in self._merger.grids if grid.ranges) * STATE_BYTES
             self._notice(
                 "checkpoints lack some of the outer momentum, so a rollback resets it: the store is slower than the "
-                f"merges, and only {gib(spare_bytes)} of memory is free; use a faster store, or free up to "
-                f"{gib(int(whole_bytes / HELD_SHARE))}"
+                f"merges, and only {gib(spare_bytes)} of memory is free; use a faster store, or give the syncer more "
+                f"free memory ({gib(int(whole_bytes / HELD_SHARE))} is enough)"
             )
         saving.unwritten[fragment] = old.update
 
