@@ -165,11 +165,11 @@ def draw(options: Options, results: Results, path: Path) -> None:
     """Draw the gap of the GPT."""
     sizes = [row.learners for row in FLEET_ROWS.values()]
     curves = [
-        _curve("Atoll (a dot per seed)", options, results, translated=True),
+        _curve("Atoll, translated recipe", options, results, translated=True),
         charts.Curve("data-parallel", sizes, [0] * len(sizes)),
-        _curve("without the option", options, results, translated=False),
+        _curve("Atoll, unchanged recipe", options, results, translated=False),
     ]
-    title, ticks = "Held-out loss above data-parallel training, 0.17M parameters", [(n, str(n)) for n in sizes]
+    title, ticks = "Held-out loss above data-parallel training, a dot per seed", [(n, str(n)) for n in sizes]
     figure = charts.percentages(title, curves, ticks, "learners")
     figure.axes[0].autoscale(axis="y")
     figure.axes[0].yaxis.set_major_formatter("{x:g}%")

@@ -12,6 +12,7 @@ from atoll.storage.tape.records import FleetLine, TrafficLine
 from atoll.syncer.machine.events import SettingsRequested
 from atoll.tensors.layout import TensorSpec
 from simulator.specs import MS, LearnerSpec, S
+from simulator.world import World as UncheckedWorld
 from tests.simulation.test_recipes import notices
 from tests.simulation.world import World
 
@@ -40,6 +41,16 @@ def test_learners_that_come_and_go_and_a_new_syncer__change_nothing() -> None:
     world.at(9 * S, lambda: world.syncer.die(500 * MS))
     assert ratios(world) == {8}
     assert notices(world).count("the recipe's batch") == 1
+
+
+@pytest.mark.parametrize(("tokens", "lines"), [(900, 1), (500, 2)])
+def test_a_first_batch_that_is_not_typical__is_corrected__unless_it_is_close(tokens: int, lines: int) -> None:
+    # The checkers assume a constant batch.
+    world = UncheckedWorld(seed=1, learners=[LearnerSpec(name="a")], recipe_batch_tokens=8000)
+    world.at(500 * MS, lambda: object.__setattr__(world.learners[0], "tokens", tokens))
+    assert (ratios(world) == {8}) == (lines == 1)
+    assert world.records(FleetLine)[-1].batch_tokens < 950
+    assert notices(world).count("the recipe's batch") == lines
 
 
 def test_a_new_lead__changes_nothing() -> None:

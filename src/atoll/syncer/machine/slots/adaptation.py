@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from math import ceil, hypot
+from math import ceil, hypot, isclose
 
 from atoll.method.inner_lr import length_factor, lr_factor
 from atoll.method.translation import Translation, batch_ratio_of
@@ -16,6 +16,8 @@ LONGER_MIN = 1.3
 """Least estimated factor on the length that is worth a notice."""
 ELECTION_ROUNDS = 2
 """Rounds in which the translation follows the run's batch. The first learners elect their lead in that time."""
+RATIO_TOLERANCE = 0.15
+"""Smaller changes of k are put down to padding, and ignored. They would change the learning rate by about 5%."""
 
 
 class Adaptation:
@@ -63,9 +65,10 @@ class Adaptation:
         if is_fixed or not (config.recipe_batch_tokens and batch_tokens):
             return line
         ratio = batch_ratio_of(config.recipe_batch_tokens, batch_tokens)
-        if ratio != line.batch_ratio:
-            batches = f"the recipe's batch is {config.recipe_batch_tokens:,} tokens and a learner's {batch_tokens:,.0f}"
-            self._announce(f"{batches}, so {Translation(ratio).describe()}")
+        if isclose(ratio, line.batch_ratio, rel_tol=0 if config.batch_tokens else RATIO_TOLERANCE):
+            return line
+        batches = f"the recipe's batch is {config.recipe_batch_tokens:,} tokens and a learner's {batch_tokens:,.0f}"
+        self._announce(f"{batches}, so {Translation(ratio).describe()}")
         return replace(line, batch_ratio=ratio)
 
     def explain(self, run_steps: float) -> None:
