@@ -1,7 +1,7 @@
 """Divides the matrices of a fragment into *bands*, which are orthogonalized one by one (orthogonalize.py).
 
 A band is a part of its matrix's shorter side: rows of a wide matrix, or columns of a tall one. Its *rows* always count
-along that side. The work per value grows with their number, and a quarter of the side is as good as all of it.
+along that side. The work per value grows with their number, and the loss falls.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ FIRST_ROWS = 128
 BAND_VALUES_MAX = 2**24
 """Longer bands are cut, so that one embedding does not keep all other cores waiting."""
 SHARE_ENOUGH = 1 / 4
-"""Share of the shorter side from which wider bands did not lower the loss."""
+"""Share of the shorter side that the widest bands have at a width of 4,096. Below it, the syncer warns."""
 PASS_NS, PRODUCT_NS, DECOMPOSITION_NS = 6.0, 0.07, 0.5
 """Measured time per value, per value and row, and per cubed row. Only their ratios matter."""
 
@@ -128,5 +128,5 @@ def work_of(layout: Layout, band_rows: int) -> Work:
 
 
 def rows_enough(layout: Layout) -> float:
-    """Return the width from which wider bands gain nothing for this model."""
+    """Return the width below which this model's bands count as too narrow."""
     return SHARE_ENOUGH * max((_sides(each)[0] for each in _all_matrices(layout)), default=0)
