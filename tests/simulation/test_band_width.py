@@ -87,3 +87,9 @@ def test_without_a_choice__nothing_changes(width: int, settings: dict[str, Any],
 
 def test_synchronous_modes__do_not_depend_on_timing() -> None:
     assert Merging(3, mode="streaming", merge="orthogonalize", stretch_max=1, steps=120).widths() == [1024]
+
+
+def test_a_rule_without_bands__gets_no_notice_about_them__however_slow_the_syncer() -> None:
+    world = Merging(0, merge="average", merge_ns=300 * MS, steps=240)
+    assert world.widths() == [128]
+    assert "bands" not in notices(world)

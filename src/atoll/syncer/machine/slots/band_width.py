@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from atoll.common.state_machine import YOUNG
 from atoll.method.bands import BAND_ROWS, FIRST_ROWS, rows_enough, work_of
+from atoll.method.rules import MERGE_RULES
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.slots.hysteresis import CALM_ROUNDS, SPARE, Hysteresis
 from atoll.syncer.machine.slots.slot import Slot
@@ -71,8 +72,8 @@ class BandWidth:
 
     def next_rows(self, slot: int, round_ns: float) -> int:
         """Return the width from `slot` on. The synchronous modes keep theirs, so that timing changes no result."""
-        rows = self._ctx.traffic.band_rows
-        if self._config.locked or len(self._widths) == 1 or not self._timings:
+        rows, has_bands = self._ctx.traffic.band_rows, MERGE_RULES[self._config.merge].orthogonalizes
+        if self._config.locked or not has_bands or len(self._widths) == 1 or not self._timings:
             return rows
         needed, ample = self._fitting(round_ns), self._fitting(round_ns / SPARE)
         rows = -self._narrower.next(-rows, -needed, -ample)  # negated, because fewer rows mean less load
