@@ -67,8 +67,8 @@ def median_interval(values: Sequence[float]) -> tuple[float, float, float]:
     return statistics.median(ordered), ordered[max(0, low)], ordered[min(count - 1, high)]
 
 
-def write(name: str, figures: dict[str, Any]) -> None:
+def write(name: str, figures: dict[str, Any], *, quiet: bool = False) -> None:
     """JSON beside the print: benchmarks/out/<name>.json."""
     OUT.mkdir(exist_ok=True)
     (OUT / f"{name}.json").write_text(json.dumps(figures, indent=1) + "\n")
-    print(json.dumps(figures, indent=1))
+    print(f"\nStored in {OUT.relative_to(ROOT)}/{name}.json" if quiet else json.dumps(figures, indent=1))

@@ -43,6 +43,8 @@ class Environment:
 
     cores = 1
     """Threads of each shard."""
+    merge_spread = (0.5, 4.0)
+    """Least and greatest factor on the time of a merge, if there are several shards."""
 
     def __init__(self, seed: int, config: RunConfig, layout: Layout, sites: Sequence[Site]) -> None:
         self.seed, self.config, self.layout = seed, config, layout

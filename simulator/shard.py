@@ -260,7 +260,7 @@ class SimShard:
 
     def _merge_duration_ns(self) -> int:
         """Return the duration of a merge. Separate shards vary in speed."""
-        return int(self._merge_ns * self._chance.uniform(0.5, 4)) if self._apart else self._merge_ns
+        return int(self._merge_ns * self._chance.uniform(*self._world.merge_spread)) if self._apart else self._merge_ns
 
     def part_bytes(self, size_bytes: int) -> int:
         """Return the size of one shard's part, rounded up."""

@@ -10,6 +10,7 @@ import yaml
 
 from atoll.common.bucket import location_of
 from tests.launcher.looking import SCRIPT
+from tests.launcher.test_two_nodes import SCRIPT as NODE_SCRIPT
 from tests.ports import free_port
 from tests.waiting import wait_for
 
@@ -18,7 +19,8 @@ URL = "s3://runs/first"
 
 
 @pytest.mark.slow
-def test_tasks__train_a_run_in_a_bucket(s3, start_python, start_atoll) -> None:
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_tasks__train_a_run_in_a_bucket(s3, start_python, start_atoll, nodes: int) -> None:
     port, run = free_port(), location_of(URL)
 
     def start(task: str, **environ: str):
@@ -29,6 +31,10 @@ def test_tasks__train_a_run_in_a_bucket(s3, start_python, start_atoll) -> None:
     syncer = start("syncer", RUN=URL, ADDRESS="127.0.0.1", STEPS="48")
     wait_for((run / "listening.json").exists, "the syncer listens", of=syncer)
     ticket = start_atoll("ticket", "add", URL, "spot").communicate()[0].splitlines()[-1]
-    learner = start("learner", ATOLL_JOIN=ticket, SCRIPT=str(SCRIPT), SKYPILOT_NUM_GPUS_PER_NODE="1")
-    assert (learner.wait(120), syncer.wait(60)) == (0, 0), learner.stdout.read()
+    site = {"ATOLL_JOIN": ticket, "SCRIPT": str(SCRIPT if nodes == 1 else NODE_SCRIPT), "MASTER_PORT": str(free_port())}
+    site |= {"SKYPILOT_NUM_GPUS_PER_NODE": "1", "SKYPILOT_NUM_NODES": str(nodes)}
+    site |= {"SKYPILOT_NODE_IPS": "127.0.0.1\n" * nodes}
+    for node in [start("learner", SKYPILOT_NODE_RANK=str(rank), **site) for rank in range(nodes)]:
+        assert node.wait(120) == 0, node.stdout.read()
+    assert syncer.wait(60) == 0
     assert (run / "model/model.safetensors").exists()

@@ -18,6 +18,7 @@ import psutil
 import pytest
 
 from tests.launcher.looking import SCRIPT, merges, sessions
+from tests.launcher.test_two_nodes import SCRIPT as NODE_SCRIPT
 from tests.ports import free_port
 from tests.tapes import tape_lines
 from tests.waiting import wait_for
@@ -174,3 +175,29 @@ def test_job_with_priority__takes_the_node__and_the_learner_comes_back(slurm: Sl
     [end] = tape_lines(run, "sessionendline")
     assert (end["reason"][0], sum(end["lost"])) == ("interrupted", 0)
     wait_for(lambda: any(c.id.session != tuple(end["session"]) for c in merges(run)[-1].merged), "its next merge")
+
+
+@pytest.mark.slow
+@pytest.mark.alone  # the example's syncer takes the default port
+def test_learner_on_two_nodes__survives_a_rank_a_node_and_its_time_limit(slurm: Slurm) -> None:
+    run = slurm.folder / "run"
+    given = {"RUN": str(run), "STEPS": "1000000", "MASTER_ADDR": "127.0.0.1"}  # virtual nodes have no DNS names
+    slurm.call("sbatch", "--nodelist=n0", str(JOBS / "syncer.sbatch"), **given)
+    options = ("--parsable", "--array=0", "--nodes=2", "--gpus-per-node=1", str(JOBS / "learners.sbatch"))
+    job = slurm.call("sbatch", *options, str(NODE_SCRIPT), **given)
+
+    def merges_in_session(number: int) -> None:
+        wait_for(
+            lambda: len({c.id.session for line in merges(run) for c in line.merged}) >= number,
+            f"merges of session {number}",
+        )
+
+    merges_in_session(1)
+    next(each for each in slurm.processes_on("n1") if "RANK" in each.environ()).kill()
+    merges_in_session(2)
+    slurm.unplug("n1")
+    slurm.start_node("n1")
+    merges_in_session(3)
+    slurm.call("scancel", "--batch", "--signal=USR1", f"{job}_0")
+    merges_in_session(4)
+    assert {line["session"][0] for line in tape_lines(run, "grantline")} == {"l0"}

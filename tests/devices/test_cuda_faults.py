@@ -16,13 +16,14 @@ from torch import nn
 
 from atoll.errors import ConfigError
 from atoll.integrations.trainers import batch_size
-from atoll.learner.machine.events import CaptureSeed
+from atoll.learner.machine.events import ApplyUpdate, Capture, CaptureSeed
 from atoll.learner.model_fragments import LocalBuffers, ModelFragments
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.checks.early_copies import EarlyCopies
 from atoll.learner.pytorch.copy_path import choose_copies, self_check
 from atoll.learner.pytorch.gpu import fragment_copies, streams
 from atoll.learner.pytorch.local_model import LocalModel
+from atoll.learner.pytorch.optim.decay import DecayReader
 from atoll.learner.pytorch.optim.optimizers import OptimizerSteps
 from atoll.learner.pytorch.parallel.collectives import collective_device
 from atoll.learner.ranks.blocks import Share
@@ -175,12 +176,50 @@ def master_weights_are_offloaded() -> None:
     assert 0 < state.peak <= 3 * model[0].weight.nbytes
 
 
+def memory_of_a_cuda_graph_is_not_spare() -> None:
+    accelerator = streams.accelerator_of([torch.device("cuda:0")])
+    before = accelerator.free_bytes()
+    state.graph_pool = 2**31
+    assert accelerator.free_bytes() == before - 2**31
+
+
+def learning_rate_is_on_the_gpu() -> None:
+    weight = nn.Parameter(torch.ones(2))
+    optimizer = torch.optim.AdamW([weight], weight_decay=0.5)
+    reader, lr, found = DecayReader([optimizer], [("w", weight)]), torch.tensor(0.5).to("cuda:0"), []
+    optimizer.param_groups[0]["lr"], weight.grad = lr, torch.ones(2)
+    for state.step in range(6):
+        lr.fill_(0.5 if state.step < 3 else 0.25)
+        with mock.patch("torch.optim.adam.adam"):  # its arithmetic would mix devices
+            optimizer.step()
+        found.append(reader.take().get("w"))
+    assert (found, state.waits) == ([None, None, 0.25, 0.25, 0.25, 0.125], 0)
+
+
+def update_of_a_rank_is_copied_beside_training() -> None:
+    backend = TorchBackend(linear())
+    local = LocalModel(backend, [], 2**20)
+    share = Share(layout := make_layout(local.specs, 1), local.holding.blocks)
+    local.attach(share, mock.Mock(payload="bf16"), LocalBuffers(layout, "bf16"), {}, leads=False)
+    assert backend.gpu_copies is not None
+    local.begin(ApplyUpdate(0, None, 0, "adopt", False)).finish()
+    local.begin(Capture(mock.Mock(fragment=0, bits=16))).finish()
+    copy = local.begin(ApplyUpdate(0, None, 0, "rebase", True))
+    local.fragments._worker.submit(int).result()
+    assert not copy.ready, "the blocks have arrived, and the device has only begun to copy them"
+    state.step += 1
+    assert copy.ready
+
+
 def an_event_comes_too_early() -> None:
     streams.CudaStream.record = lambda self: mock.Mock(late=mock.Mock())
     assert not exchange(linear())
 
 
 WARNINGS = {
+    memory_of_a_cuda_graph_is_not_spare: "",
+    learning_rate_is_on_the_gpu: "",
+    update_of_a_rank_is_copied_beside_training: "",
     pinned_memory_is_freed_with_its_buffer: "",
     parameters_are_offloaded_but_the_loss_is_not: "",
     master_weights_are_offloaded: "",

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import signal
 import sys
+from collections import Counter
 from pathlib import Path
 
 import psutil
@@ -16,10 +18,13 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from atoll.launcher.environment import HOOK
+from tests.launcher.looking import merges
+from tests.ports import free_port
 from tests.waiting import wait_for
 
 PACKAGES = Path(sys.prefix, "titan")
 ON_CPU = Path(__file__).parent.parent / "scripts/titan/on_cpu.py"
+ONE_NODE = "--standalone --local-addr 127.0.0.1"
 ROW_TOKENS, PEAK_LR = 16, 8e-4
 
 
@@ -39,15 +44,16 @@ def titan(start_atoll, tmp_path: Path):
         texts = (" ".join(map(str, [file, line, *range(ROW_TOKENS - 3)])) for line in range(200))
         (tmp_path / f"data/{file:02}.jsonl").write_text("\n".join(json.dumps({"text": text}) for text in texts))
 
-    def start(recipe: str, *options: str, ranks: int = 1, steps: int = 100):
-        torchrun = f"-m torch.distributed.run --standalone --local-addr 127.0.0.1 --nproc-per-node {ranks}".split()
+    def start(recipe: str, *options: str, ranks: int = 1, steps: int = 100, nodes: str = ONE_NODE, **more: str):
+        torchrun = f"-m torch.distributed.run {nodes} --nproc-per-node {ranks}".split()
         command = sys.executable, *torchrun, str(ON_CPU), "--module", "recipes", "--config", recipe
         environ = {
             "PYTHONPATH": os.pathsep.join([str(PACKAGES), *sys.path]),
             "STEPS": str(steps),
             "HF_HUB_OFFLINE": "1",
         }
-        return start_atoll("run", "--run", "run", "--listen", "127.0.0.1:0", *options, "--", *command, **environ)
+        own = () if "ATOLL_JOIN" in more else ("--run", "run", "--listen", "127.0.0.1:0")
+        return start_atoll("run", *own, *options, "--", *command, **environ, **more)
 
     return start
 
@@ -89,6 +95,43 @@ def test_two_learners_with_two_ranks__train_one_model_through_a_kill(titan, tmp_
         dcp_to_torch_save(newest, tmp_path / "saved.pt")
         saved = torch.load(tmp_path / "saved.pt")
         assert torch.equal(saved["lm_head.weight"].bfloat16(), merged["lm_head.weight"].bfloat16())
+
+
+@pytest.mark.slow
+@pytest.mark.alone
+@pytest.mark.timeout(900)
+def test_hsdp_on_two_nodes__trains_beside_another_site__through_the_replacement_of_a_node(
+    titan, start_atoll, tmp_path: Path
+) -> None:
+    run, port, steps = tmp_path / "run", free_port(), 100_000
+    other = titan("indexed", "--min-ready", "2", "--quorum", "1", steps=steps)
+    wait_for((run / "listening.json").exists, "the syncer listens", of=other)
+
+    def start(node: int):
+        nodes = f"--nnodes 2 --node-rank {node} --master-port {port}"
+        site = {"ATOLL_JOIN": (run / "ticket").read_text(), "ATOLL_NAME": "paris", "ATOLL_MACHINE": str(node)}
+        return titan("hybrid", ranks=2, steps=steps, nodes=nodes, **site)
+
+    def merged(name: str, start: int = 0) -> int:
+        """Count the merged contributions of a learner's first start, or of a later one."""
+        counts = Counter(each.id.session for line in merges(run) for each in line.merged if each.id.session[0] == name)
+        return [*counts.values(), 0, 0][start]
+
+    first, second = start(0), start(1)
+    wait_for(lambda: merged("paris") > 24, "merges of both nodes", of=first, deadline_s=400)
+    for process in [psutil.Process(second.pid), *psutil.Process(second.pid).children(recursive=True)]:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            process.kill()
+    second, before = start(1), merged("l1")
+    wait_for(lambda: merged("paris", 1) > 24, "merges after the replacement", of=first, deadline_s=400)
+    assert merged("l1") > before
+    assert start_atoll("stop", "run").wait(200) == 0
+    for process in (first, second, other):
+        output_of(process)
+    newest = max(tmp_path.glob("outputs/paris/checkpoint/*/step-*"), key=lambda path: int(path.name[5:]))
+    dcp_to_torch_save(newest, tmp_path / "saved.pt")
+    saved, final = torch.load(tmp_path / "saved.pt"), load_file(run / "model/model.safetensors")
+    assert torch.equal(saved["lm_head.weight"].bfloat16(), final["lm_head.weight"].bfloat16())
 
 
 @pytest.mark.slow

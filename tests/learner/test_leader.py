@@ -2,49 +2,77 @@
 
 from __future__ import annotations
 
-import socket
 import threading
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from functools import partial
+from typing import Any, ClassVar
 
 import pytest
 import torch
 from torch import nn
 
-from atoll.errors import ConfigError
+from atoll.errors import ConfigError, RunError
 from atoll.learner.join import JoinArguments
 from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.pytorch.local_model import LocalModel
+from atoll.learner.ranks import remote_ranks
 from atoll.learner.ranks.follower import Follower
 from atoll.learner.ranks.leader import Leader
 from atoll.learner.ranks.messages import RankSocket
-from atoll.learner.ranks.remote_ranks import SERVER_THREADS
 from atoll.learner.ranks.rendezvous import Connections
 from tests.end_to_end.conftest import start  # noqa: F401  (a fixture)
 from tests.end_to_end.test_real_run import address_of
 from tests.tapes import tape_lines
 
-RANKS, FAR = 12, range(2, 12)
+RANKS, MACHINE_RANKS = 12, 2
 Change = Callable[[int, nn.ParameterList], Any]
 
 
-class CountingLink(RankSocket):
-    frames: Counter[RankSocket] = Counter()  # noqa: RUF012
+class Traffic:
+    """What was sent on each link."""
 
-    def send_frame(self, frame: bytes, descriptors: tuple[int, ...] = ()) -> None:
-        self.frames[self] += 1
-        super().send_frame(frame, descriptors)
+    frames: ClassVar[Counter[RankSocket]] = Counter()
+    block_bytes: ClassVar[Counter[RankSocket]] = Counter()
 
 
-def train(address: str, change: Change, weight: Callable[[], torch.Tensor] = lambda: torch.zeros(64)) -> list[Any]:
+@pytest.fixture(autouse=True)
+def count_traffic(monkeypatch: pytest.MonkeyPatch) -> None:
+    send_frame, send_bytes = RankSocket.send_frame, RankSocket.send_bytes
+
+    def frame(link: RankSocket, *args: Any) -> None:
+        Traffic.frames[link] += 1
+        send_frame(link, *args)
+
+    def blocks(link: RankSocket, data: memoryview) -> None:
+        Traffic.block_bytes[link] += len(data)
+        send_bytes(link, data)
+
+    monkeypatch.setattr(RankSocket, "send_frame", frame)
+    monkeypatch.setattr(RankSocket, "send_bytes", blocks)
+    monkeypatch.setattr(remote_ranks, "PIECE_BYTES", 50)
+    monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
+
+
+def train(
+    address: str,
+    change: Change,
+    weight: Callable[[], torch.Tensor] = lambda: torch.zeros(64),
+    connections: dict[int, Connections] | None = None,
+) -> list[Any]:
     """Train to the end of the run. Returns for each rank its error, or its model and the frames that each step sent."""
-    links, far = ({rank: [*map(CountingLink, socket.socketpair())] for rank in each} for each in (range(1, RANKS), FAR))
-    connections = [Connections([pair[0] for pair in links.values()], {rank: pair[0] for rank, pair in far.items()})]
-    connections += [Connections([links[rank][1]], {0: far[rank][1]} if rank in far else {}) for rank in links]
+    gathered, barrier = [b""] * RANKS, threading.Barrier(RANKS)
+    connections = {} if connections is None else connections
+
+    def all_gather(number: int, data: bytes) -> list[bytes]:
+        barrier.wait()
+        gathered[number] = data
+        barrier.wait()
+        return list(gathered)
 
     def work(number: int) -> Any:
+        connections[number] = Connections(number, partial(all_gather, number), str(number // MACHINE_RANKS))
         model = nn.ParameterList(weight() for _ in range(4))
         create = lambda: LocalModel(TorchBackend(model), [], None)  # noqa: E731
         rank = (Follower if number else Leader)(create, JoinArguments(address, "a"), connections[number])
@@ -53,11 +81,10 @@ def train(address: str, change: Change, weight: Callable[[], torch.Tensor] = lam
             while end is None:
                 with torch.no_grad():
                     change(number, model)
-                before = CountingLink.frames[link]
+                before = Traffic.frames[link]
                 end = rank.step(1, 1.0, False, {})
-                frames.append(CountingLink.frames[link] - before)
-                assert sum(thread.name == "atoll-far-ranks" for thread in threading.enumerate()) <= SERVER_THREADS
-        except ConfigError as error:
+                frames.append(Traffic.frames[link] - before)
+        except (ConfigError, RunError) as error:
             return error
         finally:
             rank.close(None)
@@ -78,6 +105,31 @@ def test_step__costs_one_message_each_way__and_rounding_is_no_drift(address: str
         assert set(frames[:-1]) == {1}
         assert torch.equal(values, results[0][0])
     assert sum(bool(line["merged"]) for line in tape_lines(tmp_path / "run", "slotline")) >= 4
+
+
+@pytest.mark.parametrize("bits", [16, 4])
+def test_replicas__pass_updates_on__so_that_the_first_machine_sends_each_once(start, bits: int) -> None:  # noqa: F811
+    address = address_of(start("syncer", settings={"steps": 48, "interval": 16, "fragments": 4, "bits": bits}))
+    ranks: dict[int, Connections] = {}
+    results = train(address, lambda _, model: [each.add_(torch.arange(64) / 99) for each in model], connections=ranks)
+    assert all(torch.equal(values, results[0][0]) and values.max() > 1 for values, _ in results)
+    sent = [sum(Traffic.block_bytes[link] for link in ranks[rank]._block_links) for rank in range(RANKS)]
+    assert [each / sent[1] for each in sent] == [0, 1, 3, 0, 3, 0, 1, 0, 1, 0, 1, 0]
+
+
+@pytest.mark.parametrize("victim", [2, 4, 11])
+def test_replica_that_dies_in_the_middle_of_an_update__ends_all(address: str, monkeypatch, victim: int) -> None:
+    ranks: dict[int, Connections] = {}
+    receive_into, steps = RankSocket.receive_into, Counter[int]()
+
+    def die(link: RankSocket, data: Any) -> None:
+        receive_into(link, data)
+        if steps[victim] and link is ranks[victim]._block_links[0]:
+            ranks[victim].close()
+
+    monkeypatch.setattr(RankSocket, "receive_into", die)
+    results = train(address, lambda rank, _: steps.update([rank]), connections=ranks)
+    assert all(isinstance(each, RunError) for each in results)
 
 
 @pytest.mark.slow

@@ -58,16 +58,16 @@ def test_without_a_process_group__there_are_no_ranks() -> None:
 
 MANY_RANKS = """
 import os, resource
-from atoll.learner.ranks.rendezvous import rendezvous
+from atoll.learner.ranks.rendezvous import Connections
 resource.setrlimit(resource.RLIMIT_NOFILE, (32, 256))
 read, write = os.pipe()
 if os.fork():
-    print(len(rendezvous(0, lambda data: os.write(write, data) and [data] * 50).links))
+    print(len(Connections(0, lambda data: os.write(write, data) and [data] * 50).links))
 else:
     info, links = os.read(read, 4096), []
     resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))
     for rank in range(1, 50):
-        links.append(rendezvous(rank, lambda _: [info] * 50))
+        links.append(Connections(rank, lambda _: [info] * 50))
 """
 
 

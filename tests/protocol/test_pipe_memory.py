@@ -99,7 +99,7 @@ def test_memory__seen_from_both_sides() -> None:
     plan = make_plan((10_000, 6), (10_000,), PLACES)
     assert plan.total_bytes == PAGE_BYTES * (1 + 3 + 1 + 3 * PLACES)
     ours.steps, ours.waiting = 7, True
-    theirs.progress_bytes = 9
+    theirs.count_moved(9)
     assert (theirs.steps, theirs.waiting, ours.progress_bytes) == (7, True, 9)
     for side in (ours, theirs, ours):
         side.grow(plan)

@@ -1,6 +1,7 @@
 """One rank of a site. It appends its PID to `steps` in its working directory after each step."""
 
 import os
+import sys
 import time
 from pathlib import Path
 
@@ -9,6 +10,8 @@ import torch.distributed as dist
 
 import atoll
 
+if Path("broken").exists():
+    sys.exit("RuntimeError: this node is broken")
 dist.init_process_group("gloo")
 model = torch.nn.Linear(8, 8)
 optimizer = torch.optim.SGD(model.parameters(), 0.01)

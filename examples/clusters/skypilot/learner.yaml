@@ -1,6 +1,8 @@
-# One learner on a spot machine, which SkyPilot replaces when it is preempted. Launch it once for each learner.
+# One learner on spot machines, which SkyPilot replaces when they are preempted. Launch it once for each learner.
 #   export ATOLL_JOIN=$(atoll ticket add s3://BUCKET/first spot)
 #   sky jobs launch learner.yaml --secret ATOLL_JOIN
+num_nodes: 1         # machines of this learner, or --num-nodes
+
 resources:
   accelerators: L4:1
   use_spot: true
@@ -15,4 +17,7 @@ secrets:
 
 setup: uv venv --python 3.12 ~/atoll && uv pip install --python ~/atoll ".[torch]"
 
-run: ~/atoll/bin/atoll run -- ~/atoll/bin/torchrun --nproc-per-node "$SKYPILOT_NUM_GPUS_PER_NODE" "$SCRIPT"
+run: |
+  ~/atoll/bin/atoll run -- ~/atoll/bin/torchrun --nproc-per-node "$SKYPILOT_NUM_GPUS_PER_NODE" \
+    --nnodes "$SKYPILOT_NUM_NODES" --node-rank "$SKYPILOT_NODE_RANK" \
+    --master-addr "$(head -n 1 <<< "$SKYPILOT_NODE_IPS")" --master-port "${MASTER_PORT:-29500}" "$SCRIPT"

@@ -12,7 +12,11 @@
 # `atoll run` restarts a script that fails. Slurm starts the job again after a lost node, after a preemption
 # (see partitions.conf), or at its time limit.
 trap 'scontrol requeue "$SLURM_JOB_ID"' USR1
-trap 'kill $!' TERM   # if this shell exited at once, Slurm would kill the learner before it has uploaded its work
+trap : TERM   # Slurm signals the nodes too. If this shell exited at once, they would be killed before their upload
 export ATOLL_JOIN=${RUN:?} ATOLL_NAME=l$SLURM_ARRAY_TASK_ID
-atoll run --run "$RUN-logs" -- torchrun --nproc-per-node "${SLURM_GPUS_ON_NODE:-1}" "$@" &
-wait $! || wait $! || wait $!   # each signal ends one
+export MASTER_ADDR=${MASTER_ADDR:-$(scontrol show hostnames | head -n 1)} MASTER_PORT=$((20000 + SLURM_JOB_ID % 1000))
+srun --ntasks-per-node=1 --cpus-per-task="$SLURM_CPUS_ON_NODE" bash -c '
+  exec atoll run --run "$RUN-logs/$SLURM_NODEID" -- torchrun --nproc-per-node "${SLURM_GPUS_ON_NODE:-1}" \
+    --nnodes "$SLURM_NNODES" --node-rank "$SLURM_NODEID" --master-addr "$MASTER_ADDR" --master-port "$MASTER_PORT" "$@"
+' node "$@" &
+wait $! || wait $! || wait $!   # each signal ends one wait

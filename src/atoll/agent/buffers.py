@@ -52,7 +52,7 @@ class Buffers:
 
     def moved(self, size_bytes: int) -> None:
         """Count transferred bytes."""
-        self._memory.progress_bytes += size_bytes
+        self._memory.count_moved(size_bytes)
 
 
 class PartBuffers(Buffers):

@@ -9,8 +9,7 @@ from functools import partial
 
 import numpy as np
 
-from atoll.agent.buffers import Buffers, PartBuffers, off_loop
-from atoll.agent.downloads import Downloads
+from atoll.agent.buffers import off_loop
 from atoll.agent.machine.events import (
     DownloadEnded,
     DownloadRequested,
@@ -22,22 +21,23 @@ from atoll.agent.machine.events import (
     UploadEnded,
     UploadSent,
 )
-from atoll.agent.uploads import Uploads
+from atoll.agent.shard_link import ShardLink, local_links
+from atoll.agent.transfer.client import RemoteLink, TransferProcess, shards_by_process
+from atoll.agent.transfer.messages import Begin
+from atoll.common.cores import usable_cores
+from atoll.errors import RunError
 from atoll.network.endpoint import Endpoint
-from atoll.network.pool import ConnectionPool
-from atoll.protocol.bulk_messages import CONNECTIONS_MAX
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Merged
 from atoll.protocol.shared_memory import SharedMemory
 from atoll.protocol.validation import WireError
 from atoll.tensors.codec import refill
 from atoll.tensors.layout import Layout
-from atoll.tensors.ranges import grids
 from atoll.tensors.shard_parts import holders_of, parts_of
 
 
 class Bulk:
-    """Transfers with all shards. send: receives the progress of transfers."""
+    """Transfers with all shards. send: receives the progress of transfers. fail: as for `TransferProcess`."""
 
     def __init__(
         self,
@@ -45,21 +45,23 @@ class Bulk:
         layout: Layout,
         config: RunConfig,
         send: Callable[[UploadSent | DownloadRequested], None],
+        fail: Callable[[RunError], None],
     ) -> None:
-        usual, exact = (grids(layout.fragments, payload) for payload in (config.payload, "fp32"))
-        parts, most = parts_of(layout, config.shards), max(1, CONNECTIONS_MAX // config.shards)
+        parts = parts_of(layout, config.shards)
         self._memory, self._layout, self._payload = memory, layout, config.payload
         self._send = send
         self._holders = [holders_of(parts, fragment) for fragment in range(len(layout.fragments))]
         self._addresses = [""] * config.shards
-        self._uploads: list[Uploads] = []
-        self._downloads: list[Downloads] = []
-        for row in parts:
-            buffers = Buffers(memory) if config.shards == 1 else PartBuffers(memory, row, usual, exact)
-            own = grids(row, config.payload), grids(row, "fp32")
-            # Each direction has its own pool, or the answer to an upload would wait behind a download.
-            self._uploads.append(Uploads(ConnectionPool(most=most), buffers, *own, send))
-            self._downloads.append(Downloads(ConnectionPool(most=most), buffers, *own, config))
+        self.processes: list[TransferProcess] = []
+        self._links: dict[int, ShardLink] = {}
+        for number, shards in enumerate(
+            shards_by_process(sum(layout.fragment_sizes), config.shards, usable_cores()), 1
+        ):
+            begin = Begin(number, list(shards), tuple(layout.tensors()), config.to_dict())
+            self.processes.append(process := TransferProcess(begin, memory, send, fail))
+            self._links |= {shard: RemoteLink(process, shard) for shard in shards}
+        if not self.processes:
+            self._links |= local_links(range(config.shards), memory, layout, config, send)
 
     def set_endpoints(self, endpoints: Sequence[Endpoint | None], opening: bytes = b"") -> None:
         """Connect to the shards whose address has changed. None: the shard is away. opening: the OpenTransfer."""
@@ -69,8 +71,7 @@ class Bulk:
             address = "" if endpoint is None else endpoint.address
             if address != self._addresses[number]:
                 self._addresses[number] = address
-                self._uploads[number].pool.set_endpoint(endpoint, opening)
-                self._downloads[number].pool.set_endpoint(endpoint, opening)
+                self._links[number].connect(endpoint, opening)
 
     def disconnect(self) -> None:
         """Close all connections. Running transfers break, and are resumed later."""
@@ -79,9 +80,9 @@ class Bulk:
     @property
     def trouble(self) -> tuple[str, str]:
         """The address of a shard that cannot be reached, and why; empty if all can be reached."""
-        for address, up, down in zip(self._addresses, self._uploads, self._downloads, strict=True):
-            if address and up.pool.unreachable and down.pool.unreachable:
-                return address, up.pool.unreachable
+        for number, address in enumerate(self._addresses):
+            if address and (reason := self._links[number].unreachable):
+                return address, reason
         return "", ""
 
     # ------------------------------------------------------------ uploads
@@ -90,7 +91,7 @@ class Bulk:
         """Send a shard its part of an upload buffer."""
         if action.shard not in self._holders[action.fragment]:
             return UploadEnded(action.fragment, action.seq, "ok", 0, 1, action.shard)
-        return await self._uploads[action.shard].upload(action)
+        return await self._links[action.shard].upload(action)
 
     async def refill(self, action: Refill) -> Refilled:
         """Move a fragment's last capture into its upload buffer."""
@@ -103,21 +104,21 @@ class Bulk:
         return Refilled(action.fragment)
 
     def begin_session(self) -> None:
-        for shard in self._uploads:
-            shard.begin_session()
+        for link in self._links.values():
+            link.begin_session()
 
     def stop_upload(self, action: StopUpload) -> None:
         """End the upload if it is running. Its result is then `unwanted`."""
-        self._uploads[action.shard].stop(action.fragment, action.seq)
+        self._links[action.shard].stop_upload(action)
 
     # ------------------------------------------------------------ downloads
 
     async def download(self, action: StartDownload) -> DownloadEnded:
         """Fetch all parts of the newest version. Shards that serve an older one than others are asked again."""
         holders = self._holders[action.fragment]
-        for number, shard in enumerate(self._downloads):
+        for number, link in self._links.items():
             if number not in holders:
-                shard.forget_partial(action.inbox)
+                link.forget_partial(action.inbox)
         found: dict[int, DownloadEnded] = {}
         wanted, unrequested = action.version, set(holders)
 
@@ -129,7 +130,7 @@ class Bulk:
         while True:
             asked = [number for number in holders if number not in found or found[number].version != wanted]
             newest = replace(action, version=wanted)
-            parts = await asyncio.gather(*(self._downloads[n].download(newest, partial(requested, n)) for n in asked))
+            parts = await asyncio.gather(*(self._links[n].download(newest, partial(requested, n)) for n in asked))
             found |= zip(asked, parts, strict=True)
             ended = [found[number] for number in holders]
             versions = [each.version for each in ended if each.version is not None]

@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import os
 import random
-import resource
 import socket
 import time
 from collections import deque
@@ -37,7 +36,8 @@ from atoll.agent.machine.events import (
     ToLearner,
     ToSyncer,
 )
-from atoll.common.python_process import mark_as_uploader
+from atoll.agent.transfer.client import TransferProcess
+from atoll.common.python_process import cpu_ns, mark_as_uploader
 from atoll.common.state_machine import SetTimer, Wake
 from atoll.errors import AtollError
 from atoll.network.endpoint import Endpoint
@@ -70,12 +70,6 @@ PULSE_S = 1.0
 FAREWELL_S = 2.0
 OUTBOX_MAX = 10_000
 SESSION = f"/{wire_channel.CONTROL}/Session"
-
-
-def cpu_ns() -> int:
-    """Return the CPU time of this process, user and system."""
-    usage = resource.getrusage(resource.RUSAGE_SELF)
-    return int((usage.ru_utime + usage.ru_stime) * 1e9)
 
 
 class _Connection:
@@ -149,8 +143,20 @@ class AgentDriver:
 
     def _reap(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
-        if not task.cancelled() and task.exception() is not None and not self._result.done():
-            self._result.set_exception(task.exception())  # type: ignore[arg-type]
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._fail(error)
+
+    def _fail(self, error: BaseException) -> None:
+        if not self._result.done():
+            self._result.set_exception(error)
+
+    @property
+    def _processes(self) -> list[TransferProcess]:
+        return [] if self._bulk is None else self._bulk.processes
+
+    def _cost(self, *, stays: bool = False) -> AgentCost:
+        total_ns = cpu_ns() + sum(process.newest.cpu_ns for process in self._processes)
+        return AgentCost(total_ns, self._start_cpu_ns, self._memory.progress_bytes, stays)
 
     # ------------------------------------------------------------ machine
 
@@ -220,9 +226,11 @@ class AgentDriver:
     def _detach(self, lender_pid: int) -> None:
         """Let the learner exit. From now on this process ends with the launcher instead."""
         mark_as_uploader()
+        for process in self._processes:
+            process.detach()
         self._end_with(lender_pid)
         self._loop.remove_reader(self._pipe.sock)
-        self._send_learner(AgentCost(cpu_ns(), self._start_cpu_ns, self._memory.progress_bytes, stays=True))
+        self._send_learner(self._cost(stays=True))
         self._detached = True
 
     def _send_learner(self, event: Any) -> None:
@@ -364,7 +372,7 @@ class AgentDriver:
         if self._bulk is None:
             layout = make_layout(self._setup.tensors, config.fragments)
             self._memory.grow(plan_of(layout, config))
-            self._bulk = Bulk(self._memory, layout, config, self.dispatch)
+            self._bulk = Bulk(self._memory, layout, config, self.dispatch, self._fail)
             self._start_cpu_ns = cpu_ns()
             self._heartbeat_interval_s = config.heartbeat_interval_ns / 1e9
             self._loop.call_later(self._heartbeat_interval_s, self._heartbeat)
@@ -376,8 +384,9 @@ class AgentDriver:
         self._bulk.set_endpoints(shards, codec.encode(OpenTransfer(self._run_id, self._session)))
 
     def _pulse(self) -> None:
-        """Show the training process that this process does not hang."""
-        self._memory.heartbeat()
+        """Show the training process that neither this process nor its children hang."""
+        if all(process.responds for process in self._processes):
+            self._memory.heartbeat()
         self._loop.call_later(PULSE_S, self._pulse)
 
     def _heartbeat(self) -> None:
@@ -425,7 +434,7 @@ class AgentDriver:
         except (TimeoutError, grpc.aio.AioRpcError, asyncio.InvalidStateError):
             pass
         self._loop.remove_reader(self._pipe.sock)
-        self._send_learner(AgentCost(cpu_ns(), self._start_cpu_ns, self._memory.progress_bytes))
+        self._send_learner(self._cost())
         if not self._result.done():
             self._result.set_result(0)
 

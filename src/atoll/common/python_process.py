@@ -8,13 +8,16 @@ that the parent has added by itself, as Bazel and `pip --target` do.
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import os
+import resource
 import signal
 import sys
 import sysconfig
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+PR_SET_PDEATHSIG = 1
 _BOOT = (
     "import sys; standard = sys.argv[1].split(sys.argv[2]); sys.path.sort(key=lambda p: p not in standard); "
     "sys.path += [p for p in sys.argv[3].split(sys.argv[2]) if p not in sys.path]; del sys.argv[1:4]; "
@@ -67,6 +70,20 @@ def ignore_signals() -> None:
         with contextlib.suppress(OSError, ValueError):
             signal.signal(number, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, others_signals())
+
+
+def die_with_parent(parent: int) -> None:
+    """End this process at once when its parent dies. launcher/keeper.py has a copy, because it imports nothing."""
+    if hasattr(libc := ctypes.CDLL(None), "prctl"):  # macOS lacks this call
+        libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    if os.getppid() != parent:
+        os._exit(1)
+
+
+def cpu_ns() -> int:
+    """Return the CPU time of this process, user and system."""
+    usage = resource.getrusage(resource.RUSAGE_SELF)
+    return int((usage.ru_utime + usage.ru_stime) * 1e9)
 
 
 def mark_as_uploader() -> None:

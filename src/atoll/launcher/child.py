@@ -49,6 +49,8 @@ EXCUSED = re.compile(r"killed by SIG(TERM|HUP)|SignalException: |JoinError: no s
 """Ends by preemption or an absent syncer. SIGKILL is not among them, because running out of memory looks alike."""
 ECHO = re.compile(r"subprocess\.CalledProcessError|RunError: rank \d+ |Connection (closed|reset) by peer")
 """Errors that only repeat the failure of a child process or of another rank, without its cause."""
+FILLER = re.compile(r"To enable traceback see|error_file: <N/A>")
+"""The last lines of torchrun, after the exit status of a rank."""
 
 
 @dataclass(slots=True)
@@ -205,7 +207,7 @@ class Child:
         errors = (ERROR.match(line) for line in lines if not line.startswith("atoll: joined "))
         explained = [found[1] or found[2] for found in errors if found]
         explained = [line for line in explained if not ECHO.search(line)] or explained
-        words = [line for line in lines if any(map(str.isalnum, line))]
+        words = [line.strip() for line in lines if any(map(str.isalnum, line)) and not FILLER.search(line)]
         return (explained or words or [""])[-1]
 
     def how_it_ended(self) -> str:
@@ -247,13 +249,13 @@ class Script:
         """How this script could join."""
         return read_state(advice_file(self.state_file)) or (KEEP_PATH if self._is_hookless else ADD_JOIN)
 
-    def restart_delay_s(self) -> float | None:
+    def restart_delay_s(self, *, excused: bool = False) -> float | None:
         """Like `Child.restart_delay_s`, but a start has worked only if it brought a merge, however long it took."""
         child = self.child
         error = child.last_error() if child.code == EXIT_PYTHON else ""
         if LOCKED_OUT.match(error) or (WRONG_SCRIPT.match(error) and not self.trained):
             return None
-        worked, excused = merged_file(self.state_file).exists(), bool(EXCUSED.search(child.how_it_ended()))
+        worked, excused = merged_file(self.state_file).exists(), excused or bool(EXCUSED.search(child.how_it_ended()))
         self._fruitless_s = 0.0 if worked else self._fruitless_s + time.monotonic() - child.started_s
         self.crash = "" if excused or child.was_killed else child.how_it_ended()
         return child.backoff.after(worked=worked, excused=excused and self._fruitless_s < self.hang_timeout_s)

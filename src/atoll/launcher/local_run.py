@@ -26,6 +26,8 @@ from atoll.errors import CANNOT_START, CONTINUE_WITH, FRESH_OPTIMIZER, MAY_HAVE_
 from atoll.launcher import keeper
 from atoll.launcher.child import Child, Script, changed_ns
 from atoll.launcher.idle.lender import Lender
+from atoll.launcher.nodes.node import Node
+from atoll.launcher.nodes.site import site_of
 from atoll.launcher.process_registry import LAUNCHER, LISTENING_FILE, register
 from atoll.storage.directory.run_directory import TAPE_FOLDER, gone_text
 from atoll.storage.directory.terms import mark_pause
@@ -100,6 +102,8 @@ class LocalRun:
     signals: Signals = field(default_factory=Signals)
     _strangers: frozenset[int] = field(default_factory=lambda: frozenset(keeper.descendants(os.getpid())))
     """Children that this process had before: a shell that started others may have become this process by `exec`."""
+    _node: Node | None = None
+    """Set if the only script is one of a learner's several nodes."""
     _registered_s: float = -REGISTER_EVERY_S
     _followed_s: float = -math.inf
     _following: Future[object] | None = None
@@ -121,9 +125,8 @@ class LocalRun:
         with self.signals:
             try:
                 before_ns = changed_ns(self.run_dir / LISTENING_FILE)
-                for child in self._children if self.lender is None else ():
-                    if child is not self.tracker:
-                        child.start()
+                if self.lender is None:
+                    self._start_all()
                 if self.syncer is not None:
                     self._await_syncer(self.syncer, before_ns)
                 if self.tracker is not None:
@@ -136,6 +139,15 @@ class LocalRun:
                 for _ in range(1 + bool(self._following)):  # a read in progress may have missed the last lines
                     self._follow(LAST_LINES_S)
                 self._show_warnings()
+
+    def _start_all(self) -> None:
+        """Start all but the tracker. A node's script is only due, because it starts together with the other nodes."""
+        first = self.scripts[0].child if len(self.scripts) == 1 else None
+        if first is not None and (site := site_of(first.command, first.environ)):
+            self._node, first.restart_at_s = Node(site, self.scripts[0], self.show), 0.0
+        for child in self._children:
+            if child is not self.tracker and not child.due:
+                child.start()
 
     def _await_syncer(self, syncer: Child, before_ns: int) -> None:
         """Wait until the syncer listens. Raises RunError if it cannot. before_ns: when the run's last one did."""
@@ -164,6 +176,7 @@ class LocalRun:
             self.tracker = None
         for script in self.scripts if self.lender is None else self.lender.look():
             self._look_after_script(script)
+        self._look_after_node()
         return self._verdict()
 
     def _follow_if_due(self) -> None:
@@ -267,14 +280,18 @@ class LocalRun:
         """Restart a command that died, after a growing delay. Returns False if it is given up."""
         if child.running or child.code == EXIT_OVER:
             return True
+        node = None if script is None else self._node
         if child.due:
-            child.start()
+            if node is None or node.begin():
+                child.start()
         elif child.restart_at_s is None:
             self._end_orphans()
             how, _, command = child.how_it_ended().partition(f"; {CONTINUE_WITH}")
             if command:
                 self.show(f"{child.name} has saved its model; {CONTINUE_WITH} {command}")
-            delay_s = (script or child).restart_delay_s()
+            delay_s = (
+                script.restart_delay_s(excused=bool(node and node.is_excused)) if script else child.restart_delay_s()
+            )
             # A syncer elsewhere may have exited for good. One on this machine is restarted, and needs its learners.
             if delay_s is None or (self.syncer is None and MAY_HAVE_FINISHED in how):
                 self.show(f"{child.name} failed ({how}) and is not restarted anymore; see {child.log}")
@@ -315,6 +332,11 @@ class LocalRun:
         elif script.state == OVER or not self._restart(child, script):
             script.done = True
             self._record_failure(child)
+
+    def _look_after_node(self) -> None:
+        if self._node is not None and (why := self._node.look()):
+            script = self.scripts[0]
+            script.done, self.failures[script.child.name] = True, f"{script.child.name} cannot start: {why}"
 
     def _verdict(self) -> int | None:
         """Return the exit status if no script is left."""
@@ -380,6 +402,8 @@ class LocalRun:
             self._follow_if_due()
             self._show_warnings()
             self._watch_silence()
+            if self._node is not None:
+                self._node.look(leaving=True)
             time.sleep(POLL_S)
 
     def _kill(self, children: list[Child]) -> None:
@@ -391,6 +415,9 @@ class LocalRun:
     def _end_all(self) -> None:
         """End what still runs, without a grace period. Then the tracker may send its last metrics."""
         self._kill([child for child in self._children if child is not self.tracker])
+        if self._node is not None:
+            self._node.close()
+            self._node = None
         if self.tracker is not None and self.tracker.running:
             self.show(f"waiting up to {LAST_FIGURES_S:.0f} s for the last figures of --track (Ctrl-C skips this)")
             self.tracker.signal(signal.SIGTERM)

@@ -33,14 +33,14 @@ class Endpoint:
     """A syncer or shard. The route to it is searched for the first channel, and again after a failure."""
 
     def __init__(self, access: Access) -> None:
-        self._access = access
+        self.access = access
         self.address = access.address
         self.metadata = credentials_of(access.token)
         self._search: Future[tuple[Route, str]] | None = None
 
     def shard_at(self, address: str) -> Endpoint:
         """Return the endpoint of one of this syncer's shards. address: as in ShardsAt."""
-        return Endpoint(self._access._replace(address=on_host_of(self._reached, address)))
+        return Endpoint(self.access._replace(address=on_host_of(self._reached, address)))
 
     @property
     def _reached(self) -> str:
@@ -82,13 +82,13 @@ class Endpoint:
 
     def _found(self) -> Future[tuple[Route, str]]:
         if self._search is None or (self._search.done() and self._search.exception() is not None):
-            self._search = in_background(_find_any(addresses_in(self.address), self._access.tls))
+            self._search = in_background(_find_any(addresses_in(self.address), self.access.tls))
         return self._search
 
     def _open(self, api: Any, target: str, options: Options) -> Any:
-        if not self._access.tls:
+        if not self.access.tls:
             return api.insecure_channel(target, options=options)
-        trusted = grpc.ssl_channel_credentials(self._access.tls.certificate)
+        trusted = grpc.ssl_channel_credentials(self.access.tls.certificate)
         return api.secure_channel(target, trusted, options=options + AS_NAMED)
 
 

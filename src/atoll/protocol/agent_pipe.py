@@ -118,11 +118,11 @@ def encode_frame(item: Any) -> bytes:
     return _LENGTH.pack(len(data)) + data
 
 
-def decode_frame(data: bytes | bytearray | memoryview) -> Any:
+def decode_frame(data: bytes | bytearray | memoryview, kinds: Kinds = _BODIES) -> Any:
     """Return the item of one frame without its length. Raises PipeError if it is invalid."""
     try:
         kind, raw, at_ns = _FRAME.decode(data)
-        body = _BODIES.shape(kind.lstrip("<>")).decode(raw)
+        body = kinds.shape(kind.lstrip("<>")).decode(raw)
     except WireError as error:
         raise PipeError(f"a frame of {len(data)} bytes cannot be read: {error}") from error
     if kind[0] == _HEARD:
@@ -133,8 +133,8 @@ def decode_frame(data: bytes | bytearray | memoryview) -> Any:
 class Frames:
     """Splits a stream of bytes into items."""
 
-    def __init__(self) -> None:
-        self._buffer = bytearray()
+    def __init__(self, kinds: Kinds = _BODIES) -> None:
+        self._kinds, self._buffer = kinds, bytearray()
 
     def feed(self, data: bytes) -> list[Any]:
         """Return the items that are complete now, in order."""
@@ -148,7 +148,7 @@ class Frames:
             stop = start + _LENGTH.size + size
             if len(self._buffer) < stop:
                 break
-            items.append(decode_frame(bytes(self._buffer[start + _LENGTH.size : stop])))
+            items.append(decode_frame(bytes(self._buffer[start + _LENGTH.size : stop]), self._kinds))
             start = stop
         del self._buffer[:start]
         return items
@@ -157,10 +157,10 @@ class Frames:
 class Pipe:
     """One end of the socket pair. Never blocks; what the other side does not accept yet is kept, up to a limit."""
 
-    def __init__(self, sock: socket.socket) -> None:
+    def __init__(self, sock: socket.socket, kinds: Kinds = _BODIES) -> None:
         sock.setblocking(False)
         self.sock = sock
-        self._frames = Frames()
+        self._frames = Frames(kinds)
         self._backlog = bytearray()
 
     @property

@@ -1,7 +1,7 @@
 """The memory that a learner and its agent share: upload buffers and inboxes.
 
-    page 0            four int64: own steps (training process), waiting flag (training process),
-                      bulk bytes moved (agent), heartbeats (agent)
+    page 0            int64: own steps (training process), waiting flag (training process), heartbeats (agent),
+                      bulk bytes moved (one each for the agent and its transfer processes)
     upload buffers    one per fragment: the contribution that is unsettled, or the fragment of version 0
     inboxes           each as large as the largest fragment: updates that arrived and wait for a step boundary
     spare buffers     one per fragment, after one flag per fragment: the last capture of a learner that exits, if the
@@ -28,7 +28,8 @@ from atoll.protocol.config import RunConfig
 from atoll.tensors.layout import Layout
 
 PAGE_BYTES = 4096
-_STEPS, _WAITING, _PROGRESS, _BEATS = 0, 1, 2, 3
+TRANSFER_PROCESSES_MAX = 16
+_STEPS, _WAITING, _BEATS, _PROGRESS = 0, 1, 2, 3
 
 
 def _aligned(size_bytes: int) -> int:
@@ -98,10 +99,10 @@ def _no_memory(plan: MemoryLayout, why: str) -> str:
 
 
 class SharedMemory:
-    """One process's view of the shared file."""
+    """One process's view of the shared file. transfer_process: its number, if it is one."""
 
-    def __init__(self, fd: int) -> None:
-        self.fd = fd
+    def __init__(self, fd: int, transfer_process: int = 0) -> None:
+        self.fd, self._own_progress = fd, _PROGRESS + transfer_process
         self._page = mmap.mmap(fd, PAGE_BYTES)
         self._numbers = memoryview(self._page).cast("q")
         self._mapping: mmap.mmap | None = None
@@ -212,11 +213,11 @@ class SharedMemory:
     @property
     def progress_bytes(self) -> int:
         """Bulk bytes that the agent has moved."""
-        return self._numbers[_PROGRESS]
+        return sum(self._numbers[_PROGRESS : _PROGRESS + 1 + TRANSFER_PROCESSES_MAX])
 
-    @progress_bytes.setter
-    def progress_bytes(self, value: int) -> None:
-        self._numbers[_PROGRESS] = value
+    def count_moved(self, size_bytes: int) -> None:
+        """Add to `progress_bytes`."""
+        self._numbers[self._own_progress] += size_bytes
 
     @property
     def heartbeats(self) -> int:

@@ -12,7 +12,7 @@ import hashlib
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from math import prod
+from math import ceil, prod
 from types import EllipsisType
 from typing import Annotated
 
@@ -32,6 +32,9 @@ BALANCE_MAX = 1.25
 SLICES_PER_FRAGMENT = 4
 """Slices of at most a quarter of a fragment keep the balance within BALANCE_MAX."""
 SLICE_VALUES_MIN = 65_536
+SLICE_VALUES_MAX = 80_000_000
+"""A tensor stays on one shard, so a larger one would keep the other shards waiting. At a width of 8,192, slices of this
+size still have the same shorter side as their tall matrix."""
 SLICED_FRAGMENTS_MAX = 24
 TINY_FRAGMENTS_MAX = 6
 """Default limit on fragments below SLICE_VALUES_MIN. Each slot costs CPU time, however few bytes it merges."""
@@ -307,15 +310,17 @@ def _of_kind(tensors: Iterable[TensorSpec], kind: str) -> list[TensorSpec]:
 
 
 def _sliced(tensors: Sequence[TensorSpec], fragments: int) -> Iterator[TensorSpec]:
-    """Yield the tensors, with slices in place of the parameters that would unbalance the fragments."""
+    """Yield the tensors, with slices in place of the parameters that would unbalance the fragments or the shards."""
     mean = sum(tensor.size for tensor in _of_kind(tensors, PARAMETER)) // fragments
     slice_values = max(SLICE_VALUES_MIN, mean // SLICES_PER_FRAGMENT)
     for tensor in tensors:
-        if tensor.kind != PARAMETER or tensor.size <= max(BALANCE_MAX * mean, slice_values) or tensor.shape[0] == 1:
+        unbalances = tensor.size > max(BALANCE_MAX * mean, slice_values)
+        if tensor.kind != PARAMETER or not (unbalances or tensor.size > SLICE_VALUES_MAX) or tensor.shape[0] == 1:
             yield tensor
             continue
         rows = tensor.shape[0]
-        count = max(1, slice_values * rows // tensor.size)
+        count = ceil(rows / ceil(tensor.size / SLICE_VALUES_MAX))
+        count = min(count, max(1, slice_values * rows // tensor.size)) if unbalances else count
         yield from (tensor.slice_rows(first, min(count, rows - first)) for first in range(0, rows, count))
 
 

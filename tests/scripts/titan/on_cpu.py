@@ -45,6 +45,10 @@ def causal_attention(self, q, k, v, **_):
     return torch.nn.functional.scaled_dot_product_attention(*heads_first, is_causal=True).transpose(0, 1)
 
 
+def data_axes(context):
+    return ["dp_replicate", "dp_shard"] if context.dp_replicate_enabled else "dp_shard"
+
+
 def patch():
     os.environ["TORCHDYNAMO_DISABLE"] = "1"
     sys.meta_path.append(StandIns())
@@ -62,7 +66,7 @@ def patch():
     VarlenInnerAttention.forward = functools.wraps(VarlenInnerAttention.forward)(causal_attention)
     sharding.MixedPrecisionPolicy = without(fsdp.MixedPrecisionPolicy, "param_dtype_override_fn")
     fsdp.FSDPModule.set_gradient_divide_factor = lambda *_: None  # gloo lacks this sum, and Adam ignores the scale
-    sharding.resolve_fsdp_mesh = lambda context, **_: (context.get_mesh("dp_shard"), None)
+    sharding.resolve_fsdp_mesh = lambda context, **_: (context.get_mesh(data_axes(context)), None)
 
 
 if __name__ == "__main__":

@@ -27,6 +27,12 @@ def indexed():
     return config
 
 
+def hybrid():
+    """HSDP with two replicas."""
+    (config := indexed()).parallelism.data_parallel_replicate_degree = 2
+    return config
+
+
 def mixed():
     """A stream of files 0 to 9 with a weight of 3, and files 10 to 19 with random access."""
     packed, files = (config := indexed()).dataloader.dataset, {"data_files": "data/0*"}

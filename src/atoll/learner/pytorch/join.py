@@ -35,6 +35,7 @@ from atoll.learner.pytorch.checks.settings import settings_of
 from atoll.learner.pytorch.copy_path import copies_setting
 from atoll.learner.pytorch.local_model import LocalModel
 from atoll.learner.pytorch.optim.decay import warn_of_unknown_decay
+from atoll.learner.pytorch.optim.hyperparameters import warn_of_lr_in_tensor
 from atoll.learner.pytorch.optim.schedules import torch_scheduler
 from atoll.learner.pytorch.parallel import zero
 from atoll.learner.pytorch.parallel.collectives import Group, group_of
@@ -43,7 +44,7 @@ from atoll.learner.pytorch.parallel.parallelism import GlobalNames, module_of, p
 from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.follower import Follower
 from atoll.learner.ranks.leader import Leader
-from atoll.learner.ranks.rendezvous import rendezvous
+from atoll.learner.ranks.rendezvous import Connections
 from atoll.learner.ranks.union import Role, unite
 from atoll.learner.step_timers import Timers
 from atoll.protocol.config import length_of
@@ -149,7 +150,7 @@ def _start(create: Callable[..., LocalModel], arguments: JoinArguments, group: G
             [role] = unite([local.holding])
             prepared = prepare(role.tensors, arguments, scales_lr=local.scales_lr)
         return local, start_driver(local.backend, prepared, partial(_attach, local, role))
-    connections, kind = rendezvous(group.rank, group.all_gather), Follower if group.rank else Leader
+    connections, kind = Connections(group.rank, group.all_gather), Follower if group.rank else Leader
     rank = kind(partial(create, leads=not group.rank), arguments, connections)
     return cast(LocalModel, rank.local), rank
 
@@ -173,6 +174,7 @@ def _local_model(
         warn_of_local_state(model, local.specs)
         warn_of_optimizers(optimizers)
         warn_of_unknown_decay(optimizers)
+        warn_of_lr_in_tensor(optimizers)
     return local
 
 

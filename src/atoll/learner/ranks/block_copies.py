@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from functools import partial
+from functools import cache, partial
 from typing import Any, Protocol
 
 import numpy as np
@@ -43,14 +43,29 @@ class TransferEvent:
         return done
 
     def synchronize(self) -> None:
-        """Wait for the transfer. Raises RunError if rank 0 is gone."""
+        """Wait for the transfer. Raises RunError if a rank on its way is gone."""
         try:
             self._future.result()
         except LinkLostError as error:
             raise RunError(
-                f"rank 0 of this learner cannot be reached any more ({error}); start all its ranks again "
+                f"a rank of this learner cannot be reached any more ({error}); start all its ranks again "
                 "(torchrun --max-restarts does)"
             ) from error
+
+
+class _ArrivingUpdate:
+    """An update's way from the agent's memory to the device. Only the training thread may begin its second half."""
+
+    def __init__(self, fetched: Event, begin: Callable[[], PendingCopy]) -> None:
+        self._fetched, self.copy = fetched, cache(begin)
+
+    def query(self) -> bool:
+        return self._fetched.query() and self.copy().ready
+
+    def synchronize(self) -> None:
+        self._fetched.synchronize()
+        if (event := self.copy().event) is not None:
+            event.synchronize()
 
 
 class BlockFragments(ModelFragments):
@@ -63,7 +78,6 @@ class BlockFragments(ModelFragments):
         super().__init__(backend, share.own, payload, self._own_buffers, fast)
         self._share = share
         self._memory = memory
-        self._inbox_read: dict[int, Event | None] = {}
         self._worker = ThreadPoolExecutor(1, "atoll-blocks")
 
     def _transfer(self, move: Callable[..., None], *args: object, after: Event | None = None) -> Event:
@@ -119,17 +133,14 @@ class BlockFragments(ModelFragments):
         own = self._inbox(fragment, inbox, payload)
         if subtract_sent and self.fetches_sent.get(fragment):
             self._transfer(self._memory.read, fragment, None, self._payload, self._upload(fragment))
-        fetched = self._transfer(self._memory.read, fragment, inbox, payload, own, after=self._inbox_read.get(inbox))
+        fetched = self._transfer(self._memory.read, fragment, inbox, payload, own)
         if exact:
             return PendingCopy(fetched, lambda: self._end_exact(fragment, inbox, begin()))
-        return PendingCopy(fetched, lambda: self._begun(inbox, begin()).end())
+        update = _ArrivingUpdate(fetched, begin)
+        return PendingCopy(update, lambda: update.copy().end())
 
     def _end_exact(self, fragment: int, inbox: int, copy: PendingCopy) -> None:
         """Apply one of the run's last updates, whose anchor takes twice the memory, and make room for it."""
         copy.end()
         self._own_buffers.free(fragment, inbox)
         self.fetches_sent[fragment] = True
-
-    def _begun(self, inbox: int, copy: PendingCopy) -> PendingCopy:
-        self._inbox_read[inbox] = copy.event
-        return copy

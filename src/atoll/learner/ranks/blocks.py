@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
+from math import prod
+from operator import mul
 from typing import NamedTuple
 
 import numpy as np
@@ -12,6 +14,8 @@ import numpy as np
 from atoll.learner.model_fragments import Buffers, copy_of, inbox_of, upload_of
 from atoll.learner.ranks.regions import Block, Region
 from atoll.tensors.layout import PARAMETER, PAYLOAD_BYTES, Fragment, Layout, RowSlice, TensorSpec
+
+_BYTE = np.dtype(np.uint8)
 
 
 class BlockSlice(NamedTuple):
@@ -66,6 +70,16 @@ def _parts(fragment: Fragment, by_name: dict[str, list[Block]]) -> Iterator[Bloc
                 yield BlockSlice(block, spec, start, region)
 
 
+class _Place(NamedTuple):
+    """Where a block's bytes are. A rank may serve thousands of blocks per step, so this is computed once."""
+
+    uploads: bool
+    shape: tuple[int, ...]
+    start: int
+    strides: tuple[int, ...]
+    own_start: int
+
+
 class Blocks:
     """Copies a rank's blocks between a whole fragment's payload and one with only these blocks."""
 
@@ -73,12 +87,13 @@ class Blocks:
         self._share = share
         self._payload = payload
         self._buffers = buffers
+        self._places: dict[tuple[int, str], list[_Place]] = {}
 
     def write(self, fragment: int, own: np.ndarray, copy: str = "") -> None:
         buffers = self._buffers
         whole = copy_of(buffers, self._share.whole.fragments[fragment], copy) if copy else upload_of(buffers, fragment)
-        for block, theirs, ours in self._views(fragment, copy or self._payload, whole, own):
-            if block.uploads:
+        for uploads, theirs, ours in self.views(fragment, copy or self._payload, whole, own):
+            if uploads:
                 theirs[...] = ours
 
     def read(self, fragment: int, inbox: int | None, payload: str, own: np.ndarray) -> None:
@@ -86,17 +101,24 @@ class Blocks:
             whole = upload_of(self._buffers, fragment)
         else:
             whole = inbox_of(self._buffers, self._share.whole.fragments[fragment], inbox, payload)
-        for _, theirs, ours in self._views(fragment, payload, whole, own):
+        for _, theirs, ours in self.views(fragment, payload, whole, own):
             ours[...] = theirs
 
-    def _views(
+    def views(
         self, fragment: int, payload: str, whole: np.ndarray, own: np.ndarray
-    ) -> Iterator[tuple[Block, np.ndarray, np.ndarray]]:
-        """Yield the bytes of each block: in the whole fragment's payload, and in the rank's own."""
+    ) -> Iterator[tuple[bool, np.ndarray, np.ndarray]]:
+        """Yield whether each block is uploaded, and its bytes: in the whole fragment's payload, and in the rank's."""
+        if (fragment, payload) not in self._places:
+            self._places[fragment, payload] = list(self._places_of(fragment, payload))
+        for uploads, shape, start, strides, own_start in self._places[fragment, payload]:
+            yield uploads, np.ndarray(shape, _BYTE, whole, start, strides), np.ndarray(shape, _BYTE, own, own_start)
+
+    def _places_of(self, fragment: int, payload: str) -> Iterator[_Place]:
         trained, own_start = self._share.whole.fragments[fragment].parameters.size, 0
         for block, spec, position, region in self._share.parts[fragment]:
             width = PAYLOAD_BYTES[payload if spec.kind == PARAMETER else "fp32"]
             start = PAYLOAD_BYTES[payload] * min(position, trained) + width * max(0, position - trained)
-            theirs = region.of(whole[start : start + width * spec.size].reshape(*spec.shape, width))
-            yield block, theirs, own[own_start : own_start + theirs.size].reshape(theirs.shape)
-            own_start += theirs.size
+            strides = [width * prod(spec.shape[axis + 1 :]) for axis in range(len(spec.shape))]
+            start += sum(map(mul, region.starts, strides))
+            yield _Place(block.uploads, (*region.shape, width), start, (*strides, 1), own_start)
+            own_start += width * region.size

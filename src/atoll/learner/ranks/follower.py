@@ -44,17 +44,17 @@ class Follower:
     """The `Rank` of all ranks but the first. Creating it waits until the model holds the run's parameters."""
 
     def __init__(self, create: Callable[[], RankModel], arguments: JoinArguments, connections: Connections) -> None:
-        [self._link], self._far = connections.links, connections.far.get(0)
+        [self._link], self._connections = connections.links, connections
         self.timers, self.interrupt, self._termination = Timers(), DeferredInterrupt(), Termination()
         self.report_hooks: list[Callable[[Report], Report]] = []
         """Never called, because only rank 0 reports to the syncer."""
         self._active_s = -math.inf
         with contextlib.ExitStack() as self._resources, self._sharing_errors():
-            for link in filter(None, (self._link, self._far)):
-                self._resources.callback(link.close)
+            self._resources.callback(connections.close)
             self.local, prepared = create(), prepare((), arguments, leads=False)
             self._send(Introduction(self.local.holding, common_options(prepared, arguments)))
-            role: Role = self._expect(*self._link.receive())
+            role, *route = map(self._expect, self._link.receive())
+            connections.open_route(*route)
             self._attach(role)
             self.data = FollowerData(self.settings.run_id, role.data_rank, role.data_ranks, self._first_rows)
             self.data.choice = prepared.data_choice
@@ -74,11 +74,12 @@ class Follower:
         self.executor: ActionExecutor = self._executor
 
     def _open_memory(self, share: Share, descriptor: int) -> SharedMemory | RemoteBlocks:
-        if self._far is not None:
-            return self._resources.enter_context(contextlib.closing(RemoteBlocks(self._far)))
+        if self._connections.remote is not None:
+            return self._connections.remote
         memory = SharedMemory(descriptor)
         self._resources.callback(memory.release)
         memory.grow(plan_of(share.whole, self.settings))
+        self._connections.serve(share.whole, self.settings.payload, memory)
         return memory
 
     def step(self, tokens: int, loss: float | None, skipped: bool, decay: StepDecay) -> End | None:
@@ -92,6 +93,7 @@ class Follower:
 
     def close(self, error: BaseException | None) -> None:
         self._executor.drop_copies()
+        self._connections.close()  # before the memory from which it serves
         self._resources.close()
         self._termination.close()
 

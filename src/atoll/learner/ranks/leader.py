@@ -36,9 +36,9 @@ from atoll.learner.ranks.messages import (
 )
 from atoll.learner.ranks.model import RankModel
 from atoll.learner.ranks.rank_executor import Order, RankExecutor
-from atoll.learner.ranks.remote_ranks import serve
 from atoll.learner.ranks.rendezvous import Connections, check_agreement, common_options
 from atoll.learner.ranks.replica_check import ReplicaCheck
+from atoll.learner.ranks.routes import routes_of
 from atoll.learner.ranks.union import unite
 from atoll.learner.step_timers import Timers
 from atoll.learner.step_values import mean_loss
@@ -49,8 +49,8 @@ from atoll.protocol.agent_pipe import AgentCost
 class RankGroup:
     """Links from the leader to the other ranks of its learner."""
 
-    def __init__(self, connections: Connections) -> None:
-        self._links, self.far = connections
+    def __init__(self, links: Sequence[RankSocket]) -> None:
+        self._links = links
         self._selector = selectors.DefaultSelector()
         for rank, link in enumerate(self._links, 1):
             self._selector.register(link.sock, selectors.EVENT_READ, rank)
@@ -59,14 +59,16 @@ class RankGroup:
         """Send the same to all. A rank that is gone is noticed when it does not answer."""
         frame = frame_of(messages)
         for link in self._links:
-            with contextlib.suppress(LinkLostError):
+            try:
                 link.send_frame(frame, descriptors)
+            except LinkLostError:
+                continue
 
-    def scatter(self, messages: Sequence[Any]) -> None:
-        """Send each rank its own message."""
-        for link, message in zip(self._links, messages, strict=True):
+    def scatter(self, messages: Sequence[Sequence[Any]]) -> None:
+        """Send each rank its own messages."""
+        for link, own in zip(self._links, messages, strict=True):
             with contextlib.suppress(LinkLostError):
-                link.send(message)
+                link.send_frame(frame_of(own))
 
     def answers(self) -> list[Any]:
         """Return one answer per rank, in order. Raises the error of a rank that failed, RunError if one is gone."""
@@ -77,10 +79,8 @@ class RankGroup:
         return [found[rank] for rank in sorted(found)]
 
     def close(self) -> None:
-        """Close all links, which ends the other ranks."""
+        """Stop watching the links."""
         self._selector.close()
-        for link in (*self._links, *self.far.values()):
-            link.close()
 
 
 def _answer(link: RankSocket, rank: int) -> Any:
@@ -160,14 +160,17 @@ class Leader:
     """The `Rank` of rank 0: a driver that steps once for all ranks. Creating it joins the run."""
 
     def __init__(self, create: Callable[[], RankModel], arguments: JoinArguments, connections: Connections) -> None:
-        self._group = group = RankGroup(connections)
+        self._connections = connections
+        self._group = group = RankGroup(connections.links)
         with self._sharing_errors():
             self.local = local = create()
             others = group.answers()
             self._roles = roles = unite([local.holding, *(each.holding for each in others)])
             prepared = prepare(roles[0].tensors, arguments, scales_lr=local.scales_lr)
             check_agreement([common_options(prepared, arguments), *(each.options for each in others)])
-            group.scatter(roles[1:])
+            routes = routes_of([role.blocks for role in roles], connections.machines)
+            group.scatter(list(zip(roles, routes, strict=True))[1:])
+            connections.open_route(routes[0])
             self._driver: Driver = start_driver(local.backend, prepared, self._attach)
             self._release(None)
         driver = self._driver
@@ -184,8 +187,7 @@ class Leader:
         begin = Begin(connection.setup.name, welcome.generation, dict(welcome.settings), constants)
         self._group.send(begin, descriptors=(memory.fd,))
         self.local.attach(Share(layout, self._roles[0].blocks), settings, memory, constants, leads=True)
-        far = {link: Share(layout, self._roles[rank].blocks) for rank, link in self._group.far.items()}
-        serve(far, settings.payload, memory)
+        self._connections.serve(layout, settings.payload, memory)
         self._executor = GroupExecutor(self._group, RankExecutor(self.local, timers), timers)
         return self._executor
 
@@ -205,7 +207,7 @@ class Leader:
     def close(self, error: BaseException | None) -> AgentCost | None:
         # The other ranks no longer take orders, so this one can save the model only if it holds all of it.
         self._driver.rescuer = self._executor.own if self.local.share.uploads_all else None
-        with contextlib.closing(self._group):
+        with contextlib.closing(self._group), contextlib.closing(self._connections):
             return self._driver.close(error)
 
     def _receive_steps(self, skipped: bool) -> list[Stepped]:
@@ -238,6 +240,7 @@ class Leader:
         except BaseException as error:
             self._group.send(Failed.of(error))
             self._group.close()
+            self._connections.close()
             raise
 
 

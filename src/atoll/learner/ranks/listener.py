@@ -1,4 +1,4 @@
-"""The sockets on which rank 0 accepts the other ranks."""
+"""The sockets on which a rank accepts other ranks."""
 
 from __future__ import annotations
 
@@ -10,10 +10,12 @@ import shutil
 import socket
 import tempfile
 import time
-from types import TracebackType
+from collections.abc import Sequence
+from ipaddress import ip_address
 
 import msgspec
 
+from atoll.common.site_sockets import BACKLOG, listen_everywhere
 from atoll.errors import JoinError
 from atoll.learner.ranks.messages import LinkLostError, RankHello, RankSocket
 
@@ -25,7 +27,7 @@ PATH_MAX = 100
 
 
 class Key(msgspec.Struct, frozen=True):
-    """What a rank needs to connect to the leader. All ranks receive it through a collective."""
+    """What a rank needs to connect to another. All ranks receive it through a collective."""
 
     path: str = ""
     host: str = ""
@@ -34,48 +36,45 @@ class Key(msgspec.Struct, frozen=True):
 
 
 class Listener:
-    """The leader's listening sockets. Accepted connections stay open when it closes."""
+    """One rank's listening sockets. Accepted connections stay open when it closes."""
 
     def __init__(self) -> None:
+        self.key = Key(secret=secrets.token_hex())
+        self._socks: list[socket.socket] = []
+
+    def open_locally(self) -> None:
+        """Listen for ranks on this machine."""
         folder = tempfile.mkdtemp(prefix="atoll-")
         if len(folder) > PATH_MAX:
             os.rmdir(folder)
             folder = tempfile.mkdtemp(prefix="atoll-", dir="/tmp")
-        self._folder = folder
-        self.key = Key(path=f"{folder}/door", secret=secrets.token_hex())
-        sock = socket.socket(socket.AF_UNIX)
+        self.key = msgspec.structs.replace(self.key, path=f"{folder}/door")
+        self._socks.append(sock := socket.socket(socket.AF_UNIX))
         sock.bind(self.key.path)
-        sock.listen(1024)
-        self._socks = [sock]
+        sock.listen(BACKLOG)
 
-    def open_to_all(self) -> Key:
-        """Listen for other machines too."""
-        both = socket.has_dualstack_ipv6()
-        family = socket.AF_INET6 if both else socket.AF_INET
-        sock = socket.create_server(("", 0), family=family, backlog=1024, dualstack_ipv6=both)
-        self._socks.append(sock)
+    def open_to_all(self) -> None:
+        """Listen for other machines."""
+        self._socks.append(sock := listen_everywhere(0))
         self.key = msgspec.structs.replace(self.key, host=own_address(), port=sock.getsockname()[1])
-        return self.key
 
-    def admit(self, count: int, far: list[int]) -> tuple[list[RankSocket], dict[int, RankSocket]]:
-        """Return links to ranks 1 to `count`, and block links to the `far` ones. Raises JoinError if a rank does not
-        connect."""
-        wanted = [(rank, False) for rank in range(1, count + 1)] + [(rank, True) for rank in far]
-        links: dict[tuple[int, bool], RankSocket] = {}
+    def admit(self, ranks: Sequence[int]) -> list[RankSocket]:
+        """Return links to these ranks. Raises JoinError if one does not connect."""
+        links: dict[int, RankSocket] = {}
         deadline = time.monotonic() + WAIT_S
         with selectors.DefaultSelector() as selector:
             for sock in self._socks:
                 selector.register(sock, selectors.EVENT_READ)
-            while missing := [key for key in wanted if key not in links]:
+            while missing := [rank for rank in ranks if rank not in links]:
                 ready = selector.select(max(0.0, deadline - time.monotonic()))
                 if not ready:
-                    raise JoinError(f"rank {missing[0][0]} of this learner did not connect; is it running?")
+                    raise JoinError(f"rank {missing[0]} of this learner did not connect; is it running?")
                 for key, _ in ready:
                     assert isinstance(key.fileobj, socket.socket)
                     self._receive(key.fileobj.accept()[0], links)
-        return [links[key] for key in wanted[:count]], {rank: links[rank, True] for rank in far}
+        return [links[rank] for rank in ranks]
 
-    def _receive(self, sock: socket.socket, links: dict[tuple[int, bool], RankSocket]) -> None:
+    def _receive(self, sock: socket.socket, links: dict[int, RankSocket]) -> None:
         """Accept one connection. Peers without the secret are rejected."""
         link = RankSocket(sock)
         sock.settimeout(FIRST_WORD_S)
@@ -85,19 +84,16 @@ class Listener:
             here = None
         if isinstance(here, RankHello) and hmac.compare_digest(here.secret.encode(), self.key.secret.encode()):
             sock.settimeout(None)
-            links[here.rank, here.blocks] = link
+            links[here.rank] = link
         else:
             link.close()
 
-    def __enter__(self) -> Listener:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        for sock in self._socks:
-            sock.close()
-        shutil.rmtree(self._folder, ignore_errors=True)
+    def close(self) -> None:
+        """Stop listening. May be called repeatedly."""
+        while self._socks:
+            self._socks.pop().close()
+        if self.key.path:
+            shutil.rmtree(os.path.dirname(self.key.path), ignore_errors=True)
 
 
 def own_address() -> str:
@@ -109,11 +105,12 @@ def own_address() -> str:
     with socket.socket(family, kind) as probe:
         probe.connect(target)  # connecting a UDP socket sends nothing
         source = str(probe.getsockname()[0])
-    return master if source == target[0] else source
+    # Debian resolves a machine's own name to a loopback address.
+    return master if source == target[0] or ip_address(source).is_loopback else source
 
 
-def connect(key: Key, rank: int, *, far: bool = False, blocks: bool = False) -> RankSocket:
-    """Connect this rank to the leader."""
+def connect(key: Key, rank: int, other: int, *, far: bool) -> RankSocket:
+    """Connect this rank to the `other` one, whose key this is. far: over TCP."""
     where = f"{key.host}:{key.port}" if far else key.path
     try:
         if far:
@@ -123,7 +120,9 @@ def connect(key: Key, rank: int, *, far: bool = False, blocks: bool = False) -> 
             sock.connect(key.path)
     except OSError as error:
         hint = "open ports between the machines of this learner" if far else "ranks on one machine must share /tmp"
-        raise JoinError(f"rank {rank} cannot reach rank 0 at {where} ({error.strerror or error}); {hint}") from error
+        raise JoinError(
+            f"rank {rank} cannot reach rank {other} at {where} ({error.strerror or error}); {hint}"
+        ) from error
     link = RankSocket(sock)
-    link.send(RankHello(rank, key.secret, blocks))
+    link.send(RankHello(rank, key.secret))
     return link

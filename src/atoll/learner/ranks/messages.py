@@ -18,17 +18,17 @@ from typing import Any, ClassVar, NamedTuple
 import msgspec
 
 from atoll import errors
+from atoll.common.site_sockets import keep_alive
 from atoll.errors import AtollError, RunError
 from atoll.learner.driver import Status
 from atoll.learner.machine.events import ApplyUpdate, Capture, CaptureSeed, CopyOut, Revert
+from atoll.learner.ranks.routes import Route
 from atoll.learner.ranks.union import Holding, Role
 from atoll.protocol.codec import Kinds, Shape, encode
 from atoll.protocol.messages import RowsGranted
 from atoll.protocol.validation import WireError
 
 ORDER_BYTES_MAX = 128 * 1024 * 1024
-KEEP_ALIVE = {"TCP_NODELAY": 1, "TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 4, "TCP_USER_TIMEOUT": 30_000}
-"""A machine that vanishes is noticed after 30 s."""
 _LENGTH = struct.Struct("<I")
 
 
@@ -106,13 +106,11 @@ class RankHello(RankMessage, frozen=True):
 
     rank: int
     secret: str
-    """Secret that the leader distributed through a collective."""
-    blocks: bool = False
-    """This connection carries the blocks of a rank on another machine."""
+    """Secret that the listening rank distributed through a collective."""
 
 
 class Introduction(RankMessage, frozen=True):
-    """What a rank holds, and its arguments of `join` that must agree. Answered with its `Role`."""
+    """What a rank holds, and its arguments of `join` that must agree. Answered with its `Role` and `Route`."""
 
     holding: Holding
     options: dict[str, str]
@@ -184,6 +182,7 @@ _KINDS = Kinds(
     Stepped,
     Introduction,
     Role,
+    Route,
     Progress,
     ReportProgress,
     PutBlocks,
@@ -205,15 +204,12 @@ def frame_of(messages: Sequence[Any]) -> bytes:
 
 
 class RankSocket:
-    """One end of the socket between the leader and another rank. Calls block."""
+    """One end of the socket between two ranks. Calls block."""
 
     def __init__(self, sock: socket.socket) -> None:
         sock.setblocking(True)
         if sock.family != socket.AF_UNIX:
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            for name, value in KEEP_ALIVE.items():
-                if hasattr(socket, name):  # some systems lack some of these options
-                    sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+            keep_alive(sock)
         self.sock = sock
         _links.add(self)
         _close_all_in_children()
@@ -233,7 +229,7 @@ class RankSocket:
             raise LinkLostError(str(error)) from error
 
     def send_bytes(self, data: memoryview) -> None:
-        """Send bytes, preceded by their number."""
+        """Send bytes whose number the other rank knows."""
         try:
             self.sock.sendall(data)
         except OSError as error:
@@ -244,7 +240,7 @@ class RankSocket:
         view = memoryview(data)
         while len(view):
             try:
-                count = self.sock.recv_into(view)
+                count = self.sock.recv_into(view, 0, socket.MSG_WAITALL)
             except OSError as error:
                 raise LinkLostError(str(error)) from error
             if not count:
@@ -274,9 +270,14 @@ class RankSocket:
             raise LinkLostError(str(error)) from error
 
     def _read(self, size: int) -> bytes:
-        data = bytearray(size)
-        self.receive_into(data)
-        return bytes(data)
+        try:
+            data = self.sock.recv(size, socket.MSG_WAITALL) if size else b""
+        except OSError as error:
+            raise LinkLostError(str(error)) from error
+        if len(data) == size:
+            return data
+        self.receive_into(rest := bytearray(size - len(data)))
+        return data + rest
 
     def close(self) -> None:
         """Close the socket, which wakes both sides."""

@@ -1,6 +1,7 @@
-"""Copies the blocks of ranks on other machines over the network.
+"""Copies the blocks of ranks on other machines over the network, along their routes (routes.py).
 
-Each of these ranks has a connection for them beside the one for messages.
+Replicas read the same updates in the same order, because they follow the same orders. These connections are Atoll's
+own, so they need no collective, and cannot get in the way of the training's.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ import contextlib
 import logging
 import selectors
 import threading
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 
@@ -19,31 +20,44 @@ from atoll.learner.ranks.messages import GetBlocks, LinkLostError, PutBlocks, Ra
 
 _log = logging.getLogger("atoll")
 SERVER_THREADS = 4
-"""Threads of rank 0 that serve all ranks on other machines. They release the interpreter while they copy."""
+"""Threads of a rank that serves ranks on other machines. They release the interpreter while they copy."""
+PIECE_BYTES = 4 * 2**20
+"""A replica passes each piece on when it has arrived, so that the depth of the tree adds little time."""
 
 
 class RemoteBlocks:
-    """The `BlockMemory` of a rank on another machine."""
+    """The `BlockMemory` of a rank on another machine. The arguments are links to the ranks of its `Route`."""
 
-    def __init__(self, link: RankSocket) -> None:
-        self._link = link
+    def __init__(self, source: RankSocket, replicas: Sequence[RankSocket]) -> None:
+        self._source, self._replicas = source, replicas
 
     def write(self, fragment: int, own: np.ndarray, copy: str = "") -> None:
-        self._link.send(PutBlocks(fragment, copy))
-        self._link.send_bytes(own.data)
-        self._link.receive()
+        self._source.send(PutBlocks(fragment, copy))
+        self._source.send_bytes(own.data)
+        self._source.receive()
 
     def read(self, fragment: int, inbox: int | None, payload: str, own: np.ndarray) -> None:
-        self._link.send(GetBlocks(fragment, inbox, payload))
-        self._link.receive_into(own.data)
+        try:
+            self._relay(GetBlocks(fragment, inbox, payload), own.data)
+        except LinkLostError:
+            for link in (self._source, *self._replicas):  # or they would wait for this rank
+                link.close()
+            raise
 
-    def close(self) -> None:
-        """Give up transfers in progress."""
-        self._link.close()
+    def _relay(self, request: GetBlocks, own: memoryview) -> None:
+        # Bytes flow only once all replicas below have asked. A link that is not read for long would count as lost.
+        for replica in self._replicas:
+            if replica.receive() != [request]:
+                raise LinkLostError("a replica asked for other blocks")
+        self._source.send(request)
+        for start in range(0, len(own), PIECE_BYTES):
+            self._source.receive_into(piece := own[start : start + PIECE_BYTES])
+            for replica in self._replicas:
+                replica.send_bytes(piece)
 
 
 def serve(shares: Mapping[RankSocket, Share], payload: str, buffers: Buffers) -> None:
-    """Start the threads of rank 0 that serve each link's `RemoteBlocks`, until its rank is gone."""
+    """Start the threads that serve each link's `RemoteBlocks`, until its rank is gone."""
     links = list(shares)
     for first in range(min(SERVER_THREADS, len(links))):
         own = {link: shares[link] for link in links[first::SERVER_THREADS]}

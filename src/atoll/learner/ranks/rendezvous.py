@@ -1,6 +1,6 @@
 """How the ranks find each other and check that they agree.
 
-A collective of the framework carries the address of rank 0. Everything else travels over Atoll's own links.
+A collective of the framework carries their addresses. Everything else travels over Atoll's own links.
 """
 
 from __future__ import annotations
@@ -8,17 +8,21 @@ from __future__ import annotations
 import os
 import platform
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
 from pathlib import Path
-from typing import NamedTuple
 
 import msgspec
 
 from atoll.common.open_files_limit import raise_limit
 from atoll.errors import ConfigError
 from atoll.learner.join import JoinArguments, Prepared
+from atoll.learner.model_fragments import Buffers
+from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.listener import Key, Listener, connect
 from atoll.learner.ranks.messages import RankSocket
+from atoll.learner.ranks.regions import Block
+from atoll.learner.ranks.remote_ranks import RemoteBlocks, serve
+from atoll.learner.ranks.routes import Route
+from atoll.tensors.layout import Layout
 
 AllGather = Callable[[bytes], list[bytes]]
 """Returns the bytes of all ranks, in order. All pass the same number of bytes."""
@@ -32,7 +36,7 @@ class RankInfo(msgspec.Struct, frozen=True):
 
     host: str
     key: Key = Key()
-    """How to connect to the leader."""
+    """How to connect to it."""
 
 
 _read_info = msgspec.msgpack.Decoder(RankInfo).decode
@@ -74,27 +78,57 @@ def check_agreement(options: Sequence[dict[str, str]]) -> None:
                 )
 
 
-class Connections(NamedTuple):
-    """Connections of this rank."""
+class Connections:
+    """The links of one rank. Creating it connects the other ranks to rank 0. machine: replaces `host_id`."""
 
-    links: list[RankSocket]
-    """The leader's links to all others in order, or another rank's link to the leader."""
-    far: dict[int, RankSocket]
-    """Links for blocks that cross between machines, by the rank at their other end."""
+    def __init__(self, rank: int, all_gather: AllGather, machine: str | None = None) -> None:
+        self._rank, self._listener = rank, Listener()
+        self._block_links: list[RankSocket] = []
+        self._served: dict[RankSocket, tuple[Block, ...]] = {}
+        self.remote: RemoteBlocks | None = None
+        """Set by `open_route`, unless this rank is on the agent's machine."""
+        try:
+            self._infos = self._meet(all_gather, machine or host_id())
+            self.machines = [info.host for info in self._infos]
+            self.links = self._connect_to_leader()
+            """The leader's links to all others in order, or another rank's link to the leader."""
+        except BaseException:
+            self._listener.close()
+            raise
 
+    def _meet(self, all_gather: AllGather, machine: str) -> list[RankInfo]:
+        raise_limit()  # rank 0 holds a socket for each rank
+        if self._rank == 0:
+            self._listener.open_locally()
+        infos = _gather(all_gather, RankInfo(machine, self._listener.key))
+        if all(info.host == machine for info in infos):
+            return infos
+        self._listener.open_to_all()
+        return _gather(all_gather, RankInfo(machine, self._listener.key))
 
-def rendezvous(rank: int, all_gather: AllGather) -> Connections:
-    """Connect the other ranks to rank 0."""
-    with ExitStack() as stack:
-        listener = stack.enter_context(Listener()) if rank == 0 else None
-        infos = _gather(all_gather, RankInfo(host_id(), listener.key if listener else Key()))
-        far = [other for other, info in enumerate(infos) if info.host != infos[0].host]
-        if far:
-            infos = _gather(all_gather, RankInfo("", listener.open_to_all() if listener else Key()))
-        key = infos[0].key
-        if listener is not None:
-            raise_limit()  # it holds up to two sockets per rank
-            return Connections(*listener.admit(len(infos) - 1, far))
-        if rank not in far:
-            return Connections([connect(key, rank)], {})
-        return Connections([connect(key, rank, far=True)], {0: connect(key, rank, far=True, blocks=True)})
+    def _connect_to_leader(self) -> list[RankSocket]:
+        if self._rank == 0:
+            return self._listener.admit(range(1, len(self._infos)))
+        return [connect(self._infos[0].key, self._rank, 0, far=self.machines[self._rank] != self.machines[0])]
+
+    def open_route(self, route: Route) -> None:
+        """Open the links for blocks, and stop listening. Raises JoinError."""
+        if route.source is not None:
+            self._block_links.append(connect(self._infos[route.source].key, self._rank, route.source, far=True))
+        admitted = self._listener.admit([*route.replicas, *route.served])
+        self._block_links += admitted
+        self._listener.close()
+        if route.source is None:
+            self._served = dict(zip(admitted, route.served.values(), strict=True))
+        else:
+            self.remote = RemoteBlocks(self._block_links[0], admitted)
+
+    def serve(self, layout: Layout, payload: str, memory: Buffers) -> None:
+        """Serve the ranks of this one's route from the agent's memory, in the background."""
+        serve({link: Share(layout, blocks) for link, blocks in self._served.items()}, payload, memory)
+
+    def close(self) -> None:
+        """Close all links, which ends the ranks at their other ends."""
+        self._listener.close()
+        for link in (*self.links, *self._block_links):
+            link.close()

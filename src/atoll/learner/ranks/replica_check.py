@@ -54,12 +54,13 @@ class ReplicaSampler:
         while self._unreported and self._unreported[0][-1].ready():
             capture, blocks, samples = self._unreported.popleft()
             values = zip(blocks, samples.get(), strict=True)
-            changes = [(_label(block), (now - self._at_join[block.key]).tobytes()) for block, now in values]
+            changes = [(label_of(block), (now - self._at_join[block.key]).tobytes()) for block, now in values]
             found.append(Samples(capture, changes))
         return found
 
 
-def _label(block: Block) -> str:
+def label_of(block: Block) -> str:
+    """Return a name that a block has on all ranks that hold it."""
     return f"{block.name}\n{block.region.starts}{block.region.shape}"
 
 

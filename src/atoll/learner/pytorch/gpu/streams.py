@@ -90,7 +90,7 @@ class CudaStream:
 
     def record(self) -> Event:
         """Record an event."""
-        event: Any = torch.cuda.Event()
+        event: Any = torch.cuda.Event(blocking=True)  # otherwise a thread that waits for it spins on a core
         event.record(self._stream)
         return event  # type: ignore[no-any-return]
 
@@ -148,8 +148,19 @@ def accelerator_of(devices: Collection[torch.device]) -> Accelerator | None:
 
 def _spare_bytes(device: torch.device) -> int:
     """Return the memory that was unused even at this process's peak. PyTorch's cache counts as free."""
-    usable_bytes = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
+    reserved_bytes = torch.cuda.memory_reserved(device)
+    usable_bytes = torch.cuda.mem_get_info(device)[0] + reserved_bytes - _graph_bytes(device, reserved_bytes)
     return max(0, int(usable_bytes - torch.cuda.max_memory_allocated(device)))
+
+
+@functools.lru_cache(1)
+def _graph_bytes(device: torch.device, _reserved_bytes: int) -> int:
+    """Return the memory in private pools that looks unused. A CUDA graph replays there without allocating.
+
+    A snapshot is slow, so it is repeated only if the reserved memory has changed.
+    """
+    segments = (each for each in torch.cuda.memory_snapshot() if each["device"] == device.index)
+    return sum(each["total_size"] - each["allocated_size"] for each in segments if any(each["segment_pool_id"]))
 
 
 class AsyncHostCopy:

@@ -10,12 +10,13 @@ import math
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, TypeGuard
 
 import torch
 from torch import Tensor
 
 from atoll.learner.notes import note
+from atoll.learner.pytorch.gpu import streams
 from atoll.learner.pytorch.optim.optimizers import with_hooks
 from atoll.learner.pytorch.parallel import zero
 from atoll.protocol.messages import Report
@@ -27,6 +28,28 @@ DECOUPLED = re.compile(r"adamw|muon|lion|adafactor|ademamix|bitsandbytes\.optim\
 """The optimizers of PACKAGES that multiply weights by 1 - lr * weight_decay."""
 PRECISE = (torch.float32, torch.float64)
 """In 16 bits, the decay of one step is rounded away."""
+
+
+class _Numbers:
+    """Reads hyperparameters without waiting for a GPU. A value in a GPU tensor is a step or two old, and at first 0."""
+
+    def __init__(self) -> None:
+        self._tensors: dict[tuple[int, str], Tensor] = {}
+        self._copies: dict[tuple[int, str], streams.AsyncHostCopy] = {}
+        self._values: dict[tuple[int, str], float] = {}
+
+    def get(self, group: dict[str, Any], name: str) -> float:
+        if not _is_on_gpu(value := group.get(name)):
+            return _number(value)
+        self._tensors[id(group), name] = value
+        return self._values.get((id(group), name), 0.0)
+
+    def refresh(self) -> None:
+        """Call this between steps. A copy within a step could become part of a CUDA graph."""
+        for key, tensor in self._tensors.items():
+            if (copy := self._copies.get(key)) is None or copy.ready:
+                self._values[key] = 0.0 if copy is None else float(copy.get())
+                self._copies[key] = streams.AsyncHostCopy(tensor)
 
 
 class DecayReader:
@@ -42,19 +65,22 @@ class DecayReader:
                 self._names[id(master)] = [name for each in members for name in self._names.get(id(each), ())]
         self._decay: dict[str, float] = {}
         self._lrs: dict[int, float] = {}
+        self._numbers = _Numbers()
         watched = with_hooks(optimizers)
         self._hooks = [each.register_step_post_hook(torch.compiler.disable(self._stepped)) for each in watched]
 
     def _stepped(self, optimizer: Any, *_: object) -> None:
-        self._lrs[id(optimizer)] = max(_number(group.get("lr")) for group in optimizer.param_groups)
+        self._lrs[id(optimizer)] = max(self._numbers.get(group, "lr") for group in optimizer.param_groups)
         for group in optimizer.param_groups:
-            if decay := _decay_of(optimizer, group):
+            decay = self._numbers.get(group, "lr") * self._numbers.get(group, "weight_decay")
+            if 0 < decay < 1 and is_decoupled(optimizer, group):
                 stepped = (each for each in group["params"] if each.grad is not None and each.dtype in PRECISE)
                 # This is no sum, because the hook runs twice for a subclass that calls super().step().
                 self._decay.update((name, decay) for each in stepped for name in self._names.get(id(each), ()))
 
     def take(self, factor: float = 1.0) -> dict[str, float]:
         """Return factor * lr * weight_decay by name, for the parameters that have stepped since the last call."""
+        self._numbers.refresh()
         decay, self._decay = self._decay, {}
         return decay if factor == 1 else {name: factor * value for name, value in decay.items()}
 
@@ -78,13 +104,12 @@ def warn_of_unknown_decay(optimizers: Sequence[Any]) -> None:
             )
 
 
-def _decay_of(optimizer: Any, group: dict[str, Any]) -> float:
-    decay = _number(group.get("lr")) * _number(group.get("weight_decay"))
-    return decay if 0 < decay < 1 and is_decoupled(optimizer, group) else 0.0
+def _is_on_gpu(value: Any) -> TypeGuard[Tensor]:
+    return isinstance(value, Tensor) and value.device.type == streams.CUDA and value.numel() == 1
 
 
 def _number(value: Any) -> float:
-    """Return a hyperparameter, or 0 if it is missing or reading it would wait for a GPU."""
+    """Return a hyperparameter, or 0 if it is missing or reading it would wait for a device."""
     is_readable = value.is_cpu and value.numel() == 1 if isinstance(value, Tensor) else hasattr(value, "__float__")
     return float(value) if is_readable else 0.0
 

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 
 from atoll.errors import ConfigError
+from atoll.learner.notes import note
 from atoll.learner.pytorch.optim.decay import is_decoupled
 from atoll.learner.pytorch.optim.optimizers import innermost, unwrapped, with_hooks
 from atoll.method.translation import UNTRANSLATED, Translation
@@ -27,6 +28,15 @@ def is_scalable(optimizers: Sequence[Any]) -> bool:
         _is_named(each, "adam") and hasattr(each, "register_step_pre_hook") and _has_plain_lr(each)
         for each in map(unwrapped, optimizers)
     )
+
+
+def warn_of_lr_in_tensor(optimizers: Sequence[Any]) -> None:
+    """Say what such a learning rate costs."""
+    if not all(map(_has_plain_lr, with_hooks(optimizers))):
+        note(
+            "the learning rate is a tensor, which Atoll cannot change, so a fresh optimizer gets no warm-up when it "
+            "joins in mid-run; use a Python number, or restore the optimizer's state after a restart"
+        )
 
 
 def check_translatable(optimizers: Sequence[Any]) -> None:

@@ -1,0 +1,114 @@
+"""The agent's side: starts transfer processes, and calls their links."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+import socket
+import subprocess
+import time
+from collections.abc import Callable
+
+from atoll.agent.machine.events import DownloadEnded, StartDownload, StartUpload, StopUpload, UploadEnded, UploadSent
+from atoll.agent.transfer.messages import PULSE_S, Answer, Begin, LoopPipe, Order
+from atoll.common.python_process import python_command
+from atoll.errors import RunError
+from atoll.network.endpoint import Endpoint
+from atoll.protocol.shared_memory import TRANSFER_PROCESSES_MAX, SharedMemory
+
+PROCESS_VALUES_MIN = 50_000_000
+"""A process moves fewer values than these in a fraction of a second, so another one would only cost memory."""
+SILENT_S = 5 * PULSE_S
+
+
+def shards_by_process(values: int, shards: int, cores: int) -> list[range]:
+    """Return the shards of each transfer process; none if the agent itself transfers a model with this many values."""
+    count = min(shards, cores, values // PROCESS_VALUES_MIN, TRANSFER_PROCESSES_MAX)
+    return [range(first, shards, count) for first in range(count)] if count > 1 else []
+
+
+class TransferProcess:
+    """Starts a transfer process. send: receives its progress. fail: receives an error if it dies."""
+
+    def __init__(
+        self, begin: Begin, memory: SharedMemory, send: Callable[[UploadSent], None], fail: Callable[[RunError], None]
+    ) -> None:
+        self._shard = begin.shards[0]
+        self._send, self._fail, self._loop = send, fail, asyncio.get_running_loop()
+        self.newest, self._heard_s = Answer(0, {}), time.monotonic()
+        self._numbers = itertools.count(1)
+        self._calls: dict[int, tuple[asyncio.Future[Answer], Callable[[], None]]] = {}
+        ours, theirs = socket.socketpair()
+        with theirs:
+            descriptors = theirs.fileno(), memory.fd
+            command = python_command("atoll.agent.transfer.main", *map(str, (*descriptors, os.getpid())))
+            self._process = subprocess.Popen(command, pass_fds=descriptors, stdin=subprocess.DEVNULL)
+        self.pipe = LoopPipe(ours, self._receive, self._lost)
+        self.pipe.send(begin)
+
+    @property
+    def responds(self) -> bool:
+        return time.monotonic() < self._heard_s + SILENT_S
+
+    def call(self, order: Order, requested: Callable[[], None] = lambda: None) -> asyncio.Future[Answer]:
+        """Send an order, and return its answer. That never comes if the process dies."""
+        order.call, future = next(self._numbers), self._loop.create_future()
+        self._calls[order.call] = future, requested
+        self.pipe.send(order)
+        return future
+
+    def call_now(self, order: Order) -> None:
+        """Block the agent until an order is carried out, so that nothing can overtake it."""
+        self.pipe.block_until(self.call(order).done)
+
+    def detach(self) -> None:
+        """Let the process outlive the learner, as its agent does."""
+        self.call_now(Order(self._shard, detach=True))
+
+    def _receive(self, item: Answer | UploadSent) -> None:
+        # Callbacks come later, because `call_now` runs in the middle of the state machine's actions.
+        if isinstance(item, UploadSent):
+            self._loop.call_soon(self._send, item)
+            return
+        self.newest, self._heard_s = item, time.monotonic()
+        if item.requested and item.call in self._calls:
+            self._loop.call_soon(self._calls[item.call][1])
+        elif item.call in self._calls:
+            self._calls.pop(item.call)[0].set_result(item)
+
+    def _lost(self) -> None:
+        self._fail(RunError(f"its transfer process {self._process.pid} has ended"))
+
+
+class RemoteLink:
+    """A `ShardLink` in a transfer process."""
+
+    def __init__(self, process: TransferProcess, shard: int) -> None:
+        self._process, self._shard = process, shard
+
+    @property
+    def unreachable(self) -> str:
+        return self._process.newest.unreachable.get(self._shard, "")
+
+    def connect(self, endpoint: Endpoint | None, opening: bytes) -> None:
+        self._process.pipe.send(Order(self._shard, connect=(None if endpoint is None else endpoint.access, opening)))
+
+    def begin_session(self) -> None:
+        self._process.pipe.send(Order(self._shard, begin_session=True))
+
+    async def upload(self, action: StartUpload) -> UploadEnded:
+        ended = (await self._process.call(Order(self._shard, upload=action))).upload
+        assert ended is not None
+        return ended
+
+    def stop_upload(self, action: StopUpload) -> None:
+        self._process.call_now(Order(self._shard, stop_upload=action))
+
+    async def download(self, action: StartDownload, requested: Callable[[], None]) -> DownloadEnded:
+        ended = (await self._process.call(Order(self._shard, download=action), requested)).download
+        assert ended is not None
+        return ended
+
+    def forget_partial(self, inbox: int) -> None:
+        self._process.pipe.send(Order(self._shard, forget_partial=inbox))

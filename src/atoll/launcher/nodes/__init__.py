@@ -1,0 +1,1 @@
+"""A learner on several nodes, whose commands start and end together."""

@@ -1,0 +1,84 @@
+"""Decides when the nodes of a learner start their command, and when they end it. Pure.
+
+torchrun does not do that together. A node that comes back early joins the rendezvous of the start that is dying, and
+then both wait for each other. And if a machine vanishes, the others stay in their collective. So the launcher at the
+master address, the *head*, begins an *attempt* when all nodes are idle, and ends it when one has failed or is lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Literal
+
+import msgspec
+
+NAMED_MAX = 16
+
+
+class NodeState(msgspec.Struct, frozen=True):
+    """What a node reports to the head."""
+
+    name: str
+    attempt: str = ""
+    """The newest one that it has begun."""
+    phase: Literal["idle", "running", "failed", "leaving", "done", "gave up"] = "idle"
+    cause: str = ""
+    """How its command has failed in that attempt; empty if it has not."""
+
+
+class Verdict(msgspec.Struct, frozen=True):
+    """What the head tells all nodes."""
+
+    attempt: str = ""
+    """Empty: no command may start."""
+    end: Literal["", "failed", "lost", "leaving", "done", "gave up"] = ""
+    """How the last attempt has ended. No other follows "done" and "gave up"."""
+    cause: str = ""
+    waiting: str = ""
+    """What the next attempt waits for."""
+
+
+class Attempts:
+    """The head's decisions for this many nodes. names: yields names for attempts that no earlier head has used."""
+
+    def __init__(self, nodes: int, names: Iterator[str]) -> None:
+        self._nodes, self._names, self._verdict = nodes, names, Verdict()
+        self._members: dict[int, NodeState] = {}
+
+    def decide(self, states: Mapping[int, NodeState]) -> None:
+        """Consider the newest state on each connection."""
+        if self._verdict.end in ("done", "gave up"):
+            return
+        if hopeless := next((each for each in states.values() if each.phase == "gave up"), None):
+            self._verdict = Verdict(end="gave up", cause=f"{hopeless.name} has given up: {hopeless.cause}")
+        elif self._verdict.attempt:
+            self._verdict = next(self._ends(states), self._verdict)
+        elif len(states) == self._nodes and all(each.phase == "idle" for each in states.values()):
+            self._members, self._verdict = dict(states), Verdict(next(self._names))
+        else:
+            self._verdict = msgspec.structs.replace(self._verdict, waiting=self._missing(list(states.values())))
+
+    def verdict_for(self, key: int) -> Verdict:
+        """Return what the node on this connection has to do."""
+        if self._verdict.attempt and key not in self._members:
+            return Verdict(waiting="a place, because all nodes seem to be running; a lost one is noticed within 30 s")
+        return self._verdict
+
+    def _ends(self, states: Mapping[int, NodeState]) -> Iterator[Verdict]:
+        for key, member in self._members.items():
+            if (state := states.get(key)) is None:
+                yield Verdict(end="lost", cause=f"{member.name} is lost")
+            elif state.phase in ("leaving", "done"):
+                yield Verdict(end=state.phase, cause=f"{state.name} is {state.phase}")
+            elif state.attempt == self._verdict.attempt and state.cause:
+                yield Verdict(end="failed", cause=f"{state.name} has failed: {state.cause}")
+
+    def _missing(self, states: Sequence[NodeState]) -> str:
+        if len(states) > self._nodes:
+            return f"one of {len(states)} nodes to leave, because the command asks for {self._nodes}"
+        if len(states) == self._nodes:
+            return f"the last start to end on {next(each.name for each in states if each.phase != 'idle')}"
+        names = {each.name for each in states}
+        absent = [str(rank) for rank in range(self._nodes) if f"node {rank}" not in names]
+        is_known = len(absent) + len(states) == self._nodes and len(absent) <= NAMED_MAX
+        return f"{'node ' + ', '.join(absent) if is_known else 'more nodes'} ({len(states)} of {self._nodes} are here)"

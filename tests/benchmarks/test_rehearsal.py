@@ -1,0 +1,45 @@
+"""Bytes and sockets at real size."""
+
+from __future__ import annotations
+
+import pytest
+
+from atoll.tensors.layout import make_layout
+from benchmarks.speed.rehearsal.fleet import Costs, Fleet
+from benchmarks.speed.rehearsal.jobs import MODELS, holdings_of, tensors_of
+from benchmarks.speed.rehearsal.site import CONFIG, Site
+
+COSTS = Costs(agent_ns=5.7, shard_ns=3, merge_ns=25, work_ns=1.3)
+
+
+def site_of(split: str, ranks: int) -> Site:
+    """With 4 of the layers of the 8B model: all layers are split alike."""
+    return Site(holdings_of(MODELS["8B"]._replace(layers=4), split, ranks), CONFIG)
+
+
+def test_models__have_their_real_sizes() -> None:
+    sizes = {name: round(sum(spec.size for spec in tensors_of(model)) / 1e9, 1) for name, model in MODELS.items()}
+    assert sizes == {"8B": 8.0, "30B": 30.5, "70B": 70.6}
+
+
+@pytest.mark.parametrize("ranks", [64, 512])
+def test_hsdp__first_node_sends_one_copy__and_no_other_more_than_two(ranks: int) -> None:
+    site = site_of("HSDP", ranks)
+    (first, *others), sockets = site.copies_sent(), site.sockets()
+    assert (first, max(others), site.copies_sent(quantized=True)[0]) == (1, 2, 2)
+    assert first + sum(others) == ranks // 8 - 1, "each of the other nodes receives one copy"
+    assert (sockets[0], max(sockets[1:])) == (ranks - 1, 4)
+
+
+@pytest.mark.parametrize("split", ["FSDP2", "pipeline"])
+def test_sharded_job__spreads_its_sockets_over_the_first_node(split: str) -> None:
+    site = site_of(split, 512)
+    assert 0.9 < site.copies_sent()[0] < 1
+    assert site.sockets()[:9] == [511, *[1 + 504 // 7] * 7, 2]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shards", [8, 2])
+def test_8b_with_steps_of_2_s__keeps_its_interval_with_enough_shards(shards: int) -> None:
+    found = Fleet(make_layout(tensors_of(MODELS["8B"]), CONFIG.fragments), COSTS, 2, shards).rehearse()
+    assert (found.interval == 24, found.transfer_processes) == (shards == 8, shards)

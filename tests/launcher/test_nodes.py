@@ -1,0 +1,123 @@
+"""The launchers of a site's nodes: where they meet, what the head decides, and whom it believes."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import socket
+from collections.abc import Iterator
+
+import pytest
+
+from atoll.errors import ConfigError
+from atoll.launcher.nodes import links
+from atoll.launcher.nodes.attempts import Attempts, NodeState, Verdict
+from atoll.launcher.nodes.links import Head, Member, meet
+from atoll.launcher.nodes.site import Site, site_of
+from tests.ports import free_port
+from tests.waiting import wait_for
+
+
+@pytest.mark.parametrize(
+    ("command", "site"),
+    [
+        ("torchrun --nnodes 4 --node-rank 2 --master-addr a.b --master-port 1234 t.py", Site(4, "a.b", 2234, 2)),
+        ("env A=1 /bin/torchrun --nnodes=2:2 --node_rank=0 --master_addr=::1 t.py", Site(2, "::1", 30500, 0)),
+        ("python -m torch.distributed.run --nnodes 2 --rdzv-endpoint h t.py", Site(2, "h", 30400, None)),
+        ("torchrun --nnodes 2 --rdzv-endpoint [fe80::1]:65000 t.py", Site(2, "fe80::1", 64000, None)),
+        ("accelerate launch --num_machines 2 --machine_rank 1 --main_process_ip h t.py", Site(2, "h", 30500, 1)),
+        ("torchrun --nproc-per-node 8 t.py", None),
+        ("torchrun --nnodes 1 t.py", None),
+        ("torchrun --nnodes 1:4 --rdzv-endpoint h t.py", None),
+        ("srun torchrun --nnodes 2 --rdzv-endpoint h t.py", None),
+        ("torchrun --nnodes 2 --master-addr $HOST t.py", None),
+        ("python t.py --nnodes 2", None),
+    ],
+)
+def test_site_of_a_command(command: str, site: Site | None) -> None:
+    assert site_of(command.split(), {}) == site
+
+
+def test_torchrun_behind_a_shell_script__is_found_by_its_variables() -> None:
+    environ = {"PET_NNODES": "3", "PET_NODE_RANK": "1", "PET_MASTER_ADDR": "h"}
+    assert site_of(["bash", "train.sh"], environ) == Site(3, "h", 30500, 1)
+
+
+def idle(*ranks: int) -> dict[int, NodeState]:
+    return {rank: NodeState(f"node {rank}") for rank in ranks}
+
+
+def decided(attempts: Attempts, states: dict[int, NodeState]) -> Verdict:
+    attempts.decide(states)
+    return attempts.verdict_for(0)
+
+
+@pytest.fixture
+def running() -> Attempts:
+    attempts = Attempts(3, map(str, itertools.count(1)))
+    assert decided(attempts, idle(0, 2)) == Verdict(waiting="node 1 (2 of 3 are here)")
+    assert decided(attempts, idle(0, 1, 2)) == Verdict("1")
+    return attempts
+
+
+def test_replacement__starts_only_after_the_others_have_ended_their_start(running: Attempts) -> None:
+    states = {rank: NodeState(f"node {rank}", "1", "running") for rank in range(3)} | {7: NodeState("node 1")}
+    assert (decided(running, states).attempt, running.verdict_for(7).attempt) == ("1", "")
+    del states[1]
+    assert decided(running, states) == Verdict(end="lost", cause="node 1 is lost")
+    assert decided(running, states | idle(0)).waiting == "the last start to end on node 2"
+    assert decided(running, states | idle(0, 2)) == running.verdict_for(7) == Verdict("2")
+
+
+def test_failure__ends_only_its_own_attempt(running: Attempts) -> None:
+    states = idle(0, 1) | {2: NodeState("node 2", "1", "idle", "out of memory")}
+    assert decided(running, states).cause == "node 2 has failed: out of memory"
+    assert decided(running, states) == decided(running, states) == Verdict("2")
+
+
+@pytest.mark.parametrize("phase", ["done", "gave up"])
+def test_nothing_starts_after(running: Attempts, phase) -> None:
+    decided(running, idle(0, 1) | {2: NodeState("node 2", "1", phase)})
+    assert decided(running, idle(0, 1, 2)).end == phase
+
+
+@pytest.fixture
+def pair() -> Iterator[tuple[Head, Member, Site]]:
+    site = Site(2, "127.0.0.1", free_port(), None)
+    with contextlib.closing(meet(site)) as head, contextlib.closing(meet(site)) as member:
+        assert isinstance(head, Head)
+        assert isinstance(member, Member)
+        yield head, member, site
+
+
+def exchange(head: Head, member: Member, secret: bytes = b"s") -> tuple[Verdict, Verdict]:
+    return head.exchange(NodeState("a"), b"s"), member.exchange(NodeState("b"), secret)
+
+
+def test_member__learns_of_the_attempt__and_of_the_loss_of_the_head(pair) -> None:
+    head, member, _ = pair
+    wait_for(lambda: exchange(head, member)[1].attempt, "the start")
+    head.close()
+    wait_for(lambda: member.exchange(NodeState("b"), b"s").end == "lost", "the loss")
+
+
+def test_member_with_another_ticket__starts_nothing__and_says_so(pair) -> None:
+    head, member, _ = pair
+    wait_for(lambda: "another ticket" in exchange(head, member, b"other")[1].waiting, "the refusal")
+    assert not exchange(head, member, b"other")[0].attempt
+
+
+@pytest.mark.parametrize("junk", [b"", b"\n\n\n", b"x" * 100_000, b'x\n0 {"name":"c","phase":"gave up"}\n'])
+def test_stranger__changes_nothing__and_is_dropped(pair, monkeypatch, junk: bytes) -> None:
+    head, member, site = pair
+    wait_for(lambda: exchange(head, member)[1].attempt, "the start")
+    before = exchange(head, member)
+    monkeypatch.setattr(links, "STRANGER_S", 0.2)
+    with socket.create_connection((site.host, site.port)) as stranger:
+        stranger.sendall(junk)
+        wait_for(lambda: exchange(head, member) == before and len(head._links) == 1, "its end")
+
+
+def test_first_node__whose_port_is_taken__says_what_to_change(pair) -> None:
+    with pytest.raises(ConfigError, match="choose another --master-port"):
+        meet(pair[2]._replace(node_rank=0))
