@@ -90,7 +90,7 @@ class Child:
     _pipe: int = -1
     """Closes with the launcher, however it ends."""
     killed_for: str = ""
-    """Why the launcher has killed this start, if it has."""
+    """Why the launcher has killed this start, or is about to."""
     _warnings_bytes: int = 0
     _log_from: int = 0
     """Where the log of this start begins."""
@@ -216,7 +216,8 @@ class Child:
         if code > 128:
             return self.killed_for or f"killed by {signal_name(code - 128)}"
         error = self.last_error()
-        return f"exit status {code}: {error}" if error else f"exit status {code}"
+        own = f"exit status {code}: {error}" if error else f"exit status {code}"
+        return f"{self.killed_for}; here, {own}" if self.killed_for else own
 
 
 @dataclass(slots=True, kw_only=True)

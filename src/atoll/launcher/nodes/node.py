@@ -83,9 +83,10 @@ class Node:
         verdict, child = self._verdict, self._script.child
         if self._state.phase != "running" or verdict.attempt == self._state.attempt or verdict.end == "done":
             self._calm_s = time.monotonic()
+            return
+        child.killed_for = verdict.cause or "the other nodes have started again"
         # Ranks that were told of a shutdown may still be uploading their work.
-        elif verdict.attempt or time.monotonic() > self._calm_s + GRACE_S + child.grace_s * (verdict.end == "leaving"):
-            child.killed_for = verdict.cause or "the other nodes have started again"
+        if verdict.attempt or time.monotonic() > self._calm_s + GRACE_S + child.grace_s * (verdict.end == "leaving"):
             child.kill()
 
     def _wait(self) -> str:
