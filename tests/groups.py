@@ -2,6 +2,7 @@
 
 GROUPS = {
     "tools": ("integrations/test_attach.py", "integrations/test_libraries.py", "integrations/test_slow_sites.py"),
+    "nodes": ("launcher/test_two_nodes.py", "end_to_end/test_transfer_processes.py"),
     "ranks": ("end_to_end/test_cluster_jobs.py", "end_to_end/test_ranks.py", "integrations/test_sharded.py"),
     "clusters": ("clusters/", "launcher/test_bucket.py", "launcher/test_failing_store.py"),
     "programs": ("integrations/test_torchtitan.py", "integrations/test_accelerate.py", "integrations/test_restarts.py"),

@@ -6,11 +6,12 @@ import contextlib
 import itertools
 import socket
 from collections.abc import Iterator
+from unittest.mock import Mock
 
 import pytest
 
 from atoll.errors import ConfigError
-from atoll.launcher.nodes import links
+from atoll.launcher.nodes import links, node
 from atoll.launcher.nodes.attempts import Attempts, NodeState, Verdict
 from atoll.launcher.nodes.links import Head, Member, meet
 from atoll.launcher.nodes.site import Site, site_of
@@ -26,7 +27,11 @@ from tests.waiting import wait_for
         ("python -m torch.distributed.run --nnodes 2 --rdzv-endpoint h t.py", Site(2, "h", 30400, None)),
         ("torchrun --nnodes 2 --rdzv-endpoint [fe80::1]:65000 t.py", Site(2, "fe80::1", 64000, None)),
         ("accelerate launch --num_machines 2 --machine_rank 1 --main_process_ip h t.py", Site(2, "h", 30500, 1)),
-        ("torchrun --nproc-per-node 8 t.py", None),
+        ("torchrun --nnodes 2 --node-rank 0 --rdzv-backend c10d --rdzv-endpoint h t.py", Site(2, "h", 30400, None)),
+        ("torchrun --nnodes 2 --rdzv-backend etcd --rdzv-endpoint h:2379 t.py", None),
+        ("accelerate launch --config_file c.yaml --num_machines 2 --machine_rank 1 t.py", None),
+        ("torchrun --nproc-per-node 8 t.py --num_machines 4", None),
+        ("torchrun --nproc-per-node 8 -m train --nnodes 4", None),
         ("torchrun --nnodes 1 t.py", None),
         ("torchrun --nnodes 1:4 --rdzv-endpoint h t.py", None),
         ("srun torchrun --nnodes 2 --rdzv-endpoint h t.py", None),
@@ -79,6 +84,42 @@ def test_failure__ends_only_its_own_attempt(running: Attempts) -> None:
 def test_nothing_starts_after(running: Attempts, phase) -> None:
     decided(running, idle(0, 1) | {2: NodeState("node 2", "1", phase)})
     assert decided(running, idle(0, 1, 2)).end == phase
+
+
+def test_new_node_that_cannot_train__does_not_end_those_that_could(running: Attempts) -> None:
+    veterans = {rank: NodeState(f"node {rank}", "1", has_trained=True) for rank in (0, 1)}
+    assert decided(running, veterans | {2: NodeState("node 2", "1", "gave up", "no driver")}).end == "failed"
+    assert decided(running, veterans | {7: NodeState("node 2")}).attempt == "2"
+
+
+def test_two_nodes_of_one_rank__start_nothing() -> None:
+    verdict = decided(Attempts(3, iter("1")), idle(0, 1) | {7: NodeState("node 1")})
+    assert verdict == Verdict(waiting="one of the 2 machines that are node 1 to leave")
+
+
+@pytest.mark.parametrize(
+    ("verdict", "grace_s"),
+    [
+        (Verdict(end="lost"), 3),
+        (Verdict(end="failed", cause="RuntimeError"), 10),
+        (Verdict(end="failed", cause="atoll.errors.SyncerLostError"), 70),
+        (Verdict(end="leaving"), 70),
+    ],
+)
+def test_script__is_killed_after_its_grace__and_a_node_that_cannot_kill_it_leaves(
+    monkeypatch, verdict, grace_s
+) -> None:
+    clock, link = Mock(return_value=0.0), Mock(**{"exchange.return_value": Verdict("1")})
+    monkeypatch.setattr(node, "time", Mock(monotonic=clock))
+    monkeypatch.setattr(node, "meet", lambda _: link)
+    child = Mock(environ={"ATOLL_JOIN": "a:1"}, code=None, running=True, grace_s=60)
+    own = node.Node(Site(2, "a", 1, 1), Mock(child=child, done=False), print)
+    own.look()
+    assert own.begin()
+    link.exchange.return_value = verdict
+    child.kill.reset_mock()
+    for clock.return_value, kills, is_stuck in ((grace_s - 1, 0, False), (grace_s + 1, 1, False), (200, 2, True)):
+        assert (bool(own.look()), child.kill.call_count) == (is_stuck, kills)
 
 
 @pytest.fixture

@@ -7,6 +7,7 @@ master address, the *head*, begins an *attempt* when all nodes are idle, and end
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Literal
 
@@ -24,6 +25,7 @@ class NodeState(msgspec.Struct, frozen=True):
     phase: Literal["idle", "running", "failed", "leaving", "done", "gave up"] = "idle"
     cause: str = ""
     """How its command has failed in that attempt; empty if it has not."""
+    has_trained: bool = False
 
 
 class Verdict(msgspec.Struct, frozen=True):
@@ -49,14 +51,16 @@ class Attempts:
         """Consider the newest state on each connection."""
         if self._verdict.end in ("done", "gave up"):
             return
-        if hopeless := next((each for each in states.values() if each.phase == "gave up"), None):
+        # If only a new node cannot train, the script is not at fault, and the others wait for a better one.
+        witnesses = [each for each in states.values() if each.has_trained] or states.values()
+        if hopeless := next((each for each in witnesses if each.phase == "gave up"), None):
             self._verdict = Verdict(end="gave up", cause=f"{hopeless.name} has given up: {hopeless.cause}")
         elif self._verdict.attempt:
             self._verdict = next(self._ends(states), self._verdict)
-        elif len(states) == self._nodes and all(each.phase == "idle" for each in states.values()):
-            self._members, self._verdict = dict(states), Verdict(next(self._names))
+        elif missing := self._missing(list(states.values())):
+            self._verdict = msgspec.structs.replace(self._verdict, waiting=missing)
         else:
-            self._verdict = msgspec.structs.replace(self._verdict, waiting=self._missing(list(states.values())))
+            self._members, self._verdict = dict(states), Verdict(next(self._names))
 
     def verdict_for(self, key: int) -> Verdict:
         """Return what the node on this connection has to do."""
@@ -74,11 +78,13 @@ class Attempts:
                 yield Verdict(end="failed", cause=f"{state.name} has failed: {state.cause}")
 
     def _missing(self, states: Sequence[NodeState]) -> str:
+        names = Counter(each.name for each in states)
+        if twice := next((name for name, count in names.items() if count > 1 and name.startswith("node ")), ""):
+            return f"one of the {names[twice]} machines that are {twice} to leave"
         if len(states) > self._nodes:
             return f"one of {len(states)} nodes to leave, because the command asks for {self._nodes}"
         if len(states) == self._nodes:
-            return f"the last start to end on {next(each.name for each in states if each.phase != 'idle')}"
-        names = {each.name for each in states}
+            return next((f"the last start to end on {each.name}" for each in states if each.phase != "idle"), "")
         absent = [str(rank) for rank in range(self._nodes) if f"node {rank}" not in names]
         is_known = len(absent) + len(states) == self._nodes and len(absent) <= NAMED_MAX
         return f"{'node ' + ', '.join(absent) if is_known else 'more nodes'} ({len(states)} of {self._nodes} are here)"

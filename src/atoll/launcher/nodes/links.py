@@ -122,10 +122,15 @@ class Member:
         self._head = f"the first node at {site.host}:{site.port}"
         self._verdict = Verdict(waiting=self._head)
 
+    @property
+    def is_due(self) -> bool:
+        """Whether it is time to look for the head."""
+        return self._link is None and time.monotonic() >= self._retry_at_s
+
     def exchange(self, own: NodeState, secret: bytes) -> Verdict:
         """Report this node's state, and return the verdict."""
         try:
-            if self._link is None and own.phase == "idle" and time.monotonic() >= self._retry_at_s:
+            if self.is_due and own.phase == "idle":
                 self._link = _Link(socket.create_connection((self._site.host, self._site.port), CONNECT_S), Verdict)
             if self._link is not None:
                 self._link.receive(secret)

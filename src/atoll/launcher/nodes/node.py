@@ -12,14 +12,16 @@ from msgspec.structs import replace
 from atoll.common.script_state import OVER
 from atoll.common.units import duration
 from atoll.errors import JoinError
-from atoll.launcher.child import Script
+from atoll.launcher.child import EXCUSED, Script
 from atoll.launcher.nodes.attempts import NodeState, Verdict
-from atoll.launcher.nodes.links import meet
+from atoll.launcher.nodes.links import Head, Member, meet
 from atoll.launcher.nodes.site import Site
 from atoll.protocol.ticket import JOIN, access_to, is_over, is_path, source_of
 
-GRACE_S = 3.0
-"""Time for a script to end with its own error, after another node has failed."""
+GRACE_S, LOST_GRACE_S = 10.0, 3.0
+"""Time for a script to end by itself after another node has failed, and after one is lost, which is noticed late."""
+STUCK_S = 60.0
+"""A process that outlives SIGKILL for this long waits for a broken device."""
 QUIET_S = 3.0
 """Shorter waits are not reported."""
 CAUSE_LENGTH_MAX = 500
@@ -29,13 +31,14 @@ class Node:
     """One of a site's nodes. show: prints a line. Raises ConfigError if it cannot listen."""
 
     def __init__(self, site: Site, script: Script, show: Callable[[str], None]) -> None:
-        self._script, self._show, self._link = script, show, meet(site)
+        self._site, self._script, self._show, self._link = site, script, show, meet(site)
         self._state = NodeState(socket.gethostname() if site.node_rank is None else f"node {site.node_rank}")
         self._source = source_of(script.child.environ.get(JOIN))
         self._secret: bytes | None = None
         self._verdict, self._shown = Verdict(), ""
         self._calm_s = self._busy_s = time.monotonic()
         """When the script's attempt was last valid, and when the script was last not waiting."""
+        self._is_stuck = False
 
     def begin(self) -> bool:
         """Return whether the script may start now. The caller must then start it."""
@@ -56,19 +59,20 @@ class Node:
         if self._state.phase != "idle":
             self._busy_s = time.monotonic()
             self._end_if_alone()
-            return ""
+            return "its processes cannot be killed; replace this machine" if self._is_stuck else ""
         if self._verdict.end in ("done", "gave up"):
             return self._verdict.cause
         return self._wait()
 
     def _observed(self, *, leaving: bool) -> NodeState:
-        script, child, state = self._script, self._script.child, self._state
+        script, child = self._script, self._script.child
+        state = replace(self._state, has_trained=script.trained)
         if child.code and not state.cause:
             state = replace(state, cause=child.how_it_ended()[:CAUSE_LENGTH_MAX])
         if script.state == OVER or child.code == 0:
             return replace(state, phase="done")
         if script.done or leaving:
-            return replace(state, phase="gave up" if script.done else "leaving")
+            return replace(state, phase="gave up" if script.done and not self._is_stuck else "leaving")
         return replace(state, phase="running" if child.running else "idle" if child.due else "failed")
 
     def _exchange(self) -> Verdict:
@@ -77,6 +81,9 @@ class Node:
         except JoinError as error:
             is_late = is_path(self._source) and is_over(Path(self._source))
             return Verdict(end="done", cause=str(error)) if is_late else Verdict(waiting=f"a ticket ({error})")
+        if isinstance(self._link, Member) and self._link.is_due and self._state.phase == "idle":
+            link = meet(self._site)  # a new machine's name may resolve only now
+            self._link = link if isinstance(link, Head) else self._link
         return self._link.exchange(self._state, self._secret)
 
     def _end_if_alone(self) -> None:
@@ -85,9 +92,17 @@ class Node:
             self._calm_s = time.monotonic()
             return
         child.killed_for = verdict.cause or "the other nodes have started again"
-        # Ranks that were told of a shutdown may still be uploading their work.
-        if verdict.attempt or time.monotonic() > self._calm_s + GRACE_S + child.grace_s * (verdict.end == "leaving"):
+        late_s = time.monotonic() - self._calm_s - self._grace_s
+        self._is_stuck = late_s > STUCK_S
+        if late_s >= 0:
             child.kill()
+
+    @property
+    def _grace_s(self) -> float:
+        verdict = self._verdict
+        if verdict.end == "leaving" or EXCUSED.search(verdict.cause):  # the ranks know, and may be saving their work
+            return GRACE_S + self._script.child.grace_s
+        return 0.0 if verdict.attempt else LOST_GRACE_S if verdict.end == "lost" else GRACE_S
 
     def _wait(self) -> str:
         waited_s, waiting = time.monotonic() - self._busy_s, self._verdict.waiting

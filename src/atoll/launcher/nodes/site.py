@@ -11,11 +11,17 @@ PORT_SHIFT = 1000
 """Distance of the head's port from torchrun's. The ports next to that often belong to other jobs."""
 REMOTE_STARTERS = frozenset({"srun", "mpirun", "mpiexec", "ssh", "pdsh"})
 """With these in front of torchrun, one launcher starts all nodes."""
+LAUNCH = re.compile(
+    r"\b(?:torchrun|torch\.distributed\.(?:run|launch)|accelerate[ -]launch)(\s.*?)(?:\S\.py\b|\s-m\s|$)", re.DOTALL
+)
+"""Matches the options of the launcher, up to the script."""
+ADDRESS = re.compile(r"\[?([\w.:-]+?)]?(?::(\d+))?")
 OPTION_NAMES = {
-    "nnodes": ("nnodes", "num_machines"),
+    "nnodes": ("nnodes", "nnode", "num_machines"),
     "node_rank": ("node_rank", "machine_rank"),
     "master_addr": ("master_addr", "main_process_ip"),
     "master_port": ("master_port", "main_process_port"),
+    "rdzv_backend": ("rdzv_backend",),
     "rdzv_endpoint": ("rdzv_endpoint",),
 }
 """Options of torchrun, each with its name in `accelerate launch`."""
@@ -33,18 +39,22 @@ class Site(NamedTuple):
 
 def site_of(command: Sequence[str], environ: Mapping[str, str]) -> Site | None:
     """Return the site of a command that starts one of a fixed number of nodes; None for any other command."""
-    found = {name: environ.get(f"PET_{name.upper()}", "") for name in OPTION_NAMES}
     text = " ".join(command)
     if REMOTE_STARTERS & set(map(os.path.basename, text.split())):
         return None
-    if launch := re.search(r"\b(torchrun|torch\.distributed\.(run|launch)|accelerate[ -]launch)\s.*", text, re.DOTALL):
-        for name, spellings in OPTION_NAMES.items():
-            if option := re.search(rf"\s--(?:{'|'.join(spellings).replace('_', '[-_]')})[= ]+(\S+)", launch[0]):
-                found[name] = option[1].strip("'\"")
-    address = found["rdzv_endpoint"] or f"{found['master_addr'] or '127.0.0.1'}:{found['master_port'] or 29500}"
+    found = {name: environ.get(f"PET_{name.upper()}", "") for name in OPTION_NAMES} | _options_in(text)
+    backend, host = found["rdzv_backend"] or "static", found["master_addr"] or "127.0.0.1" * ("accelerate" not in text)
     nodes = re.fullmatch(r"(\d+)(:\1)?", found["nnodes"])
-    place = re.fullmatch(r"\[?([\w.:-]+?)]?(?::(\d+))?", address)
-    if nodes is None or int(nodes[1]) < 2 or place is None:
+    place = ADDRESS.fullmatch(found["rdzv_endpoint"] or f"[{host}]:{found['master_port'] or 29500}")
+    if nodes is None or int(nodes[1]) < 2 or place is None or backend not in ("static", "c10d"):
         return None
-    port, node_rank = int(place[2] or 29400), int(found["node_rank"]) if found["node_rank"].isdecimal() else None
+    port = int(place[2] or 29400)
+    node_rank = int(found["node_rank"]) if found["node_rank"].isdecimal() and backend == "static" else None
     return Site(int(nodes[1]), place[1], port + (PORT_SHIFT if port + PORT_SHIFT < 2**16 else -PORT_SHIFT), node_rank)
+
+
+def _options_in(text: str) -> dict[str, str]:
+    words = launch[1] if (launch := LAUNCH.search(text)) else ""
+    patterns = {name: "|".join(spellings).replace("_", "[-_]") for name, spellings in OPTION_NAMES.items()}
+    found = {name: re.search(rf"\s--(?:{pattern})[= ]+(\S+)", words) for name, pattern in patterns.items()}
+    return {name: option[1].strip("'\"") for name, option in found.items() if option}

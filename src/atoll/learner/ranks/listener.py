@@ -53,10 +53,10 @@ class Listener:
         sock.bind(self.key.path)
         sock.listen(BACKLOG)
 
-    def open_to_all(self) -> None:
-        """Listen for other machines."""
+    def open_to_all(self, master: str) -> None:
+        """Listen for other machines. master: as for `own_address`."""
         self._socks.append(sock := listen_everywhere(0))
-        self.key = msgspec.structs.replace(self.key, host=own_address(), port=sock.getsockname()[1])
+        self.key = msgspec.structs.replace(self.key, host=own_address(master), port=sock.getsockname()[1])
 
     def admit(self, ranks: Sequence[int]) -> list[RankSocket]:
         """Return links to these ranks. Raises JoinError if one does not connect."""
@@ -96,9 +96,8 @@ class Listener:
             shutil.rmtree(os.path.dirname(self.key.path), ignore_errors=True)
 
 
-def own_address() -> str:
-    """Return an address of this machine that the job's other machines can reach, found by the route to MASTER_ADDR."""
-    master = os.environ.get("MASTER_ADDR", "")
+def own_address(master: str) -> str:
+    """Return an address of this machine that the job's other machines can reach, found by the route to `master`."""
     if not master:
         return socket.gethostbyname(socket.gethostname())
     family, kind, _, _, target = socket.getaddrinfo(master, 9, type=socket.SOCK_DGRAM)[0]

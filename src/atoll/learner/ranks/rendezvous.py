@@ -103,7 +103,11 @@ class Connections:
         infos = _gather(all_gather, RankInfo(machine, self._listener.key))
         if all(info.host == machine for info in infos):
             return infos
-        self._listener.open_to_all()
+        if self._rank == 0:
+            self._listener.open_to_all(os.environ.get("MASTER_ADDR", ""))
+        first = _gather(all_gather, RankInfo(machine, self._listener.key))[0]
+        if self._rank:
+            self._listener.open_to_all(first.key.host)
         return _gather(all_gather, RankInfo(machine, self._listener.key))
 
     def _connect_to_leader(self) -> list[RankSocket]:

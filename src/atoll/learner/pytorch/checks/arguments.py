@@ -92,6 +92,11 @@ def _check_values(name: str, parameter: Tensor) -> None:
     if dtype not in DTYPES or parameter.is_sparse:
         what = "sparse" if parameter.is_sparse else dtype
         raise ConfigError(f"parameter {name!r} is {what}; what is trained must be dense and one of {', '.join(DTYPES)}")
+    if hasattr(getattr(parameter, "_local_tensor", parameter), "int_data"):  # torchao's, which claims a float dtype
+        raise ConfigError(
+            f"parameter {name!r} is stored in int8, which cannot hold a merged value; freeze it, or use torchao's "
+            "mixed-precision training"
+        )
     if zero.is_partitioned(parameter) and not zero.has_master(parameter):
         raise ConfigError(f"DeepSpeed has partitioned {name!r}, but no optimizer trains it; {zero.JOIN_AFTER}")
     if 0 in zero.shape_of(parameter):

@@ -159,6 +159,8 @@ def _graph_bytes(device: torch.device, _reserved_bytes: int) -> int:
 
     A snapshot is slow, so it is repeated only if the reserved memory has changed.
     """
+    if torch.cuda.get_allocator_backend() != "native":  # the others have no snapshots
+        return 0
     segments = (each for each in torch.cuda.memory_snapshot() if each["device"] == device.index)
     return sum(each["total_size"] - each["allocated_size"] for each in segments if any(each["segment_pool_id"]))
 

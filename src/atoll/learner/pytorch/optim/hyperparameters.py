@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 
+from torch import Tensor
+
 from atoll.errors import ConfigError
 from atoll.learner.notes import note
 from atoll.learner.pytorch.optim.decay import is_decoupled
@@ -32,7 +34,7 @@ def is_scalable(optimizers: Sequence[Any]) -> bool:
 
 def warn_of_lr_in_tensor(optimizers: Sequence[Any]) -> None:
     """Say what such a learning rate costs."""
-    if not all(map(_has_plain_lr, with_hooks(optimizers))):
+    if any(isinstance(group.get("lr"), Tensor) for each in with_hooks(optimizers) for group in each.param_groups):
         note(
             "the learning rate is a tensor, which Atoll cannot change, so a fresh optimizer gets no warm-up when it "
             "joins in mid-run; use a Python number, or restore the optimizer's state after a restart"
