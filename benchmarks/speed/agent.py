@@ -34,7 +34,8 @@ from benchmarks.common import circumstances, write
 from benchmarks.speed.players import Watched
 
 FRAGMENTS = 24
-STEP_S, WARM_UP_S = 0.005, 4.0
+STEP_S, WARM_UP_S = 0.05, 10.0
+"""With shorter steps, their reports would take much of the time of both event loops."""
 
 
 class Trainer:

@@ -18,6 +18,7 @@ from threadpoolctl import threadpool_limits
 
 from atoll.common.allocator import tune_allocator
 from atoll.method.bands import BAND_ROWS, work_of
+from atoll.protocol.shared_memory import TRANSFER_PROCESSES_MAX
 from atoll.tensors.layout import make_layout
 from benchmarks.common import circumstances, write
 from benchmarks.speed import agent, merge
@@ -25,14 +26,14 @@ from benchmarks.speed.rehearsal.fleet import SITES, Costs, Fleet
 from benchmarks.speed.rehearsal.jobs import MODELS, SPLITS, holdings_of, tensors_of
 from benchmarks.speed.rehearsal.site import CONFIG, Site
 
-FLEETS = (("8B", 2, 8), ("30B", 2, 32), ("70B", 10, 16), ("70B", 2, 64))
+FLEETS = (("8B", 2, 16), ("30B", 2, 32), ("70B", 10, 48), ("70B", 2, 64))
 """Model, seconds per step, and shards."""
 RANKS = (64, 512)
 
 
 def measure_costs() -> Costs:
     """Time a real agent with a real syncer, and real merges of a layer of width 2,048."""
-    moved = agent.measure(16, 100_000_000, 8.0)
+    moved = agent.measure(16, 200_000_000, 12.0)
     tune_allocator()  # these two as in the syncer
     threadpool_limits(1, "blas")
     specs, times_ns = merge.layer(2048), {}
@@ -53,10 +54,13 @@ def measure_costs() -> Costs:
 def fleet_rows(costs: Costs) -> Iterator[dict[str, object]]:
     """Yield what each fleet does."""
     for name, step_s, shards in FLEETS:
-        found = Fleet(make_layout(tensors_of(MODELS[name]), CONFIG.fragments), costs, step_s, shards).rehearse()
+        layout = make_layout(tensors_of(MODELS[name]), CONFIG.fragments)
+        found = Fleet(layout, costs, step_s, shards).rehearse()
+        fast = Fleet(layout, Costs(costs.agent_ns, 0, 0, 0), step_s, TRANSFER_PROCESSES_MAX).settle()
         yield {
             "Model, step, shards": f"{name}, {step_s} s, {shards}",
             "Interval": found.interval,
+            "With an infinitely fast syncer": fast.stretch * CONFIG.interval,
             "Rows per band": found.band_rows,
             "A site joins in": f"{found.join_s:.0f} s",
             "Pause after a lost shard": f"{found.pause_s:.0f} s",

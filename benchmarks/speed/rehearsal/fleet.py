@@ -83,6 +83,7 @@ class Fleet(World):
             layout=layout,
             fragments=len(layout.fragments),
             stretch_max=STRETCH_MAX,
+            bits=PLAIN,  # fewer would not help, because the rates stand for CPU time
             shards=shards,
             shard_link_ns=MS,
             merge_ns=int(costs.merge_ns * self._slowest / len(layout.fragments) / CORES),
@@ -93,10 +94,15 @@ class Fleet(World):
         own = work._replace(per_merge=work.per_merge * self._slowest / self._values)
         return int(self._costs.work_ns * own.span(CORES))
 
-    def rehearse(self) -> Outcome:
-        """Let the run settle, replace a site, and then kill a shard."""
+    def settle(self) -> TrafficLine:
+        """Run until the syncer has chosen its interval and its bands."""
         self._takes_s(lambda: self._merges >= SETTLE_ROUNDS * self.config.fragments)
         *_, traffic = TrafficLine(0, 0, PLAIN), *self.records(TrafficLine)
+        return traffic
+
+    def rehearse(self) -> Outcome:
+        """Let the run settle, replace a site, and then kill a shard."""
+        traffic = self.settle()
         interval = INTERVAL * traffic.stretch
         round_s, sizes = interval * self._spec.step_ns / S, max(self._by_shard, key=sum)
         return Outcome(

@@ -18,7 +18,7 @@ from atoll.learner.model_fragments import LocalBuffers
 from atoll.learner.ranks.blocks import Blocks, Share
 from atoll.learner.ranks.leader import RankGroup, total_of
 from atoll.learner.ranks.messages import NextStep, Progress, RankSocket, Samples, Stepped, frame_of
-from atoll.learner.ranks.replica_check import VALUES, ReplicaCheck, label_of
+from atoll.learner.ranks.replica_check import VALUES, ReplicaCheck, encode_changes
 from atoll.learner.ranks.routes import routes_of
 from atoll.learner.ranks.union import Holding, unite
 from atoll.protocol.config import INTERVAL, RunConfig
@@ -73,12 +73,12 @@ class Site:
         frames, times_s = [self._stepped(rank) for rank in range(1, len(self._roles))], []
         with ExitStack() as stack:
             pairs = [[stack.enter_context(closing(RankSocket(end))) for end in socket.socketpair()] for _ in frames]
-            group, check = stack.enter_context(closing(RankGroup([ours for ours, _ in pairs]))), ReplicaCheck()
+            group = stack.enter_context(closing(RankGroup([ours for ours, _ in pairs])))
             for _ in range(TIMED_STEPS):
                 for (_, theirs), frame in zip(pairs, frames, strict=True):
                     theirs.send_frame(frame)
                 began_s = time.thread_time()
-                steps = group.answers()
+                steps, check = group.answers(), ReplicaCheck()
                 for rank, step in enumerate(steps, 1):
                     check.add(rank, step.progress.samples)
                 total_of([(each.tokens, each.loss) for each in steps], [role.data_rank for role in self._roles[1:]])
@@ -89,8 +89,9 @@ class Site:
     def _stepped(self, rank: int) -> bytes:
         names = {spec.name for spec in self.layout.fragments[-1].tensors}
         blocks = (each for each in self._roles[rank].blocks if each.is_replicated and each.name in names)
-        changes = [(label_of(block), bytes(4 * VALUES)) for block in blocks]
-        return frame_of([Stepped(4096, 2.0, True, False, Progress(1, [Samples(1, changes)] if changes else []))])
+        changes = [(block, np.zeros(VALUES, np.float32)) for block in blocks]
+        samples = [Samples(1, encode_changes(changes))] if changes else []
+        return frame_of([Stepped(4096, 2.0, True, False, Progress(1, samples))])
 
     def _views_ms(self, rank: int) -> float:
         whole = np.empty(PAYLOAD_BYTES["bf16"] * max(self.layout.fragment_sizes), np.uint8)  # never touched

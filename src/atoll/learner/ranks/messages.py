@@ -121,8 +121,8 @@ class Samples(NamedTuple):
 
     capture: int
     """Number of the capture at which they were taken."""
-    changes: list[tuple[str, bytes]]
-    """Name and position of each block, with fp32 values."""
+    changes: bytes
+    """From `encode_changes`. Replicas mostly send the same bytes, which rank 0 then need not decode again."""
 
 
 class Progress(RankMessage, frozen=True):

@@ -6,7 +6,7 @@ These are replicas whose gradients are not averaged, undeclared experts, or pipe
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import numpy as np
 
@@ -15,7 +15,9 @@ from atoll.learner.ranks.messages import Samples
 from atoll.learner.ranks.model import PendingSamples, RankModel
 from atoll.learner.ranks.regions import Block
 from atoll.learner.ranks.union import KEEP_NAMES
+from atoll.protocol.codec import Shape, encode
 
+_CHANGES = Shape(list[tuple[str, bytes]])
 VALUES = 32
 TOLERANCE = 0.01
 """Largest distance of two replicas, relative to their change since `join`. Under tensor parallelism each rank computes
@@ -54,13 +56,17 @@ class ReplicaSampler:
         while self._unreported and self._unreported[0][-1].ready():
             capture, blocks, samples = self._unreported.popleft()
             values = zip(blocks, samples.get(), strict=True)
-            changes = [(label_of(block), (now - self._at_join[block.key]).tobytes()) for block, now in values]
+            changes = encode_changes((block, now - self._at_join[block.key]) for block, now in values)
             found.append(Samples(capture, changes))
         return found
 
 
-def label_of(block: Block) -> str:
-    """Return a name that a block has on all ranks that hold it."""
+def encode_changes(changes: Iterable[tuple[Block, np.ndarray]]) -> bytes:
+    """Return the name and position of each block, with its fp32 values."""
+    return encode([(_label(block), values.tobytes()) for block, values in changes])
+
+
+def _label(block: Block) -> str:
     return f"{block.name}\n{block.region.starts}{block.region.shape}"
 
 
@@ -70,13 +76,17 @@ class ReplicaCheck:
     def __init__(self) -> None:
         self._first: dict[int, dict[str, tuple[int, bytes]]] = defaultdict(dict)
         """The first rank that has reported each block, and its values; by capture."""
+        self._checked: dict[int, set[bytes]] = defaultdict(set)
         self._ended = 0
 
     def add(self, rank: int, samples: Sequence[Samples]) -> None:
         """Raise ConfigError if this rank's values differ from those of another."""
         for capture, changes in samples:
+            if changes in self._checked[capture]:
+                continue
+            self._checked[capture].add(changes)
             first = self._first[capture]
-            for label, change in changes:
+            for label, change in _CHANGES.decode(changes):
                 other, expected = first.setdefault(label, (rank, change))
                 if change != expected and _differ(change, expected):
                     raise _different_values(label.partition("\n")[0], *sorted((rank, other)))
@@ -85,6 +95,7 @@ class ReplicaCheck:
         """Forget the oldest capture, which all ranks have reported."""
         self._ended += 1
         self._first.pop(self._ended, None)
+        self._checked.pop(self._ended, None)
 
 
 def _differ(one: bytes, other: bytes) -> bool:
