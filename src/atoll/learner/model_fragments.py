@@ -156,13 +156,23 @@ class ModelFragments:
         self, fragment: int, inbox: int, how: str, *, subtract_sent: bool, exact: bool = False
     ) -> PendingCopy:
         """Start applying an update. The model changes when the copy ends."""
+        return self._prepare_apply(fragment, inbox, how, subtract_sent=subtract_sent, exact=exact)()
+
+    def _prepare_apply(
+        self, fragment: int, inbox: int, how: str, *, subtract_sent: bool, exact: bool
+    ) -> Callable[[], PendingCopy]:
+        """Return what starts an update. It does not look at the model, so it may run at a later step boundary."""
         whole, is_training = self._layout.fragments[fragment], how != "adopt" and not exact
         if self._fast is None or not is_training or not self._fast.supports(whole):
             apply = partial(self.apply, fragment, inbox, how, subtract_sent=subtract_sent, exact=exact)
-            return PendingCopy(None, apply)
+            return partial(PendingCopy, None, apply)
         raw, sent = self._inbox(fragment, inbox, self._payload), self._upload(fragment) if subtract_sent else None
-        copy = self._fast.apply(whole, raw, self._anchors[fragment], sent, how)
-        self._anchor_written[fragment] = copy.event
+        return partial(self._begin_fast_apply, whole, raw, sent, how)
+
+    def _begin_fast_apply(self, whole: Fragment, raw: np.ndarray, sent: np.ndarray | None, how: str) -> PendingCopy:
+        assert self._fast is not None
+        copy = self._fast.apply(whole, raw, self._anchors[whole.index], sent, how)
+        self._anchor_written[whole.index] = copy.event
         return copy
 
     # ------------------------------------------------------------ the plain path

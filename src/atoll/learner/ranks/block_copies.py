@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from functools import cache, partial
+from functools import cache
 from typing import Any, Protocol
 
 import numpy as np
@@ -128,7 +128,7 @@ class BlockFragments(ModelFragments):
         """Apply an update once this rank's blocks of it have arrived."""
         if not self._holds(fragment):
             return DONE
-        begin = partial(super().begin_apply, fragment, inbox, how, subtract_sent=subtract_sent, exact=exact)
+        begin = self._prepare_apply(fragment, inbox, how, subtract_sent=subtract_sent, exact=exact)
         payload = "fp32" if exact else self._payload
         own = self._inbox(fragment, inbox, payload)
         if subtract_sent and self.fetches_sent.get(fragment):
