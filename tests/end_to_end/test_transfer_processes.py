@@ -11,6 +11,7 @@ import torch
 import atoll
 from atoll.agent.transfer.client import PROCESS_VALUES_MIN, shards_by_process
 from atoll.common.cores import usable_cores
+from atoll.learner.machine.events import KEEP
 from atoll.learner.process.agent_client import HangDetector
 from atoll.storage.directory.operator_requests import ask_to_stop
 from tests.end_to_end.test_real_run import address_of
@@ -37,8 +38,11 @@ def test_only_a_large_model_on_several_shards__starts_processes(values, shards, 
 @pytest.mark.alone
 @pytest.mark.skipif(usable_cores() < 2, reason="one core gets no transfer processes")
 @pytest.mark.parametrize("bits", [16, 4])
-def test_transfer_processes__share_the_bytes__and_their_death_loses_nothing(start, tmp_path, bits: int) -> None:
+def test_transfer_processes__share_the_bytes__and_their_death_loses_nothing(
+    start, tmp_path, monkeypatch, bits: int
+) -> None:
     """With plain averaging, the model of a single learner must end as the sum of its steps."""
+    monkeypatch.setitem(KEEP, "damped", 1.0)  # the method would halve the work that was done beside a late update
     settings = {"steps": 10**6, "fragments": FRAGMENTS, "interval": 8, "shards": 2, "merge": "average", "bits": bits}
     address = address_of(start("syncer", settings=settings))
     for _ in range(2):
