@@ -27,7 +27,7 @@ MATRICES, WIDTH, FRAGMENTS = 96, 1024, 4
         (8 * 10**9, 1, 64, []),
         (8 * 10**9, 8, 1, []),
         (8 * 10**9, 5, 2, [[0, 2, 4], [1, 3]]),
-        (70 * 10**9, 32, 64, [[first, first + 16] for first in range(16)]),
+        (70 * 10**9, 64, 64, [[first, first + 32] for first in range(32)]),
     ],
 )
 def test_only_a_large_model_on_several_shards__starts_processes(values, shards, cores, expected) -> None:

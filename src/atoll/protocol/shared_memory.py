@@ -28,7 +28,7 @@ from atoll.protocol.config import RunConfig
 from atoll.tensors.layout import Layout
 
 PAGE_BYTES = 4096
-TRANSFER_PROCESSES_MAX = 16
+TRANSFER_PROCESSES_MAX = 32
 _STEPS, _WAITING, _BEATS, _PROGRESS = 0, 1, 2, 3
 
 
