@@ -9,7 +9,7 @@ the loopback. The syncer only averages, to leave the cores to the agent; `benchm
 A parameter counts once it has gone up and come down. With few cores, the rate by the clock says little. With many, the
 agent is limited by its serial parts: the event loop, and the workers, which quantize, decode and hash one fragment at a
 time per direction and shard. `serial_million_per_s` is the slower of the two, with all workers counted as one thread.
-docs/guide/scaling.md quotes it.
+`benchmarks.speed.rehearsal` uses it.
 """
 
 from __future__ import annotations
