@@ -70,7 +70,7 @@ def test_replacement__starts_only_after_the_others_have_ended_their_start(runnin
     assert (decided(running, states).attempt, running.verdict_for(7).attempt) == ("1", "")
     del states[1]
     assert decided(running, states) == Verdict(end="lost", cause="node 1 is lost")
-    assert decided(running, states | idle(0)).waiting == "the last start to end on node 2"
+    assert decided(running, states | idle(0)).waiting == "the old processes on node 2 to exit"
     assert decided(running, states | idle(0, 2)) == running.verdict_for(7) == Verdict("2")
 
 
@@ -94,7 +94,7 @@ def test_new_node_that_cannot_train__does_not_end_those_that_could(running: Atte
 
 def test_two_nodes_of_one_rank__start_nothing() -> None:
     verdict = decided(Attempts(3, iter("1")), idle(0, 1) | {7: NodeState("node 1")})
-    assert verdict == Verdict(waiting="one of the 2 machines that are node 1 to leave")
+    assert verdict == Verdict(waiting="a duplicate of node 1 to exit (check --node-rank)")
 
 
 @pytest.mark.parametrize(

@@ -60,12 +60,12 @@ def fleet_rows(costs: Costs) -> Iterator[dict[str, object]]:
         yield {
             "Model, step, shards": f"{name}, {step_s} s, {shards}",
             "Interval": found.interval,
-            "With an infinitely fast syncer": fast.stretch * CONFIG.interval,
+            "Interval with an infinitely fast syncer": fast.stretch * CONFIG.interval,
             "Rows per band": found.band_rows,
             "A site joins in": f"{found.join_s:.0f} s",
             "Pause after a lost shard": f"{found.pause_s:.0f} s",
-            "Gbit/s of a site, a shard": f"{found.site_bits_per_s / 1e9:.1f}, {found.shard_bits_per_s / 1e9:.1f}",
-            "Busiest thread of a site, a shard": f"{found.agent_load:.0%}, {found.shard_load:.0%}",
+            "Gbit/s each way (site, shard)": f"{found.site_bits_per_s / 1e9:.1f}, {found.shard_bits_per_s / 1e9:.1f}",
+            "Load of the busiest thread (site, shard)": f"{found.agent_load:.0%}, {found.shard_load:.0%}",
             "Memory of a shard": f"{found.shard_bytes / 1e9:.0f} GB",
         }
 
@@ -81,7 +81,7 @@ def site_rows() -> Iterator[dict[str, object]]:
             "By any other": f"{max(others):.2f}",
             "Sockets of rank 0": site.sockets()[0],
             "Python ms per step on rank 0, rank 1": ", ".join(f"{each:.0f}" for each in site.python_ms()),
-            "Memory of the first node": f"{site.host_bytes() / 1e9:.0f} GB",
+            "Atoll's memory on the first node": f"{site.host_bytes() / 1e9:.0f} GB",
         }
 
 

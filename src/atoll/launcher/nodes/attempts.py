@@ -65,7 +65,7 @@ class Attempts:
     def verdict_for(self, key: int) -> Verdict:
         """Return what the node on this connection has to do."""
         if self._verdict.attempt and key not in self._members:
-            return Verdict(waiting="a place, because all nodes seem to be running; a lost one is noticed within 30 s")
+            return Verdict(waiting="the node that it replaces to time out (up to 30 s)")
         return self._verdict
 
     def _ends(self, states: Mapping[int, NodeState]) -> Iterator[Verdict]:
@@ -80,11 +80,11 @@ class Attempts:
     def _missing(self, states: Sequence[NodeState]) -> str:
         names = Counter(each.name for each in states)
         if twice := next((name for name, count in names.items() if count > 1 and name.startswith("node ")), ""):
-            return f"one of the {names[twice]} machines that are {twice} to leave"
+            return f"a duplicate of {twice} to exit (check --node-rank)"
         if len(states) > self._nodes:
             return f"one of {len(states)} nodes to leave, because the command asks for {self._nodes}"
         if len(states) == self._nodes:
-            return next((f"the last start to end on {each.name}" for each in states if each.phase != "idle"), "")
+            return next((f"the old processes on {each.name} to exit" for each in states if each.phase != "idle"), "")
         absent = [str(rank) for rank in range(self._nodes) if f"node {rank}" not in names]
         is_known = len(absent) + len(states) == self._nodes and len(absent) <= NAMED_MAX
         return f"{'node ' + ', '.join(absent) if is_known else 'more nodes'} ({len(states)} of {self._nodes} are here)"
