@@ -45,6 +45,7 @@ class Node:
         if self._verdict.attempt in ("", self._state.attempt):
             return False
         self._state, self._shown = NodeState(self._state.name, self._verdict.attempt), ""
+        self._show(f"{self._script.child.name} starts on all {self._site.nodes} nodes; the first reports its progress")
         return True
 
     @property
