@@ -57,9 +57,11 @@ def _distribute(fragment: Fragment, totals: list[int]) -> list[Part]:
     in_fragment, assigned = [0] * len(totals), [list[int]() for _ in totals]
     bundles = sorted(_bundles(fragment, ranges), key=lambda bundle: (-_values(ranges, bundle), bundle))
     for bundle in bundles:
-        shard = min(range(len(totals)), key=lambda each: (in_fragment[each], totals[each], each))
-        in_fragment[shard] += _values(ranges, bundle)
-        totals[shard] += _values(ranges, bundle)
+        values = _values(ranges, bundle)
+        # Slices differ by a row. Without rounding, the shard that got the shorter one would always get the odd one too.
+        _, _, shard = min((round(own / values, 1), totals[each], each) for each, own in enumerate(in_fragment))
+        in_fragment[shard] += values
+        totals[shard] += values
         assigned[shard] += bundle
     return [_part(fragment, ranges, sorted(places)) for places in assigned]
 

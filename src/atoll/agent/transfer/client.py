@@ -17,6 +17,7 @@ from atoll.errors import RunError
 from atoll.network.endpoint import Endpoint
 from atoll.protocol.shared_memory import TRANSFER_PROCESSES_MAX, SharedMemory
 
+MAIN = "atoll.agent.transfer.main"
 PROCESS_VALUES_MIN = 50_000_000
 """A process moves fewer values than these in a fraction of a second, so another one would only cost memory."""
 SILENT_S = 5 * PULSE_S
@@ -42,7 +43,7 @@ class TransferProcess:
         ours, theirs = socket.socketpair()
         with theirs:
             descriptors = theirs.fileno(), memory.fd
-            command = python_command("atoll.agent.transfer.main", *map(str, (*descriptors, os.getpid())))
+            command = python_command(MAIN, *map(str, (*descriptors, os.getpid())))
             self._process = subprocess.Popen(command, pass_fds=descriptors, stdin=subprocess.DEVNULL)
         self.pipe = LoopPipe(ours, self._receive, self._lost)
         self.pipe.send(begin)
