@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import time
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,7 @@ from safetensors.torch import load_file
 from tests.end_to_end.conftest import Start, start  # noqa: F401  (a fixture)
 from tests.learner.test_join_page import ROOT, names
 
+STEP_S = 0.05
 [DIFF] = re.findall(r"```diff\n(.*?)```", (ROOT / "docs/guide/pretraining.md").read_text(), flags=re.DOTALL)
 SCRIPT = "\n".join(line[1:] for line in DIFF.splitlines() if not line.startswith("-"))
 
@@ -22,7 +24,8 @@ def train(script: str, folder: Path, fail_at: int = -1) -> list[int]:
     torch.manual_seed(0)
     space, positions = names() | {"os": os, "out_dir": folder, "rank": 0, "max_steps": 96, "save_every": 50}, []
     space["optimizer"].param_groups[0]["initial_lr"] = 0.1  # as in nanochat, which has no scheduler
-    space["random_batch"] = lambda: (torch.randn(8, 4), torch.randint(2, (8,)))
+    # Progress comes from the syncer. If steps took no time, a short pause of it would leave the schedule far behind.
+    space["random_batch"] = lambda: time.sleep(STEP_S) or (torch.randn(8, 4), torch.randint(2, (8,)))
     space["lr_at"] = lambda position: positions.append(position) or 0.1 / (len(positions) != fail_at)
     try:
         exec(script, space)
