@@ -26,6 +26,7 @@ from atoll.integrations.trackers import check_tracker
 from atoll.launcher.environment import gpus_of, sharing_notice
 from atoll.launcher.idle.lender import IdleOptions, Lender, borrowed_environment, check_idle_options, probe_for
 from atoll.launcher.local_run import EXIT_FAILED, EXIT_OVER, LocalRun
+from atoll.launcher.nodes.site import site_of
 from atoll.launcher.options import USUAL, RunOptions
 from atoll.launcher.preflight import check_run_dir, claim_run, is_over, shard_ports, where_to_listen
 from atoll.launcher.processes import Processes, forwarded
@@ -216,6 +217,8 @@ def join_run(options: Run, learners: int, run_dir: Location, command: Sequence[s
         check_version(Path(source))
     elif is_ticket(source):
         read_ticket(source)  # the script would find damage only after it has loaded its model
+    if not os.environ.get("ATOLL_NAME") and (site := site_of(command, os.environ)):
+        raise ConfigError(f"a learner on {site.nodes} nodes needs a name; set ATOLL_NAME to the same one on all nodes")
     name = os.environ.get("ATOLL_NAME") or hold_default_name()
     names = [name] if learners == 1 else [f"{name}.{i + 1}" for i in range(learners)]
     environ, console = dict(os.environ), Console(quiet=options.quiet)
