@@ -10,6 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from atoll.cli.main import main
 from atoll.errors import ConfigError
 from atoll.launcher.nodes import links, node
 from atoll.launcher.nodes.attempts import Attempts, NodeState, Verdict
@@ -41,6 +42,24 @@ from tests.waiting import wait_for
 )
 def test_site_of_a_command(command: str, site: Site | None) -> None:
     assert site_of(command.split(), {}) == site
+
+
+@pytest.mark.parametrize(
+    ("variables", "options", "remedy"),
+    [
+        ({"ATOLL_NAME": "paris"}, [], "run `atoll syncer`"),
+        ({"ATOLL_JOIN": "127.0.0.1:1"}, [], "set ATOLL_NAME"),
+        ({"ATOLL_JOIN": "127.0.0.1:1", "ATOLL_NAME": "paris"}, ["--learners", "2"], "use --learners 1"),
+    ],
+)
+def test_nodes_that_would_not_form_one_learner__start_nothing(
+    tmp_path, monkeypatch, capsys, variables: dict[str, str], options: list[str], remedy: str
+) -> None:
+    for name, value in (variables | {"PET_NNODES": "2"}).items():
+        monkeypatch.setenv(name, value)
+    assert main(["run", "--run", str(tmp_path / "run"), *options, "--", "false"]) == 2
+    assert remedy in capsys.readouterr().err
+    assert not (tmp_path / "run").exists()
 
 
 def test_torchrun_behind_a_shell_script__is_found_by_its_variables() -> None:

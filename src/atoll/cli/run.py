@@ -166,6 +166,7 @@ def main(options: Run) -> int:
     options.script_variables()
     options.time_limits()
     command = runnable(list(options.script))
+    check_nodes(command, learners)
     if note := sharing_notice(os.environ, learners):
         warn(note)
     run_dir = options.run or default_run_dir(command)
@@ -190,6 +191,21 @@ def runnable(command: list[str]) -> list[str]:
     if shutil.which(first) is None:
         raise ConfigError(f"command {first!r} was not found; give a Python script, or a command behind --")
     return command
+
+
+def check_nodes(command: Sequence[str], learners: int) -> None:
+    """Raise ConfigError if the command has several nodes, and their launchers would not form one learner."""
+    if (site := site_of(command, os.environ)) is None:
+        return
+    learner = f"a learner on {site.nodes} nodes"
+    if not os.environ.get(JOIN):  # each node would start a run of its own
+        raise ConfigError(
+            f"{learner} cannot start a run; run `atoll syncer`, and set {JOIN} to its ticket on all nodes"
+        )
+    if not os.environ.get("ATOLL_NAME"):
+        raise ConfigError(f"{learner} needs a name; set ATOLL_NAME to the same one on all nodes")
+    if learners > 1:
+        raise ConfigError(f"learners={learners} would start the node of {learner} several times; use --learners 1")
 
 
 def default_run_dir(command: Sequence[str]) -> Path:
@@ -217,8 +233,6 @@ def join_run(options: Run, learners: int, run_dir: Location, command: Sequence[s
         check_version(Path(source))
     elif is_ticket(source):
         read_ticket(source)  # the script would find damage only after it has loaded its model
-    if not os.environ.get("ATOLL_NAME") and (site := site_of(command, os.environ)):
-        raise ConfigError(f"a learner on {site.nodes} nodes needs a name; set ATOLL_NAME to the same one on all nodes")
     name = os.environ.get("ATOLL_NAME") or hold_default_name()
     names = [name] if learners == 1 else [f"{name}.{i + 1}" for i in range(learners)]
     environ, console = dict(os.environ), Console(quiet=options.quiet)
