@@ -16,7 +16,7 @@ from atoll.learner.backend import ModelBackend
 from atoll.learner.machine.events import CopyOut
 from atoll.learner.model_fragments import FastCopies, LocalBuffers, ModelFragments
 from atoll.learner.ranks.blocks import Share
-from atoll.learner.ranks.messages import LinkLostError
+from atoll.learner.ranks.messages import RESTART_RANKS, LinkLostError
 from atoll.tensors.layout import Fragment
 
 
@@ -47,10 +47,7 @@ class TransferEvent:
         try:
             self._future.result()
         except LinkLostError as error:
-            raise RunError(
-                f"a rank of this learner cannot be reached any more ({error}); start all its ranks again "
-                "(torchrun --max-restarts does)"
-            ) from error
+            raise RunError(f"a rank of this learner is unreachable ({error}); {RESTART_RANKS}") from error
 
 
 class _ArrivingUpdate:

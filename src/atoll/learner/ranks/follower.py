@@ -18,6 +18,7 @@ from atoll.learner.machine.events import End
 from atoll.learner.process.signals import DeferredInterrupt, Termination
 from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.messages import (
+    RESTART_RANKS,
     Failed,
     FirstRows,
     Introduction,
@@ -156,9 +157,7 @@ class Follower:
         try:
             yield
         except LinkLostError as error:
-            raise RunError(
-                "rank 0 of this learner ended; start all its ranks again (torchrun --max-restarts does)"
-            ) from error
+            raise RunError(f"rank 0 of this learner ended; {RESTART_RANKS}") from error
         except Exception as error:
             self._send(Failed.of(error))
             raise

@@ -21,6 +21,7 @@ from atoll.learner.machine.events import Captured, CaptureSeed, CopyOut, End, Mo
 from atoll.learner.process.connection import Connection
 from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.messages import (
+    RESTART_RANKS,
     Begin,
     EndCopies,
     Failed,
@@ -87,9 +88,7 @@ def _answer(link: RankSocket, rank: int) -> Any:
     try:
         [answer] = link.receive()
     except LinkLostError as error:
-        raise RunError(
-            f"rank {rank} of this learner ended; start all its ranks again (torchrun --max-restarts does)"
-        ) from error
+        raise RunError(f"rank {rank} of this learner ended; {RESTART_RANKS}") from error
     if isinstance(answer, Failed):
         raise answer.error(f"rank {rank}")
     return answer
@@ -252,5 +251,5 @@ def total_of(batches: Sequence[tuple[int, float | None]], data_ranks: Sequence[i
         tokens[data_rank] = max(tokens.get(data_rank, 0), count)
         if count and loss is not None:  # in a pipeline, only the last stage has a loss
             losses.setdefault(data_rank, []).append((count, loss))
-    means = ((tokens[data_rank], mean_loss(each)) for data_rank, each in losses.items())
+    means = ((tokens[rank], mean_loss(each) if each[1:] else each[0][1]) for rank, each in losses.items())
     return sum(tokens.values()), mean_loss([(count, loss) for count, loss in means if loss is not None])

@@ -29,6 +29,7 @@ from atoll.protocol.messages import RowsGranted
 from atoll.protocol.validation import WireError
 
 ORDER_BYTES_MAX = 128 * 1024 * 1024
+RESTART_RANKS = "start all its ranks again (`atoll run` does)"
 _LENGTH = struct.Struct("<I")
 
 

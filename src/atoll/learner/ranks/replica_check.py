@@ -19,6 +19,7 @@ from atoll.protocol.codec import Shape, encode
 
 _CHANGES = Shape(list[tuple[str, bytes]])
 VALUES = 32
+KEY_STRIDE = 31
 TOLERANCE = 0.01
 """Largest distance of two replicas, relative to their change since `join`. Under tensor parallelism each rank computes
 the gradient of a replicated weight by itself, and some GPU kernels are not deterministic."""
@@ -76,15 +77,17 @@ class ReplicaCheck:
     def __init__(self) -> None:
         self._first: dict[int, dict[str, tuple[int, bytes]]] = defaultdict(dict)
         """The first rank that has reported each block, and its values; by capture."""
-        self._checked: dict[int, set[bytes]] = defaultdict(set)
+        self._checked: dict[int, dict[bytes, bytes]] = defaultdict(dict)
+        """Samples that were compared; by capture, then by a few of their bytes, because hashing all is slow."""
         self._ended = 0
 
     def add(self, rank: int, samples: Sequence[Samples]) -> None:
         """Raise ConfigError if this rank's values differ from those of another."""
         for capture, changes in samples:
-            if changes in self._checked[capture]:
+            checked, key = self._checked[capture], changes[::KEY_STRIDE]
+            if checked.get(key) == changes:
                 continue
-            self._checked[capture].add(changes)
+            checked[key] = changes
             first = self._first[capture]
             for label, change in _CHANGES.decode(changes):
                 other, expected = first.setdefault(label, (rank, change))
