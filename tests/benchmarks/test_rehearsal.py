@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
-from atoll.tensors.layout import make_layout
+from atoll.protocol.link_fit import LinkFit
+from atoll.protocol.messages import LinkSpeed
+from atoll.tensors.layout import fragments_of, make_layout
+from atoll.tensors.shard_parts import parts_of, shares_of
 from benchmarks.speed.rehearsal.fleet import Costs, Fleet
 from benchmarks.speed.rehearsal.jobs import MODELS, holdings_of, tensors_of
 from benchmarks.speed.rehearsal.site import CONFIG, Site
 
-COSTS = Costs(agent_ns=5.7, shard_ns=3, merge_ns=25, work_ns=1.3)
+COSTS = Costs(agent_ns=5.7, shard_ns=6.4, merge_ns=25, work_ns=1.3)
 
 
 def site_of(split: str, ranks: int) -> Site:
@@ -38,8 +43,27 @@ def test_sharded_job__spreads_its_sockets_over_the_first_node(split: str) -> Non
     assert site.sockets()[:9] == [511, *[1 + 504 // 7] * 7, 2]
 
 
+@pytest.mark.parametrize(
+    ("name", "shards", "fragments"), [("8B", 1, 24), ("8B", 8, 24), ("8B", 16, 12), ("8B", 128, 6), ("70B", 128, 24)]
+)
+def test_many_shards__get_larger_fragments__within_limits(name: str, shards: int, fragments: int) -> None:
+    assert fragments_of(tensors_of(MODELS[name]), CONFIG.interval, shards) == fragments
+
+
+@pytest.mark.parametrize("fragments", [12, 24])
+def test_70b__is_divided_evenly_among_64_shards(fragments: int) -> None:
+    assert max(shares_of(parts_of(make_layout(tensors_of(MODELS["70B"]), fragments), 64))) < 1.1 / 64
+
+
+@pytest.mark.parametrize(("shards", "gbit_per_s", "bits"), [(16, 2.5, 4), (16, 10, 16), (1, 2.5, 16)])
+def test_8b__is_quantized_if_coding_is_faster_than_its_link(shards: int, gbit_per_s: float, bits: int) -> None:
+    fit = LinkFit.of(replace(CONFIG, shards=shards), make_layout(tensors_of(MODELS["8B"]), CONFIG.fragments))
+    assert fit.upload_bits(LinkSpeed(int(gbit_per_s * 1e9 / 8)), round_ns=48e9) == bits
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("shards", [8, 2])
+@pytest.mark.parametrize("shards", [16, 8])
 def test_8b_with_steps_of_2_s__keeps_its_interval_with_enough_shards(shards: int) -> None:
-    found = Fleet(make_layout(tensors_of(MODELS["8B"]), CONFIG.fragments), COSTS, 2, shards).rehearse()
-    assert (found.interval == 24, found.transfer_processes) == (shards == 8, shards)
+    tensors = tensors_of(MODELS["8B"])
+    found = Fleet(make_layout(tensors, fragments_of(tensors, CONFIG.interval, shards)), COSTS, 2, shards).rehearse()
+    assert (found.interval == 24, found.transfer_processes) == (shards == 16, shards)

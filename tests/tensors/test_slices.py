@@ -36,6 +36,14 @@ def test_large_embedding__no_longer_limits_the_number_of_fragments() -> None:
     assert layout == make_layout(specs[::-1], 24)
 
 
+@pytest.mark.parametrize(
+    ("shape", "rows"), [((28672, 8192), {9558, 9556}), ((11008, 8192), {11008}), ((8192, 11008), {4096})]
+)
+def test_huge_matrix__is_sliced_for_the_shards__but_stays_tall(shape: tuple[int, int], rows: set[int]) -> None:
+    [fragment] = make_layout([TensorSpec("weight", shape, "float32")], 1).fragments
+    assert {tensor.shape[0] for tensor in fragment.tensors} == rows
+
+
 def test_files__hold_the_whole_tensor(tmp_path: Path) -> None:
     save_file({"w": VALUES}, path := tmp_path / "init.safetensors")
     check_fits(path, LAYOUT)
@@ -94,4 +102,5 @@ def test_ranks__capture_and_apply_their_part_of_each_slice__even_if_it_is_empty(
 
 @pytest.mark.parametrize(("values", "expected"), [(4_000, 6), (40_000, 12), (70_000, 24)])
 def test_small_models__get_fewer_fragments(values: int, expected: int) -> None:
-    assert fragments_of([TensorSpec(f"w{index}", (values,), "float32") for index in range(24)], 24) == expected
+    specs = [TensorSpec(f"w{index}", (values,), "float32") for index in range(24)]
+    assert fragments_of(specs, 24) == fragments_of(specs, 24, shards=8) == expected

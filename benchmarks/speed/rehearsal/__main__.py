@@ -11,6 +11,8 @@ from __future__ import annotations
 import argparse
 import time
 from collections.abc import Iterator
+from dataclasses import replace
+from functools import cache
 from itertools import product
 
 import torch
@@ -18,16 +20,18 @@ from threadpoolctl import threadpool_limits
 
 from atoll.common.allocator import tune_allocator
 from atoll.method.bands import BAND_ROWS, work_of
+from atoll.protocol.config import RunConfig
 from atoll.protocol.shared_memory import TRANSFER_PROCESSES_MAX
-from atoll.tensors.layout import make_layout
+from atoll.tensors.layout import fragments_of, make_layout
 from benchmarks.common import circumstances, write
 from benchmarks.speed import agent, merge
 from benchmarks.speed.rehearsal.fleet import SITES, Costs, Fleet
 from benchmarks.speed.rehearsal.jobs import MODELS, SPLITS, holdings_of, tensors_of
 from benchmarks.speed.rehearsal.site import CONFIG, Site
 
-FLEETS = (("8B", 2, 16), ("30B", 2, 32), ("70B", 10, 48), ("70B", 2, 64))
-"""Model, seconds per step, and shards."""
+SHARDS = {"8B": 32, "30B": 64, "70B": 64}
+FLEETS = (("8B", 2), ("30B", 2), ("70B", 10), ("70B", 2))
+"""Model, and seconds per step."""
 RANKS = (64, 512)
 
 
@@ -51,14 +55,21 @@ def measure_costs() -> Costs:
     )
 
 
+@cache
+def config_of(name: str) -> RunConfig:
+    """Return the settings with the fragments that a syncer would choose for this model."""
+    return replace(CONFIG, fragments=fragments_of(tensors_of(MODELS[name]), CONFIG.interval, SHARDS[name]))
+
+
 def fleet_rows(costs: Costs) -> Iterator[dict[str, object]]:
     """Yield what each fleet does."""
-    for name, step_s, shards in FLEETS:
-        layout = make_layout(tensors_of(MODELS[name]), CONFIG.fragments)
+    for name, step_s in FLEETS:
+        shards, layout = SHARDS[name], make_layout(tensors_of(MODELS[name]), config_of(name).fragments)
         found = Fleet(layout, costs, step_s, shards).rehearse()
         fast = Fleet(layout, Costs(costs.agent_ns, 0, 0, 0), step_s, TRANSFER_PROCESSES_MAX).settle()
         yield {
             "Model, step, shards": f"{name}, {step_s} s, {shards}",
+            "Fragments": len(layout.fragments),
             "Interval": found.interval,
             "Interval with an infinitely fast syncer": fast.stretch * CONFIG.interval,
             "Rows per band": found.band_rows,
@@ -73,7 +84,7 @@ def fleet_rows(costs: Costs) -> Iterator[dict[str, object]]:
 def site_rows() -> Iterator[dict[str, object]]:
     """Yield what each job costs within its site."""
     for name, split, ranks in product(MODELS, SPLITS, RANKS):
-        site = Site(holdings_of(MODELS[name], split, ranks), CONFIG)
+        site = Site(holdings_of(MODELS[name], split, ranks), config_of(name))
         first, *others = site.copies_sent()
         yield {
             "Job": f"{name}, {split}, {ranks} ranks",

@@ -23,7 +23,7 @@ ROUND_TRIPS = 2.5
 BRIEF_NS = 10_000_000
 """A shorter transfer consists mostly of overhead, which fewer bits would not reduce."""
 CODER_BYTES_PER_S = 300e6
-"""On a faster link, coding would take about as long as sending."""
+"""On a faster link, one thread would take about as long to code as to send. Each shard's part has its own thread."""
 MAJORITY = 0.4
 """Share of the fleet's throughput whose links the run adapts to. Below a half, so that two equal machines never tie."""
 
@@ -35,21 +35,24 @@ class LinkFit(NamedTuple):
     upload_bytes: dict[int, int]
     """Size of the whole model by bits, finest first."""
     update_bytes: dict[int, int]
+    coders_bytes_per_s: float
+    """A faster link is not quantized."""
 
     @classmethod
     def of(cls, config: RunConfig, layout: Layout) -> LinkFit:
         def sizes(choices: Iterable[int]) -> dict[int, int]:
             return {bits: sum(wire_bytes(f, config.payload, bits) for f in layout.fragments) for bits in choices}
 
-        return cls(config.fragments, sizes(config.upload_bits), sizes(config.update_bits))
+        coders = max(1.0, min(config.shards, layout.size / layout.serial_size))
+        return cls(config.fragments, sizes(config.upload_bits), sizes(config.update_bits), coders * CODER_BYTES_PER_S)
 
     def down_to(self, bits: int) -> LinkFit:
         """Return these sizes without the precisions below `bits`, unless the run allows only those."""
-        kept = (
+        upload_bytes, update_bytes = (
             {b: size for b, size in each.items() if b >= bits} or each
             for each in (self.upload_bytes, self.update_bytes)
         )
-        return LinkFit(self.fragments, *kept)
+        return self._replace(upload_bytes=upload_bytes, update_bytes=update_bytes)
 
     def upload_bits(self, link: LinkSpeed, round_ns: float) -> int:
         """Return the most bits with which the link can upload every fragment in a round, or else the fewest."""
@@ -66,7 +69,7 @@ class LinkFit(NamedTuple):
         for bits, size_bytes in sizes_bytes.items():
             limit_ns = max(available_ns * (PLAIN_LOAD if bits == PLAIN else LOAD), self.fragments * BRIEF_NS)
             takes_ns = size_bytes * (1 if bits == PLAIN else ppm / MILLION) / bytes_per_s * 1e9 if bytes_per_s else 0.0
-            if takes_ns <= limit_ns or bytes_per_s > CODER_BYTES_PER_S:
+            if takes_ns <= limit_ns or bytes_per_s > self.coders_bytes_per_s:
                 break
         return bits, takes_ns
 

@@ -33,11 +33,14 @@ SLICES_PER_FRAGMENT = 4
 """Slices of at most a quarter of a fragment keep the balance within BALANCE_MAX."""
 SLICE_VALUES_MIN = 65_536
 SLICE_VALUES_MAX = 80_000_000
-"""A tensor stays on one shard, so a larger one would keep the other shards waiting. At a width of 8,192, slices of this
-size still have the same shorter side as their tall matrix."""
+"""A tensor stays on one shard, so a larger one would keep the other shards waiting."""
 SLICED_FRAGMENTS_MAX = 24
 TINY_FRAGMENTS_MAX = 6
 """Default limit on fragments below SLICE_VALUES_MIN. Each slot costs CPU time, however few bytes it merges."""
+SERIAL_VALUES_MIN = 200_000_000
+"""One thread sends fewer values to a fleet within seconds, so they are no reason for larger fragments."""
+SHARDED_FRAGMENTS_MIN, SHARDED_FRAGMENT_VALUES_MAX = 6, 3_000_000_000
+"""Limits on larger fragments for the sake of the shards. Their buffers take the memory of each site's first node."""
 SMALL_VALUES = 16_384
 """Mean size of a fragment's tensors below which they are copied together."""
 DTYPES = ("float32", "float16", "bfloat16", "float64")
@@ -233,6 +236,11 @@ class Layout:
         return tuple(fragment.parameters.size for fragment in self.fragments)
 
     @property
+    def serial_size(self) -> int:
+        """Sum of each fragment's largest tensor: the values per round that no number of shards can divide."""
+        return sum(max(tensor.size for tensor in fragment.tensors) for fragment in self.fragments)
+
+    @property
     def buffer_sizes(self) -> tuple[int, ...]:
         """Buffer values per fragment."""
         return tuple(fragment.buffers.size for fragment in self.fragments)
@@ -309,19 +317,25 @@ def _of_kind(tensors: Iterable[TensorSpec], kind: str) -> list[TensorSpec]:
     return [tensor for tensor in tensors if tensor.kind == kind]
 
 
+def _rows_per_shard(rows: int, columns: int) -> int:
+    """Return the rows of each slice. Those of a tall matrix stay tall, because bands of rows would raise the loss."""
+    slices = ceil(rows * columns / SLICE_VALUES_MAX)
+    return ceil(rows / (min(slices, rows // columns) if rows > columns else slices))
+
+
 def _sliced(tensors: Sequence[TensorSpec], fragments: int) -> Iterator[TensorSpec]:
     """Yield the tensors, with slices in place of the parameters that would unbalance the fragments or the shards."""
     mean = sum(tensor.size for tensor in _of_kind(tensors, PARAMETER)) // fragments
     slice_values = max(SLICE_VALUES_MIN, mean // SLICES_PER_FRAGMENT)
     for tensor in tensors:
-        unbalances = tensor.size > max(BALANCE_MAX * mean, slice_values)
-        if tensor.kind != PARAMETER or not (unbalances or tensor.size > SLICE_VALUES_MAX) or tensor.shape[0] == 1:
+        rows = tensor.shape[0] if tensor.kind == PARAMETER and tensor.shape else 1
+        count = _rows_per_shard(rows, tensor.size // rows)
+        if tensor.size > max(BALANCE_MAX * mean, slice_values):
+            count = min(count, max(1, slice_values * rows // tensor.size))
+        if count == rows:
             yield tensor
-            continue
-        rows = tensor.shape[0]
-        count = ceil(rows / ceil(tensor.size / SLICE_VALUES_MAX))
-        count = min(count, max(1, slice_values * rows // tensor.size)) if unbalances else count
-        yield from (tensor.slice_rows(first, min(count, rows - first)) for first in range(0, rows, count))
+        else:
+            yield from (tensor.slice_rows(first, min(count, rows - first)) for first in range(0, rows, count))
 
 
 def _assign(tensors: Sequence[TensorSpec], fragments: int) -> list[list[TensorSpec]]:
@@ -366,10 +380,21 @@ def largest_balanced_fragments(tensors: Sequence[TensorSpec], limit: int, divide
     return 1
 
 
-def fragments_of(tensors: Sequence[TensorSpec], interval: int) -> int:
-    """Return the default P: the largest that divides the interval and splits the tensors evenly."""
-    worthwhile = max(TINY_FRAGMENTS_MAX, sum(tensor.size for tensor in tensors) // SLICE_VALUES_MIN)
-    return largest_balanced_fragments(tensors, limit=min(interval, worthwhile), divides=interval)
+def fragments_of(tensors: Sequence[TensorSpec], interval: int, shards: int = 1) -> int:
+    """Return the default P: the largest that divides the interval, splits the tensors evenly and keeps the shards busy.
+
+    A tensor stays on one shard, and a site downloads one fragment at a time. So if a fragment has too few tensors, most
+    shards wait. Downloads are half of their work, and uploads do overlap.
+    """
+    values = sum(tensor.size for tensor in tensors)
+    worthwhile = max(TINY_FRAGMENTS_MAX, values // SLICE_VALUES_MIN)
+    fragments = largest_balanced_fragments(tensors, limit=min(interval, worthwhile), divides=interval)
+    while shards > 1 and make_layout(tensors, fragments).serial_size > max(2 * values / shards, SERIAL_VALUES_MIN):
+        fewer = largest_balanced_fragments(tensors, limit=fragments - 1, divides=interval)
+        if fewer < SHARDED_FRAGMENTS_MIN or values > fewer * SHARDED_FRAGMENT_VALUES_MAX:
+            break
+        fragments = fewer
+    return fragments
 
 
 def balance_warning(layout: Layout) -> str | None:

@@ -58,8 +58,8 @@ def _distribute(fragment: Fragment, totals: list[int]) -> list[Part]:
     bundles = sorted(_bundles(fragment, ranges), key=lambda bundle: (-_values(ranges, bundle), bundle))
     for bundle in bundles:
         values = _values(ranges, bundle)
-        # Slices differ by a row. Without rounding, the shard that got the shorter one would always get the odd one too.
-        _, _, shard = min((round(own / values, 1), totals[each], each) for each, own in enumerate(in_fragment))
+        # Large bundles differ a little. Without rounding, the shards that got the smaller ones would always get more.
+        _, _, shard = min((round(own / values), totals[each], each) for each, own in enumerate(in_fragment))
         in_fragment[shard] += values
         totals[shard] += values
         assigned[shard] += bundle

@@ -146,7 +146,7 @@ class Bootstrap:
             is_given = config.stretch_max != STRETCH_MAX or "fragments" in self._options.settings
             config = adapted(config, length, hello.recipe, hello.tensors, keeps_interval=is_given)
             if "fragments" not in self._options.settings:
-                config = replace(config, fragments=fragments_of(hello.tensors, config.interval))
+                config = replace(config, fragments=fragments_of(hello.tensors, config.interval, config.shards))
             config = config.with_length(length)
             layout = make_layout(hello.tensors, config.fragments, hello.extra)
             check_memory(config, layout)
