@@ -78,7 +78,7 @@ ROWS = FLEET_ROWS | {
         against=UNSLICED,
         translations=(True,),
     ),
-    "llama-wide-long": Row("Llama, 8 learners, width 256, 3,072 steps", "llama-256-long", settings=UNSLICED),
+    "llama-wide-long": Row("Llama, 8 learners, width 256, 1,536 steps", "llama-256-long", settings=UNSLICED),
     **{f"muon-{n}": Row(f"Llama with Muon, {n} learners", "llama-muon", n) for n in (2, 8)},
     "muon-average": Row("Llama with Muon, 2 learners, plain averaging", "llama-muon", **AVERAGING),
     "no-decay": Row("Llama with Muon, 2 learners, no weight decay, 384 steps", "llama-muon-short", 2),
