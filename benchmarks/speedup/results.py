@@ -110,9 +110,9 @@ RECIPES = {
     "llama-muon-short": Recipe(
         "Llama, Muon, no weight decay", functools.partial(Pretraining, model=Llama, inner="muon", decay=0), 384, 16e-3
     ),
-    "llama-256": Recipe("Llama, width 256", functools.partial(Pretraining, model=Llama, width=256), 768, 4e-3),
+    "llama-256": Recipe("Llama, width 256", functools.partial(Pretraining, model=Llama, width=256), 768, 2e-3),
     "llama-256-long": Recipe(
-        "Llama, width 256, 1,536 steps", functools.partial(Pretraining, model=Llama, width=256), 1536, 4e-3
+        "Llama, width 256, 1,536 steps", functools.partial(Pretraining, model=Llama, width=256), 1536, 2e-3
     ),
     "gan": Recipe("Tiny GAN", lambda _: Gan(), 600, 5e-4, ("2",), False),
     "small-data": Recipe("Classifier, 2,048 samples", lambda _: SmallData(), 640, 1e-2, ("2",), False),
