@@ -29,7 +29,7 @@ from benchmarks.speed.rehearsal.fleet import SITES, Costs, Fleet
 from benchmarks.speed.rehearsal.jobs import MODELS, SPLITS, holdings_of, tensors_of
 from benchmarks.speed.rehearsal.site import CONFIG, Site
 
-SHARDS = {"8B": 32, "30B": 64, "70B": 64}
+SHARDS = {"8B": 32, "30B": 64, "70B": 96}
 FLEETS = (("8B", 2), ("30B", 2), ("70B", 10), ("70B", 2))
 """Model, and seconds per step."""
 RANKS = (64, 512)
