@@ -29,9 +29,8 @@ from benchmarks.speed.rehearsal.fleet import SITES, Costs, Fleet
 from benchmarks.speed.rehearsal.jobs import MODELS, SPLITS, holdings_of, tensors_of
 from benchmarks.speed.rehearsal.site import CONFIG, Site
 
-SHARDS = {"8B": 32, "30B": 64, "70B": 96}
-FLEETS = (("8B", 2), ("30B", 2), ("70B", 10), ("70B", 2))
-"""Model, and seconds per step."""
+FLEETS = (("8B", 2, 32), ("30B", 2, 64), ("70B", 10, 64), ("70B", 2, 96))
+"""Model, seconds per step, and shards."""
 RANKS = (64, 512)
 
 
@@ -57,14 +56,16 @@ def measure_costs() -> Costs:
 
 @cache
 def config_of(name: str) -> RunConfig:
-    """Return the settings with the fragments that a syncer would choose for this model."""
-    return replace(CONFIG, fragments=fragments_of(tensors_of(MODELS[name]), CONFIG.interval, SHARDS[name]))
+    """Return the settings with the fragments of this model's first fleet."""
+    shards = next(shards for model, _, shards in FLEETS if model == name)
+    return replace(CONFIG, fragments=fragments_of(tensors_of(MODELS[name]), CONFIG.interval, shards))
 
 
 def fleet_rows(costs: Costs) -> Iterator[dict[str, object]]:
     """Yield what each fleet does."""
-    for name, step_s in FLEETS:
-        shards, layout = SHARDS[name], make_layout(tensors_of(MODELS[name]), config_of(name).fragments)
+    for name, step_s, shards in FLEETS:
+        tensors = tensors_of(MODELS[name])
+        layout = make_layout(tensors, fragments_of(tensors, CONFIG.interval, shards))
         found = Fleet(layout, costs, step_s, shards).rehearse()
         fast = Fleet(layout, Costs(costs.agent_ns, 0, 0, 0), step_s, TRANSFER_PROCESSES_MAX).settle()
         yield {

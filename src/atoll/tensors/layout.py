@@ -39,7 +39,7 @@ TINY_FRAGMENTS_MAX = 6
 """Default limit on fragments below SLICE_VALUES_MIN. Each slot costs CPU time, however few bytes it merges."""
 SERIAL_VALUES_MIN = 200_000_000
 """One thread sends fewer values to a fleet within seconds, so they are no reason for larger fragments."""
-SHARDED_FRAGMENTS_MIN, SHARDED_FRAGMENT_VALUES_MAX = 6, 3_000_000_000
+SHARDED_FRAGMENTS_MIN, SHARDED_FRAGMENT_VALUES_MAX = 6, 6_000_000_000
 """Limits on larger fragments for the sake of the shards. Their buffers take the memory of each site's first node."""
 SMALL_VALUES = 16_384
 """Mean size of a fragment's tensors below which they are copied together."""
