@@ -64,5 +64,5 @@ def test_failed_transfer__is_never_ready__so_it_is_not_announced() -> None:
     event = TransferEvent(future := Future[None]())
     assert not event.query()
     future.set_exception(LinkLostError("it ended"))
-    with pytest.raises(RunError, match="cannot be reached"):
+    with pytest.raises(RunError, match="is unreachable"):
         event.query()

@@ -37,11 +37,19 @@ def test_large_embedding__no_longer_limits_the_number_of_fragments() -> None:
 
 
 @pytest.mark.parametrize(
-    ("shape", "rows"), [((28672, 8192), {9558, 9556}), ((11008, 8192), {11008}), ((8192, 11008), {4096})]
+    ("shape", "rows"),
+    [((28672, 8192), {9558, 9556}), ((24577, 8192), {12289, 12288}), ((11008, 8192), {11008}), ((8192, 11008), {4096})],
 )
 def test_huge_matrix__is_sliced_for_the_shards__but_stays_tall(shape: tuple[int, int], rows: set[int]) -> None:
     [fragment] = make_layout([TensorSpec("weight", shape, "float32")], 1).fragments
     assert {tensor.shape[0] for tensor in fragment.tensors} == rows
+
+
+@pytest.mark.parametrize("kind", ["parameter", "buffer"])
+def test_shards__get_no_larger_fragments_if_that_would_not_spread_them(kind: str) -> None:
+    specs = [TensorSpec(f"w{index}", (1024, 1024), "float32") for index in range(600)]
+    specs.append(TensorSpec("table", (262144, 1152), "float32", kind=kind))
+    assert fragments_of(specs, 24, shards=16) == 24
 
 
 def test_files__hold_the_whole_tensor(tmp_path: Path) -> None:

@@ -194,7 +194,7 @@ def runnable(command: list[str]) -> list[str]:
 
 
 def check_nodes(command: Sequence[str], learners: int) -> None:
-    """Raise ConfigError if the command has several nodes, and their launchers would not form one learner."""
+    """Raise ConfigError if a command with several nodes lacks a ticket or a name, or asks for several learners."""
     if (site := site_of(command, os.environ)) is None:
         return
     learner = f"a learner on {site.nodes} nodes"
@@ -205,7 +205,9 @@ def check_nodes(command: Sequence[str], learners: int) -> None:
     if not os.environ.get("ATOLL_NAME"):
         raise ConfigError(f"{learner} needs a name; set ATOLL_NAME to the same one on all nodes")
     if learners > 1:
-        raise ConfigError(f"learners={learners} would start the node of {learner} several times; use --learners 1")
+        raise ConfigError(
+            f"learners={learners} would start this node several times, but it belongs to {learner}; use --learners 1"
+        )
 
 
 def default_run_dir(command: Sequence[str]) -> Path:

@@ -36,7 +36,7 @@ class LinkFit(NamedTuple):
     """Size of the whole model by bits, finest first."""
     update_bytes: dict[int, int]
     coders_bytes_per_s: float
-    """A faster link is not quantized."""
+    """Link speed above which transfers are not quantized."""
 
     @classmethod
     def of(cls, config: RunConfig, layout: Layout) -> LinkFit:

@@ -38,7 +38,9 @@ SLICED_FRAGMENTS_MAX = 24
 TINY_FRAGMENTS_MAX = 6
 """Default limit on fragments below SLICE_VALUES_MIN. Each slot costs CPU time, however few bytes it merges."""
 SERIAL_VALUES_MIN = 200_000_000
-"""One thread sends fewer values to a fleet within seconds, so they are no reason for larger fragments."""
+"""Serial size below which fragments are not enlarged, because one thread sends that many values within seconds."""
+SERIAL_SHARE_MAX = 0.85
+"""Larger fragments must lower the serial size below this share."""
 SHARDED_FRAGMENTS_MIN, SHARDED_FRAGMENT_VALUES_MAX = 6, 6_000_000_000
 """Limits on larger fragments for the sake of the shards. Their buffers take the memory of each site's first node."""
 SMALL_VALUES = 16_384
@@ -237,8 +239,8 @@ class Layout:
 
     @property
     def serial_size(self) -> int:
-        """Sum of each fragment's largest tensor: the values per round that no number of shards can divide."""
-        return sum(max(tensor.size for tensor in fragment.tensors) for fragment in self.fragments)
+        """Sum of each fragment's largest parameter: the values per round that no number of shards can divide."""
+        return sum(max(tensor.size for tensor in fragment.parameters.tensors) for fragment in self.fragments)
 
     @property
     def buffer_sizes(self) -> tuple[int, ...]:
@@ -318,9 +320,10 @@ def _of_kind(tensors: Iterable[TensorSpec], kind: str) -> list[TensorSpec]:
 
 
 def _rows_per_shard(rows: int, columns: int) -> int:
-    """Return the rows of each slice. Those of a tall matrix stay tall, because bands of rows would raise the loss."""
+    """Return the rows per slice. Slices of a tall matrix stay tall, so that its bands keep their orientation."""
     slices = ceil(rows * columns / SLICE_VALUES_MAX)
-    return ceil(rows / (min(slices, rows // columns) if rows > columns else slices))
+    tall_slices = max(1, rows // (columns + slices))  # rounding shortens the last one
+    return ceil(rows / (min(slices, tall_slices) if rows > columns else slices))
 
 
 def _sliced(tensors: Sequence[TensorSpec], fragments: int) -> Iterator[TensorSpec]:
@@ -384,17 +387,24 @@ def fragments_of(tensors: Sequence[TensorSpec], interval: int, shards: int = 1) 
     """Return the default P: the largest that divides the interval, splits the tensors evenly and keeps the shards busy.
 
     A tensor stays on one shard, and a site downloads one fragment at a time. So if a fragment has too few tensors, most
-    shards wait. Downloads are half of their work, and uploads do overlap.
+    shards wait. Downloads are only half of a shard's work, so the serial size may be twice a shard's share.
     """
     values = sum(tensor.size for tensor in tensors)
     worthwhile = max(TINY_FRAGMENTS_MAX, values // SLICE_VALUES_MIN)
     fragments = largest_balanced_fragments(tensors, limit=min(interval, worthwhile), divides=interval)
-    while shards > 1 and make_layout(tensors, fragments).serial_size > max(2 * values / shards, SERIAL_VALUES_MIN):
-        fewer = largest_balanced_fragments(tensors, limit=fragments - 1, divides=interval)
-        if fewer < SHARDED_FRAGMENTS_MIN or values > fewer * SHARDED_FRAGMENT_VALUES_MAX:
+    return fragments if shards == 1 else _fewer_fragments(tensors, fragments, interval, 2 * values / shards)
+
+
+def _fewer_fragments(tensors: Sequence[TensorSpec], fragments: int, interval: int, serial_goal: float) -> int:
+    """Lower P until the serial size reaches its goal. That does not help if the slices of an embedding just grow."""
+    layout, fewer = make_layout(tensors, fragments), fragments
+    while layout.serial_size > max(serial_goal, SERIAL_VALUES_MIN):
+        fewer = largest_balanced_fragments(tensors, limit=fewer - 1, divides=interval)
+        if fewer < SHARDED_FRAGMENTS_MIN or layout.size > fewer * SHARDED_FRAGMENT_VALUES_MAX:
             break
-        fragments = fewer
-    return fragments
+        if (other := make_layout(tensors, fewer)).serial_size < SERIAL_SHARE_MAX * layout.serial_size:
+            layout = other
+    return len(layout.fragments)
 
 
 def balance_warning(layout: Layout) -> str | None:

@@ -29,7 +29,7 @@ from atoll.protocol.messages import RowsGranted
 from atoll.protocol.validation import WireError
 
 ORDER_BYTES_MAX = 128 * 1024 * 1024
-RESTART_RANKS = "start all its ranks again (`atoll run` does)"
+RESTART_RANKS = "restart all of the learner's ranks (`atoll run` does this automatically)"
 _LENGTH = struct.Struct("<I")
 
 
