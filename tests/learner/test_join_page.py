@@ -37,8 +37,8 @@ def names() -> dict[str, Any]:
     loader = [(inputs, targets)] * 3
     return {
         "model": model, "optimizer": optimizer, "loader": loader, "torch": torch,
-        "loss_of": nn.functional.cross_entropy,
-        "inputs": inputs, "loss": torch.tensor(1.0), "fresh_model": nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 2)),
+        "loss_of": nn.functional.cross_entropy, "inputs": inputs,
+        "targets": targets, "loss": torch.tensor(1.0), "fresh_model": nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 2)),
     }  # fmt: skip
 
 
