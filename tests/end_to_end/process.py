@@ -58,6 +58,22 @@ def fall_ill(flag: str, how: int) -> None:
         setattr(os, name, ailing(getattr(os, name)))
 
 
+def stall_checkpoints(flag: str) -> None:
+    """While the file `flag` exists, no file of a checkpoint is written."""
+    from atoll.syncer.shard import checkpointer
+
+    write = checkpointer.write_tensors
+
+    def stalling(path: Path, tensors: Any) -> str:
+        if os.path.exists(flag):
+            say("stalled", checkpoint=path.parent.name)
+        while os.path.exists(flag):
+            time.sleep(0.1)
+        return write(path, tensors)
+
+    checkpointer.write_tensors = stalling
+
+
 def syncer(
     run_dir: str,
     settings: dict[str, Any],
@@ -66,12 +82,15 @@ def syncer(
     dies: list[Any] | None = None,
     ill: list[Any] | None = None,
     init: str | None = None,
+    stalls: str | None = None,
 ) -> int:
     from atoll.syncer.driver import serve
     from atoll.syncer.options import SyncerOptions
 
     if ill is not None:
         fall_ill(*ill)
+    if stalls is not None:
+        stall_checkpoints(stalls)
     if dies is not None:
         die_at(*dies)
     options = SyncerOptions(
@@ -205,6 +224,7 @@ def rank(
     machines: int = 1,
     late: bool = False,
     width: int = 10,
+    dies: list[Any] | None = None,
 ) -> int:
     """One rank of a learner of `count`. how: plain (nobody averages gradients) | ddp | fsdp | hsdp | tp.
 
@@ -219,6 +239,8 @@ def rank(
     from atoll.tensors.hashing import digest_text
 
     os.environ |= {"ATOLL_MACHINE": str(number * machines // count), "MASTER_ADDR": "127.0.0.1"}
+    if dies is not None:
+        die_at(*dies)
     if late:
         from atoll.learner.pytorch import copy_path
         from tests.devices.stand_in import late_accelerator

@@ -82,6 +82,28 @@ def test_one_rank_dies__the_other_ends_with_its_name__and_both_come_back(start, 
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("victim", "call"),
+    [
+        pytest.param(1, ("RankSocket", "send_bytes", 1), id="relay, while joining"),
+        pytest.param(1, ("RankSocket", "send_bytes", 7), id="relay, between its two replicas"),
+        pytest.param(0, ("RankSocket", "send_bytes", 4), id="source"),
+        pytest.param(3, ("RankSocket", "receive_into", 4), id="leaf"),
+    ],
+)
+def test_a_rank_dies_in_a_relay__none_hangs__and_all_come_back(start, served, tmp_path, victim, call) -> None:
+    """Each rank has a machine of its own, so rank 1 passes the updates on to ranks 2 and 3."""
+    given = {"address": f"127.0.0.1:{served.lines[0]['port']}", "count": 4, "meet": str(tmp_path / "meet")}
+    given |= {"name": "ddp", "machines": 4, "step_s": 0.05}
+    dies = {victim: ["after", "atoll.learner.ranks.messages", *call]}
+    every = [start("rank", number=number, dies=dies.get(number), **given) for number in range(4)]
+    assert [process.wait() for process in every] == [-9 if number == victim else 1 for number in range(4)]
+    again = ranks(start, served, tmp_path / "again", "ddp", 4, machines=4, join={"name_wait_s": 30.0})
+    assert len({process.expect("done")["hash"] for process in again}) == 1
+    assert served.wait() == 0
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(("how", "first", "second", "words"), [
     ("fsdp", {}, {"nan_at": 12}, r"DivergedError.*step 12 .*not finite"),
     ("plain", {}, {}, r"ConfigError.*hold different values.*DistributedDataParallel"),

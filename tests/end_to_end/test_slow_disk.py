@@ -5,9 +5,12 @@ from __future__ import annotations
 import errno
 
 import pytest
+from safetensors import safe_open
 
+from atoll.syncer.shard.checkpointer import HELD_BYTES_MIN, STATE_BYTES
 from tests.end_to_end.test_reconnect import FAST, counts_add_up
 from tests.end_to_end.test_restart import merged_slots, nothing_counts_twice
+from tests.tapes import tape_lines
 from tests.waiting import wait_for
 
 
@@ -37,3 +40,26 @@ def test_disk__ill_for_a_while__learners_train_on_and_merging_recovers_by_itself
     nothing_counts_twice(run)
     counts_add_up(run)
     assert merged_slots(run)[-1].slot > 100, "the last round of the run"
+
+
+@pytest.mark.slow
+@pytest.mark.alone
+def test_large_checkpoint__that_all_merges_overtake__keeps_the_momentum(start, tmp_path) -> None:
+    run, flag, width, fragments = tmp_path / "run", tmp_path / "stall", 3584, 4
+    assert (fragments - 1) * width**2 * STATE_BYTES > HELD_BYTES_MIN
+    syncer = start("syncer", settings={"steps": 10**6, "interval": 8, "fragments": fragments}, stalls=str(flag))
+    start("learner", address=f"127.0.0.1:{syncer.expect('listening')['port']}", name="a", width=width)
+
+    def merge_all() -> None:
+        before = len(tape_lines(run, "slotline"))
+        merged = lambda: {line["fragment"] for line in tape_lines(run, "slotline")[before:] if line["merged"]}  # noqa: E731
+        wait_for(lambda: len(merged()) == fragments, "a merge of each fragment", of=syncer.popen)
+
+    merge_all()
+    flag.touch()
+    name = syncer.expect("stalled")["checkpoint"]
+    merge_all()
+    flag.unlink()
+    wait_for(lambda: name in str(tape_lines(run, "checkpointline")), "the checkpoint", of=syncer.popen)
+    files = list((run / "checkpoints" / name).iterdir())
+    assert [{"theta", "momentum"} <= set(safe_open(file, "numpy").keys()) for file in files] == [True] * fragments

@@ -30,6 +30,7 @@ from tests.waiting import wait_for
         ("accelerate launch --num_machines 2 --machine_rank 1 --main_process_ip h t.py", Site(2, "h", 30500, 1)),
         ("torchrun --nnodes 2 --node-rank 0 --rdzv-backend c10d --rdzv-endpoint h t.py", Site(2, "h", 30400, None)),
         ("torchrun --nnodes 2 --rdzv-backend etcd --rdzv-endpoint h:2379 t.py", None),
+        ("python -m accelerate.commands.launch --num_machines 2 --main_process_ip h t.py", Site(2, "h", 30500, None)),
         ("accelerate launch --config_file c.yaml --num_machines 2 --machine_rank 1 t.py", None),
         ("torchrun --nproc-per-node 8 t.py --num_machines 4", None),
         ("torchrun --nproc-per-node 8 -m train --nnodes 4", None),

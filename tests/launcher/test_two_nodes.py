@@ -19,6 +19,14 @@ from tests.wan.links import HUB, LINKS, Machine, connect_sites, environment, mis
 
 SCRIPT = Path(__file__).parent.parent / "scripts/two_nodes.py"
 MERGED_STEPS = 60
+LAUNCHES = {
+    "static": "torch.distributed.run --nnodes 2 --node-rank {node} --master-addr {master}",
+    "c10d": "torch.distributed.run --nnodes 2 --rdzv-backend c10d --rdzv-endpoint {master} --local-addr {own} "
+    "--rdzv-conf is_host={is_first}",
+    "accelerate": "accelerate.commands.launch --multi_gpu --num_processes 2 --num_machines 2 --machine_rank {node} "
+    "--main_process_ip {master} --main_process_port 29500",
+}
+"""The namespaces share a host name, so c10d must be told their addresses."""
 
 
 class Site:
@@ -31,19 +39,19 @@ class Site:
         wait_for((folder / "run/listening.json").exists, "the syncer listens", of=syncer)
         self.launchers: dict[int, subprocess.Popen[str]] = {}
         self.disks: dict[int, Path] = {}
+        self.launch = LAUNCHES["static"]
         self._seen: set[str] = set()
 
     def start(self, node: int) -> None:
         """Start a node with an empty disk."""
         disk = self.disks[node] = self._folder / f"disk{len(list(self._folder.iterdir()))}"
         disk.mkdir()
-        options = (
-            f"-m torch.distributed.run --nnodes 2 --node-rank {node} --master-addr {self.machines[0].address}".split()
-        )
+        addresses = {"master": self.machines[0].address, "own": self.machines[node].address}
+        options = self.launch.format(node=node, is_first=int(not node), **addresses).split()
         environ = environment() | {"ATOLL_JOIN": (self._folder / "run/ticket").read_text(), "ATOLL_NAME": "paris"}
         environ |= {"ATOLL_MACHINE": str(node), "GLOO_SOCKET_IFNAME": self.machines[node].device}
         with (disk / "console").open("w") as console:
-            command = sys.executable, "-m", "atoll", "run", "--", sys.executable, *options, SCRIPT
+            command = sys.executable, "-m", "atoll", "run", "--", sys.executable, "-m", *options, SCRIPT
             launcher = self.machines[node].start(*command, cwd=disk, env=environ, stdout=console, stderr=console)
         self.launchers[node] = launcher
 
@@ -120,6 +128,20 @@ def test_a_site__trains_again_after_each_of_ten_faults(site: Site) -> None:
     subprocess.run([*site.machines[0].prefix, sys.executable, "-m", "atoll", "stop", site._folder / "run"], check=True)
     for node in (0, 1):
         assert (site.launchers[node].wait(90), "the run is over" in site.console(node)) == (0, True), site.console(node)
+
+
+@pytest.mark.slow
+@pytest.mark.alone
+@pytest.mark.parametrize("launch", ["c10d", "accelerate"])
+def test_other_launchers__train_again_after_either_node_is_replaced(site: Site, launch: str) -> None:
+    site.launch = LAUNCHES[launch]
+    for node in (1, 0):
+        site.start(node)
+    for node in (1, 0):
+        site.train(MERGED_STEPS)
+        assert "starts on all 2 nodes" in site.console(node)
+        site.replace(node, "is killed")
+    site.train(MERGED_STEPS)
 
 
 @pytest.mark.slow

@@ -12,7 +12,9 @@ PORT_SHIFT = 1000
 REMOTE_STARTERS = frozenset({"srun", "mpirun", "mpiexec", "ssh", "pdsh"})
 """With these in front of torchrun, one launcher starts all nodes."""
 LAUNCH = re.compile(
-    r"\b(?:torchrun|torch\.distributed\.(?:run|launch)|accelerate[ -]launch)(\s.*?)(?:\S\.py\b|\s-m\s|$)", re.DOTALL
+    r"\b(?:torchrun|torch\.distributed\.(?:run|launch)|accelerate(?:[ -]|\.commands\.)launch)"
+    r"(\s.*?)(?:\S\.py\b|\s-m\s|$)",
+    re.DOTALL,
 )
 """Matches the options of the launcher, up to the script."""
 ADDRESS = re.compile(r"\[?([\w.:-]+?)]?(?::(\d+))?")
