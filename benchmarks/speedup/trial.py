@@ -178,8 +178,8 @@ class TraineeBody(ModelBody):
         if not steps and not self._world.config.keep_recipe:
             self._progress_at_join = core.progress
         batch = self._fault.batch(*self._reader.draw(tokens // self._row_tokens))
-        translation, warmup = Translation(core.batch_ratio), warmup_factor(steps, self._progress_at_join)
-        self._hyperparameters.follow(core.lr_factor * translation.lr_factor, warmup, translation)
+        translation, warmup = Translation(core.run_progress.batch_ratio), warmup_factor(steps, self._progress_at_join)
+        self._hyperparameters.follow(core.run_progress.lr_factor * translation.lr_factor, warmup, translation)
         self.trainee.train(core.progress, batch)
         return self._decay.take(self._hyperparameters.step_decay_factor)
 

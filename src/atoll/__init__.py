@@ -12,7 +12,8 @@ from atoll.common.version import __version__
 from atoll.errors import require
 
 if TYPE_CHECKING:
-    from atoll.learner.data.sampler import Sampler, files
+    from atoll.learner.data.file_stream import files
+    from atoll.learner.data.sampler import Sampler
     from atoll.learner.options import JoinOptions
     from atoll.learner.pytorch.api import Learner
     from atoll.learner.pytorch.join import join
@@ -25,7 +26,7 @@ _MODULES = {
     "Learner": "pytorch.api",
     "JoinOptions": "options",
     "Sampler": "data.sampler",
-    "files": "data.sampler",
+    "files": "data.file_stream",
 }
 
 

@@ -17,6 +17,7 @@ from safetensors.torch import load_file
 from tokenizers import Tokenizer, models, pre_tokenizers
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
+from atoll.cli.rollback import checkpoints_of
 from atoll.launcher.environment import HOOK
 from tests.launcher.looking import merges
 from tests.ports import free_port
@@ -162,6 +163,28 @@ def test_other_data__is_divided__and_keeps_its_weights(titan, tmp_path: Path, re
     assert min(len(steps_of(tmp_path, rank)) for rank in ("l1.0", "l2.0")) > 20
     assert len(set(rows := rows_of(tmp_path))) > 0.98 * len(rows)
     assert sum(file < 10 for file, _ in rows) / len(rows) == pytest.approx(share, abs=0.08)
+
+
+@pytest.mark.slow
+@pytest.mark.alone
+def test_two_sites__roll_back__skip_data__lower_the_rate__and_anneal(titan, start_atoll, tmp_path: Path) -> None:
+    process = titan("mixed", "--learners", "2", steps=160)
+    wait_for(lambda: min(len(steps_of(tmp_path, f"l{n}.0")) for n in "12") > 60, "steps", of=process, deadline_s=400)
+    assert start_atoll("stop", "run", "--pause").wait(200) == 0
+    process.communicate(timeout=200)
+    before = rows_of(tmp_path)
+    for file in tmp_path.glob("*.steps"):
+        file.unlink()
+    oldest = str(checkpoints_of(tmp_path / "run")[0].slot)
+    output_of(start_atoll("rollback", "run", "--to", oldest, "--skip-data", "--lr-scale", "0.5"))
+    output = output_of(titan("annealed", "--learners", "2", steps=160))
+    assert output.count("reads a new source") == 1
+    for name in ("l1.0", "l2.0"):
+        first, *_, last = steps_of(tmp_path, name)
+        assert (first["adam_steps"], last["logged_lr"]) == (0, pytest.approx(last["lr"] / 2))
+    old = [row for row in rows_of(tmp_path) if row[0] not in (8, 9)]
+    assert len(old) / len(rows_of(tmp_path)) == pytest.approx(0.5, abs=0.02)
+    assert len({row for row in old if row[0] >= 10} & set(before)) < 0.1 * len(before)
 
 
 @pytest.mark.slow

@@ -52,12 +52,13 @@ def test_no_row_is_lost__and_few_come_twice(start_atoll, tmp_path: Path) -> None
     assert process.returncode == 0, out
     assert not list((run / "contributions").iterdir()), "nobody asked the second syncer to keep them"
     ledger, times = ledger_of(run), received(rows)
-    still_open = [each.start for each in ledger.free]
-    epochs = min([ledger.next, *still_open]) // ROWS
+    [source] = ledger.sources.values()
+    still_open = [each.start for each in source.free]
+    epochs = min([source.next, *still_open]) // ROWS
     assert epochs >= 2
     assert min(times[row] for row in range(ROWS)) >= epochs
     unreported = 3 * 8 * 8
-    assert times.total() <= ledger.next + ledger.repeated + unreported
+    assert times.total() <= source.next + ledger.repeated + unreported
 
 
 @pytest.mark.slow

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 import itertools
 import random
 from collections import Counter
@@ -21,12 +22,76 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
+from atoll.learner.data.leases import Leases
 from atoll.learner.pytorch.data import replay
 from atoll.learner.pytorch.data.order import DataOrder
+from atoll.protocol.messages import RowsGranted, SessionId
+from atoll.storage.tape.data_ledger import DataLedger, offer
+from atoll.storage.tape.data_state import RowSource
+from atoll.storage.tape.records import DataLine, DataReadLine, DataReturnLine
 from tests.learner.test_shared_rows import Reader
-from tests.learner.test_stream_leases import LIVES, Fleet
+from tests.learner.test_stream_leases import LIVES
 
 ROWS, BATCH = range(4001), 8
+
+
+class Learner(Leases):
+    """A learner whose requests are answered one step later."""
+
+    run_id, rank = "r", 0
+
+    def __init__(self, fleet: Fleet, loader: Any) -> None:
+        super().__init__()
+        self.fleet, self.session, self.answer = fleet, SessionId("a", len(fleet.learners)), None
+        order = DataOrder(self, seed=lambda: self.session.generation, epochs=lambda: fleet.epochs)
+        self.batches = order.batches(loader, by_epoch=True)
+
+    def wait_for_rows(self) -> None:
+        self.exchange()
+        self.exchange()
+
+    def exchange(self) -> None:
+        ledger = self.fleet.ledger
+        if self.answer is not None:
+            self.granted(self.answer)
+        self.answer = None
+        ledger.feed(DataReadLine(0, self.session, self.rows.read))
+        if request := self.rows.request(0):
+            source = ledger.sources.setdefault(1, RowSource(1, request.dataset_rows))
+            ranges = offer(source, request.wanted, request.least, self.fleet.size, int(self.fleet.epochs * source.rows))
+            ledger.feed(DataLine(0, self.session, request.number, 1, ranges))
+            self.answer = RowsGranted(request.number, ranges)
+
+    def step(self) -> list[int]:
+        batch = next(self.batches)
+        self.steps += 1
+        self.rows.stepped(self.drawn, self.steps * 10**9)
+        self.fleet.passes += self.take_passes()
+        self.exchange()
+        return [int(row) for row in (batch["row"] if isinstance(batch, dict) else batch)]
+
+
+class Fleet:
+    def __init__(self, make: Callable[[], Any], epochs: float = 1.0) -> None:
+        self.make, self.epochs, self.ledger = make, epochs, DataLedger()
+        self.learners: list[Learner] = []
+        self.passes, self.size = 0.0, 0
+
+    def train(self, lives: list[tuple[int, int, float]]) -> Counter[int]:
+        """Return how often each row was trained on. lives: start, duration of a step, and death of each session."""
+        due, rows, running = [(start, index) for index, (start, *_) in enumerate(lives)], Counter(), {}
+        heapq.heapify(due)
+        self.size = sum(not start for start, *_ in lives)
+        while self.passes < self.epochs - 1e-9:
+            now, index = heapq.heappop(due)
+            if index not in running:
+                self.learners.append(running.setdefault(index, Learner(self, self.make())))
+            if now >= lives[index][2]:
+                self.ledger.feed(DataReturnLine(0, running[index].session, 2**60))
+                continue
+            rows.update(running[index].step())
+            heapq.heappush(due, (now + lives[index][1], index))
+        return rows
 
 
 class InPlace:

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 
 import atoll
 from atoll.errors import ConfigError
-from atoll.learner.data import leases, sampler
+from atoll.learner.data import leases
 from atoll.learner.data.leases import LeasedData, Leases
 from atoll.learner.data.permutation import rows_at
 from atoll.learner.machine.shared_rows import REPEAT_NS, SharedRows
@@ -46,7 +46,7 @@ class Reader(Leases):
         self.now_ns = 0
 
     def wait_for_rows(self) -> None:
-        self.rows.granted(RowsGranted(1, (RowRange(0, self._leased),)))
+        self.rows.granted(RowsGranted(1 + self.rows.loader, (RowRange(0, self._leased),), "", self.rows.loader))
 
     def step(self) -> None:
         self.now_ns += STEP_NS
@@ -161,19 +161,6 @@ def test_new_session__has_no_leases__and_what_is_left_counts_as_repeated() -> No
     assert asked.number == 1
 
 
-def test_files__a_file_counts_as_read_when_the_next_begins(monkeypatch: pytest.MonkeyPatch) -> None:
-    reader = Reader(leased=3)
-    monkeypatch.setattr(sampler, "newest_reader", lambda: reader)
-    files = atoll.files([f"{number}.tar" for number in range(5)])
-    first = next(files)
-    for _ in range(50):
-        reader.step()
-    assert reader.rows.read == NO_ROWS
-    assert next(files) != first
-    reader.step()
-    assert reader.rows.read == RowsRead(1, 0)
-
-
 def test_sampler__without_a_learner_or_rows__says_so(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leases, "_newest", {})
     with pytest.raises(ConfigError, match=r"call atoll\.join first"):
@@ -218,18 +205,19 @@ def test_two_passes_at_once__go_on_where_the_faster_one_is() -> None:
     assert len(list(islice(slow, 2 * ROWS))) == 2 * ROWS
 
 
-def test_second_data_set__of_another_length__is_an_error_that_says_so() -> None:
+def test_two_data_sets_at_once__are_an_error_that_says_so() -> None:
     reader = Reader()
-    next(iter(atoll_sampler(reader)))
-    with pytest.raises(ConfigError, match="already shares a data set of 1,000 rows, and this one has 7"):
-        next(iter(atoll_sampler(reader, 7)))
+    next(first := iter(atoll_sampler(reader)))
+    next(iter(atoll_sampler(reader, 7)))
+    with pytest.raises(ConfigError, match="one data set at a time"):
+        next(first)
 
 
 def test_ranks__begin_a_new_session_at_the_same_answer() -> None:
     answers = [RowsGranted(1, (RowRange(0, 10),)), RowsGranted(2, (RowRange(10, 20),))]
     client = SimpleNamespace(send=None)
     leader = LeasedData("r", client)  # type: ignore[arg-type]
-    leader.send_first = lambda _: None
+    leader.send_first = lambda *_: None
     follower = SharedRows()
     for rows in (leader.rows, follower):
         rows.dataset_rows = ROWS
@@ -237,7 +225,7 @@ def test_ranks__begin_a_new_session_at_the_same_answer() -> None:
         leader.granted(answer)
     leader.begin_session()
     leader.granted(RowsGranted(1, (RowRange(500, 600),)))
-    for answer in leader.take_answers():
+    for answer in leader.take_answers().rows:
         follower.granted(answer)
     assert [follower.at(index) for index in (0, 10, 20)] == [leader.rows.at(index) for index in (0, 10, 20)]
     assert follower.at(20) == RowRange(500, 600)

@@ -12,6 +12,7 @@ from typing import Any, get_args
 from atoll.protocol import bulk_messages, codec
 from atoll.protocol import messages as core
 from atoll.protocol.config import Length
+from atoll.protocol.file_messages import FilesGranted, FilesRequest, Piece, Source, Want
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.tensors.layout import TensorSpec
 
@@ -38,6 +39,7 @@ TENSORS = (
     TensorSpec("embed.weight", (16, 4), "float32", True, ("head.weight",)),
     TensorSpec("steps", (), "int64", False, (), "constant", bytes(8)),
 )
+PIECE = Piece(1, 0, 2**47, 0, 2**19, 4000)
 CHUNK = bulk_messages.Chunk(memoryview(b"\x00\x01\x02\xff"))
 
 EXAMPLES: tuple[Any, ...] = (
@@ -68,7 +70,9 @@ EXAMPLES: tuple[Any, ...] = (
     core.FinalRound((V1, V2)),
     core.Finished((V2, V2)),
     core.Advice("learners a and b read the same batches"),
-    core.RowsGranted(3, (core.RowRange(128, 640), core.RowRange(9000, 10_010))),
+    core.RowsGranted(3, (core.RowRange(128, 640), core.RowRange(9000, 10_010)), growth=(core.Growth(0, 9000, 64),)),
+    FilesRequest(2, (Want(0, 2**20, 64),), (PIECE,), (PIECE,), (Source(0, bytes(range(12)), ((5, 77),), 8, 0.25),)),
+    FilesGranted(2, ((PIECE,), ())),
     core.Replaced("a newer session has this name"),
     bulk_messages.OpenTransfer("run-1", SESSION),
     bulk_messages.Request(

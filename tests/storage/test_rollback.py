@@ -24,8 +24,9 @@ from atoll.storage.checkpoints.reader import read_best
 from atoll.storage.checkpoints.rollback import IdleRun
 from atoll.storage.directory.terms import take_term
 from atoll.storage.logs.evaluations import EvalLine
+from atoll.storage.tape.data_state import RowSource
 from atoll.storage.tape.files import Tape, past_of
-from atoll.storage.tape.records import DataLine, DataReadLine, PhaseLine, QuorumLine, RunState
+from atoll.storage.tape.records import DataLine, DataReadLine, PhaseLine, QuorumLine, RowSourceLine, RunState
 from tests.storage.fake_run import FakeRun, spoil
 
 SESSION = SessionId("a", 1)
@@ -37,7 +38,8 @@ class Run(FakeRun):
     def __init__(self, path: Path) -> None:
         super().__init__(path)
         self.begin(0)
-        self.tape.append(DataLine(0, SESSION, 1, 100, (RowRange(0, 50),)))
+        self.tape.append(RowSourceLine(0, RowSource(1, 100)))
+        self.tape.append(DataLine(0, SESSION, 1, 1, (RowRange(0, 50),)))
 
     def train(self, first: int, last: int) -> None:
         for slot in range(first, last + 1):
@@ -76,10 +78,19 @@ def test_rollback__returns_model_progress_and_data__and_can_be_undone(run, capsy
     assert rollback(run, "--to", "6") == 0
     state = run.state()
     assert (run.slots(), state.progress, state.reached, state.sessions) == ([6, 4, 5], 0.2, 15, ())
-    assert (state.data.free, state.data.held) == ((RowRange(6, 50),), ())
+    assert (state.data.sources[0].free, state.data.held) == ((RowRange(6, 50),), ())
     assert int(load_file(run.path / "model/model.safetensors")["a"][0, 0]) == 6
     assert (rollback(run, "--to", "3"), run.slots()) == (0, [3, 1, 2])
     assert (rollback(run, "--to", "undo"), run.slots(), run.state().progress) == (0, [15, 13, 14], 0.5)
+
+
+def test_rollback__can_skip_the_undone_data__and_lower_the_learning_rate(run, capsys) -> None:
+    for words, error in ((["--skip-data"], "need --to"), (["--to", "6", "--lr-scale", "2"], "and 1")):
+        assert (rollback(run, *words), error in capsys.readouterr().err, run.state().rollbacks) == (2, True, 0)
+    assert rollback(run, "--to", "6", "--skip-data", "--lr-scale", "0.5") == 0
+    state = run.state()
+    assert (state.progress, state.data.sources[0].free) == (0.2, (RowRange(15, 50),))
+    assert (state.changes, state.rollbacks) == ((("lr_scale", 0.5),), 1)
 
 
 def test_rollback__crashed_at_any_write__is_complete_or_void__and_can_be_repeated(run, tmp_path, monkeypatch) -> None:

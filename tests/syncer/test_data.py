@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
+from atoll.learner.data.permutation import rows_at
+from atoll.protocol.fingerprint_rows import fingerprint_rows
 from atoll.protocol.messages import Advice, Leave, Refuse, Report, RowRange, RowsGranted, RowsRead, RowsRequest, Timings
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.data_ledger import DataLedger
@@ -52,7 +56,7 @@ def wait(bench: Bench, seconds: int) -> None:
 
 def take_all(bench: Bench, name: str, first: int, until: int = ROWS) -> int:
     """Lease to one learner what is left of the epoch; returns the number of its next request."""
-    while bench.core.data.ledger.next < until:
+    while max((each.next for each in bench.core.data.ledger.sources.values()), default=0) < until:
         ask(bench, name, first)
         first += 1
     return first
@@ -87,7 +91,7 @@ def test_session_that_ends__leaves_its_unread_rows_to_others() -> None:
     leave(bench, "a", 4, 120)
     assert ask(bench, "b", 1, wanted=300).ranges == (RowRange(120, 250), RowRange(250, 420))
     ledger = bench.core.data.ledger
-    assert (ledger.read_once, ledger.repeated, ledger.free) == (120, 0, [])
+    assert (ledger.read_once, ledger.repeated, ledger.sources[1].free) == (120, 0, ())
 
 
 def test_learner_that_is_away__keeps_its_rows_until_the_end_of_the_epoch() -> None:
@@ -193,17 +197,37 @@ def test_greedy_learner__gets_a_bounded_number_of_rows__and_is_evicted_if_it_rea
     assert any(isinstance(each, Refuse) for each in bench.sent[stream])
 
 
-def test_another_data_set__begins_a_new_epoch__once_nobody_reads_the_old_one() -> None:
+def test_another_data_set__has_a_position_of_its_own() -> None:
     bench = two()
     ask(bench, "a", 1)
     assert ask(bench, "b", 1, rows=700).fault
     leave(bench, "a", 2, 100)
-    assert ask(bench, "b", 1, wanted=50, rows=700).ranges == (RowRange(700, 750),)
+    assert ask(bench, "b", 1, wanted=50, rows=700).ranges == (RowRange(0, 50),)
+    for number, (rows, expected) in enumerate([(ROWS, RowRange(100, 110)), (700, RowRange(20, 30))], 1):
+        bench.say("b", RowsRequest(2 * number + 1, rows, 10, 1, loader=number, switched_at=20))  # one request is lost
+        assert bench.told("b", RowsGranted)[-1].ranges == (expected,)
     ledger = DataLedger()
     for each in bench.actions:
         if isinstance(each, Write):
             ledger.feed(each.record)
     assert ledger.state() == bench.core.data.ledger.state(), "the tape gives the same state"
+
+
+@pytest.mark.parametrize("has_grown", [True, False])
+def test_a_longer_data_set__keeps_the_position__if_it_begins_with_the_old_one(has_grown: bool) -> None:
+    bench, seen = two(), []
+    for name, rows in (("a", ROWS), ("b", 1500)):
+        shift = 0 if has_grown else rows
+        fingerprint = (("ids", bytes((row + shift) % 251 for row in fingerprint_rows(rows))),)
+        for number in range(1, 2 if name == "a" else 60):
+            bench.say(name, RowsRequest(number, rows, 10**6, 1, fingerprint))
+            granted = bench.told(name, RowsGranted)[-1]
+            for start, stop in granted.ranges:
+                seen += rows_at(start, stop, rows, "r", granted.growth).tolist()
+        if name == "a":
+            del seen[100:]
+            leave(bench, "a", 2, 100)
+    assert (sorted(seen[:1500]) == list(range(1500))) == has_grown
 
 
 def test_another_data_set__after_a_restart__is_taken_unless_somebody_still_reads_the_old_one() -> None:
@@ -218,13 +242,6 @@ def test_another_data_set__after_a_restart__is_taken_unless_somebody_still_reads
     back(bench, "a")
     back(bench, "b")
     assert "learner a has 1,000" in ask(bench, "b", 1, rows=700).fault
-
-
-def test_a_stream_with_missing_files__is_refused__although_it_has_as_many_units() -> None:
-    bench = two()
-    for name, files in (("a", 12), ("b", 8)):
-        bench.say(name, RowsRequest(1, 384, 5, 1, files=files))
-    assert "b streams 8 files, but learner a streams 12" in bench.told("b", RowsGranted)[-1].fault
 
 
 def test_samplers_that_differ__get_rows__and_a_notice_of_what_an_epoch_covers() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from atoll.cli.arguments import command
 from atoll.cli.run_end import refresh_summary
@@ -30,7 +30,8 @@ class Rollback:
     """List the checkpoints of a run, or return a paused or finished run to one of them.
 
     The model, the outer momentum, the progress and the position in the data go back. Learners that are still training
-    drop their work when they reconnect. Settings, tickets and revocations stay as they are.
+    drop their work when they reconnect. All learners reset any older optimizer state. Settings, tickets and
+    revocations stay as they are.
     """
 
     run: Location = argument("Directory or bucket of the run.")
@@ -38,6 +39,8 @@ class Rollback:
         'A slot from the list, "best" for the lowest --eval result, or "undo" for the state before the last rollback.'
         " Default: only list the checkpoints."
     )
+    skip_data: bool = option("Do not read the data of the undone part again.", False)
+    lr_scale: float | None = option("From now on, multiply the learning rate of all learners by this, such as 0.5.")
 
 
 @command(Rollback)
@@ -47,13 +50,21 @@ def main(options: Rollback) -> int:
     opened, found = resumed_run(run), checkpoints_of(run)
     if opened is None or not found:
         raise RunError(f"the run in {run} has no checkpoint, because no learner has brought its first model")
+    if options.lr_scale is not None:
+        replace(opened.config, lr_scale=options.lr_scale)  # this checks the value
+    if options.to is None and (options.skip_data or options.lr_scale is not None):
+        raise ConfigError(f"--skip-data and --lr-scale need --to; choose one of {', '.join(map(name_of, found))}")
     if options.to is None:
         print(listing(found, read_evals(run)))
         print(f"to go back, pause the run and use: atoll rollback {run} --to NAME")
         return 0
     target = choose(found, options.to)
-    progress = roll_back(run, opened, target)
+    progress = roll_back(options, opened, target)
     print(f"the run is back at the model of slot {target.slot}, at {progress:.0%} of its length")
+    if options.skip_data:
+        print("the data that it has read since then is skipped")
+    if options.lr_scale is not None:
+        print(f"all learners multiply their learning rate by {options.lr_scale:g}; `atoll set` can change that")
     print(f"to continue, give --run {run} to the command that started it")
     if target.kind != UNDO:
         print(f"to undo this: atoll rollback {run} --to undo")
@@ -90,13 +101,15 @@ def listing(found: Sequence[Checkpoint], evals: Sequence[EvalLine]) -> str:
     return table(rows)
 
 
-def roll_back(run: Location, opened: Opened, target: Checkpoint) -> float:
+def roll_back(options: Rollback, opened: Opened, target: Checkpoint) -> float:
     """Roll the run back and return its progress. Raises RunError if it is running or its disk fails."""
+    run = options.run
     if not TermWatch(run).look() and is_running(run):
         raise RunError(f"the run in {run} is in progress; pause it first: atoll stop {run} --pause")
     claim = claim_run(run)
     try:
-        progress = IdleRun(run, opened.config, opened.layout).roll_back(target)
+        idle = IdleRun(run, opened.config, opened.layout)
+        progress = idle.roll_back(target, skip_data=options.skip_data, lr_scale=options.lr_scale)
     except OSError as error:
         raise RunError(f"the rollback did not complete ({error}); fix that, and repeat the command") from error
     finally:

@@ -31,6 +31,7 @@ WHOLE = ("quorum", "batch_tokens", "steps", "tokens", "exclusion")
 class Set:
     """Change settings of a run in progress, from its next slot on.
 
+    lr-scale: a factor of at most 1 on the learning rate of all learners, which replaces any earlier one.
     outer-lr and outer-momentum: the outer Nesterov step. quorum: learners needed for a merge; 0: the default.
     grace: share of the spare time for which a slot waits for slower learners; 0: none. batch-tokens: tokens in one
     step of the run. steps, tokens or epochs: a greater length, in the run's unit. exclusion: on (the default) or

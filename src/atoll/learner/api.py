@@ -20,7 +20,7 @@ from atoll.learner.machine.events import End
 from atoll.learner.notes import with_notes
 from atoll.learner.process.signals import EXIT_TERMINATED
 from atoll.learner.step_values import StepValues
-from atoll.method.translation import Translation
+from atoll.method.translation import UNTRANSLATED, Translation
 from atoll.method.weight_decay import NO_DECAY, StepDecay
 from atoll.protocol.agent_pipe import AgentCost
 from atoll.protocol.config import Length
@@ -60,8 +60,9 @@ class BaseLearner:
         self._pid = os.getpid()
         self._end_reason = self._failure = ""
         self._finished = False
-        self._read_ratio = 1.0
-        """The k of the newest `translation` that was read."""
+        self._read_translation = UNTRANSLATED
+        """The newest `translation` that was read."""
+        rank.data.seed, rank.data.epochs = lambda: self.data_seed, lambda: self.length.epochs
         rank.report_hooks += [self._values.add_to, with_notes]
         _learners.add(self)
         _close_all_at_exit()
@@ -95,11 +96,11 @@ class BaseLearner:
     def translation(self) -> Translation:
         """Changes to the recipe for the next step: `lr_factor`, `decay_factor`, `beta2()` and `muon_momentum()`.
 
-        They are neutral without `--recipe-batch-tokens`, and can change in a run's first rounds. Atoll applies them to
-        PyTorch's optimizers. A JAX script must apply them itself.
+        They follow from `--recipe-batch-tokens` and the setting `lr-scale`, and can change during a run. Atoll applies
+        them to PyTorch's optimizers. A JAX script must apply them itself.
         """
-        self._read_ratio = self._rank.status.batch_ratio
-        return Translation(self._read_ratio)
+        self._read_translation = Translation(self._rank.status.batch_ratio, self._rank.status.lr_scale)
+        return self._read_translation
 
     @property
     def steps(self) -> int:

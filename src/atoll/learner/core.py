@@ -36,6 +36,7 @@ from atoll.protocol.agent_messages import (
     SessionBegun,
 )
 from atoll.protocol.config import SYNCER_WAIT_NS, RunConfig
+from atoll.protocol.file_messages import FilesGranted
 from atoll.protocol.messages import Announce, LearnerMessage, Leave, Report, RowsGranted, SessionId, Timings, Welcome
 from atoll.tensors.layout import Layout
 
@@ -96,7 +97,7 @@ class LearnerCore:
         message = event.message if isinstance(event, MessageReceived) else None
         if isinstance(message, Welcome) and message.generation != self.session.generation and not self.machine.over:
             self._replace_session(message.generation)
-        elif isinstance(message, RowsGranted):
+        elif isinstance(message, RowsGranted | FilesGranted):
             self._data.granted(message)
         for action in self.machine.handle(event, now_ns=self.host.now_ns()):
             match action:
@@ -162,9 +163,7 @@ class LearnerCore:
         """Fill in the fields that the machine does not track."""
         if isinstance(message, Report | Announce | Leave):
             data = self._data
-            counters = replace(
-                message.counters, rows=data.rows.read_by_all, private=data.private, data_weight=data.weight
-            )
+            counters = replace(message.counters, rows=data.rows.read, private=data.private, data_weight=data.weight)
             message = replace(message, counters=counters)
         if isinstance(message, Report | Leave):
             message = replace(message, timings=self.host.timings())

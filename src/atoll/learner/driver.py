@@ -62,6 +62,8 @@ class Status(NamedTuple):
     batch_ratio: float = 1.0
     has_merged: bool = False
     """Whether any work of this session is merged."""
+    lr_scale: float = 1.0
+    rollbacks: int = 0
 
 
 class Rank(Protocol):
@@ -123,8 +125,8 @@ class Driver:
 
     @property
     def status(self) -> Status:
-        core, machine = self._core, self._machine
-        rest = machine.lr_factor, machine.batch_ratio, self._has_merged
+        core, machine, run = self._core, self._machine, self._machine.run_progress
+        rest = run.lr_factor, run.batch_ratio, self._has_merged, run.lr_scale, run.rollbacks
         return Status(core.session, core.steps, machine.progress, machine.epochs, machine.length, *rest)
 
     def start(self, timeout_s: float) -> None:

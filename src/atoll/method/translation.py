@@ -22,15 +22,17 @@ BATCH_RATIO_MAX = 128.0
 
 
 class Translation(NamedTuple):
-    """How a learner's hyperparameters differ from the recipe's. Without `--recipe-batch-tokens`, they are equal."""
+    """How a learner's hyperparameters differ from the recipe's. By default, they are equal."""
 
     batch_ratio: float = 1.0
     """k: the recipe's batch, divided by the run's `batch_tokens`."""
+    lr_scale: float = 1.0
+    """An operator's factor on the learning rate, from `atoll set` or `atoll rollback`."""
 
     @property
     def lr_factor(self) -> float:
         """Factor on the learning rate."""
-        return float(self.batch_ratio**-LR_EXPONENT)
+        return float(self.batch_ratio**-LR_EXPONENT) * self.lr_scale
 
     @property
     def decay_factor(self) -> float:

@@ -32,6 +32,7 @@ INTERVAL = 24
 STRETCH_MAX = 16
 """Limit on the factor by which slow links lengthen the default interval."""
 INTERVAL_MAX = STRETCH_MAX * INTERVAL
+LR_SCALE_MIN = 0.001
 LR_FACTOR_MAX = 2.0
 LEARNERS_MAX = 4096
 SHARDS_MAX = 1024
@@ -252,6 +253,8 @@ class RunConfig(Method):
     """Number by which Trainers divide their gradient accumulation."""
     lr_factor_max: float = 1.0
     """Largest factor by which the syncer may raise the learners' learning rate."""
+    lr_scale: float = 1.0
+    """An operator's factor on the learning rate of all learners."""
     stale_max: int = 6
     """Largest age of a contribution's anchor at the merge, in versions."""
     grace_factor: float = 0.8
@@ -339,6 +342,8 @@ class RunConfig(Method):
             raise ConfigError(f"outer_momentum={self.outer_momentum} must be at least 0 and below 1")
         if not 1 <= self.lr_factor_max <= LR_FACTOR_MAX:
             raise ConfigError(f"lr_factor_max={self.lr_factor_max} must be between 1 and {LR_FACTOR_MAX:g}")
+        if not LR_SCALE_MIN <= self.lr_scale <= 1:
+            raise ConfigError(f"lr_scale={self.lr_scale} must be between {LR_SCALE_MIN:g} and 1")
         if not 0 <= self.spectral_power <= 1:
             raise ConfigError(f"spectral_power={self.spectral_power} must be between 0 and 1")
         if not 0 <= self.grace_factor < 1:

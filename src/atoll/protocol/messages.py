@@ -26,17 +26,18 @@ from atoll.common.limits import (
 )
 from atoll.common.version import __version__
 from atoll.method.translation import BATCH_RATIO_MAX
-from atoll.protocol.config import INTERVAL_MAX, LR_FACTOR_MAX, NO_LENGTH, SHARDS_MAX, Length
+from atoll.protocol.config import INTERVAL_MAX, LR_FACTOR_MAX, LR_SCALE_MIN, NO_LENGTH, SHARDS_MAX, Length
+from atoll.protocol.file_messages import FilesGranted, FilesRequest
 from atoll.protocol.reasons import Reason
 from atoll.protocol.recipe import FIXED_RECIPE, Recipe
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import CONSTANTS_BYTES_MAX, EXTRA_LENGTH_MAX, TENSORS_MAX, TensorName, TensorSpec
 
-PROTOCOL_VERSION = 16
+PROTOCOL_VERSION = 17
 ADDRESS_LENGTH_MAX = 300
 FINGERPRINT_ROWS, FIELDS_MAX, FIELD_LENGTH_MAX = 32, 16, 40
 ROWS_MAX = 2**40
-RANGES_MAX = 16
+RANGES_MAX = GROWTHS_MAX = 16
 MILLION = 1_000_000
 DATA_WEIGHT_MIN, DATA_WEIGHT_MAX = 1e-9, 1e18
 SETTINGS_MAX = 256
@@ -104,6 +105,14 @@ class RowRange(NamedTuple):
     stop: int
 
 
+class Growth(NamedTuple):
+    """[epoch, rows, start]: a data set of `rows` rows grew when the run had leased `start` positions of this epoch."""
+
+    epoch: Count
+    rows: Annotated[int, Meta(ge=1, le=ROWS_MAX)]
+    start: Annotated[int, Meta(le=ROWS_MAX)]
+
+
 class RowsRead(NamedTuple):
     """[leased, repeated]: rows that a session's training loop has received, with and without a lease."""
 
@@ -115,13 +124,14 @@ NO_ROWS = RowsRead()
 
 
 class Progress(NamedTuple):
-    """[done, per_step, length, epochs, passes, slowest, lr_factor, begun, batch_ratio]: the progress of the run.
+    """[done, per_step, length, epochs, passes, slowest, lr_factor, begun, batch_ratio, lr_scale, rollbacks]
 
-    `done` goes from 0 to 1. Until the next slot, it grows by `per_step` with each step of the receiver.
+    The run's progress `done` goes from 0 to 1. Until the next slot, each of the receiver's steps adds `per_step`.
     `epochs` counts the fleet's passes over the data, and already includes `passes` of the receiver. With private data,
     epochs follow the learner with the fewest passes, and `slowest` is True if that is the receiver.
     `lr_factor` multiplies the learning rate of all learners. They make no step until the run has `begun`.
     `batch_ratio` is the k with which they translate their recipe (method/translation.py).
+    `lr_scale` is an operator's factor on the learning rate. `rollbacks` counts the operators' rollbacks.
     """
 
     done: float = 0.0
@@ -133,6 +143,8 @@ class Progress(NamedTuple):
     lr_factor: Annotated[float, Meta(ge=1, le=LR_FACTOR_MAX)] = 1.0
     begun: bool = True
     batch_ratio: Annotated[float, Meta(ge=1, le=BATCH_RATIO_MAX)] = 1.0
+    lr_scale: Annotated[float, Meta(ge=LR_SCALE_MIN, le=1)] = 1.0
+    rollbacks: Count = 0
 
 
 NO_PROGRESS = Progress()
@@ -302,17 +314,19 @@ class RowsRequest:
     number: int
     """Counts from 1 in each session. The same number gets the same answer."""
     dataset_rows: Annotated[int, Meta(le=ROWS_MAX)]
-    """Length of the data set, which must be nearly equal for all learners."""
+    """Length of the data set. With the fingerprint, it identifies the data set."""
     wanted: Count
     least: Count
     fingerprint: Fingerprint = ()
     """Name of each field, with a checksum byte for each of a few rows; empty if the learner's data is not compared."""
     strict: bool = False
     """Whether checksums that differ from another learner's are an error at the run's start, or only a warning."""
-    files: Count = 0
-    """Number of files of a stream, which must be equal for all learners."""
     order: Count = 0
-    """Checksum of the order of a sampler or of a stream's files. Learners that differ in it draw independently."""
+    """Checksum of the order of a sampler. Learners that differ in it draw independently."""
+    loader: Count = 0
+    """How often the script has switched to other data. A switch returns the learner's unread rows."""
+    switched_at: Count = 0
+    """Leased rows that the session had read at its newest switch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -323,7 +337,7 @@ class Anchors:
     versions: PerFragment[Version]
 
 
-LearnerMessage = Hello | Report | Heartbeat | Announce | Declare | Leave | RowsRequest | Anchors
+LearnerMessage = Hello | Report | Heartbeat | Announce | Declare | Leave | RowsRequest | FilesRequest | Anchors
 
 
 # The syncer sends these messages to a learner.
@@ -530,6 +544,9 @@ class RowsGranted:
     number: int
     ranges: Annotated[tuple[RowRange, ...], Meta(max_length=RANGES_MAX)] = ()
     fault: str = ""
+    loader: Count = 0
+    growth: Annotated[tuple[Growth, ...], Meta(max_length=GROWTHS_MAX)] = ()
+    """How the data set has grown. This changes the order of the rest of that epoch."""
 
 
 SyncerMessage = (
@@ -550,4 +567,5 @@ SyncerMessage = (
     | Advice
     | Replaced
     | RowsGranted
+    | FilesGranted
 )

@@ -33,13 +33,24 @@ def hybrid():
     return config
 
 
+def _stream(files):
+    return HuggingFaceStreamingSource.Config(path="json", split="train", load_dataset_kwargs={"data_files": files})
+
+
 def mixed():
-    """A stream of files 0 to 9 with a weight of 3, and files 10 to 19 with random access."""
-    packed, files = (config := indexed()).dataloader.dataset, {"data_files": "data/0*"}
-    sources = {
-        3: HuggingFaceStreamingSource.Config(path="json", split="train", load_dataset_kwargs=files),
-        1: IndexedJsonlSource.Config(patterns=("data/1*",)),
-    }
+    """A stream of files 0 to 7 with a weight of 3, and files 10 to 19 with random access."""
+    return _mix({3: _stream("data/0[0-7]*"), 1: IndexedJsonlSource.Config(patterns=("data/1*",))})
+
+
+def annealed():
+    """The sources of `mixed` with other weights, behind a new one."""
+    return _mix(
+        {3: _stream("data/0[89]*"), 2: IndexedJsonlSource.Config(patterns=("data/1*",)), 1: _stream("data/0[0-7]*")}
+    )
+
+
+def _mix(sources):
+    packed = (config := indexed()).dataloader.dataset
     parts = [WeightedDataset(dataset=replace(packed.dataset, source=each), weight=n) for n, each in sources.items()]
     config.dataloader.dataset = replace(packed, dataset=DatasetMixConfig(datasets=tuple(parts)))
     return config

@@ -53,5 +53,5 @@ class Exclusion:
         for member in checkers.shadow.members.values() if self.ever else ():
             listed = member.session.name in self.names
             assert member.state != ("ready" if listed else "excluded"), f"{member.session} is {member.state}"
-            holds_rows = member.state != "ended" and ledger.has_unread(member.session, ledger.next)
+            holds_rows = member.state != "ended" and ledger.has_unread(member.session, 2**62)
             assert not (listed and holds_rows), f"{member.session} is excluded, and holds rows"

@@ -6,6 +6,8 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from atoll.storage.tape.data_state import RowSource
+
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
@@ -21,21 +23,25 @@ class Rows:
     def received(self, positions: Sequence[int]) -> None:
         self.times.update(positions)
 
+    @property
+    def _source(self) -> RowSource:
+        return next(iter(self._world.syncer.core.data.ledger.sources.values()), RowSource(0, 0))
+
     def _open(self) -> list[range]:
         """Ranges that are free, or leased and not read."""
         ledger = self._world.syncer.core.data.ledger
         leased = [each for share in ledger.shares.values() for each in share.unread if not each.withdrawn]
-        return [range(start, stop) for start, stop, *_ in [*ledger.free, *leased]]
+        return [range(start, stop) for start, stop, *_ in [*self._source.free, *leased]]
 
     def check(self) -> None:
         """Free, leased and read positions are all there are, and none is two of them."""
         if self._world.dataset_rows:
             ledger, still_open = self._world.syncer.core.data.ledger, self._open()
-            assert ledger.read_once + sum(map(len, still_open)) == ledger.next, "a row has two outcomes, or none"
+            assert ledger.read_once + sum(map(len, still_open)) == self._source.next, "a row has two outcomes, or none"
 
     def check_end(self) -> None:
         """Whoever counts as read was received by a training loop."""
         if self._world.dataset_rows:
             still_open = {position for each in self._open() for position in each}
-            lost = [each for each in range(self._world.syncer.core.data.ledger.next) if each not in self.times]
+            lost = [each for each in range(self._source.next) if each not in self.times]
             assert still_open.issuperset(lost), f"rows that nobody has read count as read: {lost[:5]}"

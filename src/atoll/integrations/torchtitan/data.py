@@ -1,27 +1,28 @@
-"""Divides torchtitan's data: for each lease, its loader is built again over a share of each source."""
+"""Divides torchtitan's data: its loader is built once more, with a reader of leased files in place of each source."""
 
 from __future__ import annotations
 
 import contextlib
-import itertools
 import math
-import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import fields, is_dataclass, replace
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
 import grain.python as grain
+import numpy as np
 from torchtitan.components.data.dataset import DatasetConcatConfig, SingleDatasetConfig
 from torchtitan.components.data.loader import GrainDataLoader
 
-from atoll.learner.data.stream_leases import Piece, rank_share, rescaled
-from atoll.learner.pytorch.data.stream_files import HubSource, order_of
+from atoll.learner.data.file_stream import Inputs, can_lease
+from atoll.learner.data.sources import Chunk, FileSource, Raw, Slice
+from atoll.learner.pytorch.data.fingerprint import sample_checksum
+from atoll.learner.pytorch.data.stream_files import HubStream
 from atoll.learner.pytorch.parallel.parallelism import Place
 
-FILE_ROWS = 2**14
-"""This many rows of a source with random access count as one file."""
+FILE_ROWS, ROW_FILES_MAX = 2**14, 4096
+"""A source with random access counts as files of this many rows, or of more if there would be too many."""
 
 
 def shared_loader(trainer: Any, place: Place) -> Any:
@@ -29,7 +30,8 @@ def shared_loader(trainer: Any, place: Place) -> Any:
     trainer.dataloader.close()
     if type(trainer.dataloader) is GrainDataLoader:
         with contextlib.suppress(NotImplementedError):
-            return GrainFiles(trainer, place)
+            if can_lease(files := GrainFiles(trainer, place)):
+                return files
     # A lease may lie behind the last one, and torchtitan's loaders cannot start over.
     return type("Stream", (), {"__iter__": lambda _: _batches(trainer, place)})()
 
@@ -48,31 +50,28 @@ def _batches(trainer: Any, place: Place, **changes: Any) -> Iterator[Any]:
 
 
 class GrainFiles:
-    """The `Files` of torchtitan's loader. The recipe's seed shuffles sources with random access on all learners."""
+    """The `Files` of torchtitan's loader."""
 
-    shuffles = mixes = False
+    workers = 1
 
     def __init__(self, trainer: Any, place: Place) -> None:
-        self._trainer, self._place, self.readers = trainer, place, place.ranks
-        self._sources: list[Source] = []
+        self._trainer, (self.rank, self.ranks) = trainer, place
+        sources: list[FileSource] = []
+        seed = trainer.config.dataloader.seed
 
-        def record(config: Any, weight: float, **arguments: Any) -> Any:
-            self._sources.append(Source(config, weight, **arguments))
+        def record(config: Any, weight: float, context: Any, dataset_iteration_policy: Any) -> Any:
+            # A mix adds each source's index to the seed, and that must not reorder it when another source is added.
+            policy = replace(dataset_iteration_policy, repeat=False, seed=seed)
+            sources.append(source := _source_of(config, context, policy))
+            source.weight = weight
             return _Dataset(iter(()))
 
-        list(self._over(record, seed := trainer.config.dataloader.seed))
-        self.count = sum(source.count for source in self._sources)
-        self.order = zlib.crc32(repr([seed, *(source.order for source in self._sources)]).encode())
+        list(self._over(record, seed))
+        self.sources: Sequence[FileSource] = sources
 
-    def read(self, pieces: list[Piece], seed: int) -> Iterator[Any]:
-        sources, main = iter(self._sources), max(self._sources, key=lambda source: (source.weight, source.count))
-
-        def samples(source: Source) -> Iterator[Any]:
-            for turn in [0] if source is main else itertools.count():
-                if own := rank_share(rescaled(pieces, self.count, source.count, turn), *self._place):
-                    yield from source.read(own, seed)
-
-        return self._over(lambda *_, **__: _Dataset(samples(next(sources))), seed)
+    def batches(self, inputs: Inputs, seed: int) -> Iterable[Any]:
+        samples = map(inputs.samples, range(len(self.sources)))
+        return self._over(lambda *_, **__: _Dataset(next(samples)), seed)
 
     def _over(self, build: Callable[..., Any], seed: int) -> Iterator[Any]:
         """Yield the recipe's batches, with `build` in place of the `build` method of each source."""
@@ -92,29 +91,51 @@ def _with_sources(node: Any, build: Callable[..., Any], weight: float = 1.0) -> 
     raise NotImplementedError
 
 
-class Source:
-    """A data set with random access, or a stream of Hugging Face. Raises NotImplementedError for any other."""
+def _source_of(config: Any, context: Any, policy: Any) -> FileSource:
+    """Raise NotImplementedError unless the source has random access, or is a stream of Hugging Face."""
+    if isinstance(rows := config.build(context=context, dataset_iteration_policy=policy), grain.MapDataset):
+        return RowFiles(rows, context)
+    stream = HubStream.of(getattr(config.source.build(), "_dataset", None))
+    if stream is None or len(stream.sources) > 1:
+        raise NotImplementedError
+    return StreamFiles(stream, partial(config._build_iter_dataset, context=context), policy)
 
-    def __init__(self, config: Any, weight: float, context: Any, dataset_iteration_policy: Any) -> None:
-        self.weight = weight
-        self._config, self._context, self._policy = config, context, replace(dataset_iteration_policy, repeat=False)
-        self._rows, self._stream = config.build(context=context, dataset_iteration_policy=self._policy), None
-        if isinstance(self._rows, grain.MapDataset):
-            self.count, self.order = math.ceil(len(self._rows) / FILE_ROWS), len(self._rows)
-        elif stream := HubSource.of(getattr(config.source.build(), "_dataset", None)):
-            self._stream, self.count, self.order = stream, stream.count, order_of(stream)
-        else:
-            raise NotImplementedError
 
-    def read(self, pieces: list[Piece], seed: int) -> Iterator[Any]:
-        """Yield the tokenized samples of these pieces."""
-        if self._stream:
-            raw, policy = _Dataset(self._stream.samples(pieces, seed)), replace(self._policy, seed=seed)
-            yield from self._config._build_iter_dataset(raw, context=self._context, dataset_iteration_policy=policy)
-            return
-        for file, *ends in pieces:
-            start, stop = (round((file + end) * len(self._rows) / self.count) for end in ends)
-            yield from self._rows[start:stop].to_iter_dataset(self._context.read_options)
+class RowFiles(FileSource):
+    """A source with random access. The recipe's seed has shuffled it, so another seed makes it another source."""
+
+    def __init__(self, rows: Any, context: Any) -> None:
+        self._rows, self._options = rows, context.read_options
+        count = min(math.ceil(len(rows) / FILE_ROWS), ROW_FILES_MAX)
+        self.labels = [f"{index} of {len(rows)} rows" for index in range(count)]
+
+    def chunks(self, part: Slice) -> Iterator[Chunk]:
+        start, stop = (file * len(self._rows) // len(self.labels) for file in (part.file, part.file + 1))
+        if len(held := np.flatnonzero(part.holds(np.arange(stop - start)))):
+            chunks = grain.MapDataset.source(held).map(lambda row: Chunk(int(row) + 1, 1, self._rows[start + int(row)]))
+            yield from (each for each in chunks.to_iter_dataset(self._options) if each.item is not None)
+        yield Chunk(stop - start)
+
+    def checksum(self, file: int) -> int | None:
+        return next((sample_checksum(each.item) for each in self.chunks(Slice(file)) if each.samples), None)
+
+
+class StreamFiles(FileSource):
+    """A stream of Hugging Face. stages: adds the recipe's shuffling and tokenizing."""
+
+    def __init__(self, stream: HubStream, stages: Callable[..., Any], policy: Any) -> None:
+        self._stream, [self._files], self._stages, self._policy = stream, stream.sources, stages, policy
+        self.labels, self.shuffles = self._files.labels, policy.shuffle
+
+    def chunks(self, part: Slice) -> Iterator[Chunk]:
+        return self._files.chunks(part)
+
+    def process(self, raws: list[Raw], seed: int) -> Iterator[Any]:
+        rows = _Dataset(self._stream.samples(lambda _: self._files.process(raws, seed), seed))
+        return iter(self._stages(rows, dataset_iteration_policy=replace(self._policy, seed=seed)))
+
+    def checksum(self, file: int) -> int | None:
+        return self._files.checksum(file)
 
 
 class _Dataset(grain.IterDataset):  # type: ignore[misc]

@@ -27,6 +27,8 @@ from atoll.integrations.trainers import (
     wrap,
 )
 from atoll.learner.notes import note
+from atoll.learner.pytorch.optim.optimizers import with_hooks
+from atoll.learner.pytorch.optim.undone_state import ROLLBACKS
 from atoll.learner.pytorch.parallel.parallelism import place_in
 
 
@@ -109,12 +111,19 @@ class Attached:
         step = checkpointer._find_load_step()
         self._resumed = resumable(os.path.join(checkpointer.folder, f"step-{step}") if step >= 0 else None)
         if self._resumed:
+            self._count_rollbacks()
             with blaming(self._resumed, None):
                 return load()
         with patch.object(checkpointer, "_find_load_step", lambda: -1):  # frozen weights still need their initial load
             loaded = load()
+        self._count_rollbacks()
         self._engine.num_completed_steps = max(self._engine.num_completed_steps, *highest(step))  # the next is newest
         return loaded
+
+    def _count_rollbacks(self) -> None:
+        """torchtitan loads exactly the keys that it has, so all of this run's checkpoints need this one."""
+        for group in (group for each in with_hooks(list(self._engine.optim.optimizers)) for group in each.param_groups):
+            group[ROLLBACKS] = 0
 
     def _microbatches(self, generate: Callable[[Any], Iterator[Any]], _: Any) -> Iterator[Any]:
         return generate(self._cleanup.enter_context(contextlib.closing(self._learner.batches(self._loader))))

@@ -1,7 +1,8 @@
-"""Requests rows of the shared data set from the syncer, for the sampler."""
+"""Requests rows and files of the shared data from the syncer, and passes the answers on to all ranks."""
 
 from __future__ import annotations
 
+import itertools
 import numbers
 import os
 import time
@@ -10,9 +11,13 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, cast
 
 from atoll.errors import ConfigError
+from atoll.learner.data.feed import Feed
+from atoll.learner.data.file_feeds import FileFeeds
+from atoll.learner.machine.shared_files import Assignment, SharedFiles
 from atoll.learner.machine.shared_rows import NEW_SESSION, SharedRows
 from atoll.learner.process.agent_client import AgentClient
 from atoll.protocol.agent_messages import FromLearner, MessageReceived
+from atoll.protocol.file_messages import FilesGranted
 from atoll.protocol.messages import DATA_WEIGHT_MAX, DATA_WEIGHT_MIN, RowsGranted
 
 FIRST_ROWS_S = 20.0
@@ -20,6 +25,7 @@ FIRST_ROWS_S = 20.0
 NEXT_LEASE_S = 1.0
 """Longest wait for a lease of files, which is late only if the last one was over within a step or two."""
 WAKE_S = 0.25
+SAME_ON_RANKS = "give all ranks the same data set, or use learner.batches(loader, shared=False)"
 _newest: weakref.WeakValueDictionary[int, Leases] = weakref.WeakValueDictionary()
 """The learner that joined last, by process id: a forked loader worker has none."""
 
@@ -48,8 +54,19 @@ def data_choice_of(shared: object, weight: object) -> DataChoice:
     return DataChoice(shared, float(cast(float, weight)))
 
 
+class Answers(NamedTuple):
+    """New leases, as rank 0 sends them to the others. fault: why the learner cannot share its files."""
+
+    rows: tuple[RowsGranted, ...] = ()
+    files: tuple[Assignment, ...] = ()
+    fault: str = ""
+
+
+NO_ANSWERS = Answers()
+
+
 class Leases:
-    """The rows that a learner may read, and the kind of data that it reports to the syncer."""
+    """The data that a learner may read, and the kind of data that it reports to the syncer."""
 
     run_id, rank, ranks = "", 0, 1
     """`rank` and `ranks` count only ranks that read different batches."""
@@ -57,6 +74,14 @@ class Leases:
 
     def __init__(self) -> None:
         self.rows = SharedRows()
+        self.files: SharedFiles | None = None
+        """Only the first rank has it."""
+        self.feeds, self.keys = FileFeeds(), itertools.count()
+        self.sessions = 0
+        """Number of times that the session was replaced."""
+        self.seed: Callable[[], int] = int
+        self.epochs: Callable[[], float] = float
+        """These return the learner's seed, and the length of the run in epochs or 0."""
         self.drawn = 0
         """Index after the newest row that the sampler has drawn, counted over all ranks."""
         self.uneven = False
@@ -67,22 +92,31 @@ class Leases:
         self.private, self.weight = False, 0.0
         self.loader_passes: float | None = None
         """Batches from `batches` since the last step, in passes over the loader; None without a loader."""
-        self.surplus = False
-        """Whether the learner reads files from beyond the run's last epoch."""
         self.steps = 0
         """Number of calls of `stepped`."""
         self._taken_rows = 0
 
     @property
+    def is_divided(self) -> bool:
+        """Whether the learner reads leased data."""
+        return bool(self.rows.dataset_rows or self.feeds.feeds)
+
+    @property
     def counts_passes(self) -> bool:
         """Whether Atoll sees the data that the script reads."""
-        return self.loader_passes is not None or bool(self.rows.dataset_rows)
+        return self.loader_passes is not None or self.is_divided
+
+    @property
+    def surplus(self) -> bool:
+        """Whether the learner reads files from beyond the run's last epoch."""
+        return self.files is not None and self.files.is_surplus
 
     def take_passes(self) -> float:
         """Return the data that was read since the last call, in passes."""
         rows, self._taken_rows = self.rows.received - self._taken_rows, self.rows.received
+        file_passes = self.files.take_passes() if self.files is not None else 0.0
         if not self.loader_passes:  # the script may use the sampler directly
-            return rows / self.rows.dataset_rows if rows and self.rows.demand is None else 0.0
+            return rows / self.rows.dataset_rows if rows and self.rows.dataset_rows else file_passes
         passes, self.loader_passes = self.loader_passes, 0.0
         return passes
 
@@ -91,12 +125,9 @@ class Leases:
         self.loader_passes = (self.loader_passes or 0.0) + passes
 
     def share(self, dataset_rows: int) -> None:
-        """Return when rows of a data set of this length are leased. Raises ConfigError if it is not the run's."""
+        """Return when rows of a data set of this length are leased. Raises ConfigError if the syncer refuses it."""
         if self.rows.dataset_rows not in (0, dataset_rows):
-            raise ConfigError(
-                f"this learner already shares a data set of {self.rows.dataset_rows:,} rows, and this one has "
-                f"{dataset_rows:,}; a run shares one data set, so loop over the other loader directly"
-            )
+            self.rows.switch()
         self.rows.dataset_rows = dataset_rows
         if self.rows.waiting:
             self.wait_for_rows()
@@ -106,17 +137,31 @@ class Leases:
     def wait_for_rows(self) -> None:
         """Return when the first rows are leased, or after some seconds without an answer."""
 
-    def wait_for_lease(self) -> None:
-        """Wait a moment for more rows if none is left. Several ranks cannot, because they talk only at steps."""
+    def wait_for_files(self, keys: Sequence[int], checksum: int) -> None:
+        """Do the same for these sources. checksum: of their names. Raises ConfigError if the syncer refuses them."""
+
+    def wait_for_lease(self, feed: Feed) -> None:
+        """Wait a moment for a feed's next lease. Several ranks cannot, because they talk only at steps."""
+
+    def close_files(self, keys: Sequence[int]) -> None:
+        """Stop reading these sources."""
+        self.feeds.feeds = {name: own for name, own in self.feeds.feeds.items() if name.key not in keys}
+        if self.files is not None:
+            for key in keys:
+                self.files.close(key)
 
     def declare(self) -> None:
         """Set the kind of data, at the first step. A private loader beside a shared one does not count."""
-        self.private = not self.choice.shared or (self.has_private_loader and not self.rows.dataset_rows)
+        self.private = not self.choice.shared or (self.has_private_loader and not self.is_divided)
         self.weight = self.choice.weight
 
-    def granted(self, answer: RowsGranted) -> None:
+    def granted(self, answer: RowsGranted | FilesGranted) -> None:
         """Process an answer from the syncer."""
-        self.rows.granted(answer)
+        if isinstance(answer, RowsGranted):
+            self.rows.granted(answer)
+            self.sessions += answer == NEW_SESSION
+        elif self.files is not None:
+            self.files.granted(answer)
 
     def begin_session(self) -> None:
         """Continue in a new session, on all ranks after the same answers."""
@@ -128,8 +173,8 @@ class FollowerData(Leases):
 
     has_one_process = False
 
-    def __init__(self, run_id: str, rank: int, ranks: int, receive: Callable[[], Sequence[RowsGranted]]) -> None:
-        """receive: waits for the first leases from rank 0."""
+    def __init__(self, run_id: str, rank: int, ranks: int, receive: Callable[[], tuple[Answers, int]]) -> None:
+        """receive: waits for the first leases of new data, and returns them with its length or checksum on rank 0."""
         super().__init__()
         self.run_id, self.rank, self.ranks = run_id, rank, ranks
         self._receive = receive
@@ -140,63 +185,103 @@ class FollowerData(Leases):
         self.steps += 1
         self.rows.stepped(self.drawn, time.monotonic_ns())
 
+    def follow(self, answers: Answers) -> None:
+        """Process the leases that rank 0 has sent."""
+        for answer in answers.rows:
+            self.granted(answer)
+        self.feeds.install(answers.files)
+
     def wait_for_rows(self) -> None:
-        for answer in self._receive():
-            self.rows.granted(answer)
+        answers, rows = self._receive()
+        if rows != self.rows.dataset_rows:
+            own = self.rows.dataset_rows
+            raise ConfigError(f"rank {self.rank} has {own:,} rows of data, but rank 0 has {rows:,}; {SAME_ON_RANKS}")
+        self.follow(answers)
+
+    def wait_for_files(self, keys: Sequence[int], checksum: int) -> None:
+        answers, expected = self._receive()
+        if answers.fault or checksum != expected:
+            raise ConfigError(answers.fault or f"rank {self.rank} has other files than rank 0; {SAME_ON_RANKS}")
+        self.follow(answers)
 
 
 class LeasedData(Leases):
     """The leases of a learner with one process, or of rank 0."""
 
+    files: SharedFiles
+
     def __init__(self, run_id: str, client: AgentClient) -> None:
         super().__init__()
-        self.run_id = run_id
-        self.send_first: Callable[[tuple[RowsGranted, ...]], None] | None = None
-        """Sends the first leases to the other ranks; None without other ranks."""
-        self._answers: list[RowsGranted] = []
+        self.run_id, self.files = run_id, SharedFiles()
+        self.send_first: Callable[[Answers, int], None] | None = None
+        """Sends the first leases of new data to the other ranks, with its length or checksum; None without ranks."""
+        self._answers = NO_ANSWERS
         self._client = client
         _newest[os.getpid()] = self
 
     def stepped(self) -> None:
-        """Count the rows that the training loop has received, and request more in time."""
+        """Count what the training loop has received, and request more in time. Other ranks must hold their feeds."""
         self.steps += 1
         if self.rows.dataset_rows:
-            now_ns = time.monotonic_ns()
-            self.rows.stepped(self.drawn, now_ns)
-            self._ask(now_ns)
+            self.rows.stepped(self.drawn, time.monotonic_ns())
+        self._serve_feeds()
+        self._ask()
 
-    def _ask(self, now_ns: int) -> None:
-        request = self.rows.request(now_ns)
-        if request is not None:
-            self._client.send(FromLearner(request))
-
-    def granted(self, answer: RowsGranted) -> None:
-        super().granted(answer)
+    def _serve_feeds(self, keys: Sequence[int] | None = None) -> None:
+        if not self.feeds.feeds:
+            return
+        with self.feeds.held():
+            self.files.update(self.feeds.news(self.steps, time.monotonic()))
+            self.feeds.install(assignments := self.files.assign(keys))
         if self.send_first is not None:
-            self._answers.append(answer)
+            self._answers = self._answers._replace(files=(*self._answers.files, *assignments))
 
-    def take_answers(self) -> tuple[RowsGranted, ...]:
+    def _ask(self) -> None:
+        for shared in (self.rows, self.files):
+            if (request := shared.request(time.monotonic_ns())) is not None:
+                self._client.send(FromLearner(request))
+
+    def granted(self, answer: RowsGranted | FilesGranted) -> None:
+        super().granted(answer)
+        if answer == NEW_SESSION:
+            self.files = SharedFiles()
+        if self.send_first is not None and isinstance(answer, RowsGranted):
+            self._answers = self._answers._replace(rows=(*self._answers.rows, answer))
+
+    def take_answers(self) -> Answers:
         """Return the answers that the other ranks have not received."""
-        answers, self._answers = tuple(self._answers), []
+        answers, self._answers = self._answers, NO_ANSWERS
         return answers
 
     def wait_for_rows(self) -> None:
         """Return when the first rows are leased. Other messages are handled at the next step."""
         self._wait_while(lambda: self.rows.waiting, FIRST_ROWS_S)
         if self.send_first is not None:
-            self.send_first(self.take_answers())
+            self.send_first(self.take_answers(), self.rows.dataset_rows)
 
-    def wait_for_lease(self) -> None:
+    def wait_for_files(self, keys: Sequence[int], checksum: int) -> None:
+        self._wait_while(lambda: self.files.is_waiting(keys[0]), FIRST_ROWS_S)
+        self._serve_feeds(keys)
+        if self.send_first is not None:
+            self.send_first(self.take_answers()._replace(fault=self.files.fault), checksum)
+        if self.files.fault:
+            raise ConfigError(self.files.fault)
+
+    def wait_for_lease(self, feed: Feed) -> None:
+        def is_late() -> bool:
+            self._serve_feeds()
+            return not feed.has_lease(int(feed.started) + 1)
+
         if self.has_one_process:
-            self._wait_while(lambda: self.rows.is_exhausted, NEXT_LEASE_S)
+            self._wait_while(is_late, NEXT_LEASE_S)
 
     def _wait_while(self, condition: Callable[[], bool], timeout_s: float) -> None:
         others: list[Any] = []
         give_up_s = time.monotonic() + timeout_s
         while condition() and time.monotonic() < give_up_s:
-            self._ask(time.monotonic_ns())
+            self._ask()
             for item in self._client.wait(WAKE_S):
-                if isinstance(item, MessageReceived) and isinstance(item.message, RowsGranted):
+                if isinstance(item, MessageReceived) and isinstance(item.message, RowsGranted | FilesGranted):
                     self.granted(item.message)
                 else:
                     others.append(item)

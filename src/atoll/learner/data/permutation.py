@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
+
+from atoll.protocol.messages import Growth
 
 Array = np.ndarray[Any, Any]
 ROUNDS = 6
 MIX = np.uint64(0x9E3779B97F4A7C15)
 
 
-def rows_at(start: int, stop: int, rows: int, run_id: str) -> Array:
+def rows_at(start: int, stop: int, rows: int, run_id: str, growth: Sequence[Growth] = ()) -> Array:
     """Return the rows at positions `start` to `stop - 1`, which count over all epochs.
 
     The permutation is never stored: a Feistel network permutes the numbers below the next power of 4, and permutes
@@ -21,8 +24,21 @@ def rows_at(start: int, stop: int, rows: int, run_id: str) -> Array:
     positions, found = np.arange(start, stop, dtype=np.int64), np.empty(stop - start, dtype=np.int64)
     for epoch in range(start // rows, (stop - 1) // rows + 1):
         here = positions // rows == epoch
-        found[here] = _permuted((positions[here] % rows).astype(np.uint64), rows, f"{run_id} {epoch}")
+        own = [each for each in growth if each.epoch == epoch]
+        found[here] = _grown((positions[here] % rows).astype(np.uint64), rows, f"{run_id} {epoch}", own)
     return found
+
+
+def _grown(values: Array, rows: int, key: str, growth: Sequence[Growth]) -> Array:
+    """Keep the order of the positions before a growth, and shuffle the new rows among the old ones that were left."""
+    if not growth:
+        return _permuted(values, rows, key)
+    _, old_rows, start = growth[-1]
+    is_later = values >= start
+    values[is_later] = _permuted(values[is_later] - np.uint64(start), rows - start, f"{key} {rows}") + np.uint64(start)
+    is_old = values < old_rows
+    values[is_old] = _grown(values[is_old], old_rows, key, growth[:-1])
+    return values
 
 
 def _permuted(values: Array, rows: int, key: str) -> Array:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Sequence, Sized
-from typing import TypeVar
+from collections.abc import Iterator, Sized
 
 from atoll.errors import ConfigError
 from atoll.learner.data.leases import Leases, newest_reader
@@ -12,7 +11,10 @@ from atoll.learner.data.permutation import rows_at
 
 CHUNK_ROWS = 1024
 FIRST_ROWS = 1024
-Item = TypeVar("Item")
+ONE_AT_A_TIME = (
+    "a learner shares one data set at a time, and only to train on it; for validation, loop over the loader directly, "
+    "without learner.batches or atoll.Sampler"
+)
 
 
 class Sampler:
@@ -40,10 +42,7 @@ class Sampler:
         return self._rows
 
     def __iter__(self) -> Iterator[int]:
-        return self.draw(FIRST_ROWS)
-
-    def draw(self, first_rows: int, ahead: int | None = None) -> Iterator[int]:
-        """Yield this rank's rows without end. The arguments are those of `leased_positions`."""
+        """Yield this rank's rows without end."""
         reader, processes = self.reader or newest_reader(), _accelerated_processes()
         split_again = processes > 0 if self.split_again is None else self.split_again
         if split_again and reader.has_one_process and processes > 1:
@@ -52,8 +51,8 @@ class Sampler:
                 "learner of its own, so most rows would never be read; do not give the loader to accelerator.prepare"
             )
         rank, ranks = (0, 1) if split_again else (reader.rank, reader.ranks)
-        reader.uneven |= not self._shuffle or ahead is not None
-        for index, row in leased_positions(reader, self._rows, first_rows, ahead, shuffle=self._shuffle):
+        reader.uneven |= not self._shuffle
+        for index, row in leased_positions(reader, self._rows, FIRST_ROWS, shuffle=self._shuffle):
             if index % ranks == rank:
                 reader.drawn = (index // ranks + 1) * ranks
                 yield row % self._rows
@@ -70,12 +69,16 @@ def leased_positions(
     rows.first_rows = first_rows
     reader.share(dataset_rows)
     index = reader.drawn = rows.begin_pass(ahead)
+    loader = rows.loader
     while True:
         index = max(index, rows.received)  # another pass over the same data may be ahead of this one
         start, stop = rows.at(index)
         stop = min(stop, start + CHUNK_ROWS)
-        found = rows_at(start, stop, dataset_rows, reader.run_id).tolist() if shuffle else range(start, stop)
-        yield from enumerate(found, index)
+        order = dataset_rows, reader.run_id, rows.growth
+        for pair in enumerate(rows_at(start, stop, *order).tolist() if shuffle else range(start, stop), index):
+            yield pair
+            if rows.loader != loader:
+                raise ConfigError(ONE_AT_A_TIME)
         index += stop - start
 
 
@@ -83,14 +86,3 @@ def _accelerated_processes() -> int:
     """Return the number of processes that use Accelerate together, or 0 if this one does not."""
     state = getattr(sys.modules.get("accelerate.state"), "AcceleratorState", None)
     return 0 if state is None else int(state._shared_state.get("num_processes", 0))
-
-
-def files(paths: Sequence[Item]) -> Iterator[Item]:
-    """Yield files (or other items) without end. In each epoch, one learner gets each file.
-
-    A file counts as read when the loop asks for the next one. Call `atoll.join` first.
-    """
-    sampler = Sampler(paths)
-    sampler.split_again = False  # Accelerate sees only loaders
-    for index in sampler.draw(1, ahead=1):
-        yield paths[index]

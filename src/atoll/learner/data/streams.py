@@ -100,7 +100,10 @@ class Stream:
     def _divided(self, reader: Any) -> Generator[Any, None, None]:
         batches: Iterator[Any] = self._repeated(0)
         batches = itertools.chain([next(batches)], batches)
-        if reader.rows.dataset_rows not in (0, ROWS_MAX):  # the stream itself draws from `atoll.files`
+        if reader.feeds.feeds or reader.rows.dataset_rows not in (
+            0,
+            ROWS_MAX,
+        ):  # the stream itself draws from `atoll.files`
             yield from batches
         here = newest = 0
         for index, number in leased_positions(reader, ROWS_MAX, FIRST_BATCHES, ahead=0):

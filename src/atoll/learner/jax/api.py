@@ -16,7 +16,7 @@ from atoll.learner.driver import Rank
 from atoll.learner.jax.backend import JaxBackend
 from atoll.learner.jax.statistics import omitted_statistics
 from atoll.learner.join import JoinArguments, check_framework, join_run
-from atoll.learner.notes import note_local_state
+from atoll.learner.notes import note, note_local_state
 from atoll.learner.options import DEFAULTS, JoinOptions
 from atoll.method.inner_lr import warmup_factor
 from atoll.protocol.config import length_of
@@ -32,6 +32,16 @@ class Learner(BaseLearner):
     def __init__(self, backend: JaxBackend, rank: Rank) -> None:
         super().__init__(backend, rank)
         self._backend = backend
+        self._remedies = 1.0, rank.status.rollbacks
+
+    def _check_remedies(self) -> None:
+        """Report an operator's remedies that do not reach this script, because it owns its optimizer."""
+        status, (lr_scale, rollbacks) = self._rank.status, self._remedies
+        self._remedies = status.lr_scale, status.rollbacks
+        if lr_scale != status.lr_scale != self._read_translation.lr_scale:
+            note(f"lr-scale={status.lr_scale:g} has no effect; multiply by learner.translation.lr_factor in every step")
+        if rollbacks != status.rollbacks:
+            note("the run was rolled back, but Atoll cannot reset a JAX optimizer; restart this site with a fresh one")
 
     @property
     def lr_factor(self) -> float:
@@ -66,7 +76,8 @@ class Learner(BaseLearner):
             DivergedError: The loss is not finite.
             SystemExit: With status 143 after SIGTERM, once the remaining work is uploaded.
         """
-        if self._read_ratio != self._rank.status.batch_ratio:
+        self._check_remedies()
+        if self._read_translation.batch_ratio != self._rank.status.batch_ratio:
             raise ConfigError(
                 "this run has --recipe-batch-tokens, but the script has not read the current learner.translation; "
                 "apply it in every step (docs/guide/jax.md), or start a new run without the option"

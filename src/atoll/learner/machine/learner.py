@@ -51,6 +51,7 @@ from atoll.protocol.agent_messages import (
     UploadDone,
 )
 from atoll.protocol.config import LAST_UPLOAD_NS, SECOND_NS, SYNCER_WAIT_NS, Length, RunConfig
+from atoll.protocol.file_messages import FilesGranted
 from atoll.protocol.link_fit import LinkFit
 from atoll.protocol.messages import (
     Admitted,
@@ -64,6 +65,7 @@ from atoll.protocol.messages import (
     Leave,
     Outcome,
     Pace,
+    Progress,
     Refuse,
     Replaced,
     Report,
@@ -209,14 +211,9 @@ class LearnerMachine:
         return self._offline.length
 
     @property
-    def lr_factor(self) -> float:
-        """The run's factor on the learning rate."""
-        return self._offline.lr_factor
-
-    @property
-    def batch_ratio(self) -> float:
-        """The k of the recipe's translation (R46)."""
-        return self._offline.batch_ratio
+    def run_progress(self) -> Progress:
+        """The syncer's newest progress, which also has the run's changes to the hyperparameters."""
+        return self._offline.received
 
     def must_save(self, now_ns: int, *, script_ended: bool = False) -> bool:
         """Return whether it must save the model if it ends now, because the run may be lost (R28)."""
@@ -327,7 +324,7 @@ class LearnerMachine:
                 self._anchor_requests[message.fragment] = message
             case Finishing() | FinalRound() | Finished():
                 self._last.receive(message)
-            case ShardsAt() | AnchorQuery() | Admitted() | Advice() | RowsGranted() | SeedProgress():
+            case ShardsAt() | AnchorQuery() | Admitted() | Advice() | RowsGranted() | FilesGranted() | SeedProgress():
                 pass  # the agent, the log and the sampler handle these
             case _:
                 assert_never(message)

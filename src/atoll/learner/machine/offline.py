@@ -45,14 +45,9 @@ class OfflineProgress:
         return self._received.length if any(self._received.length) else self._config.length
 
     @property
-    def lr_factor(self) -> float:
-        """The syncer's newest factor on the learning rate."""
-        return self._received.lr_factor
-
-    @property
-    def batch_ratio(self) -> float:
-        """The syncer's newest k for the translation of the recipe."""
-        return self._received.batch_ratio
+    def received(self) -> Progress:
+        """The syncer's newest message."""
+        return self._received
 
     @property
     def begun(self) -> bool:

@@ -7,11 +7,10 @@ training loop, because data loaders prefetch. Only what the loop has received co
 from __future__ import annotations
 
 from collections import deque
-from typing import NamedTuple
 
 from atoll.common.state_machine import Average
 from atoll.protocol.config import SECOND_NS
-from atoll.protocol.messages import Fingerprint, RowRange, RowsGranted, RowsRead, RowsRequest
+from atoll.protocol.messages import Fingerprint, Growth, RowRange, RowsGranted, RowsRead, RowsRequest
 
 LEASE_NS = 60 * SECOND_NS
 """Target training time per lease, if the epoch has enough rows left."""
@@ -24,14 +23,6 @@ NEW_SESSION = RowsGranted(0)
 """Marker between the answers of two sessions, so that all ranks switch sessions at the same point."""
 
 
-class Demand(NamedTuple):
-    """Asks for a lease of `wanted` rows, and at least `least`, if the stream has none from index `start` on."""
-
-    start: int
-    wanted: int
-    least: int
-
-
 class SharedRows:
     """The stream of one learner, over all its sessions. An index counts rows of this stream, from 0."""
 
@@ -42,10 +33,11 @@ class SharedRows:
         """Checksums of a few rows, which the syncer compares with those of other learners; None: not computed."""
         self.strict = False
         """Whether a difference in these rows is an error instead of a warning."""
-        self.files = self.order = 0
-        """Number of a stream's files, and checksum of their order or of a sampler's. The syncer compares them too."""
-        self.slowest: int | None = None
-        """Leased rows that the slowest other rank has read. None if ranks keep pace by themselves."""
+        self.order = 0
+        """Checksum of the order of a custom sampler. The syncer compares it too."""
+        self.loader = self._switched_at = 0
+        """How often the script has switched to other data, and the leased rows that it had read at that time."""
+        self.growth: tuple[Growth, ...] = ()
         self.first_rows = self.first_least = 1
         """Wanted and smallest size of the first request, before the learner's speed is known."""
         self.received = 0
@@ -54,8 +46,6 @@ class SharedRows:
         """Rows that the loop has received in this session."""
         self.fault = ""
         """Reason why the syncer does not share the data with this learner; empty if it does."""
-        self.demand: Demand | None = None
-        """Set by a reader that sizes its leases and calls `receive` by itself. None: both follow the steps."""
         self._ranges: deque[tuple[RowRange, bool]] = deque()
         """Positions from index `received` on, and whether they count as repeated."""
         self._stop = 0
@@ -97,9 +87,6 @@ class SharedRows:
         if self._offset is None:
             self._offset = (offset + self.dataset_rows // 2) % self.dataset_rows
         count = max(self._per_step, self._stop - self.received)  # the count doubles while a loader fills its queue
-        if self.demand is not None:  # a rank that is only a little ahead must not fall a whole lease behind
-            repeated = (self._offset - offset - self.dataset_rows // 2) % self.dataset_rows
-            count = 1 + min(self._granted_rows, repeated)
         start, stop = self._offset, min(self._offset + count, self.dataset_rows)
         self._append(RowRange(epoch * self.dataset_rows + start, epoch * self.dataset_rows + stop), repeated=True)
         self._offset = stop % self.dataset_rows
@@ -151,11 +138,6 @@ class SharedRows:
             self.received += count
         self.read = RowsRead(leased, repeated)
 
-    @property
-    def read_by_all(self) -> RowsRead:
-        """Rows that every rank has read. Only these are reported, so that a kill loses no rank's share."""
-        return self.read if self.slowest is None else self.read._replace(leased=min(self.read.leased, self.slowest))
-
     # ------------------------------------------------------------ leases
 
     def request(self, now_ns: int) -> RowsRequest | None:
@@ -165,7 +147,7 @@ class SharedRows:
         if self._asked is None:
             if (need := self._next_lease()) is None:
                 return None
-            identity = self.fingerprint or (), self.strict, self.files, self.order
+            identity = self.fingerprint or (), self.strict, self.order, self.loader, self._switched_at
             self._asked = RowsRequest(self._number + 1, self.dataset_rows, need[0], need[1], *identity), now_ns
         elif now_ns < self._asked[1] + REPEAT_NS:
             return None
@@ -174,9 +156,6 @@ class SharedRows:
 
     def _next_lease(self) -> tuple[int, int] | None:
         """Return the wanted and the smallest number of rows for a lease; None if it is too early."""
-        if self.demand is not None:
-            is_ahead = self.read.leased - self.read_by_all.leased > 2 * self.demand.wanted  # then it repeats rows
-            return self.demand[1:] if self._stop <= self.demand.start and not is_ahead else None
         wanted, least = self._need()
         left = sum(each.stop - each.start for each, again in self._ranges if not again)
         enough = left - (self._drawn - self.received) >= max(self._granted_rows // 2, least) and self._newest.stop
@@ -194,9 +173,9 @@ class SharedRows:
         """Append the rows that the syncer has leased to the stream."""
         if message == NEW_SESSION:
             self.begin_session()
-        if message.number != self._number + 1:
+        if message.number <= self._number or message.loader != self.loader:
             return
-        self._number, self._asked, self.fault = message.number, None, message.fault
+        self._number, self._asked, self.fault, self.growth = message.number, None, message.fault, message.growth
         for each in message.ranges:
             self._append(each, repeated=False)
             self._newest, self._offset = each, None
@@ -207,12 +186,15 @@ class SharedRows:
         """Whether the first batch must wait, because no rows were ever leased."""
         return bool(self.dataset_rows) and not self._newest.stop and not self.fault
 
-    @property
-    def is_exhausted(self) -> bool:
-        """Whether the loop has received all rows, and the syncer may lease more."""
-        return self._stop <= self.received and not self.fault
-
     def begin_session(self) -> None:
         """Continue in a new session. The old leases may go to others, so their rows count as repeated."""
         self._ranges = deque((each, True) for each, _ in self._ranges)
-        self._number, self._asked, self.read = 0, None, RowsRead()
+        self._number, self._asked, self.read, self._switched_at = 0, None, RowsRead(), 0
+
+    def switch(self) -> None:
+        """Leave the data set for another one, on all ranks at the same step. Its unread rows go to other learners."""
+        self.loader, self._switched_at = self.loader + 1, self.read.leased
+        self.dataset_rows, self.fingerprint, self.order, self.growth = 0, None, 0, ()
+        self._ranges, self._newest, self._offset = deque(), RowRange(0, 0), None
+        self._stop = self._drawn = self.received
+        self._number, self._asked = self._asked[0].number if self._asked else self._number, None

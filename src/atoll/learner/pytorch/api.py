@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from atoll.errors import ConfigError
 from atoll.learner.api import BaseLearner
+from atoll.learner.data.sampler import ONE_AT_A_TIME
 from atoll.learner.data.streams import batch_count
 from atoll.learner.driver import Rank
 from atoll.learner.machine.events import Revert
@@ -23,6 +24,7 @@ from atoll.learner.pytorch.optim.decay import DecayReader
 from atoll.learner.pytorch.optim.hyperparameters import Hyperparameters, is_scalable
 from atoll.learner.pytorch.optim.optimizers import OptimizerState, OptimizerSteps
 from atoll.learner.pytorch.optim.schedules import Schedules
+from atoll.learner.pytorch.optim.undone_state import UndoneState
 from atoll.method.inner_lr import warmup_factor
 from atoll.protocol.config import NO_LENGTH, Length, between
 from atoll.protocol.recipe import ACCUMULATION_MAX, SHORT_STEPS
@@ -39,7 +41,7 @@ class Learner(BaseLearner):
         super().__init__(local.backend, rank)
         self._local, self._values.loss_scaling = local, options.loss_scaling
         self._raises_lr = self.settings.lr_factor_max > 1 and is_scalable(local.optimizers) and not options.keep_lr
-        self._rates = Hyperparameters(() if self.settings.keep_recipe else local.optimizers)
+        self._rates = Hyperparameters(local.optimizers)
         self._decay = DecayReader(local.optimizers, local.reported_parameters())
         self._optimizer_steps = OptimizerSteps(local.optimizers)
         self._state = OptimizerState(local.backend.model, self._optimizer_steps, self.name, self.settings.run_id)
@@ -47,6 +49,10 @@ class Learner(BaseLearner):
         self._by_epoch = bool(script_length.epochs)
         self._surplus = self._warned_of_epochs = False
         self._schedules = Schedules(local.optimizers, script_length, self._data_order, lambda: rank.status)
+        self._fresh_at = 0, self.progress_at_join
+        """This learner's steps and the run's progress when a fresh optimizer began."""
+        self._undone = UndoneState(local.optimizers, lambda: rank.status.rollbacks, self._warm_up_again)
+        self._undone.check()
         self._follow_lr_factor()
         rank.report_hooks.extend((local.diagnostics.add_to, self._decay.add_to))
         local.diagnostics.joined(self.progress)
@@ -85,7 +91,7 @@ class Learner(BaseLearner):
         """
         if self._surplus:
             return self._undo_step()
-        self._local.diagnostics.after_batch(is_divided=bool(self._rank.data.rows.dataset_rows))
+        self._local.diagnostics.after_batch(is_divided=self._rank.data.is_divided)
         if not self._optimizer_steps.ends_step(skipped=skipped):
             self.accumulate(tokens, loss, metrics)
             return True
@@ -94,18 +100,26 @@ class Learner(BaseLearner):
             copies.stepped()
         running = self.exchange(tokens, loss, skipped, metrics, self._decay.take(self._rates.step_decay_factor))
         self._schedules.stepped()
+        self._undone.check()
         self._follow_lr_factor()
         return running
 
     def _follow_lr_factor(self) -> None:
-        warmup, translation = warmup_factor(self.steps, self.progress_at_join), self.translation
-        if warmup == 1 and not (self._raises_lr or self.settings.recipe_batch_tokens):
-            self._rates.close()
-        elif self._schedules.is_held:  # it would restore the scaled learning rate as the script's own
+        steps, progress = self._fresh_at
+        warmup = 1.0 if self.settings.keep_recipe else warmup_factor(self.steps - steps, progress)
+        scale, translation = self._read_translation.lr_scale, self.translation
+        if scale != translation.lr_scale and not self._rates.can_change:
+            note(f"lr-scale={translation.lr_scale:g} has no effect; give atoll.join an optimizer whose lr is a number")
+        if self._schedules.is_held:  # it would restore the scaled learning rate as the script's own
             self._rates.follow(1.0, translation=translation)
         else:
-            lr_factor = self._rank.status.lr_factor if self._raises_lr else translation.lr_factor
-            self._rates.follow(lr_factor, warmup, translation)
+            raised = self._rank.status.lr_factor if self._raises_lr else 1.0
+            self._rates.follow(raised * translation.lr_factor, warmup, translation)
+
+    def _warm_up_again(self) -> None:
+        self._fresh_at = self.steps, self.progress
+        self._rates.restarted()
+        self._follow_lr_factor()
 
     def _undo_step(self) -> bool:
         """Restore the run's final parameters after a step on a surplus batch."""
@@ -155,7 +169,8 @@ class Learner(BaseLearner):
 
         The learners of a run share the rows of a `DataLoader`: each row is read once per epoch, by one of them. All
         must have the same data set. They divide the files of a WebDataset or a Hugging Face stream in the same way.
-        With a custom sampler, they all draw the same batches, and divide those.
+        With a custom sampler, they all draw the same batches, and divide those. A loop over another loader switches
+        the data, and the run keeps its position in the first.
 
         Args:
             loader: A `DataLoader`, or anything else that yields batches.
@@ -167,7 +182,7 @@ class Learner(BaseLearner):
                 goes to one learner.
 
         Raises:
-            ConfigError: The other learners share a different data set.
+            ConfigError: At the start of the run, another learner has different data.
         """
         between("accumulation", accumulation, 1, ACCUMULATION_MAX)
         if not self.running:
@@ -179,14 +194,17 @@ class Learner(BaseLearner):
         batches = self._data_order.batches(
             loader, shared=shared, by_epoch=self._by_epoch, verify=verify, accumulation=accumulation
         )
+        switches = data.rows.loader
         with contextlib.closing(batches):
             for count, batch in enumerate(batches, 1):
                 yield batch
                 if self._by_epoch and count == length and calls == self._optimizer_steps.batches:
+                    if data.rows.loader != switches:
+                        raise ConfigError(ONE_AT_A_TIME)
                     data.loader_passes = passes  # a pass without a step is a validation
                     return
                 # The next epoch's generator would start over, so the end of this one would never be read.
-                one_shot = isinstance(loader, Iterator) and not data.rows.dataset_rows
+                one_shot = isinstance(loader, Iterator) and not data.is_divided
                 if not self.running or (self._by_epoch and self.epoch != epoch and not one_shot):
                     return
 
@@ -225,6 +243,8 @@ class Learner(BaseLearner):
         """
         self._local.diagnostics.close()
         self._rates.close()
+        self._undone.close()
+        self._data_order.close_files()
         self._decay.close()
         super().close(error)
 

@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from atoll.common.script_state import OVER, report_activity, report_state
-from atoll.errors import ConfigError, RunError
+from atoll.errors import RunError
 from atoll.learner.action_executor import ActionExecutor
-from atoll.learner.data.leases import FollowerData
+from atoll.learner.data.leases import Answers, FollowerData
 from atoll.learner.driver import ACTIVITY_EVERY_S, Status
 from atoll.learner.join import JoinArguments, prepare
 from atoll.learner.machine.events import End
@@ -20,7 +20,7 @@ from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.messages import (
     RESTART_RANKS,
     Failed,
-    FirstRows,
+    FirstLeases,
     Introduction,
     LinkLostError,
     NextStep,
@@ -36,7 +36,7 @@ from atoll.learner.ranks.union import Role
 from atoll.learner.step_timers import Timers
 from atoll.method.weight_decay import StepDecay
 from atoll.protocol.config import RunConfig
-from atoll.protocol.messages import Report, RowsGranted, SessionId
+from atoll.protocol.messages import Report, SessionId
 from atoll.protocol.shared_memory import SharedMemory, plan_of
 from atoll.tensors.layout import make_layout
 
@@ -57,7 +57,7 @@ class Follower:
             role, *route = map(self._expect, self._link.receive())
             connections.open_route(*route)
             self._attach(role)
-            self.data = FollowerData(self.settings.run_id, role.data_rank, role.data_ranks, self._first_rows)
+            self.data = FollowerData(self.settings.run_id, role.data_rank, role.data_ranks, self._first_leases)
             self.data.choice = prepared.data_choice
             self._follow("parameters")
             self._executor.sampler.joined()
@@ -84,12 +84,12 @@ class Follower:
         return memory
 
     def step(self, tokens: int, loss: float | None, skipped: bool, decay: StepDecay) -> End | None:
-        with self._sharing_errors():
+        with self._sharing_errors(), self.data.feeds.held():
             self.data.stepped()
             finite, progress = math.isfinite(loss or 0.0), self._executor.progress()
-            units = self.data.rows.read.leased if self.data.rows.files else None
+            feeds = self.data.feeds.news(self.data.steps, time.monotonic())
             loss, left_s = loss if finite else None, self._termination.left_s
-            self._send(Stepped(tokens, loss, finite, skipped, progress, left_s, units, dict(decay)))
+            self._send(Stepped(tokens, loss, finite, skipped, progress, left_s, feeds, dict(decay)))
             return self._follow("ranks")
 
     def close(self, error: BaseException | None) -> None:
@@ -105,10 +105,9 @@ class Follower:
                 *orders, last = self._link.receive()
             for order in orders:
                 self._executor.execute(order)
-            # FirstRows comes if only rank 0 reads data, and forwards its batches.
-            if isinstance(self._expect(last), NextStep | FirstRows):
-                for answer in last.rows:
-                    self.data.granted(answer)
+            # FirstLeases comes if only rank 0 reads data, and forwards its batches.
+            if isinstance(self._expect(last), NextStep | FirstLeases):
+                self.data.follow(last.leases)
             match last:
                 case NextStep():
                     self.status = last.status
@@ -128,17 +127,11 @@ class Follower:
             self._active_s = time.monotonic()
             report_activity(merged=self.status.has_merged)
 
-    def _first_rows(self) -> tuple[RowsGranted, ...]:
+    def _first_leases(self) -> tuple[Answers, int]:
         with self._sharing_errors():
             order = self._expect(*self._link.receive())
-        assert isinstance(order, FirstRows)
-        own = self.data.rows.dataset_rows
-        if own != order.dataset_rows:
-            raise ConfigError(
-                f"rank {self.data.rank} has {own:,} rows of data, but rank 0 has {order.dataset_rows:,}; give all "
-                "ranks the same data set, or use learner.batches(loader, shared=False)"
-            )
-        return order.rows
+        assert isinstance(order, FirstLeases)
+        return order.leases, order.identity
 
     def _send(self, message: Any) -> None:
         """Send a message. If rank 0 is gone, the next receive finds its error or its end."""

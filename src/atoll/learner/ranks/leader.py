@@ -25,7 +25,7 @@ from atoll.learner.ranks.messages import (
     Begin,
     EndCopies,
     Failed,
-    FirstRows,
+    FirstLeases,
     LinkLostError,
     NextStep,
     Over,
@@ -176,7 +176,7 @@ class Leader:
         self.settings, self.timers, self.interrupt = driver.settings, driver.timers, driver.interrupt
         self.executor, self.data, self.report_hooks = driver.executor, driver.data, driver.report_hooks
         self.data.ranks, self.data.has_one_process = roles[0].data_ranks, False
-        self.data.send_first = lambda rows: group.send(FirstRows(rows, self.data.rows.dataset_rows))
+        self.data.send_first = lambda leases, identity: group.send(FirstLeases(leases, identity))
         self._executor.own.sampler.joined()
 
     def _attach(self, connection: Connection, timers: Timers) -> GroupExecutor:
@@ -220,7 +220,7 @@ class Leader:
                     "skipped= differs between the ranks of this learner, and so do their models now; pass the "
                     "scaler's result after averaging the gradients"
                 )
-        self.data.rows.slowest = min((step.units for step in steps if step.units is not None), default=None)
+        self.data.files.update(state for step in steps for state in step.feeds)
         self._executor.receive([step.progress for step in steps])
         return steps
 

@@ -20,12 +20,13 @@ import msgspec
 from atoll import errors
 from atoll.common.site_sockets import keep_alive
 from atoll.errors import AtollError, RunError
+from atoll.learner.data.leases import NO_ANSWERS, Answers
 from atoll.learner.driver import Status
 from atoll.learner.machine.events import ApplyUpdate, Capture, CaptureSeed, CopyOut, Revert
+from atoll.learner.machine.shared_files import FeedState
 from atoll.learner.ranks.routes import Route
 from atoll.learner.ranks.union import Holding, Role
 from atoll.protocol.codec import Kinds, Shape, encode
-from atoll.protocol.messages import RowsGranted
 from atoll.protocol.validation import WireError
 
 ORDER_BYTES_MAX = 128 * 1024 * 1024
@@ -60,15 +61,15 @@ class NextStep(RankMessage, frozen=True):
     """The boundary is over: train the next step."""
 
     status: Status
-    rows: tuple[RowsGranted, ...] = ()
-    """New leases of the learner."""
+    leases: Answers = NO_ANSWERS
 
 
-class FirstRows(RankMessage, frozen=True):
-    """The first leases of the learner, without which its samplers cannot begin."""
+class FirstLeases(RankMessage, frozen=True):
+    """The first leases of new data, without which its loaders cannot begin."""
 
-    rows: tuple[RowsGranted, ...]
-    dataset_rows: int
+    leases: Answers
+    identity: int
+    """Length or checksum of that data on rank 0."""
 
 
 class Over(RankMessage, frozen=True):
@@ -144,8 +145,8 @@ class Stepped(RankMessage, frozen=True):
     progress: Progress
     shutdown_timeout_s: float | None = None
     """Seconds until this rank is killed; None: it has received no SIGTERM."""
-    units: int | None = None
-    """Leased units of a stream that this rank has read in this session; None if it reads no stream."""
+    feeds: list[FeedState] = []
+    """News of this rank's readers of files."""
     decay: dict[str, float] = {}
     """lr * weight_decay of the parameters that this rank reports."""
 
@@ -176,7 +177,7 @@ _KINDS = Kinds(
     Begin,
     EndCopies,
     NextStep,
-    FirstRows,
+    FirstLeases,
     Over,
     Failed,
     RankHello,

@@ -58,7 +58,8 @@ def reopening_lines(
         target.length.rescaled(target.progress, length),
         target.epochs,
         target.tokens,
-        target.data,
+        target.data._replace(catalog=standing.data.catalog),
+        standing.rollbacks + (code == ReasonCode.ROLLED_BACK),
     )
     stays_stopped = code == ReasonCode.ALL_LOST and standing.last >= 0 and standing.progress < 1
     stop = [StopLine(now_ns, standing.reached)] if stays_stopped else []

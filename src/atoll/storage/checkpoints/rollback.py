@@ -18,6 +18,7 @@ from atoll.storage.checkpoints.reader import CheckpointReader, copy_checkpoint
 from atoll.storage.checkpoints.reopening import reopening_lines
 from atoll.storage.directory.run_directory import KEY_FILE, open_rundir
 from atoll.storage.directory.terms import Term, check_term, newest_number
+from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.files import Tape, past_of
 from atoll.storage.tape.records import BEST, Checkpoint, Record, ReopenedLine, SettingsLine, checkpoint_name
 from atoll.tensors.layout import Layout
@@ -38,8 +39,13 @@ class IdleRun:
         self._config, self._past = config, past_of(self._dir.tape, config.norm_steps_max)
         self._length = in_force(config, self._past.standing.record().changes).length
 
-    def roll_back(self, target: Checkpoint) -> float:
+    def roll_back(self, target: Checkpoint, *, skip_data: bool = False, lr_scale: float | None = None) -> float:
         """Return the run to a checkpoint, keep its newest one for an undo, and write model/.
+
+        Args:
+            target: The checkpoint.
+            skip_data: Keep the present position in the data. A run by epochs then keeps its progress too.
+            lr_scale: A new value for that setting.
 
         Returns:
             The progress from which the run continues.
@@ -51,11 +57,19 @@ class IdleRun:
         if target.kind == BEST:  # the evaluation may replace its files
             target = copy_checkpoint(self._dir.path, target, checkpoint_name(term.number, 1))
         lines = self._reopening(target, term, ReasonCode.ROLLED_BACK)
-        self._write(term, lines)
-        line = lines[-1]
+        line = lines.pop()
         assert isinstance(line, ReopenedLine)
+        if lr_scale is not None:  # it comes first, so that no crash leaves a rollback without it
+            lines.append(SettingsLine(line.now_ns, line.slot + 1, (("lr_scale", lr_scale),), ""))
+        line = self._without_undone_data(line) if skip_data else line
+        self._write(term, [*lines, line])
         self._reader.export(line.checkpoints[-1])
         return line.progress
+
+    def _without_undone_data(self, line: ReopenedLine) -> ReopenedLine:
+        standing = self._past.standing.record()
+        line = replace(line, data=DataLedger(standing.data).release()._replace(catalog=standing.data.catalog))
+        return replace(line, epochs=standing.epochs, progress=standing.progress) if self._length.epochs else line
 
     def extend(self, length: Length) -> float:
         """Give the run a greater length, rounded to whole slots, and reopen it if it has reached its end.

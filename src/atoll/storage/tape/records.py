@@ -16,12 +16,13 @@ from typing import NamedTuple
 
 from atoll.method.bands import FIRST_ROWS
 from atoll.protocol.config import Length
+from atoll.protocol.file_messages import Piece
 from atoll.protocol.messages import ContributionId, RowRange, RowsRead, SessionId, Version
 from atoll.protocol.reasons import Reason
-from atoll.storage.tape.data_state import NO_DATA, DataState
+from atoll.storage.tape.data_state import NO_DATA, DataState, RowSource
 from atoll.tensors.bits import PLAIN
 
-TAPE_SCHEMA = 11
+TAPE_SCHEMA = 12
 VERSION_HISTORY = 64
 """Number of recent versions per fragment whose hashes are kept, so that a recovery can verify a learner's copy."""
 TIMED, ABANDONED, UNDO, BEST = "timed", "abandoned", "undo", "best"
@@ -225,6 +226,8 @@ class RunState:
     """Passes of the whole fleet over the data, at the newest report."""
     steps: int = 0
     """S: the run's clock at the newest quorum."""
+    rollbacks: int = 0
+    """Number of rollbacks by an operator."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -368,7 +371,8 @@ class ReopenedLine:
     epochs: float
     ended_tokens: float
     data: DataState
-    """These four replace the fields of RunState."""
+    rollbacks: int = 0
+    """These five replace the fields of RunState."""
 
     @property
     def phase(self) -> str:
@@ -612,6 +616,16 @@ class SessionEndLine:
 
 
 @dataclass(frozen=True, slots=True)
+class RowSourceLine:
+    """A learner has a data set that the run has not read before."""
+
+    now_ns: int
+    source: RowSource
+    forgotten: tuple[int, ...] = ()
+    """Old data sets whose positions are dropped to make room."""
+
+
+@dataclass(frozen=True, slots=True)
 class DataLine:
     """A learner may read these rows. Positions count over all epochs."""
 
@@ -619,9 +633,11 @@ class DataLine:
     session: SessionId
     number: int
     """Number of the request."""
-    rows: int
-    """Length of the data set."""
+    source: int
+    """Number of the data set."""
     ranges: tuple[RowRange, ...]
+    loader: int = 0
+    """`RowsRequest.loader`. A change returns the learner's unread rows."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -640,6 +656,40 @@ class DataReturnLine:
     now_ns: int
     session: SessionId
     before: int
+
+
+@dataclass(frozen=True, slots=True)
+class FileSourceLine:
+    """A source of files is new, or has new files."""
+
+    now_ns: int
+    source: int
+    names: bytes
+    """Hashes of the names of the new files."""
+    probes: tuple[tuple[int, int], ...]
+    forgotten: tuple[int, ...] = ()
+    """Old sources that are dropped to make room."""
+
+
+@dataclass(frozen=True, slots=True)
+class FilesLine:
+    """A learner may read these pieces of files. There is one lease for each reader that has asked."""
+
+    now_ns: int
+    session: SessionId
+    number: int
+    """Number of the request."""
+    leases: tuple[tuple[Piece, ...], ...]
+
+
+@dataclass(frozen=True, slots=True)
+class FilesReadLine:
+    """A session's pieces with a new offset, and those that are free for other learners from now on."""
+
+    now_ns: int
+    session: SessionId
+    read: tuple[Piece, ...]
+    returned: tuple[Piece, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -685,9 +735,13 @@ Record = (
     | StopLine
     | SettingsLine
     | SessionEndLine
+    | RowSourceLine
     | DataLine
     | DataReadLine
     | DataReturnLine
+    | FileSourceLine
+    | FilesLine
+    | FilesReadLine
     | ClockJumpLine
     | NoticeLine
 )

@@ -80,7 +80,7 @@ class RunSnapshot:
         self._data = DataLedger()
         self._traffic = INITIAL.traffic
         self._fleet, self._progress, self._ended_tokens = INITIAL.fleet, 0.0, 0.0
-        self._epochs, self._steps = 0.0, 0
+        self._epochs, self._steps, self._rollbacks = 0.0, 0, 0
 
     def feed(self, record: Record) -> None:
         """Process one record; most kinds change little."""
@@ -141,7 +141,7 @@ class RunSnapshot:
     def _reopen(self, record: ReopenedLine) -> None:
         self._phase, self._last = record.phase, record.slot if record.progress >= 1 else -1
         self._progress, self._epochs, self._ended_tokens = record.progress, record.epochs, record.ended_tokens
-        self._data = DataLedger(record.data)
+        self._data, self._rollbacks = DataLedger(record.data), record.rollbacks
 
     def _session(self, session: SessionId) -> _Session:
         return self._sessions.setdefault(session, _Session())
@@ -175,7 +175,7 @@ class RunSnapshot:
         self._changes = dict(found.changes)
         self._data, self._traffic = DataLedger(found.data), found.traffic
         self._fleet, self._progress, self._ended_tokens = found.fleet, found.progress, found.ended_tokens
-        self._epochs, self._steps = found.epochs, found.steps
+        self._epochs, self._steps, self._rollbacks = found.epochs, found.steps, found.rollbacks
         self._sessions = {
             row.session: _Session(
                 row.state,
@@ -225,4 +225,5 @@ class RunSnapshot:
             self._traffic,
             self._epochs,
             self._steps,
+            self._rollbacks,
         )

@@ -28,6 +28,7 @@ class Context:
         self.data = DataLedger()
         self.committed = Committed()
         """`data` and `committed` mirror the tape. A commit is applied only once it is stored."""
+        self.rollbacks = 0
         self.commits = 0
         """Number of commits that are not stored yet."""
         self._turns = count()

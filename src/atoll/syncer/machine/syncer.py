@@ -12,6 +12,7 @@ from typing import assert_never
 
 from atoll.common.state_machine import SetTimer, Wake
 from atoll.protocol.config import LEARNERS_MAX, RunConfig
+from atoll.protocol.file_messages import FilesRequest
 from atoll.protocol.messages import (
     Anchors,
     Announce,
@@ -73,6 +74,8 @@ from atoll.syncer.machine.intake.handshake import Handshake
 from atoll.syncer.machine.intake.incoming import IncomingContributions
 from atoll.syncer.machine.learners.admission import Admission
 from atoll.syncer.machine.learners.data import SharedData
+from atoll.syncer.machine.learners.differences import Differences
+from atoll.syncer.machine.learners.files import SharedFiles
 from atoll.syncer.machine.learners.fleet import Fleet
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.notices import show_notes, warn_of_another_base, warn_of_same_batches
@@ -141,6 +144,7 @@ class Syncer:
             self.finish,
         )
         self.data = SharedData(self._ctx, self.roster)
+        self._files, self._differences = SharedFiles(self._ctx, self.roster), Differences(self._ctx, self.roster)
         self._timer_ns: int | None = None
 
     @property
@@ -257,7 +261,7 @@ class Syncer:
 
     def _resume_run(self, standing: RunState) -> None:
         """Continue the run after a restart of the syncer. Averages of waits and steps start again."""
-        self._ctx.data = DataLedger(standing.data)
+        self._ctx.data, self._ctx.rollbacks = DataLedger(standing.data), standing.rollbacks
         self._ctx.fleet, self.roster.ended_tokens = standing.fleet, standing.ended_tokens
         self._ctx.traffic = standing.traffic or self._ctx.traffic
         reached = standing.reached if standing.last < 0 else min(standing.reached, standing.last)
@@ -403,7 +407,9 @@ class Syncer:
         if member is None:
             return
         message = event.message
-        if not isinstance(message, Heartbeat | Report | Announce | Declare | Leave | RowsRequest | Anchors):
+        if not isinstance(
+            message, Heartbeat | Report | Announce | Declare | Leave | RowsRequest | FilesRequest | Anchors
+        ):
             self._expel(member, f"unexpected message {type(message).__name__}")
             return
         self._record_sign(member)
@@ -423,6 +429,9 @@ class Syncer:
                 self._on_leave(member, message)
             case RowsRequest():
                 if fault := self.data.requested(member, message):
+                    self._expel(member, fault)
+            case FilesRequest():
+                if fault := self._files.requested(member, message):
                     self._expel(member, fault)
             case Anchors():
                 if self._recovery is not None:
@@ -496,6 +505,7 @@ class Syncer:
         show_notes(self._ctx, member, message.notes, self._shown_notes)
         warn_of_same_batches(self._ctx, member, message.first_batches, self._first_batches)
         warn_of_another_base(self._ctx, self.roster, member)
+        self._differences.reported(member, message.lr, self.slots.reached)
 
     def _write_report(self, member: Member) -> None:
         received = member.account.received

@@ -21,7 +21,8 @@ from torch.utils.data import DataLoader
 
 from atoll.learner.pytorch.data.replay import global_seed
 from atoll.learner.pytorch.flat import sample
-from atoll.protocol.messages import FIELD_LENGTH_MAX, FIELDS_MAX, FINGERPRINT_ROWS, FLOATS, Fingerprint
+from atoll.protocol.fingerprint_rows import fingerprint_rows
+from atoll.protocol.messages import FIELD_LENGTH_MAX, FIELDS_MAX, FLOATS, Fingerprint
 
 VALUES_MAX = 4096
 """At most this many values of a field are read."""
@@ -38,8 +39,7 @@ class Field(NamedTuple):
 
 def data_fingerprint(loader: Any) -> Fingerprint:
     """Return the fingerprint of a few rows of the loader's data set; empty if no field is stable or readable."""
-    count = min(FINGERPRINT_ROWS, rows := len(loader.dataset))
-    indices = [index * rows // count for index in range(count)]
+    count = len(indices := fingerprint_rows(len(loader.dataset)))
     try:
         with global_seed(0):
             reads = list(_reader(loader, 2 * indices))
@@ -48,6 +48,12 @@ def data_fingerprint(loader: Any) -> Fingerprint:
     columns = {name: [row[name] for row in reads] for name in sorted(reads[0]) if all(name in row for row in reads)}
     stable = [(name, _min_hashes(each[:count])) for name, each in columns.items() if each[:count] == each[count:]]
     return tuple(stable[:FIELDS_MAX])
+
+
+def sample_checksum(sample: Any) -> int:
+    """Return a checksum of a raw sample's integers and text. WebDataset's own fields hold its URL."""
+    fields = [value for name, value in _parts(sample) or [(0, sample)] if not str(name).startswith("__")]
+    return _checksum([each for each in itertools.islice(_values(fields), VALUES_MAX) if not isinstance(each, float)])
 
 
 def _reader(loader: Any, indices: list[int]) -> Any:

@@ -2,15 +2,16 @@
 
     data with random access    a plain sampler    they lease rows of one shuffled order (data/sampler.py)
                                any other          they lease batches of the script's own sampler (replay.py)
-    a stream                   of known files     they lease parts of the files (data/stream_leases.py)
+    a stream                   of known files     they lease the files (data/file_stream.py)
                                any other          they lease batch numbers, or use different seeds (data/streams.py)
 
-A learner reads private data, and any second loader, by itself with its own seed.
+A learner reads private data, and a loader within the loop over another, by itself with its own seed.
 """
 
 from __future__ import annotations
 
 import itertools
+import math
 import random
 import zlib
 from collections import deque
@@ -24,10 +25,10 @@ from torch.utils.data import BatchSampler, IterableDataset, SequentialSampler
 from torch.utils.data.distributed import DistributedSampler
 
 from atoll.learner.api import SEED_MAX
+from atoll.learner.data.file_stream import LeasedStream, can_lease
 from atoll.learner.data.leases import Leases
 from atoll.learner.data.permutation import rows_at
 from atoll.learner.data.sampler import CHUNK_ROWS, Sampler
-from atoll.learner.data.stream_leases import LEAST_STEPS, LeasedStream, units_of
 from atoll.learner.data.streams import Stream, batch_count, no_batches
 from atoll.learner.notes import note
 from atoll.learner.pytorch.data.fingerprint import data_fingerprint
@@ -43,6 +44,8 @@ UNDIVIDED = (
     "Atoll cannot divide this loader, so each learner draws from it independently: an epoch covers about 75% of the "
     "data with two learners, and 63% with many. Use a DataLoader over a map-style data set"
 )
+LEAST_STEPS = 3
+"""Steps that the first lease of rows must last, because requests and answers are exchanged only at step boundaries."""
 STREAMS_MAX = 4
 """Streams that keep their place between epochs. A script may create a new one for each."""
 
@@ -65,6 +68,9 @@ class DataOrder:
         self._streams: deque[Stream | LeasedStream] = deque(maxlen=STREAMS_MAX)
         self._replay: Replay | None = None
         """The custom sampler that the learners share. It outlasts loaders that are created for each epoch."""
+        self._dataset: Any = None
+        """The newest data set whose rows were shared."""
+        self._leased: LeasedStream | None = None
         self._uncounted = 0
         """Batches of a stream whose length is not known yet."""
         self.batch_count = self.batches_per_pass = 0
@@ -122,6 +128,13 @@ class DataOrder:
 
     def _shared(self, loader: Any, verify: bool | None, accumulation: int) -> Generator[Counted, None, None]:
         reader, rows, self._sharing = self._reader, _rows_of(loader), True
+        # A script with epochs may create the same data set again for each.
+        is_other = rows != batch_count(self._dataset) or not (loader.dataset is self._dataset or self._by_epoch)
+        if reader.is_divided and self._dataset is not None and is_other:
+            reader.rows.switch()
+            self._replay = None
+        self.close_files()
+        self._dataset = loader.dataset
         if verify is not False and reader.rows.fingerprint is None:
             reader.rows.fingerprint, reader.rows.strict = data_fingerprint(loader), bool(verify)
         length, ranks = batch_count(loader), 1 if _has_own_rows(loader) else reader.ranks
@@ -177,12 +190,26 @@ class DataOrder:
     def _new_stream(self, loader: Any, reader: Any) -> Stream | LeasedStream:
         """Create a stream for this loader. `reader` is None if it is not shared."""
         files = reader and files_of(loader, reader.rank, reader.ranks)
-        if files and reader.rows.dataset_rows in (0, units_of(files.count)):
-            return LeasedStream(loader, files, batch_count(loader), self._next_seed(), reader, self._epochs)
+        if files and can_lease(files):
+            epochs = self._epochs() or (math.inf if self._by_epoch else 0)
+            stream = LeasedStream(loader, files, batch_count(loader), self._next_seed(), reader, epochs)
+            # Between the epochs of a script, another stream is a validation.
+            if not (self._by_epoch and reader.is_divided) or (self._leased and self._leased.names == stream.names):
+                self.close_files()
+                self._leased = stream
+                return stream
         if web_shuffles(dataset := chain_of(loader)[-1]):
             reorder_web(dataset, self._next_seed())
             reader = None  # skipping in a random order divides nothing
         return Stream(loader, self._next_seed(), reader, by_epoch=self._by_epoch)
+
+    def close_files(self) -> None:
+        """Give the files of an earlier stream back, and end its workers."""
+        if self._leased is not None:
+            self._leased.batches.close()
+            if self._leased in self._streams:
+                self._streams.remove(self._leased)
+        self._leased = None
 
     def _next_seed(self) -> int:
         self._turns += 1

@@ -1,27 +1,29 @@
-"""Reads pieces of a WebDataset or of a Hugging Face stream through a copy of the script's loader.
+"""Adapts WebDataset and the streams of Hugging Face to leased files, through a copy of the script's loader.
 
-Samples of other learners are dropped right after the file is read, before anything decodes or tokenizes them.
+Samples of other readers are dropped right after the file is read, before anything decodes or tokenizes them.
 """
 
 from __future__ import annotations
 
-import itertools
+import functools
 import os
 import re
 import zlib
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from operator import itemgetter
 from typing import Any
 
 import numpy as np
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
-from atoll.learner.data.stream_leases import TURNS_MAX, Files, Piece, rank_share, rescaled, share_of
+from atoll.learner.data.file_stream import Files, Inputs
+from atoll.learner.data.sources import Chunk, FileSource, Raw, Slice, chunks_of
+from atoll.learner.pytorch.data.fingerprint import sample_checksum
 
 WEB_SPLITTERS = {"split_by_node", "single_node_only", "split_by_worker"}
 WEB_SHUFFLERS = {"_shuffle", "detshuffle"}
+WEB_BUFFER = 1000
+"""Their default size."""
 WEB_READERS = {"StreamingOpen", "FileCache", "tar_file_expander", "group_by_keys", "tarfile_samples"}
 """Stages of a WebDataset that turn URLs into samples."""
 HUB_SOURCES = {"ExamplesIterable", "ArrowExamplesIterable"}
@@ -29,20 +31,21 @@ HUB_STAGES = re.compile(
     r"RebatchedArrow|SelectColumns|Mapped|Filtered|Formatted|InterleavedShards|BufferShuffled|(Randomly)?Cycling"
 )
 """Stages of a Hugging Face stream that work on any part of it. Others, such as `skip`, need all of it."""
+CHUNK_ROWS = 16
+"""Tables are cut into chunks of this size, because an offset can only lie between two."""
 
 
-class WebSource:
+class WebSource(FileSource):
     """A WebDataset over a list of files."""
-
-    mixes = False
 
     def __init__(self, dataset: Any, first: int, stop: int) -> None:
         """The stages from `first` to below `stop` turn URLs into samples."""
         self._dataset, self._stages = dataset, dataset.pipeline[first:stop]
         self._later = [each for each in dataset.pipeline[stop:] if _name(each) != "check_empty"]
         self._urls = sorted(dataset.pipeline[0].urls) if web_shuffles(dataset) else dataset.pipeline[0].urls
-        self.count, self.shuffles = len(self._urls), web_shuffles(dataset)
-        self.names = list(map(_label, self._urls))
+        self.labels, self.shuffles = list(map(_label, self._urls)), web_shuffles(dataset)
+        self.buffer_samples = sum(_buffer_of(each) for each in self._later if _name(each) in WEB_SHUFFLERS)
+        self.sources: Sequence[FileSource] = [self]
 
     @classmethod
     def of(cls, dataset: Any) -> WebSource | None:
@@ -54,168 +57,187 @@ class WebSource:
         known = set(names[1 : reading[-1]]) <= WEB_SPLITTERS | WEB_SHUFFLERS | WEB_READERS and "islice" not in names
         return cls(dataset, reading[0], reading[-1] + 1) if known else None
 
-    def samples(self, pieces: list[Piece], seed: int) -> Iterator[Any]:
-        return iter(copy_with(self._dataset, pipeline=[partial(self._raw, pieces), *self._later]))
+    def _file(self, file: int) -> Iterator[Any]:
+        return iter(copy_with(self._dataset, pipeline=[[{"url": self._urls[file]}], *self._stages]))
 
-    def _raw(self, pieces: list[Piece]) -> Iterator[Any]:
-        for piece in pieces:
-            file = copy_with(self._dataset, pipeline=[[{"url": self._urls[piece.file]}], *self._stages])
-            yield from (sample for index, sample in enumerate(file) if piece.holds(index))
+    def chunks(self, part: Slice) -> Iterator[Chunk]:
+        return chunks_of(self._file(part.file), part)
+
+    def process(self, raws: list[Raw], seed: int) -> Iterator[Any]:
+        return iter(copy_with(self._dataset, pipeline=[partial(super().process, raws, seed), *self._later]))
+
+    def checksum(self, file: int) -> int | None:
+        return next(map(sample_checksum, self._file(file)), None)
+
+    def samples(self, inputs: Callable[[int], Iterator[Any]], seed: int) -> Iterator[Any]:
+        """Return the samples of the data set, given those of each source."""
+        return inputs(0)
 
 
-class HubSource:
-    """An `IterableDataset` of Hugging Face. If it interleaves sources, a piece holds an equal fraction of each."""
+class HubSource(FileSource):
+    """The stages of a Hugging Face stream above one list of files. shuffles: whether these or later stages do."""
 
-    def __init__(self, dataset: Any, stages: list[Any]) -> None:
+    def __init__(self, stage: Any, weight: float, *, shuffles: bool) -> None:
+        self.stage, self.weight, self.shuffles = stage, weight, shuffles
+        *stages, self._files = _stages(stage)
+        self.width = max((getattr(each, "max_input_shards", 1) for each in stages), default=1)
+        count = self._files.num_shards
+        lists = [each for each in self._files.kwargs.values() if isinstance(each, list) and len(each) == count]
+        labels = [" ".join(filter(None, (_label(each[index]) for each in lists))) for index in range(count)]
+        # `shuffle` has reordered the files, perhaps differently on each learner.
+        self._order = sorted(range(count), key=labels.__getitem__) if shuffles else range(count)
+        self.labels = [labels[index] for index in self._order]
+
+    def _file(self, file: int) -> Any:
+        return self._files.shard_data_sources(len(self._order), self._order[file])
+
+    def chunks(self, part: Slice) -> Iterator[Chunk]:
+        if not self._files.iter_arrow:
+            yield from chunks_of(iter(self._file(part.file)), part)
+            return
+        end = 0
+        for key, table in self._file(part.file).iter_arrow():
+            first, end = end, end + len(table)
+            held = np.flatnonzero(part.holds(np.arange(first, end)))
+            for start in range(0, len(held), CHUNK_ROWS):
+                rows = held[start : start + CHUNK_ROWS]
+                yield Chunk(first + int(rows[-1]) + 1, len(rows), (f"{key}_{start}", table.take(rows)))
+        yield Chunk(end)
+
+    def process(self, raws: list[Raw], seed: int) -> Iterator[Any]:
+        stage = _over(self.stage, seed, lambda each: each is self._files, lambda _: _listed(self._files, raws))
+        return stage.iter_arrow() if stage.iter_arrow else iter(stage)
+
+    def checksum(self, file: int) -> int | None:
+        return next((sample_checksum(sample) for _, sample in self._file(file)), None)
+
+
+def _listed(files: Any, raws: list[Raw]) -> Any:
+    return type(files)(lambda raws: (item for raw in raws for item in raw()), {"raws": raws})
+
+
+class HubStream:
+    """An `IterableDataset` of Hugging Face, with one source for each input of its mixes."""
+
+    def __init__(self, dataset: Any) -> None:
         self._dataset = dataset
-        self.shuffles = self.mixes = any("Shuffled" in type(stage).__name__ for stage in stages)
-        self._files = {id(each): HubFiles(each, sort=self.shuffles) for each in stages if not _inputs(each)}
-        self.names = [name for files in self._files.values() for name in files.names]
-        self.count = len(self.names)
+        self.sources: Sequence[HubSource] = list(_sources(dataset._ex_iterable, 1.0, []))
 
     @classmethod
-    def of(cls, dataset: Any) -> HubSource | None:
+    def of(cls, dataset: Any) -> HubStream | None:
         """Return None for other data sets, and for streams that cannot be read in pieces."""
-        stages = [getattr(dataset, "_ex_iterable", None)]
-        for stage in stages:
-            name = type(stage).__name__
-            if not (HUB_STAGES.match(name) or name in HUB_SOURCES) or getattr(stage, "with_indices", False):
+        for stage in _stages(getattr(dataset, "_ex_iterable", None)):
+            is_known = HUB_STAGES.match(name := type(stage).__name__) or name in HUB_SOURCES
+            runs_out = "without_replacement" in getattr(stage, "stopping_strategy", "")
+            if not is_known or runs_out or getattr(stage, "with_indices", False):
                 return None
-            stages += _inputs(stage)
-        return cls(dataset, stages)
+        return cls(dataset)
 
-    def samples(self, pieces: list[Piece], seed: int) -> Iterator[Any]:
-        # In a worker, the library reads only every n-th file. So each piece is listed n times.
-        workers = worker.num_workers if (worker := get_worker_info()) else 1
-        stage = self._over(self._dataset._ex_iterable, [piece for piece in pieces for _ in range(workers)], seed)
+    def samples(self, inputs: Callable[[int], Iterator[Any]], seed: int) -> Iterator[Any]:
+        """Return the samples of the data set, given those of each source."""
+        numbers, endless = iter(range(len(self.sources))), _endless_stage()
+
+        def source(_: Any) -> Any:
+            return endless(self.sources[number := next(numbers)].stage, inputs(number))
+
+        stage = _over(self._dataset._ex_iterable, seed, lambda each: not _has_mix(each), source)
         fresh = {"_distributed": None, "_epoch": 0, "_starting_state_dict": None}
         return iter(copy_with(self._dataset, _ex_iterable=stage, **fresh))
 
-    def _over(self, stage: Any, pieces: list[Piece], seed: int, *, is_main: bool = True) -> Any:
-        """Return a copy of a stage and its inputs that reads only these pieces."""
-        main, own = _main_source(stage), enumerate(_inputs(stage))
-        if not (inputs := [self._over(each, pieces, seed, is_main=is_main and main in (None, n)) for n, each in own]):
-            return type(stage)(self._files[id(stage)].reader(self.count, is_main=is_main), {"pieces": pieces})
-        changes = {"ex_iterable": inputs[0], "ex_iterables": inputs, "generator": np.random.default_rng(seed)}
-        copy = copy_with(stage, _state_dict=None, **{name: changes[name] for name in changes if hasattr(stage, name)})
-        return copy if main is None else _ending_with(copy, main)
+
+def _sources(stage: Any, weight: float, above: list[Any]) -> Iterator[HubSource]:
+    if _has_mix(stage):
+        inputs, weights = _inputs(stage), getattr(stage, "probabilities", None)
+        for index, each in enumerate(inputs):
+            share = 1 / len(inputs) if weights is None else float(weights[index])
+            yield from _sources(each, weight * share, [*above, stage])
+        return
+    for each in filter(_interleaves, above):  # each source has its own files, so that stage moves below the mix
+        stage = copy_with(each, ex_iterable=stage)
+    yield HubSource(stage, weight, shuffles=any("Shuffled" in type(each).__name__ for each in above + _stages(stage)))
 
 
-def _main_source(stage: Any) -> int | None:
-    """Return the index of the input that ends a lease; None if the stage reads each input exactly once."""
-    if getattr(stage, "stopping_strategy", None) not in ("first_exhausted", "all_exhausted"):
-        return None
-    weights = getattr(stage, "probabilities", None)
-    return int(np.argmax([each.num_shards for each in _inputs(stage)] if weights is None else weights))
+def _over(stage: Any, seed: int, is_input: Callable[[Any], bool], replacement: Callable[[Any], Any]) -> Any:
+    """Return a copy of a stage and those below it, with this seed and with other inputs."""
+    if is_input(stage):
+        return replacement(stage)
+    inputs = [_over(each, seed, is_input, replacement) for each in _inputs(stage)]
+    if _interleaves(stage) and _has_mix(stage):
+        return inputs[0]
+    changes = {"ex_iterable": inputs[0], "ex_iterables": inputs, "generator": np.random.default_rng(seed)}
+    return copy_with(stage, _state_dict=None, **{name: changes[name] for name in changes if hasattr(stage, name)})
 
 
-def _ending_with(mix: Any, source: int) -> Any:
-    """Let a mix end with the source of this index, and likewise the copies that the library makes for its workers."""
+@functools.cache
+def _endless_stage() -> type:
+    from datasets.iterable_dataset import _BaseExamplesIterable
 
-    def copy(make: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        return _ending_with(make(*args, **kwargs), source)
+    class Endless(_BaseExamplesIterable):  # type: ignore[misc]
+        """Yields a reader's outputs in place of a stage. Each worker has its own, so the library must not divide it."""
 
-    mix.bool_strategy_func = itemgetter(source)
-    for name in {"shard_data_sources", "shift_rngs"} & set(dir(mix)):
-        setattr(mix, name, partial(copy, getattr(mix, name)))
-    return mix
+        is_typed = features = None
+        iter_arrow: Any = None
+        num_shards, sleep_on_threads_shutdown = 1, False
+
+        def __init__(self, stage: Any, outputs: Iterator[Any]) -> None:
+            super().__init__()
+            self.is_typed, self.features, self._outputs = stage.is_typed, stage.features, outputs
+            self.iter_arrow = stage.iter_arrow and (lambda: outputs)
+            self.num_shards = worker.num_workers if (worker := get_worker_info()) else 1
+
+        def __iter__(self) -> Iterator[Any]:
+            if not self.iter_arrow:
+                return self._outputs
+            return ((key, row) for key, table in self._outputs for row in table.to_pylist())
+
+        def shard_data_sources(self, *_: Any, **__: Any) -> Any:
+            return self
+
+        def _init_state_dict(self) -> dict[str, Any]:
+            self._state_dict = {"type": "Endless"}  # older releases take an empty one for none
+            return self._state_dict
+
+    return Endless
 
 
 def _inputs(stage: Any) -> list[Any]:
     return [stage.ex_iterable] if hasattr(stage, "ex_iterable") else getattr(stage, "ex_iterables", [])
 
 
-class HubFiles:
-    """The files of one source. sort: `shuffle` has reordered them, perhaps differently on each learner."""
-
-    def __init__(self, source: Any, *, sort: bool) -> None:
-        self._source, self._count = source, (count := source.num_shards)
-        lists = [each for each in source.kwargs.values() if isinstance(each, list) and len(each) == count]
-        labels = [[_label(each[index]) for each in lists] for index in range(count)]
-        self._order = sorted(range(count), key=labels.__getitem__) if sort else range(count)
-        self.names = ["".join(labels[index]) for index in self._order]
-
-    def reader(self, total: int, *, is_main: bool) -> Callable[[list[Piece]], Iterator[Any]]:
-        """Return a function that reads pieces of a mix of `total` files. A mix that oversamples calls it again."""
-        read, turns = self._tables if self._source.iter_arrow else self._examples, Counter[tuple[Piece, ...]]()
-
-        def next_turn(pieces: list[Piece]) -> Iterator[Any]:
-            for _ in range(1 if is_main else TURNS_MAX):  # an empty share would cost the source its weight
-                samples = read(rescaled(pieces, total, self._count, turns[tuple(pieces)]))
-                turns[tuple(pieces)] += not is_main
-                for first in samples:
-                    yield from itertools.chain([first], samples)
-                    return
-
-        return next_turn
-
-    def _file(self, piece: Piece) -> Any:
-        return self._source.shard_data_sources(self._count, self._order[piece.file])
-
-    def _examples(self, pieces: list[Piece]) -> Iterator[Any]:
-        for piece in pieces:
-            yield from (pair for index, pair in enumerate(self._file(piece)) if piece.holds(index))
-
-    def _tables(self, pieces: list[Piece]) -> Iterator[Any]:
-        for piece in pieces:
-            first = 0
-            for key, table in self._file(piece).iter_arrow():
-                if (mask := piece.holds(np.arange(first, first := first + len(table)))).any():
-                    yield key, table.filter(mask)
+def _stages(stage: Any) -> list[Any]:
+    return [stage, *(below for each in _inputs(stage) for below in _stages(each))]
 
 
-class _Pieces(IterableDataset):  # type: ignore[misc]
-    """Some pieces of a source, divided among the ranks and their workers."""
+def _has_mix(stage: Any) -> bool:
+    return any(hasattr(each, "ex_iterables") for each in _stages(stage))
 
-    def __init__(
-        self, read: Callable[[list[Piece]], Iterator[Any]], pieces: list[Piece], loader: Any, rest: list[Any]
-    ) -> None:
-        """rest: samples that the last pass has left over, which this pass replaces."""
-        self._read, self._pieces, self._rest = read, pieces, rest
-        self._batch_size, self._drop_last = getattr(loader, "batch_size", None), getattr(loader, "drop_last", False)
+
+def _interleaves(stage: Any) -> bool:
+    return hasattr(stage, "max_input_shards")
+
+
+class _Leased(IterableDataset):  # type: ignore[misc]
+    """A data set over the readers of this process."""
+
+    def __init__(self, dataset: WebSource | HubStream, inputs: Inputs, seed: int) -> None:
+        self._dataset, self._inputs, self._seed = dataset, inputs, seed
 
     def __iter__(self) -> Iterator[Any]:
-        worker = get_worker_info()
-        pieces = share_of(self._pieces, worker.id, worker.num_workers) if worker else self._pieces
-        samples = self._read(pieces) if pieces else iter(())
-        if self._batch_size and self._drop_last and worker is None:
-            return self._in_whole_batches(samples, self._batch_size)
-        return self._filled(samples, self._batch_size) if self._batch_size else samples
-
-    def _in_whole_batches(self, samples: Iterator[Any], size: int) -> Iterator[Any]:
-        """Keep a last batch that the loader would drop for the next pass. A worker cannot, because it ends."""
-        for sample in samples:
-            self._rest.append(sample)
-            if len(self._rest) == size:
-                batch, self._rest[:] = self._rest[:], []
-                yield from batch
-
-    def _filled(self, samples: Iterator[Any], size: int) -> Iterator[Any]:
-        """Repeat samples in a last batch that the loader would drop, or whose single sample BatchNorm would refuse."""
-        first, count = [], 0
-        for count, sample in enumerate(samples, 1):
-            first += [dict(sample) if isinstance(sample, dict) else sample] * (count < size)
-            yield sample
-        yield from itertools.islice(
-            itertools.cycle(first), -count % size if self._drop_last else int(count % size == 1)
-        )
+        worker = info.id if (info := get_worker_info()) else 0
+        return self._dataset.samples(partial(self._inputs.samples, worker=worker), self._seed + worker)
 
 
 class LoaderFiles:
     """The `Files` of a loader."""
 
-    def __init__(self, chain: list[Any], source: WebSource | HubSource, rank: int, ranks: int) -> None:
+    def __init__(self, chain: list[Any], dataset: WebSource | HubStream, rank: int, ranks: int) -> None:
         """chain: the loader, and each object inside it down to the data set."""
-        self._chain, self._source, self._rank, self._ranks = chain, source, rank, ranks
-        self._loader = next((each for each in reversed(chain) if isinstance(each, DataLoader)), None)
-        self.count, self.shuffles, self.mixes = source.count, source.shuffles, source.mixes
-        self.order = order_of(source)
-        self.readers = ranks * max(1, getattr(self._loader, "num_workers", 0))
-        self._rest: list[Any] = []
+        self._chain, self._dataset, self.rank, self.ranks = chain, dataset, rank, ranks
+        self.sources: Sequence[FileSource] = dataset.sources
+        self.workers = max([1, *(each.num_workers for each in chain if isinstance(each, DataLoader))])
 
-    def read(self, pieces: list[Piece], seed: int) -> Iterable[Any]:
-        own = rank_share(pieces, self._rank, self._ranks)
-        part: Any = _Pieces(partial(self._source.samples, seed=seed), own, self._loader, self._rest)
+    def batches(self, inputs: Inputs, seed: int) -> Iterable[Any]:
+        part: Any = _Leased(self._dataset, inputs, seed)
         for outer in reversed(self._chain[:-1]):
             name = _inner_name(outer)
             part = copy_with(outer, **{name: [part, *outer.pipeline[1:]] if name == "pipeline" else part})
@@ -229,19 +251,14 @@ def files_of(loader: Any, rank: int, ranks: int) -> Files | None:
     if isinstance(loader, Files):
         return loader
     chain = chain_of(loader)
-    source, names = WebSource.of(chain[-1]) or HubSource.of(chain[-1]), {type(each).__name__ for each in chain}
-    if source is None or any(_is_web(each) and each.repetitions != 1 for each in chain):
+    dataset, names = WebSource.of(chain[-1]) or HubStream.of(chain[-1]), {type(each).__name__ for each in chain}
+    if dataset is None or any(_is_web(each) and each.repetitions != 1 for each in chain):
         return None
     if names & {"DataLoaderDispatcher", "IterableDatasetShard"}:  # Accelerate divides the samples among the ranks
-        return LoaderFiles(chain, source, 0, 1)
+        return LoaderFiles(chain, dataset, 0, 1)
     if "DataLoaderShard" in names and ranks > 1:  # Accelerate has left this rank only some of the files
         return None
-    return LoaderFiles(chain, source, rank, ranks)
-
-
-def order_of(source: WebSource | HubSource) -> int:
-    """Return a checksum of the files' names, without their folders, which differ between machines."""
-    return zlib.crc32(ascii(list(map(os.path.basename, source.names))).encode())
+    return LoaderFiles(chain, dataset, rank, ranks)
 
 
 def chain_of(loader: Any) -> list[Any]:
@@ -255,6 +272,11 @@ def web_shuffles(dataset: Any) -> bool:
     stages = dataset.pipeline if _is_web(dataset) else ()
     shufflers = (stage for stage in stages if _name(stage) in WEB_SHUFFLERS | {"ResampledShards"})
     return any(all(getattr(stage, "args", ())[:1]) and getattr(stage, "bufsize", True) for stage in shufflers)
+
+
+def _buffer_of(shuffler: Any) -> int:
+    given = getattr(shuffler, "args", ()) or [getattr(shuffler, "kw", {}).get("bufsize", WEB_BUFFER)]
+    return int(getattr(shuffler, "bufsize", given[0]))
 
 
 def reorder_web(dataset: Any, seed: int) -> None:

@@ -105,7 +105,7 @@ class _Change(NamedTuple):
         translation, values = self.translation, {}
         if _is_plain(group.get("lr")):
             values["lr"] = group["lr"] * self.lr_factor
-        if translation == UNTRANSLATED:
+        if translation.batch_ratio == 1:
             return values
         if group.get("weight_decay") and is_decoupled(optimizer, group) is not False:
             values["weight_decay"] = group["weight_decay"] * translation.decay_factor
@@ -142,9 +142,13 @@ class Hyperparameters:
         self._translation = UNTRANSLATED
         self._is_fresh = not any(each.state for each in self._optimizers)
         self._changed: list[_ChangedGroup] = []
-        self._hooks = [each.register_step_pre_hook(self._before_step) for each in self._optimizers]
-        self._hooks += [each.register_step_post_hook(self._restore) for each in self._optimizers]
-        self._hooks += [each.register_load_state_dict_post_hook(self._loaded) for each in self._optimizers]
+        self._hooks: list[Any] = []
+        self._load_hooks = [each.register_load_state_dict_post_hook(self._loaded) for each in self._optimizers]
+
+    @property
+    def can_change(self) -> bool:
+        """Whether the optimizers accept changes."""
+        return bool(self._optimizers)
 
     @property
     def lr_factor(self) -> float:
@@ -162,6 +166,17 @@ class Hyperparameters:
         lr_factor: includes that of the translation. warmup: applies unless the optimizers' state was restored.
         """
         self._run_factor, self._warmup, self._translation = lr_factor, warmup, translation
+        if (lr_factor, warmup, translation) == (1, 1, UNTRANSLATED):
+            self._unhook()
+        elif not self._hooks:
+            for optimizer in self._optimizers:
+                restore = optimizer.register_step_post_hook(self._restore)
+                optimizer._optimizer_step_post_hooks.move_to_end(restore.id, last=False)  # others see own values
+                self._hooks += [optimizer.register_step_pre_hook(self._before_step), restore]
+
+    def restarted(self) -> None:
+        """Record that the optimizers' state is fresh again."""
+        self._is_fresh = True
 
     def _loaded(self, optimizer: Any) -> None:
         self._is_fresh &= not optimizer.state
@@ -204,7 +219,12 @@ class Hyperparameters:
 
     def close(self) -> None:
         """Give the optimizers their own values back for good."""
-        self._restore()
+        self._unhook()
         self._optimizers, self._translation = [], UNTRANSLATED
+        while self._load_hooks:
+            self._load_hooks.pop().remove()
+
+    def _unhook(self) -> None:
+        self._restore()
         while self._hooks:
             self._hooks.pop().remove()

@@ -15,6 +15,7 @@ from atoll.protocol.messages import Advice, Counters
 from atoll.storage.tape.records import FleetLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.data import free_rows
+from atoll.syncer.machine.learners.files import free_files
 from atoll.syncer.machine.learners.members import NAMES_MAX, Member, Roster
 
 STRONG_SHARE = 2 / 3
@@ -87,6 +88,7 @@ class Fleet:
             self._roster.follow_exclusion(member)
             if self._roster.is_excluded(member):
                 free_rows(self._ctx, member)
+                free_files(self._ctx, member)
 
     def _elect(self, candidates: Sequence[Member]) -> None:
         """Elect the lead, unless the present one is away and so cannot be compared."""

@@ -12,7 +12,7 @@ once; silence counts only after the liveness timeout.
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Hashable, Iterator, Mapping
 from dataclasses import dataclass, field
 from statistics import fmean
 
@@ -26,6 +26,7 @@ from atoll.protocol.reasons import HANDOVERS, NO_REASON, Reason, ReasonCode
 from atoll.storage.tape.records import KnownSession, MemberLine, MergedWork, SessionEndLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.contributions import Contribution
+from atoll.syncer.machine.learners.file_offers import OwnFiles
 from atoll.syncer.machine.learners.ledger import SessionAccount
 
 GENERATION_SHIFT = 32
@@ -98,6 +99,10 @@ class Member:
     recent_steps_ns: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT_REPORTS))
     rows_request: RowsRequest | None = None
     """Its newest request for rows, with which those of other learners are compared."""
+    files: dict[int, OwnFiles] = field(default_factory=dict)
+    """The sources of its streams, by its own keys."""
+    data: Hashable = None
+    """Identifies the shared data that it reads now; None if that is unknown."""
     uneven: bool = False
     """Whether it may read another kind of data than the others do, according to its newest report."""
     passes: float = 0.0

@@ -145,8 +145,9 @@ class RunProgress:
         """
         slowest = member.passes > 0 and member.epochs <= self.epochs
         passes, factor = (self.epochs, member.passes, slowest), self._ctx.traffic.lr_factor
-        ratio = self._ctx.batch_ratio
-        return Progress(done, self._per_step(member), self._config.length, *passes, factor, self.begun, ratio)
+        progress = Progress(done, self._per_step(member), self._config.length, *passes, factor, self.begun)
+        ctx = self._ctx
+        return progress._replace(batch_ratio=ctx.batch_ratio, lr_scale=ctx.tuned.lr_scale, rollbacks=ctx.rollbacks)
 
     def _per_step(self, member: Member) -> float:
         if self._config.steps:

@@ -1,7 +1,7 @@
 """Settings that an operator may change during a run.
 
 A change applies from the first slot that has no quorum yet. The tape records that slot, so that an audit can repeat the
-merges (R18). Learners never use these settings; they follow the pace and the length that the syncer sends.
+merges (R18). Learners never use these settings; they follow the syncer's pace and progress.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from atoll.protocol.config import Length, RunConfig, check_given_rates, length_o
 RATES = ("outer_lr", "outer_momentum")
 DECOUPLED = ("quorum", "grace_factor", "exclusion")
 """Settings without a meaning in the modes that wait for all learners."""
-TUNABLE = (*RATES, *DECOUPLED, "batch_tokens", *Length._fields)
+TUNABLE = (*RATES, *DECOUPLED, "batch_tokens", "lr_scale", *Length._fields)
 SWITCH = ("off", "on")
 ENDED = "the run is ending and its last merges have begun, so settings can no longer change"
 ENDING = "the run has reached its last slot; when it is over, continue it with `atoll run --run RUN` and the new length"

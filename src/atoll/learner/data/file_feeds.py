@@ -1,0 +1,84 @@
+"""The feeds of one rank: it reads their state for the first rank, and writes the leases that come back."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+
+from atoll.learner.data.feed import Feed
+from atoll.learner.data.sources import Slice
+from atoll.learner.machine.shared_files import Assignment, FeedId, FeedState
+
+LEAD_STEPS = 4
+"""Steps between a reader's request and its need. Requests and answers are exchanged only at step boundaries."""
+OFFSETS_EVERY_S_MAX, OFFSETS_EVERY_SHARE = 30.0, 0.02
+"""Time between two reports of the offsets, and its limit as a share of the time so far. A kill repeats that much."""
+
+
+@dataclass(slots=True)
+class OwnFeed:
+    """A feed, and what its rank has to remember about it."""
+
+    feed: Feed
+    files: dict[int, int]
+    """Index of each file by its name."""
+    lead_steps: int
+    first_step: int
+    counts_epochs: bool
+    reported: tuple[float, float] = (0, 0)
+    pieces: dict[int, int] = field(default_factory=dict)
+    """Number of pieces by pass."""
+
+
+class FileFeeds:
+    """All feeds of this rank."""
+
+    def __init__(self) -> None:
+        self.feeds: dict[FeedId, OwnFeed] = {}
+        self._first_s = self._due_s = 0.0
+
+    @contextlib.contextmanager
+    def held(self) -> Iterator[None]:
+        """Keep the readers from beginning a pass. Call `news` and `install` within one such block."""
+        feeds = [own.feed for own in self.feeds.values()]
+        for feed in feeds:
+            feed.is_held = True
+        try:
+            yield
+        finally:
+            for feed in feeds:
+                feed.is_held = False
+
+    def news(self, steps: int, now_s: float) -> list[FeedState]:
+        """Return the state of the feeds that have begun a pass or want a lease, and from time to time of all."""
+        if not self.feeds:
+            return []
+        if is_due := now_s >= self._due_s:
+            self._first_s = self._first_s or now_s
+            self._due_s = now_s + min(OFFSETS_EVERY_S_MAX, OFFSETS_EVERY_SHARE * (now_s - self._first_s))
+        found = []
+        for name, own in self.feeds.items():
+            before, own.reported = own.reported, (own.feed.started, own.feed.wanted)
+            if is_due or own.counts_epochs or before != own.reported:
+                found.append(_state(name, own, steps - own.first_step, with_offsets=is_due or before != own.reported))
+        return found
+
+    def install(self, assignments: Iterable[Assignment]) -> None:
+        """Write those leases that are for this rank."""
+        for each in assignments:
+            if (own := self.feeds.get(each.feed)) is not None:
+                parts = [Slice(own.files[piece.file], *piece[3:]) for piece in each.pieces]
+                own.feed.put(each.number, parts, is_surplus=each.is_surplus)
+                own.pieces = {n: count for n, count in own.pieces.items() if n >= own.feed.started}
+                own.pieces[each.number] = len(parts)
+
+
+def _state(name: FeedId, own: OwnFeed, steps: int, *, with_offsets: bool) -> FeedState:
+    feed, (started, wanted) = own.feed, map(int, own.reported)
+    # A loader prefetches about as many steps as the lead has, so the first steps would overstate the rate.
+    leads = own.lead_steps / (steps + own.lead_steps / 2)
+    feed.lead_samples = feed.samples * leads
+    lead_files = feed.outputs * leads / feed.file_outputs if feed.file_outputs and steps else 0.0
+    offsets = tuple(feed.offsets[: own.pieces.get(started, 0)]) if with_offsets else ()
+    return FeedState(name, started, wanted, offsets, feed.read_files, round(feed.file_samples), lead_files)

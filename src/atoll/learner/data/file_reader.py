@@ -1,0 +1,167 @@
+"""Reads one source without end, lease after lease, and publishes how far it has come (R47).
+
+Shuffle buffers hold samples that are read, but not trained on. They run empty at the end of each pass, and only then is
+it certain that a lease is finished. Within a pass, the offsets lag behind the reading by the size of these buffers.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+import random
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+from atoll.errors import ConfigError
+from atoll.learner.data.feed import Feed
+from atoll.learner.data.sources import Chunk, FileSource, Raw, Slice
+from atoll.protocol.file_messages import PARTS, READ
+
+LEAD_SAMPLES_MIN, LEAD_SAMPLES_MAX = 64, 2**14
+UNLEASED_SAMPLES_MIN, UNLEASED_SAMPLES_MAX = 32, 2**14
+"""Size of a pass without a lease. It doubles while the syncer stays away, because each pass fills the buffers anew."""
+EARLY_SHARE = 0.5
+"""Share of the samples above the offsets that counts toward the epoch. They would count twice after a kill."""
+UNFINISHED_SHARE_MAX = 0.95
+SURPLUS_SHARE = 0.25
+"""Weight of leases beyond the run's last epoch. They must not end the run while others still read that epoch."""
+BARREN_EPOCHS_MAX = 4
+
+
+class FileReader:
+    """One reader's samples of one source.
+
+    Args:
+        source: The files and their stages.
+        feed: Where it gets its leases.
+        seed: Equal on ranks that share their batches, and different for all other readers.
+        readers: Number of the learner's readers.
+    """
+
+    def __init__(self, source: FileSource, feed: Feed, seed: int, readers: int) -> None:
+        self.source, self.feed, self._seed, self._readers = source, feed, seed, readers
+        self._lock: Any = contextlib.nullcontext()
+        self._unsafe: deque[tuple[int, int, int]] = deque()
+        """For each chunk that may still be in a buffer: the samples up to its end, its piece, and its offset."""
+        self._buffered = source.buffer_samples
+        self._samples = self._open_pieces = self._want_at_pieces = 0
+        self._ends = self._end_samples = 0
+        self._done_files = self._done_outputs = self._counted_files = self._barren_files = 0.0
+        self._worth = 1.0
+
+    def samples(self, wait_for_lease: Callable[[Feed], None]) -> Iterator[Any]:
+        """Yield the source's outputs. Raises ConfigError if it has none."""
+        feed, unleased, misses = self.feed, self._unleased_chunks(), 0
+        self._lock = threading.Lock()  # a library may read the pieces in threads
+        while True:
+            if not misses:
+                wait_for_lease(feed)
+            parts, is_surplus = feed.begin_pass()
+            if parts:
+                misses, self._worth = 0, SURPLUS_SHARE if is_surplus else 1.0
+                yield from self._leased_pass(parts)
+            else:
+                yield from self._unleased_pass(unleased, misses)
+                misses += 1
+            if self._barren_files > BARREN_EPOCHS_MAX * len(self.source.labels):
+                raise ConfigError("the loader has no batches; check its files and filters")
+
+    def _outputs(self, raws: list[Raw]) -> Iterator[Any]:
+        feed, before = self.feed, self._samples
+        for output in self.source.process(raws, self._seed + int(feed.started)):
+            self._buffered, before = max(self._buffered, self._samples - before), self._samples
+            feed.samples, self._barren_files = before, 0.0
+            feed.outputs += 1
+            yield output
+
+    # ------------------------------------------------------------ with a lease
+
+    def _leased_pass(self, parts: list[Slice]) -> Iterator[Any]:
+        feed, first, files, count = self.feed, self._samples, sum(part.share for part in parts), 0
+        self._open_pieces, self._want_at_pieces = len(parts), len(parts) // 2
+        self._barren_files += files
+        for count, output in enumerate(self._outputs([partial(self._raw, *each) for each in enumerate(parts)]), 1):
+            safe = self._publish_offsets()
+            if feed.file_outputs:
+                done = max((safe - first) / feed.file_samples, EARLY_SHARE * min(files, count / feed.file_outputs))
+                feed.read_files = self._counted_files + self._worth * min(done, UNFINISHED_SHARE_MAX * files)
+            yield output
+        self._unsafe.clear()
+        feed.wanted = feed.started
+        files = sum(part.share * max(0.0, 1 - part.offset / max(1.0, feed.file_samples)) for part in parts)
+        self._done_files, self._done_outputs = self._done_files + files, self._done_outputs + count
+        feed.file_outputs = self._done_outputs / self._done_files if self._done_files and feed.file_samples else 0.0
+        feed.read_files = self._counted_files = self._counted_files + self._worth * files
+
+    def _raw(self, index: int, part: Slice) -> Iterator[Any]:
+        """Yield the items of a piece. It is read a few steps ahead, so that its end is known early."""
+        ahead, samples = deque[Chunk](), 0
+        for chunk in self.source.chunks(part):
+            if not chunk.samples:
+                self._ended(chunk.end)
+                break
+            ahead.append(chunk)
+            samples += chunk.samples
+            while samples > min(max(LEAD_SAMPLES_MIN, self.feed.lead_samples), LEAD_SAMPLES_MAX):
+                samples -= ahead[0].samples
+                yield self._entered(index, ahead.popleft())
+        while ahead:
+            chunk = ahead.popleft()
+            yield self._entered(index, chunk if ahead else chunk._replace(end=READ))
+
+    def _entered(self, index: int, chunk: Chunk) -> Any:
+        with self._lock:
+            self._samples += chunk.samples
+            self._unsafe.append((self._samples, index, chunk.end))
+        return chunk.item
+
+    def _ended(self, file_samples: int) -> None:
+        """Record the end of a piece, and ask for the next lease when half of the pieces have ended."""
+        with self._lock:
+            self._ends, self._end_samples = self._ends + 1, self._end_samples + file_samples
+            self.feed.file_samples = self._end_samples / self._ends
+            self._open_pieces -= 1
+            if self._open_pieces <= self._want_at_pieces:
+                self.feed.wanted = self.feed.started
+
+    def _publish_offsets(self) -> int:
+        """Return the number of samples that have most likely left the buffers."""
+        safe = self._samples - self._buffered
+        while self._unsafe and self._unsafe[0][0] <= safe:
+            _, index, offset = self._unsafe.popleft()
+            self.feed.offsets[index] = offset
+        return safe
+
+    # ------------------------------------------------------------ without a lease
+
+    def _unleased_pass(self, chunks: Iterator[Chunk], misses: int) -> Iterator[Any]:
+        """Read any samples for a short while. misses: such passes in a row before this one."""
+        feed, size = self.feed, min(UNLEASED_SAMPLES_MIN << min(misses, 32), UNLEASED_SAMPLES_MAX)
+        feed.wanted, stop = feed.started, self._samples + (size if self.source.splits else 1)
+
+        def raw() -> Iterator[Any]:
+            while self._samples < stop and (chunk := next(chunks)).samples:
+                self._samples += chunk.samples
+                yield chunk.item
+
+        for output in self._outputs([raw]):
+            if misses > 1 and feed.file_outputs:  # the learner is offline, and the run's epochs must go on
+                feed.read_files = self._counted_files = self._counted_files + self._worth / feed.file_outputs
+            yield output
+
+    def _unleased_chunks(self) -> Iterator[Chunk]:
+        """Yield the chunks of random pieces, and an empty one after a piece that has none."""
+        chance, files = random.Random(self._seed), len(self.source.labels)
+        shares = min(PARTS, math.ceil(self._readers / files)) if self.source.splits else 1
+        for _ in itertools.count():
+            share, found = chance.randrange(shares), False
+            part = Slice(chance.randrange(files), share * PARTS // shares, (share + 1) * PARTS // shares)
+            self._barren_files += part.share
+            for chunk in self.source.chunks(part):
+                if chunk.samples or not found:
+                    found = True
+                    yield chunk

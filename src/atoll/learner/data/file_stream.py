@@ -1,0 +1,170 @@
+"""Runs a loader over leased files: each of its sources gets a reader in each of its processes (R47)."""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+import zlib
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from typing import Any, Protocol, TypeVar, runtime_checkable
+
+from atoll.errors import ConfigError
+from atoll.learner.data.feed import Feed
+from atoll.learner.data.file_feeds import LEAD_STEPS, OwnFeed
+from atoll.learner.data.file_reader import FileReader
+from atoll.learner.data.leases import Leases, newest_reader
+from atoll.learner.data.sources import Chunk, FileSource, Slice, names_of
+from atoll.learner.machine.shared_files import FeedId
+from atoll.protocol.file_messages import FILES_MAX, PIECES_MAX, PROBES_MAX, SOURCES_MAX, Source, joined_names
+
+Item = TypeVar("Item")
+
+
+class Inputs:
+    """The readers of one rank, which a loader may pass on to its workers."""
+
+    def __init__(self, readers: list[list[FileReader]], wait_for_lease: Callable[[Feed], None]) -> None:
+        self._readers, self._wait_for_lease, self._pid = readers, wait_for_lease, os.getpid()
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_wait_for_lease": None}
+
+    def samples(self, source: int, worker: int = 0) -> Iterator[Any]:
+        """Yield the outputs of the source with this index, without end."""
+        return self._readers[source][worker].samples(self._wait)
+
+    def _wait(self, feed: Feed) -> None:
+        if os.getpid() == self._pid and threading.current_thread() is threading.main_thread():
+            self._wait_for_lease(feed)
+
+
+@runtime_checkable
+class Files(Protocol):
+    """A loader whose sources can be leased."""
+
+    sources: Sequence[FileSource]
+    rank: int
+    ranks: int
+    """Place of this process among the learner's ranks that read different data."""
+    workers: int
+    """Processes of this rank that read; at least 1."""
+
+    def batches(self, inputs: Inputs, seed: int) -> Iterable[Any]:
+        """Return the loader, with `inputs` in place of its sources."""
+
+
+def can_lease(files: Files) -> bool:
+    """Return whether the messages can carry a loader's sources."""
+    counts = [len(source.labels) for source in files.sources]
+    feeds = len(counts) * files.ranks * files.workers
+    return all(counts) and sum(counts) <= FILES_MAX and len(counts) <= SOURCES_MAX and 2 * feeds <= PIECES_MAX
+
+
+class LeasedStream:
+    """An endless iterator over a learner's leases of a loader's files. It counts its own passes over the data.
+
+    Args:
+        loader: The script's loader.
+        files: Its sources.
+        length: Batches of this rank in a whole pass; 0 if that is unknown.
+        seed: This learner's seed.
+        reader: The learner's leases.
+        epochs: The length of the run in epochs; inf if only the script counts them, and 0 if nobody does.
+    """
+
+    def __init__(self, loader: Any, files: Files, length: int, seed: int, reader: Leases, epochs: float) -> None:
+        self.loader, self.length, self._given_length = loader, length, length
+        self.names = [names_of(source.labels) for source in files.sources]
+        self._files, self._seed, self._reader = files, seed, reader
+        self._main = max(range(len(self.names)), key=lambda index: files.sources[index].weight)
+        self._epochs = math.ceil(min(epochs, FILES_MAX))
+        self.batches = self._leased()
+
+    def _leased(self) -> Generator[Any, None, None]:
+        """Begin again in each session, because the leases of the last one have gone to others or are rolled back."""
+        reader = self._reader
+        while True:
+            session, keys = reader.sessions, [next(reader.keys) for _ in self.names]
+            try:
+                yield from self._batches(self._open(keys), session)
+            finally:
+                reader.close_files(keys)
+
+    def _batches(self, readers: list[list[FileReader]], session: int) -> Iterator[Any]:
+        inputs = Inputs(readers, self._reader.wait_for_lease)
+        for count, batch in enumerate(self._files.batches(inputs, self._seed_of(session)), 1):
+            self.length = self._given_length or self._estimated_length(readers[self._main], count)
+            yield batch
+            if self._reader.sessions != session:
+                return
+        raise ConfigError("the loader has ended although its files are repeated; remove any limit on its length")
+
+    def _estimated_length(self, readers: list[FileReader], batches: int) -> int:
+        files = sum(each.feed.outputs / each.feed.file_outputs for each in readers if each.feed.file_outputs)
+        return round(batches * len(self.names[self._main]) / (files * self._files.ranks)) if files else 0
+
+    def _seed_of(self, *place: int) -> int:
+        return zlib.crc32(repr((self._seed, self._files.rank, *place)).encode()) >> 2  # some seeds are int32
+
+    def _open(self, keys: list[int]) -> list[list[FileReader]]:
+        """Return the readers of each source, with their first leases."""
+        files, reader, found = self._files, self._reader, []
+        for index, (key, source, names) in enumerate(zip(keys, files.sources, self.names, strict=True)):
+            indices, epochs = {name: file for file, name in enumerate(names)}, self._epochs * (index == self._main)
+            # Workers take turns, so each of n notices a new lease only at every n-th step.
+            lead_steps, feeds = LEAD_STEPS * files.workers, [Feed(len(names)) for _ in range(files.workers)]
+            readers = files.ranks * files.workers
+            found.append([FileReader(source, each, self._seed_of(key, n), readers) for n, each in enumerate(feeds)])
+            for worker, feed in enumerate(feeds):
+                name = FeedId(key, files.rank * files.workers + worker)
+                reader.feeds.feeds[name] = OwnFeed(feed, indices, lead_steps, reader.steps, bool(epochs))
+            if reader.files is not None:
+                reader.files.open(_described(key, source, indices, readers), source.width, epochs)
+        reader.wait_for_files(keys, zlib.crc32(repr(list(map(sum, self.names))).encode()))
+        return found
+
+
+def _described(key: int, source: FileSource, indices: dict[int, int], readers: int) -> Source:
+    """Probe the first file and those with the lowest hashes, because these are likely to stay if the list changes."""
+    first = min(indices, key=lambda name: source.labels[indices[name]])
+    checksums = {name: source.checksum(indices[name]) for name in sorted({first, *sorted(indices)[: PROBES_MAX - 1]})}
+    probes = tuple((name, checksum) for name, checksum in checksums.items() if checksum is not None)
+    return Source(key, joined_names(list(indices)), probes, readers, source.weight, source.shuffles, source.splits)
+
+
+class _Paths(FileSource):
+    """The `Files` of a list whose items the script reads by itself."""
+
+    shuffles, splits, workers = True, False, 1
+
+    def __init__(self, paths: Sequence[Any], rank: int, ranks: int) -> None:
+        self._paths, self.rank, self.ranks = paths, rank, ranks
+        self.labels = [str(each) if isinstance(each, str | int | os.PathLike) else "" for each in paths]
+        self.sources: Sequence[FileSource] = [self]
+
+    def chunks(self, part: Slice) -> Iterator[Chunk]:
+        return iter([Chunk(1, 1, self._paths[part.file]), Chunk(1)])
+
+    def checksum(self, file: int) -> int | None:
+        """Return the size of a local file."""
+        return os.path.getsize(label) if os.path.isfile(label := self.labels[file]) else None
+
+    def batches(self, inputs: Inputs, seed: int) -> Iterable[Any]:
+        return inputs.samples(0)
+
+
+def files(paths: Sequence[Item]) -> Iterator[Item]:
+    """Yield files (or other items) without end. In each epoch, one rank of one learner gets each file.
+
+    A file counts as read when the loop asks for the next one. Files are known by their names, so they keep their
+    position if others are added or removed. Call `atoll.join` first.
+
+    Raises:
+        ConfigError: The list is empty or too long, or at the start of a run, another learner's has another length.
+    """
+    if not 1 <= len(paths) <= FILES_MAX:
+        raise ConfigError(f"atoll.files has {len(paths):,} files; give it 1 to {FILES_MAX:,}, or use atoll.Sampler")
+    reader = newest_reader()
+    reader.uneven, source = True, _Paths(paths, reader.rank, reader.ranks)
+    yield from LeasedStream(paths, source, 0, reader.seed(), reader, reader.epochs()).batches

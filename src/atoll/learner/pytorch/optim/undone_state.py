@@ -1,0 +1,63 @@
+"""Resets optimizer state from before a rollback, which may hold the very spike that the rollback undid (R40).
+
+The parameter groups carry the number of rollbacks that their state has seen. Every kind of checkpoint saves them, so a
+resumed state is recognized just like that of a learner that kept training.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from torch import Tensor
+
+from atoll.learner.notes import note
+from atoll.learner.pytorch.optim.optimizers import with_hooks
+
+_log = logging.getLogger("atoll")
+ROLLBACKS = "atoll_rollbacks"
+"""Key in a parameter group. It is absent until the first rollback."""
+MOMENTS = frozenset({"exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer", "square_avg", "step"})
+"""State that starts at zero. It is zeroed in place, because CUDA graphs and ZeRO keep references to it."""
+
+
+class UndoneState:
+    """Watches these optimizers. rollbacks: returns the run's count. on_reset: is called after each reset."""
+
+    def __init__(self, optimizers: Sequence[Any], rollbacks: Callable[[], int], on_reset: Callable[[], None]) -> None:
+        self._optimizers, self._rollbacks, self._on_reset = with_hooks(optimizers), rollbacks, on_reset
+        self._hooks = [each.register_load_state_dict_post_hook(self._check) for each in self._optimizers]
+
+    def check(self) -> None:
+        """Reset all state that is older than the run's newest rollback."""
+        for optimizer in self._optimizers:
+            self._check(optimizer)
+
+    def _check(self, optimizer: Any) -> None:
+        rollbacks = self._rollbacks()
+        if not rollbacks or optimizer.param_groups[0].get(ROLLBACKS, 0) >= rollbacks:
+            return
+        for group in optimizer.param_groups:
+            group[ROLLBACKS] = rollbacks
+        name, states = type(optimizer).__name__, [each for each in optimizer.state.values() if each]
+        if not all(map(_can_reset, states)):
+            note(f"Atoll cannot reset the state of {name} after the rollback; restart this site without its checkpoint")
+        elif states:
+            _log.warning("the state of %s is from before the rollback, so it is reset and warms up again", name)
+            for state in states:
+                state.update({key: _zeroed(state[key]) for key in MOMENTS & state.keys()})
+            self._on_reset()
+
+    def close(self) -> None:
+        for hook in self._hooks:
+            hook.remove()
+
+
+def _can_reset(state: dict[str, Any]) -> bool:
+    """Other state, such as Schedule-Free's copy of the weights, may not start at zero."""
+    return all(key in MOMENTS for key, value in state.items() if isinstance(value, Tensor))
+
+
+def _zeroed(value: Any) -> Any:
+    return value.zero_() if isinstance(value, Tensor) else value and 0

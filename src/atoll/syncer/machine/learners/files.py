@@ -1,0 +1,190 @@
+"""Recognizes the sources of a learner's streams, and leases their files (R47)."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterator, Sequence
+
+from atoll.protocol.file_messages import (
+    FILES_MAX,
+    NAME_BYTES,
+    PIECES_MAX,
+    SOURCES_MAX,
+    FilesGranted,
+    FilesRequest,
+    Piece,
+    Source,
+    Want,
+    joined_names,
+    names_in,
+)
+from atoll.storage.tape.data_state import FileSource
+from atoll.storage.tape.records import FilesLine, FileSourceLine, FilesReadLine
+from atoll.syncer.machine.context import Context
+from atoll.syncer.machine.learners.file_offers import Offer, OwnFiles
+from atoll.syncer.machine.learners.members import Member, Roster
+
+CATALOG_FILES_MAX, CATALOG_SOURCES_MAX = 2 * FILES_MAX, 2 * SOURCES_MAX
+"""Limits on what the head of a tape file lists. Sources that nobody reads are forgotten to keep them."""
+WEIGHT_DECIMALS = 3
+
+
+def free_files(ctx: Context, member: Member, source: int | None = None) -> None:
+    """Free a learner's unread pieces for the others, or only those of one source. It may still read them too."""
+    if pieces := tuple(each for each in ctx.data.files.pieces_of(member.session) if source in (None, each.source)):
+        ctx.write(FilesReadLine(ctx.now_ns, member.session, (), pieces), sync=True)
+
+
+class SharedFiles:
+    """Answers requests for files."""
+
+    def __init__(self, ctx: Context, roster: Roster) -> None:
+        self._ctx, self._roster = ctx, roster
+        self._reported: set[tuple[int, int]] = set()
+        """Each source and list of files that the user knows of."""
+
+    def requested(self, member: Member, message: FilesRequest) -> str:
+        """Record a learner's offsets, and lease pieces to it. Returns an error message for an invalid request."""
+        ctx, held = self._ctx, self._ctx.data.files.held.get(member.session)
+        number = held.number if held else 0
+        if invalid := _invalid(message, number):
+            return invalid
+        if message.sources and (fault := self._meet(member, message)):
+            ctx.notice(fault)
+            ctx.send(member.stream, FilesGranted(message.number, fault=fault))
+        elif held and message.number == number:
+            ctx.send(member.stream, FilesGranted(number, held.granted))
+        elif any(want.key not in member.files for want in message.wants):
+            ctx.send(member.stream, FilesGranted(message.number, needs_sources=True))
+        else:
+            self._grant(member, message)
+        return ""
+
+    def _grant(self, member: Member, message: FilesRequest) -> None:
+        ctx = self._ctx
+        if message.read or message.returned:
+            ctx.write(FilesReadLine(ctx.now_ns, member.session, message.read, message.returned))
+        leases = tuple(self._leases(member, message.wants))
+        ctx.write(FilesLine(ctx.now_ns, member.session, message.number, leases), sync=bool(leases))
+        if self._roster.is_excluded(member):
+            free_files(ctx, member)
+        ctx.send(member.stream, FilesGranted(message.number, leases))
+
+    def _leases(self, member: Member, wants: Sequence[Want]) -> Iterator[tuple[Piece, ...]]:
+        offers: dict[int, Offer] = {}
+        room = PIECES_MAX - len(self._ctx.data.files.pieces_of(member.session))
+        by_source = {own.number: own for own in member.files.values()}  # a mix may list one source twice
+        for index, want in enumerate(wants):
+            own = by_source[member.files[want.key].number]
+            if own.number not in offers:
+                offers[own.number] = self._offer(member, own)
+            yield (lease := offers[own.number].lease(want, -(-room // (len(wants) - index))))
+            room -= len(lease)
+
+    def _offer(self, member: Member, own: OwnFiles) -> Offer:
+        """Before anybody reads past the end of an epoch, offline learners give up their part of it."""
+        ctx, ledger = self._ctx, self._ctx.data.files
+        if (own.mask & ~ledger.position(own.number).taken).bit_count() < own.source.readers:
+            for other in self._roster:
+                if other.state == "away":
+                    free_files(ctx, other, own.number)
+        present = [other for other in self._roster.present() if other is not member]
+        others = [each for other in present for each in other.files.values() if each.number == own.number]
+        # Learners that have yet to ask probably have as many readers.
+        expected = max(1 + len(present), ctx.config.learners if member.founder else 0) - len(others)
+        readers = sum(each.source.readers for each in others) + max(1, expected) * own.source.readers
+        return Offer(ledger, own, others, readers, zlib.crc32(ctx.config.run_id.encode()))
+
+    # ------------------------------------------------------------ identity
+
+    def _meet(self, member: Member, message: FilesRequest) -> str:
+        """Find or add each of a learner's sources. Returns why it is refused, if it is."""
+        if message.number == 1 and (fault := self._founders_differ(member, message.sources)):
+            return fault
+        member.files, has_data = {}, bool(self._ctx.data.files.catalog)
+        for source in message.sources:
+            if (number := self._register(member, source, reports=has_data)) is None:
+                return (
+                    f"the sources of learner {member.session.name} and the others have more than "
+                    f"{CATALOG_FILES_MAX:,} files or {CATALOG_SOURCES_MAX} lists in all; give all sites the same data"
+                )
+            member.files[source.key] = OwnFiles(source, number, self._ctx.data.files.bits(number))
+        member.data = frozenset(
+            (own.number, len(own.names), sum(own.names), round(own.source.weight, WEIGHT_DECIMALS))
+            for own in member.files.values()
+        )
+        return ""
+
+    def _founders_differ(self, member: Member, sources: Sequence[Source]) -> str:
+        """At the start of a run, a difference is a mistake. Later, the user may be changing the data site by site."""
+        count = sum(len(source.names) for source in sources) // NAME_BYTES
+        for other in self._roster.present() if member.founder else ():
+            theirs = sum(len(own.names) for own in other.files.values())
+            if other is not member and len(other.files) == len(sources) and theirs != count:
+                return (
+                    f"learner {member.session.name} streams {count:,} files, but learner {other.session.name} streams "
+                    f"{theirs:,}; give all learners the same files, or start a new run with --private-data (or "
+                    "shared=False) on all of them"
+                )
+        return ""
+
+    def _register(self, member: Member, source: Source, *, reports: bool) -> int | None:
+        """Return the number of a source, after adding its new files to the catalog; None if they do not fit."""
+        ctx, ledger, names = self._ctx, self._ctx.data.files, names_in(source.names)
+        scores = {number: self._likeness(source, names, known) for number, known in ledger.catalog.items()}
+        number = max(filter(scores.get, scores), key=scores.__getitem__, default=max(scores, default=0) + 1)
+        bits = ledger.bits(number) if number in scores else {}
+        new = [name for name in names if name not in bits]
+        if (forgotten := self._to_forget(len(new), number)) is None:
+            return None
+        if (key := (number, sum(names))) not in self._reported and reports:
+            self._report(member, len(names), len(new), len(bits) + len(new) - len(names))
+        self._reported = {key, *(self._reported if len(self._reported) < CATALOG_FILES_MAX else ())}
+        if new:
+            ctx.write(FileSourceLine(ctx.now_ns, number, joined_names(new), source.probes, forgotten), sync=True)
+        return number
+
+    def _likeness(self, source: Source, names: list[int], known: FileSource) -> int:
+        """Return the number of files that two sources have in common; 0 if they are different sources."""
+        bits, probes = self._ctx.data.files.bits(known.number), dict(known.probes)
+        same = [probes[name] == checksum for name, checksum in source.probes if name in probes]
+        if same and not any(same):
+            return 0
+        common = len(bits.keys() & names) if len(names) < len(bits) else len(set(names).intersection(bits))
+        return common if same or 2 * common >= max(len(names), len(bits)) else 0
+
+    def _to_forget(self, new_files: int, kept: int) -> tuple[int, ...] | None:
+        catalog = self._ctx.data.files.catalog
+        sizes = {number: len(source.names) // NAME_BYTES for number, source in catalog.items()}
+        sizes[kept] = sizes.get(kept, 0) + new_files
+        used = {kept, *(own.number for member in self._roster for own in member.files.values())}
+        unused = [number for number in sizes if number not in used]
+        while len(sizes) > CATALOG_SOURCES_MAX or sum(sizes.values()) > CATALOG_FILES_MAX:
+            if not unused:
+                return None
+            del sizes[unused.pop(0)]
+        return tuple(number for number in catalog if number not in sizes)
+
+    def _report(self, member: Member, files: int, new: int, missing: int) -> None:
+        name = member.session.name
+        if new == files:
+            self._ctx.notice(
+                f"learner {name} reads a new source of {files:,} files from its start; if the run has read the same "
+                "data under other file names, it reads that data again"
+            )
+        elif new or missing:
+            self._ctx.notice(
+                f"a source of learner {name} has {new:,} new files, and lacks {missing:,} earlier ones; its other "
+                f"{files - new:,} files keep their position"
+            )
+
+
+def _invalid(message: FilesRequest, number: int) -> str:
+    if message.number not in (max(1, number), number + 1):
+        return f"it asked for files with number {message.number} after {number}"
+    if sum(len(source.names) for source in message.sources) > FILES_MAX * NAME_BYTES:
+        return f"it listed more than {FILES_MAX} files"
+    for source in message.sources:
+        if not source.names or len(set(names_in(source.names))) * NAME_BYTES != len(source.names):
+            return "it listed a source without files, or one file twice"
+    return ""

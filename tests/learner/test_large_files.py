@@ -1,0 +1,201 @@
+"""R47 at real size: eight sites of 64 ranks lease files through the real code. A sample stands for many tokens."""
+
+from __future__ import annotations
+
+import itertools
+import random
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+import atoll
+from atoll.errors import ConfigError
+from atoll.learner.data import file_stream, leases
+from atoll.learner.data.file_stream import Inputs
+from atoll.learner.data.sources import Chunk, FileSource, Slice, names_of
+from atoll.learner.machine.shared_rows import NEW_SESSION
+from atoll.protocol.file_messages import PARTS
+from tests.learner.fleet import Fleet, Site
+from tests.syncer.test_resume import back, restarted
+
+STEP_S = 2.0
+
+
+@pytest.fixture(autouse=True)
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    now = SimpleNamespace(s=1.0, monotonic=lambda: now.s, monotonic_ns=lambda: int(now.s * 1e9))
+    monkeypatch.setattr(leases, "time", now)
+    return now
+
+
+class Corpus(FileSource):
+    """Files of about `size` samples. It counts those that are read, whether they are kept or not."""
+
+    shuffles = True
+
+    def __init__(self, name: str, files: Sequence[int], size: int, weight: float = 1.0) -> None:
+        self.labels, self.weight, self._size = [f"{name}/{file}" for file in files], weight, size
+        self.name, self.read = name, 0
+
+    def length(self, file: int) -> int:
+        return round(self._size * random.Random(self.labels[file]).uniform(0.8, 1.2))
+
+    def chunks(self, part: Slice) -> Iterator[Chunk]:
+        end, size = 0, self.length(part.file)
+        for index in np.flatnonzero(part.holds(np.arange(size))).tolist():
+            self.read, end = self.read + index + 1 - end, index + 1
+            yield Chunk(end, 1, (self.name, self.labels[part.file], index))
+        self.read += size - end
+        yield Chunk(size)
+
+    def checksum(self, file: int) -> int:
+        return self.length(file)
+
+
+class Mix:
+    """One rank's loader. A batch is a list of (source, file, index)."""
+
+    workers = 1
+
+    def __init__(self, sources: list[Corpus], rank: int, ranks: int, batch: int) -> None:
+        self.sources, self.rank, self.ranks, self._batch = sources, rank, ranks, batch
+
+    def batches(self, inputs: Inputs, seed: int) -> Iterator[list[Any]]:
+        chance, samples = random.Random(seed), [inputs.samples(index) for index in range(len(self.sources))]
+        while True:
+            yield list(map(next, chance.choices(samples, [each.weight for each in self.sources], k=self._batch)))
+
+
+def site_of(fleet: Fleet, sources: list[Corpus], ranks: int = 1, batch: int = 8) -> Site:
+    numbers = iter(range(ranks))
+    return Site(fleet, lambda: Mix(sources, next(numbers), ranks, batch), ranks)
+
+
+def train(sites: list[Site], steps: int, clock: SimpleNamespace) -> list[Any]:
+    samples = []
+    for _ in range(steps):
+        clock.s += STEP_S
+        samples += (sample for site in sites for batch in site.step() for sample in batch)
+    return samples
+
+
+def repeats(samples: list[Any]) -> float:
+    return 1 - len(set(samples)) / len(samples)
+
+
+@pytest.mark.parametrize(("count", "ranks"), [(2, 4), pytest.param(8, 64, marks=pytest.mark.slow)])
+def test_a_mix_of_large_files__is_read_once__in_whole_files(count: int, ranks: int, clock) -> None:
+    readers, steps = count * ranks, 400
+    web, books = Corpus("web", range(5 * readers), 640, 0.3), Corpus("books", range(3 * readers), 640, 0.5)
+    sources, fleet = [web, books, Corpus("tiny", range(2), 20, 0.2)], Fleet(count)
+    sites = [site_of(fleet, sources, ranks) for _ in range(count)]
+    samples = train(sites, steps, clock)
+    for source in sources:
+        own = [each for each in samples if each[0] == source.name]
+        assert len(own) / len(samples) == pytest.approx(source.weight, abs=0.02)
+        if source.name != "tiny":
+            print(f"{source.name}: {repeats(own):.2%} repeats, read {source.read / len(own):.2f} times")
+            assert repeats(own) < 0.01
+            assert source.read / len(own) <= 1.2
+    assert len({file for name, file, _ in train(sites[:1], 4, clock) if name == "web"}) >= 0.9 * ranks
+    assert fleet.waits == 0
+
+
+@pytest.mark.parametrize("files", [1, 3, 9, 11])
+def test_few_files__are_divided__so_that_nothing_repeats_before_the_end(files: int, clock) -> None:
+    corpus, fleet = Corpus("web", range(files), 16_000 // files), Fleet(2)
+    sites = [site_of(fleet, [corpus], 4) for _ in range(2)]
+    assert repeats(train(sites, int(0.9 * sum(map(corpus.length, range(files))) / 64), clock)) < 0.01
+
+
+def test_a_kill__repeats_at_most_a_minute__and_skips_nothing(clock) -> None:
+    corpus, fleet = Corpus("web", range(40), 100_000), Fleet()
+    before = train([site := site_of(fleet, [corpus], 4)], 1000, clock)
+    site.kill()
+    samples = before + train([site_of(fleet, [corpus], 4)], 100, clock)
+    assert len(samples) - len(set(samples)) <= 4 * 8 * 60 / STEP_S
+    counts = Counter(file for _, file, _ in set(samples))
+    assert (len(counts), all(index < counts[file] for _, file, index in samples)) == (4, True)
+
+
+def test_files_that_stay__keep_their_position__while_sites_change_their_data_one_by_one(clock) -> None:
+    old, new, fleet = Corpus("web", range(20), 400), Corpus("web", range(5, 30), 400, 0.9), Fleet(2)
+    sites = [site_of(fleet, [old]) for _ in range(2)]
+    samples = train(sites, 200, clock)
+    for index in range(2):
+        sites[index].kill()
+        fleet.bench.core.slots.reached = 1  # the start of the run is over
+        sites[index] = site_of(fleet, [Corpus("code", range(8), 400, 0.1), new])
+        samples += train(sites, 150, clock)
+    assert repeats(samples) < 0.02
+    assert {f"web/{file}" for file in range(20, 30)} & {file for _, file, _ in samples}
+    assert [text.split(";")[0] for text in fleet.notices if "source" in text] == [
+        "learner s2 reads a new source of 8 files from its start",
+        "a source of learner s2 has 10 new files, and lacks 5 earlier ones",
+    ]
+
+
+def test_a_founder_with_missing_files__is_refused(clock) -> None:
+    site_of(fleet := Fleet(2), [Corpus("web", range(12), 400)]).step()
+    with pytest.raises(ConfigError, match="s1 streams 8 files, but learner s0 streams 12"):
+        site_of(fleet, [Corpus("web", range(8), 400)]).step()
+
+
+def test_a_restart_of_the_syncer__changes_nothing__and_an_outage_stops_nobody(clock) -> None:
+    site = site_of(fleet := Fleet(), [Corpus("web", range(100), 400)], 2)
+    samples, site.is_online = train([site], 120, clock), False
+    train([site], 200, clock)
+    state = fleet.bench.core.data.ledger.state()
+    restarted(fleet.bench)
+    assert fleet.bench.core.data.ledger.state() == state
+    back(fleet.bench, site.name)
+    site.is_online = True
+    train([site], 300, clock)  # it finishes a pass without a lease, which is no longer than the outage
+    assert repeats(samples + train([site], 300, clock)) == 0
+
+
+def test_a_new_session__drops_the_old_leases_on_all_ranks(clock) -> None:
+    site = site_of(fleet := Fleet(), [Corpus("web", range(8), 100_000)], 2)
+    before = train([site], 5, clock)
+    fleet.bench = Fleet().bench  # as after a rollback to the start
+    fleet.bench.join(site.name)
+    site._inbox.append(NEW_SESSION)
+    site.step()
+    assert train([site], 5, clock) == before
+
+
+def test_own_files__are_yielded_once_per_epoch__and_count_when_the_next_begins(clock, monkeypatch) -> None:
+    fleet, paths = Fleet(), [f"{number}.tar" for number in range(5)]
+    found = []
+    for count in (3, 3):
+        site = Site(fleet, list)
+        monkeypatch.setattr(file_stream, "newest_reader", lambda site=site: site.leader)
+        site.loops = [atoll.files(paths)]
+        for _ in range(count):
+            found += site.step()
+            site.loops, files = [iter(range(9))], site.loops
+            clock.s += 60
+            site.step(), site.step()
+            site.loops = files
+        site.kill()
+    assert found[2] in found[3:], "it was interrupted"
+    assert set(found) == set(paths)
+
+
+@given(st.lists(st.integers(0, PARTS), max_size=6), st.integers(0, 50))
+def test_slices__hold_each_sample_once(cuts: list[int], offset: int) -> None:
+    ends = [0, *sorted(cuts), PARTS]
+    counts = sum(Slice(0, *pair, offset).holds(np.arange(99)) for pair in itertools.pairwise(ends))
+    assert counts.tolist() == [0] * offset + [1] * (99 - offset)
+
+
+def test_names__ignore_folders_and_secrets__unless_files_would_be_confused() -> None:
+    assert names_of(["/a/1.tar", "/a/2.tar"]) == names_of([f"https://h/b/{n}.tar?key=a/{n}" for n in (1, 2, 3)])[:2]
+    assert names_of(["/a/x/1", "/a/y/1"]) == names_of(["s3://b/y/1", "s3://b/x/1"])[::-1]
+    assert len(set(names_of(["1", "1", "", ""]))) == 4

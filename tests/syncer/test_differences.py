@@ -1,0 +1,42 @@
+"""Sites that keep differing in their data or their learning rate are reported, once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from atoll.storage.tape.records import NoticeLine
+from atoll.syncer.machine.events import Write
+from atoll.syncer.machine.learners.differences import Differences
+from tests.syncer.test_data import two
+
+
+def notices(lrs: Callable[[int], tuple[float, float]], rounds_with_other_data: int = 0) -> list[str]:
+    core = two().core
+    differences, fragments = Differences(core._ctx, core.roster), core._ctx.config.fragments
+    for slot in range(60 * fragments):
+        for index, member in enumerate(core.roster):
+            member.data = index * (slot < rounds_with_other_data * fragments)
+            differences.reported(member, lrs(slot)[index], slot)
+    lines = (each.record for each in core._ctx.take() if isinstance(each, Write))
+    return [line.text for line in lines if isinstance(line, NoticeLine)]
+
+
+@pytest.mark.parametrize(
+    "schedule",
+    [lambda slot: (slot + 1) * 1e-5, lambda slot: 0.5**slot, lambda slot: 1e-3 if slot < 17 else 1e-4],
+    ids=["warm-up", "decay", "step"],
+)
+def test_a_learner_that_lags_in_the_schedule__is_not_reported(schedule: Callable[[int], float]) -> None:
+    assert notices(lambda slot: (schedule(slot + 1), schedule(slot))) == []
+
+
+def test_a_resumed_learning_rate__is_reported() -> None:
+    [text] = notices(lambda _: (0.004, 0.002))
+    assert text.startswith("learner a has a learning rate of 0.004, but learner b has 0.002")
+
+
+@pytest.mark.parametrize(("rounds", "count"), [(15, 0), (60, 1)])
+def test_other_data__is_reported_after_a_grace_period(rounds: int, count: int) -> None:
+    assert ["has read other data" in each for each in notices(lambda _: (0, 0), rounds)] == [True] * count
