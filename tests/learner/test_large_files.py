@@ -136,9 +136,40 @@ def test_files_that_stay__keep_their_position__while_sites_change_their_data_one
     assert repeats(samples) < 0.02
     assert {f"web/{file}" for file in range(20, 30)} & {file for _, file, _ in samples}
     assert [text.split(";")[0] for text in fleet.notices if "source" in text] == [
-        "learner s2 reads a new source of 8 files from its start",
         "a source of learner s2 has 10 new files, and lacks 5 earlier ones",
+        "learner s2 reads a new source of 8 files from its start",
     ]
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_sources_of_a_mix_that_overlap__have_their_own_positions(order: int, clock) -> None:
+    whole, subset = Corpus("web", range(40), 400), Corpus("web", range(5), 400, 0.1)
+    subset.name, fleet, samples = "subset", Fleet(), []
+    for _ in range(2):
+        samples += train([site := site_of(fleet, [whole, subset][::order])], 400, clock)
+        site.kill()
+    assert repeats(samples) < 0.02
+
+
+def test_a_run_that_is_extended__counts_its_later_epochs_in_full(clock) -> None:
+    corpus, fleet = Corpus("web", range(8), 400), Fleet(epochs=1)
+    site, samples = site_of(fleet, [corpus]), []
+    while fleet.passes < fleet.epochs - 1e-9:
+        samples += train([site], 1, clock)
+        fleet.epochs = 3
+    assert len(samples) == pytest.approx(3 * sum(map(corpus.length, range(8))), rel=0.02)
+
+
+def test_ranks__agree_on_the_length_of_a_stream(clock) -> None:
+    train([site := site_of(Fleet(epochs=1), [Corpus("web", range(8), 400)], 4)], 30, clock)
+    [length] = {order.batches_per_pass for order in site.orders}
+    assert length == pytest.approx(100, rel=0.25)
+
+
+def test_a_crash_that_loses_reports_of_offsets__evicts_nobody(clock) -> None:
+    train([site := site_of(fleet := Fleet(), [Corpus("web", range(8), 400)])], 10, clock)
+    fleet.bench.core.data.ledger.files.held[fleet.bench.core.roster.by_name(site.name).session].number -= 2
+    assert (repeats(train([site], 200, clock)), fleet.notices) == (0, [])
 
 
 def test_a_founder_with_missing_files__is_refused(clock) -> None:

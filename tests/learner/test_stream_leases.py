@@ -143,6 +143,16 @@ def test_later_epochs__have_another_order__and_other_loops_read_everything(tars:
     assert sorted(int(row) for batch in loader for row in batch) == list(range(SAMPLES))
 
 
+@pytest.mark.parametrize("by_epoch", [False, True])
+def test_a_validation__leaves_the_training_stream_alone(tars: list[str], by_epoch: bool) -> None:
+    site = Site(Fleet(epochs=by_epoch), lambda: DataLoader(web(tars), BATCH))
+    rows = site.rows(3)
+    validation = site.orders[0].batches(DataLoader(range(32), BATCH), by_epoch=by_epoch)
+    assert sorted(int(row) for batch in itertools.islice(validation, 2) for row in batch) == list(range(32))
+    validation.close()
+    assert len(set(rows + site.rows(3))) == 6 * BATCH
+
+
 def test_short_sessions__make_progress(tars: list[str]) -> None:
     fleet, rows = Fleet(epochs=1), []
     for _ in range(3):

@@ -48,6 +48,15 @@ def test_older_state__acts_like_a_fresh_one__and_newer_state_is_resumed(kind: st
     assert (torch.equal(stepped(resumed, -gradient), stepped(fresh, -gradient)), len(resets)) == (True, 2)
 
 
+def test_checkpoints_from_before_and_after_a_rollback__have_the_same_keys() -> None:
+    optimizer, count, keys = KINDS["AdamW"]([torch.nn.Parameter(torch.zeros(2))]), [0], []
+    undone = UndoneState([optimizer], lambda: count[0], pytest.fail)
+    for count[0] in (0, 1):
+        undone.check()
+        keys.append(set(optimizer.state_dict()["param_groups"][0]))
+    assert keys[0] == keys[1]
+
+
 def test_unknown_state__is_left_alone__with_a_remedy(caplog) -> None:
     stepped(optimizer := torch.optim.Adagrad([torch.nn.Parameter(torch.zeros(2))]), torch.ones(2))
     UndoneState([optimizer], lambda: 1, pytest.fail).check()

@@ -30,8 +30,8 @@ class Rollback:
     """List the checkpoints of a run, or return a paused or finished run to one of them.
 
     The model, the outer momentum, the progress and the position in the data go back. Learners that are still training
-    drop their work when they reconnect. All learners reset any older optimizer state. Settings, tickets and
-    revocations stay as they are.
+    drop their work when they reconnect. PyTorch learners zero older optimizer state where possible. Settings, tickets
+    and revocations stay as they are.
     """
 
     run: Location = argument("Directory or bucket of the run.")
@@ -39,7 +39,7 @@ class Rollback:
         'A slot from the list, "best" for the lowest --eval result, or "undo" for the state before the last rollback.'
         " Default: only list the checkpoints."
     )
-    skip_data: bool = option("Do not read the data of the undone part again.", False)
+    skip_data: bool = option("Skip the data that the run has read since the checkpoint.", False)
     lr_scale: float | None = option("From now on, multiply the learning rate of all learners by this, such as 0.5.")
 
 

@@ -111,17 +111,16 @@ class Attached:
         step = checkpointer._find_load_step()
         self._resumed = resumable(os.path.join(checkpointer.folder, f"step-{step}") if step >= 0 else None)
         if self._resumed:
-            self._count_rollbacks()
+            self._expect_rollbacks()
             with blaming(self._resumed, None):
                 return load()
         with patch.object(checkpointer, "_find_load_step", lambda: -1):  # frozen weights still need their initial load
             loaded = load()
-        self._count_rollbacks()
         self._engine.num_completed_steps = max(self._engine.num_completed_steps, *highest(step))  # the next is newest
         return loaded
 
-    def _count_rollbacks(self) -> None:
-        """torchtitan loads exactly the keys that it has, so all of this run's checkpoints need this one."""
+    def _expect_rollbacks(self) -> None:
+        """torchtitan loads only the keys that the optimizers already have, and it does so before `join`."""
         for group in (group for each in with_hooks(list(self._engine.optim.optimizers)) for group in each.param_groups):
             group[ROLLBACKS] = 0
 

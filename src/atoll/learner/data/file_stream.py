@@ -19,6 +19,7 @@ from atoll.learner.machine.shared_files import FeedId
 from atoll.protocol.file_messages import FILES_MAX, PIECES_MAX, PROBES_MAX, SOURCES_MAX, Source, joined_names
 
 Item = TypeVar("Item")
+PROBE_BYTES = 4096
 
 
 class Inputs:
@@ -70,15 +71,17 @@ class LeasedStream:
         length: Batches of this rank in a whole pass; 0 if that is unknown.
         seed: This learner's seed.
         reader: The learner's leases.
-        epochs: The length of the run in epochs; inf if only the script counts them, and 0 if nobody does.
+        epochs: Returns the length of the run in epochs; inf if only the script counts them, and 0 if nobody does.
     """
 
-    def __init__(self, loader: Any, files: Files, length: int, seed: int, reader: Leases, epochs: float) -> None:
+    def __init__(
+        self, loader: Any, files: Files, length: int, seed: int, reader: Leases, epochs: Callable[[], float]
+    ) -> None:
         self.loader, self.length, self._given_length = loader, length, length
         self.names = [names_of(source.labels) for source in files.sources]
         self._files, self._seed, self._reader = files, seed, reader
         self._main = max(range(len(self.names)), key=lambda index: files.sources[index].weight)
-        self._epochs = math.ceil(min(epochs, FILES_MAX))
+        self._epochs: Callable[[], int] = lambda: math.ceil(min(epochs(), FILES_MAX))
         self.batches = self._leased()
 
     def _leased(self) -> Generator[Any, None, None]:
@@ -94,7 +97,8 @@ class LeasedStream:
     def _batches(self, readers: list[list[FileReader]], session: int) -> Iterator[Any]:
         inputs = Inputs(readers, self._reader.wait_for_lease)
         for count, batch in enumerate(self._files.batches(inputs, self._seed_of(session)), 1):
-            self.length = self._given_length or self._estimated_length(readers[self._main], count)
+            self._reader.own_stream_batches = self._estimated_length(readers[self._main], count)
+            self.length = self._given_length or self._reader.stream_batches
             yield batch
             if self._reader.sessions != session:
                 return
@@ -111,14 +115,17 @@ class LeasedStream:
         """Return the readers of each source, with their first leases."""
         files, reader, found = self._files, self._reader, []
         for index, (key, source, names) in enumerate(zip(keys, files.sources, self.names, strict=True)):
-            indices, epochs = {name: file for file, name in enumerate(names)}, self._epochs * (index == self._main)
+            indices, epochs = (
+                {name: file for file, name in enumerate(names)},
+                self._epochs if index == self._main else int,
+            )
             # Workers take turns, so each of n notices a new lease only at every n-th step.
             lead_steps, feeds = LEAD_STEPS * files.workers, [Feed(len(names)) for _ in range(files.workers)]
             readers = files.ranks * files.workers
             found.append([FileReader(source, each, self._seed_of(key, n), readers) for n, each in enumerate(feeds)])
             for worker, feed in enumerate(feeds):
                 name = FeedId(key, files.rank * files.workers + worker)
-                reader.feeds.feeds[name] = OwnFeed(feed, indices, lead_steps, reader.steps, bool(epochs))
+                reader.feeds.feeds[name] = OwnFeed(feed, indices, lead_steps, reader.steps, bool(epochs()))
             if reader.files is not None:
                 reader.files.open(_described(key, source, indices, readers), source.width, epochs)
         reader.wait_for_files(keys, zlib.crc32(repr(list(map(sum, self.names))).encode()))
@@ -147,8 +154,12 @@ class _Paths(FileSource):
         return iter([Chunk(1, 1, self._paths[part.file]), Chunk(1)])
 
     def checksum(self, file: int) -> int | None:
-        """Return the size of a local file."""
-        return os.path.getsize(label) if os.path.isfile(label := self.labels[file]) else None
+        """Read from the middle of a local file, because files of tokens may have equal headers and sizes."""
+        if not os.path.isfile(self.labels[file]):
+            return None
+        with open(self.labels[file], "rb") as opened:
+            opened.seek(opened.seek(0, os.SEEK_END) // 2)
+            return zlib.crc32(opened.read(PROBE_BYTES))
 
     def batches(self, inputs: Inputs, seed: int) -> Iterable[Any]:
         return inputs.samples(0)
@@ -167,4 +178,4 @@ def files(paths: Sequence[Item]) -> Iterator[Item]:
         raise ConfigError(f"atoll.files has {len(paths):,} files; give it 1 to {FILES_MAX:,}, or use atoll.Sampler")
     reader = newest_reader()
     reader.uneven, source = True, _Paths(paths, reader.rank, reader.ranks)
-    yield from LeasedStream(paths, source, 0, reader.seed(), reader, reader.epochs()).batches
+    yield from LeasedStream(paths, source, 0, reader.seed(), reader, reader.epochs).batches

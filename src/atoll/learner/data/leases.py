@@ -60,6 +60,7 @@ class Answers(NamedTuple):
     rows: tuple[RowsGranted, ...] = ()
     files: tuple[Assignment, ...] = ()
     fault: str = ""
+    stream_batches: int = 0
 
 
 NO_ANSWERS = Answers()
@@ -77,6 +78,8 @@ class Leases:
         self.files: SharedFiles | None = None
         """Only the first rank has it."""
         self.feeds, self.keys = FileFeeds(), itertools.count()
+        self.own_stream_batches = self.stream_batches = 0
+        """Batches in a pass over the files, as this rank and as rank 0 estimate it. Schedules must use the second."""
         self.sessions = 0
         """Number of times that the session was replaced."""
         self.seed: Callable[[], int] = int
@@ -190,6 +193,7 @@ class FollowerData(Leases):
         for answer in answers.rows:
             self.granted(answer)
         self.feeds.install(answers.files)
+        self.stream_batches = answers.stream_batches
 
     def wait_for_rows(self) -> None:
         answers, rows = self._receive()
@@ -224,6 +228,7 @@ class LeasedData(Leases):
         self.steps += 1
         if self.rows.dataset_rows:
             self.rows.stepped(self.drawn, time.monotonic_ns())
+        self.stream_batches = self.own_stream_batches
         self._serve_feeds()
         self._ask()
 
@@ -251,7 +256,7 @@ class LeasedData(Leases):
     def take_answers(self) -> Answers:
         """Return the answers that the other ranks have not received."""
         answers, self._answers = self._answers, NO_ANSWERS
-        return answers
+        return answers._replace(stream_batches=self.stream_batches)
 
     def wait_for_rows(self) -> None:
         """Return when the first rows are leased. Other messages are handled at the next step."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
@@ -74,7 +74,7 @@ class _Feed:
 class _Stream(NamedTuple):
     source: Source
     width: int
-    epochs: int
+    epochs: Callable[[], int]
 
     @property
     def files(self) -> int:
@@ -100,10 +100,10 @@ class SharedFiles:
         self._introduces = False
         self._passes = 0.0
 
-    def open(self, source: Source, width: int, epochs: int) -> None:
+    def open(self, source: Source, width: int, epochs: Callable[[], int]) -> None:
         """Ask for the first leases of a source.
 
-        width: files that it reads at once. epochs: passes over it after which the run ends, or 0.
+        width: files that it reads at once. epochs: returns the passes over it after which the run ends, or 0.
         """
         self._streams[source.key] = stream = _Stream(source, width, epochs)
         self._introduces = True
@@ -111,7 +111,7 @@ class SharedFiles:
         self._feeds |= {feed: _Feed(FeedState(feed), is_asking=True) for feed in feeds}
         usual = _want(stream, FeedState(feeds[0]))
         first = usual._replace(wanted=min(PARTS, stream.files * PARTS // (FIRST_LEASES * source.readers)))
-        self._wants += [(feed, want) for want in ([first, usual] if epochs else [usual]) for feed in feeds]
+        self._wants += [(feed, want) for want in ([first, usual] if epochs() else [usual]) for feed in feeds]
 
     def close(self, key: int) -> None:
         """Return the unread pieces of a source."""
@@ -167,7 +167,7 @@ class SharedFiles:
             elif keys is not None and name.key not in keys:
                 self._granted.append((name, pieces))
             elif pieces:
-                number, epochs = max([feed.state.started, *feed.leases]) + 1, self._streams[name.key].epochs
+                number, epochs = max([feed.state.started, *feed.leases]) + 1, self._streams[name.key].epochs()
                 feed.leases[number], feed.is_asking = pieces, False
                 found.append(Assignment(name, number, pieces, 0 < epochs <= pieces[0].epoch))
                 self.is_surplus = found[-1].is_surplus if epochs else self.is_surplus
@@ -212,7 +212,7 @@ class SharedFiles:
 def _want(stream: _Stream, state: FeedState) -> Want:
     """Size a reader's next lease. The syncer makes it smaller if little of the epoch is left."""
     own_files, lead, piece_max = stream.files / stream.source.readers, state.lead_files, PARTS
-    if stream.epochs:  # progress depends on finished leases, so they must be short
+    if epochs := stream.epochs():  # progress depends on finished leases, so they must be short
         files = 1 if LEASES_MIN / 2 <= own_files < LEASES_MIN else own_files / LEASES_MIN
         if stream.width > 1 and files < (pieces := min(PIECES_MIXED, stream.files)):
             piece_max = min(PARTS, round(max(files, 2 * lead) * PARTS / pieces) + 1)
@@ -220,4 +220,4 @@ def _want(stream: _Stream, state: FeedState) -> Want:
         least = max(min(stream.width, own_files / WIDTH_SITES), 1 if own_files >= 2 else own_files / 4)
         files = max(least, min(own_files / LEASES_MIN, LEASE_LEADS_MAX * lead))
     sizes = round(max(files, 2 * lead) * PARTS), round(lead * PARTS)
-    return Want(stream.source.key, *sizes, piece_max, state.file_samples, stream.epochs)
+    return Want(stream.source.key, *sizes, piece_max, state.file_samples, epochs)

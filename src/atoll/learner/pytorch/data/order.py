@@ -110,7 +110,7 @@ class DataOrder:
         if _is_stream(loader):
             stream, self._reader.uneven = self._stream(loader, may_share=may_share), True
             source = ((batch, stream.length, int(isinstance(stream, Stream))) for batch in stream.batches)
-        elif may_share and _rows_of(loader):
+        elif may_share and _rows_of(loader) and not (self._leased and (by_epoch or self._open_loops)):
             source = self._shared(loader, verify, accumulation)
         else:
             if may_share and self._epochs() and not self.batch_count:
@@ -191,7 +191,7 @@ class DataOrder:
         """Create a stream for this loader. `reader` is None if it is not shared."""
         files = reader and files_of(loader, reader.rank, reader.ranks)
         if files and can_lease(files):
-            epochs = self._epochs() or (math.inf if self._by_epoch else 0)
+            epochs = partial(_counted_epochs, self._epochs, by_epoch=self._by_epoch)
             stream = LeasedStream(loader, files, batch_count(loader), self._next_seed(), reader, epochs)
             # Between the epochs of a script, another stream is a validation.
             if not (self._by_epoch and reader.is_divided) or (self._leased and self._leased.names == stream.names):
@@ -214,6 +214,10 @@ class DataOrder:
     def _next_seed(self) -> int:
         self._turns += 1
         return zlib.crc32(f"{self._seed()} {self._turns}".encode()) % SEED_MAX
+
+
+def _counted_epochs(run_epochs: Callable[[], float], *, by_epoch: bool) -> float:
+    return run_epochs() or (math.inf if by_epoch else 0)
 
 
 def _identity(loader: Any) -> tuple[int, int | None]:

@@ -17,7 +17,7 @@ from atoll.learner.pytorch.optim.optimizers import with_hooks
 
 _log = logging.getLogger("atoll")
 ROLLBACKS = "atoll_rollbacks"
-"""Key in a parameter group. It is absent until the first rollback."""
+"""Key in a parameter group. It is there from the start, because distributed checkpoints need the same keys."""
 MOMENTS = frozenset({"exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer", "square_avg", "step"})
 """State that starts at zero. It is zeroed in place, because CUDA graphs and ZeRO keep references to it."""
 
@@ -36,10 +36,11 @@ class UndoneState:
 
     def _check(self, optimizer: Any) -> None:
         rollbacks = self._rollbacks()
-        if not rollbacks or optimizer.param_groups[0].get(ROLLBACKS, 0) >= rollbacks:
-            return
+        seen = max((group.get(ROLLBACKS, 0) for group in optimizer.param_groups), default=0)
         for group in optimizer.param_groups:
             group[ROLLBACKS] = rollbacks
+        if seen >= rollbacks:
+            return
         name, states = type(optimizer).__name__, [each for each in optimizer.state.values() if each]
         if not all(map(_can_reset, states)):
             note(f"Atoll cannot reset the state of {name} after the rollback; restart this site without its checkpoint")
@@ -55,8 +56,9 @@ class UndoneState:
 
 
 def _can_reset(state: dict[str, Any]) -> bool:
-    """Other state, such as Schedule-Free's copy of the weights, may not start at zero."""
-    return all(key in MOMENTS for key, value in state.items() if isinstance(value, Tensor))
+    """Other state, such as Schedule-Free's copy of the weights, may not start at zero. Nor may quantized state."""
+    tensors = {key: getattr(value, "_local_tensor", value) for key, value in state.items() if isinstance(value, Tensor)}
+    return all(key in MOMENTS and type(value) is Tensor for key, value in tensors.items())
 
 
 def _zeroed(value: Any) -> Any:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from atoll.common.limits import COUNT_MAX
 from atoll.protocol.fingerprint_rows import fingerprint_rows
 from atoll.protocol.messages import (
     FLOATS,
@@ -122,16 +123,16 @@ class SharedData:
     def _source_of(self, member: Member, message: RowsRequest) -> RowSource:
         """Return the data set that a request describes, and add it to the ledger if it is new."""
         rows, sources = message.dataset_rows, list(self.ledger.sources.values())[::-1]
-        exact = _exact(message.fingerprint)
+        exact, is_first = _exact(message.fingerprint), not message.loader
         if same := [each for each in sources if each.rows == rows and not _difference(exact, each.fingerprint)]:
             return same[0]
         new = RowSource(max(self.ledger.sources, default=0) + 1, rows, message.fingerprint)
         if shorter := [each for each in sources if _has_grown(each, new)]:
             new, news = (
                 _grown(shorter[0], new),
-                f"has {rows - shorter[0].rows:,} new rows; the others keep their position",
+                f"grew by {rows - shorter[0].rows:,} rows; the run keeps its position",
             )
-        elif near := [each for each in sources if each.rows != rows and _is_near(rows, each.rows)]:
+        elif (near := [each for each in sources if each.rows != rows and _is_near(rows, each.rows)]) and is_first:
             return near[0]
         else:
             news = "is new to the run, so rows that were also in its earlier data will be read again"
@@ -188,6 +189,8 @@ def _exact(fingerprint: Fingerprint) -> Fingerprint:
 def _has_grown(old: RowSource, new: RowSource) -> bool:
     """Return whether a data set begins with the rows of another."""
     if not old.rows < new.rows < ROWS_MAX or len(old.growth) >= GROWTHS_MAX:
+        return False
+    if old.next // old.rows * new.rows > COUNT_MAX:  # positions must stay within 64 bits
         return False
     kept = [index for index, row in enumerate(fingerprint_rows(new.rows)) if row < old.rows]
     ours, theirs = (

@@ -59,6 +59,7 @@ class Differences:
         self._lr_windows = self._lr_windows + 1 if lrs and lrs[high][0] > LR_FACTOR * lrs[low][1] else 0
         if self._lr_windows == 2:  # in a single window, a learner that joins may have reported only once
             self._ctx.notice(
-                f"learner {high} has a learning rate of {lrs[high][0]:.3g}, but learner {low} has {lrs[low][1]:.3g}; a "
-                "resumed checkpoint overrides the script's value, so change it for all with `atoll set RUN lr-scale=X`"
+                f"learner {high} has a learning rate of {lrs[high][0]:.3g}, but learner {low} has {lrs[low][1]:.3g}; "
+                "give all scripts the run's original rate (a resumed checkpoint overrides the script's), and lower it "
+                "everywhere with `atoll set RUN lr-scale=X`"
             )

@@ -6,7 +6,9 @@ are left for all readers. Otherwise some readers would repeat data while others 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import itertools
+import math
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from atoll.protocol.file_messages import PARTS, Piece, Source, Want, lease_pieces_max, names_in
@@ -14,6 +16,8 @@ from atoll.storage.tape.file_ledger import FileLedger, Position
 
 NEARLY = 0.75
 """A lease or a piece with this share of its size counts as complete. The rest would cost the reading of a file."""
+CANDIDATES_MAX = 16
+"""Free pieces among which a lease looks for another file."""
 SMALLEST_SHARE = 1 / 8
 """Smallest lease, as a share of a file or of a reader's part of the source."""
 LAST_EPOCH_SHARE, LAST_EPOCH_SMALLEST_SHARE = 1 / 8, 1 / 256
@@ -57,9 +61,12 @@ class Offer:
 
     def __init__(self, ledger: FileLedger, own: OwnFiles, others: Sequence[OwnFiles], readers: int, salt: int) -> None:
         position = ledger.position(own.number)
-        self.position = replace(position, free=dict(position.free))
+        self.position = replace(
+            position, free={key: each for key, each in position.free.items() if each.file in own.bits}
+        )
         self._ledger, self._own, self._others, self._readers, self._salt = ledger, own, others, readers, salt
         self._level: float | None = None
+        self._held_parts: float | None = None
 
     @property
     def is_exhausted(self) -> bool:
@@ -91,7 +98,7 @@ class Offer:
         return True
 
     def _candidates(self) -> Iterator[Piece]:
-        yield from (piece for piece in self.position.free.values() if piece.file in self._own.bits)
+        yield from itertools.islice(self.position.free.values(), CANDIDATES_MAX)
         if (name := self._own.untaken(self.position, self._salt)) is not None:
             yield Piece(self._own.number, self.position.epoch, name)
 
@@ -118,10 +125,14 @@ class Offer:
 
     def _unread(self, file_samples: int) -> float:
         """Estimate the parts of this epoch that are free, or leased and not read yet."""
-        position, own = self.position, self._own
-        held = (piece for each in self._ledger.held.values() for piece in each.pieces.values())
-        return (own.mask & ~position.taken).bit_count() * PARTS + sum(
-            (piece.stop - piece.start) * (max(0.0, 1 - piece.offset / file_samples) if file_samples else 1.0)
-            for piece in (*position.free.values(), *held)
-            if piece.source == own.number and piece.file in own.bits
-        )
+        own, position = self._own, self.position
+        if self._held_parts is None:
+            held = (piece for each in self._ledger.held.values() for piece in each.pieces.values())
+            self._held_parts = _parts((each for each in held if each.source == own.number), file_samples)
+        untaken = (own.mask & ~position.taken).bit_count() * PARTS
+        return untaken + _parts(position.free.values(), file_samples) + self._held_parts
+
+
+def _parts(pieces: Iterable[Piece], file_samples: int) -> float:
+    """Return the parts of some pieces, without the share before their offsets."""
+    return sum((each.stop - each.start) * max(0.0, 1 - each.offset / (file_samples or math.inf)) for each in pieces)

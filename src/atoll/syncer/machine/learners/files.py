@@ -18,7 +18,6 @@ from atoll.protocol.file_messages import (
     joined_names,
     names_in,
 )
-from atoll.storage.tape.data_state import FileSource
 from atoll.storage.tape.records import FilesLine, FileSourceLine, FilesReadLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.file_offers import Offer, OwnFiles
@@ -73,9 +72,8 @@ class SharedFiles:
     def _leases(self, member: Member, wants: Sequence[Want]) -> Iterator[tuple[Piece, ...]]:
         offers: dict[int, Offer] = {}
         room = PIECES_MAX - len(self._ctx.data.files.pieces_of(member.session))
-        by_source = {own.number: own for own in member.files.values()}  # a mix may list one source twice
         for index, want in enumerate(wants):
-            own = by_source[member.files[want.key].number]
+            own = member.files[want.key]
             if own.number not in offers:
                 offers[own.number] = self._offer(member, own)
             yield (lease := offers[own.number].lease(want, -(-room // (len(wants) - index))))
@@ -102,11 +100,13 @@ class SharedFiles:
         if message.number == 1 and (fault := self._founders_differ(member, message.sources)):
             return fault
         member.files, has_data = {}, bool(self._ctx.data.files.catalog)
-        for source in message.sources:
-            if (number := self._register(member, source, reports=has_data)) is None:
+        matches = [(source, self._matches(source)) for source in message.sources]
+        # Sources of one mix may overlap, as a subset with more weight does. Each needs a position of its own.
+        for source, scores in sorted(matches, key=lambda match: -max(match[1].values(), default=0)):
+            if (number := self._register(member, source, scores, reports=has_data)) is None:
                 return (
-                    f"the sources of learner {member.session.name} and the others have more than "
-                    f"{CATALOG_FILES_MAX:,} files or {CATALOG_SOURCES_MAX} lists in all; give all sites the same data"
+                    f"learner {member.session.name} would take the run over its limit of {CATALOG_FILES_MAX:,} files "
+                    f"or {CATALOG_SOURCES_MAX} sources, counted over all sites; give all sites the same data"
                 )
             member.files[source.key] = OwnFiles(source, number, self._ctx.data.files.bits(number))
         member.data = frozenset(
@@ -128,12 +128,12 @@ class SharedFiles:
                 )
         return ""
 
-    def _register(self, member: Member, source: Source, *, reports: bool) -> int | None:
+    def _register(self, member: Member, source: Source, scores: dict[int, float], *, reports: bool) -> int | None:
         """Return the number of a source, after adding its new files to the catalog; None if they do not fit."""
         ctx, ledger, names = self._ctx, self._ctx.data.files, names_in(source.names)
-        scores = {number: self._likeness(source, names, known) for number, known in ledger.catalog.items()}
-        number = max(filter(scores.get, scores), key=scores.__getitem__, default=max(scores, default=0) + 1)
-        bits = ledger.bits(number) if number in scores else {}
+        unused = (scores.keys() & ledger.catalog.keys()) - {own.number for own in member.files.values()}
+        number = max(sorted(unused), key=scores.__getitem__, default=max(ledger.catalog, default=0) + 1)
+        bits = ledger.bits(number) if number in unused else {}
         new = [name for name in names if name not in bits]
         if (forgotten := self._to_forget(len(new), number)) is None:
             return None
@@ -144,14 +144,16 @@ class SharedFiles:
             ctx.write(FileSourceLine(ctx.now_ns, number, joined_names(new), source.probes, forgotten), sync=True)
         return number
 
-    def _likeness(self, source: Source, names: list[int], known: FileSource) -> int:
-        """Return the number of files that two sources have in common; 0 if they are different sources."""
-        bits, probes = self._ctx.data.files.bits(known.number), dict(known.probes)
-        same = [probes[name] == checksum for name, checksum in source.probes if name in probes]
-        if same and not any(same):
-            return 0
-        common = len(bits.keys() & names) if len(names) < len(bits) else len(set(names).intersection(bits))
-        return common if same or 2 * common >= max(len(names), len(bits)) else 0
+    def _matches(self, source: Source) -> dict[int, float]:
+        """Return the known sources that this may be, each with the share of files that the two have in common."""
+        ledger, names, found = self._ctx.data.files, set(names_in(source.names)), {}
+        for number, known in ledger.catalog.items():
+            bits, probes = ledger.bits(number), dict(known.probes)
+            same = [probes[name] == checksum for name, checksum in source.probes if name in probes]
+            share = len(bits.keys() & names) / max(len(names), len(bits))
+            if any(same) if same else share >= 1 / 2:
+                found[number] = share
+        return found
 
     def _to_forget(self, new_files: int, kept: int) -> tuple[int, ...] | None:
         catalog = self._ctx.data.files.catalog
@@ -180,7 +182,7 @@ class SharedFiles:
 
 
 def _invalid(message: FilesRequest, number: int) -> str:
-    if message.number not in (max(1, number), number + 1):
+    if message.number < max(1, number):  # a gap is fine: a crash can lose the lines of requests without leases
         return f"it asked for files with number {message.number} after {number}"
     if sum(len(source.names) for source in message.sources) > FILES_MAX * NAME_BYTES:
         return f"it listed more than {FILES_MAX} files"
