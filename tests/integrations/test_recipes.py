@@ -24,7 +24,8 @@ pytestmark = pytest.mark.slow
 def rates(run, real_rates: list[float], monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """`real_rates` in a run that expects two learners and doubles the rate."""
     run(learners=2, start_wait_ns=0)
-    monkeypatch.setattr(LearnerMachine, "lr_factor", 2.0)
+    received = LearnerMachine.run_progress.fget
+    monkeypatch.setattr(LearnerMachine, "run_progress", property(lambda own: received(own)._replace(lr_factor=2.0)))
     return real_rates
 
 

@@ -25,7 +25,7 @@ def world_of(*others: LearnerSpec, **settings: Any) -> World:
 
 def ratios(world: World) -> set[float]:
     world.run()
-    return {each.machine.batch_ratio for each in world.sessions}
+    return {each.machine.run_progress.batch_ratio for each in world.sessions}
 
 
 @pytest.mark.parametrize("mode", ["decoupled", "streaming"])
@@ -65,7 +65,7 @@ def test_the_first_step__expects_equal_parts__unless_the_batch_is_given() -> Non
     for settings, ratio in (({}, 2), ({"batch_tokens": 2000}, 4)):
         world = world_of(LearnerSpec(name="b"), **settings)
         world.run_until(lambda world=world: any(m.reported_steps for m in world.syncer.core.roster), limit_s=10)
-        assert {each.machine.batch_ratio for each in world.sessions} == {ratio}
+        assert {each.machine.run_progress.batch_ratio for each in world.sessions} == {ratio}
 
 
 def test_the_operator__can_correct_the_batch() -> None:
