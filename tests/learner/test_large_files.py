@@ -61,7 +61,7 @@ class Corpus(FileSource):
 class Mix:
     """One rank's loader. A batch is a list of (source, file, index)."""
 
-    workers = 1
+    workers, prefetched = 1, 0
 
     def __init__(self, sources: list[Corpus], rank: int, ranks: int, batch: int) -> None:
         self.sources, self.rank, self.ranks, self._batch = sources, rank, ranks, batch

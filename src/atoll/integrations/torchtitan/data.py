@@ -52,7 +52,7 @@ def _batches(trainer: Any, place: Place, **changes: Any) -> Iterator[Any]:
 class GrainFiles:
     """The `Files` of torchtitan's loader."""
 
-    workers = 1
+    workers, prefetched = 1, 0
 
     def __init__(self, trainer: Any, place: Place) -> None:
         self._trainer, (self.rank, self.ranks) = trainer, place

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
@@ -26,6 +27,8 @@ class OwnFeed:
     lead_steps: int
     first_step: int
     counts_epochs: bool
+    read_files: deque[float]
+    """The feed's value at the last steps. The oldest counts, because newer data still waits in the loader's queue."""
     reported: tuple[float, float] = (0, 0)
     pieces: dict[int, int] = field(default_factory=dict)
     """Number of pieces by pass."""
@@ -81,4 +84,5 @@ def _state(name: FeedId, own: OwnFeed, steps: int, *, with_offsets: bool) -> Fee
     feed.lead_samples = feed.samples * leads
     lead_files = feed.outputs * leads / feed.file_outputs if feed.file_outputs and steps else 0.0
     offsets = tuple(feed.offsets[: own.pieces.get(started, 0)]) if with_offsets else ()
-    return FeedState(name, started, wanted, offsets, feed.read_files, round(feed.file_samples), lead_files)
+    own.read_files.append(feed.read_files)
+    return FeedState(name, started, wanted, offsets, own.read_files[0], round(feed.file_samples), lead_files)

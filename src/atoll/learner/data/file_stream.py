@@ -6,6 +6,7 @@ import math
 import os
 import threading
 import zlib
+from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import Any, Protocol, TypeVar, runtime_checkable
 
@@ -50,6 +51,8 @@ class Files(Protocol):
     """Place of this process among the learner's ranks that read different data."""
     workers: int
     """Processes of this rank that read; at least 1."""
+    prefetched: int
+    """Batches that these processes hold ready."""
 
     def batches(self, inputs: Inputs, seed: int) -> Iterable[Any]:
         """Return the loader, with `inputs` in place of its sources."""
@@ -125,7 +128,8 @@ class LeasedStream:
             found.append([FileReader(source, each, self._seed_of(key, n), readers) for n, each in enumerate(feeds)])
             for worker, feed in enumerate(feeds):
                 name = FeedId(key, files.rank * files.workers + worker)
-                reader.feeds.feeds[name] = OwnFeed(feed, indices, lead_steps, reader.steps, bool(epochs()))
+                history = deque([0.0], maxlen=files.prefetched + 1)
+                reader.feeds.feeds[name] = OwnFeed(feed, indices, lead_steps, reader.steps, bool(epochs()), history)
             if reader.files is not None:
                 reader.files.open(_described(key, source, indices, readers), source.width, epochs)
         reader.wait_for_files(keys, zlib.crc32(repr(list(map(sum, self.names))).encode()))
@@ -143,7 +147,7 @@ def _described(key: int, source: FileSource, indices: dict[int, int], readers: i
 class _Paths(FileSource):
     """The `Files` of a list whose items the script reads by itself."""
 
-    shuffles, splits, workers = True, False, 1
+    shuffles, splits, workers, prefetched = True, False, 1, 0
 
     def __init__(self, paths: Sequence[Any], rank: int, ranks: int) -> None:
         self._paths, self.rank, self.ranks = paths, rank, ranks

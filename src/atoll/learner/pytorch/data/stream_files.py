@@ -234,7 +234,9 @@ class LoaderFiles:
         """chain: the loader, and each object inside it down to the data set."""
         self._chain, self._dataset, self.rank, self.ranks = chain, dataset, rank, ranks
         self.sources: Sequence[FileSource] = dataset.sources
-        self.workers = max([1, *(each.num_workers for each in chain if isinstance(each, DataLoader))])
+        loaders = [each for each in chain if isinstance(each, DataLoader) and each.num_workers]
+        self.workers = max((each.num_workers for each in loaders), default=1)
+        self.prefetched = max((each.num_workers * each.prefetch_factor for each in loaders), default=0)
 
     def batches(self, inputs: Inputs, seed: int) -> Iterable[Any]:
         part: Any = _Leased(self._dataset, inputs, seed)
