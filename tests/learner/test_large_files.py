@@ -1,4 +1,4 @@
-"""R47 at real size: eight sites of 64 ranks lease files through the real code. A sample stands for many tokens."""
+"""R48 at real size: eight sites of 64 ranks lease files through the real code. A sample stands for many tokens."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Messages with which a learner leases the files of its streams (R47).
+"""Messages with which a learner leases the files of its streams (R48).
 
 A *source* is a list of files. A file is known by a hash of its name, because paths differ between sites and URLs may
 hold secrets. A *reader* is a process that reads: a rank, or a worker of its loader.

@@ -1,4 +1,4 @@
-"""Reads one source without end, lease after lease, and publishes how far it has come (R47).
+"""Reads one source without end, lease after lease, and publishes how far it has come (R48).
 
 Shuffle buffers hold samples that are read, but not trained on. They run empty at the end of each pass, and only then is
 it certain that a lease is finished. Within a pass, the offsets lag behind the reading by the size of these buffers.

@@ -1,4 +1,4 @@
-"""Runs a loader over leased files: each of its sources gets a reader in each of its processes (R47)."""
+"""Runs a loader over leased files: each of its sources gets a reader in each of its processes (R48)."""
 
 from __future__ import annotations
 

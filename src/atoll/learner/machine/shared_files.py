@@ -1,4 +1,4 @@
-"""Requests leases for all readers of a learner, and reports their offsets (R47). It runs on the first rank."""
+"""Requests leases for all readers of a learner, and reports their offsets (R48). It runs on the first rank."""
 
 from __future__ import annotations
 

@@ -110,7 +110,9 @@ class Learner(BaseLearner):
         scale, translation = self._read_translation.lr_scale, self.translation
         if scale != translation.lr_scale and not self._rates.can_change:
             note(f"lr-scale={translation.lr_scale:g} has no effect; give atoll.join an optimizer whose lr is a number")
-        if self._schedules.is_held:  # it would restore the scaled learning rate as the script's own
+        if warmup == translation.lr_scale == 1 and not (self._raises_lr or self.settings.recipe_batch_tokens):
+            self._rates.rest()
+        elif self._schedules.is_held:  # it would restore the scaled learning rate as the script's own
             self._rates.follow(1.0, translation=translation)
         else:
             raised = self._rank.status.lr_factor if self._raises_lr else 1.0

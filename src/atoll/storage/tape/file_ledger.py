@@ -1,4 +1,4 @@
-"""Records which learner reads which files, and how far, from the lines of the tape (R47).
+"""Records which learner reads which files, and how far, from the lines of the tape (R48).
 
     untaken file -> leased piece -> read          or: leased piece -> free piece, with its offset
 

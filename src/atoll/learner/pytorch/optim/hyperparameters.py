@@ -142,7 +142,7 @@ class Hyperparameters:
         self._translation = UNTRANSLATED
         self._is_fresh = not any(each.state for each in self._optimizers)
         self._changed: list[_ChangedGroup] = []
-        self._hooks: list[Any] = []
+        self._hooks = self._hooked()
         self._load_hooks = [each.register_load_state_dict_post_hook(self._loaded) for each in self._optimizers]
 
     @property
@@ -166,13 +166,14 @@ class Hyperparameters:
         lr_factor: includes that of the translation. warmup: applies unless the optimizers' state was restored.
         """
         self._run_factor, self._warmup, self._translation = lr_factor, warmup, translation
-        if (lr_factor, warmup, translation) == (1, 1, UNTRANSLATED):
-            self._unhook()
-        elif not self._hooks:
-            for optimizer in self._optimizers:
-                restore = optimizer.register_step_post_hook(self._restore)
-                optimizer._optimizer_step_post_hooks.move_to_end(restore.id, last=False)  # others see own values
-                self._hooks += [optimizer.register_step_pre_hook(self._before_step), restore]
+        if not self._hooks:
+            self._hooks = self._hooked()
+            for hook in self._hooks:  # the hooks that were added since `join` must still come after these
+                hook.hooks_dict_ref().move_to_end(hook.id, last=False)
+
+    def _hooked(self) -> list[Any]:
+        before = [each.register_step_pre_hook(self._before_step) for each in self._optimizers]
+        return before + [each.register_step_post_hook(self._restore) for each in self._optimizers]
 
     def restarted(self) -> None:
         """Record that the optimizers' state is fresh again."""
@@ -219,12 +220,14 @@ class Hyperparameters:
 
     def close(self) -> None:
         """Give the optimizers their own values back for good."""
-        self._unhook()
-        self._optimizers, self._translation = [], UNTRANSLATED
+        self.rest()
+        self._optimizers = []
         while self._load_hooks:
             self._load_hooks.pop().remove()
 
-    def _unhook(self) -> None:
+    def rest(self) -> None:
+        """Change nothing until the next `follow`, and spare the steps the hooks."""
         self._restore()
+        self._run_factor, self._warmup, self._translation = 1.0, 1.0, UNTRANSLATED
         while self._hooks:
             self._hooks.pop().remove()

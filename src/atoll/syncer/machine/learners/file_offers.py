@@ -1,4 +1,4 @@
-"""Chooses the pieces of a lease (R47).
+"""Chooses the pieces of a lease (R48).
 
 A reader gets whole files, because it must read all of a file to keep a part of it. Files are divided only when too few
 are left for all readers. Otherwise some readers would repeat data while others still have much of the epoch.

@@ -1,4 +1,4 @@
-"""Recognizes the sources of a learner's streams, and leases their files (R47)."""
+"""Recognizes the sources of a learner's streams, and leases their files (R48)."""
 
 from __future__ import annotations
 
