@@ -8,16 +8,13 @@ import socket
 
 
 def free_port() -> int:
-    """One of the loopback that nobody uses now."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
+    """Return a free port whose successor is free too.
 
-
-def free_port_pair() -> int:
-    """Return a free port whose successor is free too. Both lie below the ports that the kernel hands out itself."""
+    Both lie below the ports that the kernel hands out itself. Any connection could take one of those while a server
+    restarts.
+    """
     while True:
-        port = 20_000 + 2 * secrets.randbelow(6000)
+        port = 20_000 + 2 * secrets.randbelow(4000)
         with contextlib.suppress(OSError), socket.socket() as first, socket.socket() as second:
             first.bind(("127.0.0.1", port))
             second.bind(("127.0.0.1", port + 1))

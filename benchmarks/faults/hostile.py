@@ -51,7 +51,7 @@ from atoll.storage.directory.site_tickets import REVOKED, VALID, SiteTicket, dig
 from atoll.syncer.serving.credentials import new_token
 from benchmarks.common import circumstances, running_job, write
 from tests.launcher.looking import merges, pid_of
-from tests.ports import free_port_pair
+from tests.ports import free_port
 from tests.waiting import wait_for
 
 CONNECTIONS, SLOTS = 1000, 60
@@ -225,7 +225,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--minutes", type=float, default=5.0)
     minutes = parser.parse_args().minutes
-    port = free_port_pair()
+    port = free_port()
     where = ("--listen", f"127.0.0.1:{port}", "--address", f"http://127.0.0.1:{websocket_port(port)}")
     with running_job("--learners", 2, *where) as (run, process):
         wait_for(lambda: len(merges(run)) > SLOTS, "the first merges")

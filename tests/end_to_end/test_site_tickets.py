@@ -23,7 +23,7 @@ from atoll.storage.directory.run_directory import open_rundir
 from atoll.storage.tape.files import is_written
 from atoll.syncer.serving.credentials import Credentials, credentials_of, write_ticket
 from tests.launcher.looking import FAST, SCRIPT, merges, pulled, sessions
-from tests.ports import free_port_pair
+from tests.ports import free_port
 from tests.waiting import wait_for
 
 DENIED = grpc.StatusCode.PERMISSION_DENIED
@@ -59,7 +59,7 @@ def shards_of(ticket: str) -> list[Endpoint]:
 @pytest.mark.slow
 def test_sites__during_a_run(start, start_atoll, ticket, tmp_path: Path, shards: int) -> None:
     """With one shard, everything travels inside WebSocket."""
-    run, port = tmp_path / "run", free_port_pair()
+    run, port = tmp_path / "run", free_port()
     address = f"http://127.0.0.1:{port + 1}/x" if shards == 1 else "127.0.0.1"
     options = ("--listen", f"127.0.0.1:{port}", "--address", address, "--shards", str(shards), "--quiet")
     syncer = start_atoll("syncer", "--run", "run", "--steps", "1000000", *FAST, *options)
@@ -107,7 +107,7 @@ def test_sites__during_a_run(start, start_atoll, ticket, tmp_path: Path, shards:
 
 @pytest.mark.slow
 def test_tickets__survive_kill_9__and_expire(start_python, start_atoll, ticket, tmp_path: Path) -> None:
-    run, listen = tmp_path / "run", ("--listen", f"127.0.0.1:{(port := free_port_pair())}", "--quiet")
+    run, listen = tmp_path / "run", ("--listen", f"127.0.0.1:{(port := free_port())}", "--quiet")
     address = ("--address", f"http://127.0.0.1:{port + 1}")
     syncer = start_atoll("syncer", "--run", "run", "--steps", "1000000", *FAST, *listen, *address)
     wait_for((run / "listening.json").exists, "the syncer", of=syncer)

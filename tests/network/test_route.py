@@ -21,7 +21,7 @@ from atoll.protocol.channel import BULK_OPTIONS, parse_target
 from atoll.protocol.ticket import Access
 from atoll.protocol.tls import load_tls
 from atoll.syncer.serving import gateway
-from tests.ports import free_port, free_port_pair
+from tests.ports import free_port
 from tests.relay import Relay
 from tests.tls import credentials
 
@@ -52,7 +52,7 @@ def port() -> Iterator[int]:
     server = grpc.server(ThreadPoolExecutor(1))
     handler = grpc.unary_unary_rpc_method_handler(lambda data, context: data)
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("test", {"Echo": handler}),))
-    port = open_port(server, "127.0.0.1", free_port_pair(), TLS)
+    port = open_port(server, "127.0.0.1", free_port(), TLS)
     server.start()
     with contextlib.closing(gateway.Gateway("127.0.0.1", port)):
         yield port

@@ -13,7 +13,7 @@ from atoll.launcher.options import RunOptions
 from atoll.protocol.channel import load_token
 from atoll.protocol.tls import CREDENTIALS, load_tls
 from atoll.syncer.serving.credentials import environment_credentials
-from tests.ports import free_port_pair
+from tests.ports import free_port
 from tests.tls import TLS_FOLDER, credentials
 
 
@@ -64,7 +64,7 @@ def test_a_token_without_a_certificate__is_warned_of_where_others_can_connect(mo
 
 @pytest.mark.parametrize("address", [None, "tunnel.org", "https://tunnel.org/atoll"])
 def test_loopback__with_or_without_a_tunnel__needs_ticket_and_tls(tmp_path, address: str | None) -> None:
-    credentials, _ = access_of(RunOptions(address=address), tmp_path, "127.0.0.1", free_port_pair())
+    credentials, _ = access_of(RunOptions(address=address), tmp_path, "127.0.0.1", free_port())
     assert all(credentials)
 
 
