@@ -173,6 +173,13 @@ def test_a_shuffled_stream_that_cannot_be_leased__differs_between_learners(tars:
 
 
 @pytest.mark.slow
+def test_a_spawned_worker__gets_its_leases(tars: list[str]) -> None:
+    site = Site(Fleet(), lambda: DataLoader(web(tars), BATCH, num_workers=1, multiprocessing_context="spawn"))
+    assert len(set(site.rows(40))) == 40 * BATCH
+    site.kill()
+
+
+@pytest.mark.slow
 def test_a_tiny_stream__is_read_completely() -> None:
     stream = pytest.importorskip("datasets").Dataset.from_dict({"row": range(200)}).to_iterable_dataset(2)
     assert len(epoch_of(lambda: DataLoader(stream, 8))) >= 198

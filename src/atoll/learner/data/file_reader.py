@@ -7,7 +7,6 @@ it certain that a lease is finished. Within a pass, the offsets lag behind the r
 from __future__ import annotations
 
 import contextlib
-import itertools
 import math
 import random
 import threading
@@ -45,6 +44,7 @@ class FileReader:
     def __init__(self, source: FileSource, feed: Feed, seed: int, readers: int) -> None:
         self.source, self.feed, self._seed, self._readers = source, feed, seed, readers
         self._lock: Any = contextlib.nullcontext()
+        """Becomes a lock in the process that reads, because a lock cannot be passed to a spawned worker."""
         self._unsafe: deque[tuple[int, int, int]] = deque()
         """For each chunk that may still be in a buffer: the samples up to its end, its piece, and its offset."""
         self._buffered = source.buffer_samples
@@ -157,7 +157,7 @@ class FileReader:
         """Yield the chunks of random pieces, and an empty one after a piece that has none."""
         chance, files = random.Random(self._seed), len(self.source.labels)
         shares = min(PARTS, math.ceil(self._readers / files)) if self.source.splits else 1
-        for _ in itertools.count():
+        while True:
             share, found = chance.randrange(shares), False
             part = Slice(chance.randrange(files), share * PARTS // shares, (share + 1) * PARTS // shares)
             self._barren_files += part.share

@@ -118,10 +118,8 @@ class LeasedStream:
         """Return the readers of each source, with their first leases."""
         files, reader, found = self._files, self._reader, []
         for index, (key, source, names) in enumerate(zip(keys, files.sources, self.names, strict=True)):
-            indices, epochs = (
-                {name: file for file, name in enumerate(names)},
-                self._epochs if index == self._main else int,
-            )
+            indices = {name: file for file, name in enumerate(names)}
+            epochs = self._epochs if index == self._main else lambda: 0
             # Workers take turns, so each of n notices a new lease only at every n-th step.
             lead_steps, feeds = LEAD_STEPS * files.workers, [Feed(len(names)) for _ in range(files.workers)]
             readers = files.ranks * files.workers
