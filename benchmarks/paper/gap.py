@@ -45,12 +45,13 @@ class Row(NamedTuple):
     learners: int = 8
     settings: str = ""
     kills: int = 0
+    outage_rounds: int = 0
     fleet: str = ""
     """One of FLEETS, if the learners are not equal ones on fast links."""
     batch: int = 1
     """The fleet's total batch, divided by the recipe's. The run has fewer steps, and the baseline is tuned again."""
     against: str | None = None
-    """If given, the baseline is the same fleet with these settings, and without kills."""
+    """If given, the baseline is the same fleet with these settings, and without faults."""
     sweep: tuple[str, ...] = ()
     """Further settings that `--tune` tries on the first seed. The best stored one counts."""
     translations: tuple[bool, ...] = (True, False)
@@ -58,12 +59,17 @@ class Row(NamedTuple):
 
 FLEET_ROWS = {str(n): Row(f"GPT, {n} learners", learners=n) for n in (2, 8, 16, 32)}
 AVERAGING: dict[str, Any] = {"learners": 2, "settings": "merge=average", "translations": (False,)}
+OUTAGE: dict[str, Any] = {"recipe": "pretrain-long", "against": "", "translations": (True,)}
 ROWS = FLEET_ROWS | {
     "long": Row("GPT, 8 learners, 6,144 steps", "pretrain-long"),
     "wide": Row("GPT, 8 learners, width 128, 3,072 steps", "pretrain-128"),
     "large": Row("GPT, 8 learners, 2M parameters", "pretrain-256"),
     "double": Row("GPT, 8 learners, twice the recipe's batch", batch=2),
     "kills": Row("GPT, 8 learners, 64 kills, against no kills", kills=64, against=""),
+    **{
+        f"outage-{n}": Row(f"GPT, 8 learners, {n} of 256 rounds without merges, against none", outage_rounds=n, **OUTAGE)
+        for n in (10, 50, 200)
+    },
     "unequal": Row("GPT, 8 unequal learners", fleet="unequal", settings="quorum=1"),
     "links": Row("GPT, 8 learners on slow links", fleet="8-thin"),
     "bits": Row("GPT, 8 learners, 2 bits", settings="bits=2"),
@@ -127,7 +133,7 @@ def _jobs(row: Row, options: Options, results: Results, *, translated: bool) -> 
         baseline = _candidates(row._replace(settings=row.against), options, results)[0]._replace(translated=translated)
     ours = min(_candidates(row, options, results), key=lambda job: stored[job].loss if job in stored else inf)
     steps = ours.steps + row.kills * DOWN_STEPS // row.learners
-    return baseline, ours._replace(kills=row.kills, steps=steps, translated=translated)
+    return baseline, ours._replace(kills=row.kills, outage_rounds=row.outage_rounds, steps=steps, translated=translated)
 
 
 def _gaps(row: Row, options: Options, results: Results, *, translated: bool) -> list[float]:

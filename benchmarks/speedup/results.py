@@ -143,6 +143,7 @@ class Job(NamedTuple):
     kills: int = 0
     translated: bool = False
     """Whether the run gets the recipe's batch as `recipe_batch_tokens`."""
+    outage_rounds: int = 0
 
 
 PRETRAINING = Job("pretrain", RECIPES["pretrain"].steps, RECIPES["pretrain"].lr, decay_factor=0.25)
@@ -165,7 +166,7 @@ def train(job: Job, data: Path) -> Outcome:
     machines = tuple(replace(machine, batch=machine.batch * job.batch) for machine in FLEETS[job.fleet][1])
     trial = Trial(machines=machines, steps=job.steps, batches=job.batches, seed=job.seed, lr=job.lr, settings=settings)
     trial = replace(trial, by_epochs=job.accumulation > 0, accumulation=max(1, job.accumulation))
-    trial = replace(trial, decay_factor=job.decay_factor, kills=job.kills)
+    trial = replace(trial, decay_factor=job.decay_factor, kills=job.kills, outage_rounds=job.outage_rounds)
     return decoupled(trial, task) if job.atoll else data_parallel(trial, task)
 
 

@@ -42,6 +42,8 @@ THIN_UP, THIN_DOWN, THIN_LATENCY_NS = 0.25, 1.25, 20 * MS
 """A home line: its rates as shares of the default traffic, and its one-way latency."""
 CURVE_POINTS = 16
 DOWN_STEPS = 12
+OUTAGE_AT = 0.1
+"""Share of the run after which an outage begins."""
 DAYS = 2
 """Number of day-night cycles in a run. Each day lasts for half of a cycle's tokens."""
 
@@ -88,6 +90,8 @@ class Trial:
     """Factor on the recipe's weight decay."""
     kills: int = 0
     """Times that a random learner is killed. It returns DOWN_STEPS later, with a fresh optimizer."""
+    outage_rounds: int = 0
+    """Length of one period in which nothing is merged, because the syncer's store is full."""
     settings: dict[str, Any] = field(default_factory=dict)
     """Fields of RunConfig that differ from the defaults."""
 
@@ -207,6 +211,7 @@ def decoupled(trial: Trial, task: Task) -> Outcome:
         **settings,
     )
     _schedule_kills(world, trial)
+    _schedule_outage(world, trial)
     if borrowed := [spec for spec, machine in specs.items() if machine.borrowed]:
         _follow_days(world, borrowed, lent=False)
     world.run()
@@ -232,6 +237,13 @@ def _schedule_kills(world: World, trial: Trial) -> None:
 
     for _ in range(trial.kills):
         world.at(int(random.integers(INTERVAL, trial.steps - INTERVAL)) * STEP_NS, kill)
+
+
+def _schedule_outage(world: World, trial: Trial) -> None:
+    begin = round(OUTAGE_AT * trial.steps)
+    if steps := trial.outage_rounds * world.config.interval:
+        world.at(begin * STEP_NS, lambda: setattr(world.syncer.disk, "full", True))
+        world.at((begin + steps) * STEP_NS, lambda: setattr(world.syncer.disk, "full", False))
 
 
 def _settings(trial: Trial, task: Task, tensors: tuple[TensorSpec, ...]) -> dict[str, Any]:
