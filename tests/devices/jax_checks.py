@@ -14,6 +14,7 @@ from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import atoll.jax
+from atoll.cli.main import main
 from atoll.errors import ConfigError, LayoutError, RunError
 from atoll.learner.jax.backend import JaxBackend
 from atoll.method import weight_decay
@@ -100,11 +101,16 @@ def check_run(file: Path) -> None:
     assert any("compile" in name for name in compilations)
     compilations.clear()
     decay = {"layers": 0.0, "small": 0.1, "count": 0.0}
-    with mock.patch.object(weight_decay, "encode", wraps=weight_decay.encode) as announced:
+    assert main(["set", str(file.parent.parent), "lr-scale=0.5"]) == 0
+    with (
+        mock.patch.object(weight_decay, "encode", wraps=weight_decay.encode) as announced,
+        mock.patch("atoll.learner.jax.api.note") as noted,
+    ):
         while learner.running:
             params, loss = step(params, loss)
             params = learner.step(params, tokens=1, loss=loss, metrics={"count": params["count"]}, decay=decay)
     assert any(np.any(call.args[0]) for call in announced.call_args_list), "contributions carry the decay"
+    assert "lr-scale=0.5 has no effect" in noted.call_args.args[0]
     assert not compilations, compilations
     assert params["count"] == learner.steps, "integers stay with the learner"
     wait_for(file.exists, "the model file")

@@ -133,3 +133,25 @@ def test_rollback__of_shards__while_a_learner_trains__and_after_the_end(start_at
         atoll("rollback", "run", "--to", to)
     assert ": over" in atoll("run", *RUN, str(SCRIPT))
     audit(run)
+
+
+@pytest.mark.slow
+def test_a_run_by_epochs__that_skips_its_undone_data__reads_only_the_rest(start_atoll, atoll, tmp_path: Path) -> None:
+    script = str(SCRIPT.with_name("rows.py")), "rows", "4000"
+
+    def take_rows() -> list[str]:
+        return [row for file in list(folder.iterdir()) for row in (file.read_text().split(), file.unlink())[0]]
+
+    (folder := tmp_path / "rows").mkdir()
+    first = start_atoll("run", *RUN, *LISTEN, "--epochs", "1", *script)
+    wait_for(lambda: len(merges(tmp_path / "run")) >= 20, "some merges", of=first)
+    pause(first)
+    undone = take_rows()
+    assert "greater length" not in atoll("rollback", "run", "--to", "0", "--skip-data")
+    atoll("run", *RUN, *LISTEN, *script)
+    rows = undone + take_rows()
+    assert len(set(rows)) == 4000 >= len(rows) - len(undone) / 2
+    earlier = str(checkpoints_of(tmp_path / "run")[-2].slot)
+    assert "--run run and a greater length" in atoll("rollback", "run", "--to", earlier, "--skip-data")
+    atoll("run", *RUN, *LISTEN, "--epochs", "1.5", *script)
+    assert len(take_rows()) == pytest.approx(2000, rel=0.05)

@@ -25,6 +25,7 @@ from tests.learner.fleet import Fleet, Site
 from tests.syncer.test_resume import back, restarted
 
 STEP_S = 2.0
+READ_TWICE = pytest.mark.xfail(reason="readers that share a file all read the whole of it", strict=True)
 
 
 @pytest.fixture(autouse=True)
@@ -105,6 +106,18 @@ def test_a_mix_of_large_files__is_read_once__in_whole_files(count: int, ranks: i
             assert source.read / len(own) <= 1.2
     assert len({file for name, file, _ in train(sites[:1], 4, clock) if name == "web"}) >= 0.9 * ranks
     assert fleet.waits == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("files_per_rank", [pytest.param(1.5, marks=READ_TWICE), 2.3, 10.5])
+def test_whole_epochs__read_little_more_than_they_train_on(files_per_rank: float, clock) -> None:
+    corpus, fleet = Corpus("web", range(round(512 * files_per_rank)), 640), Fleet(8)
+    sites = [site_of(fleet, [corpus], 64) for _ in range(8)]
+    epoch_steps = sum(map(corpus.length, range(len(corpus.labels)))) // (512 * 8)
+    first = train(sites, round(0.9 * epoch_steps), clock)
+    trained = len(first) + len(train(sites, round(1.2 * epoch_steps), clock))
+    print(f"{files_per_rank} files per rank: {repeats(first):.2%} repeats, read {corpus.read / trained:.2f} times")
+    assert (corpus.read / trained <= 1.2, repeats(first) < 0.01, fleet.waits) == (True, True, 0)
 
 
 @pytest.mark.parametrize("files", [1, 3, 9, 11])
@@ -189,6 +202,15 @@ def test_a_restart_of_the_syncer__changes_nothing__and_an_outage_stops_nobody(cl
     site.is_online = True
     train([site], 300, clock)  # it finishes a pass without a lease, which is no longer than the outage
     assert repeats(samples + train([site], 300, clock)) == 0
+
+
+def test_a_restarted_syncer__learns_the_sources__long_before_the_next_lease(clock) -> None:
+    train([site := site_of(fleet := Fleet(), [Corpus("web", range(4), 100_000)])], 5, clock)
+    known = fleet.bench.core.roster.by_name(site.name).data
+    restarted(fleet.bench)
+    back(fleet.bench, site.name)
+    train([site], 5, clock)
+    assert fleet.bench.core.roster.by_name(site.name).data == known
 
 
 def test_a_new_session__drops_the_old_leases_on_all_ranks(clock) -> None:

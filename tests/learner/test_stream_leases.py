@@ -240,6 +240,37 @@ def test_a_mix_of_streams__keeps_its_weights__and_repeats_no_source_early(shuffl
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("shuffled", ["sources", "mix"])
+def test_a_kill__costs_about_one_shuffle_buffer(shuffled: str, monkeypatch) -> None:
+    monkeypatch.setattr("atoll.learner.data.file_feeds.OFFSETS_EVERY_SHARE", 0)
+    fleet, size, buffer, rows = Fleet(), 40_000, 2000, Counter[int]()
+
+    def make() -> DataLoader:
+        datasets = pytest.importorskip("datasets")
+        shuffle = partial(datasets.IterableDataset.shuffle, buffer_size=buffer, max_buffer_input_shards=1)
+        sources = [hub_stream(range(first, first + size // 2), 4) for first in (0, size // 2)]
+        sources = [shuffle(each, buffer_size=buffer // 2) if shuffled == "sources" else each for each in sources]
+        both = datasets.interleave_datasets(sources, [0.5, 0.5], seed=0)
+        return DataLoader(shuffle(both) if shuffled == "mix" else both, BATCH)
+
+    rows.update(before := (site := Site(fleet, make)).rows(200))
+    site.kill()
+    rows.update(Site(fleet, make).rows(1600))
+    opened = {row * 8 // size for row in before}
+    repeated, skipped = rows.total() - len(rows), sum(row * 8 // size in opened for row in range(size) if not rows[row])
+    print(f"a buffer of {buffer} rows after the {shuffled}: {repeated} repeated, {skipped} skipped")
+    assert repeated + skipped <= buffer + 2 * 1000 * (shuffled == "mix"), "a mix takes 1,000 rows of a source at once"
+
+
+@pytest.mark.slow
+def test_a_mix_that_takes_many_rows_at_once__gets_its_leases_in_time() -> None:
+    sources = [hub_stream(range(first, first + 35_000), 8) for first in (0, 35_000)]
+    both = pytest.importorskip("datasets").interleave_datasets(sources, [0.5, 0.5], seed=0)
+    rows = Site(Fleet(), lambda: DataLoader(both.shuffle(max_buffer_input_shards=1), BATCH), ranks=2).rows(1000)
+    assert len(set(rows)) > 0.99 * len(rows)
+
+
+@pytest.mark.slow
 def test_a_mix__ends_its_epoch_with_the_source_that_weighs_most() -> None:
     rows = epoch_of(partial(mix, 2400, 7200, 0.25))
     assert_divided(Counter({row: count for row, count in rows.items() if row >= 2400}), 7200)

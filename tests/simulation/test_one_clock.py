@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from atoll.protocol.config import Length, RunConfig
 from atoll.protocol.recipe import Recipe, adapted, ignored
-from atoll.storage.tape.records import SlotLine, TrafficLine
+from atoll.storage.tape.records import NoticeLine, SlotLine, TrafficLine
 from atoll.tensors.layout import TensorSpec
 from simulator.specs import MS, LearnerSpec, S
 from simulator.world import World
@@ -85,6 +85,18 @@ def test_work_from_an_outage__counts_once(kind: str, at_step: int, count: int, u
         applied[line.fragment] += line.scale * long / sum(each.weight for each in line.merged)
     assert list(applied.values()) == pytest.approx([1] * 8, abs=0.05)
     assert [each.machine.ledger.steps for each in world.sessions] == pytest.approx([360] * count, rel=0.03)
+
+
+@pytest.mark.parametrize("kind", ["syncer", "store"])
+@pytest.mark.parametrize("unit", Length._fields)
+def test_a_long_outage__is_reported__with_the_length_that_makes_up_for_it(kind: str, unit: str) -> None:
+    length = getattr(Length(720, 2 * 720_000, 1.0), unit)
+    world = World(seed=1, learners=equal(2, step_ns=S, batches=2 * 720), fragments=2, **{"steps": 0, unit: length})
+    for at_s, for_s in ((30, 100), (200, 360)):
+        world.at(at_s * S, lambda for_s=for_s: interrupt(world, kind, for_s * S))
+    world.run()
+    [text] = [line.text for line in world.records(NoticeLine) if "without merges" in line.text]
+    assert float(text.partition(f"atoll set RUN {unit}=")[2].strip("`")) == pytest.approx(1.5 * length, rel=0.05)
 
 
 def disturbed(learners: list[LearnerSpec], steps: int, *faults: tuple[str, str, int, int]) -> World:

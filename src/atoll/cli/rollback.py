@@ -65,7 +65,8 @@ def main(options: Rollback) -> int:
         print("the data that it has read since then is skipped")
     if options.lr_scale is not None:
         print(f"all learners multiply their learning rate by {options.lr_scale:g}; `atoll set` can change that")
-    print(f"to continue, give --run {run} to the command that started it")
+    more = " and a greater length" * (progress >= 1)
+    print(f"to continue, give --run {run}{more} to the command that started it")
     if target.kind != UNDO:
         print(f"to undo this: atoll rollback {run} --to undo")
     return 0

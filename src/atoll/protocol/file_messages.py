@@ -101,7 +101,7 @@ class FilesGranted:
     number: int
     leases: Annotated[tuple[Lease, ...], Meta(max_length=PIECES_MAX)] = ()
     needs_sources: bool = False
-    """The syncer has restarted. Repeat the request with `sources`."""
+    """The syncer has restarted. Repeat the request with `sources`; if it had no wants, send them with the next one."""
     fault: str = ""
     """Why this learner cannot share the run's data."""
 

@@ -13,6 +13,7 @@ from atoll.learner.machine.shared_files import Assignment, FeedId, FeedState
 
 LEAD_STEPS = 4
 """Steps between a reader's request and its need. Requests and answers are exchanged only at step boundaries."""
+LEAD_BURSTS = 2
 OFFSETS_EVERY_S_MAX, OFFSETS_EVERY_SHARE = 30.0, 0.02
 """Time between two reports of the offsets, and its limit as a share of the time so far. A kill repeats that much."""
 
@@ -32,6 +33,9 @@ class OwnFeed:
     reported: tuple[float, float] = (0, 0)
     pieces: dict[int, int] = field(default_factory=dict)
     """Number of pieces by pass."""
+    outputs: float = 0.0
+    burst_outputs: float = 0.0
+    """The feed's outputs at the last step, and the most in one step. A later stage may take thousands at once."""
 
 
 class FileFeeds:
@@ -63,6 +67,9 @@ class FileFeeds:
         found = []
         for name, own in self.feeds.items():
             before, own.reported = own.reported, (own.feed.started, own.feed.wanted)
+            outputs, own.outputs = own.outputs, own.feed.outputs
+            if steps - own.first_step > own.lead_steps:  # the first steps fill the loader's buffers
+                own.burst_outputs = max(own.burst_outputs, own.outputs - outputs)
             if is_due or own.counts_epochs or before != own.reported:
                 found.append(_state(name, own, steps - own.first_step, with_offsets=is_due or before != own.reported))
         return found
@@ -80,7 +87,7 @@ class FileFeeds:
 def _state(name: FeedId, own: OwnFeed, steps: int, *, with_offsets: bool) -> FeedState:
     feed, (started, wanted) = own.feed, map(int, own.reported)
     # A loader prefetches about as many steps as the lead has, so the first steps would overstate the rate.
-    leads = own.lead_steps / (steps + own.lead_steps / 2)
+    leads = max(own.lead_steps / (steps + own.lead_steps / 2), LEAD_BURSTS * own.burst_outputs / max(1, own.outputs))
     feed.lead_samples = feed.samples * leads
     lead_files = feed.outputs * leads / feed.file_outputs if feed.file_outputs and steps else 0.0
     offsets = tuple(feed.offsets[: own.pieces.get(started, 0)]) if with_offsets else ()

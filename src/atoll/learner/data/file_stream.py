@@ -116,22 +116,27 @@ class LeasedStream:
 
     def _open(self, keys: list[int]) -> list[list[FileReader]]:
         """Return the readers of each source, with their first leases."""
-        files, reader, found = self._files, self._reader, []
-        for index, (key, source, names) in enumerate(zip(keys, files.sources, self.names, strict=True)):
-            indices = {name: file for file, name in enumerate(names)}
-            epochs = self._epochs if index == self._main else lambda: 0
-            # Workers take turns, so each of n notices a new lease only at every n-th step.
-            lead_steps, feeds = LEAD_STEPS * files.workers, [Feed(len(names)) for _ in range(files.workers)]
-            readers = files.ranks * files.workers
-            found.append([FileReader(source, each, self._seed_of(key, n), readers) for n, each in enumerate(feeds)])
-            for worker, feed in enumerate(feeds):
-                name = FeedId(key, files.rank * files.workers + worker)
-                history = deque([0.0], maxlen=files.prefetched + 1)
-                reader.feeds.feeds[name] = OwnFeed(feed, indices, lead_steps, reader.steps, bool(epochs()), history)
-            if reader.files is not None:
-                reader.files.open(_described(key, source, indices, readers), source.width, epochs)
-        reader.wait_for_files(keys, zlib.crc32(repr(list(map(sum, self.names))).encode()))
-        return found
+        readers = [self._open_source(index, key) for index, key in enumerate(keys)]
+        self._reader.wait_for_files(keys, zlib.crc32(repr(list(map(sum, self.names))).encode()))
+        return readers
+
+    def _open_source(self, index: int, key: int) -> list[FileReader]:
+        """Ask for the first leases of a source, and return its reader for each worker."""
+        files, source = self._files, self._files.sources[index]
+        indices = {name: file for file, name in enumerate(self.names[index])}
+        epochs, readers = self._epochs if index == self._main else lambda: 0, files.ranks * files.workers
+        if self._reader.files is not None:
+            self._reader.files.open(_described(key, source, indices, readers), source.width, epochs)
+        feeds = [self._new_feed(key, worker, indices, counts_epochs=bool(epochs())) for worker in range(files.workers)]
+        return [FileReader(source, feed, self._seed_of(key, worker), readers) for worker, feed in enumerate(feeds)]
+
+    def _new_feed(self, key: int, worker: int, indices: dict[int, int], *, counts_epochs: bool) -> Feed:
+        files, reader, feed = self._files, self._reader, Feed(len(indices))
+        lead_steps = LEAD_STEPS * files.workers  # workers take turns, so each of n notices a lease at every n-th step
+        history = deque([0.0], maxlen=files.prefetched + 1)
+        name = FeedId(key, files.rank * files.workers + worker)
+        reader.feeds.feeds[name] = OwnFeed(feed, indices, lead_steps, reader.steps, counts_epochs, history)
+        return feed
 
 
 def _described(key: int, source: FileSource, indices: dict[int, int], readers: int) -> Source:

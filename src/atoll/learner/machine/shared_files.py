@@ -200,7 +200,8 @@ class SharedFiles:
         if self._asked is None or message.number != self._number + 1:
             return
         request, feeds = self._asked
-        if message.needs_sources:
+        self._introduces |= message.needs_sources
+        if message.needs_sources and request.wants:
             kept = [(feed, want) for feed, want in zip(feeds, request.wants, strict=True) if feed in self._feeds]
             request = replace(request, wants=tuple(want for _, want in kept), sources=self._sources())
             self._asked, self._repeat_ns = (request, [feed for feed, _ in kept]), 0

@@ -75,7 +75,7 @@ from atoll.syncer.machine.intake.incoming import IncomingContributions
 from atoll.syncer.machine.learners.admission import Admission
 from atoll.syncer.machine.learners.data import SharedData
 from atoll.syncer.machine.learners.differences import Differences
-from atoll.syncer.machine.learners.files import SharedFiles
+from atoll.syncer.machine.learners.files import FileLeases
 from atoll.syncer.machine.learners.fleet import Fleet
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.notices import show_notes, warn_of_another_base, warn_of_same_batches
@@ -144,7 +144,7 @@ class Syncer:
             self.finish,
         )
         self.data = SharedData(self._ctx, self.roster)
-        self._files, self._differences = SharedFiles(self._ctx, self.roster), Differences(self._ctx, self.roster)
+        self._files, self._differences = FileLeases(self._ctx, self.roster), Differences(self._ctx, self.roster)
         self._timer_ns: int | None = None
 
     @property

@@ -115,8 +115,9 @@ class Offer:
         if self._level is None:
             self._level = self._unread(want.file_samples) / self._readers
         share = len(self._own.names) * PARTS / self._readers
-        if not want.epochs:  # if files are divided anyway, smaller leases even out their different sizes
-            size = max(self._level / (1 if want.wanted >= PARTS else 2), SMALLEST_SHARE * min(PARTS, share))
+        if not want.epochs:  # half a share evens out the sizes of files, but is not worth dividing one
+            undivided = min(self._level, PARTS) if want.wanted >= PARTS else 0
+            size = max(self._level / 2, undivided, SMALLEST_SHARE * min(PARTS, share))
         else:
             is_surplus = self.position.epoch >= want.epochs
             size = max(0 if is_surplus else LAST_EPOCH_SHARE * self._level, LAST_EPOCH_SMALLEST_SHARE * share)

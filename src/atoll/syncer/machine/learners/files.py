@@ -34,7 +34,7 @@ def free_files(ctx: Context, member: Member, source: int | None = None) -> None:
         ctx.write(FilesReadLine(ctx.now_ns, member.session, (), pieces), sync=True)
 
 
-class SharedFiles:
+class FileLeases:
     """Answers requests for files."""
 
     def __init__(self, ctx: Context, roster: Roster) -> None:
@@ -67,7 +67,7 @@ class SharedFiles:
         ctx.write(FilesLine(ctx.now_ns, member.session, message.number, leases), sync=bool(leases))
         if self._roster.is_excluded(member):
             free_files(ctx, member)
-        ctx.send(member.stream, FilesGranted(message.number, leases))
+        ctx.send(member.stream, FilesGranted(message.number, leases, needs_sources=not member.files))
 
     def _leases(self, member: Member, wants: Sequence[Want]) -> Iterator[tuple[Piece, ...]]:
         offers: dict[int, Offer] = {}

@@ -23,7 +23,7 @@ from atoll.syncer.machine.model.fragments import CommittedFragments
 from atoll.syncer.machine.model.shards import Shards
 from atoll.syncer.machine.slots import rules
 from atoll.syncer.machine.slots.merging import Merging
-from atoll.syncer.machine.slots.progress import RunProgress
+from atoll.syncer.machine.slots.progress import COSTLY_ROUNDS, RunProgress
 from atoll.syncer.machine.slots.slot import Slot, closed_line, slot_line
 from atoll.syncer.machine.slots.traffic import TrafficControl
 from atoll.syncer.machine.slots.tuning import tuned
@@ -241,6 +241,8 @@ class SlotEngine:
         slot.progress = self.progress.done
         if unmerged_slots >= slot.stretch * self._config.fragments:
             self.merging.backlog.begin(number)
+        if unmerged_slots >= COSTLY_ROUNDS * slot.stretch * self._config.fragments:
+            self.progress.report_outage(unmerged_slots * self._config.slot_steps, self._closed_progress)
         if self.progress.done >= 1:
             self.last = number
         self._ctx.write(

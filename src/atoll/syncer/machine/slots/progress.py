@@ -20,6 +20,8 @@ UNELECTED_PER_STEP, UNELECTED_MAX = 1 / 300, 0.25
 """Caps on progress until all initial learners have reported, because the first may count tokens in another unit."""
 UNMERGED_ROUNDS = 2
 """Rounds of a learner's unmerged work that count toward a budget. Uploads of older work may never arrive."""
+COSTLY_ROUNDS = 10
+"""Shortest outage that is reported. Its steps lower the loss far less than others do (docs/reference/quality.md)."""
 
 
 class RunProgress:
@@ -118,6 +120,17 @@ class RunProgress:
         else:
             self._spend_budget(step_ns)
         return slots
+
+    def report_outage(self, steps: int, done_before: float) -> None:
+        """Say how to make up for steps without merges. The run does not extend itself: its GPUs may be booked."""
+        length, share = self._config.length, steps / self.total_steps()
+        share = share or steps * done_before / max(1, self.steps - steps)  # a restarted syncer knows no speeds yet
+        longer = sum(length) * (1 + share)
+        remedy = f"`atoll set RUN {length.unit}={round(longer, 2 if length.epochs else None)}`"
+        self._ctx.notice(
+            f"the learners made {steps:,} steps without merges. These count toward the run's length, but train much "
+            f"less than others; to make up for them, extend the run{f' with {remedy}' if share else ''}"
+        )
 
     def _spend_budget(self, step_ns: int) -> None:
         config, roster = self._config, self._roster
