@@ -91,6 +91,7 @@ def test_rollback__can_skip_the_undone_data__and_lower_the_learning_rate(run, ca
     state = run.state()
     assert (state.progress, state.data.sources[0].free) == (0.2, (RowRange(15, 50),))
     assert (state.changes, state.rollbacks) == ((("lr_scale", 0.5),), 1)
+    assert checkpoints_of(run.path)[2].data.sources == state.data.sources, "a crash may return the run to it"
 
 
 def test_rollback__crashed_at_any_write__is_complete_or_void__and_can_be_repeated(run, tmp_path, monkeypatch) -> None:

@@ -56,20 +56,23 @@ class IdleRun:
         target, term = self._checked(target), self._take_term()
         if target.kind == BEST:  # the evaluation may replace its files
             target = copy_checkpoint(self._dir.path, target, checkpoint_name(term.number, 1))
+        target = self._with_present_data(target) if skip_data else target
         lines = self._reopening(target, term, ReasonCode.ROLLED_BACK)
         line = lines.pop()
         assert isinstance(line, ReopenedLine)
         if lr_scale is not None:  # it comes first, so that no crash leaves a rollback without it
             lines.append(SettingsLine(line.now_ns, line.slot + 1, (("lr_scale", lr_scale),), ""))
-        line = self._without_undone_data(line) if skip_data else line
         self._write(term, [*lines, line])
         self._reader.export(line.checkpoints[-1])
         return line.progress
 
-    def _without_undone_data(self, line: ReopenedLine) -> ReopenedLine:
+    def _with_present_data(self, target: Checkpoint) -> Checkpoint:
+        """The checkpoint itself changes, or the next return to it, as after a crash, would read the data after all."""
         standing = self._past.standing.record()
-        line = replace(line, data=DataLedger(standing.data).release()._replace(catalog=standing.data.catalog))
-        return replace(line, epochs=standing.epochs, progress=standing.progress) if self._length.epochs else line
+        target = replace(target, data=DataLedger(standing.data).release())
+        if not self._length.epochs:
+            return target
+        return replace(target, epochs=standing.epochs, progress=standing.progress, length=self._length)
 
     def extend(self, length: Length) -> float:
         """Give the run a greater length, rounded to whole slots, and reopen it if it has reached its end.
