@@ -23,6 +23,7 @@ import pytest
 from atoll.monitor.run_view import RunView
 from atoll.monitor.summary import participation
 from atoll.storage.checkpoints.merged_model import MergedReader
+from atoll.syncer.machine.weights.backlog import APART_STEPS
 from tests.audit.conftest import SCRIPT
 from tests.monitor.worlds import tape_of, write_tape
 from tests.simulation.random_plans import draw
@@ -286,6 +287,24 @@ def test_it_checks_the_join_between_two_terms(tmp_path: Path) -> None:
     assert "not reported" in fails("recoveredline", lambda x: x.update(undone_merges=x["undone_merges"] + 1))
     unrecovered = fails("recoveredline", lambda x: x.update(kind="noticeline"))
     assert "before its fragment is recovered" in unrecovered or "starts from version" in unrecovered
+
+
+@pytest.mark.slow
+def test_it_passes_on_a_run_that_adopts_one_model_after_an_outage(tmp_path: Path) -> None:
+    run = tmp_path / "run"
+    words = [sys.executable, "-m", "atoll", "run", "--learners", "2", "--steps", "4800", "--run", str(run)]
+
+    def fewest_steps() -> int:
+        return min(file.read_bytes().count(b'"step"') for file in (run / "steps").iterdir())
+
+    with subprocess.Popen([*words, "--keep-contributions", "--quiet", str(SCRIPT)]) as launcher:
+        wait_for(lambda: (run / "tape").exists() and len(merged_slots(run)) >= 8, "8 merges", of=launcher)
+        os.kill(syncer := pids_of(run)["syncer"], signal.SIGSTOP)
+        before = fewest_steps()
+        wait_for(lambda: fewest_steps() > before + APART_STEPS + 100, "a long outage", of=launcher)
+        os.kill(syncer, signal.SIGCONT)
+    assert (launcher.returncode, audit(run)) == (0, None)
+    assert any(line["adopts"] for line in AUDIT.Run(run).kind("slotline"))
 
 
 def test_it_fails_on_a_changed_model(copy: Path) -> None:

@@ -99,6 +99,23 @@ def test_a_long_outage__is_reported__with_the_length_that_makes_up_for_it(kind: 
     assert float(text.partition(f"atoll set RUN {unit}=")[2].strip("`")) == pytest.approx(1.5 * length, rel=0.05)
 
 
+@pytest.mark.parametrize("kind", ["syncer", "store"])
+@pytest.mark.parametrize("private", [False, True])
+def test_after_a_very_long_outage__the_run_takes_one_model__unless_data_is_private(kind: str, private: bool) -> None:
+    learners = equal(3, step_ns=S, private=private, up_bytes_per_s=250_000, down_bytes_per_s=250_000)
+    world = World(seed=1, learners=learners, fragments=4, fragment_values=150_000, steps=2040)
+    world.at(50 * S, lambda: interrupt(world, kind, 1600 * S))
+    world.run()
+    taken = defaultdict[tuple[str, int], float](float)
+    for line in filter(lambda line: line.adopts, world.records(SlotLine)):
+        assert (line.lr, line.momentum) == (1, 0)
+        for each in (each for each in line.merged if each.c_steps > 1500):
+            taken[each.id.session.name, line.fragment] += each.weight / line.backlog_weight
+    whole = [name for (name, _), share in taken.items() if share > 0.999]
+    assert (len(whole), len(set(whole)), round(sum(taken.values()), 3)) == ((0, 0, 0) if private else (4, 1, 4))
+    assert not any(line.adopts for line in world.records(SlotLine)[-20:])
+
+
 def disturbed(learners: list[LearnerSpec], steps: int, *faults: tuple[str, str, int, int]) -> World:
     """Run with these faults: (kind, learner, at_s, for_s)."""
     planned = tuple(Fault(kind=kind, learner=who, at_ns=at * S, for_ns=span * S) for kind, who, at, span in faults)

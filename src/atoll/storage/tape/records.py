@@ -531,6 +531,8 @@ class SlotLine:
     """Weight of a whole outer step, so `scale = sum(weights) / backlog_weight`; 0 without work from an outage."""
     band_rows: int = 0
     """Largest width of the bands that were orthogonalized."""
+    adopts: bool = False
+    """Whether it took one learner's model after a long outage, with the rule `average`, and zeroed the momentum."""
 
 
 @dataclass(frozen=True, slots=True)

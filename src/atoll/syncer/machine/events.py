@@ -299,6 +299,8 @@ class Merge:
     """Bits per parameter to which the update is quantized."""
     band_rows: Annotated[int, Meta(ge=2, le=BAND_ROWS[-1])] = FIRST_ROWS
     """Largest width of the bands that are orthogonalized."""
+    adopts: bool = False
+    """Use the rule `average` instead of the run's, and leave no momentum (R43)."""
 
 
 @dataclass(frozen=True, slots=True)

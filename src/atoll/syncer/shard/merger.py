@@ -21,7 +21,7 @@ from atoll.common.thread_pool import ThreadPool
 from atoll.method import weight_decay
 from atoll.method.bands import FIRST_ROWS, Band, bands_of
 from atoll.method.orthogonalize import orthogonalize, strength
-from atoll.method.rules import MERGE_RULES
+from atoll.method.rules import MERGE_RULES, MergeRule
 from atoll.method.weighting import normalized
 from atoll.protocol.config import RunConfig
 from atoll.protocol.quantized import encode_range
@@ -91,7 +91,6 @@ class Merger:
         self, config: RunConfig, layout: Layout, pool: ThreadPool, hash_text: Callable[[bytes], str] = digest_text
     ) -> None:
         self._config, self._layout, self._pool = config, layout, pool
-        self._rule = MERGE_RULES[config.merge]
         self.hash_text = hash_text
         self._scratch = _Scratch()
         self.grids = grids(layout.fragments, config.payload)
@@ -145,22 +144,23 @@ class Merger:
         """
         fragment, grid, kind = action.fragment, self.grids[action.fragment], self._config.payload
         shares = normalized([each.weight for each in sent])
+        rule = MERGE_RULES["average" if action.adopts else self._config.merge]
         sources = [each.payload for each in sent]
         has_same_format = len(state.update.data) == grid.cuts[-1]  # a run's last update is in fp32
-        if self._rule.decays_once and has_same_format and any(each.decay for each in sent):
+        if rule.decays_once and has_same_format and any(each.decay for each in sent):
             sources.append(np.frombuffer(state.update.data, dtype=np.uint8))
-        mixes = self._mixes(fragment, sent, sources, shares, action.rates.scale)
+        mixes = self._mixes(action, rule, sent, sources, shares)
         theta, momentum = self._allocate_values(fragment), self._allocate_values(fragment)
         payload = theta.view(np.uint8) if action.exact else allocate(grid.cuts[-1])
         # A band spans many ranges. The whole delta waits in the new momentum's buffer, so it needs no memory.
-        bands_ns = self._orthogonalize(action, state, sources, mixes, momentum) if self._rule.orthogonalizes else 0
+        bands_ns = self._orthogonalize(action, state, sources, mixes, momentum) if rule.orthogonalizes else 0
 
         def step(index: int) -> _Row:
             found = grid.ranges[index]
             here = slice(found.start, found.stop)
             if found.trained:
                 delta, update = self._scratch.delta[: found.stop - found.start], self._scratch_update(found)
-                if self._rule.orthogonalizes:
+                if rule.orthogonalizes:
                     delta[:] = momentum[here]
                 else:
                     self._sum(grid, index, sources, mixes, delta)
@@ -168,6 +168,8 @@ class Merger:
                     kept[here] = delta
                 arrays = self._decayed(found, mixes, state), state.momentum[here], theta[here], momentum[here], update
                 finite, figures = kernels.outer(delta, kernels_numpy.State(*arrays, *action.rates[:2]))
+                if action.adopts:
+                    momentum[here] = 0.0
             else:
                 payloads = [values_of(each.payload, grid, index, kind) for each in sent]
                 theta[here], momentum[here] = kernels_numpy.mean(payloads, shares), 0.0
@@ -190,20 +192,24 @@ class Merger:
         return _figures(replace(done, coded_bytes=min(len(code), len(payload))), rows), made
 
     def _mixes(
-        self, fragment: int, sent: Sequence[Sent], sources: Sequence[np.ndarray], shares: Sequence[float], scale: float
+        self,
+        action: Merge,
+        rule: MergeRule,
+        sent: Sequence[Sent],
+        sources: Sequence[np.ndarray],
+        shares: Sequence[float],
     ) -> list[Mix]:
         """Apply the merge rule to every parameter of the fragment (docs/internals/numerics.md, section 6)."""
+        fragment, scale = action.fragment, action.rates.scale
         tensors, clips = self._layout.fragments[fragment].parameters.tensors, [each.clip for each in sent]
         norms = [[each.norms[index] * each.clip for each in sent] for index in range(len(tensors))]
-        rules = [
-            MERGE_RULES["average"] if t.embedding and self._rule.averages_embeddings else self._rule for t in tensors
-        ]
+        rules = [MERGE_RULES["average"] if t.embedding and rule.averages_embeddings else rule for t in tensors]
         decays = self._decays(fragment, sent, sources[-1]) if len(sources) > len(sent) else {}
         mixes = [
-            _mix(rule.coefficients(shares, norms[index]), clips, decays.get(index), shares, scale)
-            for index, rule in enumerate(rules)
+            _mix(own.coefficients(shares, norms[index]), clips, decays.get(index), shares, scale)
+            for index, own in enumerate(rules)
         ]
-        gains = {index: rule.gain for index, rule in enumerate(rules) if rule.gain is not None}
+        gains = {index: own.gain for index, own in enumerate(rules) if own.gain is not None}
         for index, sum_norm in self._norms(fragment, sources, {i: mixes[i].coefficients for i in gains}).items():
             mixes[index] = mixes[index]._replace(scale=gains[index](shares, norms[index], sum_norm) * scale)
         return mixes

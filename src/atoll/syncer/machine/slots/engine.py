@@ -240,7 +240,7 @@ class SlotEngine:
         unmerged_slots = self.progress.reach(needed, self._step_ns()) - slot.stretch
         slot.progress = self.progress.done
         if unmerged_slots >= slot.stretch * self._config.fragments:
-            self.merging.backlog.begin(number)
+            self.merging.backlog.begin(number, unmerged_slots * self._config.slot_steps)
         if unmerged_slots >= COSTLY_ROUNDS * slot.stretch * self._config.fragments:
             self.progress.report_outage(unmerged_slots * self._config.slot_steps, self._closed_progress)
         if self.progress.done >= 1:

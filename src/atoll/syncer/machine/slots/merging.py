@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import fsum
 
-from atoll.method.outer_step import outer_rates
+from atoll.method.outer_step import OuterRates, outer_rates
 from atoll.method.rules import MERGE_RULES, effective_learners
 from atoll.method.weighting import Absent, Weighted, Work, weigh, weigh_as_paper
 from atoll.protocol.messages import ContributionId
@@ -82,17 +82,19 @@ class Merging:
         weights, scale = self._weigh(slot)
         rule, rounds = MERGE_RULES[self._config.merge], slot.number / self._config.fragments
         rates = outer_rates(rule, slot.rates, effective_learners(weights), rounds, slot.progress)._replace(scale=scale)
-        slot.backlog_weight = 0.0
+        slot.backlog_weight, slot.adopts = 0.0, False
         if any(map(self.backlog.includes, slot.inputs)):
             weights, slot.backlog_weight = self.backlog.weigh(slot.number, slot.inputs, weights)
-            rates = rates._replace(scale=fsum(weights) / slot.backlog_weight)
+            slot.adopts = self.backlog.adopts
+            rates = (OuterRates(1.0, 0.0) if slot.adopts else rates)._replace(scale=fsum(weights) / slot.backlog_weight)
         # A delta that is too long is also mostly noise.
         weights = [weight * c.clip * c.clip for c, weight in zip(slot.inputs, weights, strict=True)]
         slot.weighted = weights, rates
         inputs = tuple(Input(c.id, weight, c.clip) for c, weight in zip(slot.inputs, weights, strict=True))
         version = self._fragments.next_version(fragment)
         slot.band_rows = self._ctx.traffic.band_rows
-        self._ctx.act(Merge(slot.number, fragment, base, version, inputs, rates, slot.exact, slot.bits, slot.band_rows))
+        how = slot.exact, slot.bits, slot.band_rows, slot.adopts
+        self._ctx.act(Merge(slot.number, fragment, base, version, inputs, rates, *how))
 
     def _weigh(self, slot: Slot) -> Weighted:
         """Weight the inputs, accounting for ready learners that contributed to this fragment before but not now."""

@@ -91,6 +91,7 @@ class Slot:
     """The run's batch when the inputs were weighted."""
     backlog_weight: float = 0.0
     band_rows: int = 0
+    adopts: bool = False
 
     def move(self, cause: str) -> None:
         self.state = SLOT.move(self.state, cause)
@@ -141,6 +142,7 @@ def slot_line(slot: Slot, before: Version, version: Version, now_ns: int) -> Slo
         done.coded_bytes or done.update_bytes,
         slot.backlog_weight,
         slot.band_rows,
+        slot.adopts,
     )
 
 

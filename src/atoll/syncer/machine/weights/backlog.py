@@ -3,6 +3,9 @@
 Without merges, all learners make much the same progress. Afterward they reach a fragment in different slots, and the
 usual weights would give each group nearly a whole outer step. So the first of these merges divides one step among the
 learners, by their unmerged tokens, and each merge takes only the shares of those that are in it.
+
+After a long outage, the learners' models are so far apart that their mean is far worse than any of them. The run then
+*adopts* the model of one learner, which gets the whole step.
 """
 
 from __future__ import annotations
@@ -18,6 +21,10 @@ from atoll.syncer.machine.learners.members import Member, Roster
 
 OPEN_ROUNDS = 2
 """Rounds in which a further outage of the same learners keeps the shares, because some may not be taken yet."""
+APART_STEPS = 1536
+"""Shortest outage after which the run adopts one model. docs/reference/quality.md has the trials."""
+LEFT_OUT = 2.0**-40
+"""Factor on the other learners' shares then. A merge needs a weight above 0."""
 
 
 class Backlog:
@@ -30,12 +37,19 @@ class Backlog:
         """Steps of each session at that time."""
         self._shares: dict[int, tuple[int, dict[SessionId, float]]] = {}
         """By fragment: the slot that divided the step, and each session's weight."""
+        self.adopts = False
+        self._adopted: SessionId | None = None
 
-    def begin(self, slot: int) -> None:
-        """Record that an outage ends with this slot."""
+    def begin(self, slot: int, steps: int = 0) -> None:
+        """Record that an outage ends with this slot. steps: its length, if that is known."""
         config = self._ctx.config
         if config.weighting == "paper" or config.locked:
             return
+        is_apart = steps >= APART_STEPS and not self._ctx.fleet.private
+        is_open = slot < self._slot + OPEN_ROUNDS * config.fragments
+        self.adopts = is_apart or (self.adopts and is_open)
+        if is_apart:
+            self._shares, self._adopted = {}, None
         self._slot, self._steps = slot, {m.session: m.account.received.steps for m in self._roster.with_open()}
         ready = {m.session for m in self._roster.ready()}
         for fragment, (divided_at, shares) in list(self._shares.items()):
@@ -53,12 +67,20 @@ class Backlog:
         fragment = self._ctx.config.fragment_of(slot)
         if fragment not in self._shares:
             owed = [m for m in self._roster.with_open() if self._has_share(m, fragment)]
-            self._shares[fragment] = slot, {m.session: self._weight(m, slot, fragment) for m in owed}
+            shares = {m.session: self._weight(m, slot, fragment) for m in owed}
+            self._shares[fragment] = slot, self._for_one(shares, inputs) if self.adopts else shares
         # A learner that comes later has no share, and counts with at most one round of its work.
         steps = self._ctx.config.interval * self._ctx.traffic.stretch
         weights = {c.session: w * min(1.0, steps / c.announce.c_steps) for c, w in zip(inputs, usual, strict=True)}
+        weights = {session: weight * LEFT_OUT for session, weight in weights.items()} if self.adopts else weights
         weights |= self._shares[fragment][1]
         return [weights[c.session] for c in inputs], fsum(weights.values())
+
+    def _for_one(self, shares: dict[SessionId, float], inputs: Sequence[Contribution]) -> dict[SessionId, float]:
+        """Leave only one learner its share: the same for all fragments, and one that had the newest model."""
+        if self._adopted not in shares:
+            self._adopted = max(inputs, key=lambda c: (c.announce.anchor.n, shares.get(c.session, 0.0))).session
+        return {each: share * (1.0 if each == self._adopted else LEFT_OUT) for each, share in shares.items()}
 
     def _has_share(self, member: Member, fragment: int) -> bool:
         if self._ctx.fleet.private:  # nobody can stand in for such a site, so its share waits for it
