@@ -235,8 +235,8 @@ class Driver:
     def session_replaced(self, old: LearnerMachine) -> None:
         if old.trained:
             _log.warning(
-                "the syncer at %s no longer has this session of learner %s and granted a new one; unmerged work of "
-                "%.0f tokens is lost, and the parameters are loaded from the run again",
+                "the syncer at %s no longer has this session of learner %s and granted a new one, as after a rollback; "
+                "unmerged work of %.0f tokens is lost, and the parameters are loaded from the run again",
                 self._address,
                 self._name,
                 pending_tokens(self._sizes, old.ledger),

@@ -544,6 +544,8 @@ class SyncerServer:
         self._begin(opened)
         standing, committed = past.record(), past.committed
         self._notice(f"syncer {self.term.number} of this run resumes at slot {standing.reached}")
+        if (lr_scale := dict(standing.changes).get("lr_scale", 1)) != 1:
+            self._notice(f"all learners multiply their learning rate by {lr_scale:g}; `atoll set` can change that")
         state = standing, committed.rows(), committed.checkpoints
         self.dispatch(Started(self.term.number, self._options.init is not None, *state, self._shards.missing))
 
