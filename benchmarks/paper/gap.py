@@ -28,7 +28,6 @@ from benchmarks.common import OUT, ROOT
 from benchmarks.speedup.results import RECIPES, RESULTS, Job, Results, setting_of, spread, stored_trials
 from benchmarks.speedup.trial import DOWN_STEPS
 
-INTERVAL = 24
 PAPER = "apply=overwrite merge=rda weighting=paper"
 PAPER_OUTER = tuple(
     f"outer_lr={lr} outer_momentum={momentum}"
@@ -47,8 +46,6 @@ class Row(NamedTuple):
     settings: str = ""
     kills: int = 0
     outage_rounds: int = 0
-    extra_rounds: int = 0
-    """Rounds by which the run is longer than its baseline."""
     fleet: str = ""
     """One of FLEETS, if the learners are not equal ones on fast links."""
     batch: int = 1
@@ -75,9 +72,6 @@ ROWS = FLEET_ROWS | {
         )
         for n in (10, 50, 200)
     },
-    "outage-extended": Row(
-        "The outage of 50, in a run that is 50 rounds longer", outage_rounds=50, extra_rounds=50, **OUTAGE
-    ),
     "unequal": Row("GPT, 8 unequal learners", fleet="unequal", settings="quorum=1"),
     "links": Row("GPT, 8 learners on slow links", fleet="8-thin"),
     "bits": Row("GPT, 8 learners, 2 bits", settings="bits=2"),
@@ -130,7 +124,7 @@ def _candidates(row: Row, options: Options, results: Results) -> list[Job]:
     job = _tried(row.recipe, results)[0]._replace(fleet=row.fleet or str(row.learners), atoll=True)
     job = job._replace(batch=row.batch / row.learners, steps=job.steps // row.batch)
     job = job._replace(batches=job.steps) if row.fleet else job  # slow machines must not shorten the run
-    words = ([f"interval={INTERVAL}", row.settings, each, *options.settings] for each in row.sweep or ("",))
+    words = (["interval=24", row.settings, each, *options.settings] for each in row.sweep or ("",))
     return [job._replace(settings=" ".join(filter(None, each))) for each in words]
 
 
@@ -140,7 +134,7 @@ def _jobs(row: Row, options: Options, results: Results, *, translated: bool) -> 
     if row.against is not None:
         baseline = _candidates(row._replace(settings=row.against), options, results)[0]._replace(translated=translated)
     ours = min(_candidates(row, options, results), key=lambda job: stored[job].loss if job in stored else inf)
-    steps = ours.steps + row.kills * DOWN_STEPS // row.learners + row.extra_rounds * INTERVAL
+    steps = ours.steps + row.kills * DOWN_STEPS // row.learners
     return baseline, ours._replace(kills=row.kills, outage_rounds=row.outage_rounds, steps=steps, translated=translated)
 
 
@@ -194,7 +188,7 @@ def draw(options: Options, results: Results, path: Path) -> None:
 def main(options: Options) -> int:
     """Train, print and draw."""
     between("seeds", options.seeds, 0, 100)
-    RunConfig(run_id="check", steps=1, fragments=1, **{"interval": INTERVAL} | dict(map(setting_of, options.settings)))
+    RunConfig(run_id="check", steps=1, fragments=1, **{"interval": 24} | dict(map(setting_of, options.settings)))
     rows = [ROWS[choice("row", name, tuple(ROWS))] for name in options.rows or ROWS]
     with stored_trials(options.results, again=options.again) as results:
         for row in rows:

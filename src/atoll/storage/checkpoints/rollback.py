@@ -67,7 +67,7 @@ class IdleRun:
         return line.progress
 
     def _with_present_data(self, target: Checkpoint) -> Checkpoint:
-        """The checkpoint itself changes, or the next return to it, as after a crash, would read the data after all."""
+        """Move the checkpoint's position in the data. Otherwise a return to it after a crash would undo the skip."""
         standing = self._past.standing.record()
         target = replace(target, data=DataLedger(standing.data).release())
         if not self._length.epochs:

@@ -128,8 +128,9 @@ class RunProgress:
         longer = sum(length) * (1 + share)
         remedy = f"`atoll set RUN {length.unit}={round(longer, 2 if length.epochs else None)}`"
         self._ctx.notice(
-            f"the learners made {steps:,} steps without merges. These count toward the run's length, but train much "
-            f"less than others; to make up for them, extend the run{f' with {remedy}' if share else ''}"
+            f"the learners made {steps:,} steps without merges. These count toward the run's length, but improve the "
+            "model much less than merged steps; to make up for them, extend the run"
+            f"{f' with {remedy}' if share else ''}"
         )
 
     def _spend_budget(self, step_ns: int) -> None:

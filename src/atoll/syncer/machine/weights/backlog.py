@@ -21,7 +21,7 @@ from atoll.syncer.machine.learners.members import Member, Roster
 
 OPEN_ROUNDS = 2
 """Rounds in which a further outage of the same learners keeps the shares, because some may not be taken yet."""
-APART_STEPS = 1536
+APART_STEPS = 1024
 """Shortest outage after which the run adopts one model. docs/reference/quality.md has the trials."""
 LEFT_OUT = 2.0**-40
 """Factor on the other learners' shares then. A merge needs a weight above 0."""
