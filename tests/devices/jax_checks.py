@@ -17,7 +17,12 @@ import atoll.jax
 from atoll.cli.main import main
 from atoll.errors import ConfigError, LayoutError, RunError
 from atoll.learner.jax.backend import JaxBackend
+from atoll.learner.jax.background_copies import BackgroundCopies
+from atoll.learner.model_fragments import LocalBuffers, ModelFragments, inbox_of, upload_of
+from atoll.learner.ranks.blocks import Share
 from atoll.method import weight_decay
+from atoll.method.bands import matrices_of
+from atoll.tensors.codec import decode_fragment, encode_fragment
 from atoll.tensors.layout import make_layout
 from tests.waiting import wait_for
 
@@ -45,6 +50,41 @@ def check_round_trip(array: jax.Array) -> None:
     assert not np.asarray(array).any(), "the script's array is intact"
 
 
+def check_stacks_and_blocks() -> None:
+    """The run has the layers first, and the blocks of a process are its distinct shards."""
+    values = np.arange(np.prod(STACKED), dtype=np.float32).reshape(STACKED)
+    backend = JaxBackend({"w": sharded(np.moveaxis(values, 0, 1), "x")}, stack_axes={"w": 1})
+    layout = make_layout(backend.specs(), 3)
+    assert [matrices_of(each.tensors[0])[1:4] for each in layout.fragments] == [(100, 1, 320)] * 3
+    share = Share(layout, backend.blocks())
+    for parts, own in zip(share.parts, share.own.fragments, strict=True):
+        assert {part.region.shape[1] for part in parts} == {50}
+        expected = np.concatenate([part.region.of(values[part.spec.rows]).ravel() for part in parts])
+        assert np.array_equal(backend.read(own), expected)
+        backend.write(own, 2 * expected, keep=0.5)
+    assert np.array_equal(backend.release()["w"], 2.5 * np.moveaxis(values, 0, 1))
+
+
+def check_background_copies() -> None:
+    """They agree with plain ones, and read the snapshot of an array that the next step has donated."""
+    results = []
+    for is_fast in (False, True):
+        backend, random = JaxBackend([sharded(np.zeros(STACKED, np.float32), "x")]), np.random.default_rng(0)
+        [fragment] = (layout := make_layout(backend.specs(), 1)).fragments
+        buffers, fast = LocalBuffers(layout, "bf16"), BackgroundCopies(backend, "bf16") if is_fast else None
+        fragments, train = ModelFragments(backend, layout, "bf16", buffers, fast), jax.jit(jnp.cos, donate_argnums=0)
+        for how in ("adopt", "rebase", "damped", "overwrite"):
+            encode_fragment(
+                random.random(fragment.size, np.float32), fragment, "bf16", inbox_of(buffers, fragment, 0, "bf16")
+            )
+            fragments.begin_apply(0, 0, how, subtract_sent=how == "rebase").finish()
+            capture = fragments.begin_capture(0)
+            backend.hold([train(*backend.release())])
+            capture.finish()
+            results.append((fragments.theta(0), decode_fragment(upload_of(buffers, 0), fragment, "bf16")))
+    np.testing.assert_allclose(results[:4], results[4:], rtol=2**-7, atol=1e-6)
+
+
 def check_decay() -> None:
     backend = JaxBackend({"a": {"count": 3, "x": jnp.ones(2), "y": jnp.ones(2)}, "b": jnp.ones(2)})
     assert backend.decay_by_name(0.1) == {"a.x": 0.1, "a.y": 0.1, "b": 0.1}
@@ -69,8 +109,9 @@ def check_round_trips() -> None:
 def check_errors(learner: atoll.jax.Learner, params: dict) -> None:
     with pytest.raises(ConfigError, match="holds no floating-point arrays"):
         atoll.jax.join(object())
-    with mock.patch("jax.process_count", return_value=2), pytest.raises(ConfigError, match="one learner per host"):
-        atoll.jax.join(params)
+    for wrong in ({"other.*": 0}, {"layers": 3}, {"layers": "1"}, 1):
+        with pytest.raises(ConfigError, match="stack_axes"):
+            atoll.jax.join(params, stack_axes=wrong)
     with pytest.raises(ConfigError, match=r"has not read the current learner\.translation"):
         learner.step(params, 1)
     assert (learner.translation.lr_factor, learner.lr_factor) == (0.5, 1)
@@ -123,5 +164,8 @@ def check_run(file: Path) -> None:
 
 if __name__ == "__main__":
     check_round_trips()
+    check_stacks_and_blocks()
+    check_background_copies()
     check_decay()
-    check_run(Path(sys.argv[1]))
+    with mock.patch("atoll.learner.jax.api.PLAIN_PLATFORM", sys.argv[2]):
+        check_run(Path(sys.argv[1]))

@@ -18,9 +18,12 @@ from safetensors.torch import load_file, save_model
 
 import atoll
 from atoll.errors import JoinError
+from atoll.storage.tape.files import read_tape
+from atoll.storage.tape.records import SessionEndLine
 from tests.end_to_end.conftest import ROOT, start  # noqa: F401  (a fixture)
 from tests.end_to_end.test_real_run import address_of
 from tests.launcher.looking import FAST, merges, pid_of
+from tests.ports import free_port
 from tests.waiting import wait_for
 
 DEPENDENCIES = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
@@ -122,10 +125,32 @@ def test_two_jax_learners__one_is_killed__and_pytorch_is_refused(install, tmp_pa
 
 
 @pytest.mark.slow
-def test_jax__with_donated_sharded_and_stacked_arrays__never_recompiles(start, start_python) -> None:  # noqa: F811
+@pytest.mark.parametrize("plain_on", ["cpu", "none"], ids=["plain", "background"])
+def test_jax__with_donated_sharded_and_stacked_arrays__never_recompiles(start, start_python, plain_on) -> None:  # noqa: F811
     settings = {"steps": 240, "interval": 24, "fragments": 3, "batch_tokens": 1, "recipe_batch_tokens": 8}
     address = address_of(start("syncer", settings=settings))
-    output_of(start_python("-m", "tests.devices.jax_checks", "run/model/model.safetensors", ATOLL_JOIN=address))
+    output_of(
+        start_python("-m", "tests.devices.jax_checks", "run/model/model.safetensors", plain_on, ATOLL_JOIN=address)
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("machines", ["aa", "ab"], ids=["one machine", "two machines"])
+def test_jax__on_two_hosts__is_one_learner__and_never_recompiles(start, start_python, tmp_path, machines) -> None:  # noqa: F811
+    syncer, port = (
+        start("syncer", settings={"steps": 240, "interval": 24, "fragments": 3, "merge": "average"}),
+        str(free_port()),
+    )
+    environ, file = {"ATOLL_JOIN": address_of(syncer), "JAX_COORDINATOR_IP": "127.0.0.1"}, "run/model/model.safetensors"
+    hosts = [
+        start_python("-m", "tests.devices.jax_hosts", str(process), port, file, ATOLL_MACHINE=machine, **environ)
+        for process, machine in enumerate(machines)
+    ]
+    [steps] = {int(output_of(host).split()[-1]) for host in hosts}
+    assert syncer.wait() == 0
+    ends = (entry.record for entry in read_tape(tmp_path / "run/tape") if isinstance(entry.record, SessionEndLine))
+    assert [each.tokens for each in ends] == [100 * steps]
+    assert load_file(tmp_path / file)["layers"].shape == (6, 100, 320)
 
 
 @pytest.mark.slow

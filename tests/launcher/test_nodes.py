@@ -68,6 +68,11 @@ def test_torchrun_behind_a_shell_script__is_found_by_its_variables() -> None:
     assert site_of(["bash", "train.sh"], environ) == Site(3, "h", 30500, 1)
 
 
+def test_the_hosts_of_jax__are_found_by_the_variables_of_maxtext() -> None:
+    nodes, coordinator = {"NNODES": "3", "NODE_RANK": "1"}, {"JAX_COORDINATOR_IP": "h", "JAX_COORDINATOR_PORT": "2222"}
+    assert [site_of(["python", "t.py"], each) for each in (nodes | coordinator, nodes)] == [Site(3, "h", 3222, 1), None]
+
+
 def idle(*ranks: int) -> dict[int, NodeState]:
     return {rank: NodeState(f"node {rank}") for rank in ranks}
 

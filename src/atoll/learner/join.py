@@ -32,7 +32,7 @@ from atoll.learner.api import running_learners
 from atoll.learner.backend import ModelBackend
 from atoll.learner.data.leases import DataChoice, data_choice_of
 from atoll.learner.driver import Driver
-from atoll.learner.model_fragments import ModelFragments
+from atoll.learner.model_fragments import FastCopies, ModelFragments
 from atoll.learner.notes import forget_notes, note
 from atoll.learner.options import DEFAULTS, JoinOptions, check_waits
 from atoll.learner.process.connection import Connection, connect, run_over
@@ -95,8 +95,12 @@ class Prepared(NamedTuple):
     data_choice: DataChoice
 
 
-def join_run(backend: ModelBackend, arguments: JoinArguments) -> Driver:
-    """Join as a learner of one process, with plain copies. Returns when the model holds the run's parameters.
+def join_run(
+    backend: ModelBackend, arguments: JoinArguments, copies: Callable[[str], FastCopies] | None = None
+) -> Driver:
+    """Join as a learner of one process. Returns when the model holds the run's parameters.
+
+    copies: returns background copies for a payload format. Default: plain copies.
 
     Raises:
         ConfigError: An argument cannot work.
@@ -104,8 +108,10 @@ def join_run(backend: ModelBackend, arguments: JoinArguments) -> Driver:
     """
 
     def attach(connection: Connection, timers: Timers) -> ActionExecutor:
-        fragments = ModelFragments(backend, connection.layout, connection.settings.payload, connection.client.memory)
-        return ActionExecutor(fragments.begin, timers, async_copies=False)
+        payload = connection.settings.payload
+        fast = None if copies is None else copies(payload)
+        fragments = ModelFragments(backend, connection.layout, payload, connection.client.memory, fast)
+        return ActionExecutor(fragments.begin, timers, async_copies=fast is not None)
 
     prepare_process()
     return start_driver(backend, prepare(backend.specs(), arguments), attach)

@@ -27,6 +27,13 @@ OPTION_NAMES = {
     "rdzv_endpoint": ("rdzv_endpoint",),
 }
 """Options of torchrun, each with its name in `accelerate launch`."""
+JAX_VARIABLES = {
+    "nnodes": "NNODES",
+    "node_rank": "NODE_RANK",
+    "master_addr": "JAX_COORDINATOR_IP",
+    "master_port": "JAX_COORDINATOR_PORT",
+}
+"""JAX has no launcher. These are the variables that MaxText reads."""
 
 
 class Site(NamedTuple):
@@ -45,6 +52,8 @@ def site_of(command: Sequence[str], environ: Mapping[str, str]) -> Site | None:
     if REMOTE_STARTERS & set(map(os.path.basename, text.split())):
         return None
     found = {name: environ.get(f"PET_{name.upper()}", "") for name in OPTION_NAMES} | _options_in(text)
+    if JAX_VARIABLES["master_addr"] in environ and not found["nnodes"]:
+        found |= {name: environ.get(variable, "") for name, variable in JAX_VARIABLES.items()}
     backend, host = found["rdzv_backend"] or "static", found["master_addr"] or "127.0.0.1" * ("accelerate" not in text)
     nodes = re.fullmatch(r"(\d+)(:\1)?", found["nnodes"])
     place = ADDRESS.fullmatch(found["rdzv_endpoint"] or f"[{host}]:{found['master_port'] or 29500}")

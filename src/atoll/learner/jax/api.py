@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
@@ -14,6 +16,8 @@ from atoll.errors import DOWNLOAD_FIRST, ConfigError, LayoutError, RunError, che
 from atoll.learner.api import BaseLearner
 from atoll.learner.driver import Rank
 from atoll.learner.jax.backend import JaxBackend
+from atoll.learner.jax.background_copies import BackgroundCopies
+from atoll.learner.jax.process_model import join_together
 from atoll.learner.jax.statistics import omitted_statistics
 from atoll.learner.join import JoinArguments, check_framework, join_run
 from atoll.learner.notes import note, note_local_state
@@ -24,6 +28,8 @@ from atoll.storage.models.weight_files import open_weights
 from atoll.tensors.layout import Fragment
 
 Params = TypeVar("Params")
+PLAIN_PLATFORM = "cpu"
+"""There, plain copies leave no device idle, and updates arrive a step sooner."""
 
 
 class Learner(BaseLearner):
@@ -32,16 +38,22 @@ class Learner(BaseLearner):
     def __init__(self, backend: JaxBackend, rank: Rank) -> None:
         super().__init__(backend, rank)
         self._backend = backend
-        self._remedies = 1.0, rank.status.rollbacks
+        self._lr_scale, self._rollbacks = 1.0, rank.status.rollbacks
 
     def _check_remedies(self) -> None:
         """Report an operator's remedies that do not reach this script, because it owns its optimizer."""
-        status, (lr_scale, rollbacks) = self._rank.status, self._remedies
-        self._remedies = status.lr_scale, status.rollbacks
+        status, lr_scale, rollbacks = self._rank.status, self._lr_scale, self._rollbacks
+        self._lr_scale = status.lr_scale
         if lr_scale != status.lr_scale != self._read_translation.lr_scale:
             note(f"lr-scale={status.lr_scale:g} has no effect; multiply by learner.translation.lr_factor in every step")
-        if rollbacks != status.rollbacks:
+        if rollbacks != self.rollbacks:
             note("the run was rolled back, but Atoll cannot reset a JAX optimizer; restart this site with a fresh one")
+
+    @property
+    def rollbacks(self) -> int:
+        """How often the run was rolled back. Reset your optimizer's state if it is from before the last time."""
+        self._rollbacks = self._rank.status.rollbacks
+        return self._rollbacks
 
     @property
     def lr_factor(self) -> float:
@@ -61,7 +73,7 @@ class Learner(BaseLearner):
 
         Args:
             params: The parameters after the step, with the same structure as at `join`.
-            tokens: Number of tokens or examples in the step.
+            tokens: Number of tokens or examples in the step, over all processes.
             loss: Mean loss over them. Pass arrays as they are: Atoll reads them in the background.
             skipped: Whether the optimizer skipped this step, so that it does not count.
             metrics: Your own metrics for `atoll track`, such as `{"grad_norm": norm}`.
@@ -82,6 +94,8 @@ class Learner(BaseLearner):
                 "this run has --recipe-batch-tokens, but the script has not read the current learner.translation; "
                 "apply it in every step (docs/guide/jax.md), or start a new run without the option"
             )
+        if jax.process_index():  # the first process reports the whole batch
+            tokens, loss, metrics = 0, None, None
         self._backend.hold(params)
         try:
             if not self.steps:
@@ -101,44 +115,52 @@ def join(
     name: str | None = None,
     shared: bool = True,
     data_weight: float | None = None,
+    stack_axes: Mapping[str, int] | None = None,
     timeout_s: float = 60.0,
     options: JoinOptions = DEFAULTS,
 ) -> tuple[Learner, Params]:
-    """Join a run. The arguments after `params` are those of `atoll.join`.
+    """Join a run. Under `jax.distributed`, all processes call this and are one learner.
+
+    The other arguments are those of `atoll.join`.
 
     Args:
         params: A pytree of the model's parameters and statistics, without optimizer state. Its floating-point arrays
             are exchanged; other leaves stay local.
+        stack_axes: The axis along which arrays stack their layers, by patterns of their names, such as
+            `{"decoder.layers.*": 1}`. The run and its model file have that axis first.
 
     Returns:
         The learner, and the run's parameters with the structure, dtypes and shardings of `params`.
 
     Raises:
-        ConfigError: An argument cannot work, or JAX runs in several processes.
+        ConfigError: An argument cannot work.
         JoinError: The run cannot be joined.
         RunOverError: The run has ended. Uncaught, this ends the script with status 0.
     """
     arguments = JoinArguments(address, name, shared, data_weight, timeout_s, options, length_of(steps, tokens))
-    if jax.process_count() > 1:
-        raise ConfigError(
-            f"JAX on several hosts ({jax.process_count()} processes) is not supported; start one learner per host, "
-            "without jax.distributed.initialize()"
-        )
     check_framework(params, *jax.tree.leaves(params)[:1])
-    backend = JaxBackend(params, options.buffers)
+    backend = JaxBackend(params, options.buffers, stack_axes)
     local = backend.local_names + omitted_statistics(params, backend.specs())
-    learner = Learner(backend, join_run(backend, arguments))
+    learner = Learner(backend, _start(backend, arguments))
     remedy = "to include them, pass nnx.state(model) to join, or all variables in Flax Linen"
     note_local_state(local, "the model's statistics", "they differ between learners" if backend.local_names else remedy)
     return learner, backend.release()
 
 
-def load(params: Params, file: str | os.PathLike[str]) -> Params:
+def _start(backend: JaxBackend, arguments: JoinArguments) -> Rank:
+    if jax.process_count() > 1:
+        return join_together(backend, arguments)
+    is_plain = all(device.platform == PLAIN_PLATFORM for device in backend.devices)
+    return join_run(backend, arguments, None if is_plain else partial(BackgroundCopies, backend))
+
+
+def load(params: Params, file: str | os.PathLike[str], stack_axes: Mapping[str, int] | None = None) -> Params:
     """Read a run's model file.
 
     Args:
         params: A pytree like the one that was trained.
         file: `model/` of a run, or a file or folder that `atoll export` wrote.
+        stack_axes: As given to `join`.
 
     Returns:
         The file's values, with the structure, dtypes and shardings of `params`. Leaves that it lacks are unchanged.
@@ -148,7 +170,7 @@ def load(params: Params, file: str | os.PathLike[str]) -> Params:
         LayoutError: A tensor of the file is not in `params`, or has another shape.
     """
     check_local("file", file, DOWNLOAD_FIRST)
-    backend = JaxBackend(params)
+    backend = JaxBackend(params, stack_axes=stack_axes)
     specs = {spec.name: spec for spec in backend.specs()}
     try:
         with open_weights(Path(file)) as source:
@@ -157,7 +179,7 @@ def load(params: Params, file: str | os.PathLike[str]) -> Params:
                 if name not in specs or specs[name].shape != values.shape:
                     raise LayoutError(
                         f"tensor {name!r} {list(values.shape)} of {file} is not in params; pass the pytree that the "
-                        "run trained"
+                        "run trained, and its stack_axes"
                     )
                 backend.write(Fragment(0, (specs[name],)), values.astype(np.float32).reshape(-1))
     except (OSError, SafetensorError) as error:

@@ -6,7 +6,8 @@ and whether it is committed to its devices. Arrays are read and written shard by
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import jax
@@ -15,38 +16,45 @@ import numpy as np
 
 from atoll.errors import ConfigError, LayoutError
 from atoll.learner.backend import DeviceScalar, ModelBackend
+from atoll.learner.jax.shards import ShardRows, layers_first, region_of, sample
+from atoll.learner.jax.stacks import stack_axes_of
 from atoll.learner.jax.statistics import kinds_of
 from atoll.learner.options import shares_buffer
+from atoll.learner.ranks.regions import Block, Region
 from atoll.tensors.layout import PARAMETER, Fragment, RowSlice, TensorSpec
 
 
 class JaxBackend(ModelBackend):
     """Holds the pytree `params` during `join` and `step`. Never changes or donates the script's arrays."""
 
-    def __init__(self, params: Any, buffers: str | tuple[str, ...] = "average") -> None:
+    def __init__(self, params: Any, buffers: str | tuple[str, ...] = "average", stack_axes: Any = None) -> None:
         paths, self._structure = jax.tree_util.tree_flatten_with_path(params)
-        self._positions: dict[str, int] = {}
+        self._places: dict[str, _Place] = {}
         self._specs: list[TensorSpec] = []
         self._leaves: list[Any] | None = None
         leaves = [leaf for _, leaf in paths]
         names = [jax.tree_util.keystr(path, simple=True, separator=".") or "params" for path, _ in paths]
         self.local_names: list[str] = []
         """Statistics that `buffers` keeps with the learner."""
-        for position, (name, kind, leaf) in enumerate(zip(names, kinds_of(params, names), leaves, strict=True)):
+        self.copies = "plain"
+        kinds, axes = kinds_of(params, names), stack_axes_of(params, names, stack_axes)
+        for position, (name, kind, axis, leaf) in enumerate(zip(names, kinds, axes, leaves, strict=True)):
             if kind is None or not _is_trainable(leaf):
                 continue
             if kind != PARAMETER and not shares_buffer(buffers, name):
                 self.local_names.append(name)
             else:
                 array = leaves[position] = _concrete(name, leaf)
-                self._specs.append(TensorSpec(name, array.shape, array.dtype.name, kind=kind, framework="jax"))
-                self._positions[name] = position
+                shape, stacked = layers_first(array.shape, axis or 0), () if axis is None else (0,)
+                spec = TensorSpec(name, shape, array.dtype.name, kind=kind, framework="jax", stack_axes=stacked)
+                self._specs.append(spec)
+                self._places[name] = _Place(spec, position, axis or 0, Region.whole(shape))
         if not self._specs:
             raise ConfigError(
                 f"params={type(params).__name__} holds no floating-point arrays; pass a pytree of parameters, such as "
                 "the result of model.init(...) or nnx.state(model)"
             )
-        self._devices = {device for position in self._positions.values() for device in leaves[position].devices()}
+        self.devices = {device for place in self._places.values() for device in leaves[place.position].devices()}
         self._params = self._structure.unflatten(leaves)
 
     def hold(self, params: Any) -> None:
@@ -62,7 +70,7 @@ class JaxBackend(ModelBackend):
     def check(self) -> None:
         """Raise ConfigError or LayoutError if the held parameters are not like those at `join`."""
         for spec in self._specs:
-            self._array(spec)
+            self._array(self._places[spec.name])
 
     def decay_by_name(self, decay: Any) -> dict[str, float]:
         """Spread a number, or a pytree of numbers, over the held parameters. Raises ConfigError."""
@@ -78,31 +86,83 @@ class JaxBackend(ModelBackend):
         if wrong := [value for value in values if not 0 <= value < 1]:
             raise ConfigError(f"decay={wrong[0]} must be at least 0 and below 1; pass learning_rate * weight_decay")
         by_leaf = np.repeat(values, counts).tolist()
-        return {name: by_leaf[position] for name, position in self._positions.items()}
+        return {spec.name: by_leaf[self._places[spec.name].position] for spec in self._specs}
 
     def specs(self) -> tuple[TensorSpec, ...]:
         return tuple(sorted(self._specs, key=lambda spec: spec.name))
 
+    def blocks(self) -> tuple[Block, ...]:
+        """Return the shards of this process, each once. From now on, their keys name tensors too."""
+        blocks = []
+        for spec in self._specs:
+            place = self._places[spec.name]
+            array = self._array(place)
+            regions = dict.fromkeys(region_of(shard, array.shape, place.axis) for shard in array.addressable_shards)
+            for index, region in enumerate(regions):
+                blocks.append(Block(key := f"{spec.name} (part {index})", spec.name, region))
+                self._places[key] = place._replace(region=region)
+        return tuple(blocks)
+
     def read(self, part: Fragment) -> np.ndarray:
-        values = np.empty(part.size, dtype=np.float32)
+        return self.begin_read(part)()
+
+    def begin_read(self, part: Fragment) -> Callable[[], np.ndarray]:
+        """Take a snapshot on the devices. Returns a function that waits for it, in any thread."""
+        values, copies = np.empty(part.size, dtype=np.float32), []
         with jax.set_mesh(None):  # a script's mesh forbids operations on a single shard
             for spec, start, stop in part.offsets():
-                for block in _blocks(self._array(spec), spec, values[start:stop]):
-                    if block.shard.replica_id == 0 and block.host.size:
-                        block.host[...] = jax.device_get(block.read())
-        return values
+                shards = self._shards(self._places[spec.name])
+                once = {rows.region: rows for rows in self._rows(spec, values[start:stop])}
+                copies += [(rows.host, rows.read(shards[rows.device])) for rows in once.values()]
 
-    def write(self, part: Fragment, values: np.ndarray) -> None:
+        def wait() -> np.ndarray:
+            for host, copy in copies:
+                host[...] = jax.device_get(copy)
+            return values
+
+        return wait
+
+    def write(self, part: Fragment, values: np.ndarray, keep: float = 0.0) -> None:
+        """keep: share of the old values that is added to the new ones."""
+        written: dict[str, dict[Any, Any]] = defaultdict(dict)
         with jax.set_mesh(None):
             for spec, start, stop in part.offsets():
-                old = self._array(spec)
-                shards = [block.written() for block in _blocks(old, spec, values[start:stop])]
-                new = _assemble(old, shards) if old.committed else shards[0]
-                self._flat()[self._positions[spec.name]] = new
+                old, new = self._shards(place := self._places[spec.name]), written[place.spec.name]
+                for rows in self._rows(spec, values[start:stop]):
+                    new[rows.device] = rows.written(new.get(rows.device, old[rows.device]), keep)
+            for name, new in written.items():
+                self._flat()[self._places[name].position] = _with_shards(self._array(self._places[name]), new)
+
+    def sample(self, key: str, count: int) -> Any:
+        """Return up to `count` values of a block, as an array that is on its way to the host."""
+        array = self._array(place := self._places[key])
+        shards = (each for each in array.addressable_shards if region_of(each, array.shape, place.axis) == place.region)
+        with jax.set_mesh(None):
+            (values := sample(next(shards).data, count)).copy_to_host_async()
+        return values
+
+    def _shards(self, place: _Place) -> dict[Any, Any]:
+        return {shard.device: shard.data for shard in self._array(place).addressable_shards}
+
+    def _rows(self, spec: TensorSpec, flat: np.ndarray) -> Iterator[ShardRows]:
+        """Yield the parts of a fragment's tensor on each device that has some."""
+        array, host = self._array(place := self._places[spec.name]), flat.reshape(spec.shape)
+        for shard in array.addressable_shards:
+            region = region_of(shard, array.shape, place.axis)
+            if not host.ndim:
+                yield ShardRows(shard.device, region, 0, 0, host)
+                continue
+            wanted = Region(place.region.starts, spec.shape).shifted(
+                spec.first_row if isinstance(spec, RowSlice) else 0
+            )
+            if (common := region.common(wanted)).size:
+                first_row = common.starts[0] - region.starts[0]
+                yield ShardRows(shard.device, region, place.axis, first_row, common.relative_to(wanted).of(host))
 
     def scalar(self, value: Any) -> Any:
         if not isinstance(value, jax.Array) or _concrete("a loss, metric or token count", value).size != 1:
             return value
+        value = value if value.is_fully_addressable else value.addressable_data(0)
         if value.is_ready():
             return jax.device_get(value).item()
         copy = jax.device_put(value, may_alias=False)  # the next step may donate the original
@@ -110,8 +170,8 @@ class JaxBackend(ModelBackend):
         return DeviceScalar(copy.is_ready, lambda: jax.device_get(copy).item())
 
     def describe(self) -> str:
-        kinds = " and ".join(sorted({device.device_kind for device in self._devices}))
-        return f"JAX on {len(self._devices)} x {kinds}, plain copies"
+        kinds = " and ".join(sorted({device.device_kind for device in self.devices}))
+        return f"JAX on {len(self.devices)} x {kinds}, {self.copies} copies"
 
     def _flat(self) -> list[Any]:
         if self._leaves is None:
@@ -124,69 +184,34 @@ class JaxBackend(ModelBackend):
             self._leaves = leaves
         return self._leaves
 
-    def _array(self, spec: TensorSpec) -> Any:
-        array = _concrete(spec.name, self._flat()[self._positions[spec.name]])
-        if array.shape != spec.whole.shape:
+    def _array(self, place: _Place) -> Any:
+        spec = place.spec
+        array = _concrete(spec.name, self._flat()[place.position])
+        if array.ndim != len(spec.shape) or layers_first(array.shape, place.axis) != spec.shape:
             raise LayoutError(
-                f"parameter {spec.name!r} is {list(array.shape)}, but was {list(spec.whole.shape)} at join; pass the "
-                "same pytree of parameters"
+                f"parameter {spec.name!r} is {list(array.shape)}, but was {list(spec.shape)} at join; pass the same "
+                "pytree of parameters"
             )
         return array
 
 
-class _Block(NamedTuple):
-    """The rows of a fragment that one device holds."""
+class _Place(NamedTuple):
+    """Where the values of a tensor, or of a block of it, are."""
 
-    shard: Any
-    first_row: int
-    """Their position in the shard."""
-    host: np.ndarray
-    """Their place in the flat fragment, as a view. May be empty."""
-
-    def read(self) -> Any:
-        data = self.shard.data
-        return data if data.shape == self.host.shape else _read_rows(data, self._start, len(self.host))
-
-    def written(self) -> Any:
-        """Return the shard with these rows replaced."""
-        data = self.shard.data
-        if not self.host.size:
-            return jax.device_put(data, may_alias=False)  # donating the new array must leave the old one intact
-        with jax.default_device(self.shard.device):
-            rows = self._put(self.host.astype(data.dtype))
-            return rows if rows.shape == data.shape and not data.weak_type else _write_rows(data, rows, self._start)
-
-    @property
-    def _start(self) -> Any:
-        return self._put(np.int32(self.first_row))
-
-    def _put(self, values: Any) -> Any:
-        return jax.device_put(values, self.shard.device if self.shard.data.committed else None)
+    spec: TensorSpec
+    position: int
+    """Of its array among the leaves."""
+    axis: int
+    region: Region
 
 
-def _blocks(array: Any, spec: TensorSpec, flat: np.ndarray) -> Iterator[_Block]:
-    host = flat.reshape(spec.shape)
-    for shard in array.addressable_shards:
-        if not isinstance(spec, RowSlice):
-            yield _Block(shard, 0, host[(*shard.index, ...)])
-            continue
-        start, stop, _ = shard.index[0].indices(len(array))
-        rows = slice(max(0, start - spec.first_row), max(0, stop - spec.first_row))
-        yield _Block(shard, max(0, spec.first_row - start), host[(rows, *shard.index[1:])])
-
-
-def _replace_rows(data: Any, rows: Any, start: Any) -> Any:
-    new = jax.lax.dynamic_update_slice_in_dim(data, rows, start, 0) if data.ndim else rows
-    return data.at[...].set(new) if data.weak_type else new  # `at` keeps the weak type
-
-
-# The first row is an argument, so each shape is compiled once, during `join`.
-_read_rows = jax.jit(jax.lax.dynamic_slice_in_dim, static_argnums=2)
-_write_rows = jax.jit(_replace_rows)
-
-
-def _assemble(old: Any, shards: list[Any]) -> Any:
-    return jax.make_array_from_single_device_arrays(old.shape, old.sharding, shards)
+def _with_shards(old: Any, new: dict[Any, Any]) -> Any:
+    """Return an array with new shards on these devices. It copies the others, because the script may donate it."""
+    shards = [
+        new[each.device] if each.device in new else jax.device_put(each.data, may_alias=False)
+        for each in old.addressable_shards
+    ]
+    return jax.make_array_from_single_device_arrays(old.shape, old.sharding, shards) if old.committed else shards[0]
 
 
 def _is_trainable(leaf: Any) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from math import prod
+from operator import add, sub
 from typing import Any, TypeVar
 
 Array = TypeVar("Array", bound=Any)
@@ -35,6 +36,17 @@ class Region:
     def shifted(self, rows: int) -> Region:
         """Return this region, moved down by `rows` rows."""
         return Region((self.starts[0] + rows, *self.starts[1:]), self.shape) if rows else self
+
+    def common(self, other: Region) -> Region:
+        """Return the part that is in both regions. It may be empty."""
+        starts = tuple(map(max, self.starts, other.starts))
+        stops = map(min, map(add, self.starts, self.shape), map(add, other.starts, other.shape))
+        return Region(starts, tuple(max(0, stop - start) for start, stop in zip(starts, stops, strict=True)))
+
+    def relative_to(self, origin: Region, new_origin: Region | None = None) -> Region:
+        """Return this region counted from the corner of another, or moved along with it to `new_origin`."""
+        starts = map(sub, self.starts, origin.starts)
+        return Region(tuple(starts if new_origin is None else map(add, starts, new_origin.starts)), self.shape)
 
     def of(self, whole: Array) -> Array:
         """Return a view of this region in an array of the full shape, which may have additional trailing dimensions."""

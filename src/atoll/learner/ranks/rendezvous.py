@@ -104,7 +104,7 @@ class Connections:
         if all(info.host == machine for info in infos):
             return infos
         if self._rank == 0:
-            self._listener.open_to_all(os.environ.get("MASTER_ADDR", ""))
+            self._listener.open_to_all(os.environ.get("MASTER_ADDR") or os.environ.get("JAX_COORDINATOR_IP", ""))
         first = _gather(all_gather, RankInfo(machine, self._listener.key))[0]
         if self._rank:
             self._listener.open_to_all(first.key.host)

@@ -1,0 +1,46 @@
+"""Captures and updates that never make the training loop wait for the device.
+
+The device only takes a snapshot, or adds an array. A thread does the rest of the arithmetic, in the order of the calls.
+"""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+
+from atoll.learner.action_executor import PendingCopy
+from atoll.learner.jax.backend import JaxBackend
+from atoll.learner.machine.events import KEEP
+from atoll.learner.ranks.block_copies import TransferEvent
+from atoll.tensors import kernels
+from atoll.tensors.layout import Fragment
+
+
+class BackgroundCopies:
+    """The `FastCopies` of JAX. An update may differ from that of the plain path in the last bit of fp32."""
+
+    def __init__(self, backend: JaxBackend, payload: str) -> None:
+        self._backend, self._dtype = backend, np.uint16 if payload == "bf16" else np.float32
+        self._worker = ThreadPoolExecutor(1, "atoll-copies")
+        backend.copies = "background"
+
+    def allocate(self, size_bytes: int) -> np.ndarray:
+        return np.zeros(size_bytes, dtype=np.uint8)
+
+    def supports(self, fragment: Fragment) -> bool:
+        return not fragment.buffers.tensors
+
+    def capture(self, fragment: Fragment, anchor: np.ndarray, upload: np.ndarray) -> PendingCopy:
+        theta = self._backend.begin_read(fragment)
+        done = self._worker.submit(lambda: kernels.capture(theta(), anchor.view(self._dtype), upload.view(self._dtype)))
+        return PendingCopy(TransferEvent(done), lambda: None)
+
+    def apply(
+        self, fragment: Fragment, update: np.ndarray, anchor: np.ndarray, sent: np.ndarray | None, how: str
+    ) -> PendingCopy:
+        """A rebase is linear in theta, so the host computes it for a theta of zero."""
+        shift, keep = np.zeros(fragment.size, dtype=np.float32), KEEP.get(how, 0.0)
+        payloads = anchor.view(self._dtype), update.view(self._dtype), None if sent is None else sent.view(self._dtype)
+        done = self._worker.submit(kernels.rebase, shift, *payloads, keep)
+        return PendingCopy(TransferEvent(done), lambda: self._backend.write(fragment, shift, keep))

@@ -1,0 +1,69 @@
+"""Makes the processes of `jax.distributed` the ranks of one learner."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import jax
+import numpy as np
+from jax.experimental import multihost_utils
+
+from atoll.learner.action_executor import PendingCopy
+from atoll.learner.driver import Rank
+from atoll.learner.jax.backend import JaxBackend
+from atoll.learner.jax.background_copies import BackgroundCopies
+from atoll.learner.join import JoinArguments, prepare_process
+from atoll.learner.machine.events import ModelAction
+from atoll.learner.ranks.block_copies import BlockFragments
+from atoll.learner.ranks.blocks import Blocks, Share
+from atoll.learner.ranks.follower import Follower
+from atoll.learner.ranks.leader import Leader
+from atoll.learner.ranks.model import PendingSamples
+from atoll.learner.ranks.remote_ranks import RemoteBlocks
+from atoll.learner.ranks.rendezvous import Connections
+from atoll.learner.ranks.union import Holding
+from atoll.protocol.config import RunConfig
+from atoll.protocol.shared_memory import SharedMemory
+
+
+class ProcessModel:
+    """The `RankModel` of JAX: the shards on this process's devices."""
+
+    share: Share
+    scales_lr = False
+
+    def __init__(self, backend: JaxBackend) -> None:
+        self.backend = backend
+        self.holding = Holding(backend.specs(), backend.blocks(), (), (jax.process_index(), jax.process_count()))
+
+    def attach(
+        self,
+        share: Share,
+        settings: RunConfig,
+        memory: SharedMemory | RemoteBlocks,
+        constants: Mapping[str, bytes],
+        *,
+        leads: bool,
+    ) -> None:
+        payload, self.share = settings.payload, share
+        blocks = memory if isinstance(memory, RemoteBlocks) else Blocks(share, payload, memory)
+        self._fragments = BlockFragments(self.backend, share, payload, blocks, BackgroundCopies(self.backend, payload))
+
+    def begin(self, action: ModelAction) -> PendingCopy:
+        return self._fragments.begin(action)
+
+    def sample(self, keys: Sequence[str], count: int) -> PendingSamples:
+        samples = [self.backend.sample(key, count) for key in keys]
+        return PendingSamples(lambda: all(each.is_ready() for each in samples), lambda: jax.device_get(samples))
+
+
+def join_together(backend: JaxBackend, arguments: JoinArguments) -> Rank:
+    """Join as one learner. Call it in all processes."""
+    prepare_process()
+    connections = Connections(rank := jax.process_index(), _all_gather)
+    return (Follower if rank else Leader)(lambda: ProcessModel(backend), arguments, connections)
+
+
+def _all_gather(data: bytes) -> list[bytes]:
+    with jax.set_mesh(None):
+        return [each.tobytes() for each in multihost_utils.process_allgather(np.frombuffer(data, dtype=np.uint8))]
