@@ -121,10 +121,10 @@ def test_it_is_only_named__with(learners: list[LearnerSpec], settings: dict[str,
     assert not world.checkers.exclusion.ever
 
 
-@pytest.mark.parametrize("data", ["private", "uneven"])
-def test_a_site_that_may_read_other_text__is_neither_named_nor_excluded(data: str) -> None:
+@pytest.mark.parametrize(("data", "names"), [("private", set()), ("uneven", {"l3"})])
+def test_a_site_that_may_read_other_text__is_not_excluded(data: str, names: set[str]) -> None:
     world = run(equal(4, **{data: True}), disagrees())
-    assert not named(world)
+    assert named(world) == names
     assert not world.checkers.exclusion.ever
 
 

@@ -248,7 +248,7 @@ class Report:
     notes: Annotated[tuple[Note, ...], Meta(max_length=NOTES_MAX)] = ()
     """Topic and text of the learner's warnings for the run's operator. The list only grows."""
     uneven: bool = False
-    """Whether its data is not shuffled row by row, so that it may read another kind than the others do."""
+    """Whether its batches are no fair sample of the data, so that it may read another kind than the others do."""
     first_batches: Count = 0
     """Checksum of this session's first inputs; 0 if it is unknown, or if the syncer divides the data."""
     lr: float = 0.0

@@ -21,6 +21,8 @@ from atoll.protocol.file_messages import FILES_MAX, PIECES_MAX, PROBES_MAX, SOUR
 
 Item = TypeVar("Item")
 PROBE_BYTES = 4096
+FAIR_FILES, UNFAIR_SHARE_MAX = 32, 0.1
+"""Random files that make a batch a fair sample of their source, and the share of it that other sources may have."""
 
 
 class Inputs:
@@ -63,6 +65,13 @@ def can_lease(files: Files) -> bool:
     counts = [len(source.labels) for source in files.sources]
     feeds = len(counts) * files.ranks * files.workers
     return all(counts) and sum(counts) <= FILES_MAX and len(counts) <= SOURCES_MAX and 2 * feeds <= PIECES_MAX
+
+
+def is_fair(files: Files) -> bool:
+    """Return whether a learner's batches are a fair sample of all its data (R42)."""
+    readers = files.ranks * files.workers
+    unfair = (each for each in files.sources if not (each.is_mixed or (each.shuffles and readers >= FAIR_FILES)))
+    return sum(each.weight for each in unfair) <= UNFAIR_SHARE_MAX
 
 
 class LeasedStream:
@@ -116,6 +125,7 @@ class LeasedStream:
 
     def _open(self, keys: list[int]) -> list[list[FileReader]]:
         """Return the readers of each source, with their first leases."""
+        self._reader.uneven = not is_fair(self._files)
         readers = [self._open_source(index, key) for index, key in enumerate(keys)]
         self._reader.wait_for_files(keys, zlib.crc32(repr(list(map(sum, self.names))).encode()))
         return readers
@@ -184,5 +194,10 @@ def files(paths: Sequence[Item]) -> Iterator[Item]:
     if not 1 <= len(paths) <= FILES_MAX:
         raise ConfigError(f"atoll.files has {len(paths):,} files; give it 1 to {FILES_MAX:,}, or use atoll.Sampler")
     reader = newest_reader()
-    reader.uneven, source = True, _Paths(paths, reader.rank, reader.ranks)
-    yield from LeasedStream(paths, source, 0, reader.seed(), reader, reader.epochs).batches
+    yield from leased_batches(_Paths(paths, reader.rank, reader.ranks))
+
+
+def leased_batches(files: Files) -> Generator[Any, None, None]:
+    """Yield the batches of the learner that joined last, without end."""
+    reader = newest_reader()
+    yield from LeasedStream(files, files, 0, reader.seed(), reader, reader.epochs).batches

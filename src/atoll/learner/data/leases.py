@@ -88,7 +88,7 @@ class Leases:
         self.drawn = 0
         """Index after the newest row that the sampler has drawn, counted over all ranks."""
         self.uneven = False
-        """Whether the data is not shuffled row by row, so that this learner may read one kind of it for a while."""
+        """Whether its batches are no fair sample of the data, so that it may read one kind of it for a while."""
         self.choice = DataChoice()
         self.has_private_loader = False
         """Whether `batches` was called with shared=False."""

@@ -6,9 +6,12 @@ import hashlib
 import math
 import os
 import re
-from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import islice
 from typing import Any, NamedTuple
+
+import numpy as np
 
 from atoll.protocol.file_messages import NAME_BYTES, PARTS
 
@@ -57,6 +60,8 @@ class FileSource:
     """Size of a shuffle buffer that fills only gradually. The reader measures any other."""
     shuffles = False
     """Whether its files may be read in any order."""
+    is_mixed = False
+    """Whether each of its files holds samples from all over the source."""
     splits = True
     """False: a file is one sample."""
 
@@ -66,11 +71,44 @@ class FileSource:
 
     def process(self, raws: list[Raw], seed: int) -> Iterator[Any]:
         """Shuffle, decode and tokenize the items of some pieces."""
-        return (item for raw in raws for item in raw())
+        return in_turns(raws, self.width)
 
     def checksum(self, file: int) -> int | None:
         """Return a checksum of a file's first sample; None if there is none."""
         return None
+
+
+class IndexedSource(FileSource):
+    """Files with random access, of which a reader reads only the samples that it keeps."""
+
+    def length(self, file: int) -> int:
+        """Return the number of samples in a file."""
+        raise NotImplementedError
+
+    def read(self, file: int, indices: np.ndarray) -> Iterable[Any]:
+        """Yield these samples of a file; None for one that a filter drops."""
+        raise NotImplementedError
+
+    def chunks(self, part: Slice) -> Iterator[Chunk]:
+        length = self.length(part.file)
+        if len(held := np.flatnonzero(part.holds(np.arange(length)))):
+            samples = zip(held.tolist(), self.read(part.file, held), strict=True)
+            yield from (Chunk(index + 1, 1, sample) for index, sample in samples if sample is not None)
+        yield Chunk(length)
+
+
+def in_turns(raws: list[Raw], width: int) -> Iterator[Any]:
+    """Yield the items of some pieces, of which `width` are open at a time."""
+    waiting = (raw() for raw in raws)
+    pieces = deque(islice(waiting, width))
+    while pieces:
+        for item in pieces[0]:
+            yield item
+            pieces.rotate(-1)
+            break
+        else:
+            pieces.popleft()
+            pieces.extend(islice(waiting, 1))
 
 
 def chunks_of(samples: Iterator[Any], part: Slice) -> Iterator[Chunk]:

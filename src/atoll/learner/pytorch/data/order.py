@@ -108,7 +108,8 @@ class DataOrder:
         self._by_epoch, counts = by_epoch, not self._open_loops
         may_share = shared and self._reader.choice.shared and not self._sharing
         if _is_stream(loader):
-            stream, self._reader.uneven = self._stream(loader, may_share=may_share), True
+            stream = self._stream(loader, may_share=may_share)
+            self._reader.uneven |= counts and isinstance(stream, Stream)
             source = ((batch, stream.length, int(isinstance(stream, Stream))) for batch in stream.batches)
         elif may_share and _rows_of(loader) and not (self._leased and (by_epoch or self._open_loops)):
             source = self._shared(loader, verify, accumulation)

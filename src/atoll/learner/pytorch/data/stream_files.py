@@ -11,7 +11,7 @@ import re
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
@@ -216,10 +216,20 @@ def _interleaves(stage: Any) -> bool:
     return hasattr(stage, "max_input_shards")
 
 
+class Leasable(Protocol):
+    """A data set that can be built over readers."""
+
+    @property
+    def sources(self) -> Sequence[FileSource]: ...
+
+    def samples(self, inputs: Callable[[int], Iterator[Any]], seed: int) -> Iterator[Any]:
+        """Return the samples of the data set, given those of each source."""
+
+
 class _Leased(IterableDataset):  # type: ignore[misc]
     """A data set over the readers of this process."""
 
-    def __init__(self, dataset: WebSource | HubStream, inputs: Inputs, seed: int) -> None:
+    def __init__(self, dataset: Leasable, inputs: Inputs, seed: int) -> None:
         self._dataset, self._inputs, self._seed = dataset, inputs, seed
 
     def __iter__(self) -> Iterator[Any]:
@@ -230,7 +240,7 @@ class _Leased(IterableDataset):  # type: ignore[misc]
 class LoaderFiles:
     """The `Files` of a loader."""
 
-    def __init__(self, chain: list[Any], dataset: WebSource | HubStream, rank: int, ranks: int) -> None:
+    def __init__(self, chain: list[Any], dataset: Leasable, rank: int, ranks: int) -> None:
         """chain: the loader, and each object inside it down to the data set."""
         self._chain, self._dataset, self.rank, self.ranks = chain, dataset, rank, ranks
         self.sources: Sequence[FileSource] = dataset.sources

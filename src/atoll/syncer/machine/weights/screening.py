@@ -43,6 +43,7 @@ DISAGREES_BELOW, AGREES_ABOVE = 0.25, 0.6
 NOISE_FACTOR = 4
 """Similarity counts as evidence only if the other sites agree by this many standard deviations above chance."""
 DECIMALS = 4
+OTHER_DATA = ". It may just be reading another kind of data, so it is not excluded"
 
 
 @dataclass(slots=True)
@@ -153,7 +154,7 @@ class Screening:
         expected = None if counted[0][0].expected is None else fmean(each.expected or 0.0 for each, _ in counted)
         clear = NOISE_FACTOR * self._noise * sqrt(len(found) / len(counted))
         disagrees = expected is not None and expected > clear and own < DISAGREES_BELOW * expected
-        if self._ctx.fleet.private or member.uneven:  # another language or topic looks just like a fault
+        if self._ctx.fleet.private:  # another language or topic looks just like a fault
             evidence.direction, evidence.length = Verdict(), Verdict()
         elif evidence.direction.faulty:
             agrees = own > (clear if expected is None else max(clear / 2, AGREES_ABOVE * expected))
@@ -171,10 +172,16 @@ class Screening:
     def _decide(self, member: Member, *, faulty: bool, disagrees: bool) -> None:
         """Exclude or readmit a learner. faulty: the verdict. disagrees: this round's evidence."""
         name, excluded = member.session.name, self._ctx.fleet.excluded
+        faulty = faulty and self._reads_a_fair_sample(member)
         if name in excluded and not faulty:
             self._fleet.exclude([each for each in excluded if each != name])
         elif faulty and disagrees and name not in excluded and self._may_exclude():
             self._fleet.exclude([*excluded, name])
+
+    def _reads_a_fair_sample(self, member: Member) -> bool:
+        """A sound site may read another language for a day, or be the first that has a new mix of files."""
+        has_other_files = member.files and all(m.data != member.data for m in self._roster.ready() if m is not member)
+        return not (member.uneven or has_other_files)
 
     def _may_exclude(self) -> bool:
         """Return whether exclusion is on, and the learners that agree have most of the throughput."""
@@ -193,5 +200,6 @@ class Screening:
         text = f"learner {name} is in line with the other sites again"
         if line.fault:
             text = fault_text(name, line.fault, line.similarity, line.expected, line.length, excluded)
+            text += OTHER_DATA * (not self._reads_a_fair_sample(member))
         self._ctx.notice(text)
         self._ctx.send(member.stream, Advice(text))
