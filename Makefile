@@ -1,6 +1,7 @@
-# make demo | quick | test | slow | slow-GROUP | fuzz | mutants | oldest-torch | wheel | lint | docs | bench | audit RUN=DIR
+# make demo | quick | test | slow | slow-GROUP | fuzz | mutants | oldest-torch | newer-torch | wheel | lint | docs | bench | audit RUN=DIR
 # TORCH_SPEC: another torch (for example TORCH_SPEC=torch==2.6.0); PIP_ARGS: extra arguments for pip.
 PYTHON ?= python3
+PYTHON312 ?= python3.12
 VENV ?= .venv
 TORCH_SPEC ?=
 PIP_ARGS ?=
@@ -8,7 +9,7 @@ BIN := $(VENV)/bin
 RUN ?= runs/demo
 SLOW := $(addprefix slow-,$(shell $(PYTHON) tests/groups.py))
 
-.PHONY: install dev demo quick test slow $(SLOW) fuzz mutants oldest-torch wheel lint docs bench audit clean
+.PHONY: install dev demo quick test slow $(SLOW) fuzz mutants oldest-torch newer-torch wheel lint docs bench audit clean
 
 # Tests start hundreds of processes, and without cached bytecode each would compile Atoll again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -45,10 +46,17 @@ test: dev
 	$(MAKE) --no-print-directory --jobs 2 --output-sync lint docs
 	$(PYTEST) -m "not slow"
 
-$(VENV)/.slow: $(VENV)/.dev tests/scripts/titan/requirements.txt
+# megatron-core wants Python 3.12, but runs on 3.11. MaxText does not, so its tests skip without PYTHON312.
+$(VENV)/.slow: $(VENV)/.dev $(wildcard tests/scripts/*/requirements.txt)
 	$(PIP) -e ".[torch,jax,dev,slow]"
 	$(BIN)/pip install --quiet --disable-pip-version-check $(PIP_ARGS) --upgrade --no-deps --target $(VENV)/titan \
 		-r tests/scripts/titan/requirements.txt
+	$(BIN)/pip install --quiet --disable-pip-version-check $(PIP_ARGS) --upgrade --no-deps --target $(VENV)/megatron \
+		--ignore-requires-python --python-version 3.12 --only-binary :all: -r tests/scripts/megatron/requirements.txt
+	PYTHONPATH=$(VENV)/megatron $(BIN)/python tests/scripts/megatron/build_helpers.py
+	if $(PYTHON312) -m venv $(VENV)/maxtext; then \
+		$(VENV)/maxtext/bin/pip install --quiet --disable-pip-version-check $(PIP_ARGS) -e . \
+			-r tests/scripts/maxtext/requirements.txt; fi
 	touch $@
 
 slow: $(VENV)/.slow
@@ -74,6 +82,10 @@ oldest-torch:
 	build/oldest/bin/pip install --quiet $(PIP_ARGS) "torch==$(OLDEST_TORCH).*" -e . pytest pytest-timeout hypothesis
 	build/oldest/bin/python -m pytest -q -m "not slow" tests/learner tests/tensors tests/end_to_end \
 		-W "ignore:The epoch parameter" -W "ignore:You are using:FutureWarning"
+
+# torchtitan's tensor, pipeline and expert parallelism fail on the pinned PyTorch. `make slow-large` tests them with this.
+newer-torch: dev
+	$(BIN)/pip install --quiet --disable-pip-version-check $(PIP_ARGS) --upgrade --target $(VENV)/newer-torch torch==2.16.0
 
 # The wheel is built from the source package, and tested with a PATH that has no compiler.
 wheel: dev

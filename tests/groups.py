@@ -6,6 +6,8 @@ GROUPS = {
     "ranks": ("end_to_end/test_cluster_jobs.py", "end_to_end/test_ranks.py", "integrations/test_sharded.py"),
     "clusters": ("clusters/", "launcher/test_bucket.py", "launcher/test_failing_store.py"),
     "programs": ("integrations/test_torchtitan.py", "integrations/test_accelerate.py", "integrations/test_restarts.py"),
+    "contract": ("integrations/test_contract.py",),
+    "large": ("integrations/test_large_programs.py",),
     "trainers": ("integrations/",),
     "devices": ("devices/", "cases/", "examples/"),
     "runs": ("end_to_end/",),

@@ -26,6 +26,8 @@ CONTINUE_WITH = "if the run is lost, unset ATOLL_JOIN and continue with: "
 MAY_HAVE_FINISHED = "this learner has reached the end of the run, which may have finished without it"
 """Part of a SyncerLostError after which a restart would not help."""
 DOWNLOAD_FIRST = "download the model first: atoll export URL --to DIR"
+OTHER_MODEL = "join with the model of the run"
+"""Ends the refusal of a learner whose model differs. Another start would not help."""
 CANNOT_START = "the run cannot start: "
 """Start of the refusal of a first learner whose model does not fit the run's options. A restart would not help."""
 

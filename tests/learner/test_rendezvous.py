@@ -40,7 +40,7 @@ def test_error_of_a_rank__keeps_its_type_if_it_is_atolls() -> None:
     ("name", "module", "words"),
     [
         ("FullyShardedDataParallel", "torch.distributed.fsdp", r"FSDP2: fully_shard"),
-        ("GPTModel", "megatron.core.models.gpt", "Megatron is not supported"),
+        ("GPTModel", "megatron.core.models.gpt", "start Megatron's own `pretrain`"),
     ],
 )
 def test_parallelism_without_blocks__is_refused_by_name(name: str, module: str, words: str) -> None:

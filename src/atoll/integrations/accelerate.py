@@ -20,7 +20,16 @@ from torch import nn
 
 import atoll
 from atoll.errors import ConfigError
-from atoll.integrations.trainers import batch_size, blaming, has_schedule, join_arguments, learner_name, resumable
+from atoll.integrations.program import Program
+from atoll.integrations.trainers import (
+    batch_size,
+    blaming,
+    has_schedule,
+    learner_name,
+    may_thaw,
+    resumable,
+    tokenizer_in,
+)
 from atoll.learner.data.streams import batch_count
 from atoll.learner.pytorch.data.replay import replace_iter
 from atoll.learner.pytorch.data.stream_files import copy_with
@@ -47,10 +56,11 @@ def run_epochs(accelerator: Any, args: Any = None, *, loader: Any = None, **argu
     if not models or not accelerator._optimizers or loader is None:
         raise ConfigError("run_epochs needs a model, an optimizer and a loader; pass them to accelerator.prepare first")
     model, limit = nn.ModuleList(models) if models[1:] else models[0], getattr(args, "max_train_steps", None)
-    name, inferred = learner_name(arguments.get("name")), {"loss_scaling": accelerator.scaler is not None}
-    arguments = join_arguments(arguments, name, {"steps": limit} if limit else {}, model, (), inferred)
+    options = {"loss_scaling": accelerator.scaler is not None, "exchange_frozen": may_thaw(model, ())}
+    program = Program(length={"steps": limit} if limit else {}, tokenizer=tokenizer_in(loader), options=options)
+    arguments["name"] = learner_name(arguments.get("name"))
     arguments.setdefault("steps_per_epoch", math.ceil(batch_count(loader) / accelerator.gradient_accumulation_steps))
-    learner = atoll.join(model, accelerator._optimizers, **arguments)
+    learner = program.join(atoll.join, model, accelerator._optimizers, **arguments)
     for wrapper in accelerator._schedulers:
         if has_schedule(wrapper.scheduler):
             learner.follow(wrapper)
@@ -120,7 +130,7 @@ class Loop(contextlib.ExitStack):
         size, loss, self._size, self._loss = self._size, self._loss, None, None
         if loss is not None:
             skipped = self._accelerator.sync_gradients and self._accelerator.optimizer_step_was_skipped
-            with blaming(getattr(self._accelerator, "atoll_resumed", None), self._learner):
+            with blaming(getattr(self._accelerator, "atoll_resumed", None), lambda: self._learner):
                 self._learner.step(size, loss, skipped)
 
 
@@ -129,7 +139,7 @@ def _load_state(accelerator: Any, input_dir: Any = None, *args: Any, **kwargs: A
     is_own = os.environ.get("ATOLL_NAME") in Path(input_dir or "").parts
     accelerator.atoll_resumed = is_own and resumable(input_dir)
     if accelerator.atoll_resumed or not is_own:
-        with blaming(accelerator.atoll_resumed, None):
+        with blaming(accelerator.atoll_resumed):
             _load_any_state(accelerator, input_dir, *args, **kwargs)
 
 

@@ -24,6 +24,7 @@ from atoll.integrations.attach import (
     is_wanted,
     may_train_again,
 )
+from atoll.integrations.program import Program, expected_run, name_tracker_runs, own_name, wrap
 from atoll.integrations.trainers import (
     ENDLESS,
     RUN_MARK,
@@ -31,16 +32,13 @@ from atoll.integrations.trainers import (
     batch_size,
     check_checkpoint,
     divided,
-    expected_run,
     has_schedule,
-    join_arguments,
     learner_name,
     mark_failure,
-    name_tracker_runs,
-    own_name,
+    may_thaw,
     resumable,
     thaws_layers,
-    wrap,
+    tokenizer_in,
 )
 from atoll.learner.data.streams import batch_count
 from atoll.learner.notes import note
@@ -169,13 +167,16 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         )
         self._accumulation = 1 if has_own_accumulation else trainer.accumulate_grad_batches
         inferred = {"accumulation": self._accumulation, "loss_scaling": str(trainer.precision) == "16-mixed"}
-        arguments = join_arguments(self._arguments, self._name, length, module, trainer.callbacks, inferred)
-        epoch_steps = math.ceil(batches / trainer.accumulate_grad_batches)
-        self.learner = atoll.join(module, trainer.optimizers, **{"steps_per_epoch": epoch_steps} | arguments)
+        program = Program(
+            length=length,
+            tokenizer=tokenizer_in(module, trainer.datamodule, *trainer.fit_loop._combined_loader.flattened),
+            options=inferred | {"exchange_frozen": may_thaw(module, trainer.callbacks)},
+            title=f"Lightning's Trainer of {type(module).__name__}" * (self._is_attached and trainer.is_global_zero),
+        )
+        given = {"steps_per_epoch": math.ceil(batches / trainer.accumulate_grad_batches)} | self._arguments
+        self.learner = program.join(atoll.join, module, trainer.optimizers, **given | {"name": self._name})
         if self._resumed_run:
             check_checkpoint(trainer.ckpt_path, self._resumed_run, self.learner.settings.run_id)
-        if self._is_attached and trainer.is_global_zero:
-            note(f"attached to Lightning's Trainer of {type(module).__name__}; each learner saves to its own folder")
         if any(_is_a(each, "StochasticWeightAveraging", "WeightAveraging") for each in trainer.callbacks):
             note("each learner ends with its own average of the weights; the run's model file is not averaged")
 
@@ -249,6 +250,8 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         if self._early_stage:
             end_early_stage(self._early_stage)
             return
+        for callback in () if self._is_running else trainer.checkpoint_callbacks:
+            _save_at_the_end(trainer, callback)
         self._patches.close()
         self.learner.close()
         if self._is_attached:
@@ -309,6 +312,15 @@ def _separate_outputs(trainer: Any, name: str) -> None:
 def _is_a(part: Any, *names: str) -> bool:
     """Test a class by its name, which is the same in both of Lightning's packages."""
     return any(kind.__name__ in names for kind in type(part).__mro__)
+
+
+def _save_at_the_end(trainer: Any, callback: Any) -> None:
+    """Save the merged model for a `ModelCheckpoint` that saves every n steps. The last may be no multiple of n."""
+    if getattr(callback, "_every_n_train_steps", 0) and callback._last_global_step_saved != trainer.global_step:
+        metrics = callback._monitor_candidates(trainer)
+        if callback.monitor is None or callback.monitor in metrics:
+            callback._save_topk_checkpoint(trainer, metrics)
+        callback._save_last_checkpoint(trainer, metrics)
 
 
 def _script_epochs(trainer: Any, first: int) -> int:

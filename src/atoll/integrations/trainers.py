@@ -1,18 +1,16 @@
-"""Parts that the callbacks for Hugging Face's and Lightning's trainers share."""
+"""Parts that the integrations of PyTorch's training programs share."""
 
 from __future__ import annotations
 
 import contextlib
 import dis
 import fcntl
-import functools
 import inspect
 import logging
 import os
 import re
 import zlib
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -21,14 +19,11 @@ from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from atoll.common.script_state import STATE_FILE, report_warning
-from atoll.errors import FRESH_OPTIMIZER, AtollError, ConfigError, DivergedError, JoinError
-from atoll.learner.options import DEFAULTS
+from atoll.errors import FRESH_OPTIMIZER, AtollError, ConfigError, DivergedError
 from atoll.learner.process.default_name import NAME_LENGTH_MAX, process_name
 from atoll.learner.pytorch.checks.arguments import has_peft_adapter
 from atoll.learner.pytorch.parallel import zero
 from atoll.learner.pytorch.parallel.collectives import collective_device
-from atoll.protocol.model_settings import with_settings
-from atoll.protocol.ticket import access_to, source_of
 
 _log = logging.getLogger("atoll")
 PROVEN_STEPS = 32
@@ -51,18 +46,6 @@ def learner_name(given: str | None) -> str:
     return bytes(padded.tolist()).decode().strip()
 
 
-def own_name(text: str, name: str) -> str:
-    """Return the learner's variant of a name or an id, which may be that one already."""
-    return text if text.endswith(f"-{name}") else f"{text}-{name}"
-
-
-def name_tracker_runs(name: str) -> None:
-    """Keep learners from logging to the one run of Weights & Biases that the environment names."""
-    for variable in ("WANDB_RUN_ID", "WANDB_NAME"):
-        if os.environ.get(variable):
-            os.environ[variable] = own_name(os.environ[variable], name)
-
-
 @contextlib.contextmanager
 def one_writer(folder: Path | None) -> Iterator[None]:
     """Keep the other learners of this machine out of a folder, if its file system has locks."""
@@ -75,35 +58,17 @@ def one_writer(folder: Path | None) -> Iterator[None]:
         yield
 
 
-def join_arguments(
-    given: dict[str, Any],
-    name: str,
-    length: dict[str, float],
-    model: Any,
-    callbacks: Iterable[Any],
-    inferred: Mapping[str, Any],
-    **settings: object,
-) -> dict[str, Any]:
-    """Return the arguments of `atoll.join`.
+def may_thaw(model: Any, callbacks: Iterable[Any]) -> bool:
+    """Return whether frozen parameters must be exchanged. A guess must not add the whole base model of an adapter."""
+    return any(map(thaws_layers, [*callbacks, model])) and not has_peft_adapter(model)
 
-    Args:
-        given: Arguments of the callback. A length among them replaces the trainer's.
-        name: The learner's name.
-        length: The trainer's length.
-        model: The model, which may have hooks too.
-        callbacks: The trainer's callbacks.
-        inferred: Fields of `JoinOptions` that follow from the trainer's settings. Those of the callback win.
-        **settings: Settings that must be equal on all learners, besides those of the model.
-    """
-    has_length = any(given.get(unit) for unit in ("epochs", "steps", "tokens"))
-    options = given.get("options", DEFAULTS)
-    # A guess must not make the run exchange the whole base model of an adapter.
-    if any(map(thaws_layers, [*callbacks, model])) and not has_peft_adapter(model):
-        options = replace(options, exchange_frozen=True)
-    tag = with_settings(options.compatibility_tag, settings)
-    unset = {key: value for key, value in inferred.items() if getattr(options, key) == getattr(DEFAULTS, key)}
-    options = replace(options, compatibility_tag=tag, **unset)
-    return given | {"name": name, "options": options} | ({} if has_length else length)
+
+def tokenizer_in(*owners: Any) -> Any:
+    """Return the `tokenizer` of one of these objects, or of a loader's data set or collator; None if there is none."""
+    parts = (
+        part for each in owners for part in (each, getattr(each, "dataset", None), getattr(each, "collate_fn", None))
+    )
+    return next((found for part in parts if (found := getattr(part, "tokenizer", None)) is not None), None)
 
 
 def divided(accumulation: int, learner: Any) -> int:
@@ -123,14 +88,6 @@ def thaws_layers(part: Any) -> bool:
     return bool(
         re.search(r"STORE_ATTR requires_grad|LOAD_(?!CONST).*(requires_grad_|unfreeze|finetune_function)", code)
     )
-
-
-def expected_run(given: dict[str, Any]) -> str:
-    """Return the id of the run that a callback with these arguments will join; empty if only the syncer has it."""
-    try:
-        return access_to(source_of(given.get("address"))).run_id
-    except (ConfigError, JoinError):  # `atoll.join` waits for the run, or explains the error
-        return ""
 
 
 def check_checkpoint(path: object, its_run: str, run: str) -> None:
@@ -164,12 +121,12 @@ def _is_lost_peer(error: BaseException | None) -> bool:
 
 
 @contextlib.contextmanager
-def blaming(checkpoint: Any, learner: Any) -> Iterator[None]:
-    """Pass an error of this block to `mark_failure`."""
+def blaming(checkpoint: Any, learner: Callable[[], Any] = lambda: None) -> Iterator[None]:
+    """Pass an error of this block to `mark_failure`. learner: returns the learner, once it has joined."""
     try:
         yield
     except BaseException as error:
-        mark_failure(checkpoint, learner, error)
+        mark_failure(checkpoint, learner(), error)
         raise
 
 
@@ -210,12 +167,6 @@ def has_schedule(scheduler: Any) -> bool:
     """Return whether a scheduler counts steps or epochs. Others react to a metric, and stay local."""
     is_torch = isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau)
     return is_torch or zero.is_scheduler(scheduler)
-
-
-def wrap(owner: Any, method: str, wrapper: Callable[..., Any]) -> None:
-    """Route calls of one object's method to `wrapper`, which receives the method as its first argument."""
-    inner = getattr(owner, method)
-    setattr(owner, method, functools.update_wrapper(functools.partial(wrapper, inner), inner))
 
 
 class RunBatches:

@@ -6,7 +6,6 @@ import contextlib
 import json
 import logging
 import math
-import os
 import shutil
 import zipfile
 from collections.abc import Callable, Mapping
@@ -34,6 +33,7 @@ from atoll.integrations.attach import (
     may_train_again,
     separate_output_dir,
 )
+from atoll.integrations.program import Program, expected_run, name_tracker_runs, own_name, wrap
 from atoll.integrations.reference_model import ReferenceModel
 from atoll.integrations.trainers import (
     ENDLESS,
@@ -42,20 +42,15 @@ from atoll.integrations.trainers import (
     batch_size,
     check_checkpoint,
     divided,
-    expected_run,
     has_failed,
     has_schedule,
-    join_arguments,
     learner_name,
     mark_failure,
-    name_tracker_runs,
+    may_thaw,
     one_writer,
-    own_name,
     resumable,
-    wrap,
 )
 from atoll.learner.data.streams import batch_count
-from atoll.learner.notes import note
 from atoll.protocol.recipe import TINY_LR
 
 _log = logging.getLogger("atoll")
@@ -204,7 +199,6 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         length = {"steps": args.max_steps} if args.max_steps > 0 else {"epochs": args.num_train_epochs}
         reference = ReferenceModel(self._trainer)
         callbacks = [] if args.deepspeed else self._trainer.callback_handler.callbacks
-        settings = _vocabulary(self._trainer.processing_class)
         # GRPO and its kin derive their groups from the accumulation, and DeepSpeed's engine has its own copy of it.
         generates = any(hasattr(args, name) for name in ("num_generations", "max_new_tokens", "max_completion_length"))
         generates &= not hasattr(args, "label_pad_token_id")  # older configs of DPO limit their completions too
@@ -213,16 +207,20 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         in_bf16 = args.bf16 or any(each.dtype == torch.bfloat16 for each in model.parameters())
         inferred["tiny_steps"] = args.learning_rate <= TINY_LR and not in_bf16  # bf16 hides them without Atoll too
         inferred["loss_scaling"] = args.fp16 or self._trainer.accelerator.scaler is not None
-        arguments = join_arguments(self._arguments, self._name, length, model, callbacks, inferred, **settings)
-        self.learner = atoll.join(model, optimizer, **{"steps_per_epoch": epoch_steps} | arguments)
+        program = Program(
+            length=length,
+            tokenizer=self._trainer.processing_class,
+            options=inferred | {"exchange_frozen": may_thaw(model, callbacks)},
+            title=type(self._trainer).__name__ * (self._is_attached and args.process_index == 0),
+            folder=args.output_dir,
+        )
+        given = {"steps_per_epoch": epoch_steps} | self._arguments | {"name": self._name}
+        self.learner = program.join(atoll.join, model, optimizer, **given)
         if is_divisible:
             args.gradient_accumulation_steps = divided(self._accumulation, self.learner)
         if self._resumed:
             check_checkpoint(self._resumed, _run_of(self._resumed), self.learner.settings.run_id)
             _log.warning("resumed the optimizer, with its settings, from %s", self._resumed)
-        if self._is_attached and args.process_index == 0:
-            folder = os.path.dirname(args.output_dir)
-            note(f"attached to {type(self._trainer).__name__}; each learner saves to its own subfolder of {folder}")
         if args.should_save and hasattr(model, "active_peft_config"):  # `atoll export --like` needs this during the run
             model.active_peft_config.save_pretrained(args.output_dir)
         reference.update(self.learner)
@@ -362,13 +360,6 @@ def _separate_outputs(trainer: Any, name: str) -> None:
     for callback in trainer.callback_handler.callbacks:
         if getattr(callback, "logging_dir", None):  # TensorBoard's comes from the environment
             callback.logging_dir = own_folder(callback.logging_dir, name)
-
-
-def _vocabulary(processor: Any) -> dict[str, Any]:
-    """Return the tokens in the order of their ids, as a setting that all learners must share."""
-    tokenizer = getattr(processor, "tokenizer", processor)
-    ids = tokenizer.get_vocab() if hasattr(tokenizer, "get_vocab") else {}
-    return {"the tokenizer's vocabulary": sorted(ids, key=lambda token: (ids[token], token))} if ids else {}
 
 
 def _saved_ns(checkpoint: Path) -> int:

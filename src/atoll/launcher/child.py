@@ -17,7 +17,7 @@ from typing import IO
 
 from atoll.common.script_state import STATE_FILE, advice_file, merged_file, read_state, stages_file, warnings_file
 from atoll.common.units import duration
-from atoll.errors import CANNOT_START
+from atoll.errors import CANNOT_START, OTHER_MODEL
 from atoll.launcher import keeper
 from atoll.launcher.environment import has_lost_the_hook
 
@@ -254,7 +254,7 @@ class Script:
         """Like `Child.restart_delay_s`, but a start has worked only if it brought a merge, however long it took."""
         child = self.child
         error = child.last_error() if child.code == EXIT_PYTHON else ""
-        if LOCKED_OUT.match(error) or (WRONG_SCRIPT.match(error) and not self.trained):
+        if LOCKED_OUT.match(error) or OTHER_MODEL in error or (WRONG_SCRIPT.match(error) and not self.trained):
             return None
         worked, excused = merged_file(self.state_file).exists(), excused or bool(EXCUSED.search(child.how_it_ended()))
         self._fruitless_s = 0.0 if worked else self._fruitless_s + time.monotonic() - child.started_s

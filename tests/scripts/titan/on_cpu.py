@@ -1,4 +1,4 @@
-"""`python -m torchtitan.train` on CPUs, with the PyTorch that Atoll pins. Nothing here is about Atoll."""
+"""`python -m torchtitan.train` on CPUs, with the PyTorch that Atoll pins or that of `make newer-torch`."""
 
 import functools
 import os
@@ -13,6 +13,8 @@ import torch._inductor.compile_fx  # PyTorch must not take the stand-ins below f
 import torch.nn.attention.varlen
 import torch.utils.flop_counter
 from torch.distributed import fsdp, pipelining
+
+IS_PINNED = torch.__version__ < "2.16"
 
 
 class StandIns:
@@ -42,7 +44,16 @@ def without(function, *names):
 
 def causal_attention(self, q, k, v, **_):
     heads_first = (each.transpose(0, 1) for each in (q, k, v))
-    return torch.nn.functional.scaled_dot_product_attention(*heads_first, is_causal=True).transpose(0, 1)
+    return torch.nn.functional.scaled_dot_product_attention(*heads_first, is_causal=True, enable_gqa=True).transpose(
+        0, 1
+    )
+
+
+def all_to_all(outputs, inputs, group):
+    """Gloo exchanges parts of unequal sizes only as one tensor."""
+    sizes, whole = [len(each) for each in outputs], torch.cat(outputs)
+    torch.distributed.all_to_all_single(whole, torch.cat(inputs), sizes, [len(each) for each in inputs], group)
+    torch._foreach_copy_(outputs, whole.split(sizes))
 
 
 def data_axes(context):
@@ -52,8 +63,10 @@ def data_axes(context):
 def patch():
     os.environ["TORCHDYNAMO_DISABLE"] = "1"
     sys.meta_path.append(StandIns())
-    pipelining.analyze_pipeline_activation_liveness = pipelining.PipelineStageInfo = object
-    torch.distributed.set_timeout = torch.distributed.distributed_c10d._set_pg_timeout
+    if IS_PINNED:
+        pipelining.analyze_pipeline_activation_liveness = pipelining.PipelineStageInfo = object
+        torch.distributed.set_timeout = torch.distributed.distributed_c10d._set_pg_timeout
+    torch.distributed.all_to_all = all_to_all
     torch.cpu.get_device_name = lambda _: "CPU"
     torch.cpu.current_device = lambda: 0
     torch.cpu.get_device_properties = lambda _: SimpleNamespace(total_memory=1)
@@ -64,9 +77,10 @@ def patch():
     from torchtitan.models.common.attention import VarlenInnerAttention
 
     VarlenInnerAttention.forward = functools.wraps(VarlenInnerAttention.forward)(causal_attention)
-    sharding.MixedPrecisionPolicy = without(fsdp.MixedPrecisionPolicy, "param_dtype_override_fn")
     fsdp.FSDPModule.set_gradient_divide_factor = lambda *_: None  # gloo lacks this sum, and Adam ignores the scale
-    sharding.resolve_fsdp_mesh = lambda context, **_: (context.get_mesh(data_axes(context)), None)
+    if IS_PINNED:
+        sharding.MixedPrecisionPolicy = without(fsdp.MixedPrecisionPolicy, "param_dtype_override_fn")
+        sharding.resolve_fsdp_mesh = lambda context, **_: (context.get_mesh(data_axes(context)), None)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Runs at the start of every Python process of a learner, because `atoll run` puts this folder on PYTHONPATH.
 
-It attaches Atoll to the Trainers of Hugging Face and torchtitan, refuses settings that cannot work, and leaves advice
+It attaches Atoll to the training programs that it knows, refuses settings that cannot work, and leaves advice
 for the launcher if an optimizer steps. All this happens when the command itself imports the library. Most of these
 processes never train, and their environment may lack Atoll, so this file imports only modules that Python has already
 loaded.
@@ -100,6 +100,11 @@ def attach_torchtitan(module):
 
     if os.environ.get(ATTACH) and (module.__name__ == "torchtitan.trainer" or not find_spec("torchtitan.trainer")):
         integration("torchtitan").attach()
+
+
+def attaching(name):
+    """Return a patch that calls the `attach` of an integration, unless `atoll run` has --no-attach."""
+    return lambda _: os.environ.get(ATTACH) and integration(name).attach()
 
 
 def find_own_checkpoints(module):
@@ -218,6 +223,8 @@ PATCHES = {
     "transformers.trainer_utils": find_own_checkpoints,
     "torchtitan": attach_torchtitan,
     "torchtitan.trainer": attach_torchtitan,
+    "megatron.training.training": attaching("megatron"),
+    "maxtext.utils.train_utils": attaching("maxtext"),
     "accelerate.commands.launch": separate_ports,
     "torch.optim.optimizer": watch_torch,
     "optax": watch_optax,

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import inspect
-import pkgutil
 import sys
 
-RELEASE = "0.4.0"
+from atoll.integrations.program import check_release
+
 INTERFACE = {
     "trainer:Trainer.__init__": "config",
     "trainer:Trainer.train": "",
@@ -30,20 +29,9 @@ INTERFACE = {
 
 def attach() -> None:
     """Let torchtitan's Trainer join the run. Exits with one line if this release has another interface."""
-    for method, parameters in INTERFACE.items():
-        if _parameters(method) != ["self", *parameters.split()]:
-            version = getattr(sys.modules["torchtitan"], "__version__", "of an unknown version")
-            raise SystemExit(
-                f"atoll: cannot attach to torchtitan {version}, whose {method.partition(':')[2]} is missing or has "
-                f"changed; pip install torchtitan=={RELEASE}, or pass --no-attach if your script calls atoll.join"
-            )
+    version = getattr(sys.modules["torchtitan"], "__version__", "of an unknown version")
+    interface = {f"torchtitan.{method}": parameters for method, parameters in INTERFACE.items()}
+    check_release(f"torchtitan {version}", "torchtitan==0.4.0", interface)
     from atoll.integrations.torchtitan.trainer import patch_trainer
 
     patch_trainer()
-
-
-def _parameters(method: str) -> list[str]:
-    try:
-        return list(inspect.signature(pkgutil.resolve_name(f"torchtitan.{method}")).parameters)
-    except (ImportError, AttributeError):
-        return []

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import fields, is_dataclass, replace
 from functools import partial
@@ -11,18 +10,15 @@ from types import SimpleNamespace
 from typing import Any
 
 import grain.python as grain
-import numpy as np
 from torchtitan.components.data.dataset import DatasetConcatConfig, SingleDatasetConfig
 from torchtitan.components.data.loader import GrainDataLoader
 
+from atoll.integrations.grain import RowFiles, Samples
 from atoll.learner.data.file_stream import Inputs, can_lease
 from atoll.learner.data.sources import Chunk, FileSource, Raw, Slice
 from atoll.learner.pytorch.data.fingerprint import sample_checksum
 from atoll.learner.pytorch.data.stream_files import HubStream
 from atoll.learner.pytorch.parallel.parallelism import Place
-
-FILE_ROWS, ROW_FILES_MAX = 2**14, 4096
-"""A source with random access counts as files of this many rows, or of more if there would be too many."""
 
 
 def shared_loader(trainer: Any, place: Place) -> Any:
@@ -64,14 +60,14 @@ class GrainFiles:
             policy = replace(dataset_iteration_policy, repeat=False, seed=seed)
             sources.append(source := _source_of(config, context, policy))
             source.weight = weight
-            return _Dataset(iter(()))
+            return Samples(iter(()))
 
         list(self._over(record, seed))
         self.sources: Sequence[FileSource] = sources
 
     def batches(self, inputs: Inputs, seed: int) -> Iterable[Any]:
         samples = map(inputs.samples, range(len(self.sources)))
-        return self._over(lambda *_, **__: _Dataset(next(samples)), seed)
+        return self._over(lambda *_, **__: Samples(next(samples)), seed)
 
     def _over(self, build: Callable[..., Any], seed: int) -> Iterator[Any]:
         """Yield the recipe's batches, with `build` in place of the `build` method of each source."""
@@ -94,30 +90,11 @@ def _with_sources(node: Any, build: Callable[..., Any], weight: float = 1.0) -> 
 def _source_of(config: Any, context: Any, policy: Any) -> FileSource:
     """Raise NotImplementedError unless the source has random access, or is a stream of Hugging Face."""
     if isinstance(rows := config.build(context=context, dataset_iteration_policy=policy), grain.MapDataset):
-        return RowFiles(rows, context)
+        return RowFiles(rows, context.read_options, sample_checksum, is_mixed=policy.shuffle)
     stream = HubStream.of(getattr(config.source.build(), "_dataset", None))
     if stream is None or len(stream.sources) > 1:
         raise NotImplementedError
     return StreamFiles(stream, partial(config._build_iter_dataset, context=context), policy)
-
-
-class RowFiles(FileSource):
-    """A source with random access. The recipe's seed has shuffled it, so another seed makes it another source."""
-
-    def __init__(self, rows: Any, context: Any) -> None:
-        self._rows, self._options = rows, context.read_options
-        count = min(math.ceil(len(rows) / FILE_ROWS), ROW_FILES_MAX)
-        self.labels = [f"{index} of {len(rows)} rows" for index in range(count)]
-
-    def chunks(self, part: Slice) -> Iterator[Chunk]:
-        start, stop = (file * len(self._rows) // len(self.labels) for file in (part.file, part.file + 1))
-        if len(held := np.flatnonzero(part.holds(np.arange(stop - start)))):
-            chunks = grain.MapDataset.source(held).map(lambda row: Chunk(int(row) + 1, 1, self._rows[start + int(row)]))
-            yield from (each for each in chunks.to_iter_dataset(self._options) if each.item is not None)
-        yield Chunk(stop - start)
-
-    def checksum(self, file: int) -> int | None:
-        return next((sample_checksum(each.item) for each in self.chunks(Slice(file)) if each.samples), None)
 
 
 class StreamFiles(FileSource):
@@ -131,36 +108,8 @@ class StreamFiles(FileSource):
         return self._files.chunks(part)
 
     def process(self, raws: list[Raw], seed: int) -> Iterator[Any]:
-        rows = _Dataset(self._stream.samples(lambda _: self._files.process(raws, seed), seed))
+        rows = Samples(self._stream.samples(lambda _: self._files.process(raws, seed), seed))
         return iter(self._stages(rows, dataset_iteration_policy=replace(self._policy, seed=seed)))
 
     def checksum(self, file: int) -> int | None:
         return self._files.checksum(file)
-
-
-class _Dataset(grain.IterDataset):  # type: ignore[misc]
-    """An iterator as a data set of Grain."""
-
-    def __init__(self, samples: Iterator[Any]) -> None:
-        super().__init__()
-        self._samples = samples
-
-    def __iter__(self) -> Any:
-        return _Iterator(self._samples)
-
-
-class _Iterator(grain.DatasetIterator):  # type: ignore[misc]
-    """Has no state, because the run stores the position in the data."""
-
-    def __init__(self, samples: Iterator[Any]) -> None:
-        super().__init__()
-        self._samples = samples
-
-    def __next__(self) -> Any:
-        return next(self._samples)
-
-    def get_state(self) -> dict[str, Any]:
-        return {}
-
-    def set_state(self, state: dict[str, Any]) -> None:
-        pass

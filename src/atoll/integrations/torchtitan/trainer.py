@@ -13,20 +13,18 @@ from torchtitan.components.checkpointer import DATALOADER
 from torchtitan.trainer import Trainer
 
 import atoll
-from atoll.common.script_state import PRIVATE_DATA, own_folder
+from atoll.common.script_state import own_folder
 from atoll.errors import ConfigError
 from atoll.integrations.attach import attaches, has_trained
+from atoll.integrations.program import Program, expected_run, name_tracker_runs, shares_data, wrap
 from atoll.integrations.torchtitan.data import shared_loader
+from atoll.integrations.torchtitan.settings import settings_of
 from atoll.integrations.trainers import (
     blaming,
-    expected_run,
     highest,
     learner_name,
-    name_tracker_runs,
     resumable,
-    wrap,
 )
-from atoll.learner.notes import note
 from atoll.learner.pytorch.optim.optimizers import with_hooks
 from atoll.learner.pytorch.optim.undone_state import ROLLBACKS
 from atoll.learner.pytorch.parallel.parallelism import place_in
@@ -74,6 +72,8 @@ class Attached:
         wrap(engine, "forward_backward", self._forward_backward)
         wrap(engine, "optim_step", self._optim_step)
         wrap(engine, "save_checkpoint", lambda save, **_: save(last_step=not self._learner.running))
+        if trainer.config.validator is not None:
+            wrap(trainer.validator, "should_validate", lambda is_due, step: is_due(step) or not self._learner.running)
 
     def _train(self, train: Callable[[], None]) -> None:
         with self._cleanup:
@@ -88,31 +88,36 @@ class Attached:
                 optimizer.decoupled_weight_decay = True
         layout, steps = engine.parallelism_context, config.training.steps
         data_group = layout.get_mesh("dp") if layout.dp_enabled else torch.distributed.new_subgroups(1)[0]
-        if not os.environ.get(PRIVATE_DATA):  # indexing may take long, so it comes before the run expects steps
+        if shares_data():  # indexing may take long, so it comes before the run expects steps
             self._loader = shared_loader(self._trainer, place_in("data_group", data_group))
         model = engine.model_parts if layout.pp_enabled else engine.model_parts[0]
-        learner = atoll.join(model, list(optim.optimizers), steps=steps, data_group=data_group)
+        program = Program(
+            length={"steps": steps},
+            tokenizer=self._trainer.tokenizer,
+            settings=settings_of(config.model),
+            title="torchtitan" * (torch.distributed.get_rank() == 0),
+            folder=config.dump_folder,
+        )
+        learner = program.join(atoll.join, model, list(optim.optimizers), data_group=data_group)
         self._learner = self._cleanup.enter_context(learner)
-        self._cleanup.enter_context(blaming(self._resumed, learner))
+        self._cleanup.enter_context(blaming(self._resumed, lambda: learner))
         for scheduler in optim.lr_schedulers:
             learner.follow(scheduler, steps)
         wrap(optim.lr_schedulers, "get_metrics", lambda get: {key: lr * learner.lr_factor for key, lr in get().items()})
         if optim.ema is not None and not self._resumed:
             optim.ema.load_state_dict({})  # this copies the run's weights
-        if torch.distributed.get_rank() == 0:
-            note(f"attached to torchtitan; each learner saves to its own folder, such as {config.dump_folder}")
         return loaded
 
     def _resume(self, load: Callable[[], bool]) -> bool:
         """Load the newest checkpoint, unless an earlier start has failed with it."""
         checkpointer = self._engine.checkpointer
-        if not os.environ.get(PRIVATE_DATA):  # the run stores the position in shared data
+        if shares_data():  # the run stores the position in shared data
             checkpointer.states[DATALOADER] = {}
         step = checkpointer._find_load_step()
         self._resumed = resumable(os.path.join(checkpointer.folder, f"step-{step}") if step >= 0 else None)
         if self._resumed:
             self._expect_rollbacks()
-            with blaming(self._resumed, None):
+            with blaming(self._resumed):
                 return load()
         with patch.object(checkpointer, "_find_load_step", lambda: -1):  # frozen weights still need their initial load
             loaded = load()

@@ -18,6 +18,7 @@ from atoll.learner.join import check_framework, has_lora
 from atoll.learner.notes import note_local_state, note_waste
 from atoll.learner.pytorch.names import has_address, identity_of, local_names
 from atoll.learner.pytorch.parallel import zero
+from atoll.learner.pytorch.parallel.declared import shard_of
 from atoll.tensors.layout import DTYPES, TensorSpec
 
 _log = logging.getLogger("atoll")
@@ -76,10 +77,10 @@ def _check_wrappers(model: nn.Module) -> None:
                 f"{FSDP1} flattens parameters; use FSDP2: fully_shard, `fsdp_version: 2` in Accelerate, or "
                 "ModelParallelStrategy in Lightning"
             )
-        if kind.__module__.startswith("megatron."):
+        if kind.__module__.startswith("megatron.") and not any(map(shard_of, model.parameters())):
             raise ConfigError(
-                "Megatron is not supported, because its tensors do not show how they are split; use PyTorch's own "
-                "parallelism (DTensor, torch.distributed.pipelining) or DeepSpeed ZeRO"
+                "Megatron's tensors do not show how they are split; remove atoll.join, and start Megatron's own "
+                "`pretrain` with `atoll run`"
             )
 
 

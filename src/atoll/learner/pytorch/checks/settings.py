@@ -1,4 +1,4 @@
-"""Finds the settings of Hugging Face's models and adapters that change what a weight means, but not its shape."""
+"""Finds the settings of Hugging Face's and Lightning's models that change what a weight means, but not its shape."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ def settings_of(model: nn.Module) -> dict[str, object]:
     """Return the settings by name, such as {"peft_config.default.lora_alpha": 16}."""
     found: dict[int, tuple[str, Any]] = {}
     for prefix, module in modules_of(model):
-        for name in ("peft_config", "config", "pooling_mode"):
+        for name in ("peft_config", "config", "pooling_mode", "_hparams"):
             value = vars(module).get(name)
             if value is not None and (name != "config" or hasattr(value, "model_type")):
-                found.setdefault(id(value), (prefix + name, value))  # layers refer to their model's config
+                found.setdefault(id(value), (prefix + name.lstrip("_"), value))  # layers refer to their model's config
     return dict(setting for name, value in found.values() for setting in _flattened(name, value))
 
 

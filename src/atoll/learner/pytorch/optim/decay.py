@@ -19,6 +19,7 @@ from atoll.learner.notes import note
 from atoll.learner.pytorch.gpu import streams
 from atoll.learner.pytorch.optim.optimizers import with_hooks
 from atoll.learner.pytorch.parallel import zero
+from atoll.learner.pytorch.parallel.declared import shard_of
 from atoll.protocol.messages import Report
 
 FLAGS = ("decoupled_weight_decay", "adam_w_mode", "adamw_mode")
@@ -59,7 +60,7 @@ class DecayReader:
     """
 
     def __init__(self, optimizers: Sequence[Any], parameters: Iterable[tuple[str, Tensor]]) -> None:
-        self._names = {id(parameter): [name] for name, parameter in parameters}
+        self._names = {id(getattr(shard_of(each), "master", each)): [name] for name, each in parameters}
         for optimizer in optimizers:
             for master, members in zero.flat_masters(optimizer):
                 self._names[id(master)] = [name for each in members for name in self._names.get(id(each), ())]

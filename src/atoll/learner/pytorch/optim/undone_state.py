@@ -48,6 +48,8 @@ class UndoneState:
             _log.warning("the state of %s is from before the rollback, so it is reset and warms up again", name)
             for state in states:
                 state.update({key: _zeroed(state[key]) for key in MOMENTS & state.keys()})
+            for group in (group for group in optimizer.param_groups if "step" in group):  # as in FusedAdam
+                group["step"] = _zeroed(group["step"])
             self._on_reset()
 
     def close(self) -> None:

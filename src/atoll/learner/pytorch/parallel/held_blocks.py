@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from atoll.errors import ConfigError
 from atoll.learner.pytorch.names import ModelTensors, name_order
 from atoll.learner.pytorch.parallel import zero
+from atoll.learner.pytorch.parallel.declared import shard_of
 from atoll.learner.pytorch.parallel.local_tensors import LocalTensors, local_of
 from atoll.learner.pytorch.parallel.parallelism import GlobalNames
 from atoll.learner.pytorch.parallel.placements import regions_of
@@ -38,12 +39,14 @@ class HeldBlocks(LocalTensors):
         name, *aliases = sorted(names.union(*map(self.names.tied_to, names)), key=self._name_order)
         if local.kind == CONSTANT:
             local = replace(local, value=local.value * self.names.stack_of(local.name).ranks)  # `unite` picks the rows
-        elif self.has_masters:  # DeepSpeed has converted the model, but the run trains its master weights
+        elif self.has_masters:  # the model may have 16 bits, but the run trains its master weights
             local = replace(local, dtype="float32")
         return replace(local, name=name, aliases=tuple(aliases), shape=self.whole_shape(local.name))
 
     def whole_shape(self, local: str) -> tuple[int, ...]:
         """Return the shape that a local tensor has in the whole model."""
+        if (shard := shard_of(self.tensor(local))) is not None:
+            return shard.shape
         shape, ranks = zero.shape_of(self.tensor(local)), self.names.stack_of(local).ranks
         if ranks > 1 and not shape:
             raise ConfigError(f"expert {local!r} is a scalar, so it cannot be stacked; give it the shape [1]")
@@ -81,15 +84,18 @@ class HeldBlocks(LocalTensors):
 
 def _parts_of(name: str, tensor: Tensor) -> list[tuple[Region, View | None]]:
     """Return this rank's regions of a tensor, each with its view into the local values; None: all of them."""
-    if zero.is_managed(tensor):
-        held, parts, start = zero.range_of(tensor), list[tuple[Region, View | None]](), 0
-        for region in flat_regions(zero.shape_of(tensor), held.start, held.stop):
-            parts.append((region, partial(_unflattened, start, region)))
-            start += region.size
-        return parts
     regions = regions_of(name, tensor)
-    return [(region, local.of if len(regions) > 1 else None) for region, local in regions]
+    if not zero.is_managed(tensor):
+        return [(region, local.of if len(regions) > 1 else None) for region, local in regions]
+    held, parts, start = zero.range_of(tensor), list[tuple[Region, View | None]](), 0
+    for flat in flat_regions(zero.shape_of(tensor), held.start, held.stop):
+        for region, local in regions:
+            if (common := flat.common(local)).size:
+                parts.append((common.relative_to(local, region), partial(_unflattened, start, flat, common)))
+        start += flat.size
+    return parts
 
 
-def _unflattened(start: int, region: Region, flat: Tensor) -> Tensor:
-    return flat[start : start + region.size].view(region.shape)
+def _unflattened(start: int, flat: Region, part: Region, values: Tensor) -> Tensor:
+    """Return a part of the region `flat`, which begins at `start` of the values."""
+    return part.relative_to(flat).of(values[start : start + flat.size].view(flat.shape))

@@ -11,6 +11,7 @@ from torch import nn
 
 from atoll.errors import ConfigError
 from atoll.learner.pytorch.names import modules_of, refs_of
+from atoll.learner.pytorch.parallel.declared import shard_of
 from atoll.learner.pytorch.parallel.local_tensors import is_fsdp
 from atoll.learner.pytorch.parallel.placements import REPLICATE
 
@@ -67,6 +68,7 @@ class GlobalNames:
         self._tied = _mapping("tied", tied, '{"lm_head.weight": "embed.weight"}')
         if not all(isinstance(name, str) for name in self._tied.values()):
             raise ConfigError(f"tied={tied!r:.60} must map names of parameters to names of parameters")
+        self._declared = {local: shard.name for local, ref in refs_of(model) if (shard := shard_of(ref.tensor))}
         self._renumbered: dict[str, str] = {}
         """New prefix of each expert in a list."""
         self._list_lengths: dict[str, int] = {}
@@ -105,7 +107,7 @@ class GlobalNames:
 
     def name(self, local: str) -> str:
         """Return a tensor's name in the whole model."""
-        name = self._without_stage(local)
+        name = self._declared.get(local) or self._without_stage(local)
         prefix = _prefix_in(self._renumbered, name)
         return name if prefix is None else self._renumbered[prefix] + name[len(prefix) :]
 

@@ -8,6 +8,8 @@ from math import prod
 from typing import Any
 
 from atoll.errors import ConfigError
+from atoll.learner.pytorch.parallel import zero
+from atoll.learner.pytorch.parallel.declared import shard_of
 from atoll.learner.pytorch.parallel.local_tensors import local_of
 from atoll.learner.ranks.regions import Region
 
@@ -20,8 +22,10 @@ def regions_of(name: str, tensor: Any) -> list[tuple[Region, Region]]:
 
     Raises ConfigError for partial sums, which are no blocks.
     """
+    if (shard := shard_of(tensor)) is not None:
+        return shard.regions
     if not hasattr(tensor, "placements"):
-        return [(Region.whole(tensor.shape),) * 2]
+        return [(Region.whole(zero.shape_of(tensor)),) * 2]
     local_shape = local_of(tensor).shape
     mesh, indices = tensor.device_mesh, [[range(size)] for size in tensor.shape]
     if (coordinate := mesh.get_coordinate()) is None:

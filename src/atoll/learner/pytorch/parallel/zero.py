@@ -1,7 +1,7 @@
-"""DeepSpeed's ZeRO, whose optimizer steps fp32 master weights and overwrites the model with them.
+"""ZeRO, in DeepSpeed and in Megatron: the optimizer steps fp32 master weights, and overwrites the model with them.
 
-Each rank holds one range of a flattened parameter's master weights. Atoll exchanges these, and then refreshes the
-model's own copy.
+Each rank holds one range of a flattened parameter's master weights, and Atoll exchanges these. With DeepSpeed, it then
+refreshes the model's own copy. Megatron's next step does that anyway, which is as if the update had come a step later.
 """
 
 from __future__ import annotations
@@ -14,6 +14,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
+
+from atoll.learner.pytorch.parallel.declared import shard_of
 
 JOIN_AFTER = "call deepspeed.initialize before atoll.join, and join with the engine and the optimizer that it returns"
 MASTER_GROUPS = (
@@ -31,6 +33,8 @@ def is_partitioned(tensor: Tensor) -> bool:
 
 def has_master(tensor: Tensor) -> bool:
     """Whether a ZeRO optimizer of any stage keeps master weights of this parameter."""
+    if (shard := shard_of(tensor)) is not None:
+        return shard.master is not None
     return "_hp_mapping" in tensor.__dict__ or (tensor.requires_grad and "_z3_optimizer" in tensor.__dict__)
 
 
@@ -66,6 +70,8 @@ def shape_of(tensor: Any) -> tuple[int, ...]:
 
 def range_of(parameter: Any) -> range:
     """Return the values of the flattened parameter that this rank holds. DeepSpeed has no accessor for this."""
+    if (shard := shard_of(parameter)) is not None:
+        return shard.master_range
     if is_partitioned(parameter):
         size = parameter.ds_tensor.numel()
         start = size * dist.get_rank(parameter.ds_process_group)
@@ -85,6 +91,8 @@ class MasterWeights:
 
     def __getitem__(self, parameter: Any) -> Tensor:
         """Return the values of `range_of(parameter)`, possibly followed by padding."""
+        if (shard := shard_of(parameter)) is not None and shard.master is not None:
+            return shard.master.detach().view(-1)
         if id(parameter) not in self._fetched:
             with self._accessible(parameter):
                 self._fetched[id(parameter)] = _fetch(parameter).detach()
@@ -92,7 +100,7 @@ class MasterWeights:
 
     def release(self, written: Iterable[Any] = ()) -> None:
         """Store the parameters that were written, and refresh the model. All ranks name the same ones, in order."""
-        for parameter in written:
+        for parameter in (each for each in written if shard_of(each) is None):
             with torch.no_grad(), self._accessible(parameter):
                 self._store(parameter)
         self._fetched.clear()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from atoll.errors import OTHER_MODEL
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Hello, Refuse, SessionId, protocol_fault
 from atoll.protocol.model_settings import conflict
@@ -43,7 +44,7 @@ class Handshake:
         if hello.fingerprint != self._layout.fingerprint:
             difference = first_difference(self._layout.tensors(), hello.tensors)
             if difference := difference or conflict(self._layout.extra, hello.extra):
-                return Refuse("layout", f"{difference}; join with the model of the run")
+                return Refuse("layout", f"{difference}; {OTHER_MODEL}")
             if hello.fingerprint != fingerprint(self._layout.tensors(), hello.extra):
                 return Refuse("layout", "the models' fingerprints differ; install the same version")
         member = self._roster.by_name(hello.name)

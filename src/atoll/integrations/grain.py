@@ -1,0 +1,72 @@
+"""Parts for the programs that load their data with Grain: torchtitan and MaxText."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+import grain.python as grain
+import numpy as np
+
+from atoll.learner.data.sources import IndexedSource, Slice
+
+FILE_ROWS, ROW_FILES_MAX = 2**14, 4096
+"""A source with random access counts as files of this many rows, or of more if there would be too many."""
+
+
+class RowFiles(IndexedSource):
+    """A `MapDataset`. If the recipe's seed has shuffled it, another seed makes it another source.
+
+    Args:
+        rows: The data set.
+        options: Grain's `ReadOptions`.
+        checksum: Returns the checksum of a row.
+        is_mixed: Whether it is shuffled.
+    """
+
+    def __init__(self, rows: Any, options: Any, checksum: Callable[[Any], int], *, is_mixed: bool) -> None:
+        self._rows, self._options, self._checksum, self.is_mixed = rows, options, checksum, is_mixed
+        count = min(math.ceil(len(rows) / FILE_ROWS), ROW_FILES_MAX)
+        self.labels = [f"{index} of {len(rows)} rows" for index in range(count)]
+
+    def _start(self, file: int) -> int:
+        return file * len(self._rows) // len(self.labels)
+
+    def length(self, file: int) -> int:
+        return self._start(file + 1) - self._start(file)
+
+    def read(self, file: int, indices: np.ndarray) -> Iterable[Any]:
+        boxed = grain.MapDataset.source(self._start(file) + indices).map(lambda row: [self._rows[int(row)]])
+        return (row for [row] in boxed.to_iter_dataset(self._options))  # Grain would skip a bare None
+
+    def checksum(self, file: int) -> int | None:
+        return next((self._checksum(each.item) for each in self.chunks(Slice(file)) if each.samples), None)
+
+
+class Samples(grain.IterDataset):  # type: ignore[misc]
+    """An iterator as a data set of Grain."""
+
+    def __init__(self, samples: Iterator[Any]) -> None:
+        super().__init__()
+        self._samples = samples
+
+    def __iter__(self) -> Any:
+        return _Iterator(self._samples)
+
+
+class _Iterator(grain.DatasetIterator):  # type: ignore[misc]
+    """Has no state, because the run stores the position in the data."""
+
+    def __init__(self, samples: Iterator[Any]) -> None:
+        super().__init__()
+        self._samples = samples
+
+    def __next__(self) -> Any:
+        return next(self._samples)
+
+    def get_state(self) -> dict[str, Any]:
+        return {}
+
+    def set_state(self, state: dict[str, Any]) -> None:
+        pass

@@ -1,0 +1,94 @@
+"""Divides MaxText's Grain data: its own stages tokenize and pack what the readers of leased files yield."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Any
+
+import grain.python as grain
+import jax
+from maxtext.input_pipeline import grain_data_processing as loading
+from maxtext.input_pipeline import input_pipeline_utils, multihost_dataloading
+from maxtext.input_pipeline.synthetic_data_processing import PlaceHolderDataIterator
+
+from atoll.integrations.grain import RowFiles, Samples
+from atoll.learner.api import running_learners
+from atoll.learner.data.file_stream import Inputs, leased_batches
+from atoll.learner.data.sources import Chunk, FileSource, Raw, Slice, chunks_of
+
+
+def _checksum(row: Any) -> int:
+    return zlib.crc32(ascii(row).encode())
+
+
+def _record_sources(config: Any) -> Iterator[FileSource]:
+    """Yield the sources of a mix of ArrayRecord files. As in MaxText, each is shuffled as a whole."""
+    _, patterns, weights = loading._parse_arrayrecord_patterns(
+        config.grain_train_files, config.grain_train_mixture_config_path
+    )
+    options = grain.ReadOptions(config.grain_num_threads, config.grain_prefetch_buffer_size)
+    for pattern, weight in zip(patterns, weights := weights or [1.0], strict=True):
+        rows = grain.MapDataset.source(
+            grain.ArrayRecordDataSource(loading.find_data_files(pattern, config.hf_access_token))
+        )
+        rows = rows.shuffle(config.data_shuffle_seed) if config.enable_data_shuffling else rows
+        source = RowFiles(rows, options, _checksum, is_mixed=config.enable_data_shuffling)
+        source.weight = weight / sum(weights)
+        yield source
+
+
+class ParquetFiles(FileSource):
+    """Files that are read from their start, several at a time."""
+
+    def __init__(self, config: Any) -> None:
+        self._config, self.labels = config, loading.find_data_files(config.grain_train_files, config.hf_access_token)
+        self.shuffles, self.width = config.enable_data_shuffling, max(1, config.grain_num_threads)
+
+    def _rows(self, file: int) -> Iterator[Any]:
+        return iter(input_pipeline_utils.make_parquet_iter_dataset(self.labels[file], self._config.hf_access_token))
+
+    def chunks(self, part: Slice) -> Iterator[Chunk]:
+        return chunks_of(self._rows(part.file), part)
+
+    def process(self, raws: list[Raw], seed: int) -> Iterator[Any]:
+        rows, size = Samples(super().process(raws, seed)), self._config.grain_shuffle_buffer_size
+        return iter(
+            grain.experimental.WindowShuffleIterDataset(rows, window_size=size, seed=seed) if self.shuffles else rows
+        )
+
+    def checksum(self, file: int) -> int | None:
+        return next(map(_checksum, self._rows(file)), None)
+
+
+class SharedBatches(PlaceHolderDataIterator):  # type: ignore[misc]
+    """The `Files` of one process, and its iterator. Checkpoints skip this base class; the run stores the position."""
+
+    workers, prefetched = 1, 0
+
+    def __init__(self, config: Any, mesh: Any, process_indices: list[int]) -> None:
+        self._config, self._mesh = config, mesh
+        self.rank, self.ranks = process_indices.index(jax.process_index()), len(process_indices)
+        is_parquet = config.grain_file_type == "parquet"
+        self.sources: Sequence[FileSource] = [ParquetFiles(config)] if is_parquet else list(_record_sources(config))
+        self._batches, self._newest = leased_batches(self), None
+
+    def batches(self, inputs: Inputs, seed: int) -> Any:
+        config, sources = self._config, [Samples(inputs.samples(index)) for index in range(len(self.sources))]
+        return loading._get_pipeline_fn(config)(
+            dataset=grain.IterDataset.mix(sources, [each.weight for each in self.sources])
+            if sources[1:]
+            else sources[0],
+            config=config,
+            data_columns=config.train_data_columns,
+            tokenize=config.tokenize_train_data,
+            grain_worker_count=0,  # Grain's workers cannot receive the shared memory of a feed
+            grain_per_worker_buffer_size=1,
+        )
+
+    def __next__(self) -> Any:
+        self._newest = next(self._batches) if running_learners() else self._newest
+        return jax.tree.map_with_path(
+            partial(multihost_dataloading._form_global_array, global_mesh=self._mesh), self._newest
+        )

@@ -1,0 +1,92 @@
+"""Divides Megatron's indexed data. A file is a stretch of a data set's tokens, so sequence lengths may differ."""
+
+from __future__ import annotations
+
+import math
+import random
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
+
+import numpy as np
+from megatron.core.datasets.gpt_dataset import GPTDataset
+from torch.utils.data import ChainDataset, DataLoader
+
+from atoll.errors import ConfigError
+from atoll.learner.data.file_stream import can_lease
+from atoll.learner.data.permutation import rows_at
+from atoll.learner.data.sources import FileSource, IndexedSource
+from atoll.learner.pytorch.data.stream_files import LoaderFiles
+from atoll.learner.pytorch.parallel.parallelism import Place
+
+FILE_TOKENS, SMALL_FILE_TOKENS, SMALL_FILES_MAX = 2**27, 2**11, 64
+"""A small data set has smaller files, because sites with different sequence lengths cannot share one."""
+WIDTH = 8
+
+
+class TokenFiles(IndexedSource):
+    """One epoch of some `GPTDataset`s, whose documents the recipe's seed has shuffled."""
+
+    shuffles, width = True, WIDTH
+
+    def __init__(self, datasets: Sequence[Any], weight: float) -> None:
+        self.weight, self.is_mixed = weight, len(datasets) == 1
+        self._files: list[tuple[Any, range]] = []
+        self.labels: list[str] = []
+        for dataset in datasets:
+            dataset[0]  # it may load its indices only now
+            samples, tokens = len(dataset), int(dataset._get_num_tokens_per_epoch())
+            dataset.shuffle_index = range(samples)
+            count = max(math.ceil(tokens / FILE_TOKENS), min(SMALL_FILES_MAX, math.ceil(tokens / SMALL_FILE_TOKENS)))
+            for index in range(count):
+                self._files.append((dataset, range(index * samples // count, (index + 1) * samples // count)))
+                self.labels.append(f"{dataset.dataset_path} {dataset.config.random_seed} {index} of {count}")
+
+    def length(self, file: int) -> int:
+        return len(self._files[file][1])
+
+    def read(self, file: int, indices: np.ndarray) -> Iterable[Any]:
+        dataset, samples = self._files[file]
+        return (dataset[samples[row]] for row in rows_at(0, len(samples), len(samples), "")[indices].tolist())
+
+    def checksum(self, file: int) -> int:
+        dataset, _ = self._files[file]
+        return zlib.crc32(np.asarray(dataset.dataset.get(dataset.indices[0]), dtype=np.int64).tobytes())
+
+
+class Blend:
+    """Draws from its sources by their weights. Data sets without weights are one source, so there may be many."""
+
+    def __init__(self, dataset: Any) -> None:
+        datasets, weights = getattr(dataset, "datasets", [dataset]), np.array(getattr(dataset, "weights", [1.0]))
+        if not isinstance(datasets[0], GPTDataset):
+            raise ConfigError(
+                f"Atoll cannot divide Megatron's {type(datasets[0]).__name__}; use a GPTDataset, or give each site its "
+                "own data and pass --private-data"
+            )
+        shares, sizes = weights / weights.sum(), np.array([len(each) for each in datasets])
+        groups = (
+            [(datasets, 1.0)] if np.allclose(shares, sizes / sizes.sum()) else zip(zip(datasets), shares, strict=True)
+        )
+        self.sources: Sequence[FileSource] = [TokenFiles(group, float(share)) for group, share in groups]
+
+    def samples(self, inputs: Callable[[int], Iterator[Any]], seed: int) -> Iterator[Any]:
+        """Return the samples of the blend, given those of each source."""
+        sources, weights = [inputs(index) for index in range(len(self.sources))], [each.weight for each in self.sources]
+        chance = random.Random(seed)
+        while True:
+            yield next(*chance.choices(sources, weights))
+
+
+def shared_loader(dataset: Any, config: Any, place: Place) -> LoaderFiles:
+    """Return the `Files` of a training set that was built for one epoch. Raises ConfigError."""
+    blend, own = Blend(dataset), config.data.dataloader
+    loader = DataLoader(
+        ChainDataset([]), config.train.micro_batch_size, num_workers=own.num_workers, pin_memory=own.pin_memory
+    )
+    if not can_lease(files := LoaderFiles([loader, blend], blend, *place)):
+        raise ConfigError(
+            f"Atoll cannot divide {len(blend.sources)} weighted data sets among {place.ranks * files.workers} readers; "
+            "merge those of one kind with tools/merge_datasets.py, omit the weights, or use fewer --num-workers"
+        )
+    return files

@@ -1,0 +1,147 @@
+"""What every integration owes its user, and the parts that it need not write itself. It imports no framework.
+
+    data         Sites read different data, follow the run's schedule and length, and report true tokens and loss.
+    identity     A site is refused if it differs in its tokenizer, or in a setting that gives the weights a meaning.
+    restarts     A killed site resumes its optimizer, and one with an empty disk joins.
+    the end      The program's last checkpoint and last validation use the merged model.
+    optimizer    Weight decay, the translated recipe and rollbacks work.
+
+tests/integrations/test_contract.py checks these for each program.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import os
+import pkgutil
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from atoll.common.script_state import PRIVATE_DATA, own_folder
+from atoll.errors import ConfigError, JoinError
+from atoll.learner.notes import note
+from atoll.learner.options import DEFAULTS
+from atoll.protocol.model_settings import with_settings
+from atoll.protocol.ticket import access_to, source_of
+
+INNER_TOKENIZERS = ("tokenizer", "_tokenizer", "_tokenizer_model", "model")
+"""Attributes in which processors and the programs' own classes keep a library's tokenizer."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Program:
+    """Where a training program keeps the things that Atoll needs."""
+
+    length: Mapping[str, float]
+    """Its `steps` or its `epochs`; empty if it has neither."""
+    tokenizer: Any = None
+    settings: Mapping[str, object] = field(default_factory=dict)
+    """Those that change what the weights mean, by the names that the user knows. `atoll.join` adds Hugging Face's."""
+    options: Mapping[str, Any] = field(default_factory=dict)
+    """Fields of `JoinOptions` that follow from its settings."""
+    title: str = ""
+    """If given, the console says that Atoll has attached to it. Give it on one rank."""
+    folder: str = ""
+    """Where this learner saves."""
+
+    def join(self, join: Callable[..., Any], *model: Any, **given: Any) -> Any:
+        """Return `join(*model, **given)`, with the program's length and options unless they are given."""
+        options = given.get("options", DEFAULTS)
+        unset = {key: value for key, value in self.options.items() if getattr(options, key) == getattr(DEFAULTS, key)}
+        tokens = vocabulary_of(self.tokenizer)
+        settings = ({"the tokenizer's vocabulary": tokens} if tokens else {}) | dict(self.settings)
+        given["options"] = replace(
+            options, compatibility_tag=with_settings(options.compatibility_tag, settings), **unset
+        )
+        has_length = any(given.get(unit) for unit in ("epochs", "steps", "tokens"))
+        joined = join(*model, **given | ({} if has_length else dict(self.length)))
+        if self.title:
+            where = f", such as {self.folder}" * bool(self.folder)
+            note(f"attached to {self.title}; each learner saves to its own folder{where}")
+        return joined
+
+
+def vocabulary_of(tokenizer: Any, depth: int = 3) -> list[Any]:
+    """Return the tokens of Hugging Face, SentencePiece or tiktoken in the order of their ids; empty for any other."""
+    if hasattr(tokenizer, "id_to_piece"):
+        return [tokenizer.id_to_piece(index) for index in range(tokenizer.get_piece_size())]
+    ids = getattr(tokenizer, "_mergeable_ranks", None)
+    with contextlib.suppress(AttributeError, NotImplementedError):
+        ids = ids or tokenizer.get_vocab()
+    if isinstance(ids, Mapping) and ids:
+        return sorted(ids, key=lambda token: (ids[token], token))
+    inner = (getattr(tokenizer, name, None) for name in INNER_TOKENIZERS if depth)
+    return next(filter(None, (vocabulary_of(each, depth - 1) for each in inner if each is not None)), [])
+
+
+def check_release(title: str, requirement: str, interface: Mapping[str, str]) -> None:
+    """Exit with one line unless a program has the functions that its integration wraps or calls.
+
+    Args:
+        title: The program and its version.
+        requirement: The release that is tested, for pip.
+        interface: The names of the first parameters of each function, by "module:name".
+    """
+    for function, names in interface.items():
+        try:
+            found = [name for name in inspect.signature(pkgutil.resolve_name(function)).parameters if name != "self"]
+        except (ImportError, AttributeError):
+            found = None
+        if found is None or found[: len(names.split())] != names.split():
+            raise SystemExit(
+                f"atoll: cannot attach to {title}, whose {function.partition(':')[2]} is missing or has changed; pip "
+                f"install {requirement}, or pass --no-attach if your script calls atoll.join"
+            )
+
+
+def refuse(title: str, modes: Mapping[str, object]) -> None:
+    """Raise ConfigError for the first of these modes that is turned on. They could train wrongly in silence."""
+    if used := [name for name, is_on in modes.items() if is_on]:
+        raise ConfigError(
+            f"Atoll does not support {title} with {used[0]}; change that setting (docs/guide/programs.md)"
+        )
+
+
+def settings_named(config: Any, names: str) -> dict[str, object]:
+    """Return those of these attributes that a config has. Functions and enums count by their names."""
+    values = {name: getattr(config, name) for name in names.split() if hasattr(config, name)}
+    return {name: getattr(each, "__name__", getattr(each, "value", each)) for name, each in values.items()}
+
+
+def shares_data() -> bool:
+    """Return whether the run divides this learner's data."""
+    return not os.environ.get(PRIVATE_DATA)
+
+
+def expected_run(given: Mapping[str, Any]) -> str:
+    """Return the id of the run that a learner with these arguments will join; empty if only the syncer has it."""
+    try:
+        return access_to(source_of(given.get("address"))).run_id
+    except (ConfigError, JoinError):  # `atoll.join` waits for the run, or explains the error
+        return ""
+
+
+def checkpoint_folder(folder: str, name: str) -> str:
+    """Return the folder for a program that resumes any checkpoint in it. Each learner and each run needs its own."""
+    return os.path.join(own_folder(folder, name), expected_run({}))
+
+
+def own_name(text: str, name: str) -> str:
+    """Return the learner's variant of a name or an id, which may be that one already."""
+    return text if text.endswith(f"-{name}") else f"{text}-{name}"
+
+
+def name_tracker_runs(name: str) -> None:
+    """Keep learners from logging to the one run of Weights & Biases that the environment names."""
+    for variable in ("WANDB_RUN_ID", "WANDB_NAME"):
+        if os.environ.get(variable):
+            os.environ[variable] = own_name(os.environ[variable], name)
+
+
+def wrap(owner: Any, method: str, wrapper: Callable[..., Any]) -> None:
+    """Route calls of one object's method to `wrapper`, which receives the method as its first argument."""
+    inner = getattr(owner, method)
+    setattr(owner, method, functools.update_wrapper(functools.partial(wrapper, inner), inner))

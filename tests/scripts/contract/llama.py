@@ -1,0 +1,108 @@
+"""The contract's recipe for the programs that train a model of Hugging Face: llama.py trainer|lightning|accelerate."""
+
+import os
+import sys
+from pathlib import Path
+
+import torch
+import witness
+from torch.utils.data import DataLoader, Dataset
+from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
+
+
+class Rows(Dataset):
+    def __init__(self, count=witness.FILES * witness.FILE_ROWS):
+        self.tokenizer, self.count = AutoTokenizer.from_pretrained(witness.TOKENIZER), count
+
+    def __len__(self):
+        return self.count
+
+    def __getitem__(self, row):
+        ids = torch.tensor(self.tokenizer.encode(f"<s> {witness.text_of(*divmod(row, witness.FILE_ROWS))}"))
+        return {"input_ids": ids, "labels": ids}
+
+
+def llama():
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 1, "num_attention_heads": 2}
+    rope = {"rope_type": "default", "rope_theta": witness.THETA}
+    model = LlamaForCausalLM(LlamaConfig(vocab_size=1024, rope_parameters=rope, **sizes))
+
+    def watch(model, _, inputs, outputs):
+        if model.training:
+            witness.trained_on(inputs["input_ids"], outputs.loss.item())
+        else:
+            witness.write("validation", seen=model.model.embed_tokens.weight[witness.SEEN_TOKEN].tolist())
+
+    model.register_forward_hook(watch, with_kwargs=True)
+    return model
+
+
+def adamw(model):
+    optimizer = torch.optim.AdamW(model.parameters(), witness.LR, (0.9, witness.BETA2), 1e-8, witness.WEIGHT_DECAY)
+    return optimizer, torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / witness.STEPS)
+
+
+def with_trainer(model):
+    from transformers import Trainer, TrainingArguments
+
+    recipe = {"learning_rate": witness.LR, "adam_beta2": witness.BETA2, "weight_decay": witness.WEIGHT_DECAY}
+    every = {"save_steps": witness.SAVE_EVERY, "save_total_limit": 2, "eval_strategy": "steps", "eval_steps": 77}
+    quiet = {"report_to": [], "use_cpu": True, "disable_tqdm": True}
+    size = {"max_steps": witness.STEPS, "per_device_train_batch_size": witness.BATCH_ROWS}
+    args, rows = TrainingArguments("outputs", **recipe, **every, **quiet, **size), Rows()
+    trainer = Trainer(model, args, train_dataset=rows, eval_dataset=Rows(4), processing_class=rows.tokenizer)
+    trainer.train(resume_from_checkpoint=any(Path(args.output_dir).glob("checkpoint-*")))
+
+
+def with_lightning(model):
+    import lightning
+
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.model = model
+
+        def training_step(self, batch):
+            return self.model(**batch).loss
+
+        validation_step = training_step
+
+        def configure_optimizers(self):
+            optimizer, scheduler = adamw(self)
+            return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+    saving = lightning.pytorch.callbacks.ModelCheckpoint(
+        "outputs", save_last=True, every_n_train_steps=witness.SAVE_EVERY, enable_version_counter=False
+    )
+    quiet = {"logger": False, "enable_progress_bar": False, "num_sanity_val_steps": 0}
+    trainer = lightning.Trainer(max_steps=witness.STEPS, val_check_interval=77, callbacks=[saving], **quiet)
+    trainer.fit(
+        Module(), DataLoader(Rows(), witness.BATCH_ROWS, shuffle=True), DataLoader(Rows(4), 4), ckpt_path="last"
+    )
+
+
+def with_accelerate(model):
+    from accelerate import Accelerator
+
+    from atoll.integrations.accelerate import run_epochs
+
+    accelerator, folder = Accelerator(cpu=True), Path("outputs", os.environ["ATOLL_NAME"])
+    loader = DataLoader(Rows(), witness.BATCH_ROWS, shuffle=True)
+    model, optimizer, scheduler, loader = accelerator.prepare(model, *adamw(model), loader)
+    if (folder / "state").exists():
+        accelerator.load_state(folder / "state")
+    for _ in run_epochs(accelerator, steps=witness.STEPS):
+        for step, batch in enumerate(loader, 1):
+            accelerator.backward(model(**batch).loss)
+            optimizer.step()
+            scheduler.step()
+            optimizer.zero_grad()
+            if step % witness.SAVE_EVERY == 0:
+                accelerator.save_state(folder / "state")
+    accelerator.save_state(folder / "state")
+    model.eval()(**next(iter(DataLoader(Rows(4), 4))))
+
+
+witness.watch_torch()
+globals()[f"with_{sys.argv[1]}"](llama())

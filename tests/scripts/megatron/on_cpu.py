@@ -1,0 +1,117 @@
+"""Lets Megatron run on CPUs and Python 3.11, with the PyTorch that Atoll pins. Nothing here is about Atoll."""
+
+import contextlib
+import functools
+import os
+import sys
+import typing
+from importlib.machinery import ModuleSpec
+from types import SimpleNamespace
+from unittest.mock import MagicMock
+
+os.environ["TORCHDYNAMO_DISABLE"] = "1"
+
+import torch
+import torch._inductor.compile_fx  # PyTorch must not take the stand-in below for Triton
+import torch.utils.flop_counter
+import typing_extensions
+
+FACTORIES = "tensor empty zeros ones full arange rand randn as_tensor empty_like zeros_like ones_like full_like"
+
+
+class StandIn:
+    """An import finder that stands in for Triton, whose kernels no recipe here calls."""
+
+    def find_spec(self, name, path=None, target=None):
+        return ModuleSpec(name, self, is_package=True) if name.partition(".")[0] == "triton" else None
+
+    def create_module(self, spec):
+        return MagicMock(__version__="0", CUDAOptions=type("CUDAOptions", (), {"__dataclass_fields__": {}}))
+
+    def exec_module(self, module):
+        pass
+
+
+class Idle(contextlib.nullcontext):
+    """A stream or an event."""
+
+    def __init__(self, *_, **__):
+        super().__init__()
+
+    def __getattr__(self, name):
+        return Idle
+
+
+def _on_cpu(value):
+    is_cuda = isinstance(value, str | torch.device) and str(value).startswith("cuda")
+    return "cpu" if is_cuda else value
+
+
+def without_cuda(function):
+    @functools.wraps(function)
+    def call(*args, pin_memory=False, **kwargs):
+        return function(*map(_on_cpu, args), **{name: _on_cpu(value) for name, value in kwargs.items()})
+
+    return call
+
+
+def for_megatron(value, otherwise):
+    """Return a function whose result depends on its caller."""
+    return lambda *_, **__: value if sys._getframe(1).f_globals["__name__"].startswith("megatron") else otherwise
+
+
+def patch_torch():
+    for name in FACTORIES.split():
+        setattr(torch, name, without_cuda(getattr(torch, name)))
+    tensor, cuda, type_name = torch.Tensor, torch.cuda, torch.Tensor.type
+    tensor.to, tensor.cuda = without_cuda(tensor.to), lambda self, *_, **__: self
+    tensor.record_stream = lambda *_: None
+    tensor.type = lambda self, *args: type_name(self, *args) if args else type_name(self).replace(".", ".cuda.")
+    cuda.is_available, cuda.device_count = for_megatron(True, False), for_megatron(1, 0)
+    cuda.current_device = lambda: "cpu"
+    cuda.Stream = cuda.Event = cuda.stream = cuda.current_stream = cuda.default_stream = Idle
+    cuda.get_device_properties = lambda *_: SimpleNamespace(major=8, minor=0, total_memory=1, name="CPU")
+    cuda.get_device_capability = lambda *_: (8, 0)
+    cuda.memory_stats = lambda *_: {}
+    counters = "memory_allocated max_memory_allocated memory_reserved max_memory_reserved device_memory_used"
+    for name in f"set_device synchronize empty_cache is_current_stream_capturing {counters}".split():
+        setattr(cuda, name, lambda *_, **__: 0)
+    cuda.manual_seed, cuda.get_rng_state = torch.default_generator.manual_seed, lambda *_: torch.get_rng_state()
+    cuda.set_rng_state = lambda state, *_: torch.set_rng_state(state)
+    exchange = torch.distributed.all_to_all_single
+    torch.distributed.all_to_all_single = lambda *args, **kwargs: exchange(
+        *args, **{name: each.tolist() if hasattr(each, "tolist") else each for name, each in kwargs.items()}
+    )
+
+
+def with_state(save):
+    """PyTorch's Adam has no state before its first step, but Megatron needs one to load a checkpoint."""
+
+    def state_dict(optimizer):
+        for each in (each for group in optimizer.optimizer.param_groups for each in group["params"]):
+            moments = {name: torch.zeros_like(each) for name in ("exp_avg", "exp_avg_sq")}
+            state = optimizer.optimizer.state.setdefault(each, moments | {"step": torch.tensor(0.0)})
+            state["step"] = state["step"].clone()
+        return save(optimizer)
+
+    return state_dict
+
+
+def patch():
+    typing.override = typing_extensions.override
+    sys.meta_path.append(StandIn())
+    from megatron.core.models.common.embeddings import rotary_pos_embedding
+    from megatron.core.optimizer import DistributedOptimizer
+    from megatron.core.tensor_parallel import random
+    from megatron.training import initialize, training
+
+    patch_torch()
+    rotary_pos_embedding.torch = SimpleNamespace(**vars(torch) | {"device": lambda *_: torch.device("cpu")})
+    random._get_cuda_rng_state = lambda *_, **__: torch.get_rng_state()
+    random._set_cuda_rng_state = lambda state, *_, **__: torch.set_rng_state(state)
+    initialize._compile_dependencies = training.warmup_training_kernels = lambda *_, **__: None
+    training.set_jit_fusion_options = lambda *_, **__: None
+    DistributedOptimizer.state_dict = with_state(DistributedOptimizer.state_dict)
+
+
+patch()

@@ -1,0 +1,106 @@
+"""The contract's recipe in Megatron, whose wheel lacks this script. Further arguments are Megatron's.
+
+`pretrain_gpt.py prepare` writes the data.
+"""
+
+import os
+import sys
+from functools import partial
+
+import on_cpu  # noqa: F401
+
+# isort: split
+import torch
+import witness
+from megatron.core import parallel_state as ranks
+from megatron.core.datasets.indexed_dataset import IndexedDatasetBuilder
+from megatron.core.enums import ModelType
+from megatron.core.utils import unwrap_model
+from megatron.training import argument_utils, pretrain, training
+from megatron.training.arguments import parse_and_validate_args
+from megatron.training.datasets.providers import build_gpt_datasets
+from megatron.training.global_vars import set_run_config
+from megatron.training.losses import language_model_loss
+from tokenizers import Tokenizer
+
+RECIPE = f"""
+    --num-layers 2 --hidden-size 32 --num-attention-heads 4 --swiglu --disable-bias-linear --normalization RMSNorm
+    --position-embedding-type rope --rotary-base {witness.THETA} --max-position-embeddings 64
+    --attention-dropout 0 --hidden-dropout 0 --bf16 --use-distributed-optimizer
+    --seq-length {witness.SEQUENCE_TOKENS} --micro-batch-size 2 --global-batch-size 4 --train-iters {witness.STEPS}
+    --lr {witness.LR} --lr-decay-style linear --adam-beta2 {witness.BETA2} --weight-decay {witness.WEIGHT_DECAY}
+    --tokenizer-type HuggingFaceTokenizer --tokenizer-model {witness.TOKENIZER}
+    --data-path 3 data/first 1 data/second --split 99,1,0 --num-workers 0 --eval-iters 1 --eval-interval 77
+    --save outputs --load outputs --save-interval {witness.SAVE_EVERY} --log-interval 10
+    --distributed-backend gloo --transformer-impl local --no-persist-layer-norm --no-gradient-accumulation-fusion
+    --no-masked-softmax-fusion --no-rope-fusion
+"""
+
+
+NOISE = torch.randint(1000, (2, witness.SEQUENCE_TOKENS + 1), generator=torch.Generator().manual_seed(0))
+
+
+def prepare():
+    tokenizer, half = Tokenizer.from_file("tokenizer/tokenizer.json"), witness.FILES // 2
+    for name, files in (("first", range(half)), ("second", range(half, witness.FILES))):
+        builder = IndexedDatasetBuilder(f"data/{name}.bin")
+        for file, line in ((file, line) for file in files for line in range(witness.FILE_ROWS)):
+            builder.add_document(
+                torch.tensor(ids := tokenizer.encode(f"<s> {witness.text_of(file, line)}").ids), [len(ids)]
+            )
+        builder.finalize(f"data/{name}.idx")
+
+
+def datasets(sizes, vp_stage=None):
+    return build_gpt_datasets(sizes, vp_stage)
+
+
+datasets.is_distributed = True
+
+
+def batch_of(iterator, model):
+    """As in Megatron's script, the first and the last stage read, on the first rank of tensor parallelism."""
+    if not (model.pre_process or model.post_process):
+        return {"tokens": None, "labels": None, "loss_mask": None, "position_ids": None}
+    group = ranks.get_tensor_model_parallel_group()
+    batch = [next(iterator) if group.rank() == 0 else None]
+    torch.distributed.broadcast_object_list(batch, group=group, group_src=0, device=torch.device("cpu"))
+    return batch[0]
+
+
+def note_model(kind, model):
+    if (inner := unwrap_model(model)).pre_process:
+        witness.write(kind, seen=inner.embedding.word_embeddings.weight[witness.SEEN_TOKEN].tolist())
+
+
+def save(iteration, model, *args, save_checkpoint=training.save_checkpoint, **kwargs):
+    save_checkpoint(iteration, model, *args, **kwargs)
+    note_model("saved", model[0])
+
+
+def forward_step(iterator, model):
+    batch, is_first = batch_of(iterator, inner := unwrap_model(model)), ranks.get_tensor_model_parallel_rank() == 0
+    if not model.training:  # all sites validate on the same noise, whose loss depends on every weight
+        batch["tokens"], batch["labels"] = NOISE[:, :-1], NOISE[:, 1:]
+    output = model(batch["tokens"], batch["position_ids"], None, labels=batch["labels"])
+    if is_first and model.training and inner.pre_process:
+        witness.write("input", ids=batch["tokens"].tolist())
+    if is_first and model.training and inner.post_process:
+        witness.trained_on(batch["tokens"], output.detach().float().mean())
+    if is_first and not model.training:
+        note_model("validation", model)
+    if is_first and not model.training and inner.post_process:
+        witness.write("noise", losses=output.flatten().tolist())
+    return output, partial(language_model_loss, batch["loss_mask"])
+
+
+if sys.argv[1:] == ["prepare"]:
+    prepare()
+else:
+    os.environ["CUDA_DEVICE_MAX_CONNECTIONS"], sys.argv[1:1] = "1", RECIPE.split()
+    training.save_checkpoint = save
+    witness.watch_torch()
+    args = parse_and_validate_args()
+    model, data = argument_utils.gpt_config_from_args(args), argument_utils.gpt_data_config_from_args(args)
+    set_run_config(config := argument_utils.pretrain_cfg_container_from_args(args, model, data_cfg=data))
+    pretrain(config, datasets, ModelType.encoder_or_decoder, forward_step)
