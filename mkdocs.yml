@@ -6,6 +6,7 @@ nav:
   - Start: README.md
   - Adopt:
       - Pretrain across sites: guide/pretraining.md
+      - Megatron, MaxText and other programs: guide/programs.md
       - Your training loop: guide/training-loop.md
       - TRL, Trainer, Lightning, Accelerate: guide/hugging-face.md
       - Several GPUs per learner: guide/multi-gpu.md
