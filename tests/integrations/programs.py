@@ -16,7 +16,6 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from tokenizers import Tokenizer, models, pre_tokenizers
-from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 import atoll
 from tests.ports import free_port
@@ -33,7 +32,7 @@ class Program(NamedTuple):
     script: tuple[str | Path, ...]
     theta: str
     """Its name for the base of RoPE."""
-    saved: Callable[[Path], dict[str, torch.Tensor]] | None = None
+    saved: Callable[[Lab, Path], dict[str, torch.Tensor]] | None = None
     """Loads the newest checkpoint in a site's folder. None: the script records what it saves."""
     needs: Path = PREFIX
     launcher: str = ""
@@ -48,19 +47,21 @@ def _newest(folder: Path, pattern: str) -> Path:
     return max(folder.glob(pattern), key=lambda path: path.stat().st_mtime_ns)
 
 
-def _titan_saved(folder: Path) -> dict[str, torch.Tensor]:
-    dcp_to_torch_save(_newest(folder, "checkpoint/*/step-*"), folder / "saved.pt")
+def _titan_saved(lab: Lab, folder: Path) -> dict[str, torch.Tensor]:
+    """The PyTorch that has written a checkpoint must convert it."""
+    converter = sys.executable, "-m", "torch.distributed.checkpoint.format_utils", "dcp_to_torch"
+    lab.finish(lab.start(*converter, _newest(folder, "checkpoint/*/step-*"), folder / "saved.pt"))
     return torch.load(folder / "saved.pt")
 
 
-def _weights(folder: Path) -> dict[str, torch.Tensor]:
+def _weights(_: Lab, folder: Path) -> dict[str, torch.Tensor]:
     return load_file(_newest(folder, "*/model.safetensors"))
 
 
 LLAMA = sys.executable, SCRIPTS / "contract/llama.py"
 PROGRAMS = {
     "trainer": Program((*LLAMA, "trainer"), "rope_theta", _weights),
-    "lightning": Program((*LLAMA, "lightning"), "rope_theta", lambda at: torch.load(at / "last.ckpt")["state_dict"]),
+    "lightning": Program((*LLAMA, "lightning"), "rope_theta", lambda _, at: torch.load(at / "last.ckpt")["state_dict"]),
     "accelerate": Program((*LLAMA, "accelerate"), "rope_theta", _weights),
     "torchtitan": Program(
         (SCRIPTS / "titan/on_cpu.py", "--module", "contract", "--config", "recipe"),
@@ -195,7 +196,7 @@ class Lab(contextlib.ExitStack):
     def saved(self, site: str) -> list[float]:
         if self.program.saved is None:
             return self.events("saved", f"{site}.0")[-1]["seen"]
-        return embedding_in(self.program.saved(self.folder / "outputs" / site))
+        return embedding_in(self.program.saved(self, self.folder / "outputs" / site))
 
 
 def _end(process: subprocess.Popen[bytes]) -> None:

@@ -83,7 +83,10 @@ def test_torchtitan__on_a_newer_pytorch__ends_with_the_merged_model(degree: str,
     monkeypatch.setenv("MODEL", "experts" if degree == "expert" else "dense")
     with Lab("torchtitan", tmp_path, 160, newer) as lab:
         train_through_a_kill(lab, "--config split", "", DEGREE=degree)
-        saved, merged = lab.program.saved(tmp_path / "outputs/b"), load_file(tmp_path / "run/model/model.safetensors")
+        saved, merged = (
+            lab.program.saved(lab, tmp_path / "outputs/b"),
+            load_file(tmp_path / "run/model/model.safetensors"),
+        )
         assert {name for name in merged if not torch.equal(saved[name], merged[name])} == set()
 
 
@@ -92,6 +95,7 @@ def test_one_site_with_plain_averaging__has_the_losses_of_the_program_alone(name
     with Lab(name, tmp_path, steps=96) as lab:
         lab.finish(lab.start(*lab.command()))
         (tmp_path / "outputs").rename(tmp_path / "outputs alone")
+        lab.set_pace(0.2)  # an update that is many steps late would be damped
         options = "--listen", "127.0.0.1:0", "--merge", "average", "--private-data"
         lab.finish(lab.atoll("run", "--run", "run", *options, "--", *lab.command()))
         alone, attached = ([each["loss"] for each in lab.events("batch", f"{site}.0")] for site in ("alone", "l1"))

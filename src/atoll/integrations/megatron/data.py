@@ -6,6 +6,7 @@ import math
 import random
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain, repeat
 from typing import Any
 
 import numpy as np
@@ -76,6 +77,14 @@ class Blend:
         chance = random.Random(seed)
         while True:
             yield next(*chance.choices(sources, weights))
+
+
+def endless_loader(build: Callable[[Any, int], Any], dataset: Any, consumed_samples: int) -> Any:
+    """Repeat validation data or private data, because a learner may make more steps than the recipe has."""
+
+    if (whole := build(dataset, 0)) is None or not any(whole.batch_sampler):
+        return whole
+    return chain(build(dataset, consumed_samples % len(dataset)), chain.from_iterable(repeat(whole)))
 
 
 def shared_loader(dataset: Any, config: Any, place: Place) -> LoaderFiles:

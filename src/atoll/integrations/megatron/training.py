@@ -21,7 +21,7 @@ from megatron.training.callbacks import Callback, normalize_callbacks
 import atoll
 from atoll.common.script_state import own_folder
 from atoll.integrations.attach import attaches, has_trained
-from atoll.integrations.megatron.data import shared_loader
+from atoll.integrations.megatron.data import endless_loader, shared_loader
 from atoll.integrations.megatron.shards import declare_shards
 from atoll.integrations.program import (
     Program,
@@ -102,8 +102,9 @@ class Attached(Callback):  # type: ignore[misc]
         tensor_ranks = config.model.transformer.tensor_model_parallel_size
         config.model.make_vocab_size_divisible_by *= math.lcm(TENSOR_RANKS, tensor_ranks) // tensor_ranks
         config.scheduler.override_opt_param_scheduler = not config.scheduler.use_checkpoint_opt_param_scheduler
+        if config.data.dataloader.dataloader_type in (None, "single") and not config.validation.full_validation:
+            wrap(training, "build_pretraining_data_loader", endless_loader)
         if shares_data():
-            config.data.dataloader.dataloader_type = "cyclic"  # a learner may validate more often than it would alone
             provider = arguments["train_valid_test_dataset_provider"]
             datasets = functools.update_wrapper(functools.partial(self._datasets, provider), provider)
             arguments |= {
