@@ -354,8 +354,8 @@ def check_weights(run, line, ready, first, last):
         weights, scale = [m["weight"] for m in line["merged"]], min(1.0, line["scale"])
         share = math.fsum(m["weight"] / m["clip"] ** 2 for m in line["merged"]) / line["backlog_weight"]
         close(share, scale, f"slot {slot}: share of the backlog")
-    must(line["backlog_weight"] or not line["adopts"], f"slot {slot} adopts a model without an outage")
-    given = (1.0, 0.0) if line["adopts"] else (run.at(slot)["outer_lr"], run.at(slot)["outer_momentum"])
+    must(line["backlog_weight"] or not line["adopted"], f"slot {slot} adopts a model without an outage")
+    given = (1.0, 0.0) if line["adopted"] else (run.at(slot)["outer_lr"], run.at(slot)["outer_momentum"])
     rates = [scale, *(auto if value == -1 else value for auto, value in zip((lr, mu), given))]
     must(weights == [m["weight"] for m in line["merged"]], f"slot {slot}: a weight is wrong, they must be {weights}")
     must(rates == [line["scale"], line["lr"], line["momentum"]], f"slot {slot}: scale and rates must be {rates}")
@@ -464,12 +464,12 @@ class Fragment:
         sent = [check_input(run, slot, self.p, m, self.version[1], seen) for m in line["merged"]]
         deltas, anchor = [-flat for flat, _, _ in sent], shadow[:n].to(run.payload).float()
         clips, decays = redo_clips(run, line), [decay for _, _, decay in sent]
-        rule = "average" if line["adopts"] else run.set["merge"]
+        rule = "average" if line["adopted"] else run.set["merge"]
         delta, kept = merge(deltas, weights, layout, rule, clips, line["scale"], anchor, decays)
         if rule == "orthogonalize":
             delta = check_orthogonalized(run, line, delta, theta, momentum)
         stepped, buf = nesterov(theta[:n] * kept, momentum[:n], delta, line["lr"], line["momentum"])
-        buf = torch.zeros_like(buf) if line["adopts"] else buf
+        buf = torch.zeros_like(buf) if line["adopted"] else buf
         buffers = weighted_sum([held for _, held, _ in sent], [w / add(weights) for w in weights]).float()
         theta, self.momentum = torch.cat((stepped, buffers)), torch.cat((buf, momentum[n:]))
         shadow = follow(shadow, theta, layout, n, line["bits"])

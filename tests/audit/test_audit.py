@@ -304,7 +304,7 @@ def test_it_passes_on_a_run_that_adopts_one_model_after_an_outage(tmp_path: Path
         wait_for(lambda: fewest_steps() > before + APART_STEPS + 100, "a long outage", of=launcher)
         os.kill(syncer, signal.SIGCONT)
     assert (launcher.returncode, audit(run)) == (0, None)
-    assert any(line["adopts"] for line in AUDIT.Run(run).kind("slotline"))
+    assert any(line["adopted"] for line in AUDIT.Run(run).kind("slotline"))
 
 
 def test_it_fails_on_a_changed_model(copy: Path) -> None:

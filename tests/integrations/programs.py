@@ -26,7 +26,7 @@ SCRIPTS, PREFIX = Path(__file__).parent.parent / "scripts", Path(sys.prefix)
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1")
 
 
-class Program(NamedTuple):
+class Setup(NamedTuple):
     """How to start a program, and where it keeps what the tests look at."""
 
     script: tuple[str | Path, ...]
@@ -60,17 +60,17 @@ def _weights(_: Lab, folder: Path) -> dict[str, torch.Tensor]:
 
 LLAMA = sys.executable, SCRIPTS / "contract/llama.py"
 PROGRAMS = {
-    "trainer": Program((*LLAMA, "trainer"), "rope_theta", _weights),
-    "lightning": Program((*LLAMA, "lightning"), "rope_theta", lambda _, at: torch.load(at / "last.ckpt")["state_dict"]),
-    "accelerate": Program((*LLAMA, "accelerate"), "rope_theta", _weights),
-    "torchtitan": Program(
+    "trainer": Setup((*LLAMA, "trainer"), "rope_theta", _weights),
+    "lightning": Setup((*LLAMA, "lightning"), "rope_theta", lambda _, at: torch.load(at / "last.ckpt")["state_dict"]),
+    "accelerate": Setup((*LLAMA, "accelerate"), "rope_theta", _weights),
+    "torchtitan": Setup(
         (SCRIPTS / "titan/on_cpu.py", "--module", "contract", "--config", "recipe"),
         "rope.theta",
         _titan_saved,
         PREFIX / "titan",
         "torchrun",
     ),
-    "megatron": Program(
+    "megatron": Setup(
         (SCRIPTS / "megatron/pretrain_gpt.py",),
         "rotary_base",
         needs=PREFIX / "megatron",
@@ -78,7 +78,7 @@ PROGRAMS = {
         split=("--tensor-model-parallel-size", "2"),
         prepares=True,
     ),
-    "maxtext": Program(
+    "maxtext": Setup(
         (PREFIX / "maxtext/bin/python", SCRIPTS / "maxtext/train.py"),
         "rope_max_timescale",
         needs=PREFIX / "maxtext",

@@ -107,13 +107,33 @@ def test_after_a_very_long_outage__the_run_takes_one_model__unless_data_is_priva
     world.at(50 * S, lambda: interrupt(world, kind, 1600 * S))
     world.run()
     taken = defaultdict[tuple[str, int], float](float)
-    for line in filter(lambda line: line.adopts, world.records(SlotLine)):
+    for line in filter(lambda line: line.adopted, world.records(SlotLine)):
         assert (line.lr, line.momentum) == (1, 0)
         for each in (each for each in line.merged if each.c_steps > 1500):
             taken[each.id.session.name, line.fragment] += each.weight / line.backlog_weight
     whole = [name for (name, _), share in taken.items() if share > 0.999]
     assert (len(whole), len(set(whole)), round(sum(taken.values()), 3)) == ((0, 0, 0) if private else (4, 1, 4))
-    assert not any(line.adopts for line in world.records(SlotLine)[-20:])
+    assert not any(line.adopted for line in world.records(SlotLine)[-20:])
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_adopted_model__is_of_a_fast_learner__in_all_fragments__even_if_the_syncer_restarts(restarts: bool) -> None:
+    slow = LearnerSpec(name="slow", step_ns=10 * S, up_bytes_per_s=250_000, down_bytes_per_s=250_000)
+    fast = equal(3, step_ns=S, up_bytes_per_s=60_000, down_bytes_per_s=250_000)
+    world = World(seed=1, learners=[*fast, slow], fragments=4, fragment_values=150_000, steps=1500)
+
+    def taken() -> list[tuple[str, int]]:
+        long = [(line, each) for line in world.records(SlotLine) for each in line.merged if each.c_steps > 100]
+        return [(e.id.session.name, line.fragment) for line, e in long if e.weight > 0.9 * line.backlog_weight > 0]
+
+    world.at(50 * S, lambda: world.syncer.die(1100 * S))
+    world.run_until(lambda: bool(taken()), limit_s=3000)
+    if restarts:
+        world.syncer.die(5 * S)
+    world.run()
+    [name] = {name for name, _ in taken()}
+    assert name != "slow"
+    assert {fragment for _, fragment in taken()} == {0, 1, 2, 3}
 
 
 def disturbed(learners: list[LearnerSpec], steps: int, *faults: tuple[str, str, int, int]) -> World:

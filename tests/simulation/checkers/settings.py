@@ -81,7 +81,7 @@ class Settings:
                 if wanted[name] == AUTO_RATE
                 else value == wanted[name]
             )
-            assert fits or line.adopts, f"slot {line.slot} was merged with {name}={value}, not {wanted[name]}"
+            assert fits or line.adopted, f"slot {line.slot} was merged with {name}={value}, not {wanted[name]}"
         if self._world.config.weighting == "paper":
             assert rates.scale == len(now) / len(active), f"slot {line.slot} has the scale {rates.scale}"
             assert all(m.weight == m.c_tokens * (m.c_tokens / m.c_steps) for m in line.merged), "the paper's weights"

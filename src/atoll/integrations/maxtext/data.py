@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import zlib
 from collections.abc import Iterator, Sequence
 from functools import partial
@@ -28,14 +29,17 @@ def _record_sources(config: Any) -> Iterator[FileSource]:
     _, patterns, weights = loading._parse_arrayrecord_patterns(
         config.grain_train_files, config.grain_train_mixture_config_path
     )
-    options = grain.ReadOptions(config.grain_num_threads, config.grain_prefetch_buffer_size)
+    storage = config.grain_index_storage_option
     for pattern, weight in zip(patterns, weights := weights or [1.0], strict=True):
+        files, share = loading.find_data_files(pattern, config.hf_access_token), weight / sum(weights)
         rows = grain.MapDataset.source(
-            grain.ArrayRecordDataSource(loading.find_data_files(pattern, config.hf_access_token))
+            grain.ArrayRecordDataSource(files, storage and {"index_storage_option": storage})
         )
+        sizes = config.grain_num_threads, config.grain_prefetch_buffer_size  # these are for the whole mix
+        options = grain.ReadOptions(*(math.ceil(share * size) for size in sizes))
         rows = rows.shuffle(config.data_shuffle_seed) if config.enable_data_shuffling else rows
         source = RowFiles(rows, options, _checksum, is_mixed=config.enable_data_shuffling)
-        source.weight = weight / sum(weights)
+        source.weight = share
         yield source
 
 

@@ -42,6 +42,8 @@ SETTINGS = """
     rope_linear_scaling_factor rope_min_timescale rope_max_timescale local_rope_max_timescale global_rope_max_timescale
     global_rope_proportion local_rope_proportion rope_factor mscale rope_interleave rope_attention_scaling
     num_experts_per_tok norm_topk_prob routed_scaling_factor routed_score_func n_routing_groups topk_routing_group
+    original_max_position_embeddings beta_fast beta_slow rope_truncate partial_rotary_factor nope_layer_interval
+    temperature_tuning
 """
 UNTESTED = """
     enable_diloco elastic_enabled enable_single_controller colocated_python_data_input using_pipeline_parallelism
@@ -67,6 +69,7 @@ def _untested_modes(config: Any) -> dict[str, object]:
         "moe_dropless_fallback=step": config.moe_dropless_fallback == "step",
         "expansion_factor_real_data": config.expansion_factor_real_data > 0,
         f"dataset_type={kind}, {remedy}": shares_data() and kind not in ("grain", "synthetic"),
+        f"hf_path, {remedy}": shares_data() and kind == "grain" and not config.grain_train_files,
         f"grain_file_type={files}, {remedy}": shares_data() and files not in ("arrayrecord", "parquet"),
     }
 

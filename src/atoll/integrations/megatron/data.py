@@ -6,11 +6,13 @@ import math
 import random
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import chain, repeat
 from typing import Any
 
 import numpy as np
 from megatron.core.datasets.gpt_dataset import GPTDataset
+from megatron.training.datasets.data_samplers import build_pretraining_data_loader
 from torch.utils.data import ChainDataset, DataLoader
 
 from atoll.errors import ConfigError
@@ -48,7 +50,8 @@ class TokenFiles(IndexedSource):
 
     def read(self, file: int, indices: np.ndarray) -> Iterable[Any]:
         dataset, samples = self._files[file]
-        return (dataset[samples[row]] for row in rows_at(0, len(samples), len(samples), "")[indices].tolist())
+        rows = rows_at(0, len(samples), len(samples), "")[indices].tolist()
+        return (partial(dataset.__getitem__, samples[row]) for row in rows)  # a sample has a mask of length squared
 
     def checksum(self, file: int) -> int:
         dataset, _ = self._files[file]
@@ -76,7 +79,7 @@ class Blend:
         sources, weights = [inputs(index) for index in range(len(self.sources))], [each.weight for each in self.sources]
         chance = random.Random(seed)
         while True:
-            yield next(*chance.choices(sources, weights))
+            yield next(*chance.choices(sources, weights))()
 
 
 def endless_loader(build: Callable[[Any, int], Any], dataset: Any, consumed_samples: int) -> Any:
@@ -89,10 +92,9 @@ def endless_loader(build: Callable[[Any, int], Any], dataset: Any, consumed_samp
 
 def shared_loader(dataset: Any, config: Any, place: Place) -> LoaderFiles:
     """Return the `Files` of a training set that was built for one epoch. Raises ConfigError."""
-    blend, own = Blend(dataset), config.data.dataloader
-    loader = DataLoader(
-        ChainDataset([]), config.train.micro_batch_size, num_workers=own.num_workers, pin_memory=own.pin_memory
-    )
+    blend, own = Blend(dataset), build_pretraining_data_loader(dataset, 0)
+    options = {name: getattr(own, name) for name in ("num_workers", "pin_memory", "worker_init_fn")}
+    loader = DataLoader(ChainDataset([]), config.train.micro_batch_size, **options)
     if not can_lease(files := LoaderFiles([loader, blend], blend, *place)):
         raise ConfigError(
             f"Atoll cannot divide {len(blend.sources)} weighted data sets among {place.ranks * files.workers} readers; "

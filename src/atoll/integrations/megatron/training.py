@@ -7,6 +7,7 @@ import functools
 import inspect
 import itertools
 import math
+import signal
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -84,6 +85,8 @@ def _untested_modes(config: Any, arguments: dict[str, Any]) -> dict[str, object]
         > 1,
         "in-process restarts": arguments.get("inprocess_call_wrapper"),
         "a pg_collection of your own": arguments.get("pg_collection"),
+        "--dataloader-fast-cache-load": getattr(args, "dataloader_fast_cache_load", None) and shares_data(),
+        "--dataloader-defer-npy-index-mmap": getattr(args, "dataloader_defer_npy_index_mmap", None) and shares_data(),
         "a next_train_iterator of your own": arguments.get("next_train_iterator") and shares_data(),
     }
 
@@ -96,6 +99,7 @@ class Attached(Callback):  # type: ignore[misc]
         self._config, self.cleanup = config, contextlib.ExitStack()
         self._learner: Any = None
         self._dataset: Any = None
+        self._exit: SystemExit | None = None
         self._readers: list[bool] = []
         """Whether each of this rank's chunks of the model reads batches."""
         self._separate_outputs(learner_name(None))
@@ -131,6 +135,7 @@ class Attached(Callback):  # type: ignore[misc]
         )
         if resumed := resumable(newest):
             saving.load, saving.finetune, saving.load_optim = saving.save, False, saving.save_optim
+            saving.ckpt_step = None
         self.cleanup.enter_context(blaming(resumed, lambda: self._learner))
 
     def on_data_init_start(self, context: Any) -> None:
@@ -193,10 +198,21 @@ class Attached(Callback):  # type: ignore[misc]
         loss = losses.get("lm loss", next(iter(losses.values()), None))
         metrics = None if context.grad_norm is None else {"grad_norm": context.grad_norm}
         generation = learner.generation
-        learner.step(rows * config.model.transformer.max_seq_length_per_sample, loss, context.skipped_iter, metrics)
+        try:
+            learner.step(rows * config.model.transformer.max_seq_length_per_sample, loss, context.skipped_iter, metrics)
+        except SystemExit as end:
+            if not config.train.exit_signal_handler or config.train.exit_signal != signal.SIGTERM:
+                raise
+            self._exit = end  # Megatron has received the signal too, and saves first
+            return
         if not learner.running or learner.generation != generation:  # other updates can wait for the next step
             context.optimizer.quantize_and_sync_model_params_from_main_params()
         self._follow(context, context.train_state.iteration + 1)
+
+    def on_train_end(self, context: Any) -> None:
+        """Keep the exit status of a preemption, for which Megatron would report success."""
+        if self._exit is not None:
+            raise self._exit
 
     def _follow(self, context: Any, iteration: int) -> None:
         """Show Megatron the run's place in the schedule, and its end."""

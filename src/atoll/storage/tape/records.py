@@ -197,6 +197,13 @@ class TrafficLine:
     """Largest width of the bands that are orthogonalized."""
 
 
+class Adoption(NamedTuple):
+    """The newest slot that took a session's model after a long outage."""
+
+    slot: int
+    session: SessionId
+
+
 @dataclass(frozen=True, slots=True)
 class RunState:
     """State of the run up to this line, except for the committed fragments."""
@@ -228,6 +235,7 @@ class RunState:
     """S: the run's clock at the newest quorum."""
     rollbacks: int = 0
     """Number of rollbacks by an operator."""
+    adoption: Adoption | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -531,8 +539,8 @@ class SlotLine:
     """Weight of a whole outer step, so `scale = sum(weights) / backlog_weight`; 0 without work from an outage."""
     band_rows: int = 0
     """Largest width of the bands that were orthogonalized."""
-    adopts: bool = False
-    """Whether it took one learner's model after a long outage, with the rule `average`, and zeroed the momentum."""
+    adopted: SessionId | None = None
+    """The session whose model it took after a long outage, with the rule `average`. That zeroes the momentum."""
 
 
 @dataclass(frozen=True, slots=True)

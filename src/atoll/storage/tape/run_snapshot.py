@@ -17,6 +17,7 @@ from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.records import (
     NORM_HISTORY,
     NOTHING,
+    Adoption,
     ClosedLine,
     Computed,
     FleetLine,
@@ -81,6 +82,7 @@ class RunSnapshot:
         self._traffic = INITIAL.traffic
         self._fleet, self._progress, self._ended_tokens = INITIAL.fleet, 0.0, 0.0
         self._epochs, self._steps, self._rollbacks = 0.0, 0, 0
+        self._adoption: Adoption | None = None
 
     def feed(self, record: Record) -> None:
         """Process one record; most kinds change little."""
@@ -141,7 +143,7 @@ class RunSnapshot:
     def _reopen(self, record: ReopenedLine) -> None:
         self._phase, self._last = record.phase, record.slot if record.progress >= 1 else -1
         self._progress, self._epochs, self._ended_tokens = record.progress, record.epochs, record.ended_tokens
-        self._data, self._rollbacks = DataLedger(record.data), record.rollbacks
+        self._data, self._rollbacks, self._adoption = DataLedger(record.data), record.rollbacks, None
 
     def _session(self, session: SessionId) -> _Session:
         return self._sessions.setdefault(session, _Session())
@@ -157,6 +159,8 @@ class RunSnapshot:
         self._unsettled.pop(record.slot, None)
         self._settled[fragment] = max(self._settled.get(fragment, 0), record.slot)
         self._usual[fragment] = max(self._usual.get(fragment, 0.0), record.usual_norm)
+        if record.adopted is not None:
+            self._adoption = Adoption(record.slot, record.adopted)
         for merged in record.merged:
             session = self._session(merged.id.session)
             session.merged[fragment] = session.merged.get(fragment, 0) + merged.c_tokens
@@ -176,6 +180,7 @@ class RunSnapshot:
         self._data, self._traffic = DataLedger(found.data), found.traffic
         self._fleet, self._progress, self._ended_tokens = found.fleet, found.progress, found.ended_tokens
         self._epochs, self._steps, self._rollbacks = found.epochs, found.steps, found.rollbacks
+        self._adoption = found.adoption
         self._sessions = {
             row.session: _Session(
                 row.state,
@@ -226,4 +231,5 @@ class RunSnapshot:
             self._epochs,
             self._steps,
             self._rollbacks,
+            self._adoption,
         )

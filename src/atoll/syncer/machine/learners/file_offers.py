@@ -57,14 +57,23 @@ class Offer:
         others: Those of the other learners that train on this source.
         readers: Number of the whole fleet's readers.
         salt: Gives each run another order of files.
+        held: The pieces of this source that are leased.
     """
 
-    def __init__(self, ledger: FileLedger, own: OwnFiles, others: Sequence[OwnFiles], readers: int, salt: int) -> None:
+    def __init__(
+        self,
+        ledger: FileLedger,
+        own: OwnFiles,
+        others: Sequence[OwnFiles],
+        readers: int,
+        salt: int,
+        held: Sequence[Piece],
+    ) -> None:
         position = ledger.position(own.number)
         self.position = replace(
             position, free={key: each for key, each in position.free.items() if each.file in own.bits}
         )
-        self._ledger, self._own, self._others, self._readers, self._salt = ledger, own, others, readers, salt
+        self._held, self._own, self._others, self._readers, self._salt = held, own, others, readers, salt
         self._level: float | None = None
         self._held_parts: float | None = None
 
@@ -128,8 +137,7 @@ class Offer:
         """Estimate the parts of this epoch that are free, or leased and not read yet."""
         own, position = self._own, self.position
         if self._held_parts is None:
-            held = (piece for each in self._ledger.held.values() for piece in each.pieces.values())
-            self._held_parts = _parts((each for each in held if each.source == own.number), file_samples)
+            self._held_parts = _parts(self._held, file_samples)
         untaken = (own.mask & ~position.taken).bit_count() * PARTS
         return untaken + _parts(position.free.values(), file_samples) + self._held_parts
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import zlib
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
 from atoll.protocol.file_messages import (
@@ -71,15 +72,18 @@ class FileLeases:
 
     def _leases(self, member: Member, wants: Sequence[Want]) -> Iterator[tuple[Piece, ...]]:
         offers: dict[int, Offer] = {}
+        held = defaultdict[int, list[Piece]](list)
+        for piece in (piece for each in self._ctx.data.files.held.values() if wants for piece in each.pieces.values()):
+            held[piece.source].append(piece)
         room = PIECES_MAX - len(self._ctx.data.files.pieces_of(member.session))
         for index, want in enumerate(wants):
             own = member.files[want.key]
             if own.number not in offers:
-                offers[own.number] = self._offer(member, own)
+                offers[own.number] = self._offer(member, own, held[own.number])
             yield (lease := offers[own.number].lease(want, -(-room // (len(wants) - index))))
             room -= len(lease)
 
-    def _offer(self, member: Member, own: OwnFiles) -> Offer:
+    def _offer(self, member: Member, own: OwnFiles, held: Sequence[Piece]) -> Offer:
         """Before anybody reads past the end of an epoch, offline learners give up their part of it."""
         ctx, ledger = self._ctx, self._ctx.data.files
         if (own.mask & ~ledger.position(own.number).taken).bit_count() < own.source.readers:
@@ -91,7 +95,7 @@ class FileLeases:
         # Learners that have yet to ask probably have as many readers.
         expected = max(1 + len(present), ctx.config.learners if member.founder else 0) - len(others)
         readers = sum(each.source.readers for each in others) + max(1, expected) * own.source.readers
-        return Offer(ledger, own, others, readers, zlib.crc32(ctx.config.run_id.encode()))
+        return Offer(ledger, own, others, readers, zlib.crc32(ctx.config.run_id.encode()), held)
 
     # ------------------------------------------------------------ identity
 

@@ -95,7 +95,7 @@ class SlotEngine:
         self.progress.done = self._closed_progress = standing.progress
         self.progress.steps, self.progress.epochs = standing.steps, standing.epochs
         self.progress.begun |= standing.phase != "waiting"
-        self.merging.backlog.begin(self.reached)
+        self.merging.backlog.restore(self.reached, standing.adoption)
         self._review_after = self.reached + YOUNG  # reports that were queued distort the first step times
         for number in standing.unsettled:
             if number <= self.last:

@@ -82,18 +82,20 @@ class Merging:
         weights, scale = self._weigh(slot)
         rule, rounds = MERGE_RULES[self._config.merge], slot.number / self._config.fragments
         rates = outer_rates(rule, slot.rates, effective_learners(weights), rounds, slot.progress)._replace(scale=scale)
-        slot.backlog_weight, slot.adopts = 0.0, False
+        slot.backlog_weight, slot.adopted = 0.0, None
         if any(map(self.backlog.includes, slot.inputs)):
             weights, slot.backlog_weight = self.backlog.weigh(slot.number, slot.inputs, weights)
-            slot.adopts = self.backlog.adopts
-            rates = (OuterRates(1.0, 0.0) if slot.adopts else rates)._replace(scale=fsum(weights) / slot.backlog_weight)
+            slot.adopted = self.backlog.adopted
+            rates = (OuterRates(1.0, 0.0) if slot.adopted else rates)._replace(
+                scale=fsum(weights) / slot.backlog_weight
+            )
         # A delta that is too long is also mostly noise.
         weights = [weight * c.clip * c.clip for c, weight in zip(slot.inputs, weights, strict=True)]
         slot.weighted = weights, rates
         inputs = tuple(Input(c.id, weight, c.clip) for c, weight in zip(slot.inputs, weights, strict=True))
         version = self._fragments.next_version(fragment)
         slot.band_rows = self._ctx.traffic.band_rows
-        how = slot.exact, slot.bits, slot.band_rows, slot.adopts
+        how = slot.exact, slot.bits, slot.band_rows, slot.adopted is not None
         self._ctx.act(Merge(slot.number, fragment, base, version, inputs, rates, *how))
 
     def _weigh(self, slot: Slot) -> Weighted:

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from atoll.common.state_machine import Table
 from atoll.method.outer_step import OuterRates
 from atoll.method.weighting import Work
-from atoll.protocol.messages import Version
+from atoll.protocol.messages import SessionId, Version
 from atoll.protocol.reasons import Reason
 from atoll.storage.tape.records import ClosedLine, Computed, MergedContribution, SlotLine
 from atoll.syncer.machine.events import MergeDone
@@ -91,7 +91,7 @@ class Slot:
     """The run's batch when the inputs were weighted."""
     backlog_weight: float = 0.0
     band_rows: int = 0
-    adopts: bool = False
+    adopted: SessionId | None = None
 
     def move(self, cause: str) -> None:
         self.state = SLOT.move(self.state, cause)
@@ -142,7 +142,7 @@ def slot_line(slot: Slot, before: Version, version: Version, now_ns: int) -> Slo
         done.coded_bytes or done.update_bytes,
         slot.backlog_weight,
         slot.band_rows,
-        slot.adopts,
+        slot.adopted,
     )
 
 

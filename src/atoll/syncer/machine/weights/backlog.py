@@ -15,6 +15,7 @@ from math import fsum
 
 from atoll.method.weighting import FRESH_ROUNDS, freshness
 from atoll.protocol.messages import SessionId
+from atoll.storage.tape.records import Adoption
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.contributions import Contribution
 from atoll.syncer.machine.learners.members import Member, Roster
@@ -23,6 +24,8 @@ OPEN_ROUNDS = 2
 """Rounds in which a further outage of the same learners keeps the shares, because some may not be taken yet."""
 APART_STEPS = 1024
 """Shortest outage after which the run adopts one model. docs/reference/quality.md has the trials."""
+NEARLY_AS_MUCH = 0.9
+"""Among learners with this share of the most work, the run adopts one that had the newest model."""
 LEFT_OUT = 2.0**-40
 """Factor on the other learners' shares then. A merge needs a weight above 0."""
 
@@ -37,8 +40,15 @@ class Backlog:
         """Steps of each session at that time."""
         self._shares: dict[int, tuple[int, dict[SessionId, float]]] = {}
         """By fragment: the slot that divided the step, and each session's weight."""
-        self.adopts = False
-        self._adopted: SessionId | None = None
+        self._adopts = False
+        self.adopted: SessionId | None = None
+        """The session whose model the run is adopting."""
+
+    def restore(self, slot: int, adoption: Adoption | None) -> None:
+        """Continue after a restart, which may be an outage too. slot: the newest one."""
+        if adoption is not None:
+            self._adopts, (self._slot, self.adopted) = True, adoption
+        self.begin(slot)
 
     def begin(self, slot: int, steps: int = 0) -> None:
         """Record that an outage ends with this slot. steps: its length, if that is known."""
@@ -47,9 +57,10 @@ class Backlog:
             return
         is_apart = steps >= APART_STEPS and not self._ctx.fleet.private
         is_open = slot < self._slot + OPEN_ROUNDS * config.fragments
-        self.adopts = is_apart or (self.adopts and is_open)
+        self._adopts = is_apart or (self._adopts and is_open)
+        self.adopted = self.adopted if self._adopts and not is_apart else None
         if is_apart:
-            self._shares, self._adopted = {}, None
+            self._shares = {}
         self._slot, self._steps = slot, {m.session: m.account.received.steps for m in self._roster.with_open()}
         ready = {m.session for m in self._roster.ready()}
         for fragment, (divided_at, shares) in list(self._shares.items()):
@@ -68,25 +79,31 @@ class Backlog:
         if fragment not in self._shares:
             owed = [m for m in self._roster.with_open() if self._has_share(m, fragment)]
             shares = {m.session: self._weight(m, slot, fragment) for m in owed}
-            self._shares[fragment] = slot, self._for_one(shares, inputs) if self.adopts else shares
+            self._shares[fragment] = slot, self._for_one(shares, inputs) if self._adopts else shares
         # A learner that comes later has no share, and counts with at most one round of its work.
         steps = self._ctx.config.interval * self._ctx.traffic.stretch
         weights = {c.session: w * min(1.0, steps / c.announce.c_steps) for c, w in zip(inputs, usual, strict=True)}
-        weights = {session: weight * LEFT_OUT for session, weight in weights.items()} if self.adopts else weights
+        weights = {session: weight * LEFT_OUT for session, weight in weights.items()} if self._adopts else weights
         weights |= self._shares[fragment][1]
         return [weights[c.session] for c in inputs], fsum(weights.values())
 
     def _for_one(self, shares: dict[SessionId, float], inputs: Sequence[Contribution]) -> dict[SessionId, float]:
-        """Leave only one learner its share: the same for all fragments, and one that had the newest model."""
-        if self._adopted not in shares:
-            self._adopted = max(inputs, key=lambda c: (c.announce.anchor.n, shares.get(c.session, 0.0))).session
-        return {each: share * (1.0 if each == self._adopted else LEFT_OUT) for each, share in shares.items()}
+        """Leave only one learner its share: the same for all fragments."""
+        if self.adopted not in shares:
+            anchors = {c.session: c.announce.anchor.n for c in inputs}
+            most = [each for each, share in shares.items() if share >= NEARLY_AS_MUCH * max(shares.values())]
+            self.adopted = max(most or anchors, key=lambda each: (anchors.get(each, -1), shares.get(each, 0.0)))
+            self._ctx.notice(
+                f"the learners' models are too far apart to be merged, so the run continues with that of "
+                f"{self.adopted.name}; if that learner fails within the next round, roll the run back"
+            )
+        return {each: share * (1.0 if each == self.adopted else LEFT_OUT) for each, share in shares.items()}
 
     def _has_share(self, member: Member, fragment: int) -> bool:
         if self._ctx.fleet.private:  # nobody can stand in for such a site, so its share waits for it
             return member.adopted
-        is_expected = (member.reachable or fragment in member.open) and not self._roster.is_excluded(member)
-        return is_expected and member.account.unsettled(fragment) > 0
+        is_expected = member.reachable or fragment in member.open or member.session == self.adopted
+        return is_expected and not self._roster.is_excluded(member) and member.account.unsettled(fragment) > 0
 
     def _weight(self, member: Member, slot: int, fragment: int) -> float:
         rounds = member.rounds_since_merge(slot, self._ctx.config)
