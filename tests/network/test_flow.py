@@ -132,3 +132,30 @@ def test_wait_in_one_direction__is_not_blamed_on_the_other__whatever_the_peers_c
     delays.pinged(S, offset_ns + S + 90 * MS, S + 110 * MS)
     assert delays.of(2 * S, offset_ns + 2 * S + 120 * MS, 2 * S + 145 * MS) == (100 * MS, 5 * MS)
     assert delays.of(2 * S, 2**62, 2 * S + 145 * MS) == (105 * MS, 0)
+
+
+@pytest.mark.parametrize(("is_starved", "quickest_ms", "expected_ms"), [(True, 2, 2), (False, 2, 90), (True, 100, 100)])
+def test_waits_for_a_core__are_not_a_slow_link(is_starved: bool, quickest_ms: int, expected_ms: int) -> None:
+    flow = Flow()
+    flow.is_starved = is_starved
+    for number in range(100):
+        span_ns = number * S // 8, number * S // 8 + (100 if number % 10 else quickest_ms) * MS
+        flow.answered(50_000, *span_ns)
+        flow.transferred(50_000, *span_ns)
+    assert flow.takes_ns(50_000) == pytest.approx(expected_ms * MS, rel=0.1)
+    for begun_ns in (20 * S, 30 * S):  # the link becomes slow
+        flow.answered(50_000, begun_ns, begun_ns + 9 * S)
+        flow.transferred(50_000, begun_ns, begun_ns + 9 * S)
+    assert flow.takes_ns(50_000) > 8 * S
+
+
+@pytest.mark.parametrize(("first_bytes", "first_ms", "bytes_per_s"), [(0, 50, 0), (50_000, 10, 5e6), (5000, 200, 1e5)])
+def test_tiny_transfers_on_busy_cores__never_lower_the_rate(
+    first_bytes: int, first_ms: int, bytes_per_s: float
+) -> None:
+    flow = Flow()
+    flow.is_starved = True
+    for number, (size_bytes, span_ms) in enumerate([(first_bytes, first_ms), *[(5000, 50)] * 40]):
+        flow.answered(size_bytes, number * S, number * S + span_ms * MS)
+        flow.transferred(size_bytes, number * S, number * S + span_ms * MS)
+    assert flow.bytes_per_s == pytest.approx(bytes_per_s)

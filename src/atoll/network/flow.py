@@ -27,6 +27,11 @@ ROUND_TRIPS_KEPT = 8
 BYTES_PER_NS_MAX = 4
 """Highest rate that a measurement may show. A piece can seem to take no time at all, because round trips vary."""
 
+TRANSFERS_KEPT, TRANSFERS_KEPT_NS = 32, 10 * SECOND_NS
+"""Recent transfers, of which the quickest gives the rate while either side is short of cores."""
+TINY_BYTES = 16 * KIB
+"""A smaller transfer that takes less than QUEUE_NS then measures only the wait for a core."""
+
 NEARBY_NS = 3_000_000
 """Round trip below which one connection is enough."""
 SETTLING_ROUND_TRIPS = 8
@@ -180,6 +185,13 @@ class Flow:
         """Time by which everything that was answered had crossed the link."""
         self._answered_ns = 0
         self._recent_bytes = self._recent_ns = 0.0
+        self._transfers: deque[tuple[int, float]] = deque(maxlen=TRANSFERS_KEPT)
+        """End and bytes per second of each."""
+        self._is_tiny = False
+        self._before_tiny_bytes_per_s = 0.0
+        """The rate after the newest transfer that was not tiny."""
+        self.is_starved = False
+        """Whether this side or the other has to wait for a core."""
         self._measure_from(0)
 
     @property
@@ -194,12 +206,21 @@ class Flow:
 
     @property
     def bytes_per_s(self) -> float:
-        """Recent rate; 0 while unknown."""
-        return self._recent_bytes / self._recent_ns * SECOND_NS if self._recent_bytes else 0.0
+        """Recent rate; 0 while unknown.
+
+        Waiting for a core delays most transfers, but no transfer is quicker than its link.
+        """
+        mean = self._recent_bytes / self._recent_ns * SECOND_NS if self._recent_bytes else 0.0
+        if not self.is_starved:
+            return mean
+        quickest = max([mean, *(rate for _, rate in self._transfers)])
+        if not self._is_tiny:
+            return quickest
+        return self._before_tiny_bytes_per_s and max(quickest, self._before_tiny_bytes_per_s)
 
     def takes_ns(self, size_bytes: int) -> int:
         """Return the time for which this many bytes occupy the link; 0 while unknown."""
-        return int(self._recent_ns * size_bytes / self._recent_bytes) if self._recent_bytes else 0
+        return int(size_bytes / self.bytes_per_s * SECOND_NS) if self.bytes_per_s else 0
 
     def new_window(self) -> Window:
         """Return the window of a new connection. On a slow link, the usual first one would take seconds."""
@@ -209,6 +230,15 @@ class Flow:
     def pinged(self, round_trip_ns: int) -> None:
         """Record the round trip of a message that had no piece ahead of it."""
         self._round_trips_ns.append(round_trip_ns)
+
+    def transferred(self, size_bytes: int, begun_ns: int, now_ns: int) -> None:
+        """Record a whole transfer, from its first request to its last answer."""
+        self._transfers.append((now_ns, size_bytes / max(1, now_ns - begun_ns) * SECOND_NS))
+        while self._transfers[0][0] < now_ns - TRANSFERS_KEPT_NS:
+            self._transfers.popleft()
+        self._is_tiny = size_bytes < TINY_BYTES and now_ns - begun_ns < QUEUE_NS
+        if not self._is_tiny:
+            self._before_tiny_bytes_per_s = self.bytes_per_s
 
     def interrupted(self) -> None:
         """Discard the current measurement, because a connection was lost or the syncer is overloaded."""

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, Protocol
 
 import grpc
 
+from atoll.common.cores import Starvation
 from atoll.network.endpoint import Endpoint
 from atoll.network.flow import Flight, Flow, OneWayDelays, Window
 from atoll.network.route import HopError
@@ -79,7 +80,7 @@ class ConnectionPool:
         self._endpoint: Endpoint | None = None
         self._opening = PING
         self._connections: list[_Connection] = []
-        self._changed = asyncio.Event()
+        self._changed, self._starvation = asyncio.Event(), Starvation()
         self._pinged_ns = self._lost_ns = 0
         self._reason = "not connected"
 
@@ -108,10 +109,16 @@ class ConnectionPool:
     async def _request_all(
         self, transfer: Transfer, spans: Sequence[tuple[int, int]], spawn: Callable[..., Any]
     ) -> None:
-        async def receive(start: int, stop: int, answer: asyncio.Future[Answer | None]) -> None:
-            await transfer.receive(start, stop, await self._answer(answer))
+        total_bytes, begun_ns, moved_bytes, answered_bytes = sum(stop - start for start, stop in spans), 0, 0, 0
 
-        total_bytes, begun_ns = sum(stop - start for start, stop in spans), 0
+        async def receive(start: int, stop: int, answer: asyncio.Future[Answer | None]) -> None:
+            nonlocal moved_bytes, answered_bytes
+            found = await self._answer(answer)
+            moved_bytes, answered_bytes = moved_bytes + len(found.chunk.data), answered_bytes + stop - start
+            if answered_bytes == total_bytes:
+                self.flow.transferred(moved_bytes, begun_ns, time.monotonic_ns())
+            await transfer.receive(start, stop, found)
+
         for start, end in spans:
             while start < end:
                 connection = await self._with_room()
@@ -119,6 +126,7 @@ class ConnectionPool:
                 piece_bytes = connection.window.piece_bytes(total_bytes // len(self._connections))
                 stop = min(end, start + piece_bytes)
                 request = await transfer.request(start, stop)
+                moved_bytes += len(request.upload.chunk.data) if request.upload else 0
                 spawn(receive(start, stop, self._send(connection, request, stop - start, begun_ns)))
                 start = stop
                 await asyncio.sleep(0)  # the piece leaves while the next one is prepared
@@ -174,6 +182,7 @@ class ConnectionPool:
             raise WireError("an answer arrived without a request")
         (flight, begun_ns, future, request_bytes), now_ns = connection.pending.popleft(), time.monotonic_ns()
         self.flow.connections.limit(min(self._most, answer.connections_max))
+        self.flow.is_starved = self._starvation.is_starved(now_ns) or answer.starved
         if answer.overloaded:
             self.flow.interrupted()
         if flight.size_bytes:
