@@ -30,7 +30,7 @@ $(VENV)/.dev: $(VENV)/.installed
 	touch $@
 
 demo: install
-	$(BIN)/python tools/demo.py
+	@$(BIN)/python tools/demo.py
 
 # Each file starts runs of several processes, so there is one worker per core, and at most four.
 PYTEST := $(BIN)/python -m pytest -q -n logical --maxprocesses 4 --dist loadfile --no-loadscope-reorder

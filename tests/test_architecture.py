@@ -28,7 +28,7 @@ ALLOWED = {
     "syncer": {"network", "storage", *BASE},
     "monitor": {"network", "storage", *BASE},
     "launcher": {"syncer", "monitor", "storage", *BASE},
-    "integrations": {"learner", "protocol", "common"},
+    "integrations": {"learner", "protocol", "method", "common"},
     "cli": {"integrations", "launcher", "learner", "syncer", "monitor", "network", "storage", *BASE},
 }
 """Besides, every folder may import `atoll.errors`."""
@@ -79,6 +79,7 @@ def test_imports_follow_the_table() -> None:
         allowed = (
             {f"atoll.{each}" for each in ALLOWED.get(folder, ALLOWED) | {folder, "errors"}} if inside else {"atoll"}
         )
+        allowed |= {"atoll.jax"} if folder == "integrations" else set()  # they use the public API
         for name in imports(path):
             assert name.split(".")[0] not in ("tests", "benchmarks", "simulator"), f"{path} imports {name}"
             ours = name.startswith("atoll.") and file_of(name) is not None
@@ -131,6 +132,9 @@ def test_a_framework_stays_in_its_folder(package: str, folder: str) -> None:
     gates |= {
         f"integrations/{name}.py" for name in ("trial_script", "accelerate", "torchtitan/trainer", "torchtitan/data")
     }
+    gates |= {f"integrations/{name}.py" for name in ("torchtitan/export", "maxtext/training", "maxtext/data")}
+    gates |= {f"integrations/{name}.py" for name in ("maxtext/optimizer", "megatron/training", "megatron/data")}
+    gates |= {"integrations/megatron/shards.py"}
     for path in modules():
         file = path.relative_to(SOURCE).as_posix()
         uses = [name for name in imports(path) if package in name.split(".") or f"learner.{folder}" in name]

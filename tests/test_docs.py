@@ -12,7 +12,7 @@ from pathlib import Path
 import click
 import pytest
 
-from atoll.cli.main import main
+from atoll.cli.main import COMMANDS, main
 
 ROOT = Path(__file__).parent.parent
 PROTOCOL = (ROOT / "docs/internals/protocol.md").read_text()
@@ -110,7 +110,7 @@ COMMANDS_SHOWN = [
     (page.name, re.split("  #| > ", line)[0])
     for page in PAGES
     for block in re.findall(r"^```\n(.*?)^```", page.read_text(), re.DOTALL | re.MULTILINE)
-    for line in block.splitlines()
+    for line in block.replace("\\\n", "").splitlines()
     if line.startswith("atoll ")
 ]
 
@@ -120,3 +120,8 @@ def test_commands_that_a_page_shows__have_these_options(page: str, line: str, mo
     monkeypatch.setattr(click.Command, "invoke", lambda command, ctx: 0)  # parses, but starts nothing
     monkeypatch.setattr("atoll.cli.arguments.location_of", Path)  # it would contact the bucket
     assert main(shlex.split(line)[1:]) == 0
+
+
+def test_reference__lists_every_command() -> None:
+    page = (ROOT / "docs/reference/command-line.md").read_text()
+    assert dict(re.findall(r"^\| \[?`atoll (\w+)`\S* \| (.*) \|$", page, re.MULTILINE)) == COMMANDS

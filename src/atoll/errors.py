@@ -28,6 +28,10 @@ MAY_HAVE_FINISHED = "this learner has reached the end of the run, which may have
 DOWNLOAD_FIRST = "download the model first: atoll export URL --to DIR"
 OTHER_MODEL = "join with the model of the run"
 """Ends the refusal of a learner whose model differs. Another start would not help."""
+SAME_VERSION = "install the same version on both"
+"""Part of the refusal of a peer with another protocol. Another start would not help."""
+PAUSED = "the run is paused"
+"""The syncer's last message to its learners, unless it was preempted."""
 CANNOT_START = "the run cannot start: "
 """Start of the refusal of a first learner whose model does not fit the run's options. A restart would not help."""
 

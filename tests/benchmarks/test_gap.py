@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from benchmarks.common import OUT, ROOT
 from benchmarks.faults.peers import compare
 from benchmarks.paper import gap
@@ -32,7 +34,9 @@ def test_the_papers_rule__gets_its_best_outer_step(tmp_path) -> None:
 
 def test_the_docs__show_the_stored_table() -> None:
     table = "\n".join(gap.table(gap.Options(), Results(RESULTS, OUT, None, again=False)))
-    assert table in (ROOT / "docs/reference/quality.md").read_text()
+    assert table in (ROOT / "benchmarks/trials.md").read_text()
+    rows = re.findall(r"^\| (?:GPT|Llama).*%.*", (ROOT / "docs/reference/quality.md").read_text(), re.MULTILINE)
+    assert (len(rows), [row for row in rows if row not in table]) == (16, [])
 
 
 def test_the_readme__shows_stored_gaps() -> None:

@@ -51,7 +51,11 @@ def test_pages__show_the_stored_results() -> None:
     tables = {name: list(study.Study(name, options, results).table()) for name in options.recipes}
     for name, seeds in (("fine-tune", 3), ("lora", 3), ("distilgpt2", 1), ("faults", 1)):
         tables[name] = list(study.Study(name, study.Options(seeds=seeds), results).table())
-    page = (ROOT / "docs/reference/quality.md").read_text()
+    page, summary = ((ROOT / name).read_text() for name in ("benchmarks/trials.md", "docs/reference/quality.md"))
+    rows = [line for line in summary.splitlines() if line.startswith("| ") and line.count("|") > 4]
+    assert [
+        row for row in rows if row not in page and "GAN" not in row and "--merge" not in row and "Class" not in row
+    ] == []
     assert [line for table in tables.values() for line in table if line not in page] == []
     assert "| 4, and 16 by day | 0.607 ± 0.002 |" in "\n".join(fleets.scavenging(results, 3))
     assert "| quorum 1, with grace | 1668 | 100% |" in "\n".join(fleets.unequal(results, 3))

@@ -36,7 +36,7 @@ def test_console__plain_lines_on_stdout_and_warnings_on_stderr(lines, capsys) ->
     shown(Console(shown_notices=[KNOWN]), lines, {})
     said = capsys.readouterr()
     assert "learner l0 is ready" in said.out
-    assert "100% done" in said.out
+    assert 4 <= said.out.count("% done") <= 5
     assert said.out.endswith("the end\n")
     assert said.err == f"atoll: notice: {NEW}\n"
 

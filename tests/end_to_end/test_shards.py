@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import signal
+import time
 
 import numpy as np
 import pytest
@@ -106,13 +107,15 @@ def test_observers__get_the_model_of_one_instant_from_all_shards__past_the_synce
 
 
 @pytest.mark.slow
-def test_shard__that_a_learner_cannot_reach__is_named(start, tmp_path) -> None:
+def test_shard__that_a_learner_cannot_reach__is_named__and_awaited(start, tmp_path, caplog) -> None:
     port = start("syncer", settings={**FAST, "steps": 40, "fragments": 2, "shards": 2}).expect("listening")["port"]
     for _ in range(2):
         start("shard", syncer=f"127.0.0.1:{port}", run_dir=str(tmp_path / "run"))
     through = Relay(port, "127.0.0.2")
-    text = join_error(f"127.0.0.2:{through.port}", 120.0)
+    text = join_error(f"127.0.0.2:{through.port}", 20.0)
     through.close()
+    [waiting] = (each for each in caplog.records if "this learner cannot join while" in each.getMessage())
+    assert time.time() > waiting.created + 1, "it has not given up at that warning"
     assert "every shard needs an open port of its own. TCP: cannot connect to 127.0.0.2:" in text
 
 

@@ -23,6 +23,7 @@ from tests.scripts.contract import witness
 from tests.waiting import wait_for
 
 SCRIPTS, PREFIX = Path(__file__).parent.parent / "scripts", Path(sys.prefix)
+EXAMPLE = SCRIPTS.parents[1] / "examples/pretraining"
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1")
 
 
@@ -64,7 +65,7 @@ PROGRAMS = {
     "lightning": Setup((*LLAMA, "lightning"), "rope_theta", lambda _, at: torch.load(at / "last.ckpt")["state_dict"]),
     "accelerate": Setup((*LLAMA, "accelerate"), "rope_theta", _weights),
     "torchtitan": Setup(
-        (SCRIPTS / "titan/on_cpu.py", "--module", "contract", "--config", "recipe"),
+        (EXAMPLE / "on_cpu.py", "--module", "contract", "--config", "recipe"),
         "rope.theta",
         _titan_saved,
         PREFIX / "titan",
@@ -102,7 +103,13 @@ class Lab(contextlib.ExitStack):
         self.name, self.program, self.folder, self._port = name, PROGRAMS[name], folder, free_port()
         if not self.program.needs.exists():
             pytest.skip(f"`make slow` installs {name}; MaxText needs PYTHON312")
-        folders = Path(atoll.__file__).parents[1], SCRIPTS / "contract", self.program.needs, *packages
+        folders = (
+            Path(atoll.__file__).parents[1],
+            SCRIPTS / "contract",
+            SCRIPTS / "titan",
+            self.program.needs,
+            *packages,
+        )
         path = os.pathsep.join(map(str, folders))
         self._environ = {key: value for key, value in os.environ.items() if not key.startswith("ATOLL_")}
         self._environ |= {"PYTHONPATH": path, "STEPS": str(steps), "HF_HUB_OFFLINE": "1"}

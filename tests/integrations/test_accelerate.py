@@ -27,6 +27,7 @@ def own_state():
 
 
 @pytest.mark.parametrize("length", [12, 60])
+@pytest.mark.slow
 def test_the_run__ends_the_loop__whatever_the_script_counts(run, steps, tmp_path: Path, length: int) -> None:
     run(steps=length)
     epochs = train(args := Namespace(max_train_steps=24, output_dir=tmp_path / "out", kill_at=0))

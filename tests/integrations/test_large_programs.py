@@ -91,17 +91,31 @@ def test_torchtitan__on_a_newer_pytorch__ends_with_the_merged_model(degree: str,
 
 
 @pytest.mark.parametrize("name", [pytest.param(name, marks=heavy) for name in ("megatron", "maxtext")])
-def test_one_site_with_plain_averaging__has_the_losses_of_the_program_alone(name: str, tmp_path: Path) -> None:
+def test_one_site_with_plain_averaging__has_the_losses_of_the_program_alone__which_loads_its_export(
+    name: str, tmp_path: Path
+) -> None:
     with Lab(name, tmp_path, steps=96) as lab:
         lab.finish(lab.start(*lab.command()))
         (tmp_path / "outputs").rename(tmp_path / "outputs alone")
         lab.set_pace(0.2)  # an update that is many steps late would be damped
         options = "--listen", "127.0.0.1:0", "--merge", "average", "--private-data"
-        lab.finish(lab.atoll("run", "--run", "run", *options, "--", *lab.command()))
+        lab.finish(run := lab.atoll("run", "--run", "run", *options, "--", *lab.command()))
         alone, attached = ([each["loss"] for each in lab.events("batch", f"{site}.0")] for site in ("alone", "l1"))
         print(f"{name}: the last losses are {alone[-1]:.4f} alone, and {attached[len(alone) - 1]:.4f} attached")
         assert attached[: len(alone)] == pytest.approx(alone, rel=0.01)
         assert alone[-1] < alone[0] / 2
+
+        assert "programs.md#use-the-model" in lab.output_of(run)
+        lab.finish(lab.atoll("export", "run", "--to", "exported"))
+        (tmp_path / "outputs").rename(tmp_path / "outputs attached")
+        short = {
+            "megatron": "--train-iters 1 --make-vocab-size-divisible-by 1024",
+            "maxtext": "steps=3 eval_interval=1",
+        }
+        lab.finish(lab.start(*lab.command(*short[name].split()), LOAD=str(*tmp_path.glob("exported/*"))))
+        assert lab.events("validation", "alone.0")[-1]["seen"] == pytest.approx(lab.merged(), rel=2**-8)
+        noise = [[each["losses"] for each in lab.events("noise", f"{site}.0")][-1:] for site in ("alone", "l1")]
+        assert noise[0] == noise[1]
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""An unchanged torchtitan under `atoll run`. tests/scripts/titan/on_cpu.py lets it run without a GPU."""
+"""An unchanged torchtitan under `atoll run`. examples/pretraining/on_cpu.py lets it run without a GPU."""
 
 from __future__ import annotations
 
@@ -19,12 +19,13 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from atoll.cli.rollback import checkpoints_of
 from atoll.launcher.environment import HOOK
+from tests.integrations.programs import EXAMPLE, SCRIPTS
 from tests.launcher.looking import merges
 from tests.ports import free_port
 from tests.waiting import wait_for
 
 PACKAGES = Path(sys.prefix, "titan")
-ON_CPU = Path(__file__).parent.parent / "scripts/titan/on_cpu.py"
+ON_CPU = EXAMPLE / "on_cpu.py"
 ONE_NODE = "--standalone --local-addr 127.0.0.1"
 ROW_TOKENS, PEAK_LR = 16, 8e-4
 
@@ -47,9 +48,9 @@ def titan(start_atoll, tmp_path: Path):
 
     def start(recipe: str, *options: str, ranks: int = 1, steps: int = 100, nodes: str = ONE_NODE, **more: str):
         torchrun = f"-m torch.distributed.run {nodes} --nproc-per-node {ranks}".split()
-        command = sys.executable, *torchrun, str(ON_CPU), "--module", "recipes", "--config", recipe
+        command = sys.executable, *torchrun, str(ON_CPU), "--module", "mixes", "--config", recipe
         environ = {
-            "PYTHONPATH": os.pathsep.join([str(PACKAGES), *sys.path]),
+            "PYTHONPATH": os.pathsep.join([str(PACKAGES), str(SCRIPTS / "titan"), *sys.path]),
             "STEPS": str(steps),
             "HF_HUB_OFFLINE": "1",
         }

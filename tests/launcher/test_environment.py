@@ -10,6 +10,7 @@ from atoll.launcher.child import Backoff, Child, Script
 from atoll.launcher.environment import gpus_of, learner_environment, share_of, sharing_notice, spare_gpus
 from atoll.launcher.preflight import shard_ports
 from atoll.launcher.processes import Processes
+from atoll.protocol.messages import protocol_fault
 
 
 @pytest.mark.slow
@@ -67,6 +68,9 @@ def test_learners__that_share_gpus_are_warned() -> None:
         ("torch.OutOfMemoryError: CUDA out of memory", True, 2),
         ("torch.distributed.elastic.multiprocessing.api.SignalException: got signal: 15", False, 10),
         ("atoll.errors.JoinError: no syncer answers", False, 10),
+        ("atoll.errors.JoinError: the syncer at a:1 answers, but its shard at a:2 does not", False, 10),
+        (f"atoll.errors.JoinError: the syncer at a:1 refused: {protocol_fault(1)}", False, 0),
+        ("  traceback : Signal 9 (SIGKILL) received by PID 7", False, 2),
     ],
 )
 def test_restart__of_what_cannot_work__is_given_up(tmp_path, error: str, has_worked: bool, restarts: int) -> None:
@@ -77,6 +81,7 @@ def test_restart__of_what_cannot_work__is_given_up(tmp_path, error: str, has_wor
     child.started_s -= 60
     script = Script(child=child, state_file=tmp_path / "state", trained=has_worked)
     assert sum(script.restart_delay_s() is not None for _ in range(10)) == restarts
+    assert ("Signal 9" in error) == (child.how_it_ended() == "a rank was killed by SIGKILL")
 
 
 def test_backoff__grows_and_gives_up_after_three_failures_in_a_row() -> None:

@@ -8,9 +8,10 @@ from typing import Any
 import pytest
 
 from atoll.common.script_state import STATE_FILE, warnings_file
+from atoll.errors import PAUSED
 from atoll.learner.process.log_lines import ConnectionLog, ProgressLog
 from atoll.protocol.agent_messages import MessageReceived, StreamLost
-from atoll.protocol.messages import Welcome
+from atoll.protocol.messages import Advice, Welcome
 
 GONE = StreamLost("connection refused")
 OTHER_RUN = StreamLost("it is of another run", "run")
@@ -30,6 +31,7 @@ def told(caplog: pytest.LogCaptureFixture, items: list[Any], *, joined: bool = T
 @pytest.mark.parametrize(("items", "words"), [
     ([GONE, GONE, GONE, BACK], [AWAY, IS_BACK]),
     ([GONE, OTHER_RUN, OTHER_RUN, GONE, BACK], [AWAY, REFUSED, AWAY, IS_BACK]),
+    ([MessageReceived(Advice(PAUSED), 0), GONE, GONE, BACK, GONE], [PAUSED, IS_BACK, AWAY]),
     ([NO_AGENT, BACK], [REACHED]),
     ([NO_AGENT, GONE, GONE, BACK], [AWAY, IS_BACK]),
     ([GONE, NO_AGENT, GONE, BACK], [AWAY, AWAY, IS_BACK]),
@@ -48,6 +50,11 @@ def test_progress__reaches_the_launcher_at_once__and_then_for_a_new_percent_afte
     monkeypatch.setenv(STATE_FILE, str(tmp_path / "l1.state"))
     log = ProgressLog()
     for progress, now_s in (0.0, 0), (0.02, 59), (0.03, 60), (0.039, 500), (1.0, 600):
-        log.update(progress, now_s)
+        log.update(progress, 600, 2.0, now_s, is_offline=False)
+    log.update(0.5, 600, None, 700, is_offline=True)
     lines = warnings_file(tmp_path / "l1.state").read_text().splitlines()
-    assert lines == ["training; the run is 0% complete", "training; the run is 3% complete"]
+    assert lines[:2] == [
+        "the run is 0% complete | loss 2.000",
+        "the run is 3% complete | loss 2.000 | 20 tokens/s here",
+    ]
+    assert lines[2].startswith("training offline, so nothing is merged; this site's own schedule is 50% complete")

@@ -66,6 +66,7 @@ def test_one_learner__makes_the_steps_of_the_unchanged_script(start, tmp_path: P
     audit(tmp_path / "run")
 
 
+@pytest.mark.slow
 def test_late_learner__starts_in_the_current_epoch__and_its_surplus_passes_change_nothing(
     start,  # noqa: F811
     tmp_path: Path,

@@ -109,6 +109,7 @@ def test_step__costs_one_message_each_way__and_rounding_is_no_drift(address: str
 
 
 @pytest.mark.parametrize("bits", [16, 4])
+@pytest.mark.slow
 def test_replicas__pass_updates_on__so_that_the_first_machine_sends_each_once(start, bits: int) -> None:  # noqa: F811
     address = address_of(start("syncer", settings={"steps": 48, "interval": 16, "fragments": 4, "bits": bits}))
     ranks: dict[int, Connections] = {}

@@ -35,6 +35,7 @@ def train(script: str, folder: Path, fail_at: int = -1) -> list[int]:
 
 
 @pytest.mark.parametrize("seeded", [True, False])
+@pytest.mark.slow
 def test_a_restarted_loop__ends_with_the_run(start: Start, tmp_path: Path, monkeypatch, caplog, seeded) -> None:  # noqa: F811
     served = start("syncer", settings={"interval": 4, "fragments": 2})
     monkeypatch.setenv("ATOLL_JOIN", f"127.0.0.1:{served.expect('listening')['port']}")

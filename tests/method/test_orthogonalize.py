@@ -51,7 +51,9 @@ def test_any_spectrum__keeps_its_norm__and_is_within_the_audit_tolerance(
     )
 
 
-@pytest.mark.parametrize("shape", [(128, 4096), (128, 128), (4096, 8), (8, 16)])
+@pytest.mark.parametrize(
+    "shape", [(128, 4096), (128, 128), (8, 4096), (8, 16), pytest.param((4096, 8), marks=pytest.mark.slow)]
+)
 @pytest.mark.parametrize("rank", [1, 4])
 def test_low_rank__does_not_turn_the_rounding_of_bf16_into_a_step(shape: tuple[int, int], rank: int) -> None:
     exact = matrix(*shape, np.ones(rank))

@@ -134,7 +134,7 @@ def test_left__by_a_learner_that_is_back_is_of_an_earlier_session_and_needs_no_s
     made.run()
     kinds = {found.kind: found.text for found in advice(fold(tape_of(made)))}
     assert set(kinds) == {"left", "good"}
-    assert kinds["left"].startswith("an earlier session of l1 ended early (replaced by a newer session) with ")
+    assert kinds["left"].startswith("an earlier session of l1 ended early (it was started again) with ")
 
 
 @pytest.mark.parametrize("count", [1, 3])
@@ -212,13 +212,11 @@ def before_version_0(lines: list[Record]) -> list[Record]:
 
 def test_status__says_who_is_to_hand_in_version_0(tape: list[Record]) -> None:
     waiting = before_version_0(tape)
-    assert status(fold(waiting[:1])).slots_now == ["waiting for the model's first parameters: no learner is online"]
+    assert status(fold(waiting[:1])).headline == "Waiting for the model's first parameters: no learner is online."
     first = next(i for i, line in enumerate(waiting) if isinstance(line, GrantLine))
-    [told] = status(fold(waiting[: first + 1])).slots_now
-    assert told == "waiting for the model's first parameters from l0"
-    [told] = status(fold(waiting)).slots_now
-    assert told == "waiting for the model's first parameters from one of l0, l1, l2"
-    assert "awaited" not in str(status(fold(tape[: len(waiting) + 1])).slots_now)
+    assert status(fold(waiting[: first + 1])).headline == "Waiting for the model's first parameters from l0."
+    assert status(fold(waiting)).headline == "Waiting for the model's first parameters from one of l0, l1, l2."
+    assert status(fold(tape[: len(waiting) + 1])).headline == "Waiting for 3 more learners."
 
 
 def test_status__of_a_seeder_that_hands_nothing_in_says_what_the_syncer_says(tape: list[Record]) -> None:
@@ -235,8 +233,7 @@ def test_status__of_a_seeder_that_hands_nothing_in_says_what_the_syncer_says(tap
             actions += core.handle(Received(stream, Heartbeat(0, False)), now_ns=second * S)
     lines = [action.record for action in actions if isinstance(action, Write)]
     notice = next(line for line in lines if isinstance(line, NoticeLine))
-    [told] = status(fold([*before_version_0(tape), notice])).slots_now
-    assert told == notice.text
+    assert status(fold([*before_version_0(tape), notice])).headline == f"Waiting: {notice.text}."
 
 
 def test_a_tape_that_does_not_grow__is_told_while_learners_are_ready(tape: list[Record], tmp_path: Path) -> None:

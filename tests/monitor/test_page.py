@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import re
@@ -16,13 +17,18 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from rich.console import Console
 
 from atoll.cli.main import main
 from atoll.cli.run_end import close_run, closing_lines
 from atoll.monitor.counters import POINTS_MAX, LossCurve
 from atoll.monitor.dashboard import Dashboard, page
+from atoll.monitor.live_view import draw
 from atoll.monitor.page_data import ABSENT, BINS_MAX, OFFLINE, page_data
 from atoll.monitor.reader import fold_run
+from atoll.monitor.remote_status import public_status
+from atoll.monitor.run_view import RunView
+from atoll.monitor.status import status as status_of
 from atoll.monitor.summary import fold
 from atoll.monitor.web import Answer, WebServer
 from atoll.protocol.messages import WASTED, Announce, SessionId
@@ -71,16 +77,16 @@ def saved(*runs: Path) -> Any:
 def test_saved__one_file_that_fetches_nothing__with_all_runs(tmp_path: Path) -> None:
     first = write_tape(tmp_path / "first", tape_of(crashed()))
     second = write_tape(tmp_path / "second", tape_of(world(equal(2))))
-    append_eval(first, EvalLine(slot=20, loss=2.5, cpu_s=0.1))
+    append_eval(first, EvalLine(slot=20, loss=2.5, cpu_s=0.1, progress=0.25))
     runs = saved(first, second)
     tags = Tags()
     tags.feed((tmp_path / "page.html").read_text())
     assert (tags.open, tags.fetched) == ([], [])
     assert [run["name"] for run in runs] == ["first", "second"]
     assert runs[0]["evals"]["loss"] == [2.5]
-    assert runs[0]["evaluated"] == 2.5
+    assert (runs[0]["evaluated"], runs[0]["evaluated_at"]) == (2.5, 0.25)
     summary = close_run(first, fold_run(first), end="finished")
-    assert "2.5000 evaluated" in "\n".join(closing_lines(first, summary, fold_run(first)))
+    assert "2.5000 held-out at 25% of the run" in "\n".join(closing_lines(first, summary, fold_run(first)))
 
 
 def test_learners__their_cells_tell_when_they_were_merged_and_when_offline() -> None:
@@ -242,7 +248,7 @@ def test_status__of_a_run_whose_syncer_was_killed__says_so_and_does_not_wait(
     for follow in ([], ["--follow"]):
         assert main(["status", str(run_dir), *follow]) == 0
         said = " ".join(capsys.readouterr().out.split())
-        assert "the run is interrupted: its syncer was killed, or its machine failed; `atoll export RUN" in said
+        assert "the syncer was killed, or its machine failed; `atoll export RUN" in said
     assert saved(run_dir)[0]["verdict"] == "The run was interrupted. All 3 learners took part."
 
 
@@ -299,3 +305,17 @@ def test_evals__torn_and_damaged_lines_are_ignored(tmp_path: Path) -> None:
         assert len(read_evals(tmp_path)) == whole[:stop].count(b"\n")
     path.write_bytes(b'x\n{"slot":3,"loss":null,"cpu_s":0.0}\n' + whole)
     assert [line.slot for line in read_evals(tmp_path)] == [1, 2]
+
+
+def test_status__opens_with_the_headline__and_hides_the_errors_of_scripts_from_other_sites() -> None:
+    lines, view = tape_of(world(equal(2))), RunView()
+    for line in lines[: len(lines) // 2]:
+        view.feed(line)
+    failed = Reason(ReasonCode.FAILED, "OSError: https://data.example.org/?key=SECRET")
+    view.feed(MemberLine(view.last_ns, min(view.sessions), "ready", "ended", failed))
+    console = Console(file=io.StringIO(), width=200)
+    console.print(draw(status_of(view), 200))
+    first, *rest = console.file.getvalue().splitlines()
+    assert first == page_data(view)["verdict"] == json.loads(public_status(view))["headline"]
+    assert first.startswith("1 of 2 learners take part")
+    assert ("SECRET" in str(rest), b"SECRET" in public_status(view)) == (True, False)

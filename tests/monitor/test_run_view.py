@@ -29,7 +29,7 @@ from tests.simulation.random_plans import draw
 
 def text_of(view: RunView, width: int) -> str:
     console = Console(width=width, record=True, file=io.StringIO())
-    console.print(draw_picture(status(view), "", width))
+    console.print(draw_picture(status(view), width))
     return console.export_text()
 
 
@@ -93,21 +93,6 @@ def test_losses__are_means_between_points() -> None:
 def view_tokens(view: RunView) -> float:
     """Stand-ins have a loss of 1.0 per step."""
     return view.tokens / view.loss_sum
-
-
-# ------------------------------------------------------------ words
-
-
-def test_status__tells_what_the_slot_in_progress_waits_for() -> None:
-    lines = tape_of(world([*equal(2), LearnerSpec(name="slow", step_ns=900 * MS)], quorum=3))
-    view, seen = RunView(), set()
-    for line in lines:
-        view.feed(line)
-        seen |= set(status(view).slots_now)
-    waits = re.compile(r"slot \d+ \(fragment \d\) is open: 2 of 3 learners reached it; steps to go: slow \d")
-    assert any(map(waits.fullmatch, seen))
-    assert any("receiving and merging" in said for said in seen)
-    assert any("waits up to" in said or "slots begin when" in said for said in seen)
 
 
 # ------------------------------------------------------------ warnings

@@ -211,7 +211,7 @@ def test_console__one_line_per_interval_and_what_happens_to_members():
     said = [line for record in tape() for line in console.feed(record)]
     intervals = [line for line in said if "% done" in line]
     assert len(intervals) == 2
-    training = "2 of 2 learners training | 75% of them in each merge"
+    training = "2 of 2 learners training | each in 75% of the merges"
     assert intervals[0].startswith(f" 50% done | loss 3.333 | 150 tokens/s | {training}")
     assert "learner a is ready; waiting for 1 more learner" in said
     assert "learner b is ready" in said
@@ -253,9 +253,7 @@ def test_console__a_lost_learner_and_its_return_are_said():
     little = SessionEndLine(
         3 * SECOND, SessionId("b", B), Reason(ReasonCode.REPLACED), 1, 100, 1.0, (99, 100), (0, 0), (1, 0), (), 0, 0, 0
     )
-    assert console.feed(little) == [
-        "learner b reported 1 step in this session (replaced by a newer session); 1 of their 100 tokens are lost"
-    ]
+    assert console.feed(little) == ["learner b lost 1 of the 100 tokens of its last session (it was started again)"]
     ended = MemberLine(3 * SECOND, SessionId("b", B), "away", "ended", Reason(ReasonCode.REPLACED))
     assert [line for line in console.feed(ended) if "left" in line] == []
     assert console.feed(ready(4, "b", 3)) == ["learner b is back"]
@@ -301,4 +299,4 @@ def test_console__learners_that_nobody_expected_count_and_an_empty_interval_has_
     ]
     said = [line for record in lines for line in console.feed(record)]
     assert "training begins with 1 learner" in said
-    assert said[-1].startswith(" 50% done | 2 of 2 learners training | 0% of them in each merge")
+    assert said[-1].startswith(" 50% done | 2 of 2 learners training | each in 0% of the merges")

@@ -45,6 +45,7 @@ def test_the_widest_bands_that_fit__are_chosen(widest_s: float, widths: list[int
     assert notices(world).count(f"bands of 1,024 rows, so it uses {widths[-1]},") == (widths[-1] < 1024)
 
 
+@pytest.mark.slow
 def test_the_cores_that_it_asks_for__are_enough() -> None:
     (slow := Merging(3.5)).run()
     [cores] = map(int, re.findall(r"about (\d+) cores instead of 1", notices(slow)))

@@ -36,6 +36,7 @@ def fuzz_with(monkeypatch: pytest.MonkeyPatch, outcomes: list[str], *options: st
     return main(["fuzz", "--seeds", str(len(outcomes)), "--jobs", "1", "--no-shrink", *options])
 
 
+@pytest.mark.slow
 def test_broken_rule__is_shrunk__and_the_last_line_replays_it(monkeypatch: pytest.MonkeyPatch, capsys: Output) -> None:
     with monkeypatch.context() as broken:
         broken.setattr(slot_rules, "clock_after", lambda clock, new_steps, **limits: clock + new_steps)

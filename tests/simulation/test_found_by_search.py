@@ -118,6 +118,7 @@ def longest_gap_rounds(world: World, name: str, fragment: int) -> float:
     ("jitter", "seed"),
     [(0.02, 9), *(pytest.param(*each, marks=pytest.mark.slow) for each in ((0.02, 11), (0.0, 9), (0.0, 11)))],
 )
+@pytest.mark.slow
 def test_far_away__no_fragment_is_passed_by_in_each_round(
     latency_ms: int, interval: int, overlap: int, apply: str, jitter: float, seed: int
 ) -> None:

@@ -101,6 +101,7 @@ def test_a_long_outage__is_reported__with_the_length_that_makes_up_for_it(kind: 
 
 @pytest.mark.parametrize("kind", ["syncer", "store"])
 @pytest.mark.parametrize("private", [False, True])
+@pytest.mark.slow
 def test_after_a_very_long_outage__the_run_takes_one_model__unless_data_is_private(kind: str, private: bool) -> None:
     learners = equal(3, step_ns=S, private=private, up_bytes_per_s=250_000, down_bytes_per_s=250_000)
     world = World(seed=1, learners=learners, fragments=4, fragment_values=150_000, steps=2040)
@@ -117,6 +118,7 @@ def test_after_a_very_long_outage__the_run_takes_one_model__unless_data_is_priva
 
 
 @pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.slow
 def test_adopted_model__is_of_a_fast_learner__in_all_fragments__even_if_the_syncer_restarts(restarts: bool) -> None:
     slow = LearnerSpec(name="slow", step_ns=10 * S, up_bytes_per_s=250_000, down_bytes_per_s=250_000)
     fast = equal(3, step_ns=S, up_bytes_per_s=60_000, down_bytes_per_s=250_000)

@@ -147,14 +147,14 @@ def test_finished_run__is_extended__and_checkpoints_follow_the_new_length(run) -
     assert run.idle().roll_back(checkpoints_of(run.path)[2]) == 0.1
 
 
-def test_best_model__is_kept_as_a_file_and_as_a_checkpoint(tmp_path, monkeypatch) -> None:
-    run, losses = Run(tmp_path / "run"), iter([3.0, 1.0, 2.0])
-    monkeypatch.setattr(evaluation, "evaluate", lambda command, model: (next(losses), 0.0))
-    for first in (1, 7, 13):
+def test_best_model__is_kept_as_a_file_and_as_a_checkpoint(tmp_path) -> None:
+    run = Run(tmp_path / "run")
+    for first, loss in ((1, 3), (7, 1), (13, 2)):
         run.train(first, first + 5)
         run.save()
         reader = MergedReader(run.path)
-        evaluation._evaluate_checkpoint(run.path, reader, reader.checkpoints()[-1], [], final=False)
+        evaluator = evaluation.Evaluator(["sh", "-c", f"echo {loss}"])
+        evaluation.evaluate_checkpoint(run.path, reader, reader.checkpoints()[-1], evaluator, final=False)
     run.tape.close()
     assert int(load_file(run.path / "model/best.safetensors")["a"][0, 0]) == 12
     shutil.rmtree(run.file(12).parent)

@@ -19,7 +19,7 @@ import atoll
 from atoll.cli.export import saved_model
 from atoll.cli.main import main
 from atoll.errors import RunError
-from atoll.launcher.evaluation import _evaluate_checkpoint
+from atoll.launcher.evaluation import Evaluator, evaluate_checkpoint
 from atoll.protocol.messages import Version
 from atoll.storage.checkpoints.merged_model import MergedModel, MergedReader, write_merged
 from atoll.storage.models import model_writer, weight_files
@@ -130,7 +130,7 @@ def test_eval__gets_a_folder_and_keeps_one_best_model(tmp_path, monkeypatch) -> 
         monkeypatch.setattr(model_writer, "FILE_BYTES_MAX", limit_bytes)
         run.commit(slot)
         command = ["sh", "-c", f'test {test} "$0" && echo -{slot}']
-        _evaluate_checkpoint(run.path, reader, reader.checkpoints()[-1], command, final=False)
+        evaluate_checkpoint(run.path, reader, reader.checkpoints()[-1], Evaluator(command), final=False)
         assert os.listdir(run.path / "model") == [best]
         assert max(values_in(run.path / "model" / best).values()) == slot
 

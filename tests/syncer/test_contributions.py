@@ -152,3 +152,18 @@ def test_norms__may_jump_with_the_schedule__and_only_then(lrs: tuple[float, floa
         bench.report("a", 2 * slot)
         bench.now_ns += 10**8
     assert len(bench.told("a", Outcome)) == refused
+
+
+@pytest.mark.parametrize(
+    ("idle", "first", "refused"), [(1e-4, 1.0, 0), (1e-4, 20.0, 0), (1e-4, 1e3, 1), (0.5, 20.0, 1)]
+)
+def test_norms__an_idle_fragment__may_begin_to_move_like_the_others(idle: float, first: float, refused: int) -> None:
+    """Experts without tokens only decay. Their fragment's history refused their first real work."""
+    bench = Bench(fragments=2, interval=4, steps=400)
+    bench.join("a")
+    for slot in range(1, 51):
+        message = bench.announce("a", slot, slot, steps=2 * slot, anchor=bench.core.fragments.version(slot % 2))
+        bench.arrive("a", message, norm=1.0 if slot % 2 else first if slot == 50 else idle)
+        bench.report("a", 2 * slot)
+        bench.now_ns += 10**8
+    assert len(bench.told("a", Outcome)) == refused

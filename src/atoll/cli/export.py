@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import re
 import shutil
 import time
 from collections.abc import Callable
@@ -21,19 +20,18 @@ from typing import Protocol
 from atoll.cli.arguments import command
 from atoll.cli.console import warn
 from atoll.cli.pretrained import Pretrained
+from atoll.cli.run_source import run_source
 from atoll.common.atomic_files import remove_asides
-from atoll.common.bucket import Location, is_bucket, location_of, poll_s
+from atoll.common.bucket import Location, poll_s
 from atoll.common.options import argument, option, required
 from atoll.common.units import interval_s, quantity
 from atoll.errors import ConfigError, NothingMergedError, OvertakenError, RunError, SyncerGoneError
-from atoll.protocol import ticket
 from atoll.storage.checkpoints.merged_model import MergedModel, MergedReader, merged_name, newest_written, write_merged
 from atoll.storage.directory.run_directory import TAPE_FOLDER
 from atoll.storage.models.final_model import final_model_of, saved_versions
 
 POLL_S = 0.5
 GONE_S = 30.0
-ADDRESS = re.compile(r"[^/]+:[0-9]{1,5}|https?://.+")
 SOON_S = 5.0
 """Delay before retrying while there is no model."""
 
@@ -45,6 +43,7 @@ class Export:
     \b
         atoll export runs/first --to models --every 10m --keep 3
         atoll export runs/first --to my-model --like distilgpt2
+        atoll export runs/first --to my-model --like my_recipes:llama3_8b
 
     During a run, the values are those that learners receive, in bf16 by default. A directory or bucket gives the
     newest checkpoint, and a syncer the newest merge. Exporting does not slow down the run.
@@ -60,7 +59,8 @@ class Export:
     keep: int | None = option("With --every: keep only this many of the models that this command saves.")
     like: str | None = option(
         "Write a folder for from_pretrained, with the configuration, tokenizer and frozen weights of this model: a "
-        "folder, or a name on the Hugging Face hub. With --every, each model gets a subfolder."
+        "folder, a name on the Hugging Face hub, or a recipe of torchtitan as MODULE:CONFIG. With "
+        "--every, each model gets a subfolder."
     )
     shard_size: str = option("With --like: largest size of a weight file.", "5GB")
 
@@ -227,15 +227,10 @@ def follow(options: Export, every_s: float | None, write: Callable[[MergedModel]
 
 def source_of(where: str, scratch: Path) -> Source:
     """Return a source for a ticket, a syncer's address or a directory."""
-    if not where and not os.environ.get(ticket.JOIN):
-        raise ConfigError(f"give the directory of a run, or set {ticket.JOIN} to its ticket")
-    if not where or ticket.is_ticket(where):
-        return NetworkSource(ticket.source_of(where or None), scratch)
     if os.path.isfile(where):
         raise ConfigError(f"{where!r} is a file; give a run's directory, or convert it with --like and no --every")
-    if ADDRESS.fullmatch(where) and not is_bucket(where) and not Path(where).exists():
-        return NetworkSource(where, scratch)
-    return DirectorySource(location_of(where, "source"))
+    source = run_source(where)
+    return NetworkSource(source, scratch) if isinstance(source, str) else DirectorySource(source)
 
 
 class Follower:

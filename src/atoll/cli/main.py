@@ -19,8 +19,9 @@ from atoll.errors import AtollError, ConfigError, DivergedError, RunError, check
 
 EVERYDAY = {
     "run": "Train a script with learners on this machine, and let others join.",
-    "status": "Show learners, the current slot and warnings.",
+    "status": "Show whether a run is healthy, here or at any site.",
     "dashboard": "Show runs in a browser, or save the page as a file.",
+    "eval": "Evaluate the merged model with your command, on any machine.",
     "export": "Save the merged model as safetensors or for Hugging Face.",
     "stop": "End or pause a run from another terminal.",
     "ticket": "Add, list or revoke the join tickets of other sites.",
@@ -41,7 +42,7 @@ REMOVED = {
     "pull": "`atoll pull` is now `atoll export`, with the same options",
     "backup": "`atoll backup` was removed; keep the run in a bucket instead, with --run s3://BUCKET/PATH",
 }
-LASTING = frozenset({"run", "syncer", "shard", "export", "track"})
+LASTING = frozenset({"run", "syncer", "shard", "eval", "export", "track"})
 """Commands that continue even if their output can no longer be written."""
 SETTINGS = {"help_option_names": ["-h", "--help"], "max_content_width": 120}
 EXIT_BAD_INPUT = 2

@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 import shutil
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -16,6 +17,7 @@ from safetensors import SafetensorError
 from atoll.cli.console import warn
 from atoll.common.units import count
 from atoll.errors import ConfigError, LayoutError, require
+from atoll.protocol.model_settings import RECIPE
 from atoll.storage.checkpoints.merged_model import MergedModel, write_merged
 
 WEIGHTS = ("*.safetensors", "*.bin", "*.pt", "*.pth", "*.h5", "*.msgpack", "*.onnx", "*.index.json", ".*")
@@ -26,7 +28,14 @@ REMEDY = (
     "export a FILE without --like, build the model as your script does, then call atoll.load(model, FILE) and "
     "model.save_pretrained(DIR)"
 )
-ADAPTER_REMEDY = "for an adapter, give a folder with its adapter_config.json, such as a learner's output folder"
+NO_CONVERTER = "Atoll has no converter for {}; export without --like (docs/guide/programs.md#use-the-model)"
+REMEDIES = {
+    ".lora_": "for an adapter, give a folder with its adapter_config.json, such as a learner's output folder",
+    ".attention_norm.": "for a model of torchtitan, give its recipe: --like MODULE:CONFIG",
+    ".self_attention.linear_proj.": NO_CONVERTER.format("Megatron"),
+    "token_embedder": NO_CONVERTER.format("MaxText"),
+}
+"""The remedy for a model that has this part in a tensor's name."""
 
 
 class Pretrained:
@@ -35,10 +44,16 @@ class Pretrained:
     def __init__(self, like: str, to: Path, file_bytes_max: int) -> None:
         if to.exists():
             raise ConfigError(f"to={str(to)!r} exists; give a new folder")
-        require("transformers", "atoll export --like")
         require("torch", "atoll export --like")
-        self._like, self._template, self._file_bytes_max = like, folder_of(like), file_bytes_max
-        if to.resolve().is_relative_to(self._template.resolve()):
+        self._file_bytes_max = file_bytes_max
+        if RECIPE.fullmatch(like) and not Path(like).is_dir():
+            from atoll.integrations.torchtitan.export import Recipe
+
+            self._save: Callable[[Path, Path, int], None] = Recipe(like).save
+            return
+        require("transformers", "atoll export --like")
+        self._save = partial(_save_like, like, template := folder_of(like))
+        if to.resolve().is_relative_to(template.resolve()):
             raise ConfigError(f"to={str(to)!r} is inside like={like!r}; give a folder outside it")
 
     def write(self, values: Path | MergedModel, folder: Path) -> Path:
@@ -46,13 +61,17 @@ class Pretrained:
         folder.parent.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(prefix=".export-", dir=folder.parent) as scratch:
             file = values if isinstance(values, Path) else write_merged(Path(scratch), values).path
-            model, aside = merged_model(file, self._like, self._template), Path(scratch) / "folder"
-            shutil.copytree(self._template, aside, ignore=shutil.ignore_patterns(*WEIGHTS, "checkpoint-*"))
-            sizes = {"max_shard_size": self._file_bytes_max} if hasattr(type(model), "config_class") else {}
-            model.save_pretrained(str(aside), **sizes)
+            self._save(file, aside := Path(scratch) / "folder", self._file_bytes_max)
             if (folder / "config.json").exists():  # a late merge has changed the model of a slot that we wrote
                 shutil.rmtree(folder)
             return aside.rename(folder)
+
+
+def _save_like(like: str, template: Path, file: Path, folder: Path, file_bytes_max: int) -> None:
+    model = merged_model(file, like, template)
+    shutil.copytree(template, folder, ignore=shutil.ignore_patterns(*WEIGHTS, "checkpoint-*"))
+    sizes = {"max_shard_size": file_bytes_max} if hasattr(type(model), "config_class") else {}
+    model.save_pretrained(str(folder), **sizes)
 
 
 def folder_of(like: str) -> Path:
@@ -79,7 +98,7 @@ def merged_model(file: Path, like: str, template: Path) -> Any:
             part = max(model, getattr(model, "base_model", model), key=lambda each: _prefixes(names, each)[0][1])
             left = load_tensors(part, weights, _inner_names(names, part), file)
         except (AttributeError, ImportError, LayoutError, OSError, RuntimeError, ValueError, SafetensorError) as error:
-            remedy = ADAPTER_REMEDY if any(".lora_" in name for name in names) else REMEDY
+            remedy = next((text for part, text in REMEDIES.items() if any(part in name for name in names)), REMEDY)
             raise ConfigError(
                 f"like={like!r} is not the model that the run trained ({_reason(error)}); {remedy}"
             ) from error

@@ -23,6 +23,7 @@ from atoll.storage.tape.files import past_of
 from atoll.storage.tape.records import BEST, UNDO, Checkpoint
 from atoll.syncer.persistence.bootstrap import Opened, resumed_run
 from atoll.syncer.persistence.takeover import TermWatch, is_running
+from atoll.tensors.hashing import whole_hash
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -36,8 +37,8 @@ class Rollback:
 
     run: Location = argument("Directory or bucket of the run.")
     to: str | None = option(
-        'A slot from the list, "best" for the lowest --eval result, or "undo" for the state before the last rollback.'
-        " Default: only list the checkpoints."
+        'A slot from the list, "best" for the lowest result of `atoll eval`, or "undo" for the state before the last '
+        "rollback. Default: only list the checkpoints."
     )
     skip_data: bool = option("Skip the data that the run has read since the checkpoint.", False)
     lr_scale: float | None = option("From now on, multiply the learning rate of all learners by this, such as 0.5.")
@@ -73,9 +74,11 @@ def main(options: Rollback) -> int:
 
 
 def checkpoints_of(run: Location) -> list[Checkpoint]:
-    """Return the checkpoints of the tape and the best one, by slot."""
+    """Return the checkpoints of the tape and the best one, by slot, each with its own evaluation."""
     on_tape = past_of(run / TAPE_FOLDER, COUNT_MAX).standing.committed.checkpoints
-    return sorted([*on_tape, *filter(None, [read_best(run)])], key=lambda each: each.slot)
+    losses = {line.hash: line.loss for line in read_evals(run)}
+    found = [replace(each, loss=losses.get(whole_hash(row.update_hash for row in each.fragments))) for each in on_tape]
+    return sorted([*found, *filter(None, [read_best(run)])], key=lambda each: each.slot)
 
 
 def name_of(saved: Checkpoint) -> str:
@@ -86,6 +89,11 @@ def name_of(saved: Checkpoint) -> str:
 def choose(found: Sequence[Checkpoint], to: str) -> Checkpoint:
     """Return the checkpoint with this name, or else with this slot. Raises ConfigError if there is none."""
     by_name = {str(each.slot): each for each in found} | {name_of(each): each for each in found}
+    if to == BEST:
+        if not (evaluated := [each for each in reversed(found) if each.loss is not None]):
+            names = ", ".join(map(name_of, found))
+            raise ConfigError(f"no stored checkpoint was evaluated (`atoll eval`); choose one of {names}")
+        return min(evaluated, key=lambda each: each.loss or 0.0)
     if to not in by_name:
         raise ConfigError(f"to={to!r:.60} is not a checkpoint; choose one of {', '.join(map(name_of, found))}")
     return by_name[to]

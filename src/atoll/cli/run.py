@@ -63,8 +63,8 @@ NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9._-]+")
 class Run(RunOptions, IdleOptions, Shown):
     """Run a training command as one or more learners, and print how other machines can join.
 
-    A command that uses the Trainer of Hugging Face or Lightning needs no change. Any other script must call atoll.join
-    (see the README). Give the command last, with its own options:
+    torchtitan, Megatron, MaxText, and the Trainers of Hugging Face and Lightning need no change. Any other script must
+    call atoll.join (see the README). Give the command last, with its own options:
 
     \b
         atoll run --learners 2 -- trl sft --config sft.yaml
@@ -88,9 +88,7 @@ class Run(RunOptions, IdleOptions, Shown):
         "Default: runs/<time>-<script>."
     )
     eval: str | None = option(
-        'Command that evaluates the merged model during the run, such as "python evaluate.py". It receives the path '
-        "of a model file as its last argument, and must end its output with a number. The model with the lowest "
-        "number is kept as model/best.safetensors, or as model/best/ above 5 GB. It sees only GPUs that no learner "
+        'Also start `atoll eval` with this command, such as "python evaluate.py". It sees only GPUs that no learner '
         'has; to choose one, begin it with "env CUDA_VISIBLE_DEVICES=0".'
     )
     track: str | None = option("Log the metrics of the run to wandb or tensorboard, as `atoll track` does.")
@@ -224,7 +222,9 @@ def default_run_dir(command: Sequence[str]) -> Path:
 def join_run(options: Run, learners: int, run_dir: Location, command: Sequence[str]) -> int:
     """Start learners for a run whose syncer is elsewhere, and restart them if they fail."""
     elsewhere = list(forwarded(replace(options, hang_timeout=RunOptions.hang_timeout)))
-    elsewhere += [f"--{name}" for name in ("eval", "track", "min-ready") if getattr(options, name.replace("-", "_"))]
+    elsewhere += [f"--{name}" for name in ("track", "min-ready") if getattr(options, name.replace("-", "_"))]
+    if options.eval:
+        raise ConfigError("--eval applies only on the machine that starts the run; here, use: atoll eval -- COMMAND")
     if elsewhere:
         raise ConfigError(f"{elsewhere[0]} applies only on the machine that starts the run; omit it, or unset {JOIN}")
     if isinstance(run_dir, BucketPath):
@@ -351,11 +351,12 @@ def joining_command(options: Run, *, anywhere: bool) -> str:
 
 
 def evaluation_of(command: str | None) -> list[str]:
-    """Split the command of `--eval` as a shell does. Raises ConfigError if a quotation mark is missing."""
+    """Split the command of `--eval` as a shell does. Raises ConfigError if it cannot be started."""
     try:
-        return shlex.split(command or "")
+        words = shlex.split(command or "")
     except ValueError as error:
         raise ConfigError(f"eval={command!r} cannot be read as a command ({error})") from None
+    return words and runnable(words)
 
 
 def local_run(
@@ -407,9 +408,7 @@ def show_evaluation(run_dir: Location, console: Console, line: EvalLine) -> None
     """Print a result of `--eval`, and warn if it is the first that has clearly risen."""
     view, warned = console.view, evaluation_rise(console.view)
     view.evals.append(line)
-    row = view.history.slots.get(line.slot)
-    progress = row.progress if row is not None and view.regular(line.slot) else view.progress
-    console.show(f"evaluation at {progress:.0%} of the run: {line.loss:g}")
+    console.show(f"evaluation: {line}")
     for text in () if warned else evaluation_rise(view, str(run_dir)):
         console.warn(text)
 

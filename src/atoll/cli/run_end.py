@@ -15,7 +15,8 @@ from atoll.monitor.overview import load_overview
 from atoll.monitor.run_view import RunView
 from atoll.monitor.summary import summarise
 from atoll.monitor.summary_file import write_summary
-from atoll.storage.directory.run_directory import TAPE_FOLDER
+from atoll.protocol.model_settings import HINT, RECIPE, parse_settings
+from atoll.storage.directory.run_directory import TAPE_FOLDER, read_layout
 from atoll.storage.logs.evaluations import read_evals
 from atoll.storage.models.final_model import final_model_of
 from atoll.storage.models.model_writer import find_model
@@ -24,14 +25,13 @@ from atoll.storage.tape.files import read_past
 
 UNMERGED = "not merged"
 """Label of unmerged work. It is lost if its learner has left; other learners can still upload it."""
-LIKE = "for a Hugging Face folder, add --like with a learner's output folder"
 
 
 def close_run(run_dir: Location, view: RunView, *, end: str) -> dict[str, Any]:
     """Write and return summary.json. The view need not hold all slots. `end` is "finished" or "paused"."""
     whole = view if view.run is None else _whole_view(run_dir)
     view.evals = read_evals(run_dir)
-    summary = summarise(whole, eval_loss=view.evaluated, extra={"exit": end})
+    summary = summarise(whole, eval_loss=view.evaluated.loss if view.evaluated else None, extra={"exit": end})
     write_summary(run_dir, summary, warn)
     return summary
 
@@ -48,7 +48,11 @@ def refresh_summary(run_dir: Location) -> None:
     """Write summary.json after a change to a run without a syncer."""
     whole = _whole_view(run_dir)
     whole.evals = read_evals(run_dir)
-    write_summary(run_dir, summarise(whole, eval_loss=whole.evaluated, extra={"exit": "paused"}), warn)
+    write_summary(
+        run_dir,
+        summarise(whole, eval_loss=whole.evaluated.loss if whole.evaluated else None, extra={"exit": "paused"}),
+        warn,
+    )
 
 
 def closing_lines(run_dir: Location, summary: Mapping[str, Any], view: RunView) -> list[str]:
@@ -68,11 +72,11 @@ def closing_lines(run_dir: Location, summary: Mapping[str, Any], view: RunView) 
         f"learners   {len(summary['sessions'])}{again}",
         f"tokens     {summary['tokens']['computed']:,}{'' if rate is None else f' at {rate:,.0f}/s'}{_shares(summary)}",
         *(f"problem    {text}" for text in first_ones(problems)),
-        f"loss       {'-' if loss is None else f'{loss:.4f} training'}{_evaluated(summary)}",
+        f"loss       {'-' if loss is None else f'{loss:.4f} training'}{_evaluated(view)}",
         *([f"note       {view.local_state}"] if view.local_state else []),
         *([f"best       {best}"] if best else []),
         f"model      {model or 'none'}",
-        *([f"export     atoll export {run_dir} --to DIR   ({LIKE})"] if model else []),
+        *(_how_to_use(run_dir) if model else []),
     ]
 
 
@@ -95,6 +99,18 @@ def _shares(summary: Mapping[str, Any]) -> str:
     return "; " + ", ".join(found) if found else ""
 
 
-def _evaluated(summary: Mapping[str, Any]) -> str:
-    when = "" if summary["phase"] == "over" else " earlier"
-    return "" if summary["eval_loss"] is None else f", {summary['eval_loss']:.4f} evaluated{when}"
+def _evaluated(view: RunView) -> str:
+    return f", {view.evaluated.loss:.4f} held-out at {view.evaluated.progress:.0%} of the run" if view.evaluated else ""
+
+
+def _how_to_use(run_dir: Location) -> list[str]:
+    """Return the way from the model's file to the program that has trained it, if that way is known."""
+    layout = read_layout(run_dir)
+    settings = parse_settings(layout.extra) if layout is not None else {}
+    if recipe := RECIPE.fullmatch(settings.get(HINT, "").strip("'")):
+        return [f"export     atoll export {run_dir} --to DIR --like {recipe[0]}"]
+    if settings.get(HINT, "").strip("'") in ("Megatron", "MaxText"):
+        return ["load       see docs/guide/programs.md#use-the-model"]
+    if any(name.endswith("config.model_type") for name in settings):
+        return [f"export     atoll export {run_dir} --to DIR --like FOLDER   (a model that a learner has saved)"]
+    return []

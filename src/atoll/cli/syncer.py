@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shlex
 import sys
 from collections.abc import Callable
@@ -22,6 +23,7 @@ from atoll.launcher.options import USUAL, RunOptions
 from atoll.launcher.preflight import check_port, check_run_dir, is_over, where_to_listen
 from atoll.launcher.process_registry import read_listening, register_syncer, report_listening, unregister_syncer
 from atoll.monitor.overview import keep_overview
+from atoll.monitor.reader import fold_run, read_beside_tape
 from atoll.protocol.channel import addresses_in, format_address, is_loopback, is_url, parse_address, websocket_port
 from atoll.protocol.config import Length, Method, in_force, settings_of
 from atoll.protocol.ticket import JOIN, TICKET_FILE, Ticket
@@ -167,7 +169,6 @@ def over_text(run: Location) -> str:
 def report_over(run: Location) -> int:
     """Print that a run is over. If its syncer was killed at the very end, first write the model and the summary."""
     from atoll.cli.run_end import close_run
-    from atoll.monitor.reader import fold_run
     from atoll.storage.checkpoints.merged_model import MergedReader
 
     if not is_ticket_over(run):
@@ -215,6 +216,8 @@ def syncer_options_of(
     options: SyncerCommand, console: Console, after_term: int | None, set_ready: Callable[[bool], None]
 ) -> SyncerOptions:
     """Convert the command line to options of the syncer. Raises ConfigError if no model could work with them."""
+    from atoll.monitor.remote_status import public_status
+
     settings = settings_of(options, learners=options.min_ready, counted_as="min_ready") | options.length()._asdict()
     settings |= {"hang_timeout_ns": int(1e9 * options.hang_timeout_s)} | options.recipe_settings()
     host, port = where_to_listen(options.run, options.listen)
@@ -238,6 +241,11 @@ def syncer_options_of(
         else:
             console.record(record)
 
+    async def status() -> bytes:
+        with suppress(OSError):  # the status then has older evaluations
+            await asyncio.to_thread(read_beside_tape, options.run, console.view)
+        return public_status(console.view)
+
     run_id = owner_of(options.run)
     if run_id is not None:
         stored_tokens = read_settings(options.run).get("recipe_batch_tokens")
@@ -260,6 +268,7 @@ def syncer_options_of(
         on_listening=on_listening,
         on_record=on_record,
         on_notice=console.warn,
+        status=status,
     )
 
 

@@ -24,6 +24,7 @@ from atoll.common.script_state import PRIVATE_DATA, own_folder
 from atoll.errors import ConfigError, JoinError
 from atoll.learner.notes import note
 from atoll.learner.options import DEFAULTS
+from atoll.protocol.messages import GREETING
 from atoll.protocol.model_settings import with_settings
 from atoll.protocol.ticket import access_to, source_of
 
@@ -60,7 +61,7 @@ class Program:
         joined = join(*model, **given | ({} if has_length else dict(self.length)))
         if self.title:
             where = f", such as {self.folder}" * bool(self.folder)
-            note(f"attached to {self.title}; each learner saves to its own folder{where}")
+            note(f"attached to {self.title}; each learner saves to its own folder{where}", GREETING)
         return joined
 
 

@@ -17,7 +17,7 @@ from typing import IO
 
 from atoll.common.script_state import STATE_FILE, advice_file, merged_file, read_state, stages_file, warnings_file
 from atoll.common.units import duration
-from atoll.errors import CANNOT_START, OTHER_MODEL
+from atoll.errors import CANNOT_START, OTHER_MODEL, SAME_VERSION
 from atoll.launcher import keeper
 from atoll.launcher.environment import has_lost_the_hook
 
@@ -33,7 +33,10 @@ ADVICE_AFTER_S = 5.0
 """Seconds that a script has to join after an optimizer step. It may only be warming up."""
 HOOKLESS_S = 20.0
 SILENT_NOTICE_S = 300.0
-ADD_JOIN = "Atoll attaches to Hugging Face's Trainer, Lightning and torchtitan; any other script must call atoll.join"
+ADD_JOIN = (
+    "Atoll attaches to torchtitan, Megatron, MaxText, Hugging Face's Trainer and Lightning; any other script must call "
+    "atoll.join"
+)
 KEEP_PATH = "its command replaces PYTHONPATH, so Atoll cannot attach to a Trainer; use PYTHONPATH=$PYTHONPATH:DIR"
 ERROR = re.compile(r"atoll: (.+)|(?:\[rank\d+\]: )?([\w.]*(?:Error|Exception): .+)")
 """A line that explains an end: one of Atoll's, or the last one of a traceback."""
@@ -45,10 +48,15 @@ LOCKED_OUT = re.compile(
     rf"atoll\.errors\.((DataKind|Optimizer)Error: |(Evicted|Join)Error: .*(ticket: the ticket of site |{CANNOT_START}))"
 )
 """Last line of a traceback if the run refuses this learner for good, even after it has trained."""
-EXCUSED = re.compile(r"killed by SIG(TERM|HUP)|SignalException: |JoinError: no syncer answers|SyncerLostError")
-"""Ends by preemption or an absent syncer. SIGKILL is not among them, because running out of memory looks alike."""
+EXCUSED = re.compile(
+    r"killed by SIG(TERM|HUP)|SignalException: |JoinError: (no syncer answers|.* but its shard)|SyncerLostError"
+)
+"""Ends by preemption or an absent syncer or shard.
+ SIGKILL is not among them, because running out of memory looks alike."""
 ECHO = re.compile(r"subprocess\.CalledProcessError|RunError: rank \d+ |Connection (closed|reset) by peer")
 """Errors that only repeat the failure of a child process or of another rank, without its cause."""
+KILLED_RANK = re.compile(r"traceback : Signal \d+ \((\w+)\)")
+"""How torchrun reports a rank that a signal has ended."""
 FILLER = re.compile(r"To enable traceback see|error_file: <N/A>")
 """The last lines of torchrun, after the exit status of a rank."""
 
@@ -217,6 +225,8 @@ class Child:
             return self.killed_for or f"killed by {signal_name(code - 128)}"
         error = self.last_error()
         own = f"exit status {code}: {error}" if error else f"exit status {code}"
+        if killed := KILLED_RANK.search(error):
+            own = f"a rank was killed by {killed[1]}"
         return f"{self.killed_for}; here, {own}" if self.killed_for else own
 
 
@@ -254,7 +264,8 @@ class Script:
         """Like `Child.restart_delay_s`, but a start has worked only if it brought a merge, however long it took."""
         child = self.child
         error = child.last_error() if child.code == EXIT_PYTHON else ""
-        if LOCKED_OUT.match(error) or OTHER_MODEL in error or (WRONG_SCRIPT.match(error) and not self.trained):
+        is_refused = LOCKED_OUT.match(error) or OTHER_MODEL in error or SAME_VERSION in error
+        if is_refused or (WRONG_SCRIPT.match(error) and not self.trained):
             return None
         worked, excused = merged_file(self.state_file).exists(), excused or bool(EXCUSED.search(child.how_it_ended()))
         self._fruitless_s = 0.0 if worked else self._fruitless_s + time.monotonic() - child.started_s

@@ -1,28 +1,25 @@
-"""`atoll run --eval COMMAND`: evaluates the checkpoints beside the run with a command of the user's.
+"""`atoll eval`: evaluates a run's checkpoints with a command of the user's. Nothing in the run waits for it.
 
 The command gets a model's file, or a large model's folder, as its last argument and prints a number as its last word.
-Nothing in the run waits for it. The model with the lowest number is kept as model/best.safetensors (or model/best/),
-and as a checkpoint that `atoll rollback` can return to.
-Started as `python -m atoll.launcher.evaluation RUN COMMAND...`.
 """
 
 from __future__ import annotations
 
 import contextlib
 import math
-import os
 import resource
 import shutil
 import subprocess
-import sys
 import time
-from dataclasses import replace
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
-from atoll.common.bucket import Location, local_folder, location_of
-from atoll.common.stdio import settle
-from atoll.errors import AtollError, ConfigError, NothingMergedError
-from atoll.storage.checkpoints.merged_model import MergedReader, hash_of, write_merged
+from atoll.common.atomic_files import claim
+from atoll.common.bucket import Location, local_folder, poll_s
+from atoll.errors import ConfigError, DamagedError, NothingMergedError, OvertakenError, RunError, SyncerGoneError
+from atoll.storage.checkpoints.merged_model import MergedModel, MergedReader, hash_of, write_merged
 from atoll.storage.checkpoints.reader import candidate, keep_best, read_best
 from atoll.storage.directory.run_directory import EVALUATED_FOLDER
 from atoll.storage.logs.evaluations import EvalLine, append_eval
@@ -31,10 +28,40 @@ from atoll.storage.models.model_writer import copy_model
 from atoll.storage.models.weight_files import BEST_FILE
 from atoll.storage.tape.records import Checkpoint
 
-NICE = 10
 POLL_S = 1.0
 REST_FACTOR = 10
-"""After an evaluation, the next one waits for this many times its duration."""
+"""By default, the next evaluation waits for this many times the duration of the last one."""
+
+
+@dataclass(frozen=True)
+class Evaluator:
+    """The user's command. every_s: time from one start to the next. warn: prints a line to stderr."""
+
+    command: Sequence[str]
+    every_s: float | None = None
+    warn: Callable[[str], None] = print
+
+    def evaluate(self, model: MergedModel, path: Path, model_hash: str, progress: float) -> EvalLine:
+        """Run the command for one model, and print its result. Raises ConfigError if it has none."""
+        before, name = resource.getrusage(resource.RUSAGE_CHILDREN), f"the evaluation {' '.join(self.command)!r:.200}"
+        try:
+            done = subprocess.run([*self.command, path], stdout=subprocess.PIPE, text=True, errors="replace")
+        except OSError as error:
+            raise ConfigError(f"{name} cannot be started: {error.strerror}") from error
+        after = resource.getrusage(resource.RUSAGE_CHILDREN)
+        if done.returncode:
+            raise ConfigError(f"{name} ended with status {done.returncode}; see its output")
+        if not math.isfinite(loss := value_in(done.stdout)):
+            raise ConfigError(f"{name} must print a finite number last, not {done.stdout[-60:].strip()!r}")
+        cpu_s = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+        line = EvalLine(slot=model.slot, progress=progress, loss=loss, cpu_s=cpu_s, hash=model_hash)
+        print(f"evaluation: {line}", flush=True)
+        return line
+
+    def rest_s(self, started_s: float) -> float:
+        """Return the time until the next evaluation. started_s: the start of the last one, by time.monotonic()."""
+        duration_s = time.monotonic() - started_s
+        return REST_FACTOR * duration_s if self.every_s is None else max(0.0, self.every_s - duration_s)
 
 
 def value_in(output: str) -> float:
@@ -46,78 +73,116 @@ def value_in(output: str) -> float:
         return math.nan
 
 
-def evaluate(command: list[str], model: Path) -> tuple[float, float]:
-    """Run the command for one model file. Returns its number and its CPU time in seconds."""
-    before = resource.getrusage(resource.RUSAGE_CHILDREN)
-    try:
-        done = subprocess.run([*command, os.fspath(model)], stdout=subprocess.PIPE, text=True, errors="replace")
-    except OSError as error:
-        raise ConfigError(f"--eval {' '.join(command)!r} cannot be started: {error.strerror}") from error
-    after = resource.getrusage(resource.RUSAGE_CHILDREN)
-    if done.returncode:
-        raise ConfigError(f"--eval {' '.join(command)!r} ended with status {done.returncode}; its output is above")
-    value = value_in(done.stdout)
-    if not math.isfinite(value):
-        raise ConfigError(f"--eval {' '.join(command)!r} must print a number last, not {done.stdout[-60:].strip()!r}")
-    return value, after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+# ------------------------------------------------------------ with the run's store
 
 
-def follow(run_dir: Location, command: list[str]) -> None:
+def follow_store(run: Location, evaluator: Evaluator) -> None:
     """Evaluate the newest checkpoint again and again, and the final model at the end."""
-    reader, evaluated, due_s, ended = MergedReader(run_dir), 0, 0.0, False
-    while not ended:
-        ended, started_s = reader.ended, time.monotonic()
-        if not ended and started_s < due_s:
-            time.sleep(POLL_S)
-            continue
-        with contextlib.suppress(NothingMergedError, FileNotFoundError):  # the syncer may remove a checkpoint
-            newest = reader.checkpoints()[-1]
-            if newest.slot > evaluated:
-                _evaluate_checkpoint(run_dir, reader, newest, command, final=ended)
-                evaluated = newest.slot
-        due_s = started_s + max(POLL_S, (1 + REST_FACTOR) * (time.monotonic() - started_s))
+    reader, due_s, ended, evaluated = MergedReader(run), 0.0, False, ""
+    with _own_folder(run):
+        while not ended:
+            with contextlib.suppress(BlockingIOError):  # the syncer reports what is wrong with the store
+                is_final, started_s = reader.ended, time.monotonic()
+                with contextlib.suppress(NothingMergedError, FileNotFoundError):  # the syncer may remove a checkpoint
+                    newest = reader.checkpoints()[-1]
+                    if newest.name != evaluated and (is_final or (newest.slot and started_s >= due_s)):
+                        evaluate_checkpoint(run, reader, newest, evaluator, final=is_final)
+                        evaluated, due_s = newest.name, time.monotonic() + evaluator.rest_s(started_s)
+                ended = is_final
+            time.sleep(0.0 if ended else poll_s(run, POLL_S))
 
 
-def _evaluate_checkpoint(
-    run_dir: Location, reader: MergedReader, checkpoint: Checkpoint, command: list[str], *, final: bool
+@contextlib.contextmanager
+def _own_folder(run: Location) -> Iterator[None]:
+    """Raise RunError if another evaluation of this run uses this machine's folder."""
+    (logs := local_folder(run) / "logs").mkdir(parents=True, exist_ok=True)
+    with (logs / "eval.lock").open("w") as lock:
+        if not claim(lock.fileno()):
+            raise RunError(f"the run in {run} already has an evaluation; end that one first")
+        yield
+
+
+def evaluate_checkpoint(
+    run: Location, reader: MergedReader, checkpoint: Checkpoint, evaluator: Evaluator, *, final: bool
 ) -> None:
-    final_model, folder = final_model_of(run_dir) if final else None, local_folder(run_dir) / EVALUATED_FOLDER
+    """Evaluate a checkpoint, and record the result. If it is the best so far, keep the checkpoint and its model."""
+    final_model, folder = final_model_of(run) if final else None, local_folder(run) / EVALUATED_FOLDER
     shutil.rmtree(folder, ignore_errors=True)  # a killed evaluation may have left this folder
     folder.mkdir()
     try:
-        with candidate(run_dir, checkpoint) as saved:
+        with candidate(run, checkpoint) as saved:
             model = reader.model_at(saved)
-            if isinstance(final_model, Path):
-                path, model_hash = final_model, hash_of(model)
-            else:
-                path, model_hash = write_merged(folder, model)
-            loss, cpu_s = evaluate(command, path)
-            _keep_if_best(run_dir, replace(saved, loss=loss), path)
+            written = (final_model, hash_of(model)) if isinstance(final_model, Path) else write_merged(folder, model)
+            line = evaluator.evaluate(model, *written, saved.progress)
+            _keep_if_best(run, replace(saved, loss=line.loss), written[0])
+        append_eval(run, line)
+    except DamagedError as error:
+        evaluator.warn(f"the checkpoint of slot {checkpoint.slot} is skipped: {error.damage}")
     finally:
         shutil.rmtree(folder, ignore_errors=True)
-    append_eval(run_dir, EvalLine(slot=model.slot, loss=loss, cpu_s=cpu_s, hash=model_hash))
-    print(f"slot {model.slot}: {loss:g}", flush=True)
 
 
-def _keep_if_best(run_dir: Location, saved: Checkpoint, model: Path) -> None:
+def _keep_if_best(run: Location, saved: Checkpoint, model: Path) -> None:
     """Keep a model and its checkpoint unless an earlier one has a lower number."""
-    best = read_best(run_dir)
+    best = read_best(run)
     if best is None or best.loss is None or saved.loss is None or saved.loss <= best.loss:
-        copy_model(model, run_dir / "model" / BEST_FILE)
-        keep_best(run_dir, saved)
+        copy_model(model, run / "model" / BEST_FILE)
+        keep_best(run, saved)
 
 
-def main(argv: list[str]) -> int:
-    """Return 0 when the run is over."""
-    settle(lasting=True)
-    os.nice(NICE)
-    try:
-        follow(location_of(argv[1]), argv[2:])
-    except (AtollError, OSError) as error:
-        print(f"atoll: {error}", file=sys.stderr)
-        return 1
-    return 0
+# ------------------------------------------------------------ with a ticket
 
 
-if __name__ == "__main__":
-    sys.exit(main(sys.argv))
+class RemoteEvaluation:
+    """Downloads each model when the syncer saves it as a checkpoint, so that a rollback can choose that one."""
+
+    def __init__(self, source: str, evaluator: Evaluator) -> None:
+        from atoll.monitor.remote_model import NetworkReader
+        from atoll.monitor.run_watch import RunWatch
+
+        self._evaluator = evaluator
+        self._reader, self._watch = NetworkReader(source, Path.cwd()), RunWatch(source, joins=False)
+        self._unsent: list[EvalLine] = []
+        self._versions: list[object] = []
+        self._due_s = 0.0
+        self._may_report = True
+
+    def follow(self) -> None:
+        """Evaluate until the run is over. Raises JoinError if the syncer refuses, or has never answered."""
+        problem = ""
+        while True:
+            try:
+                if self._evaluate_next():
+                    break
+                problem = ""
+            except (NothingMergedError, OvertakenError, SyncerGoneError) as error:
+                if not self._reader.run_id:
+                    raise
+                if self._watch.over:
+                    break
+                if not problem:
+                    self._evaluator.warn(f"{(problem := str(error)).partition('; ')[0]}; waiting")
+                time.sleep(POLL_S)
+        if self._may_report:
+            self._evaluator.warn("to record the result of the final model, use `atoll eval RUN` with the run's store")
+
+    def _evaluate_next(self) -> bool:
+        """Return whether that was the final model."""
+        self._report()
+        wait_s = max(0.0, self._due_s - time.monotonic())
+        model, over = self._reader.read(
+            wait_s, lambda _, versions: versions == self._versions, at_checkpoint=bool(self._versions)
+        )
+        if model is not None:
+            started_s, progress = time.monotonic(), 1.0 if over else self._reader.observe().progress
+            with TemporaryDirectory(prefix=".eval-", dir=Path.cwd()) as folder:  # /tmp may be small, or in memory
+                self._unsent.append(self._evaluator.evaluate(model, *write_merged(Path(folder), model), progress))
+            self._versions, self._due_s = [*model.versions], time.monotonic() + self._evaluator.rest_s(started_s)
+        return over
+
+    def _report(self) -> None:
+        while self._unsent:
+            if self._may_report and not self._reader.report(self._unsent[0]):
+                self._may_report = False
+                self._evaluator.warn("this ticket is read-only, so the results are only printed")
+            del self._unsent[0]

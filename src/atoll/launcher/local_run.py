@@ -324,7 +324,9 @@ class LocalRun:
         if script.done:
             return
         if child.running:
-            script.trained = script.trained or script.state == TRAINED
+            was_trained, script.trained = script.trained, script.trained or script.state == TRAINED
+            if script.trained and not was_trained and self._node is not None:
+                self.show(f"{child.name} has joined the run; `atoll status` shows how it is doing")
         elif child.code == EXIT_OVER:
             script.done = True
             if not script.state and len(self.scripts) > 1:

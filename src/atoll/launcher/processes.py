@@ -53,8 +53,7 @@ class Processes:
 
     def evaluation(self, command: Sequence[str], learners: int) -> Child:
         """Return the process that runs the user's evaluation, away from the GPUs of this many learners."""
-        module = [sys.executable, "-P", "-m", "atoll.launcher.evaluation", str(self.run_dir)]
-        child = self._child("eval", [*module, *command])
+        child = self._child("eval", atoll_command("eval", str(self.run_dir), "--", *command))
         child.environ = {**child.environ, **spare_gpus(self.environ, learners)}
         return child
 

@@ -44,8 +44,8 @@ from atoll.tensors.bits import CHAIN_MAX
 
 _log = logging.getLogger("atoll")
 WAKE_S = 0.25
-SHARD_TIMEOUT_S = 12.0
-"""Seconds without a connection to a shard before joining fails."""
+SHARD_NOTICE_S = 12.0
+"""Seconds without a connection to a shard before the learner logs that."""
 EMPTY_STEPS_MAX = 32
 ACTIVITY_EVERY_S = 0.5
 
@@ -163,7 +163,8 @@ class Driver:
             self._count_step(tokens, loss or 0.0, decay)
             self._wait(math.inf)
             self.client.flush()
-            self._progress_log.update(self._machine.progress, time.monotonic())
+            is_offline = self._connection_log.is_offline
+            self._progress_log.update(self._machine.progress, tokens, loss, time.monotonic(), is_offline=is_offline)
         end = self._machine.ended
         if end is not None and end.kind == "syncer lost":
             return replace(end, reason="; ".join(filter(None, (end.reason, self._rescue()))))
@@ -276,7 +277,7 @@ class Driver:
         self._has_merged = any(fragment.merged for fragment in self._machine.ledger.fragments)
         report_activity(merged=self._has_merged)
         trouble = self.client.bulk_trouble
-        self._connection_log.shard_trouble(trouble if trouble and trouble.lasted_s >= SHARD_TIMEOUT_S else None)
+        self._connection_log.shard_trouble(trouble if trouble and trouble.lasted_s >= SHARD_NOTICE_S else None)
 
     def _feed(self, items: list[Any]) -> None:
         if time.monotonic() >= self._active_s + ACTIVITY_EVERY_S:
@@ -326,7 +327,7 @@ class Driver:
         if self._connection_log.eviction:
             raise JoinError(self._connection_log.eviction)
         trouble = self.client.bulk_trouble
-        if trouble is not None and (timed_out or trouble.lasted_s >= SHARD_TIMEOUT_S):
+        if trouble is not None and timed_out:
             raise JoinError(
                 f"the syncer at {self._address} answers, but its shard at {trouble.target} does not; every shard "
                 f"needs an open port of its own. {trouble.reason}"

@@ -24,7 +24,7 @@ from atoll.storage.tape.records import (
     TrafficLine,
 )
 
-LINE_EVERY_PROGRESS, LINE_EVERY_NS = 0.01, 60_000_000_000
+LINE_EVERY_PROGRESS, LINE_EVERY_NS = 0.2, 60_000_000_000
 """A round of slots gets a line if this much progress was made, or this much time has passed, since the last line."""
 
 
@@ -84,7 +84,7 @@ class ConsoleLines:
         if isinstance(record, SessionEndLine):
             return self._session_end(record)
         if isinstance(record, SeedLine):
-            return [f"the model starts with the weights of {record.source}"]
+            return [f"the model starts with the weights of {'--init' if record.source == 'file' else record.source}"]
         if isinstance(record, StartLine):
             self._mark = self._totals(record.now_ns)
             ready, expected = len(record.ready), self.view.config.learners if self.view.config else 0
@@ -151,8 +151,8 @@ class ConsoleLines:
         if noticed or not lost or record.reason.code in GOOD_ENDS:
             return []
         return [
-            f"learner {record.session.name} reported {count(record.steps, 'step')} in this session ({record.reason}); "
-            f"{lost:,.0f} of their {record.tokens:,} tokens are lost"
+            f"learner {record.session.name} lost {lost:,.0f} of the {record.tokens:,} tokens of its last session "
+            f"({record.reason})"
         ]
 
     def _interval(self, now_ns: int) -> str:
@@ -167,7 +167,7 @@ class ConsoleLines:
         excluded = f", {len(view.fleet.excluded)} excluded" if view.fleet.excluded else ""
         parts.append(f"{len(view.ready())} of {count(view.learners, 'learner')} training{excluded}")
         if shares := [slot.share for slot in slots if slot.share is not None]:
-            parts.append(f"{fmean(shares):.0%} of them in each merge")
+            parts.append(f"each in {fmean(shares):.0%} of the merges")
         if view.progress < 1 and (remaining_s := left_s(view)) is not None:
             parts.append(f"{duration(remaining_s)} left")
         return " | ".join(parts)

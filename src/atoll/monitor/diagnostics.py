@@ -62,7 +62,7 @@ def evaluation_rise(view: RunView, run: str = "RUN") -> list[str]:
         return []
     pause = "" if view.phase in ENDED else "pause the run and "
     return [
-        f"the evaluation rose from {best.loss:g} at slot {best.slot} to {evals[-1].loss:g}; to return to the best "
+        f"the evaluation rose from {best} to {evals[-1]}; to return to the best "
         f"model, {pause}use `atoll rollback {run} --to best`"
     ]
 

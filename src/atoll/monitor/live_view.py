@@ -13,14 +13,18 @@ from rich.text import Text
 
 from atoll.common.units import count, duration
 from atoll.monitor.console_lines import ConsoleLines
+from atoll.monitor.learner_status import LearnerStatus
 from atoll.monitor.run_view import RunView
-from atoll.monitor.status import LearnerStatus, ShardStatus, Status, recent_waits, status
+from atoll.monitor.status import ShardStatus, Status, status
 from atoll.storage.tape.records import Record
 
 REDRAW_S = 0.25
 NARROW = 120
 """Width in columns below which the table has only its main columns."""
 COLOURS = {
+    "good": "green",
+    "busy": "yellow",
+    "bad": "red",
     "ready": "green",
     "idle": "yellow",
     "joining": "cyan",
@@ -42,7 +46,7 @@ def figure(value: float | None, form: str, unit: str = "") -> str:
     return DASH if value is None else f"{value:{form}}{unit}"
 
 
-def draw(now: Status, waits: str, width: int) -> RenderableType:
+def draw(now: Status, width: int) -> RenderableType:
     """Render the status for a terminal of `width` columns."""
     parts: list[RenderableType] = [_head(now), _bar(now, width), _learners(now.learners, width)]
     if now.received_gb_per_hour is not None:
@@ -52,11 +56,10 @@ def draw(now: Status, waits: str, width: int) -> RenderableType:
     if now.checkpoint_age_s is not None:
         restarts = f"; {count(now.syncer_restarts, 'syncer restart')}" if now.syncer_restarts else ""
         parts.append(Text(f"last checkpoint: {duration(now.checkpoint_age_s)} ago{restarts}", style="dim"))
+    if now.standby is not None:
+        parts.append(Text(f"standby: {'waiting' if now.standby else 'none'}", style="dim"))
     if now.shards:
         parts.append(Text(f"shards: {', '.join(map(_shard, now.shards))}", style="dim"))
-    parts += [Text(line, style="bold") for line in now.slots_now]
-    if waits:
-        parts.append(Text(f"waits, newest slots: {waits}", style="dim"))
     parts += [Text(f"! {warning}", style="yellow") for warning in now.warnings]
     return Group(*parts)
 
@@ -68,9 +71,10 @@ def _shard(row: ShardStatus) -> str:
 
 def _head(now: Status) -> Text:
     text = Text(no_wrap=False)
-    text.append(f"{now.run_id or 'run'}  {now.mode}  {now.phase}", style="bold")
+    text.append(f"{now.headline}\n", style=f"bold {COLOURS.get(now.level, '')}")
+    text.append(f"{now.run_id or 'run'}  {now.mode}  {now.phase}")
     text.append(f"  {now.data} data" if now.data else "")
-    evaluated = "" if now.evaluated is None else f" (last evaluation {now.evaluated:.3f})"
+    evaluated = "" if now.evaluated is None else f" (held-out {now.evaluated:.3f} at {share(now.evaluated_at)})"
     figures = (
         f"\n{now.tokens:,} tokens at {figure(now.tokens_per_s, ',.0f')}/s  loss {figure(now.loss, '.3f')}{evaluated}  "
         f"work merged {share(now.kept)}  participation {share(now.participation)}"
@@ -153,5 +157,5 @@ class LiveView:
 
     def _redraw(self) -> None:
         self._drawn_s = self._clock()
-        picture = draw(status(self.view), recent_waits(self.view), self.console.width)
+        picture = draw(status(self.view), self.console.width)
         self._live.update(picture, refresh=True)

@@ -11,7 +11,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from atoll.common.bucket import Location
-from atoll.monitor.page_data import takes_part
+from atoll.monitor.learner_status import takes_part
 from atoll.monitor.reader import Follower
 from atoll.monitor.run_view import RunView
 from atoll.monitor.status import Status, status
@@ -47,7 +47,8 @@ def _of_run(view: RunView, now: Status) -> Iterator[Metric]:
         ("atoll_slots", "Slots of the whole run", now.slots),
         ("atoll_progress_ratio", "Progress of the run", now.progress),
         ("atoll_training_loss", "Training loss over the newest tenth of all tokens", now.loss),
-        ("atoll_evaluated_loss", "Newest number of --eval", now.evaluated),
+        ("atoll_evaluated_loss", "Newest result of atoll eval", now.evaluated),
+        ("atoll_evaluated_progress", "Progress of the run at the evaluated model", now.evaluated_at),
         ("atoll_merged_work_ratio", "Share of all work that has been merged", now.kept),
         ("atoll_last_merge_age_seconds", "Time since the last merge, or since merging began", merged_s),
         ("atoll_checkpoint_age_seconds", "Age of the newest checkpoint", now.checkpoint_age_s),

@@ -3,27 +3,26 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from itertools import pairwise
 from typing import Any
 
 from atoll.common.units import duration
 from atoll.method.outer_step import AUTO_RATE
-from atoll.monitor.bottlenecks import bottlenecks
-from atoll.monitor.diagnostics import UNMERGED_ROUNDS, advice
+from atoll.monitor.diagnostics import advice
+from atoll.monitor.headline import remedies
 from atoll.monitor.history import YIELDED, Span
-from atoll.monitor.learner_problems import other_units
+from atoll.monitor.learner_status import LearnerStatus, takes_part
 from atoll.monitor.run_view import ENDED, RunView
-from atoll.monitor.status import LearnerStatus, Status, status
+from atoll.monitor.status import status
 from atoll.monitor.summary import fragment_ledgers, weighted_tokens
-from atoll.protocol.reasons import GOOD_ENDS, ReasonCode
+from atoll.protocol.reasons import GOOD_ENDS
 from atoll.storage.logs.evaluations import EvalLine
 
 BINS_MAX = 160
 """Parts into which the time of a run is divided."""
 POINTS_MAX = 600
 EVENTS_MAX = 300
-NAMED_MAX = 3
 ABSENT, OFFLINE, IDLE, JOINING, TRAINING, OWNER, EXCLUDED = -1, -2, -3, -4, -5, -6, -7
 """Cells of a learner's row that are no share of merges."""
 CELLS = {"away": OFFLINE, "idle": IDLE, "joining": JOINING, "ready": TRAINING, YIELDED: OWNER, "excluded": EXCLUDED}
@@ -32,14 +31,14 @@ CELLS = {"away": OFFLINE, "idle": IDLE, "joining": JOINING, "ready": TRAINING, Y
 def page_data(view: RunView, evals: Sequence[EvalLine] = ()) -> dict[str, Any]:
     """Return everything that the page shows."""
     now = status(view)
-    level, verdict = verdict_of(view, now)
-    problems = [finding.text for finding in advice(view) if level != "bad" or finding.kind != "good"]
+    problems = [finding.text for finding in advice(view) if now.level != "bad" or finding.kind != "good"]
     bins = Bins(view)
     return {
         "run": now.run_id,
         "phase": now.phase,
-        "level": level,
-        "verdict": verdict,
+        "level": now.level,
+        "verdict": now.headline,
+        "standby": now.standby,
         "progress": now.progress,
         "slot": now.slot,
         "position": now.position,
@@ -49,8 +48,9 @@ def page_data(view: RunView, evals: Sequence[EvalLine] = ()) -> dict[str, Any]:
         "tokens_s": now.tokens_per_s,
         "loss": now.loss,
         "evaluated": evals[-1].loss if evals else None,
+        "evaluated_at": evals[-1].progress if evals else None,
         "kept": now.kept,
-        "problems": [*_remedies(view, now), *problems],
+        "problems": [*remedies(view, now.learners), *problems],
         "learners": [_learner(view, learner, bins) for learner in now.learners],
         "seconds": bins.length_s * bins.count,
         "curve": _curve(view),
@@ -60,105 +60,6 @@ def page_data(view: RunView, evals: Sequence[EvalLine] = ()) -> dict[str, Any]:
         "events": _events(view),
         "details": _details(view),
     }
-
-
-def verdict_of(view: RunView, now: Status) -> tuple[str, str]:
-    """Return good | busy | bad, and whether every learner takes part, in one sentence."""
-    names = [learner.name for learner in now.learners]
-    if now.phase == "waiting":
-        return "busy", f"Waiting: {now.slots_now[0]}." if now.slots_now else "Waiting for learners."
-    if not view.by_learner or view.config is None:
-        return "busy", "No work has been merged yet."
-    if now.phase in ENDED:
-        never = [name for name in names if not (view.by_learner.get(name) and view.by_learner[name].mean)]
-        early = [name for name in names if left_early(view, name)]
-        how = {"over": "The run is over", "paused": "The run is paused"}.get(now.phase, "The run was interrupted")
-        if never:
-            return "bad", f"{how}. No work of {_named(never)} was merged."
-        if early and now.phase == "over":
-            return "busy", f"{how}. {_named(early)} left before its end."
-        level = "good" if now.phase == "over" else "busy" if now.phase == "paused" else "bad"
-        return _qualified(view, level, f"{how}. {_everyone(len(names))} took part")
-    yielded = [learner.name for learner in now.learners if learner.state == YIELDED]
-    out = [learner for learner in now.learners if learner.state != YIELDED and not takes_part(view, learner)]
-    if not out and yielded:
-        owners = "owner has the machine" if len(yielded) == 1 else "owners have the machines"
-        others = len(names) - len(yielded)
-        rest = {0: "nobody trains", 1: "the other learner takes part"}.get(others, f"the other {others} take part")
-        return _qualified(view, "good" if others else "busy", f"The {owners} of {_named(yielded)}; {rest}")
-    if not out:
-        everyone = f"{_everyone(len(names))} {'takes' if len(names) == 1 else 'take'} part"
-        return _qualified(view, "good", everyone)
-    why = "; ".join(f"{learner.name} {_why(learner)}" for learner in out[:NAMED_MAX])
-    more = f"; and {len(out) - NAMED_MAX} more" if len(out) > NAMED_MAX else ""
-    return "bad", f"{len(names) - len(out) - len(yielded)} of {len(names)} learners take part: {why}{more}."
-
-
-def _qualified(view: RunView, level: str, sentence: str) -> tuple[str, str]:
-    """End the sentence. It is not good news if learners take part but add little."""
-    if limited := bottlenecks(view):
-        names = [each.name for each in limited if each.cause == limited[0].cause]
-        problem = f"{_named(names)} missed many merges because of {limited[0].cause}"
-    elif faulty := sorted(name for name, line in view.similarities.items() if line.fault):
-        problem = f"the work of {_named(faulty)} differs from that of the other sites"
-    elif view.wasted:
-        problem = "some work is wasted"
-    elif any(other_units(view)):
-        problem = "their token counts are far apart"
-    else:
-        return level, f"{sentence}."
-    return "busy" if level == "good" else level, f"{sentence}, but {problem}."
-
-
-def takes_part(view: RunView, learner: LearnerStatus) -> bool:
-    """Whether a learner's work reaches the model, or the learner has ended as planned."""
-    if learner.state == "ended":
-        return view.history.spans[learner.name][-1].reason.code in GOOD_ENDS
-    recent = learner.lag_slots is not None and learner.lag_slots < UNMERGED_ROUNDS * view.fragments
-    return learner.state == "ready" and recent
-
-
-def left_early(view: RunView, name: str) -> bool:
-    """Whether a learner ended, or went offline for good, before the run was over."""
-    absences = view.history.absences(name, view.last_ns or 0)
-    gone = bool(absences) and not absences[-1].came_back
-    return gone or view.history.spans[name][-1].reason.code not in (*GOOD_ENDS, ReasonCode.YIELDED)
-
-
-def _remedies(view: RunView, now: Status) -> Iterator[str]:
-    """Explain how learners that are gone come back."""
-    gone = [one.name for one in now.learners if one.state in ("away", "ended") and not takes_part(view, one)]
-    if view.phase in ENDED or not gone:
-        return
-    for name in gone[:NAMED_MAX]:
-        reason = view.history.spans[name][-1].reason
-        if reason.code.remedy:
-            yield f"{name} {reason.with_remedy()}"
-    yield (
-        f"to bring back {_named(gone)}, start the same command again: it continues from the merged model. `atoll run` "
-        "restarts its own learners"
-    )
-
-
-def _why(learner: LearnerStatus) -> str:
-    since = duration(learner.since_s)
-    states = {
-        "away": f"has been offline for {since}",
-        "ended": f"left {since} ago ({learner.reason.partition(' (')[0]})",
-        "idle": f"is connected, but has not trained for {since}",
-        "excluded": f"has been excluded for {since}, because it disagrees with the other sites",
-        "joining": f"has been joining for {since}",
-    }
-    return states.get(learner.state, f"trains, but was not merged in the last {learner.lag_slots} slots")
-
-
-def _everyone(count: int) -> str:
-    return {1: "The learner", 2: "Both learners"}.get(count, f"All {count} learners")
-
-
-def _named(names: Sequence[str]) -> str:
-    more = len(names) - NAMED_MAX
-    return ", ".join(names[:NAMED_MAX]) + (f" and {more} more" if more > 0 else "")
 
 
 class Bins:

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import IO, Any
 
 import grpc
+import msgspec
 import numpy as np
 
 from atoll.errors import AtollError, JoinError, NothingMergedError, OvertakenError, SyncerGoneError
@@ -26,6 +27,7 @@ from atoll.protocol import channel as wire_channel
 from atoll.protocol.bulk_messages import (
     FETCH_PART,
     OBSERVED,
+    Evaluated,
     FetchHeader,
     FetchPart,
     FetchQuery,
@@ -39,6 +41,7 @@ from atoll.protocol.messages import PROTOCOL_VERSION
 from atoll.protocol.ticket import access_to
 from atoll.protocol.validation import WireError
 from atoll.storage.checkpoints.merged_model import MergedModel
+from atoll.storage.logs.evaluations import EvalLine
 from atoll.storage.models.tensor_file import write_at
 from atoll.tensors.hashing import payload_identity
 from atoll.tensors.layout import Layout, make_layout
@@ -90,9 +93,15 @@ class NetworkReader:
         self._shards: list[_Source] = []
 
     def read(
-        self, wait_s: float = 0.0, is_current: Callable[[str, list[Any]], bool] | None = None
+        self,
+        wait_s: float = 0.0,
+        is_current: Callable[[str, list[Any]], bool] | None = None,
+        *,
+        at_checkpoint: bool = False,
     ) -> tuple[MergedModel | None, bool]:
         """Return (model, whether the run has ended), as published in `wait_s` seconds or at the end of the run.
+
+        at_checkpoint: then wait for the next checkpoint, and take its model.
 
         The model is None if `is_current(run id, versions)`, and its values are valid until the next call. Raises
         NothingMergedError before version 0, SyncerGoneError if the syncer does not respond, JoinError if it refuses or
@@ -101,12 +110,28 @@ class NetworkReader:
         with self._explained():
             if self._layout is None:
                 self._open_shards(self._observe())
-            return self._fetch(wait_s, is_current)
+            return self._fetch(wait_s, is_current, at_checkpoint=at_checkpoint)
 
     def observe(self) -> Observed:
         """Return what is trained, with the settings of the run. Raises the same errors as `read`."""
         with self._explained():
             return self._observe()
+
+    def status(self) -> bytes:
+        """Return the run's status as JSON. Raises the same errors as `read`."""
+        with self._explained():
+            return self._ask("Status", ObserveQuery(PROTOCOL_VERSION))
+
+    def report(self, line: EvalLine) -> bool:
+        """Store an evaluation in the run; return False if the ticket is read-only. Raises the same errors as `read`."""
+        with self._explained():
+            try:
+                self._ask("Evaluated", Evaluated(self.run_id, **msgspec.structs.asdict(line)))
+            except grpc.RpcError as error:
+                if "is read-only" in (error.details() or ""):
+                    return False
+                raise
+        return True
 
     @contextlib.contextmanager
     def _explained(self) -> Iterator[None]:
@@ -121,17 +146,19 @@ class NetworkReader:
 
     def _explain(self, error: HopError) -> JoinError:
         if error.hop == "syncer":
-            return JoinError(f"the syncer at {self._address} refused: {error.text}; export from its directory")
+            return JoinError(f"the syncer at {self._address} refused: {error.text}; use the run's directory")
         if error.final:
             return JoinError(f"cannot read the run at {self._address}. {error}")
         self._layout = None  # restarted shards may use other ports
         return SyncerGoneError(f"no syncer answers at {self._address}. {error}")
 
-    def _observe(self) -> Observed:
+    def _ask(self, method: str, question: Any) -> bytes:
         with self.syncer.blocking_channel(wire_channel.CONTROL_OPTIONS) as channel:
-            call = channel.unary_unary(f"/{wire_channel.CONTROL}/Observe")
-            answer = call(encode(ObserveQuery(PROTOCOL_VERSION)), metadata=self.syncer.metadata, timeout=ANSWER_S)
-        observed = OBSERVED.read(answer)
+            call = channel.unary_unary(f"/{wire_channel.CONTROL}/{method}")
+            return bytes(call(encode(question), metadata=self.syncer.metadata, timeout=ANSWER_S))
+
+    def _observe(self) -> Observed:
+        observed = OBSERVED.read(self._ask("Observe", ObserveQuery(PROTOCOL_VERSION)))
         self.run_id = observed.run_id
         return observed
 
@@ -157,13 +184,16 @@ class NetworkReader:
         return [self.syncer.shard_at(address) for address in observed.shards] or [self.syncer]
 
     def _fetch(
-        self, wait_s: float, is_current: Callable[[str, list[Any]], bool] | None
+        self, wait_s: float, is_current: Callable[[str, list[Any]], bool] | None, *, at_checkpoint: bool
     ) -> tuple[MergedModel | None, bool]:
         assert self._layout is not None
         for _ in range(TRIES):
             with contextlib.ExitStack() as open_calls:
                 # All calls open at once, because at the end of a run a shard waits only for open calls.
-                calls = [open_calls.enter_context(shard.call(self.run_id, wait_s)) for shard in self._shards]
+                calls = [
+                    open_calls.enter_context(shard.call(self.run_id, wait_s, at_checkpoint=at_checkpoint))
+                    for shard in self._shards
+                ]
                 heads = [shard.head(call) for shard, call in zip(self._shards, calls, strict=True)]
                 ended = all(head.over for head in heads)
                 self._check(heads, ended)
@@ -176,7 +206,7 @@ class NetworkReader:
                     slot = max(row.slot for row in heads[0].fragments)
                     read = partial(_joined, self._layout, self._payload, self._shards)
                     return MergedModel(self.run_id, slot, tuple(versions), self._layout, self._payload, read), ended
-            wait_s = 0.0
+            wait_s, at_checkpoint = 0.0, False
         raise OvertakenError(f"the run at {self._address} merges faster than its shards can be read; try again")
 
     def _check(self, heads: Sequence[FetchHeader], ended: bool) -> None:
@@ -204,9 +234,9 @@ class _Source:
         return file
 
     @contextlib.contextmanager
-    def call(self, run_id: str, wait_s: float = 0.0) -> Iterator[Iterator[bytes]]:
+    def call(self, run_id: str, wait_s: float = 0.0, *, at_checkpoint: bool = False) -> Iterator[Iterator[bytes]]:
         """Start a download of the model published in `wait_s` seconds, or at the end of the run."""
-        query = FetchQuery(run_id, tuple(self._hashes), int(wait_s * 1e9))
+        query = FetchQuery(run_id, tuple(self._hashes), int(wait_s * 1e9), at_checkpoint)
         with self._endpoint.blocking_channel(wire_channel.BULK_OPTIONS) as channel:
             call = channel.unary_stream(f"/{wire_channel.BULK}/Fetch")(encode(query), metadata=self._endpoint.metadata)
             try:

@@ -85,7 +85,8 @@ class RunView:
     config: RunConfig | None = None
     run_id: str = ""
     evals: list[EvalLine] = field(default_factory=list)
-    """Results of `--eval`. They are not on the tape, so whoever reads the run's directory sets them."""
+    has_standby: bool | None = None
+    """These two are not on the tape, so whoever reads the run's store sets them. None: nobody has looked."""
     rolled_back_at: int = 0
     """Newest slot before the last rollback."""
     mode: str = ""
@@ -213,11 +214,14 @@ class RunView:
         if self.phase not in ENDED:
             self._before_break = self.phase, self.end_reason
         if self.phase != "over" and paused:
-            self.phase, self.end_reason = PAUSED, "the command that started it, with --run RUN, continues it"
+            self.phase, self.end_reason = (
+                PAUSED,
+                "to continue the run, repeat the command that started it, with --run RUN",
+            )
         elif self.phase != "over":
             self.phase = BROKEN_OFF
             self.end_reason = (
-                "its syncer was killed, or its machine failed; `atoll export RUN --to DIR` saves the merged model, and "
+                "the syncer was killed, or its machine failed; `atoll export RUN --to DIR` saves the merged model, and "
                 "the command that started it, with --run RUN, continues the run"
             )
 
@@ -229,9 +233,9 @@ class RunView:
     # ------------------------------------------------------------ sums
 
     @property
-    def evaluated(self) -> float | None:
-        """Newest number of `--eval`."""
-        return self.evals[-1].loss if self.evals else None
+    def evaluated(self) -> EvalLine | None:
+        """Newest result of `atoll eval`."""
+        return self.evals[-1] if self.evals else None
 
     @property
     def checkpoint_age_s(self) -> float | None:

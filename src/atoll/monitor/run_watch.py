@@ -20,10 +20,13 @@ RETRY_FIRST_S, RETRY_LAST_S = 0.5, 30.0
 
 
 class RunWatch:
-    """Keeps one call to the syncer open, in a thread. source: as for `access_to`."""
+    """Keeps one call to the syncer open, in a thread. source: as for `access_to`.
 
-    def __init__(self, source: str) -> None:
-        self._source = source
+    joins: whether this machine will train, which a read-only ticket does not allow.
+    """
+
+    def __init__(self, source: str, *, joins: bool = True) -> None:
+        self._source, self._method = source, "Watch" if joins else "Follow"
         self.online = self.over = False
         self._problem: tuple[str, float] = "", 0.0
         self._refusal: AtollError | None = None
@@ -71,7 +74,7 @@ class RunWatch:
     def _watch(self, syncer: Endpoint, run_id: str) -> HopError | None:
         try:
             with syncer.blocking_channel(wire_channel.CONTROL_OPTIONS) as channel:
-                call = channel.unary_stream(f"/{wire_channel.CONTROL}/Watch")
+                call = channel.unary_stream(f"/{wire_channel.CONTROL}/{self._method}")
                 for data in call(encode(WatchQuery(PROTOCOL_VERSION, run_id)), metadata=syncer.metadata):
                     self.over, self.online, self._problem = WATCHED.read(data).over, True, ("", 0.0)
         except grpc.RpcError as error:

@@ -4,45 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from atoll.common.units import count
-from atoll.monitor.counters import SessionView
-from atoll.monitor.diagnostics import findings, unmerged_slots
-from atoll.monitor.history import PRESENT, YIELDED, SlotRow
-from atoll.monitor.recent import mean, newest, window
+from atoll.monitor.diagnostics import findings
+from atoll.monitor.headline import headline
+from atoll.monitor.learner_status import LearnerStatus, learner_status
+from atoll.monitor.recent import newest, window
 from atoll.monitor.run_view import BROKEN_OFF, ENDED, PAUSED, RunView
 from atoll.monitor.summary import ratio, report_span_s, seconds
-
-UNKNOWN = "unknown"
-"""State of a learner whose syncer has stopped."""
-LISTED_MAX = 3
-"""Number of closed, unsettled slots that are listed."""
-
-
-@dataclass(frozen=True, slots=True)
-class LearnerStatus:
-    """The newest session of one learner. After the run, speeds are the last known ones."""
-
-    name: str
-    state: str
-    reason: str
-    since_s: float
-    sessions: int
-    steps: int
-    step_s: float | None
-    tokens_per_s: float | None
-    lag_slots: int | None
-    """Slots since its last merge; None if it is not ready."""
-    merged: float | None
-    """Share of merges that included this learner while it was ready."""
-    last_outcome: str
-    token_share: float | None
-    """Its share of all computed tokens."""
-    weight_share: float | None
-    """Its share of the weight of all merges."""
-    merge_steps: float | None
-    """Mean number of its own steps between two merges of a fragment."""
-    similarity: float | None
-    """Mean cosine between its work and the other sites' in the newest round."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +27,10 @@ class ShardStatus:
 class Status:
     """State of the whole run. Times are in seconds."""
 
+    headline: str
+    """Whether the run is healthy, in one sentence."""
+    level: str
+    """good | busy | bad."""
     run_id: str
     mode: str
     data: str
@@ -79,7 +50,8 @@ class Status:
     loss: float | None
     """Training loss over the newest tenth of all tokens."""
     evaluated: float | None
-    """Newest number of `atoll run --eval`."""
+    evaluated_at: float | None
+    """Newest result of `atoll eval`, and the progress at its model."""
     kept: float | None
     """Merged / computed tokens so far, summed over fragments."""
     participation: float | None
@@ -97,8 +69,8 @@ class Status:
     learners: list[LearnerStatus]
     shards: list[ShardStatus]
     """Empty if the syncer itself stores the model."""
-    slots_now: list[str]
-    """Descriptions of the current slot and of those being merged."""
+    standby: bool | None
+    """Whether a standby is waiting; None if that is unknown, or the run is over."""
     warnings: list[str]
 
 
@@ -106,8 +78,12 @@ def status(view: RunView) -> Status:
     """Return the status after the newest line of the view."""
     weight = sum(view.weights.values())
     computed = view.tokens * view.fragments
-    learners = [_learner(view, name, weight) for name in sorted({name for name, _ in view.sessions})]
+    learners = [learner_status(view, name, weight) for name in sorted({name for name, _ in view.sessions})]
+    level, sentence = headline(view, learners)
+    how_to_continue = [view.end_reason] * (view.phase in (PAUSED, BROKEN_OFF))
     return Status(
+        sentence,
+        level,
         view.run_id,
         view.mode,
         view.fleet.data,
@@ -121,7 +97,8 @@ def status(view: RunView) -> Status:
         view.tokens,
         _tokens_per_s(view, learners),
         view.recent.mean,
-        view.evaluated,
+        view.evaluated.loss if view.evaluated else None,
+        view.evaluated.progress if view.evaluated else None,
         min(1.0, view.merged_fragments / computed) if computed else None,
         view.participation.mean,
         *_gb_per_hour(view),
@@ -131,8 +108,8 @@ def status(view: RunView) -> Status:
         view.syncer_restarts,
         learners,
         _shards(view),
-        slots_now(view),
-        [finding.text for finding in findings(view)],
+        None if view.phase == "over" else view.has_standby,
+        [*how_to_continue, *(finding.text for finding in findings(view))],
     )
 
 
@@ -170,109 +147,3 @@ def left_s(view: RunView) -> float | None:
     if view.phase != "running" or not rows or rows[-1].progress <= rows[0].progress:
         return None
     return (1 - view.progress) / (rows[-1].progress - rows[0].progress) * seconds(rows[0].closed_ns, rows[-1].closed_ns)
-
-
-def _learner(view: RunView, name: str, all_weight: float) -> LearnerStatus:
-    sessions = sorted(key for key in view.sessions if key[0] == name)
-    session = view.sessions[sessions[-1]]
-    spans = view.history.spans.get(name, [])
-    since_ns = spans[-1].start_ns if spans else view.last_ns or 0
-    share = view.by_learner.get(name)
-    stepping = session.state in PRESENT or view.phase in ENDED
-    # Without a syncer, nobody monitors the learners.
-    state = UNKNOWN if view.phase in (PAUSED, BROKEN_OFF) and session.state in PRESENT else session.state
-    state = YIELDED if state == "ended" and spans and spans[-1].state == YIELDED else state
-    return LearnerStatus(
-        name,
-        state,
-        str(spans[-1].reason) if spans else "",
-        seconds(since_ns, view.last_ns),
-        len(sessions),
-        view.totals["steps", name],
-        session.step_ns / 1e9 if session.step_ns and stepping else None,
-        session.tokens_per_s if session.step_ns and stepping else None,
-        unmerged_slots(view, session) if state == "ready" else None,
-        share.mean if share is not None else None,
-        session.last_outcome,
-        ratio(view.totals["tokens", name], view.tokens),
-        ratio(view.weights.get(name, 0.0), all_weight),
-        ratio(view.totals["merged steps", name], view.totals["merged contributions", name]),
-        view.similarities[name].similarity if name in view.similarities else None,
-    )
-
-
-# ------------------------------------------------------------ descriptions of slots
-
-
-def slots_now(view: RunView) -> list[str]:
-    """Describe what the run is waiting for."""
-    if view.phase == "waiting" and view.config is not None and not view.seeded:
-        return [_seeding(view)]
-    if view.phase == "waiting":
-        missing = view.config.learners - len(view.ready()) if view.config else 0
-        return [f"waiting for {count(missing, 'more learner')}"] if missing > 0 else []
-    if view.phase != "running":
-        return [f"the run is {view.phase}: {view.end_reason}" if view.end_reason else f"the run is {view.phase}"]
-    assert view.config is not None
-    lines = [_collecting(view.history.slots[slot]) for slot in view.unsettled()[-LISTED_MAX:]]
-    current = view.history.slots.get(view.reached)
-    if current is not None and not current.closed_ns:
-        lines.append(_grace(current))
-    elif view.progress < 1:
-        lines.append(_open(view, view.reached + 1))
-    return lines
-
-
-def _seeding(view: RunView) -> str:
-    """Name the learners that may upload version 0."""
-    if view.seeding_notice:
-        return view.seeding_notice
-    over = {key for key, session in view.sessions.items() if session.state not in PRESENT}
-    admitted = sorted(name for name, _ in view.granted - over)
-    if not admitted:
-        return "waiting for the model's first parameters: no learner is online"
-    names = ", ".join(admitted[:LISTED_MAX]) + (
-        f" and {len(admitted) - LISTED_MAX} more" if len(admitted) > LISTED_MAX else ""
-    )
-    return f"waiting for the model's first parameters from {'' if len(admitted) == 1 else 'one of '}{names}"
-
-
-def _collecting(row: SlotRow) -> str:
-    who = " ".join(row.participants) or "no learner"
-    return f"slot {row.slot} (fragment {row.fragment}) is closed: receiving and merging contributions of {who}"
-
-
-def _grace(row: SlotRow) -> str:
-    return (
-        f"slot {row.slot} (fragment {row.fragment}) has its quorum of {row.needed} and waits up to "
-        f"{row.grace_ns / 1e6:.0f} ms for the other {max(0, row.ready - row.needed)}"
-    )
-
-
-def _open(view: RunView, slot: int) -> str:
-    """Describe how many steps each learner needs to reach the slot."""
-    assert view.config is not None
-    goal = view.run_steps + view.stretch * view.config.slot_steps
-    ready: list[tuple[str, SessionView]] = [
-        (n, session) for (n, _), session in view.sessions.items() if session.state == "ready"
-    ]
-    ready_for_slot = sorted(name for name, session in ready if session.clock >= goal)
-    if not ready:
-        return f"slot {slot} waits for a learner: none is ready"
-    behind = ", ".join(
-        f"{name} {goal - max(session.clock, view.run_steps)}" for name, session in sorted(ready) if session.clock < goal
-    )
-    name = f"slot {slot} (fragment {view.config.fragment_of(slot)})"
-    return f"{name} is open: {len(ready_for_slot)} of {len(ready)} learners reached it; steps to go: {behind or 'none'}"
-
-
-def recent_waits(view: RunView) -> str:
-    """Return the mean waits of the newest slots in ms."""
-    rows = newest(view, 2 * view.fragments)
-    figures = {
-        "quorum": mean([row.quorum_wait_ns for row in rows]),
-        "grace": mean([row.waited_ns for row in rows]),
-        "collect": mean([row.collect_ns for row in rows]),
-        "merge": mean([row.merge_ns for row in rows]),
-    }
-    return ", ".join(f"{name} {value / 1e6:.0f} ms" for name, value in figures.items() if value is not None)

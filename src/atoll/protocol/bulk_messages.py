@@ -139,6 +139,8 @@ class Answer:
     """Number of connections that the receiver may use in each direction."""
     overloaded: bool = False
     """Requests wait for the syncer's processor, so smaller pieces or more connections would only make that worse."""
+    starved: bool = False
+    """The sender has recently had to wait for a core, so slow transfers may not be the link's fault."""
     clock_ns: int = 0
     """The sender's monotonic clock before a download or after an upload, to tell which direction was slow."""
 
@@ -148,7 +150,7 @@ class Answer:
 
 @dataclass(frozen=True, slots=True)
 class ObserveQuery:
-    """Observe: which model is trained, and where are its bytes?"""
+    """Observe: which model is trained, and where are its bytes? Status has the same question."""
 
     protocol: int
 
@@ -169,6 +171,19 @@ class Observed:
     """The run's settings."""
     slot_interval_ns: int = 0
     """Time between two slots; 0 while unknown."""
+    progress: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Evaluated:
+    """Evaluated: store this result of `atoll eval`. The fields are those of a line in evals.jsonl."""
+
+    run_id: Name
+    slot: int
+    progress: Annotated[float, Meta(ge=0, le=1)]
+    loss: float
+    cpu_s: float
+    hash: Hash
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,6 +210,8 @@ class FetchQuery:
     have: PerFragment[Hash] = ()
     """Hashes of the payloads that the observer holds."""
     wait_ns: Annotated[int, Meta(le=WAIT_NS_MAX)] = 0
+    at_checkpoint: bool = False
+    """After that wait, also wait until a checkpoint begins, and take its instant."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,5 +242,6 @@ class FetchPart:
 
 OPEN_TRANSFER, REQUEST, ANSWER = Shape(OpenTransfer), Shape(Request), Shape(Answer)
 OBSERVE_QUERY, OBSERVED = Shape(ObserveQuery), Shape(Observed)
+EVALUATED = Shape(Evaluated)
 WATCH_QUERY, WATCHED = Shape(WatchQuery), Shape(Watched)
 FETCH_QUERY, FETCH_PART = Shape(FetchQuery), Shape(FetchPart)

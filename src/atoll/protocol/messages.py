@@ -25,6 +25,7 @@ from atoll.common.limits import (
     Word,
 )
 from atoll.common.version import __version__
+from atoll.errors import SAME_VERSION
 from atoll.method.translation import BATCH_RATIO_MAX
 from atoll.protocol.config import INTERVAL_MAX, LR_FACTOR_MAX, LR_SCALE_MIN, NO_LENGTH, SHARDS_MAX, Length
 from atoll.protocol.file_messages import FilesGranted, FilesRequest
@@ -33,7 +34,7 @@ from atoll.protocol.recipe import FIXED_RECIPE, Recipe
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import CONSTANTS_BYTES_MAX, EXTRA_LENGTH_MAX, TENSORS_MAX, TensorName, TensorSpec
 
-PROTOCOL_VERSION = 17
+PROTOCOL_VERSION = 18
 ADDRESS_LENGTH_MAX = 300
 FINGERPRINT_ROWS, FIELDS_MAX, FIELD_LENGTH_MAX = 32, 16, 40
 ROWS_MAX = 2**40
@@ -44,11 +45,13 @@ SETTINGS_MAX = 256
 Setting = tuple[Word, Annotated[str, Meta(max_length=128)] | int | float]
 Constant = tuple[TensorName, Annotated[bytes, Meta(max_length=CONSTANTS_BYTES_MAX)]]
 NOTES_MAX, NOTE_LENGTH_MAX = 8, 400
-Topic = Literal["", "wasted", "local"]
+Topic = Literal["", "wasted", "local", "greeting"]
 WASTED: Topic = "wasted"
 """Topic of notes and notices: work of a learner is wasted until its script is changed."""
 LOCAL_STATE: Topic = "local"
 """Topic of notes and notices: the model file lacks tensors that the model needs."""
+GREETING: Topic = "greeting"
+"""Topic of notes that matter only when a learner joins."""
 Note = tuple[Topic, Annotated[str, Meta(max_length=NOTE_LENGTH_MAX)]]
 METRICS_MAX = 32
 FieldHashes = tuple[
@@ -70,7 +73,7 @@ def protocol_fault(spoken: int, who: str = "learner") -> str:
         return ""
     versions = f"the {who} speaks protocol {spoken}, the syncer {PROTOCOL_VERSION} (Atoll {__version__})"
     upgrade = "To keep training the model of an older run, start a new run with `--init OLD/model`"
-    return f"{versions}; install the same version on both" + (f". {upgrade}" if who == "learner" else "")
+    return f"{versions}; {SAME_VERSION}" + (f". {upgrade}" if who == "learner" else "")
 
 
 class SessionId(NamedTuple):

@@ -7,6 +7,7 @@ Only settings that both sides have are compared, because sites may use different
 
 from __future__ import annotations
 
+import re
 import zlib
 from collections.abc import Mapping
 
@@ -14,6 +15,10 @@ from atoll.tensors.layout import EXTRA_LENGTH_MAX
 
 SEPARATOR = " ;; "
 VALUE_LENGTH_MAX = 60
+HINT = "made by"
+"""Name of the only value that is not compared: the program or the recipe, for the advice on how to export."""
+RECIPE = re.compile(r"[A-Za-z_][\w.]*:[A-Za-z_]\w*", re.ASCII)
+"""MODULE:CONFIG, a recipe of torchtitan."""
 
 
 def with_settings(line: str, settings: Mapping[str, object]) -> str:
@@ -28,11 +33,12 @@ def with_settings(line: str, settings: Mapping[str, object]) -> str:
 
 def conflict(run: str, learner: str) -> str | None:
     """Describe the first setting in which two lines differ; None if they agree."""
-    ours, theirs = _parse(run), _parse(learner)
-    name = next((name for name, value in ours.items() if theirs.get(name, value) != value), None)
+    ours, theirs = parse_settings(run), parse_settings(learner)
+    name = next((name for name, value in ours.items() if name != HINT and theirs.get(name, value) != value), None)
     return name and f"{name:.200} is {ours[name]:.200} in the run and {theirs[name]:.200} in the learner"
 
 
-def _parse(line: str) -> dict[str, str]:
+def parse_settings(line: str) -> dict[str, str]:
+    """Return the text of each value in a line."""
     tag, *settings = line.split(SEPARATOR)
     return {"compatibility_tag": repr(tag)} | dict(each.partition("=")[::2] for each in settings)

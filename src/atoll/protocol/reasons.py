@@ -94,7 +94,7 @@ class ReasonCode(StrEnum):
     YIELDED = "yielded", "its owner has the machine"
     FAILED = "failed", "its script failed"
     DIVERGED = "diverged", "diverged", "look at its data, lower its learning rate, clip gradients"
-    REPLACED = "replaced", "replaced by a newer session"
+    REPLACED = "replaced", "it was started again"
     ROLLED_BACK = "rolled_back", "the run was rolled back"
     ALL_LOST = "all_lost", "the run returned to a checkpoint, because nobody held its newer model"
     EVICTED = "evicted", "evicted"

@@ -79,7 +79,8 @@ def adapted(
 
 def ignored(config: RunConfig, length: Length, asked: Length, recipe: Recipe) -> Iterator[str]:
     """Yield each request of a script that the run does not follow, with the remedy. length: the run's at present."""
-    if any(asked) and config.with_length(asked).length != length:
+    is_budget = length.tokens and not asked.tokens  # the operator has set one on purpose
+    if any(asked) and not is_budget and config.with_length(asked).length != length:
         if any(0 < now < wanted for now, wanted in zip(length, asked, strict=True)):
             remedy = f"to extend it, use `atoll set RUN {asked.unit}={sum(asked):.16g}` in another terminal"
         else:

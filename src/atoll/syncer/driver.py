@@ -28,7 +28,7 @@ from atoll.common.priority import yield_to_training
 from atoll.common.script_state import report_line
 from atoll.common.state_machine import SetTimer, Wake
 from atoll.common.stdio import EndRequests, SafeCallbacks, ending_signals
-from atoll.errors import DamagedError, RunError
+from atoll.errors import PAUSED, DamagedError, RunError
 from atoll.network.endpoint import close_port, open_port
 from atoll.protocol import channel as wire_channel
 from atoll.protocol.config import in_force
@@ -54,6 +54,7 @@ from atoll.syncer.machine.events import (
     Received,
     RollBack,
     RunOver,
+    Save,
     Send,
     SettingsRequested,
     SiteLockedOut,
@@ -80,6 +81,7 @@ from atoll.syncer.serving.credentials import environment_credentials
 from atoll.syncer.serving.gateway import Gateway
 from atoll.syncer.serving.observer_service import Observers
 from atoll.syncer.serving.remote_shards import RemoteShards, joined_by
+from atoll.syncer.serving.report_service import Reports
 from atoll.syncer.serving.tape_quota import TapeQuota
 from atoll.syncer.serving.throttled_log import ThrottledLog
 from atoll.syncer.serving.ticket_watch import TicketWatch
@@ -160,6 +162,8 @@ class SyncerServer:
             learners_ns=lambda: self._shards.learners_ns,
         )
         self._observers.slot_interval_ns = lambda: self._machine.slots.interval_ns if self._machine else 0
+        self._observers.progress = lambda: self._machine.slots.progress.done if self._machine else 0.0
+        self._reports = Reports(options.run_dir, self._run_id, options.status, self._newest_slot)
 
     # ------------------------------------------------------------ process
 
@@ -250,7 +254,12 @@ class SyncerServer:
             maximum_concurrent_rpcs=4 * self._options.streams_max + 2 * CONNECTIONS_TOTAL,
         )
         server.add_generic_rpc_handlers(
-            (self._control.handlers(), self._observers.control_handlers(), *self._open_shards())
+            (
+                self._control.handlers(),
+                self._observers.control_handlers(),
+                self._reports.handlers(),
+                *self._open_shards(),
+            )
         )
         host, wanted = self._options.host, self._options.port
         port = open_port(server, host, wanted, self._tls)
@@ -295,7 +304,8 @@ class SyncerServer:
             return
         if self._signals.count > 1:
             os._exit(128 + number)
-        self._pause(number, signal.Signals(number).name)
+        self._pause_asked |= number != signal.SIGTERM or terms.pause_mark(self._options.run_dir).exists()
+        self._pause(number, "as requested" if self._pause_asked else "SIGTERM")
 
     def _pause(self, number: int, cause: str) -> None:
         """Begin to pause the run. number: the signal to report in the exit status."""
@@ -413,6 +423,9 @@ class SyncerServer:
 
     # ------------------------------------------------------------ machine
 
+    def _newest_slot(self) -> int:
+        return max((each.slot for each in self._tape_writer.tape.stored.committed.model()), default=-1)
+
     def _now_ns(self) -> int:
         """Return the time of the run's clock, which never goes back, not even after a restart."""
         return time.monotonic_ns() + self._clock_offset_ns
@@ -454,6 +467,8 @@ class SyncerServer:
                     self._show(action.text)
                 case _:
                     self._shards.perform(action)
+                    if isinstance(action, Save):
+                        self._observers.checkpoint_begins()
 
     def _perform_outward(self, action: Outward) -> None:
         match action:
@@ -464,6 +479,8 @@ class SyncerServer:
             case RunOver():
                 self._spawn(self._run_over())
             case Paused():
+                if self._pause_asked:
+                    self._advise_everyone(PAUSED)
                 self._spawn(self._exit(self._exit_status))
             case RollBack():
                 self._spawn(self._roll_back(action.checkpoint))
@@ -497,6 +514,9 @@ class SyncerServer:
         """Reach this console, the launcher's and the learners' without the tape."""
         self._show(text)
         report_line(text)
+        self._advise_everyone(text)
+
+    def _advise_everyone(self, text: str) -> None:
         for stream in filter(None, map(self._control.streams.get, self._sessions)):
             stream.send(Advice(one_line(text)))
 

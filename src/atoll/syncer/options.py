@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -85,6 +85,8 @@ class SyncerOptions:
     """Called with each tape record in the event loop, so it must return quickly."""
     on_notice: Callable[[str], None] | None = None
     """Called with each message for the user, which otherwise goes to stderr."""
+    status: Callable[[], Awaitable[bytes]] | None = None
+    """Returns the status for sites, as JSON. Called in the event loop."""
     versions: Mapping[str, str] = field(default_factory=dict)
     """Further versions for the first tape line, besides those of Atoll, Python and numpy."""
 

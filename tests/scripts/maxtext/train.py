@@ -13,6 +13,9 @@ os.environ |= {"DECOUPLE_GCLOUD": "TRUE", "JAX_PLATFORMS": "cpu"}
 import jax
 import numpy as np
 import witness
+from flax import nnx
+
+import atoll.jax
 
 NODES = int(os.environ.get("NNODES", 1))
 RECIPE = f"""
@@ -80,6 +83,8 @@ def note_model(kind, state):
 
 
 def evaluate(step, state, batch):
+    if "LOAD" in os.environ:
+        nnx.update(state["model"], atoll.jax.load(nnx.filter_state(state["model"], nnx.Param), os.environ["LOAD"]))
     note_model("validation", state)
     return step(state, batch)
 

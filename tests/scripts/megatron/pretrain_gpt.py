@@ -23,6 +23,8 @@ from megatron.training.global_vars import set_run_config
 from megatron.training.losses import language_model_loss
 from tokenizers import Tokenizer
 
+from atoll.integrations.megatron import load
+
 RECIPE = f"""
     --num-layers 2 --hidden-size 32 --num-attention-heads 4 --swiglu --disable-bias-linear --normalization RMSNorm
     --position-embedding-type rope --rotary-base {witness.THETA} --max-position-embeddings 64
@@ -79,6 +81,8 @@ def save(iteration, model, *args, save_checkpoint=training.save_checkpoint, **kw
 
 
 def forward_step(iterator, model):
+    if "LOAD" in os.environ:
+        load(model, os.environ["LOAD"])
     batch, is_first = batch_of(iterator, inner := unwrap_model(model)), ranks.get_tensor_model_parallel_rank() == 0
     if not model.training:  # all sites validate on the same noise, whose loss depends on every weight
         batch["tokens"], batch["labels"] = NOISE[:, :-1], NOISE[:, 1:]

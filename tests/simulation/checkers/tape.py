@@ -164,10 +164,14 @@ class Tape:
         candidates = [(key, norm, False) for key, norm in merged] + others
         middle = median(seen) if len(seen) >= NORMS_KNOWN else 0.0
         self._usual_max[record.fragment] = most = max(self._usual_max[record.fragment], middle)
+        sizes = self._world.layout.fragment_sizes
+        known = [
+            (median(each), size) for each, size in zip(self._norms, sizes, strict=True) if len(each) >= NORMS_KNOWN
+        ]
+        busy = max((norm * sqrt(sizes[record.fragment] / size) for norm, size in known), default=0.0)
+        limit = NORM_FACTOR**2 * busy if NORM_FACTOR * middle < busy else NORM_FACTOR * middle
         outside = {
-            key
-            for key, norm, _ in candidates
-            if len(seen) >= NORMS_LEAST and middle > 0 and norm > max(NORM_FACTOR * middle, most)
+            key for key, norm, _ in candidates if len(seen) >= NORMS_LEAST and middle > 0 and norm > max(limit, most)
         }
         if len(outside) > 1 and 2 * len(outside) > len(candidates):
             outside = set()

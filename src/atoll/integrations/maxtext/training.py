@@ -34,6 +34,7 @@ from atoll.integrations.program import (
     wrap,
 )
 from atoll.method.inner_lr import warmup_factor
+from atoll.protocol.model_settings import HINT
 
 SETTINGS = """
     decoder_block attention_type num_query_heads num_kv_heads head_dim mlp_activations mlp_activations_limit add_bos
@@ -110,7 +111,7 @@ class Attached:
         program = Program(
             length={"steps": config.steps},
             tokenizer=data_processing_utils.get_tokenizer_and_pad_id(config)[0] if tokenizes else None,
-            settings=settings_named(config, SETTINGS),
+            settings=settings_named(config, SETTINGS) | {HINT: "MaxText"},
             title="MaxText" * (jax.process_index() == 0),
             folder=config.checkpoint_dir or "",
         )

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import sys
+from typing import Any
 
 from atoll.integrations.program import check_release
 
@@ -25,3 +27,23 @@ def attach() -> None:
     from atoll.integrations.megatron.training import patch_pretrain
 
     patch_pretrain()
+
+
+def load(model: Any, file: str | os.PathLike[str]) -> None:
+    """Load a run's model into one of Megatron, however that is split. Call it on all ranks.
+
+    Args:
+        model: The model, or the list of its chunks. To train it, then call `optimizer.reload_model_params()`.
+        file: `model/` of a run, or a file or folder that `atoll export` wrote.
+
+    Raises:
+        RunError: The file cannot be read.
+        LayoutError: A tensor of the file is not in the model or has another shape.
+    """
+    from megatron.core.utils import unwrap_model
+
+    import atoll
+    from atoll.integrations.megatron.shards import declare_shards
+
+    declare_shards(chunks := unwrap_model(model if isinstance(model, list) else [model]))
+    atoll.load(chunks, file)

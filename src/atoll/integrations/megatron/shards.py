@@ -12,14 +12,18 @@ from atoll.learner.pytorch.parallel.declared import Shard, declare
 from atoll.learner.ranks.regions import Region
 
 
-def declare_shards(chunks: list[Any], optimizers: list[Any]) -> None:
-    """chunks: this rank's parts of the model, without wrappers. optimizers: Megatron's, without their chain."""
-    masters = {id(parameter): master for each in optimizers for parameter, *master in _masters(each)}
+def declare_shards(chunks: list[Any], optimizers: list[Any] | None = None) -> None:
+    """Declare this rank's parts of the model, given without wrappers.
+
+    optimizers: Megatron's, without their chain. None: the weights are only loaded, so they need no master weights.
+    """
+    masters = {id(parameter): master for each in optimizers or () for parameter, *master in _masters(each)}
     for chunk in chunks:
         sharded = chunk.sharded_state_dict()
         for name, tensor in (*chunk.named_parameters(), *chunk.named_buffers()):
             if name in sharded:
-                nothing = (tensor.new_empty(0), range(0)) if tensor.requires_grad else ()  # other ranks have it
+                # Other ranks may have all of its master weights.
+                nothing = (tensor.new_empty(0), range(0)) if tensor.requires_grad and optimizers is not None else ()
                 declare(tensor, Shard(*_place_of(name, sharded[name], tensor), *masters.get(id(tensor), nothing)))
             elif tensor.requires_grad:
                 raise ConfigError(f"Megatron does not say how {name!r} is split; use a layer that it can checkpoint")

@@ -36,6 +36,7 @@ from atoll.integrations.program import (
 )
 from atoll.integrations.trainers import blaming, learner_name, resumable
 from atoll.learner.pytorch.parallel.parallelism import place_in
+from atoll.protocol.model_settings import HINT
 
 MODEL_SETTINGS = (
     "position_embedding_type rotary_percent rotary_base rope_scaling rope_scaling_factor seq_len_interpolation_factor"
@@ -168,7 +169,8 @@ class Attached(Callback):  # type: ignore[misc]
             length={"steps": self._steps},
             tokenizer=get_tokenizer(),
             settings=settings_named(config.model, MODEL_SETTINGS)
-            | settings_named(config.model.transformer, LAYER_SETTINGS),
+            | settings_named(config.model.transformer, LAYER_SETTINGS)
+            | {HINT: "Megatron"},
             options={"loss_scaling": config.model.transformer.fp16},
             title="Megatron" * (torch.distributed.get_rank() == 0),
             folder=config.checkpoint.save or "",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import os
 from collections.abc import Callable, Iterator
@@ -28,6 +29,7 @@ from atoll.integrations.trainers import (
 from atoll.learner.pytorch.optim.optimizers import with_hooks
 from atoll.learner.pytorch.optim.undone_state import ROLLBACKS
 from atoll.learner.pytorch.parallel.parallelism import place_in
+from atoll.protocol.model_settings import HINT, VALUE_LENGTH_MAX
 
 
 def patch_trainer() -> None:
@@ -54,6 +56,15 @@ def _separate_outputs(config: Any, name: str) -> None:
     if (saving := config.checkpointer) is not None:
         is_elsewhere = os.path.isabs(saving.folder) or "://" in saving.folder
         saving.folder = os.path.join(saving.folder, name if is_elsewhere else "", expected_run({}))
+
+
+def _recipe_name() -> str:
+    """Return the value of `atoll export --like` for this job."""
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    for option in ("module", "config"):
+        parser.add_argument(f"--{option}", nargs="?", default=option.upper())
+    given, _ = parser.parse_known_args()
+    return name if len(ascii(name := f"{given.module}:{given.config}")) <= VALUE_LENGTH_MAX else "MODULE:CONFIG"
 
 
 class Attached:
@@ -94,7 +105,7 @@ class Attached:
         program = Program(
             length={"steps": steps},
             tokenizer=self._trainer.tokenizer,
-            settings=settings_of(config.model),
+            settings={HINT: _recipe_name()} | settings_of(config.model),
             title="torchtitan" * (torch.distributed.get_rank() == 0),
             folder=config.dump_folder,
         )

@@ -9,7 +9,7 @@ from typing import Any
 
 from atoll.common.script_state import report_line
 from atoll.common.units import format_quantity
-from atoll.errors import STORE_FAILS, STORE_WORKS
+from atoll.errors import PAUSED, STORE_FAILS, STORE_WORKS
 from atoll.learner.machine.ledger import LearnerLedger
 from atoll.protocol.agent_messages import MessageReceived, StreamLost
 from atoll.protocol.agent_pipe import BulkTrouble
@@ -27,9 +27,14 @@ class ConnectionLog:
         self._address = address.replace(",", " or ")
         self._away: StreamLost | None = None
         self._refused = 0
-        self.store_fails = self._shard_is_away = False
+        self.store_fails = self._shard_is_away = self._is_paused = False
         self.joined = False
         """False until the learner has joined. Until then `join` reports problems itself."""
+
+    @property
+    def is_offline(self) -> bool:
+        """Whether the connection to the syncer is lost."""
+        return self._away is not None
 
     @property
     def eviction(self) -> str:
@@ -45,7 +50,9 @@ class ConnectionLog:
             if self._away is not None and self.joined:
                 what = "is reached again" if self._away.of_agent else "is back"
                 _log.warning("the syncer at %s %s", self._address, what)
-            self._away, self.store_fails = None, False
+            self._away, self.store_fails, self._is_paused = None, False, False
+        elif isinstance(item, MessageReceived) and item.message == Advice(PAUSED):
+            self._is_paused = True
         elif isinstance(item, MessageReceived) and isinstance(item.message, Advice):
             _log.warning("%s", text := item.message.text)
             self.store_fails = text.startswith(STORE_FAILS) or (self.store_fails and not text.startswith(STORE_WORKS))
@@ -58,10 +65,9 @@ class ConnectionLog:
 
     def shard_trouble(self, trouble: BulkTrouble | None) -> None:
         """Log once that uploads fail although the syncer answers. trouble: None while they work."""
-        if trouble is not None and not self._shard_is_away and self.joined and self._away is None:
-            _log.warning(
-                "no work of this learner is merged while %s is unreachable. %s", trouble.target, trouble.reason
-            )
+        if trouble is not None and not self._shard_is_away and self._away is None:
+            effect = "no work of this learner is merged" if self.joined else "this learner cannot join"
+            _log.warning("%s while %s is unreachable. %s", effect, trouble.target, trouble.reason)
         self._shard_is_away = trouble is not None
 
     def _lost(self, item: StreamLost, progress: float) -> None:
@@ -69,6 +75,9 @@ class ConnectionLog:
         before, self._away = self._away, item
         known = before is not None and (before.refusal, before.of_agent) == (item.refusal, item.of_agent)
         if not self.joined or known or item.of_agent:
+            return
+        if self._is_paused and not item.refusal:
+            _log.warning("%s; training continues offline, and is merged when the run continues", PAUSED)
             return
         what = "refuses this learner" if item.refusal else "does not answer"
         _log.warning(
@@ -95,13 +104,21 @@ class ProgressLog:
 
     def __init__(self) -> None:
         self._percent, self._told_s = -1, -math.inf
+        self._tokens, self._loss_sum = 0, 0.0
 
-    def update(self, progress: float, now_s: float) -> None:
-        """Report a changed percentage, at most once a minute. progress: 0 to 1. now_s: from time.monotonic()."""
-        percent = int(100 * progress)
-        if percent != self._percent and progress < 1 and now_s >= self._told_s + PROGRESS_EVERY_S:
-            self._percent, self._told_s = percent, now_s
-            report_line(f"training; the run is {percent}% complete")
+    def update(self, progress: float, tokens: int, loss: float | None, now_s: float, *, is_offline: bool) -> None:
+        """Count a step, and report a changed percentage at most once a minute. now_s: from time.monotonic()."""
+        self._tokens, self._loss_sum = self._tokens + tokens, self._loss_sum + tokens * (loss or 0.0)
+        percent, span_s = int(100 * progress), now_s - self._told_s
+        if percent == self._percent or progress >= 1 or span_s < PROGRESS_EVERY_S:
+            return
+        parts = [f"the run is {percent}% complete"]
+        if is_offline:
+            parts = [f"training offline, so nothing is merged; this site's own schedule is {percent}% complete"]
+        parts += [f"loss {self._loss_sum / self._tokens:.3f}"] if self._loss_sum else []
+        parts += [f"{self._tokens / span_s:,.0f} tokens/s here"] if span_s < math.inf else []
+        report_line(" | ".join(parts))
+        self._percent, self._told_s, self._tokens, self._loss_sum = percent, now_s, 0, 0.0
 
 
 EVERY_S = 10.0

@@ -134,11 +134,15 @@ function drawDetails(run) {
   }));
 }
 
+function evaluation(run) {
+  return short(run.evaluated) + (run.evaluated == null ? "" : ` at ${percent(run.evaluated_at)} of the run`);
+}
+
 function drawCompared(runs) {
   byId("compared").hidden = runs.length < 2;
   const row = (name, value) => [name, ...runs.map(value)];
   byId("compared").querySelector("table").replaceWith(table([
-    row("", (run) => run.name), row("training loss", (run) => short(run.loss)), row("held-out loss", (run) => short(run.evaluated)),
+    row("", (run) => run.name), row("training loss", (run) => short(run.loss)), row("held-out loss", evaluation),
     row("tokens", (run) => short(run.tokens)), row("tokens/s", (run) => short(run.tokens_s)), row("merged", (run) => percent(run.kept)),
     row("learners", (run) => String(run.learners.length)), row("time", (run) => run.elapsed),
   ]));
@@ -161,12 +165,12 @@ function draw() {
   buttons("over", [...Object.values(OVER), "each learner"], (index) => index === 2 ? each : Object.keys(OVER)[index] === over,
     (index) => { if (index === 2) { each = !each; over = "t"; } else { over = Object.keys(OVER)[index]; } });
   byId("progress").textContent = [run.phase, run.position, run.elapsed,
-    run.left && `${run.left} left`].filter(Boolean).join(" · ");
+    run.left && `${run.left} left`, run.standby != null && (run.standby ? "a standby is waiting" : "no standby")].filter(Boolean).join(" · ");
   byId("bar").firstElementChild.style.width = percent(run.progress);
   byId("verdict").textContent = run.verdict;
   byId("verdict").className = run.level;
   byId("problems").replaceChildren(...run.problems.map((text) => element("li", text)));
-  byId("losses").textContent = [`Training ${short(run.loss)}`, run.evaluated != null && `held-out ${short(run.evaluated)}`].filter(Boolean).join(", ");
+  byId("losses").textContent = [`Training ${short(run.loss)}`, run.evaluated != null && `held-out ${evaluation(run)}`].filter(Boolean).join(", ");
   drawLoss(runs);
   drawLearners(run);
   chart("speed", [[{ label: "all learners", stroke: LINES[0] }]], [[run.speed.t, run.speed.all]], "t");

@@ -11,6 +11,7 @@ import os
 import re
 import secrets
 import socket
+import time
 from pathlib import Path
 
 import msgspec
@@ -22,6 +23,9 @@ from atoll.errors import FencedError
 TERMS_FOLDER = "terms"
 TERM_NAME = re.compile(r"[0-9]{1,18}")
 FILE_BYTES_MAX = 4096
+STANDBY_FILE = "standby"
+STANDBY_BEAT_S = 10.0
+"""Time between two heartbeats of a standby. It counts as gone after three."""
 
 
 class Term(msgspec.Struct, frozen=True):
@@ -97,6 +101,22 @@ def release(run: Location, term: Term, *, offered: bool = False) -> None:
     write_atomic(
         _file(run, term.number), msgspec.json.encode(msgspec.structs.replace(term, released=True, offered=offered))
     )
+
+
+def announce_standby(run: Location, *, is_waiting: bool) -> None:
+    """Write the heartbeat that all standbys share, or remove it. Only the status reads it. Raises OSError."""
+    if is_waiting:
+        write_atomic(run / TERMS_FOLDER / STANDBY_FILE, b"waiting\n")
+    else:
+        (run / TERMS_FOLDER / STANDBY_FILE).unlink(missing_ok=True)
+
+
+def has_standby(run: Location) -> bool:
+    """Return whether a standby is waiting. Raises OSError."""
+    try:
+        return time.time() - (run / TERMS_FOLDER / STANDBY_FILE).stat().st_mtime < 3 * STANDBY_BEAT_S
+    except (FileNotFoundError, NotADirectoryError):
+        return False
 
 
 def pause_mark(run: Location) -> Path:

@@ -28,6 +28,11 @@ class EvalLine(msgspec.Struct, frozen=True, kw_only=True):
     """User and system CPU seconds of this evaluation."""
     hash: str = ""
     """Hash of the whole model."""
+    progress: float = 0.0
+    """Progress of the run at that model, from 0 to 1."""
+
+    def __str__(self) -> str:
+        return f"{self.loss:g} at {self.progress:.0%} of the run (slot {self.slot})"
 
 
 def append_eval(run_dir: Location, line: EvalLine) -> None:

@@ -22,7 +22,7 @@ from atoll.protocol.reasons import Reason
 from atoll.storage.tape.data_state import NO_DATA, DataState, RowSource
 from atoll.tensors.bits import PLAIN
 
-TAPE_SCHEMA = 12
+TAPE_SCHEMA = 13
 VERSION_HISTORY = 64
 """Number of recent versions per fragment whose hashes are kept, so that a recovery can verify a learner's copy."""
 TIMED, ABANDONED, UNDO, BEST = "timed", "abandoned", "undo", "best"

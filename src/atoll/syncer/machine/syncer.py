@@ -502,7 +502,7 @@ class Syncer:
         if message.metrics:
             self._ctx.write(MetricsLine(self._ctx.now_ns, member.session, dict(message.metrics)))
         member.frozen, member.uneven, member.lr = message.frozen, message.uneven, message.lr or member.lr
-        show_notes(self._ctx, member, message.notes, self._shown_notes)
+        show_notes(self._ctx, member, message.notes, self._shown_notes, self.roster.term)
         warn_of_same_batches(self._ctx, member, message.first_batches, self._first_batches)
         warn_of_another_base(self._ctx, self.roster, member)
         self._differences.reported(member, message.lr, self.slots.reached)

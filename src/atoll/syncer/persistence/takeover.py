@@ -18,7 +18,15 @@ from atoll.common.bucket import BucketPath, Location, local_folder, poll_s
 from atoll.common.limits import COUNT_MAX
 from atoll.errors import FencedError, RunError
 from atoll.storage.directory.run_directory import TAPE_FOLDER
-from atoll.storage.directory.terms import TERMS_FOLDER, Term, heartbeat, newest_term, take_term
+from atoll.storage.directory.terms import (
+    STANDBY_BEAT_S,
+    TERMS_FOLDER,
+    Term,
+    announce_standby,
+    heartbeat,
+    newest_term,
+    take_term,
+)
 from atoll.storage.tape.files import is_written, lock_of, past_of
 from atoll.syncer.machine.recovery.standby import Sign, Standby
 from atoll.syncer.persistence.log_once import LogOnce
@@ -131,7 +139,15 @@ def stand_by(
     watch: that of an earlier call, if a takeover has failed.
     Raises RunError for a store on which two syncers could take the same term.
     """
-    watch, log, shown, had_failed = watch or TermWatch(run), LogOnce(show), None, False
+    try:
+        return _stand_by(run, is_over, show, watch or TermWatch(run))
+    finally:
+        with contextlib.suppress(OSError):
+            announce_standby(run, is_waiting=False)
+
+
+def _stand_by(run: Location, is_over: Callable[[], bool], show: Callable[[str], None], watch: TermWatch) -> int | None:
+    log, shown, had_failed, announce_s = LogOnce(show), None, False, 0.0
     while True:
         try:
             failed, term = watch.look() and watch.standby.takes_over, watch.term
@@ -147,6 +163,9 @@ def stand_by(
             if (term, failed) != (shown, had_failed):
                 show(f"standing by: {_state_of(term, failed=failed)}")
             shown, had_failed = term, failed
+            if term.number and time.monotonic() >= announce_s:
+                announce_s = time.monotonic() + STANDBY_BEAT_S
+                announce_standby(run, is_waiting=True)
             log.report("the run cannot be read", None)
         except OSError as error:
             log.report("the run cannot be read", error)

@@ -94,14 +94,17 @@ class Observers:
         self._over = False
         self.slot_interval_ns: Callable[[], int] = int
         """Returns the time between two slots; 0 while unknown."""
+        self.progress: Callable[[], float] = float
+        self._checkpoint: asyncio.Future[Mapping[int, Published] | None] | None = None
+        """Receives the model of the next checkpoint, or None at the end."""
         self.shards: Callable[[], tuple[str, ...]] = tuple
         """Returns the addresses of several shards (protocol.messages.ShardsAt), which then serve Fetch themselves."""
 
     def control_handlers(self) -> grpc.GenericRpcHandler:
-        """Return the handlers of Observe and Watch."""
+        """Return the handlers of Observe and Watch. Follow is Watch for callers that will not join."""
         observe = grpc.unary_unary_rpc_method_handler(self.observe)
         watch = grpc.unary_stream_rpc_method_handler(self.watch)
-        return grpc.method_handlers_generic_handler(CONTROL, {"Observe": observe, "Watch": watch})
+        return grpc.method_handlers_generic_handler(CONTROL, {"Observe": observe, "Watch": watch, "Follow": watch})
 
     def bulk_handlers(self) -> grpc.GenericRpcHandler:
         """Return the handlers of Fetch and Measure."""
@@ -113,6 +116,22 @@ class Observers:
         """End all waits. over: the versions that are published now are the last."""
         self._over |= over
         self._ended.set()
+        self._wake(None)
+
+    def checkpoint_begins(self) -> None:
+        """Pass the published model to the fetches that wait for a checkpoint."""
+        self._wake(dict(self._published()))
+
+    def _wake(self, model: Mapping[int, Published] | None) -> None:
+        if self._checkpoint is not None:
+            self._checkpoint.set_result(model)
+        self._checkpoint = None
+
+    async def _next_checkpoint(self) -> Mapping[int, Published] | None:
+        if self._ended.is_set():
+            return None
+        self._checkpoint = self._checkpoint or asyncio.get_running_loop().create_future()
+        return await asyncio.shield(self._checkpoint)
 
     async def last_fetches(self, notice: Callable[[str], None]) -> None:
         """Wait after a run's end until all observers are served.
@@ -180,6 +199,7 @@ class Observers:
             self.shards(),
             tuple(opened.config.to_dict().items()),
             self.slot_interval_ns(),
+            self.progress(),
         )
 
     async def watch(self, data: bytes, context: Any) -> None:
@@ -207,23 +227,20 @@ class Observers:
                 self._returning.pop().cancel()
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._ended.wait(), query.wait_ns / 1e9)
+            model = await self._next_checkpoint() if query.at_checkpoint else None
             async with self._site_turns[caller_site.get()], self._turn:
-                over = self._over
+                over = self._over and model is None
                 try:
-                    await self._send(query.have, context)
+                    await self._send(self._published() if model is None else model, query.have, context, over=over)
                 finally:  # an observer hangs up as soon as it has what it wants
                     if query.wait_ns and not over:
                         self._expect_return()
 
-    async def _head(self, context: Any) -> list[Published]:
+    async def _send(self, model: Mapping[int, Published], have: tuple[str, ...], context: Any, *, over: bool) -> None:
         # These payloads are immutable, so later versions do not change the set.
-        fragments = [published for _, published in sorted(self._published().items())]
+        fragments = [published for _, published in sorted(model.items())]
         rows = tuple(PublishedFragment(p.version, p.slot, len(p.data), p.hash) for p in fragments)
-        await context.write(encode(FetchPart(FetchHeader(rows, self._over))))
-        return fragments
-
-    async def _send(self, have: tuple[str, ...], context: Any) -> None:
-        fragments = await self._head(context)
+        await context.write(encode(FetchPart(FetchHeader(rows, over))))
         wanted = [p for i, p in enumerate(fragments) if i >= len(have) or have[i] != p.hash]
         self._moving += 1
         try:

@@ -19,6 +19,7 @@ from weakref import WeakValueDictionary
 import grpc
 
 from atoll.common.byte_intervals import ByteIntervals
+from atoll.common.cores import Starvation
 from atoll.common.thread_pool import ThreadPool
 from atoll.protocol import channel as wire_channel
 from atoll.protocol.bulk_messages import (
@@ -144,6 +145,7 @@ class BulkService:
         """Open streams, oldest first."""
         self._turn = asyncio.Semaphore(REQUESTS_PER_TURN)
         self._overloaded_until_ns = 0
+        self._starvation = Starvation()
         self.learners_ns = 0
         """Time at which a learner last moved bytes."""
 
@@ -304,8 +306,8 @@ class BulkService:
 
     def _answer(self, clock_ns: int = 0, **fields: Any) -> bytes:
         clock_ns = clock_ns or time.monotonic_ns()
-        overloaded = clock_ns < self._overloaded_until_ns
-        return encode(Answer(connections_max=self._connections_max, overloaded=overloaded, clock_ns=clock_ns, **fields))
+        fields |= {"overloaded": clock_ns < self._overloaded_until_ns, "starved": self._starvation.is_starved(clock_ns)}
+        return encode(Answer(connections_max=self._connections_max, clock_ns=clock_ns, **fields))
 
     # ------------------------------------------------------------ uploads
 

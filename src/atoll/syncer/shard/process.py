@@ -35,7 +35,7 @@ from atoll.protocol.ticket import Access
 from atoll.protocol.tls import Tls
 from atoll.protocol.validation import WireError
 from atoll.storage.directory.shard_files import ShardFiles
-from atoll.syncer.machine.events import Publish, RunOver
+from atoll.syncer.machine.events import Publish, RunOver, Save
 from atoll.syncer.memory_budget import check_memory
 from atoll.syncer.open_files import DescriptorReserve
 from atoll.syncer.persistence.bootstrap import Opened
@@ -324,6 +324,8 @@ class _Stay:
             self._served.session_over(message.session)
         else:
             self._served.perform(message)
+            if isinstance(message, Save) and self._observers is not None:
+                self._observers.checkpoint_begins()
             if isinstance(message, Publish) and self._options.on_commit is not None:
                 self._options.on_commit()
         return None

@@ -125,8 +125,15 @@ class NormHistory:
         """norms: values of norm / sqrt(steps) from before a restart, newest last."""
         self._seen: deque[float] = deque(norms, maxlen=NORM_HISTORY)
         self._usual_max = usual_max
+        self.usual = self._median()
+        """Median of the history; 0 while unknown."""
 
-    def check(self, candidates: Sequence[Contribution], *, steps_max: int, stretch: int = 1) -> NormCheck:
+    def _median(self) -> float:
+        return median(self._seen) if len(self._seen) >= NORM_MEDIAN_MIN else 0.0
+
+    def check(
+        self, candidates: Sequence[Contribution], *, steps_max: int, stretch: int = 1, busy: float = 0.0
+    ) -> NormCheck:
         """Decide which candidates are refused, then add those of up to `steps_max * stretch` steps to the history.
 
         A candidate is far if its step norm exceeds 10 times the median of the history, which must have at least 16
@@ -137,12 +144,18 @@ class NormHistory:
         If more than half of the candidates would be refused, none is, because then the history is wrong. A single
         learner is no majority: one that is alone in its slot (with K = 1 most are) is refused until the history has
         seen enough of its norms.
+
+        busy: the usual norm that this fragment would have if its values moved like those of the busiest one. A fragment
+        with under a tenth of that is idle, like experts without tokens, so its history says little. Its limit is 100
+        times `busy`, because Adam's first steps on such values are far larger than later ones.
         """
-        usual = median(self._seen) if len(self._seen) >= NORM_MEDIAN_MIN else 0.0
+        usual = self.usual
         self._usual_max = max(self._usual_max, usual)
         known = usual > 0 and len(self._seen) >= NORM_HISTORY_MIN
-        far = [c for c in candidates if known and c.step_norm(steps_max) > NORM_FACTOR_MAX * usual]
+        limit = NORM_FACTOR_MAX * (NORM_FACTOR_MAX * busy if NORM_FACTOR_MAX * usual < busy else usual)
+        far = [c for c in candidates if known and c.step_norm(steps_max) > limit]
         outside = [c for c in far if c.step_norm(steps_max) > self._usual_max]
         overruled = len(outside) > max(1, len(candidates) // 2)
         self._seen.extend(c.step_norm(steps_max) for c in candidates if c.announce.c_steps <= steps_max * stretch)
+        self.usual = self._median()
         return NormCheck([] if overruled else outside, [c for c in far if c not in outside], overruled, usual)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from atoll.protocol.messages import WASTED, Advice
+from atoll.protocol.messages import GREETING, WASTED, Advice
 from atoll.protocol.notice_rules import other_weights
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import NAMES_MAX, Member, Roster
@@ -12,11 +12,14 @@ from atoll.syncer.machine.learners.members import NAMES_MAX, Member, Roster
 SHOWN_MAX = 64
 
 
-def show_notes(ctx: Context, member: Member, notes: Sequence[tuple[str, str]], shown: set[str]) -> None:
-    """Show a learner's new notes. shown: run-wide notes that were already shown and are not repeated."""
+def show_notes(ctx: Context, member: Member, notes: Sequence[tuple[str, str]], shown: set[str], term: int) -> None:
+    """Show a learner's new notes. shown: run-wide notes that were already shown. term: that of this syncer."""
     for about, text in notes[member.notes :]:
-        if about == WASTED or (text not in shown and len(shown) < SHOWN_MAX):
-            shown.update(() if about == WASTED else (text,))
+        if about == GREETING and member.session.generation < term * 2**32:  # an earlier syncer has shown it
+            continue
+        key = text.partition(";")[0] if about == GREETING else text  # the rest names the learner's own folder
+        if about == WASTED or (key not in shown and len(shown) < SHOWN_MAX):
+            shown.update(() if about == WASTED else (key,))
             ctx.notice(f"learner {member.session.name} reports: {text}", about)
     member.notes = max(member.notes, len(notes))
 

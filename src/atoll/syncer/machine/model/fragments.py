@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from math import sqrt
 
 from atoll.protocol.messages import Merged, SessionId, UpdateReady, Version
 from atoll.storage.tape.records import RunState
@@ -53,6 +54,13 @@ class CommittedFragments:
             for state in self._states:
                 state.history = NormHistory()
         self._peak_lr = max(self._peak_lr, lr)
+
+    def busy_norm(self, index: int) -> float:
+        """Return the usual norm of the fragment whose values move most, scaled to the size of this one."""
+        sizes = [max(1, size) for size in self._ctx.layout.fragment_sizes]
+        return max(
+            state.history.usual * sqrt(sizes[index] / size) for state, size in zip(self._states, sizes, strict=True)
+        )
 
     def __getitem__(self, index: int) -> FragmentState:
         return self._states[index]

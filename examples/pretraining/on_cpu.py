@@ -1,4 +1,4 @@
-"""`python -m torchtitan.train` on CPUs, with the PyTorch that Atoll pins or that of `make newer-torch`."""
+"""`python -m torchtitan.train` on CPUs, with PyTorch 2.13 or 2.16. Its attention ignores document boundaries."""
 
 import functools
 import os
@@ -61,6 +61,8 @@ def data_axes(context):
 
 
 def patch():
+    if any(type(each).__name__ == "StandIns" for each in sys.meta_path):  # a recipe may call this too
+        return
     os.environ["TORCHDYNAMO_DISABLE"] = "1"
     sys.meta_path.append(StandIns())
     if IS_PINNED:

@@ -1,0 +1,37 @@
+"""Write the data and the tokenizer of the small recipe, from Python's own documentation and library."""
+
+import json
+import random
+from pathlib import Path
+from pydoc_data.topics import topics
+
+from tokenizers import ByteLevelBPETokenizer
+
+FILES, HELD_OUT, VOCABULARY = 20, 50, 2048
+
+
+def paragraphs(texts):
+    found = sorted({each for text in texts for each in text.split("\n\n") if 100 <= len(each) <= 1000})
+    random.Random(0).shuffle(found)
+    return found
+
+
+def write(path, texts):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
+
+
+library = sorted(Path(json.__file__).parents[1].glob("[a-z]*.py"))
+sources = {"prose": paragraphs(topics.values()), "code": paragraphs(path.read_text("utf-8") for path in library)}
+write(Path("data/held_out.jsonl"), (text for texts in sources.values() for text in texts[:HELD_OUT]))
+for name, texts in sources.items():
+    for file in range(FILES):
+        write(Path(f"data/{name}/{name}-{file:02}.jsonl"), texts[HELD_OUT + file :: FILES])
+
+tokenizer, special = ByteLevelBPETokenizer(), {"bos_token": "<s>", "eos_token": "</s>"}
+training = (text for texts in sources.values() for text in texts[HELD_OUT:])
+tokenizer.train_from_iterator(training, VOCABULARY, show_progress=False, special_tokens=list(special.values()))
+Path("tokenizer").mkdir(exist_ok=True)
+tokenizer.save("tokenizer/tokenizer.json")
+Path("tokenizer/tokenizer_config.json").write_text(json.dumps(special | {"tokenizer_class": "PreTrainedTokenizerFast"}))
+print("wrote data/ and tokenizer/")

@@ -1,0 +1,59 @@
+"""Two recipes for torchtitan. They do not import Atoll; each has the batch of one of two sites."""
+
+import torch
+
+if not torch.cuda.is_available():
+    import on_cpu
+
+    on_cpu.patch()
+
+from torchtitan.components.checkpointer import CheckpointManager
+from torchtitan.components.data import ConcatThenSplitPackingConfig, GrainDataLoader
+from torchtitan.components.data.dataset import DatasetMixConfig, SingleDatasetConfig, WeightedDataset
+from torchtitan.components.data.sources import HuggingFaceStreamingSource
+from torchtitan.components.data.text_datasets import TextProcessor
+from torchtitan_recipes.models.llama3 import llama3_8b
+from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
+
+MIX = {"prose": 3, "code": 1}
+"""The folders in ./data, and how often a document is drawn from each."""
+
+
+def small():
+    """A Llama with 2.8M parameters, for CPUs. Two sites together have 512 tokens per step."""
+    config = llama3_debugmodel(seq_len=128)
+    config.model.layers, config.activation_remat = config.model.layers[:2], None
+    config.training.steps, config.training.mixed_precision_param = 240, "float32"
+    config.training.num_tokens_per_microbatch_per_dp_rank = 256
+    config.optim.optimizer.optimizers[0].lr, config.optim.lr_scheduler.warmup_steps = 2e-3, 20
+    config.dataloader, config.hf_assets_path = mix_of("json", documents_max=256), "tokenizer"
+    config.checkpointer = CheckpointManager.Config(interval=50, keep_latest_k=2)
+    return config
+
+
+def large():
+    """Llama 3 8B on 210B tokens, for two sites of 8 to 256 GPUs. Together they have 4,194,304 tokens per step."""
+    config = llama3_8b(seq_len=8192)
+    config.training.steps, config.training.num_tokens_per_train_step = 50_000, 2_097_152
+    config.optim.optimizer.optimizers[0].lr = 3e-4
+    config.optim.lr_scheduler.warmup_steps, config.optim.lr_scheduler.decay_ratio = 2000, 0.2
+    config.dataloader, config.hf_assets_path = mix_of("parquet", documents_max=64), "tokenizer"
+    config.checkpointer = CheckpointManager.Config(interval=500, keep_latest_k=2)
+    config.profiler.enable_profiling = False
+    return config
+
+
+def mix_of(file_format, documents_max):
+    """Return a loader that streams and packs the sources of MIX. Each file has a column "text"."""
+
+    def source(name):
+        files = {"data_files": f"data/{name}/*"}
+        rows = HuggingFaceStreamingSource.Config(path=file_format, split="train", load_dataset_kwargs=files)
+        return SingleDatasetConfig(source=rows, processor=TextProcessor.Config(), post_filters=(is_usable,))
+
+    mix = DatasetMixConfig(datasets=tuple(WeightedDataset(dataset=source(name), weight=n) for name, n in MIX.items()))
+    return GrainDataLoader.Config(dataset=ConcatThenSplitPackingConfig(dataset=mix), max_num_documents=documents_max)
+
+
+def is_usable(sample):
+    return sample is not None

@@ -1,0 +1,143 @@
+"""Converts a run's model for Hugging Face's `from_pretrained`, with torchtitan's own converter."""
+
+from __future__ import annotations
+
+import importlib
+import json
+import os
+import re
+import shutil
+import sys
+from collections import defaultdict
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors.torch import save_file
+
+from atoll.errors import ConfigError
+from atoll.learner.pytorch.load import reading
+
+LAYER = re.compile(r"layers\.\d+\.|")
+TOKENIZER_FILES = ("token*", "special_tokens*", "vocab*", "merges*", "*.jinja", "generation_config.json")
+EMBEDDING, HEAD = "tok_embeddings.weight", "lm_head.weight"
+
+
+class Recipe:
+    """The model of a recipe, given as MODULE:CONFIG. Raises ConfigError if it cannot be converted."""
+
+    def __init__(self, like: str) -> None:
+        module, _, name = like.partition(":")
+        sys.path.append(os.getcwd())  # as for `python -m torchtitan.train`
+        try:
+            config = getattr(importlib.import_module(module), name)()
+            self._model, self._assets = config.model, Path(config.hf_assets_path)
+        except (ImportError, AttributeError, TypeError) as error:
+            raise ConfigError(
+                f"like={like!r} is not a recipe of torchtitan ({error}); export where its training command works"
+            ) from error
+        with torch.device("meta"):
+            model = self._model.build()
+        if (adapter := type(model).state_dict_adapter_cls) is None:
+            raise ConfigError(f"torchtitan has no converter for {type(model).__name__}; export without --like")
+        self._like, self._adapter = like, adapter(self._model, None)
+        self._shapes = {name: tuple(each.shape) for name, each in model.state_dict().items()}
+        self._config = self._llama_config() if type(model).__name__ == "Llama3Model" else self._stored_config()
+
+    def save(self, file: Path, folder: Path, file_bytes_max: int) -> None:
+        """Write a model's file or folder to a new folder. Memory holds one layer and one file at a time."""
+        folder.mkdir()
+        parts = [
+            self._save_part(tensors, folder / str(at)) for at, tensors in enumerate(self._parts(file, file_bytes_max))
+        ]
+        names = [f"model-{at + 1:05d}-of-{len(parts):05d}.safetensors" for at in range(len(parts))]
+        for at, name in enumerate(names):
+            (folder / str(at)).rename(folder / name)
+        weight_map = {tensor: name for name, part in zip(names, parts, strict=True) for tensor in part}
+        index = {"metadata": {"total_size": sum(sum(part.values()) for part in parts)}, "weight_map": weight_map}
+        (folder / "model.safetensors.index.json").write_text(json.dumps(index, indent=1))
+        (folder / "config.json").write_text(json.dumps(self._config, indent=1))
+        for path in (path for pattern in TOKENIZER_FILES for path in self._assets.glob(pattern) if path.is_file()):
+            shutil.copyfile(path, folder / path.name)
+
+    @staticmethod
+    def _save_part(tensors: dict[str, torch.Tensor], path: Path) -> dict[str, int]:
+        save_file(tensors, path, {"format": "pt"})
+        return {name: tensor.nbytes for name, tensor in tensors.items()}
+
+    def _parts(self, file: Path, file_bytes_max: int) -> Iterator[dict[str, torch.Tensor]]:
+        part, size_bytes = dict[str, torch.Tensor](), 0
+        for layer in self._layers(file):
+            for name, tensor in self._adapter.to_hf(layer).items():
+                if part and size_bytes + tensor.nbytes > file_bytes_max:
+                    yield part
+                    part, size_bytes = {}, 0
+                part[name] = tensor.clone(memory_format=torch.contiguous_format)  # fused tensors share their memory
+                size_bytes += tensor.nbytes
+        yield part
+
+    def _layers(self, file: Path) -> Iterator[dict[str, torch.Tensor]]:
+        """Yield the tensors layer by layer, as the stages of a pipeline pass them to the converter."""
+        is_tied, groups = getattr(self._model, "enable_weight_tying", False), defaultdict(list)
+        with reading(file) as weights:
+            stored = {EMBEDDING if is_tied and name == HEAD else name: name for name in weights.names()}
+            for name in sorted((stored.keys() | self._shapes.keys()) - ({HEAD} if is_tied else set())):
+                ours, theirs = weights.shape(stored[name]) if name in stored else None, self._shapes.get(name)
+                if ours != theirs:
+                    shapes = f"{list(ours or ()) or 'missing'} in the run and {list(theirs or ()) or 'missing'} there"
+                    raise ConfigError(f"like={self._like!r} is not the recipe of this run: {name} is {shapes}")
+                groups[LAYER.findall(name)[0]].append(name)
+            for names in groups.values():
+                yield {name: weights.get_tensor(stored[name]) for name in names}
+
+    def _llama_config(self) -> dict[str, Any]:
+        """The recipe decides, because it may differ from the published model whose tokenizer it uses."""
+        model, layer = self._model, self._model.layers[0]
+        attention, rope = layer.attention, layer.attention.rope
+        if rope.scaling not in ("none", "llama"):
+            return self._stored_config()
+        scaling = {"rope_type": "llama3", "factor": rope.scaling_factor} | {
+            name: getattr(rope, name)
+            for name in ("low_freq_factor", "high_freq_factor", "original_max_position_embeddings")
+        }
+        return {
+            "architectures": ["LlamaForCausalLM"],
+            "model_type": "llama",
+            "vocab_size": model.vocab_size,
+            "hidden_size": model.dim,
+            "intermediate_size": self._shapes["layers.0.feed_forward.w2.weight"][-1],
+            "num_hidden_layers": len(model.layers),
+            "num_attention_heads": attention.n_heads,
+            "num_key_value_heads": attention.n_kv_heads or attention.n_heads,
+            "head_dim": rope.dim,
+            "max_position_embeddings": rope.max_context_length,
+            "rms_norm_eps": model.norm.eps,
+            "rope_theta": float(rope.theta),
+            "rope_scaling": scaling if rope.scaling == "llama" else None,
+            "tie_word_embeddings": model.enable_weight_tying,
+        } | self._special_tokens()
+
+    def _special_tokens(self) -> dict[str, int | None]:
+        tokenizers = importlib.import_module("torchtitan.components.tokenizer")
+        try:
+            tokenizer = tokenizers.HuggingFaceTokenizer(tokenizer_path=str(self._assets))
+        except OSError as error:
+            raise ConfigError(f"hf_assets_path={str(self._assets)!r} has no tokenizer; copy it from a site") from error
+        return {"bos_token_id": tokenizer.bos_id, "eos_token_id": tokenizer.eos_id}
+
+    def _stored_config(self) -> dict[str, Any]:
+        """torchtitan has no converter for configurations. Check that the recipe's assets have one that fits."""
+        model, path = self._model, self._assets / "config.json"
+        try:
+            config = dict(json.loads(path.read_text()))
+        except (OSError, ValueError, TypeError) as error:
+            raise ConfigError(f"{path} cannot be read; put Hugging Face's configuration of this model there") from error
+        thetas = {
+            rope.theta for each in model.layers if (rope := getattr(getattr(each, "attention", None), "rope", None))
+        }
+        known = {"hidden_size": {model.dim}, "num_hidden_layers": {len(model.layers)}, "rope_theta": thetas}
+        for name, values in known.items():
+            if values and (value := (config | (config.get("rope_parameters") or {})).get(name)) not in (None, *values):
+                raise ConfigError(f"{name} is {value} in {path} and {min(values)} in the recipe; correct that file")
+        return config

@@ -1,0 +1,111 @@
+"""`atoll eval` and `atoll status` on a machine that has only a ticket, and what they show of a standby."""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+
+import grpc
+import pytest
+
+from atoll.cli.main import main
+from atoll.cli.rollback import checkpoints_of, choose
+from atoll.errors import JoinError
+from atoll.monitor.remote_model import NetworkReader
+from atoll.network.endpoint import Endpoint
+from atoll.protocol.ticket import access_to
+from atoll.storage.logs.evaluations import EvalLine, read_evals
+from tests.end_to_end.test_site_tickets import first_answer
+from tests.launcher.looking import FAST, SCRIPT, merges
+from tests.ports import free_port
+from tests.waiting import wait_for
+
+EVALUATE = sys.executable, "-c", "import sys; print(-int(sys.argv[1][-20:-12]) if 'model-' in sys.argv[1] else 0)"
+"""Prints minus the slot, so the newest model is the best."""
+
+
+def output(process, code: int = 0) -> str:
+    out = process.communicate(timeout=120)[0]
+    assert process.returncode == code, out
+    return out
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shards", [1, 2])
+def test_a_site__evaluates_checkpoints__and_sees_the_status(start_atoll, tmp_path: Path, shards: int) -> None:
+    run, listen = tmp_path / "run", f"127.0.0.1:{free_port()}"
+    words = "syncer", "--run", "run", "--steps", "100000", *FAST, "--listen", listen, "--shards", str(shards)
+    syncer = start_atoll(*words)
+    wait_for((run / "listening.json").exists, "the syncer", of=syncer)
+    for _ in range(shards if shards > 1 else 0):
+        start_atoll("shard", "--run", "run")
+    site, guest = (
+        output(start_atoll("ticket", "add", "run", *more)).split()[-1] for more in (["lab"], ["guest", "--read-only"])
+    )
+    evaluations = [start_atoll("eval", "--every", "1s", "--", *EVALUATE, ATOLL_JOIN=each) for each in (site, guest)]
+    learner = start_atoll("run", str(SCRIPT), "--step-s", "0.02", ATOLL_JOIN=site, ATOLL_NAME="a")
+    wait_for(lambda: any(each.loss for each in checkpoints_of(run)) if merges(run) else 0, "a checkpoint's result")
+    syncer.kill()
+    syncer.wait()
+    before, syncer = len(read_evals(run)), start_atoll(*words)
+    wait_for(lambda: len(read_evals(run)) > before + 2, "results after the restart", of=evaluations[0])
+    assert len({line.hash for line in read_evals(run)}) == len(read_evals(run)), "the guest has added none"
+    best = choose(found := checkpoints_of(run), "best")
+    assert best.loss == -best.slot == min(each.loss or 0 for each in found)
+
+    now = json.loads(output(start_atoll("status", "--json", ATOLL_JOIN=guest)))
+    assert (now["evaluated"] < 0, 0 < now["evaluated_at"] <= now["progress"], now["standby"]) == (True, True, False)
+    assert output(start_atoll("status", ATOLL_JOIN=guest)).startswith("The learner takes part")
+    with pytest.raises(JoinError, match="no such model"):
+        (reader := NetworkReader(site)).observe() and reader.report(EvalLine(slot=10**9, loss=0, cpu_s=0))
+    assert first_answer(Endpoint(access_to(site)), "Control/Evaluated", b"\xc1") is grpc.StatusCode.INVALID_ARGUMENT
+
+    following = start_atoll("status", "--follow", ATOLL_JOIN=guest)
+    wait_for(lambda: len(read_evals(run)) > before + 4, "further results", of=following)
+    output(start_atoll("stop", "run"))
+    output(learner)
+    reported, printed = map(output, evaluations)
+    assert ("read-only" in reported, "read-only" in printed, "of the run (slot" in printed) == (False, True, True)
+    assert "The run is over" in output(following)
+    output(start_atoll("eval", "run", "--", *EVALUATE))
+    assert read_evals(run)[-1].loss == 0, "the final model"
+    assert not list(tmp_path.glob(".eval*"))
+
+
+@pytest.mark.slow
+def test_status__shows_a_standby__until_it_takes_over__and_sites_learn_of_a_pause(start_atoll, tmp_path: Path) -> None:
+    def standby() -> bool:
+        return json.loads(output(start_atoll("status", "run", "--json")))["standby"]
+
+    run, listen = tmp_path / "run", f"127.0.0.1:{free_port()}"
+    first = start_atoll("syncer", "--run", "run", "--steps", "100000", *FAST, "--listen", listen)
+    wait_for((run / "ticket").exists, "the syncer", of=first)
+    site = start_atoll("run", str(SCRIPT), "--step-s", "0.02", ATOLL_JOIN=str(run))
+    wait_for(lambda: merges(run), "a merge", of=site)
+    assert not standby()
+    second = start_atoll("syncer", "--run", "run", "--standby")
+    wait_for(standby, "the standby", of=second)
+    first.kill()
+    before = len(merges(run))
+    wait_for(lambda: len(merges(run)) > before + 4, "merges of the standby", of=second)
+    assert not standby()
+    output(start_atoll("stop", "run", "--pause"))
+    assert any("the run is paused; training continues" in line for line in site.stdout)
+
+
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [
+        ([], "the command is missing"),
+        (["typo", "--", "true"], "'typo' is neither a run nor a command"),
+        ([".", "--", "typo"], "'typo' is not a command"),
+        (["--", "true"], "set ATOLL_JOIN"),
+        (["--every", "0s", "--", "true"], "every="),
+    ],
+)
+def test_eval__with_bad_input__prints_one_line(words, error, capsys, monkeypatch) -> None:
+    monkeypatch.delenv("ATOLL_JOIN", raising=False)
+    assert main(["eval", *words]) == 2
+    [line] = capsys.readouterr().err.splitlines()
+    assert error in line
