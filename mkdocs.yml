@@ -6,6 +6,7 @@ nav:
   - Start: README.md
   - Adopt:
       - Pretrain across sites: guide/pretraining.md
+      - The pretraining example: examples/pretraining/README.md
       - Megatron, MaxText and other programs: guide/programs.md
       - Your training loop: guide/training-loop.md
       - TRL, Trainer, Lightning, Accelerate: guide/hugging-face.md
@@ -30,6 +31,8 @@ nav:
       - Performance: reference/performance.md
       - Four sites, beside torchft: benchmarks/faults/peers/README.md
       - Benchmarks: benchmarks/README.md
+      - All trials of quality: benchmarks/trials.md
+      - All measurements: benchmarks/measurements.md
   - Changes: CHANGELOG.md
   - How it works: guide/how-it-works.md
   - Internals:

@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import count, product, takewhile
 from pathlib import Path
+from statistics import median
 from typing import Any, NamedTuple
 
 import torch
@@ -73,12 +74,12 @@ class Run(NamedTuple):
 
 
 def measure(site: Site, folder: Path) -> Run:
-    """Train, and then evaluate. Only the run in the picture gets a whole curve."""
+    """Train, and then evaluate. Only runs with links and faults get a whole curve."""
     processes.install_torchft()
     task = task_of(PRETRAINING.recipe, OUT)
     processes.run(site._replace(folder=str(folder)))
     result, model, curve = torch.load(folder / "result0.pt"), task.build(0), []
-    for at_s, weights in list(result["curve"].items())[0 if site.step_s and not site.seed else -1 :]:
+    for at_s, weights in list(result["curve"].items())[0 if site.step_s else -1 :]:
         model.load_state_dict(weights)
         curve.append((round(at_s, 1), round(task.loss(model), 4)))
     if site.system == "atoll":
@@ -135,7 +136,7 @@ def equal_tokens_table(runs: Runs) -> Iterator[str]:
 
 
 def draw(runs: Runs, ideal_loss: float, path: Path) -> None:
-    """Draw the first seed of each system, and the outages."""
+    """Draw the median seed of each system, and the outages."""
     from matplotlib.figure import Figure
 
     figure, length_s = Figure(figsize=(8.5, 4.2), layout="constrained"), PRETRAINING.steps * STEP_S
@@ -145,7 +146,9 @@ def draw(runs: Runs, ideal_loss: float, path: Path) -> None:
         axes.axvspan(*span_s, color="0.92")
         axes.text(sum(span_s) / 2, 1.02, outage.title, transform=axes.get_xaxis_transform(), ha="center", size=9)
     for system, color in zip(SYSTEMS, ("C0", "C1", "0.35"), strict=False):
-        for run in runs.seeds_of(system)[:1]:
+        seeds = runs.seeds_of(system)
+        with_curves = (run for run in seeds if run.curve[1:])  # older runs have only their last point
+        for run in sorted(with_curves, key=lambda run: abs(run.loss - median(each.loss for each in seeds)))[:1]:
             axes.plot(*zip(*run.curve, strict=True), color=color, linewidth=2, marker="o", markevery=[-1])
             axes.annotate(f"{system}: {run.loss:.2f}", run.curve[-1], (8, -3), textcoords="offset points", color=color)
     axes.hlines(ideal_loss, 0, length_s, color="0.35", linestyle=":")
