@@ -10,7 +10,7 @@ groups:
         # Raise the limit if the slots of your run take longer.
         expr: atoll_last_merge_age_seconds > 900
         annotations:
-          summary: "Nothing has been merged for {{ $value | humanizeDuration }}. `atoll status RUN` shows what the run waits for."
+          summary: "Nothing has been merged for {{ $value | humanizeDuration }}. `atoll status RUN` shows each learner's state and any warnings."
       - alert: AtollWorkRefused
         expr: increase(atoll_refused_contributions_total[10m]) > 0
         annotations:

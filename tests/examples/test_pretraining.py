@@ -28,6 +28,12 @@ expected = ours(ids, torch.arange(128))
 assert expected.std() > 0.3
 torch.testing.assert_close(theirs(ids[None]).logits[0], expected, atol=1e-3, rtol=0)
 """
+OTHER_ROPE = """
+import recipes
+def recipe():
+    (config := recipes.small()).model.layers[0].attention.rope.theta = 1000
+    return config
+"""
 
 
 @pytest.mark.slow
@@ -58,10 +64,12 @@ def test_small_recipe__trains__and_exports_the_same_function(tmp_path: Path) -> 
         )
         assert read_evals(tmp_path / "run")[-1].loss < 6.5, "a guess has 7.6"
         assert len(list(tmp_path.glob("my-model/*.safetensors"))) > 2
-        wrong = lab.atoll("export", "run", "--like", "recipes:large", "--to", "wrong")
         lab.finish(lab.start(sys.executable, "-c", COMPARE))
-        assert (wrong.wait(100), (tmp_path / "wrong").exists()) == (2, False)
-        assert "is not the recipe of this run" in lab.output_of(wrong)
+        (tmp_path / "other.py").write_text(OTHER_ROPE)
+        for like, difference in ("recipes:large", "layers.0."), ("other:recipe", "rope.theta"):
+            wrong = lab.atoll("export", "run", "--like", like, "--to", "wrong")
+            assert (wrong.wait(100), (tmp_path / "wrong").exists()) == (2, False)
+            assert re.search(f"is not the recipe of this run: .*{difference}", lab.output_of(wrong))
 
 
 def test_readme_and_service__show_only_options_that_exist(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -43,6 +43,8 @@ def test_a_site__evaluates_checkpoints__and_sees_the_status(start_atoll, tmp_pat
     site, guest = (
         output(start_atoll("ticket", "add", "run", *more)).split()[-1] for more in (["lab"], ["guest", "--read-only"])
     )
+    (tmp_path / ".eval-killed").mkdir()
+    (tmp_path / ".eval-killed/lock").touch()
     evaluations = [start_atoll("eval", "--every", "1s", "--", *EVALUATE, ATOLL_JOIN=each) for each in (site, guest)]
     learner = start_atoll("run", str(SCRIPT), "--step-s", "0.02", ATOLL_JOIN=site, ATOLL_NAME="a")
     wait_for(lambda: any(each.loss for each in checkpoints_of(run)) if merges(run) else 0, "a checkpoint's result")
@@ -99,7 +101,7 @@ def test_status__shows_a_standby__until_it_takes_over__and_sites_learn_of_a_paus
     [
         ([], "the command is missing"),
         (["typo", "--", "true"], "'typo' is neither a run nor a command"),
-        ([".", "--", "typo"], "'typo' is not a command"),
+        (["s3://bucket/run", "--", "typo"], "'typo' is not a command"),
         (["--", "true"], "set ATOLL_JOIN"),
         (["--every", "0s", "--", "true"], "every="),
     ],

@@ -311,7 +311,7 @@ def test_status__opens_with_the_headline__and_hides_the_errors_of_scripts_from_o
     lines, view = tape_of(world(equal(2))), RunView()
     for line in lines[: len(lines) // 2]:
         view.feed(line)
-    failed = Reason(ReasonCode.FAILED, "OSError: https://data.example.org/?key=SECRET")
+    failed = Reason(ReasonCode.FAILED, "OSError: https://data.example.org/?key=SECRET in [/data]")
     view.feed(MemberLine(view.last_ns, min(view.sessions), "ready", "ended", failed))
     console = Console(file=io.StringIO(), width=200)
     console.print(draw(status_of(view), 200))

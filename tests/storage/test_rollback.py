@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 import shutil
@@ -13,6 +14,7 @@ from safetensors.numpy import load_file
 
 from atoll.cli.main import main
 from atoll.cli.rollback import checkpoints_of
+from atoll.errors import ConfigError
 from atoll.launcher import evaluation
 from atoll.monitor.diagnostics import evaluation_rise
 from atoll.monitor.run_view import RunView
@@ -20,10 +22,10 @@ from atoll.protocol.config import Length
 from atoll.protocol.messages import RowRange, RowsRead, SessionId
 from atoll.protocol.reasons import NO_REASON
 from atoll.storage.checkpoints.merged_model import MergedReader
-from atoll.storage.checkpoints.reader import read_best
+from atoll.storage.checkpoints.reader import candidate, keep_best, read_best
 from atoll.storage.checkpoints.rollback import IdleRun
 from atoll.storage.directory.terms import take_term
-from atoll.storage.logs.evaluations import EvalLine
+from atoll.storage.logs.evaluations import EvalLine, read_evals
 from atoll.storage.tape.data_state import RowSource
 from atoll.storage.tape.files import Tape, past_of
 from atoll.storage.tape.records import DataLine, DataReadLine, PhaseLine, QuorumLine, RowSourceLine, RunState
@@ -179,3 +181,30 @@ def test_evaluation__a_clear_rise_is_reported(losses, rolled_back_at, warns) -> 
     view.rolled_back_at = rolled_back_at
     view.evals = [EvalLine(slot=slot, loss=loss, cpu_s=0) for slot, loss in enumerate(losses, 1)]
     assert ["atoll rollback RUN --to best" in text for text in evaluation_rise(view)] == [True] * warns
+
+
+def test_evaluation__that_has_worked__may_fail_twice_in_a_row(tmp_path) -> None:
+    run, warnings = Run(tmp_path / "run"), []
+    run.train(1, 6)
+    run.save()
+    run.tape.close()
+    reader, evaluator = MergedReader(run.path), evaluation.Evaluator([], warn=warnings.append)
+    for script, raises in (("exit 1", True), ("echo 1", False), ("echo nan", False), ("exit 1", False), ("echo", True)):
+        evaluator.command = ["sh", "-c", script]
+        with pytest.raises(ConfigError) if raises else contextlib.nullcontext():
+            evaluation.evaluate_checkpoint(run.path, reader, reader.checkpoints()[-1], evaluator, final=False)
+    assert (len(warnings), [line.loss for line in read_evals(run.path)]) == (2, [1])
+
+
+def test_evaluations_on_two_machines__keep_each_others_checkpoint(tmp_path, monkeypatch) -> None:
+    run = Run(tmp_path / "run")
+    run.train(1, 6)
+    run.save()
+    run.tape.close()
+    newest = MergedReader(run.path).checkpoints()[-1]
+    with candidate(run.path, newest) as first:
+        monkeypatch.setattr("socket.gethostname", lambda: "other")
+        with candidate(run.path, newest):
+            pass
+        keep_best(run.path, first)
+    assert [each.name for each in run.path.glob("checkpoints/best-*")] == [first.name]

@@ -155,7 +155,7 @@ def test_norms__may_jump_with_the_schedule__and_only_then(lrs: tuple[float, floa
 
 
 @pytest.mark.parametrize(
-    ("idle", "first", "refused"), [(1e-4, 1.0, 0), (1e-4, 20.0, 0), (1e-4, 1e3, 1), (0.5, 20.0, 1)]
+    ("idle", "first", "refused"), [(1e-4, 1.0, 0), (0.05, 9.0, 0), (1e-4, 11.0, 1), (0.5, 20.0, 1)]
 )
 def test_norms__an_idle_fragment__may_begin_to_move_like_the_others(idle: float, first: float, refused: int) -> None:
     """Experts without tokens only decay. Their fragment's history refused their first real work."""

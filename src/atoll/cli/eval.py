@@ -30,15 +30,15 @@ class Eval:
         ATOLL_JOIN=atoll1:... atoll eval --every 1h -- python evaluate.py
 
     The command receives the path of a model file, or of a folder above 5 GB, as its last argument. It must end its
-    output with a number; lower is better. The results reach the status, the dashboard and the trackers, unless the
+    output with a number; lower is better. Results appear in the status, the dashboard and the trackers, unless the
     ticket is read-only. With the run's directory or bucket, Atoll also keeps the best checkpoint.
     """
 
     words: tuple[str, ...] = argument(
-        "Directory or bucket of the run, then -- and your command. Without a run: the ticket in ATOLL_JOIN.", ()
+        "Directory or bucket of the run, then -- and your command. Omit the run to use the ticket in ATOLL_JOIN.", ()
     )
     every: str | None = option(
-        "Time between two evaluations, such as 10m or 2h. Default: rest for ten times as long as the last one took."
+        "Time between two evaluations, such as 10m or 2h. Default: wait ten times as long as the last one took."
     )
 
 
@@ -46,7 +46,7 @@ class Eval:
 def main(options: Eval) -> int:
     """Return 0 when the run is over."""
     first = next(iter(options.words), "")
-    has_run = os.path.isdir(first) or is_bucket(first) or is_ticket(first)
+    has_run = os.path.isfile(os.path.join(first, "run.toml")) or is_bucket(first) or is_ticket(first)
     if not (words := options.words[has_run:]):
         raise ConfigError(f"the command is missing; give it last, such as: {EXAMPLE}")
     if shutil.which(words[0]) is None:

@@ -43,7 +43,7 @@ class Export:
     \b
         atoll export runs/first --to models --every 10m --keep 3
         atoll export runs/first --to my-model --like distilgpt2
-        atoll export runs/first --to my-model --like my_recipes:llama3_8b
+        atoll export runs/first --to my-model --like recipes:large
 
     During a run, the values are those that learners receive, in bf16 by default. A directory or bucket gives the
     newest checkpoint, and a syncer the newest merge. Exporting does not slow down the run.

@@ -62,6 +62,10 @@ def main(options: Rollback) -> int:
     target = choose(found, options.to)
     progress = roll_back(options, opened, target)
     print(f"the run is back at the model of slot {target.slot}, at {progress:.0%} of its length")
+    if target.loss is not None:
+        lowest = min(read_evals(run), key=lambda line: line.loss, default=None)
+        better = f", but the lowest was {lowest}" if lowest and lowest.loss < target.loss else ""
+        print(f"its evaluation was {target.loss:g}{better}")
     if options.skip_data:
         print("the data that it has read since then is skipped")
     if options.lr_scale is not None:

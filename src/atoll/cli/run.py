@@ -45,7 +45,7 @@ from atoll.storage.directory.run_directory import (
     read_settings,
     remove_run,
 )
-from atoll.storage.logs.evaluations import EvalLine, read_evals
+from atoll.storage.logs.evaluations import EvalLine, EvalLog
 from atoll.storage.models.final_model import final_model_of
 from atoll.storage.models.initial_model import check_model_file
 from atoll.storage.tape.files import TapeReader, tape_files
@@ -381,13 +381,13 @@ def local_run(
     names = [f"l{number + 1}" for number in range(learners)]
     joined = {JOIN: str(ticket), "ATOLL_STEP_LOGS": os.path.abspath(local_folder(run_dir) / "steps")}
 
-    console.view.evals = read_evals(run_dir)
+    console.view.evals = (evals := EvalLog(run_dir)).read()
 
     def follow() -> None:
         for entry in tape.entries():
             if entry.record is not None:
                 console.record(entry.record)
-        for line in read_evals(run_dir)[len(console.view.evals) :] if evaluation else ():
+        for line in evals.read()[len(console.view.evals) :] if evaluation else ():
             show_evaluation(run_dir, console, line)
 
     return LocalRun(

@@ -23,7 +23,7 @@ from atoll.launcher.options import USUAL, RunOptions
 from atoll.launcher.preflight import check_port, check_run_dir, is_over, where_to_listen
 from atoll.launcher.process_registry import read_listening, register_syncer, report_listening, unregister_syncer
 from atoll.monitor.overview import keep_overview
-from atoll.monitor.reader import fold_run, read_beside_tape
+from atoll.monitor.reader import fold_run
 from atoll.protocol.channel import addresses_in, format_address, is_loopback, is_url, parse_address, websocket_port
 from atoll.protocol.config import Length, Method, in_force, settings_of
 from atoll.protocol.ticket import JOIN, TICKET_FILE, Ticket
@@ -31,7 +31,8 @@ from atoll.protocol.ticket import OVER as TICKET_OVER
 from atoll.protocol.ticket import is_over as is_ticket_over
 from atoll.protocol.tls import CREDENTIALS
 from atoll.storage.directory.run_directory import TAPE_FOLDER, keeps_contributions, owner_of, read_settings
-from atoll.storage.directory.terms import newest_number, newest_term
+from atoll.storage.directory.terms import has_standby, newest_number, newest_term
+from atoll.storage.logs.evaluations import EvalLog
 from atoll.storage.tape.files import past_of
 from atoll.storage.tape.records import NoticeLine, Record
 from atoll.syncer.machine.slots.tuning import RESCALED, tuned
@@ -241,9 +242,12 @@ def syncer_options_of(
         else:
             console.record(record)
 
+    evals = EvalLog(options.run)
+
     async def status() -> bytes:
         with suppress(OSError):  # the status then has older evaluations
-            await asyncio.to_thread(read_beside_tape, options.run, console.view)
+            view = console.view
+            view.evals, view.has_standby = await asyncio.to_thread(lambda: (evals.read(), has_standby(options.run)))
         return public_status(console.view)
 
     run_id = owner_of(options.run)

@@ -19,7 +19,7 @@ from atoll.monitor.reader import Follower, not_begun
 from atoll.monitor.run_view import ENDED, RunView
 from atoll.monitor.status import status
 from atoll.storage.directory.run_directory import TAPE_FOLDER, read_settings
-from atoll.storage.logs.evaluations import EvalLine, read_evals
+from atoll.storage.logs.evaluations import EvalLine
 from atoll.storage.tape.records import MetricsLine, Record
 
 POLL_S = 1.0
@@ -62,7 +62,7 @@ def follow(run_dir: Location, follower: Follower, tracker: Tracker, stop: thread
     while not ended:
         ended = stop.is_set()  # this check comes before the read, so that nothing is missed
         running = {name for name, process in registered(run_dir).items() if process.alive}
-        figures.evals = read_evals(run_dir)
+        figures.evals = follower.evals.read()
         follower.follow_into(figures.feed, figures.view)
         # The syncer may be restarted, and the evaluation outlives it. The launcher waits for this process.
         ended |= figures.view.phase in ENDED and running <= {LAUNCHER, TRACKER}
@@ -70,7 +70,7 @@ def follow(run_dir: Location, follower: Follower, tracker: Tracker, stop: thread
             stop.wait(POLL_S)
     if figures.view.run is None:
         raise RunError(f"run {run_dir} {not_begun(run_dir / TAPE_FOLDER)}")
-    figures.evals = read_evals(run_dir)
+    figures.evals = follower.evals.read()
     figures.send(last=True)
 
 

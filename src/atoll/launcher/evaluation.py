@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from atoll.common.atomic_files import claim
+from atoll.common.atomic_files import claim, is_claimed
 from atoll.common.bucket import Location, local_folder, poll_s
 from atoll.errors import ConfigError, DamagedError, NothingMergedError, OvertakenError, RunError, SyncerGoneError
 from atoll.storage.checkpoints.merged_model import MergedModel, MergedReader, hash_of, write_merged
@@ -26,23 +26,45 @@ from atoll.storage.logs.evaluations import EvalLine, append_eval
 from atoll.storage.models.final_model import final_model_of
 from atoll.storage.models.model_writer import copy_model
 from atoll.storage.models.weight_files import BEST_FILE
-from atoll.storage.tape.records import Checkpoint
+from atoll.storage.tape.records import BEST, Checkpoint
 
 POLL_S = 1.0
 REST_FACTOR = 10
 """By default, the next evaluation waits for this many times the duration of the last one."""
+FAILURES_MAX = 2
+COPIED_BYTES_MAX = 10**9
+"""In a bucket, a larger checkpoint is copied only if it is the best. The syncer replaces such ones slowly."""
 
 
-@dataclass(frozen=True)
+@dataclass
 class Evaluator:
     """The user's command. every_s: time from one start to the next. warn: prints a line to stderr."""
 
     command: Sequence[str]
     every_s: float | None = None
     warn: Callable[[str], None] = print
+    _failures_left: int = 0
 
-    def evaluate(self, model: MergedModel, path: Path, model_hash: str, progress: float) -> EvalLine:
-        """Run the command for one model, and print its result. Raises ConfigError if it has none."""
+    def evaluate(self, model: MergedModel, path: Path, model_hash: str, progress: float) -> EvalLine | None:
+        """Run the command for one model, and print its result. None: it has failed, but it has recently worked.
+
+        Raises ConfigError if it fails at first, for the final model, or too often in a row.
+        """
+        try:
+            loss, cpu_s = self._run(path)
+        except ConfigError as error:
+            if not self._failures_left or progress >= 1:
+                raise
+            self._failures_left -= 1
+            self.warn(f"the model of slot {model.slot} has no result: {error}")
+            return None
+        self._failures_left = FAILURES_MAX
+        line = EvalLine(slot=model.slot, progress=progress, loss=loss, cpu_s=cpu_s, hash=model_hash)
+        print(f"evaluation: {line}", flush=True)
+        return line
+
+    def _run(self, path: Path) -> tuple[float, float]:
+        """Return the command's number and its CPU time in seconds."""
         before, name = resource.getrusage(resource.RUSAGE_CHILDREN), f"the evaluation {' '.join(self.command)!r:.200}"
         try:
             done = subprocess.run([*self.command, path], stdout=subprocess.PIPE, text=True, errors="replace")
@@ -53,10 +75,7 @@ class Evaluator:
             raise ConfigError(f"{name} ended with status {done.returncode}; see its output")
         if not math.isfinite(loss := value_in(done.stdout)):
             raise ConfigError(f"{name} must print a finite number last, not {done.stdout[-60:].strip()!r}")
-        cpu_s = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
-        line = EvalLine(slot=model.slot, progress=progress, loss=loss, cpu_s=cpu_s, hash=model_hash)
-        print(f"evaluation: {line}", flush=True)
-        return line
+        return loss, after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
     def rest_s(self, started_s: float) -> float:
         """Return the time until the next evaluation. started_s: the start of the last one, by time.monotonic()."""
@@ -98,7 +117,7 @@ def _own_folder(run: Location) -> Iterator[None]:
     (logs := local_folder(run) / "logs").mkdir(parents=True, exist_ok=True)
     with (logs / "eval.lock").open("w") as lock:
         if not claim(lock.fileno()):
-            raise RunError(f"the run in {run} already has an evaluation; end that one first")
+            raise RunError(f"the run in {run} is already being evaluated on this machine; stop that `atoll eval` first")
         yield
 
 
@@ -109,13 +128,15 @@ def evaluate_checkpoint(
     final_model, folder = final_model_of(run) if final else None, local_folder(run) / EVALUATED_FOLDER
     shutil.rmtree(folder, ignore_errors=True)  # a killed evaluation may have left this folder
     folder.mkdir()
+    copies = isinstance(run, Path) or checkpoint.size_bytes <= COPIED_BYTES_MAX
     try:
-        with candidate(run, checkpoint) as saved:
+        with candidate(run, checkpoint) if copies else contextlib.nullcontext(checkpoint) as saved:
             model = reader.model_at(saved)
             written = (final_model, hash_of(model)) if isinstance(final_model, Path) else write_merged(folder, model)
-            line = evaluator.evaluate(model, *written, saved.progress)
-            _keep_if_best(run, replace(saved, loss=line.loss), written[0])
-        append_eval(run, line)
+            if (line := evaluator.evaluate(model, *written, saved.progress)) is not None:
+                with contextlib.suppress(FileNotFoundError):  # the syncer has removed the checkpoint meanwhile
+                    _keep_if_best(run, replace(saved, loss=line.loss), written[0])
+                append_eval(run, line)
     except DamagedError as error:
         evaluator.warn(f"the checkpoint of slot {checkpoint.slot} is skipped: {error.damage}")
     finally:
@@ -126,11 +147,24 @@ def _keep_if_best(run: Location, saved: Checkpoint, model: Path) -> None:
     """Keep a model and its checkpoint unless an earlier one has a lower number."""
     best = read_best(run)
     if best is None or best.loss is None or saved.loss is None or saved.loss <= best.loss:
-        copy_model(model, run / "model" / BEST_FILE)
-        keep_best(run, saved)
+        with contextlib.nullcontext(saved) if saved.kind == BEST else candidate(run, saved) as kept:
+            copy_model(model, run / "model" / BEST_FILE)
+            keep_best(run, kept)
 
 
 # ------------------------------------------------------------ with a ticket
+
+
+@contextlib.contextmanager
+def _scratch() -> Iterator[Path]:
+    """Yield a folder in the current one, because /tmp may be small. Remove those of killed evaluations."""
+    for lock in Path().glob(".eval-*/lock"):
+        if not is_claimed(lock):
+            shutil.rmtree(lock.parent, ignore_errors=True)
+    with TemporaryDirectory(prefix=".eval-", dir=Path.cwd()) as folder, Path(folder, "new").open("w") as file:
+        claim(file.fileno())
+        Path(folder, "new").rename(Path(folder, "lock"))  # nobody may see it unlocked
+        yield Path(folder)
 
 
 class RemoteEvaluation:
@@ -164,7 +198,9 @@ class RemoteEvaluation:
                     self._evaluator.warn(f"{(problem := str(error)).partition('; ')[0]}; waiting")
                 time.sleep(POLL_S)
         if self._may_report:
-            self._evaluator.warn("to record the result of the final model, use `atoll eval RUN` with the run's store")
+            self._evaluator.warn(
+                "the final model has no recorded result; give `atoll eval` the run's directory or bucket"
+            )
 
     def _evaluate_next(self) -> bool:
         """Return whether that was the final model."""
@@ -175,8 +211,8 @@ class RemoteEvaluation:
         )
         if model is not None:
             started_s, progress = time.monotonic(), 1.0 if over else self._reader.observe().progress
-            with TemporaryDirectory(prefix=".eval-", dir=Path.cwd()) as folder:  # /tmp may be small, or in memory
-                self._unsent.append(self._evaluator.evaluate(model, *write_merged(Path(folder), model), progress))
+            with _scratch() as folder:
+                self._unsent += filter(None, [self._evaluator.evaluate(model, *write_merged(folder, model), progress)])
             self._versions, self._due_s = [*model.versions], time.monotonic() + self._evaluator.rest_s(started_s)
         return over
 

@@ -6,7 +6,7 @@
     Muon's momentum  at most 0.8     from k = 1.5 on
 
 A smaller batch has noisier gradients, and the outer step lengthens each update, so the recipe's own learning rate is
-too high. The limit for Muon was found by trial. docs/reference/quality.md has the trials.
+too high. The limit for Muon was found by trial. benchmarks/trials.md has the trials.
 """
 
 from __future__ import annotations

@@ -18,7 +18,6 @@ from atoll.monitor.reader import Follower, not_begun
 from atoll.monitor.run_view import RunView
 from atoll.monitor.web import Answer, Route
 from atoll.storage.directory.run_directory import TAPE_FOLDER
-from atoll.storage.logs.evaluations import read_evals
 from atoll.storage.tape.files import printable
 
 REST = 20
@@ -60,7 +59,7 @@ class Dashboard:
         follower.follow_into(view.feed, view)
         if view.run is None and must_have_begun:
             raise RunError(f"run {run} {not_begun(run / TAPE_FOLDER)}")
-        return printable({"name": name, **page_data(view, read_evals(run))})
+        return printable({"name": name, **page_data(view, view.evals)})
 
     def saved(self) -> bytes:
         """Return the page with its metrics, as one file."""

@@ -63,7 +63,7 @@ def evaluation_rise(view: RunView, run: str = "RUN") -> list[str]:
     pause = "" if view.phase in ENDED else "pause the run and "
     return [
         f"the evaluation rose from {best} to {evals[-1]}; to return to the best "
-        f"model, {pause}use `atoll rollback {run} --to best`"
+        f"stored model, {pause}use `atoll rollback {run} --to best`"
     ]
 
 

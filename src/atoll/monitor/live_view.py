@@ -105,7 +105,7 @@ def _learners(rows: list[LearnerStatus], width: int) -> Table:
         table.add_column("last contribution", no_wrap=True, overflow="ellipsis", ratio=1)
     for row in rows:
         cells: list[RenderableType] = [
-            row.name,
+            Text(row.name),
             Text(row.state, style=COLOURS.get(row.state, "")),
             figure(None if row.step_s is None else 1000 * row.step_s, ",.0f", " ms"),
             figure(row.tokens_per_s, ",.0f"),
@@ -117,7 +117,7 @@ def _learners(rows: list[LearnerStatus], width: int) -> Table:
         if wide:
             last = row.last_outcome if row.state == "ready" else row.reason
             cells.append(figure(row.merge_steps, ",.0f"))
-            cells += [duration(row.since_s), figure(row.lag_slots, "d"), str(row.sessions), last]
+            cells += [duration(row.since_s), figure(row.lag_slots, "d"), str(row.sessions), Text(last)]
         table.add_row(*cells)
     return table
 

@@ -13,7 +13,7 @@ from atoll.monitor.overview import load_overview
 from atoll.monitor.run_view import RunView
 from atoll.storage.directory.run_directory import TAPE_FOLDER, check_version, read_settings
 from atoll.storage.directory.terms import has_standby
-from atoll.storage.logs.evaluations import read_evals
+from atoll.storage.logs.evaluations import EvalLog
 from atoll.storage.tape.files import TapeReader, is_closed, is_written, newest_file
 from atoll.storage.tape.records import Record
 
@@ -36,6 +36,7 @@ class Follower:
             read_settings(run_dir)
             raise RunError(f"run {run_dir} {not_begun(self._path)}")
         self._tape = TapeReader(self._path, first=0 if view is None else load_overview(run_dir, view))
+        self.evals = EvalLog(run_dir)
         self._unread: Iterator[Record] | None = None
 
     def records(self) -> Iterator[Record]:
@@ -62,17 +63,12 @@ class Follower:
             if count % CHECKED_EVERY == 0 and time.monotonic() > stop_s:
                 self._unread = unread
                 return False
-        read_beside_tape(self._path.parent, view)
+        view.evals, view.has_standby = self.evals.read(), has_standby(self._path.parent)
         if not written:
             view.break_off(paused=is_closed(self._path))
         with contextlib.suppress(OSError):
             view.silent_s = max(0.0, time.time() - (newest_file(self._path) or self._path).stat().st_mtime)
         return True
-
-
-def read_beside_tape(run_dir: Location, view: RunView) -> None:
-    """Bring the view up to date with what other processes than the syncer write."""
-    view.evals, view.has_standby = read_evals(run_dir), has_standby(run_dir)
 
 
 def fold_run(run_dir: Location) -> RunView:

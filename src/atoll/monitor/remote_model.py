@@ -11,6 +11,7 @@ import contextlib
 import tempfile
 import weakref
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property, partial
 from itertools import accumulate
 from pathlib import Path
@@ -170,9 +171,12 @@ class NetworkReader:
         self._layout, self._payload = layout_of(observed), observed.payload
         endpoints = self.shards_of(observed)
         parts = parts_of(self._layout, len(endpoints))
-        self._shards = [
-            _Source(each, row, self._payload, self._scratch) for each, row in zip(endpoints, parts, strict=True)
-        ]
+        if [(each.parts, each.payload) for each in self._shards] != [(row, self._payload) for row in parts]:
+            self._shards = [
+                _Source(each, row, self._payload, self._scratch) for each, row in zip(endpoints, parts, strict=True)
+            ]
+        for shard, endpoint in zip(self._shards, endpoints, strict=True):  # its downloads survive a restart
+            shard.endpoint = endpoint
 
     def shards_of(self, observed: Observed) -> list[Endpoint]:
         """Return the servers that hold the model's bytes. Raises SyncerGoneError if one is offline."""
@@ -188,7 +192,7 @@ class NetworkReader:
     ) -> tuple[MergedModel | None, bool]:
         assert self._layout is not None
         for _ in range(TRIES):
-            with contextlib.ExitStack() as open_calls:
+            with ThreadPoolExecutor(len(self._shards)) as pool, contextlib.ExitStack() as open_calls:
                 # All calls open at once, because at the end of a run a shard waits only for open calls.
                 calls = [
                     open_calls.enter_context(shard.call(self.run_id, wait_s, at_checkpoint=at_checkpoint))
@@ -201,8 +205,8 @@ class NetworkReader:
                 if is_current is not None and is_current(self.run_id, versions):
                     return None, ended
                 if all([row.version for row in head.fragments] == versions for head in heads):
-                    for shard, call, head in zip(self._shards, calls, heads, strict=True):
-                        shard.download(call, head.fragments)
+                    # A shard ends a call that nobody reads, so all are read at once.
+                    list(pool.map(_Source.download, self._shards, calls, [head.fragments for head in heads]))
                     slot = max(row.slot for row in heads[0].fragments)
                     read = partial(_joined, self._layout, self._payload, self._shards)
                     return MergedModel(self.run_id, slot, tuple(versions), self._layout, self._payload, read), ended
@@ -222,7 +226,7 @@ class _Source:
     """One shard, and the parts that were downloaded from it."""
 
     def __init__(self, endpoint: Endpoint, parts: Sequence[Part], payload: str, scratch: Path | None) -> None:
-        self._endpoint, self.parts, self._payload, self._scratch = endpoint, parts, payload, scratch
+        self.endpoint, self.parts, self.payload, self._scratch = endpoint, parts, payload, scratch
         self._hashes, self._lengths = [""] * len(parts), [0] * len(parts)
         self._sizes = [(part.payload_bytes(payload), part.payload_bytes("fp32")) for part in parts]
         self._offsets = [0, *accumulate(max(sizes) for sizes in self._sizes)]
@@ -237,8 +241,8 @@ class _Source:
     def call(self, run_id: str, wait_s: float = 0.0, *, at_checkpoint: bool = False) -> Iterator[Iterator[bytes]]:
         """Start a download of the model published in `wait_s` seconds, or at the end of the run."""
         query = FetchQuery(run_id, tuple(self._hashes), int(wait_s * 1e9), at_checkpoint)
-        with self._endpoint.blocking_channel(wire_channel.BULK_OPTIONS) as channel:
-            call = channel.unary_stream(f"/{wire_channel.BULK}/Fetch")(encode(query), metadata=self._endpoint.metadata)
+        with self.endpoint.blocking_channel(wire_channel.BULK_OPTIONS) as channel:
+            call = channel.unary_stream(f"/{wire_channel.BULK}/Fetch")(encode(query), metadata=self.endpoint.metadata)
             try:
                 yield call
             finally:
@@ -258,7 +262,7 @@ class _Source:
 
     def _download(self, call: Iterator[bytes], index: int, published: PublishedFragment) -> None:
         data, part = _read_payload(call, index, published.size_bytes), self.parts[index]
-        if payload_identity(data, Grid(part, part.payload_of(len(data), self._payload)).cuts) != published.hash:
+        if payload_identity(data, Grid(part, part.payload_of(len(data), self.payload)).cuts) != published.hash:
             raise WireError(f"the bytes of fragment {index} do not match their hash")
         self._hashes[index] = ""  # a failed write leaves neither version
         write_at(self._file.fileno(), data, self._offsets[index])

@@ -14,7 +14,6 @@ from atoll.monitor.remote_model import NetworkReader
 from atoll.monitor.run_view import RunView
 from atoll.monitor.run_watch import RunWatch
 from atoll.monitor.status import Status, status
-from atoll.protocol.reasons import ReasonCode
 from atoll.protocol.ticket import WITH_TICKET
 from atoll.protocol.validation import one_line
 
@@ -24,7 +23,7 @@ POLL_S = 2.0
 def public_status(view: RunView) -> bytes:
     """Return the status as JSON, without the errors of the sites' scripts, which may quote URLs with secrets."""
     spans = (span for spans in view.history.spans.values() for span in spans)
-    errors = {f" ({span.reason.detail})" for span in spans if span.reason.code == ReasonCode.FAILED}
+    errors = {f" ({span.reason.detail})" for span in spans if span.state == "ended"}
 
     def redacted(text: str) -> str:
         for error in sorted(errors, key=len, reverse=True):

@@ -1,4 +1,4 @@
-"""The levels of quantization, and their sizes on the wire. docs/reference/quality.md shows what each costs."""
+"""The levels of quantization, and their sizes on the wire. benchmarks/trials.md shows what 2 bits cost."""
 
 from __future__ import annotations
 

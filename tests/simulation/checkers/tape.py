@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from math import inf, sqrt
-from statistics import median
+from statistics import median, median_high
 from typing import TYPE_CHECKING
 
 from atoll.protocol.messages import ContributionId, SessionId, Version
@@ -165,11 +165,11 @@ class Tape:
         middle = median(seen) if len(seen) >= NORMS_KNOWN else 0.0
         self._usual_max[record.fragment] = most = max(self._usual_max[record.fragment], middle)
         sizes = self._world.layout.fragment_sizes
-        known = [
-            (median(each), size) for each, size in zip(self._norms, sizes, strict=True) if len(each) >= NORMS_KNOWN
-        ]
-        busy = max((norm * sqrt(sizes[record.fragment] / size) for norm, size in known), default=0.0)
-        limit = NORM_FACTOR**2 * busy if NORM_FACTOR * middle < busy else NORM_FACTOR * middle
+        usual = [median(each) if len(each) >= NORMS_KNOWN else 0.0 for each in self._norms]
+        typical = median_high(
+            norm * sqrt(sizes[record.fragment] / size) for norm, size in zip(usual, sizes, strict=True)
+        )
+        limit = NORM_FACTOR * max(middle, typical)
         outside = {
             key for key, norm, _ in candidates if len(seen) >= NORMS_LEAST and middle > 0 and norm > max(limit, most)
         }

@@ -17,7 +17,9 @@ import torch
 from safetensors.torch import save_file
 
 from atoll.errors import ConfigError
+from atoll.integrations.torchtitan.settings import settings_of
 from atoll.learner.pytorch.load import reading
+from atoll.protocol.model_settings import SEPARATOR, conflict, with_settings
 
 LAYER = re.compile(r"layers\.\d+\.|")
 TOKENIZER_FILES = ("token*", "special_tokens*", "vocab*", "merges*", "*.jinja", "generation_config.json")
@@ -29,13 +31,13 @@ class Recipe:
 
     def __init__(self, like: str) -> None:
         module, _, name = like.partition(":")
-        sys.path.append(os.getcwd())  # as for `python -m torchtitan.train`
+        sys.path.insert(0, os.getcwd())  # as for `python -m torchtitan.train`
         try:
             config = getattr(importlib.import_module(module), name)()
             self._model, self._assets = config.model, Path(config.hf_assets_path)
-        except (ImportError, AttributeError, TypeError) as error:
+        except Exception as error:  # the user's code may raise anything
             raise ConfigError(
-                f"like={like!r} is not a recipe of torchtitan ({error}); export where its training command works"
+                f"like={like!r} is not a torchtitan recipe ({error}); export in the environment that you train in"
             ) from error
         with torch.device("meta"):
             model = self._model.build()
@@ -85,9 +87,12 @@ class Recipe:
             for name in sorted((stored.keys() | self._shapes.keys()) - ({HEAD} if is_tied else set())):
                 ours, theirs = weights.shape(stored[name]) if name in stored else None, self._shapes.get(name)
                 if ours != theirs:
-                    shapes = f"{list(ours or ()) or 'missing'} in the run and {list(theirs or ()) or 'missing'} there"
+                    shapes = f"{ours or 'missing'} in the run and {theirs or 'missing'} in the recipe"
                     raise ConfigError(f"like={self._like!r} is not the recipe of this run: {name} is {shapes}")
                 groups[LAYER.findall(name)[0]].append(name)
+            tag = (trained := weights.metadata.get("settings", "")).partition(SEPARATOR)[0]
+            if difference := conflict(trained, with_settings(tag, settings_of(self._model)), "the recipe"):
+                raise ConfigError(f"like={self._like!r} is not the recipe of this run: {difference}")
             for names in groups.values():
                 yield {name: weights.get_tensor(stored[name]) for name in names}
 

@@ -111,7 +111,7 @@ class IncomingUpdates:
     def _is_delayed(self, own: LearnerFragment) -> bool:
         """Whether the learner trained so long while it waited that it should keep only half of that change (R7).
 
-        Those steps partly repeat what the update brings, and the sum would overshoot (docs/reference/quality.md). After
+        Those steps partly repeat what the update brings, and the sum would overshoot (benchmarks/trials.md). After
         a much longer wait, such as an outage, they are mostly new work.
         """
         assert own.unsettled is not None

@@ -77,7 +77,7 @@ class ConnectionLog:
         if not self.joined or known or item.of_agent:
             return
         if self._is_paused and not item.refusal:
-            _log.warning("%s; training continues offline, and is merged when the run continues", PAUSED)
+            _log.warning("%s; training continues offline, and its steps are merged when the run resumes", PAUSED)
             return
         what = "refuses this learner" if item.refusal else "does not answer"
         _log.warning(

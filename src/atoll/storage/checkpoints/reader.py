@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import secrets
+import socket
+import zlib
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 
@@ -105,12 +107,15 @@ def read_best(run: Location) -> Checkpoint | None:
 @contextlib.contextmanager
 def candidate(run: Location, checkpoint: Checkpoint) -> Iterator[Checkpoint]:
     """Yield a copy that the syncer does not prune. It is removed after the block, unless `keep_best` was called."""
+    own, before = f"{BEST}-{zlib.crc32(socket.gethostname().encode()):08x}", read_best(run)
     try:
-        yield replace(copy_checkpoint(run, checkpoint, f"{BEST}-{secrets.token_hex(4)}"), kind=BEST)
+        yield replace(copy_checkpoint(run, checkpoint, own + secrets.token_hex(4)), kind=BEST)
     finally:
         best = read_best(run)
         for folder in (run / CHECKPOINTS_FOLDER).glob(f"{BEST}-*"):
-            if best is None or folder.name != best.name:
+            # Other machines may be evaluating their own copies.
+            is_ours = folder.name.startswith(own) or (before is not None and folder.name == before.name)
+            if is_ours and (best is None or folder.name != best.name):
                 remove_tree(folder)
 
 

@@ -51,14 +51,25 @@ def append_eval(run_dir: Location, line: EvalLine) -> None:
             raise
 
 
+class EvalLog:
+    """Reads the file incrementally, because in a bucket each line costs a request."""
+
+    def __init__(self, run_dir: Location) -> None:
+        self._path, self._offset_bytes = run_dir / NAME, 0
+        self._lines: list[EvalLine] = []
+
+    def read(self) -> list[EvalLine]:
+        """Return all whole lines, without those that are damaged: no run may depend on its evaluations."""
+        if self._path.exists() and self._path.stat().st_size > self._offset_bytes:
+            with self._path.open("rb") as file:
+                file.seek(self._offset_bytes)
+                while (line := file.readline(LINE_BYTES_MAX)).endswith(b"\n"):
+                    self._offset_bytes += len(line)
+                    with contextlib.suppress(msgspec.DecodeError):
+                        self._lines.append(msgspec.json.decode(line, type=EvalLine))
+        return list(self._lines)
+
+
 def read_evals(run_dir: Location) -> list[EvalLine]:
-    """Return all whole lines, without those that are damaged: no run may depend on its evaluations."""
-    path = run_dir / NAME
-    if not path.exists():
-        return []
-    lines = []
-    with path.open("rb") as file:
-        while (line := file.readline(LINE_BYTES_MAX)).endswith(b"\n"):
-            with contextlib.suppress(msgspec.DecodeError):
-                lines.append(msgspec.json.decode(line, type=EvalLine))
-    return lines
+    """Read the file once."""
+    return EvalLog(run_dir).read()

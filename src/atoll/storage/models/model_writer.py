@@ -77,7 +77,7 @@ def writing_model(file: Location, layout: Layout, metadata: Mapping[str, str], *
     is_split = len(groups) > 1
     names = [f"model-{i + 1:05d}-of-{len(groups):05d}.safetensors" for i in range(len(groups))]
     entries_of = dict(zip(names if is_split else [file.name], groups, strict=True))
-    metadata = {"format": "pt", "fingerprint": layout.fingerprint, **metadata}
+    metadata = {"format": "pt", "fingerprint": layout.fingerprint, "settings": layout.extra, **metadata}
     metadata_bytes = len(msgspec.json.encode(metadata)) + HEADER_BYTES
     with _replacing_model(file, names if is_split else ()) as asides, ExitStack() as stack:
         files = {

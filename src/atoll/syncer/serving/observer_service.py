@@ -228,7 +228,10 @@ class Observers:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._ended.wait(), query.wait_ns / 1e9)
             model = await self._next_checkpoint() if query.at_checkpoint else None
-            async with self._site_turns[caller_site.get()], self._turn:
+            own_turn = self._site_turns[caller_site.get()]
+            if own_turn.locked() or self._turn.locked():  # each fetch that waits would pin a model of its own
+                model = None
+            async with own_turn, self._turn:
                 over = self._over and model is None
                 try:
                     await self._send(self._published() if model is None else model, query.have, context, over=over)

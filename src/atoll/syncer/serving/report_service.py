@@ -12,7 +12,7 @@ from atoll.common.bucket import Location
 from atoll.protocol.bulk_messages import EVALUATED, OBSERVE_QUERY
 from atoll.protocol.channel import CONTROL
 from atoll.protocol.messages import protocol_fault
-from atoll.storage.logs.evaluations import EvalLine, append_eval, read_evals
+from atoll.storage.logs.evaluations import EvalLine, EvalLog, append_eval
 from atoll.syncer.serving.access import CallLimit
 
 CALLS_MAX = 8
@@ -27,7 +27,7 @@ class Reports:
         self, run: Location, run_id: str, status: Callable[[], Awaitable[bytes]] | None, reached: Callable[[], int]
     ) -> None:
         self._run, self._run_id, self._status, self._reached = run, run_id, status, reached
-        self._calls = CallLimit(CALLS_MAX, "open calls")
+        self._calls, self._evals = CallLimit(CALLS_MAX, "open calls"), EvalLog(run)
         self._reading, self._writing = asyncio.Lock(), asyncio.Lock()
         self._newest, self._newest_until_s = b"", 0.0
 
@@ -66,5 +66,6 @@ class Reports:
         return b""
 
     def _store(self, line: EvalLine) -> None:
-        if line not in read_evals(self._run)[-1:]:  # a caller repeats a result if the answer was lost
+        """Store at most one result per slot. A caller repeats one if the answer was lost, and a hostile one floods."""
+        if all(each.slot < line.slot for each in self._evals.read()[-1:]):
             append_eval(self._run, line)

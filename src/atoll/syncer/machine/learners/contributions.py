@@ -132,7 +132,7 @@ class NormHistory:
         return median(self._seen) if len(self._seen) >= NORM_MEDIAN_MIN else 0.0
 
     def check(
-        self, candidates: Sequence[Contribution], *, steps_max: int, stretch: int = 1, busy: float = 0.0
+        self, candidates: Sequence[Contribution], *, steps_max: int, stretch: int = 1, typical: float = 0.0
     ) -> NormCheck:
         """Decide which candidates are refused, then add those of up to `steps_max * stretch` steps to the history.
 
@@ -145,14 +145,13 @@ class NormHistory:
         learner is no majority: one that is alone in its slot (with K = 1 most are) is refused until the history has
         seen enough of its norms.
 
-        busy: the usual norm that this fragment would have if its values moved like those of the busiest one. A fragment
-        with under a tenth of that is idle, like experts without tokens, so its history says little. Its limit is 100
-        times `busy`, because Adam's first steps on such values are far larger than later ones.
+        typical: this fragment's norm if its values moved like those of the median fragment. It replaces a smaller
+        median, because experts without tokens barely move, and may get their first tokens at any time.
         """
         usual = self.usual
         self._usual_max = max(self._usual_max, usual)
         known = usual > 0 and len(self._seen) >= NORM_HISTORY_MIN
-        limit = NORM_FACTOR_MAX * (NORM_FACTOR_MAX * busy if NORM_FACTOR_MAX * usual < busy else usual)
+        limit = NORM_FACTOR_MAX * max(usual, typical)
         far = [c for c in candidates if known and c.step_norm(steps_max) > limit]
         outside = [c for c in far if c.step_norm(steps_max) > self._usual_max]
         overruled = len(outside) > max(1, len(candidates) // 2)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from math import sqrt
+from statistics import median_high
 
 from atoll.protocol.messages import Merged, SessionId, UpdateReady, Version
 from atoll.storage.tape.records import RunState
@@ -55,10 +56,10 @@ class CommittedFragments:
                 state.history = NormHistory()
         self._peak_lr = max(self._peak_lr, lr)
 
-    def busy_norm(self, index: int) -> float:
-        """Return the usual norm of the fragment whose values move most, scaled to the size of this one."""
+    def typical_norm(self, index: int) -> float:
+        """Return the median of all fragments' usual norms, each scaled to the size of this one."""
         sizes = [max(1, size) for size in self._ctx.layout.fragment_sizes]
-        return max(
+        return median_high(
             state.history.usual * sqrt(sizes[index] / size) for state, size in zip(self._states, sizes, strict=True)
         )
 

@@ -137,8 +137,8 @@ class Merging:
     def _check_norms(self, slot: Slot) -> list[Contribution]:
         """Return the contributions that may be merged, in id order, and end the others."""
         fresh, steps_max = self._without_excluded(self._fresh(slot, slot.participants)), self._config.norm_steps_max
-        history, busy = self._fragments[slot.fragment].history, self._fragments.busy_norm(slot.fragment)
-        check = history.check(fresh, steps_max=steps_max, stretch=slot.stretch, busy=busy)
+        history, typical = self._fragments[slot.fragment].history, self._fragments.typical_norm(slot.fragment)
+        check = history.check(fresh, steps_max=steps_max, stretch=slot.stretch, typical=typical)
         slot.usual_norm = check.usual
         if check.overruled:
             self._ctx.notice(

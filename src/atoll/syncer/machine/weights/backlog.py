@@ -23,7 +23,7 @@ from atoll.syncer.machine.learners.members import Member, Roster
 OPEN_ROUNDS = 2
 """Rounds in which a further outage of the same learners keeps the shares, because some may not be taken yet."""
 APART_STEPS = 1024
-"""Shortest outage after which the run adopts one model. docs/reference/quality.md has the trials."""
+"""Shortest outage after which the run adopts one model. benchmarks/trials.md has the trials."""
 NEARLY_AS_MUCH = 0.9
 """Among learners with this share of the most work, the run adopts one that had the newest model."""
 LEFT_OUT = 2.0**-40
