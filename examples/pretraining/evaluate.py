@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -15,6 +16,7 @@ parser.add_argument("recipe", help="recipes:small or recipes:large")
 parser.add_argument("model", help="the file or folder that `atoll eval` passes")
 args = parser.parse_args()
 
+signal.signal(signal.SIGTERM, signal.default_int_handler)  # this removes the temporary folder
 device = "cuda" if torch.cuda.is_available() else "cpu"
 with TemporaryDirectory(dir=".", prefix=".evaluate-") as scratch:
     export = "export", args.model, "--like", args.recipe, "--to", (folder := f"{scratch}/model")

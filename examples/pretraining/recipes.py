@@ -23,6 +23,8 @@ def small():
     """A Llama with 2.8M parameters, for CPUs. Two sites together have 512 tokens per step."""
     config = llama3_debugmodel(seq_len=128)
     config.model.layers, config.activation_remat = config.model.layers[:2], None
+    for layer in config.model.layers:
+        layer.attention.rope.original_max_position_embeddings = 64
     config.training.steps, config.training.mixed_precision_param = 240, "float32"
     config.training.num_tokens_per_microbatch_per_dp_rank = 256
     config.optim.optimizer.optimizers[0].lr, config.optim.lr_scheduler.warmup_steps = 2e-3, 20

@@ -13,6 +13,7 @@ from safetensors.torch import load_file
 
 from atoll.launcher.environment import HOOK
 from tests.integrations.programs import PREFIX, Lab
+from tests.launcher.looking import merges
 
 SYNCER = "--interval", "8", "--fragments", "2", "--quorum", "1", "--min-ready", "2"
 OVERLAP = "--overlap-grad-reduce --overlap-param-gather"
@@ -49,6 +50,8 @@ def train_through_a_kill(lab: Lab, both: str, split: str, **environ: str) -> Non
     lab.wait_for(lambda: starts() == 2, "the restart", *sites)
     lab.set_pace(0.02)
     lab.finish(*sites, syncer)
+    assert "has not joined" not in lab.output_of(sites[0])
+    assert len({each.id.session for line in merges(lab.folder / "run") for each in line.merged}) == 3
     assert next(each for each in lab.events("adam", "b.1") if each["pid"] != killed)["count"] >= 20
     assert lab.saved("a") == lab.saved("b") == pytest.approx(lab.merged(), rel=2**-8)
 

@@ -19,6 +19,8 @@ def run_source(where: str) -> Location | str:
         raise ConfigError(f"give the directory of a run, or set {JOIN} to its ticket")
     if not where or is_ticket(where):
         where = source_of(where or None)
-        return Path(where) if os.path.isdir(where) and where != OVER else where
+        if where == OVER:
+            raise ConfigError("this ticket's run is over; give its directory or bucket instead")
+        return Path(where) if os.path.isdir(where) else where
     is_address = ADDRESS.fullmatch(where) and not is_bucket(where) and not os.path.exists(where)
     return where if is_address else location_of(where, "run")

@@ -230,7 +230,7 @@ def syncer_options_of(
         register_syncer(options.run)
         set_ready(True)
         console.announce(f"syncer of run {where.run_id} listens at {format_address(where.host, where.port)}")
-        for line in how_to_join(options.run, ticket, "atoll run train.py", host, port):
+        for line in how_to_join(options.run, ticket, "atoll run -- YOUR_TRAINING_COMMAND", host, port):
             console.announce(line)
         if options.shards not in (None, 1):
             how = f"atoll shard --address {address} --run {options.run}"

@@ -19,6 +19,7 @@ from tempfile import TemporaryDirectory
 from atoll.common.atomic_files import claim, is_claimed
 from atoll.common.bucket import Location, local_folder, poll_s
 from atoll.errors import ConfigError, DamagedError, NothingMergedError, OvertakenError, RunError, SyncerGoneError
+from atoll.protocol.messages import Version
 from atoll.storage.checkpoints.merged_model import MergedModel, MergedReader, hash_of, write_merged
 from atoll.storage.checkpoints.reader import candidate, keep_best, read_best
 from atoll.storage.directory.run_directory import EVALUATED_FOLDER
@@ -50,6 +51,7 @@ class Evaluator:
 
         Raises ConfigError if it fails at first, for the final model, or too often in a row.
         """
+        print(f"evaluating the model of slot {model.slot}", flush=True)
         try:
             loss, cpu_s = self._run(path)
         except ConfigError as error:
@@ -177,7 +179,7 @@ class RemoteEvaluation:
         self._evaluator = evaluator
         self._reader, self._watch = NetworkReader(source, Path.cwd()), RunWatch(source, joins=False)
         self._unsent: list[EvalLine] = []
-        self._versions: list[object] = []
+        self._versions: list[Version] = []
         self._due_s = 0.0
         self._may_report = True
 
@@ -198,23 +200,26 @@ class RemoteEvaluation:
                     self._evaluator.warn(f"{(problem := str(error)).partition('; ')[0]}; waiting")
                 time.sleep(POLL_S)
         if self._may_report:
-            self._evaluator.warn(
-                "the final model has no recorded result; give `atoll eval` the run's directory or bucket"
-            )
+            for line in self._unsent:
+                self._evaluator.warn(f"the run ended before the result of slot {line.slot} could be recorded")
+            self._evaluator.warn("to evaluate the final model, give `atoll eval` the run's directory or bucket")
 
     def _evaluate_next(self) -> bool:
         """Return whether that was the final model."""
         self._report()
         wait_s = max(0.0, self._due_s - time.monotonic())
-        model, over = self._reader.read(
-            wait_s, lambda _, versions: versions == self._versions, at_checkpoint=bool(self._versions)
-        )
+        model, over = self._reader.read(wait_s, self._is_known, at_checkpoint=bool(self._versions))
         if model is not None:
             started_s, progress = time.monotonic(), 1.0 if over else self._reader.observe().progress
             with _scratch() as folder:
                 self._unsent += filter(None, [self._evaluator.evaluate(model, *write_merged(folder, model), progress)])
             self._versions, self._due_s = [*model.versions], time.monotonic() + self._evaluator.rest_s(started_s)
         return over
+
+    def _is_known(self, _: str, versions: list[Version]) -> bool:
+        if not any(each.n for each in versions):  # nothing is merged yet
+            self._versions = versions
+        return versions == self._versions
 
     def _report(self) -> None:
         while self._unsent:

@@ -189,7 +189,7 @@ def watch_optax(module):
     waiting = [True]
 
     def stepped(*_):
-        if waiting:
+        if waiting and "atoll.integrations.maxtext.training" not in sys.modules:  # MaxText compiles before it joins
             waiting.clear()
             advise(
                 "add this line before its loop (docs/guide/jax.md):  learner, params = atoll.jax.join(params, steps=N)"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import json
+import logging
 import os
 import re
 import shutil
@@ -32,6 +33,7 @@ class Recipe:
     def __init__(self, like: str) -> None:
         module, _, name = like.partition(":")
         sys.path.insert(0, os.getcwd())  # as for `python -m torchtitan.train`
+        logging.disable(logging.WARNING)  # a recipe warns about its training
         try:
             config = getattr(importlib.import_module(module), name)()
             self._model, self._assets = config.model, Path(config.hf_assets_path)
@@ -39,6 +41,8 @@ class Recipe:
             raise ConfigError(
                 f"like={like!r} is not a torchtitan recipe ({error}); export in the environment that you train in"
             ) from error
+        finally:
+            logging.disable(logging.NOTSET)
         with torch.device("meta"):
             model = self._model.build()
         if (adapter := type(model).state_dict_adapter_cls) is None:
