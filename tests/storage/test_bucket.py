@@ -141,3 +141,11 @@ def test_store_on_which_several_creates_win__has_no_standby(store) -> None:
     with pytest.raises(RunError, match="omit --standby"):
         check_races(RUN)
     assert not store.names()
+
+
+@pytest.mark.parametrize("new", [b"short", b"longer than the first"])
+def test_a_small_object__that_is_replaced_while_it_is_open__is_read_whole(store, new: bytes) -> None:
+    (path := RUN / "terms" / "1").put(b"the first")
+    with path.open("rb") as file:
+        path.put(new)
+        assert file.read(4096) == new

@@ -286,6 +286,11 @@ class _Reader(io.RawIOBase):
         return count
 
     def _fetch(self) -> memoryview:
+        if self._offset == 0 and (only := self._pieces[0]).key == self._path.key and 0 < only.stop < PIECE_BYTES:
+            # A small object may have been replaced since its size was read. One request sees only one version.
+            data = self._path._read(only, 0, PIECE_BYTES)
+            self._pieces = [only._replace(stop=len(data))]
+            return data
         spans, at, limit = list[tuple[_Piece, int, int]](), self._offset, self._offset + PIECE_BYTES
         for piece in sorted(self._pieces, key=lambda each: (each.start, -each.stop)):
             if piece.start <= at < min(piece.stop, limit) and len(spans) < REQUESTS_AT_ONCE:
