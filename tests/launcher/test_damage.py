@@ -79,5 +79,5 @@ def test_store_vanishes__the_site_shows_the_outage_and_a_command_that_continues(
     *words, placeholder = shlex.split(line.partition("continue with:  atoll ")[2])
     assert placeholder == "YOUR_COMMAND"
     again = start_atoll(*words, str(SCRIPT))
-    assert "the model starts with the weights of file" in again.communicate(timeout=120)[0]
+    assert "the model starts with the weights of --init" in again.communicate(timeout=120)[0]
     assert again.returncode == 0

@@ -56,6 +56,11 @@ def test_a_site__evaluates_checkpoints__and_sees_the_status(start_atoll, tmp_pat
     best = choose(found := checkpoints_of(run), "best")
     assert best.loss == -best.slot == min(each.loss or 0 for each in found)
 
+    output(start_atoll("stop", "run", "--pause"))
+    assert "its evaluation was -" in output(start_atoll("rollback", "run", "--to", "best"))
+    undone, before, syncer = merges(run)[-1].slot, len(read_evals(run)), start_atoll(*words)
+    wait_for(lambda: read_evals(run)[-1].slot > undone, "a result after the rollback", of=evaluations[0])
+
     now = json.loads(output(start_atoll("status", "--json", ATOLL_JOIN=guest)))
     assert (now["evaluated"] < 0, 0 < now["evaluated_at"] <= now["progress"], now["standby"]) == (True, True, False)
     assert output(start_atoll("status", ATOLL_JOIN=guest)).startswith("The learner takes part")

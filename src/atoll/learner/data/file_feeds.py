@@ -69,7 +69,8 @@ class FileFeeds:
             before, own.reported = own.reported, (own.feed.started, own.feed.wanted)
             outputs, own.outputs = own.outputs, own.feed.outputs
             if steps - own.first_step > own.lead_steps:  # the first steps fill the loader's buffers
-                own.burst_outputs = max(own.burst_outputs, own.outputs - outputs)
+                # One output may be a whole lease, as a table. If it counted, each lease would be longer than the last.
+                own.burst_outputs = max(own.burst_outputs, own.outputs - outputs - 1)
             if is_due or own.counts_epochs or before != own.reported:
                 found.append(_state(name, own, steps - own.first_step, with_offsets=is_due or before != own.reported))
         return found
