@@ -28,6 +28,10 @@ def ledger_of(run: Path) -> DataLedger:
     return found
 
 
+def leased_rows(run: Path) -> int:
+    return sum(source.next for source in ledger_of(run).sources.values())
+
+
 def received(folder: Path) -> Counter[int]:
     """How often each row was received, by all processes together."""
     return Counter(int(row) for file in folder.iterdir() for row in file.read_text().split())
@@ -45,8 +49,8 @@ def test_no_row_is_lost__and_few_come_twice(start_atoll, tmp_path: Path) -> None
     os.kill(pid_of(run, "l2"), signal.SIGKILL)
     wait_for(lambda: sessions(run, "l2") == 2, "l2 is back", of=process)
     os.kill(pid_of(run, "syncer"), signal.SIGKILL)
-    before = ledger_of(run).next
-    wait_for(lambda: ledger_of(run).next > before + 2 * ROWS, "two more epochs", of=process)
+    before = leased_rows(run)
+    wait_for(lambda: leased_rows(run) > before + 2 * ROWS, "two more epochs", of=process)
     assert main(["stop", str(run)]) == 0
     out = process.communicate(timeout=120)[0]
     assert process.returncode == 0, out

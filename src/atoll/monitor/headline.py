@@ -75,7 +75,7 @@ def _left_early(view: RunView, name: str) -> bool:
     """Whether a learner ended, or went offline for good, before the run was over."""
     absences = view.history.absences(name, view.last_ns or 0)
     gone = bool(absences) and not absences[-1].came_back
-    return gone or view.history.spans[name][-1].reason.code not in (*GOOD_ENDS, ReasonCode.YIELDED)
+    return gone or view.history.reason_of(name).code not in (*GOOD_ENDS, ReasonCode.YIELDED)
 
 
 def _waiting(view: RunView) -> str:
@@ -99,7 +99,7 @@ def remedies(view: RunView, learners: Sequence[LearnerStatus]) -> Iterator[str]:
     if view.phase in ENDED or not gone:
         return
     for name in gone[:NAMED_MAX]:
-        reason = view.history.spans[name][-1].reason
+        reason = view.history.reason_of(name)
         if reason.code.remedy:
             yield f"{name} {reason.with_remedy()}"
     yield (

@@ -188,6 +188,10 @@ class History:
             last = tokens, loss_sum
         return found
 
+    def reason_of(self, name: str) -> Reason:
+        """Return the reason for a learner's newest state. A live view forgets those that left long ago."""
+        return self.spans[name][-1].reason if name in self.spans else Reason(ReasonCode.LEFT)
+
     def absences(self, name: str, now_ns: int) -> list[Absence]:
         """Return the times when a learner was offline or between sessions.
 

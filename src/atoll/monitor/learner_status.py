@@ -74,6 +74,6 @@ def learner_status(view: RunView, name: str, all_weight: float) -> LearnerStatus
 def takes_part(view: RunView, learner: LearnerStatus) -> bool:
     """Whether a learner's work reaches the model, or the learner has ended as planned."""
     if learner.state == "ended":
-        return view.history.spans[learner.name][-1].reason.code in GOOD_ENDS
+        return view.history.reason_of(learner.name).code in GOOD_ENDS
     recent = learner.lag_slots is not None and learner.lag_slots < UNMERGED_ROUNDS * view.fragments
     return learner.state == "ready" and recent
