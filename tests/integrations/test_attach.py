@@ -146,7 +146,7 @@ def test_launchers_and_wrappers(finish, command: tuple[str, ...], tmp_path: Path
     evaluation = "python -c \"import os; print(len(os.environ.get('ATOLL_ATTACH', '')))\""
     out = finish("--private-data", "--data-weight", "5", "--eval", evaluation, "--", *command)
     assert out.count("attached to Trainer") == 1
-    assert "0.0000 evaluated" in out
+    assert "0.0000 held-out at 100% of the run" in out
     assert fold_run(tmp_path / "run").fleet.data == "weighted"
     assert_is_merged(AutoModelForCausalLM.from_pretrained(tmp_path / "final"), tmp_path)
 
