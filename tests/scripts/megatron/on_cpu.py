@@ -90,8 +90,7 @@ def with_state(save):
     def state_dict(optimizer):
         for each in (each for group in optimizer.optimizer.param_groups for each in group["params"]):
             moments = {name: torch.zeros_like(each) for name in ("exp_avg", "exp_avg_sq")}
-            state = optimizer.optimizer.state.setdefault(each, moments | {"step": torch.tensor(0.0)})
-            state["step"] = state["step"].clone()
+            optimizer.optimizer.state.setdefault(each, moments | {"step": torch.tensor(0.0)})
         return save(optimizer)
 
     return state_dict

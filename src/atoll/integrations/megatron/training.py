@@ -92,6 +92,13 @@ def _untested_modes(config: Any, arguments: dict[str, Any]) -> dict[str, object]
     }
 
 
+def _separate_step_counts(optimizer: Any) -> None:
+    """Megatron resumes PyTorch's Adam with one count for all parameters, which each of them would then increase."""
+    for state in optimizer.state.values():
+        if isinstance(state.get("step"), torch.Tensor):
+            state["step"] = state["step"].clone()
+
+
 class Attached(Callback):  # type: ignore[misc]
     """One call of `pretrain` as a learner. It changes the call's `arguments`."""
 
@@ -165,6 +172,8 @@ class Attached(Callback):  # type: ignore[misc]
             getattr(context.optimizer, "chained_optimizers", [context.optimizer]),
         )
         declare_shards(chunks, optimizers := [each for each in chain if not each.is_stub_optimizer])
+        for each in optimizers:
+            _separate_step_counts(each.optimizer)
         program = Program(
             length={"steps": self._steps},
             tokenizer=get_tokenizer(),
