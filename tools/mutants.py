@@ -38,7 +38,7 @@ FIRST_SEEDS = 20
 """Worlds that every mutant meets before any meets more."""
 TEXT_MAX = 100
 SEED_LIMIT_S = 120
-"""A world that takes so long hangs: by far more than any that ends."""
+"""A world that takes this much CPU time hangs. With wall time, a busy machine would seem to kill mutants."""
 
 
 class BadInput(Exception):
@@ -128,15 +128,15 @@ def hunt(mutant: Mutant | None, seeds: range) -> Result:
     sys.meta_path[:0] = [finder] if finder is not None else []
     sys.path.insert(0, str(ROOT))
     outcome = importlib.import_module("tests.simulation.search").outcome
-    signal.signal(signal.SIGALRM, _hang)
+    signal.signal(signal.SIGPROF, _hang)
     assert finder is None or finder.used, "the worlds do not use this module"
     for tried, seed in enumerate(seeds, start=1):
         try:
-            signal.alarm(SEED_LIMIT_S)
+            signal.setitimer(signal.ITIMER_PROF, SEED_LIMIT_S)
             result = outcome(seed)
-            signal.alarm(0)
+            signal.setitimer(signal.ITIMER_PROF, 0)
         except Hang:
-            return Result("hang", seed, tried, f"no end after {SEED_LIMIT_S} s")
+            return Result("hang", seed, tried, f"no end after {SEED_LIMIT_S} s of CPU time")
         if result.kind != "ok":
             return Result(result.kind, seed, tried, str(result.text).strip().partition("\n")[0][:TEXT_MAX])
     return Result("", seeds.stop - 1, len(seeds), "")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 from atoll.cli.console import warn
@@ -113,4 +114,4 @@ def _how_to_use(run_dir: Location) -> list[str]:
         return ["load       see docs/guide/programs.md#use-the-model"]
     if any(name.endswith("config.model_type") for name in settings):
         return [f"export     atoll export {run_dir} --to DIR --like FOLDER   (a model that a learner has saved)"]
-    return []
+    return [] if isinstance(run_dir, Path) else [f"download   atoll export {run_dir} --to DIR"]
