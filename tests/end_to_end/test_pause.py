@@ -27,7 +27,8 @@ def test_syncer__paused_by_a_signal__resumed__and_stopped_for_good(start: Start,
     syncer.popen.send_signal(number)
     assert syncer.wait() == 128 + number
     before = model.read_bytes()
-    assert any(signal.Signals(number).name in line["text"] for line in tape_lines(run, "noticeline"))
+    cause = "(SIGTERM)" if number == signal.SIGTERM else "(as requested)"
+    assert any(cause in line["text"] for line in tape_lines(run, "noticeline"))
     assert not MergedReader(run).ended
     merged = len(merged_slots(run))
 
