@@ -71,7 +71,7 @@ def test_same_command__continues_on_an_empty_machine__and_any_machine_steers(s3,
     assert "1 syncer restart" in atoll("status", URL)
     assert f"{URL}/model/model.safetensors" in atoll("stop", URL)
     assert f"atoll export {URL} --to DIR" in again.communicate(timeout=60)[0]
-    assert ": training; the run is " in site.communicate(timeout=60)[0]
+    assert "% complete | loss " in site.communicate(timeout=60)[0]
     assert (again.returncode, site.returncode) == (0, 0)
     assert not list(tmp_path.glob("**/*.advice"))
     assert "2 terms join" in audit(run)
