@@ -150,6 +150,7 @@ def test_one_port_forwarded__the_model_comes_through_it__without_a_warning(
     assert "port" not in caplog.text
 
 
+@pytest.mark.slow
 def test_join__of_a_run_in_progress__warms_up_only_a_fresh_optimizer(start: Start) -> None:
     address, (model, _), states = serving(start), small_model(), []
 
@@ -172,6 +173,7 @@ def test_join__of_a_run_in_progress__warms_up_only_a_fresh_optimizer(start: Star
     assert learning_rates("restored", restores=True) == [0.01] * 12
 
 
+@pytest.mark.slow
 def test_join__of_a_run_that_translates__changes_adamw_once__and_refuses_sgd(start: Start) -> None:
     syncer = start("syncer", settings=SETTINGS | {"recipe_batch_tokens": 800})
     address, (model, sgd), states = f"127.0.0.1:{syncer.expect('listening')['port']}", small_model(), []

@@ -76,6 +76,7 @@ def test_scaler__a_step_that_it_skipped_is_reported(before: float, after: float,
     assert told[0]["tokens"] == 8
 
 
+@pytest.mark.slow
 def test_scheduler__follows_the_run(start: Start) -> None:  # noqa: F811
     served = start("syncer", settings={"interval": 4, "fragments": 2})
     space = names() | {"address": f"127.0.0.1:{served.expect('listening')['port']}", "atoll": atoll}

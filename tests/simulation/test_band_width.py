@@ -37,6 +37,7 @@ class Merging(World):
         return any(line.stretch > 1 for line in self.records(TrafficLine))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("widest_s", "widths"), [(1, [128, 1024]), (2, [128, 512]), (7, [128]), (14, [128, 64])])
 def test_the_widest_bands_that_fit__are_chosen(widest_s: float, widths: list[int]) -> None:
     world = Merging(widest_s)

@@ -34,6 +34,7 @@ def test_shared_data__more_machines_finish_sooner(others: list[dict[str, Any]], 
     assert passes(world, "a") + passes(world, "b") == pytest.approx(3, abs=0.15)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other", [{"batches": 2}, {"step_ns": 50 * MS}, {"joins_at_ns": 40 * S}])
 def test_private_data__an_epoch_waits_for_every_site_that_is_online(other: dict[str, Any]) -> None:
     site = replace(A, private=True)

@@ -173,6 +173,7 @@ def test_private_site__that_returns_late_from_an_outage__keeps_its_share() -> No
     assert [*shares_of_long_work(world, "l0"), *shares_of_long_work(world, "l1")] == pytest.approx([0.5] * 8)
 
 
+@pytest.mark.slow
 @FEW
 @given(
     st.sampled_from(["crash", "hang", "syncer"]), st.integers(4, 9), st.lists(st.integers(1, 6), min_size=1, max_size=3)

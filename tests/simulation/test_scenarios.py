@@ -33,6 +33,7 @@ NEED = FRAGMENT_BYTES / 0.3
 # ---------------------------------------------------------------- equal and unequal learners
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("apply", ["rebase", "overwrite"])
 def test_equal_learners__everyone_is_in_every_slot(apply: str) -> None:
     world = World(seed=1, learners=equal(4), apply=apply)

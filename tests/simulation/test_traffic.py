@@ -67,6 +67,7 @@ def test_each_learner__uploads_the_bits_that_its_link_carries() -> None:
     assert not changes(world)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("down", "last"), [(8, (4, 24)), (3.5, (2, 24)), (1.8, (2, 48))])
 def test_bits_fall_first__and_only_then_the_interval_grows(down: float, last: tuple[int, int]) -> None:
     world = ran(line("a", 0, down), line("b", 0, down), steps=480)
