@@ -32,6 +32,16 @@ def test_a_learner_that_lags_in_the_schedule__is_not_reported(schedule: Callable
     assert notices(lambda slot: (schedule(slot + 1), schedule(slot))) == []
 
 
+@pytest.mark.parametrize("warmup_slots", [20, 2000])
+def test_a_learner_that_returns_with_its_own_warm_up__is_not_reported(warmup_slots: int) -> None:
+    assert notices(lambda slot: (0.004, 0.004 * min(1, (slot - 30) / warmup_slots if slot > 30 else 1))) == []
+
+
+@pytest.mark.parametrize("schedule", [lambda slot: slot + 1, lambda slot: 1000 - slot], ids=["warm-up", "decay"])
+def test_half_the_learning_rate__is_reported__in_any_phase(schedule: Callable[[int], float]) -> None:
+    assert len(notices(lambda slot: (2e-6 * schedule(slot), 1e-6 * schedule(slot)))) == 1
+
+
 def test_a_resumed_learning_rate__is_reported() -> None:
     [text] = notices(lambda _: (0.004, 0.002))
     assert text.startswith("learner a has a learning rate of 0.004, but learner b has 0.002")

@@ -26,6 +26,7 @@ class Differences:
         self._window = self._data_windows = self._lr_windows = 0
         self._lrs: dict[str, tuple[float, float]] = {}
         """Lowest and highest learning rate of each learner in this window."""
+        self._last_low_lr, self._last_ratio = 0.0, 1.0
 
     def reported(self, member: Member, lr: float, slot: int) -> None:
         """Record a report. slot: the newest one."""
@@ -56,7 +57,12 @@ class Differences:
         lrs = {name: each for name, each in self._lrs.items() if name in ready}
         high = max(lrs, key=lambda name: lrs[name][0], default="")
         low = min(lrs, key=lambda name: lrs[name][1], default="")
-        self._lr_windows = self._lr_windows + 1 if lrs and lrs[high][0] > LR_FACTOR * lrs[low][1] else 0
+        low_lr, ratio = (lrs[low][1], lrs[high][0] / lrs[low][1]) if lrs else (0.0, 1.0)
+        is_catching_up = low_lr > self._last_low_lr and LR_FACTOR < ratio < self._last_ratio
+        self._last_low_lr, self._last_ratio = low_lr, ratio
+        if is_catching_up:  # many scripts warm up again when they restart
+            return
+        self._lr_windows = self._lr_windows + 1 if ratio > LR_FACTOR else 0
         if self._lr_windows == 2:  # in a single window, a learner that joins may have reported only once
             self._ctx.notice(
                 f"learner {high} has a learning rate of {lrs[high][0]:.3g}, but learner {low} has {lrs[low][1]:.3g}; "
