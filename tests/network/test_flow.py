@@ -149,13 +149,20 @@ def test_waits_for_a_core__are_not_a_slow_link(is_starved: bool, quickest_ms: in
     assert flow.takes_ns(50_000) > 8 * S
 
 
-@pytest.mark.parametrize(("first_bytes", "first_ms", "bytes_per_s"), [(0, 50, 0), (50_000, 10, 5e6), (5000, 200, 1e5)])
-def test_tiny_transfers_on_busy_cores__never_lower_the_rate(
-    first_bytes: int, first_ms: int, bytes_per_s: float
-) -> None:
+@pytest.mark.parametrize(
+    ("first", "bytes_per_s"),
+    [
+        ([(0, 50)], 0),
+        ([(5000, 330)], 0),
+        ([(50_000, 70)] * 3, 0),
+        ([(50_000, 70), (50_000, 10), (50_000, 70), (50_000, 70)], 5e6),
+        ([(5000, 1000)], 1e5),
+    ],
+)
+def test_tiny_or_few_transfers_on_busy_cores__never_lower_the_rate(first: list, bytes_per_s: float) -> None:
     flow = Flow()
     flow.is_starved = True
-    for number, (size_bytes, span_ms) in enumerate([(first_bytes, first_ms), *[(5000, 50)] * 40]):
+    for number, (size_bytes, span_ms) in enumerate([*first, *[(5000, 50)] * 40]):
         flow.answered(size_bytes, number * S, number * S + span_ms * MS)
         flow.transferred(size_bytes, number * S, number * S + span_ms * MS)
     assert flow.bytes_per_s == pytest.approx(bytes_per_s)

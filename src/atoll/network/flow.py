@@ -29,8 +29,10 @@ BYTES_PER_NS_MAX = 4
 
 TRANSFERS_KEPT, TRANSFERS_KEPT_NS = 32, 10 * SECOND_NS
 """Recent transfers, of which the quickest gives the rate while either side is short of cores."""
-TINY_BYTES = 16 * KIB
-"""A smaller transfer that takes less than QUEUE_NS then measures only the wait for a core."""
+CORE_WAIT_NS = SECOND_NS
+"""A shorter transfer may then consist of waiting for a core. We saw 0.3 s while other programs started."""
+TINY_BYTES, TRANSFERS_MIN = 16 * KIB, 4
+"""Such a transfer cannot lower the rate if it is tiny, or if there are too few larger ones to compare."""
 
 NEARBY_NS = 3_000_000
 """Round trip below which one connection is enough."""
@@ -187,9 +189,9 @@ class Flow:
         self._recent_bytes = self._recent_ns = 0.0
         self._transfers: deque[tuple[int, float]] = deque(maxlen=TRANSFERS_KEPT)
         """End and bytes per second of each."""
-        self._is_tiny = False
-        self._before_tiny_bytes_per_s = 0.0
-        """The rate after the newest transfer that was not tiny."""
+        self._large_transfers, self._is_doubtful = 0, False
+        self._trusted_bytes_per_s = 0.0
+        """The rate after the newest transfer that was not doubtful."""
         self.is_starved = False
         """Whether this side or the other has to wait for a core."""
         self._measure_from(0)
@@ -214,9 +216,9 @@ class Flow:
         if not self.is_starved:
             return mean
         quickest = max([mean, *(rate for _, rate in self._transfers)])
-        if not self._is_tiny:
+        if not self._is_doubtful:
             return quickest
-        return self._before_tiny_bytes_per_s and max(quickest, self._before_tiny_bytes_per_s)
+        return self._trusted_bytes_per_s and max(quickest, self._trusted_bytes_per_s)
 
     def takes_ns(self, size_bytes: int) -> int:
         """Return the time for which this many bytes occupy the link; 0 while unknown."""
@@ -236,9 +238,11 @@ class Flow:
         self._transfers.append((now_ns, size_bytes / max(1, now_ns - begun_ns) * SECOND_NS))
         while self._transfers[0][0] < now_ns - TRANSFERS_KEPT_NS:
             self._transfers.popleft()
-        self._is_tiny = size_bytes < TINY_BYTES and now_ns - begun_ns < QUEUE_NS
-        if not self._is_tiny:
-            self._before_tiny_bytes_per_s = self.bytes_per_s
+        self._large_transfers += size_bytes >= TINY_BYTES
+        is_comparable = size_bytes >= TINY_BYTES and self._large_transfers >= TRANSFERS_MIN
+        self._is_doubtful = now_ns - begun_ns < CORE_WAIT_NS and not is_comparable
+        if not self._is_doubtful:
+            self._trusted_bytes_per_s = self.bytes_per_s
 
     def interrupted(self) -> None:
         """Discard the current measurement, because a connection was lost or the syncer is overloaded."""
