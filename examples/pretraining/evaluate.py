@@ -24,8 +24,9 @@ with TemporaryDirectory(dir=".", prefix=".evaluate-") as scratch:
     model, tokenizer = AutoModelForCausalLM.from_pretrained(folder).to(device), AutoTokenizer.from_pretrained(folder)
 
 loss_sum = tokens = 0
-for line in Path("data/held_out.jsonl").read_text().splitlines():
-    ids = [tokenizer.bos_token_id, *tokenizer.encode(json.loads(line)["text"], add_special_tokens=False)]
+texts = (json.loads(line)["text"] for line in Path("data/held_out.jsonl").read_bytes().splitlines())
+for text in filter(None, texts):  # an empty text has no loss
+    ids = [tokenizer.bos_token_id, *tokenizer.encode(text, add_special_tokens=False)]
     row = torch.tensor([ids[: model.config.max_position_embeddings]], device=device)
     with torch.no_grad():
         loss_sum += model(row, labels=row).loss.item() * (row.shape[1] - 1)

@@ -16,6 +16,7 @@ from atoll.monitor.summary import fold, summarise
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import SessionId, Version
 from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.storage.logs.evaluations import EvalLine
 from atoll.storage.tape.files import read_tape
 from atoll.storage.tape.records import (
     ClosedLine,
@@ -104,7 +105,8 @@ def tape():
 
 
 def test_summary__equals_what_was_counted_by_hand():
-    summary = summarise(fold(tape()), eval_loss=2.5, extra={"model": "tiny", "yield": "no"})
+    (view := fold(tape())).evals = [EvalLine(slot=4, loss=2.5, cpu_s=1.0)]
+    summary = summarise(view, extra={"model": "tiny", "yield": "no"})
     assert (summary["mode"], summary["learners"], summary["seed"]) == ("decoupled", 2, 9)
     assert (summary["slots"], summary["steps"], summary["learner_steps"], summary["wall_s"]) == (4, 4, 4, 7.0)
     assert summary["tokens"] == {"computed": 400, "merged": 400.0, "overwritten": 0, "lost": 0, "pending": 0}

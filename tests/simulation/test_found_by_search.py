@@ -110,14 +110,9 @@ def longest_gap_rounds(world: World, name: str, fragment: int) -> float:
     return max(b - a for a, b in pairwise(slots)) / world.config.fragments
 
 
-@pytest.mark.parametrize(
-    ("latency_ms", "interval", "overlap"), [(101, 8, 2), pytest.param(150, 12, 1, marks=pytest.mark.slow)]
-)
-@pytest.mark.parametrize("apply", ["overwrite", pytest.param("rebase", marks=pytest.mark.slow)])
-@pytest.mark.parametrize(
-    ("jitter", "seed"),
-    [(0.02, 9), *(pytest.param(*each, marks=pytest.mark.slow) for each in ((0.02, 11), (0.0, 9), (0.0, 11)))],
-)
+@pytest.mark.parametrize(("latency_ms", "interval", "overlap"), [(101, 8, 2), (150, 12, 1)])
+@pytest.mark.parametrize("apply", ["overwrite", "rebase"])
+@pytest.mark.parametrize(("jitter", "seed"), [(0.02, 9), (0.02, 11), (0.0, 9), (0.0, 11)])
 @pytest.mark.slow
 def test_far_away__no_fragment_is_passed_by_in_each_round(
     latency_ms: int, interval: int, overlap: int, apply: str, jitter: float, seed: int

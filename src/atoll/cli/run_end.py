@@ -31,8 +31,8 @@ UNMERGED = "not merged"
 def close_run(run_dir: Location, view: RunView, *, end: str) -> dict[str, Any]:
     """Write and return summary.json. The view need not hold all slots. `end` is "finished" or "paused"."""
     whole = view if view.run is None else _whole_view(run_dir)
-    view.evals = read_evals(run_dir)
-    summary = summarise(whole, eval_loss=view.evaluated.loss if view.evaluated else None, extra={"exit": end})
+    view.evals = whole.evals = read_evals(run_dir)
+    summary = summarise(whole, extra={"exit": end})
     write_summary(run_dir, summary, warn)
     return summary
 
@@ -49,11 +49,7 @@ def refresh_summary(run_dir: Location) -> None:
     """Write summary.json after a change to a run without a syncer."""
     whole = _whole_view(run_dir)
     whole.evals = read_evals(run_dir)
-    write_summary(
-        run_dir,
-        summarise(whole, eval_loss=whole.evaluated.loss if whole.evaluated else None, extra={"exit": "paused"}),
-        warn,
-    )
+    write_summary(run_dir, summarise(whole, extra={"exit": "paused"}), warn)
 
 
 def closing_lines(run_dir: Location, summary: Mapping[str, Any], view: RunView) -> list[str]:

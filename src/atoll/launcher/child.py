@@ -51,8 +51,7 @@ LOCKED_OUT = re.compile(
 EXCUSED = re.compile(
     r"killed by SIG(TERM|HUP)|SignalException: |JoinError: (no syncer answers|.* but its shard)|SyncerLostError"
 )
-"""Ends by preemption or an absent syncer or shard.
- SIGKILL is not among them, because running out of memory looks alike."""
+"""Ends by preemption or an absent syncer or shard. SIGKILL is not one, because running out of memory looks alike."""
 ECHO = re.compile(r"subprocess\.CalledProcessError|RunError: rank \d+ |Connection (closed|reset) by peer")
 """Errors that only repeat the failure of a child process or of another rank, without its cause."""
 KILLED_RANK = re.compile(r"traceback : Signal \d+ \((\w+)\)")

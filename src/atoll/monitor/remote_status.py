@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from atoll.errors import JoinError, SyncerGoneError
+from atoll.errors import SAME_VERSION, JoinError, SyncerGoneError
 from atoll.monitor.remote_model import NetworkReader
 from atoll.monitor.run_view import RunView
 from atoll.monitor.run_watch import RunWatch
@@ -44,7 +44,7 @@ class RemoteStatus:
         try:
             return msgspec.convert(_with_texts(msgspec.json.decode(self._reader.status()), one_line), Status)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise JoinError(f"the syncer sent an invalid status ({error}); install the same version on both") from None
+            raise JoinError(f"the syncer sent an invalid status ({error}); {SAME_VERSION}") from None
 
     def follow(self) -> Iterator[Status]:
         """Yield the status until the run is over. While the syncer is offline, the headline says so."""

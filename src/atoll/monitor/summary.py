@@ -30,9 +30,7 @@ def fold(lines: Iterable[Record]) -> RunView:
     return view
 
 
-def summarise(
-    view: RunView, *, eval_loss: float | None = None, extra: Mapping[str, Any] | None = None
-) -> dict[str, Any]:
+def summarise(view: RunView, *, extra: Mapping[str, Any] | None = None) -> dict[str, Any]:
     """Return the content of summary.json. `extra` (model, data, exit ...) is appended and never replaces a figure."""
     config = view.config
     ledgers = fragment_ledgers(view)
@@ -60,7 +58,7 @@ def summarise(
         "training_uptime": ratio(view.stepping.length / SECOND_NS, report_span_s(view)),
         "merge_uptime": merge_uptime(view),
         "train_loss": view.recent.mean,
-        "eval_loss": eval_loss,
+        "eval_loss": view.evaluated.loss if view.evaluated else None,
         "contributions": {"missed": view.outcomes["missed"], "refused": view.outcomes["refused"]},
         "sessions": sessions_by_name(view),
         "phase": view.phase,
