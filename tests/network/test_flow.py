@@ -11,7 +11,15 @@ from statistics import median
 
 import pytest
 
-from atoll.network.flow import CONNECTION_BYTES, ConnectionCount, Flight, Flow, OneWayDelays, Window
+from atoll.network.flow import (
+    ASSUMED_BYTES_PER_S,
+    CONNECTION_BYTES,
+    ConnectionCount,
+    Flight,
+    Flow,
+    OneWayDelays,
+    Window,
+)
 from atoll.protocol.bulk_messages import CONNECTIONS_MAX
 
 MS, S = 1_000_000, 1_000_000_000
@@ -152,9 +160,9 @@ def test_waits_for_a_core__are_not_a_slow_link(is_starved: bool, quickest_ms: in
 @pytest.mark.parametrize(
     ("first", "bytes_per_s"),
     [
-        ([(0, 50)], 0),
-        ([(5000, 330)], 0),
-        ([(50_000, 70)] * 3, 0),
+        ([(0, 50)], ASSUMED_BYTES_PER_S),
+        ([(5000, 330)], ASSUMED_BYTES_PER_S),
+        ([(50_000, 70)] * 3, ASSUMED_BYTES_PER_S),
         ([(50_000, 70), (50_000, 10), (50_000, 70), (50_000, 70)], 5e6),
         ([(5000, 1000)], 1e5),
     ],

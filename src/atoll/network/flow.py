@@ -29,10 +29,12 @@ BYTES_PER_NS_MAX = 4
 
 TRANSFERS_KEPT, TRANSFERS_KEPT_NS = 32, 10 * SECOND_NS
 """Recent transfers, of which the quickest gives the rate while either side is short of cores."""
-CORE_WAIT_NS = SECOND_NS
+CORE_WAIT_NS = SECOND_NS // 2
 """A shorter transfer may then consist of waiting for a core. We saw 0.3 s while other programs started."""
 TINY_BYTES, TRANSFERS_MIN = 16 * KIB, 4
 """Such a transfer cannot lower the rate if it is tiny, or if there are too few larger ones to compare."""
+ASSUMED_BYTES_PER_S = 125e6
+"""The rate until a transfer can lower it. With an unknown rate, uploads would stay quantized, and so remain tiny."""
 
 NEARBY_NS = 3_000_000
 """Round trip below which one connection is enough."""
@@ -190,7 +192,7 @@ class Flow:
         self._transfers: deque[tuple[int, float]] = deque(maxlen=TRANSFERS_KEPT)
         """End and bytes per second of each."""
         self._large_transfers, self._is_doubtful = 0, False
-        self._trusted_bytes_per_s = 0.0
+        self._trusted_bytes_per_s = ASSUMED_BYTES_PER_S
         """The rate after the newest transfer that was not doubtful."""
         self.is_starved = False
         """Whether this side or the other has to wait for a core."""
@@ -216,9 +218,7 @@ class Flow:
         if not self.is_starved:
             return mean
         quickest = max([mean, *(rate for _, rate in self._transfers)])
-        if not self._is_doubtful:
-            return quickest
-        return self._trusted_bytes_per_s and max(quickest, self._trusted_bytes_per_s)
+        return max(quickest, self._trusted_bytes_per_s) if self._is_doubtful else quickest
 
     def takes_ns(self, size_bytes: int) -> int:
         """Return the time for which this many bytes occupy the link; 0 while unknown."""
