@@ -29,14 +29,8 @@ def small_model() -> tuple[torch.nn.Module, torch.optim.Optimizer]:
     return model, torch.optim.SGD(model.parameters(), lr=0.1)
 
 
-@pytest.mark.parametrize(
-    "wrap",
-    [
-        pytest.param(lambda model: model, marks=pytest.mark.slow),
-        nn.Sequential,
-        pytest.param(nn.DataParallel, marks=pytest.mark.slow),
-    ],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("wrap", [lambda model: model, nn.Sequential, nn.DataParallel])
 def test_join__one_model_twice_at_once__is_refused__in_a_wrapper_too(start: Start, wrap: type[nn.Module]) -> None:
     address = serving(start)
     model, optimizer = small_model()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,12 @@ def equal(count: int, **spec: Any) -> list[LearnerSpec]:
 
 
 def world(learners: list[LearnerSpec], **settings: Any) -> World:
+    """A finished run. Tests share it, so they must not change it."""
+    return _finished(tuple(learners), **settings)
+
+
+@cache
+def _finished(learners: tuple[LearnerSpec, ...], **settings: Any) -> World:
     made = World(seed=3, learners=learners, **{"fragments": 4, "interval": 8, "steps": 160, **settings})
     made.run()
     return made

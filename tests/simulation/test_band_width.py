@@ -54,6 +54,7 @@ def test_the_cores_that_it_asks_for__are_enough() -> None:
     assert Merging(3.5, cores=cores - 1).widths()[-1] < 1024
 
 
+@pytest.mark.slow
 def test_if_one_band_takes_too_long__it_does_not_try__and_asks_for_no_cores() -> None:
     world = Merging(12, cores=64)
     assert world.widths() == [128, 512]
@@ -66,12 +67,14 @@ def test_only_when_the_narrowest_bands_are_too_slow__the_interval_grows() -> Non
     assert world.is_stretched()
 
 
+@pytest.mark.slow
 def test_a_new_syncer__continues_with_the_stored_width() -> None:
     world = Merging(2, shards=2)
     world.at(20 * S, lambda: world.syncer.die(500 * MS))
     assert len(world.widths()) == 2
 
 
+@pytest.mark.slow
 def test_a_syncer_that_slows_down__narrows_the_bands__until_it_recovers() -> None:
     world = Merging(1, steps=720)
     world.at(15 * S, lambda: setattr(world, "widest_s", 2))

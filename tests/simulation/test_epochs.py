@@ -24,6 +24,7 @@ def passes(world: World, name: str) -> float:
     return sum({line.session: line.passes for line in world.records(ReportLine) if line.session.name == name}.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("others", "seconds"),
     [([], 60), ([{}], 30), ([{"step_ns": 200 * MS}], 40), ([{"batches": 100}], 20), ([{"joins_at_ns": 40 * S}], 50)],

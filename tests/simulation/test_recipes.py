@@ -57,6 +57,7 @@ def notices(world: World) -> str:
     return "\n".join(line.text for line in world.records(NoticeLine))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("batches", "others", "settings", "expected"),
     [
