@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import json
 import os
+import signal
 import threading
 from pathlib import Path
 from unittest.mock import Mock
@@ -112,7 +113,7 @@ def test_export__a_lower_slot_came_late__the_file_of_the_slot_is_replaced(run, c
 
 
 def test_export__bad_input_is_one_line(run, capsys) -> None:
-    assert "nothing is merged yet in run: it has no version 0; try" in refused(capsys, "run", "--to", "t")
+    assert "nothing is merged yet in run: it has no model; try" in refused(capsys, "run", "--to", "t")
     assert not Path("t").exists(), "nothing came, and nothing is left"
     run.begin(1)
     assert "directory 'nowhere' does not exist" in refused(capsys, "nowhere", "--to", "t")
@@ -159,7 +160,7 @@ def test_export__every__follows_the_run_keeps_the_newest_and_ends_with_it(run, c
         "saved the model of slot 7 to to/model-00000007.safetensors",
         "the run is over",
     ]
-    assert warned == ["atoll: nothing is merged yet in run: it has no version 0; try again later; waiting"]
+    assert warned == ["atoll: nothing is merged yet in run: it has no model; try again later; waiting"]
     assert said.err == ""
 
 
@@ -181,6 +182,17 @@ def test_export__like__prefers_the_saved_model_unless_it_is_stale(run) -> None:
     assert export.saved_model("run") is None
 
 
+def test_export__that_is_terminated__leaves_no_partial_model(run, monkeypatch) -> None:
+    def terminate(*_: object) -> None:
+        assert names(Path("to")), "it has begun to write"
+        signal.getsignal(signal.SIGTERM)(signal.SIGTERM, None)
+
+    run.begin(5)
+    end(run)
+    monkeypatch.setattr("atoll.storage.checkpoints.merged_model.decode_fragment", terminate)
+    assert (main(["export", "run", "--to", "to"]), names(Path("to"))) == (130, [])
+
+
 def test_export__every__of_a_run_that_ended_without_a_model_ends_too(run, capsys) -> None:
     end(run)
     assert "ended before anything was merged" in refused(capsys, "run", "--to", "to", "--every", "1s")
@@ -192,5 +204,5 @@ def test_export__every__of_a_run_whose_syncer_was_killed_takes_what_there_is_and
     run.tape.close()
     os.utime(tape_path(run.path), (1, 1))
     told = refused(capsys, "run", "--to", "to", "--every", "1s")
-    assert told == "atoll: the run was interrupted: its syncer stopped; to has its newest model"
+    assert told == "atoll: the run was paused or its syncer stopped; to has its newest model"
     assert names(Path("to")) == ["model-00000005.safetensors"]

@@ -64,6 +64,7 @@ def test_small_recipe__trains__and_exports_the_same_function(tmp_path: Path) -> 
         )
         assert read_evals(tmp_path / "run")[-1].loss < 6.5, "a guess has 7.6"
         assert len(list(tmp_path.glob("my-model/*.safetensors"))) > 2
+        assert len({each.stat().st_mode for each in tmp_path.glob("my-model/*")}) == 1, "the weights are not private"
         lab.finish(lab.start(sys.executable, "-c", COMPARE))
         (tmp_path / "other.py").write_text(OTHER_ROPE)
         for like, difference in ("recipes:large", "layers.0."), ("other:recipe", "rope.theta"):

@@ -55,6 +55,7 @@ def export(model: torch.nn.Module, folder: Path, to: str = "out") -> int:
 def assert_exported(model: PreTrainedModel, folder: Path, to: str = "out") -> None:
     found = type(model).from_pretrained(folder / to).state_dict()
     assert found.keys() == model.state_dict().keys()
+    assert len({each.stat().st_mode for each in (folder / to).glob("*.*")}) == 1, "the weights are not private"
     assert all(torch.equal(found[name], tensor) for name, tensor in model.state_dict().items())
 
 

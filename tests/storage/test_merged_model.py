@@ -112,7 +112,7 @@ def test_read__files_without_a_line__are_void(run) -> None:
 def test_read__of_what_is_no_run_or_has_nothing_yet__says_so(run, tmp_path) -> None:
     with pytest.raises(RunError, match=r"holds no run: run\.toml is missing; give the directory"):
         merged_model.MergedReader(tmp_path)
-    with pytest.raises(NothingMergedError, match=r"nothing is merged yet .*: it has no version 0"):
+    with pytest.raises(NothingMergedError, match=r"nothing is merged yet .*: it has no model"):
         merged_model.MergedReader(run.path).read(exported)
     run.begin(0)
     (run.path / "layout.json").unlink()

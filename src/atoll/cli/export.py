@@ -24,6 +24,7 @@ from atoll.cli.run_source import run_source
 from atoll.common.atomic_files import remove_asides
 from atoll.common.bucket import Location, poll_s
 from atoll.common.options import argument, option, required
+from atoll.common.stdio import interrupted_by_signals
 from atoll.common.units import interval_s, quantity
 from atoll.errors import ConfigError, NothingMergedError, OvertakenError, RunError, SyncerGoneError
 from atoll.storage.checkpoints.merged_model import MergedModel, MergedReader, merged_name, newest_written, write_merged
@@ -165,6 +166,7 @@ class NetworkSource:
 
 
 @command(Export)
+@interrupted_by_signals()
 def main(options: Export) -> int:
     """Return 0 for a model, or at the end of the run. Raises SyncerGoneError if the run was interrupted."""
     every_s = None if options.every is None else interval_s("every", options.every)
@@ -243,7 +245,6 @@ class Follower:
         self._keep = keep
         self._written: list[Path] = []
         self._saved_id: ModelId | None = None
-        remove_asides(to)
         found = newest_written(to)
         if found is not None:
             self._saved_id = found[1]["run_id"], found[1]["versions"]
@@ -252,6 +253,7 @@ class Follower:
         """Save one model, or continue until the run is over."""
         wait_s, warned = 0.0, False
         while True:
+            remove_asides(self._to)
             over = broken_off = False
             try:
                 reading = self._source.next(self._saved_id, wait_s)
@@ -277,7 +279,7 @@ class Follower:
             if every_s is None:
                 return 0
             if broken_off:
-                raise SyncerGoneError(f"the run was interrupted: its syncer stopped; {self._to} has its newest model")
+                raise SyncerGoneError(f"the run was paused or its syncer stopped; {self._to} has its newest model")
 
     def _explain(self, error: OSError) -> tuple[str, str]:
         """Return what has failed, and the remedy to append if the command ends."""

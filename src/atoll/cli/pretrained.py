@@ -62,6 +62,9 @@ class Pretrained:
         with TemporaryDirectory(prefix=".export-", dir=folder.parent) as scratch:
             file = values if isinstance(values, Path) else write_merged(Path(scratch), values).path
             self._save(file, aside := Path(scratch) / "folder", self._file_bytes_max)
+            (ordinary := Path(scratch) / "ordinary").touch()
+            for weights in aside.rglob("*.safetensors"):  # safetensors ignores the umask, and locks out other users
+                shutil.copymode(ordinary, weights)
             if (folder / "config.json").exists():  # a late merge has changed the model of a slot that we wrote
                 shutil.rmtree(folder)
             return aside.rename(folder)

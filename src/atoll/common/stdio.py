@@ -14,7 +14,9 @@ import select
 import signal
 import stat
 import sys
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, TextIO, TypeVar
 
 if TYPE_CHECKING:
@@ -132,6 +134,18 @@ def ending_signals() -> tuple[signal.Signals, ...]:
     """Return the signals that ask a process to end: without SIGHUP if it is ignored, as under nohup."""
     hung_up = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN
     return (signal.SIGINT, signal.SIGTERM, *((signal.SIGHUP,) if hung_up else ()))
+
+
+@contextmanager
+def interrupted_by_signals() -> Iterator[None]:
+    """Treat every request to end like Ctrl-C, so that the block deletes its temporary files."""
+    numbers = ending_signals() if threading.current_thread() is threading.main_thread() else ()
+    before = {number: signal.signal(number, signal.default_int_handler) for number in numbers}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
 
 
 class EndRequests:

@@ -104,7 +104,7 @@ class MergedReader:
             self._committed = self._past().standing.committed
             self._tape_damage = (f"{error.damage}; later lines are ignored",)
         if not (found := self._committed.ancestors()):
-            raise NothingMergedError(f"nothing is merged yet in {self._path}: it has no version 0; try again later")
+            raise NothingMergedError(f"nothing is merged yet in {self._path}: it has no model; try again later")
         return found
 
     def versions(self) -> tuple[Version, ...]:
@@ -135,7 +135,7 @@ class MergedReader:
         reader, rows = CheckpointReader(self._path, config, layout), checkpoint.fragments
         return MergedModel(
             run_id=self.run_id,
-            slot=max(row.slot for row in rows),
+            slot=checkpoint.slot,  # after a rollback, the rows have the slots of the discarded model
             versions=tuple(row.version for row in rows),
             layout=layout,
             payload=config.payload,
