@@ -59,6 +59,7 @@ def test_figures__are_those_of_the_run_once_per_round(run: Path) -> None:
     assert rows.keys() == NAMES
     assert len(rows["merged"]) == view.settled_slots // view.fragments + 1
     assert [row["evaluated_loss"] for row in rows["merged"].values() if "evaluated_loss" in row] == [3.0, 2.0, 1.5]
+    assert [row["evaluated_slot"] for row in rows["merged"].values() if "evaluated_loss" in row] == list(EVALS)
     assert list(rows["merged"].values())[-1]["participation"] == view.participation.mean
     loss_sum = 0.0
     for name in NAMES - {"merged"}:
@@ -127,6 +128,7 @@ def test_tensorboard__reads_each_figure_once(run: Path) -> None:
         events = EventAccumulator(str(run / "tensorboard" / name)).Reload()
         for key in {key for row in rows.values() for key in row}:
             expected = [(slots, pytest.approx(row[key])) for slots, row in rows.items() if key in row]
+            expected = list(EVALS.items()) if key == "evaluated_loss" else expected
             assert [(event.step, event.value) for event in events.Scalars(key)] == expected
         if name != "merged":
             assert [event.step for event in events.Scalars("loss_over_tokens")] == [

@@ -3,22 +3,28 @@
 from __future__ import annotations
 
 import json
+import signal
 import sys
 from pathlib import Path
+from unittest.mock import patch
 
 import grpc
+import psutil
 import pytest
 
 from atoll.cli.main import main
 from atoll.cli.rollback import checkpoints_of, choose
 from atoll.errors import JoinError
+from atoll.monitor import remote_model
 from atoll.monitor.remote_model import NetworkReader
 from atoll.network.endpoint import Endpoint
 from atoll.protocol.ticket import access_to
+from atoll.storage.directory.run_directory import EVALUATED_FOLDER
 from atoll.storage.logs.evaluations import EvalLine, read_evals
 from tests.end_to_end.test_site_tickets import first_answer
-from tests.launcher.looking import FAST, SCRIPT, merges
+from tests.launcher.looking import FAST, SCRIPT, merges, pulled
 from tests.ports import free_port
+from tests.storage.test_rollback import Run
 from tests.waiting import wait_for
 
 EVALUATE = sys.executable, "-c", "import sys; print(-int(sys.argv[1][-20:-12]) if 'model-' in sys.argv[1] else 0)"
@@ -68,12 +74,24 @@ def test_a_site__evaluates_checkpoints__and_sees_the_status(start_atoll, tmp_pat
         (reader := NetworkReader(site)).observe() and reader.report(EvalLine(slot=10**9, loss=0, cpu_s=0))
     assert first_answer(Endpoint(access_to(site)), "Control/Evaluated", b"\xc1") is grpc.StatusCode.INVALID_ARGUMENT
 
+    def download_slowly(*arguments) -> None:
+        began = reader.observe().progress
+        wait_for(lambda: reader.observe().progress > began, "progress during the download")
+        download(*arguments)
+        progress_at_start.append(began)
+
+    download, progress_at_start = remote_model._Source.download, []
+    with patch.object(remote_model._Source, "download", download_slowly):
+        pulled(reader)
+    assert 0 < reader.at_download.progress <= min(progress_at_start)
+
     following = start_atoll("status", "--follow", ATOLL_JOIN=guest)
     wait_for(lambda: len(read_evals(run)) > before + 4, "further results", of=following)
     output(start_atoll("stop", "run"))
     output(learner)
     reported, printed = map(output, evaluations)
-    assert ("read-only" in reported, "read-only" in printed, "of the run (slot" in printed) == (False, True, True)
+    assert ("read-only" in reported, "read-only" in printed, "of 100,000 steps (slot" in printed) == (False, True, True)
+    assert "at 100%" not in printed, "the run was stopped early"
     assert "The run is over" in output(following)
     output(start_atoll("eval", "run", "--", *EVALUATE))
     assert read_evals(run)[-1].loss == 0, "the final model"
@@ -99,6 +117,24 @@ def test_status__shows_a_standby__until_it_takes_over__and_sites_learn_of_a_paus
     assert not standby()
     output(start_atoll("stop", "run", "--pause"))
     assert any("the run is paused; training continues" in line for line in site.stdout)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGKILL])
+def test_eval__however_it_ends__leaves_no_process_of_its_command(start_atoll, tmp_path: Path, number: int) -> None:
+    run = Run(tmp_path / "run")
+    run.train(1, 6)
+    run.save()
+    run.tape.close()
+    like_torchrun = "trap 'touch cleaned' TERM; setsid sleep 60 & echo $! > new; mv new rank; wait"
+    evaluation = start_atoll("eval", "run", "--", "sh", "-c", like_torchrun)
+    wait_for((tmp_path / "rank").exists, "the command", of=evaluation)
+    rank = psutil.Process(int((tmp_path / "rank").read_text()))
+    evaluation.send_signal(number)
+    rank.wait(20)
+    assert "Traceback" not in evaluation.communicate(timeout=20)[0]
+    assert (tmp_path / "cleaned").exists()
+    assert number == signal.SIGKILL or not (run.path / EVALUATED_FOLDER).exists()
 
 
 @pytest.mark.parametrize(

@@ -178,9 +178,34 @@ def test_best_model__is_kept_as_a_file_and_as_a_checkpoint(tmp_path) -> None:
 )
 def test_evaluation__a_clear_rise_is_reported(losses, rolled_back_at, warns) -> None:
     view = RunView()
-    view.rolled_back_at = rolled_back_at
+    view.rollbacks = [(rolled_back_at, 0)] if rolled_back_at else []
     view.evals = [EvalLine(slot=slot, loss=loss, cpu_s=0) for slot, loss in enumerate(losses, 1)]
     assert ["atoll rollback RUN --to best" in text for text in evaluation_rise(view)] == [True] * warns
+
+
+@pytest.mark.parametrize(
+    ("rollbacks", "slot"),
+    [([(35, 15)], 10), ([(35, 5)], None), ([(25, 15)], 30), ([(35, 15), (35, 35)], 30), ([(25, 15), (40, 28)], 10)],
+)
+def test_evaluation__of_a_discarded_model__is_not_the_newest(rollbacks, slot) -> None:
+    view = RunView(rollbacks=rollbacks, evals=[EvalLine(slot=each, loss=1, cpu_s=0) for each in (10, 20, 30)])
+    assert (view.evaluated and view.evaluated.slot) == slot
+
+
+def test_evaluation__keeps_its_point__when_the_run_is_extended(run) -> None:
+    (run.path / "evals.jsonl").write_text('{"slot":3')  # this torn line must not swallow the next
+    reader, evaluator = MergedReader(run.path), evaluation.Evaluator(["sh", "-c", "echo 1"])
+    evaluation.evaluate_checkpoint(run.path, reader, reader.checkpoints()[-1], evaluator, final=False)
+    view = RunView(evals=read_evals(run.path), config=run.config.with_length(Length(steps=60)))
+    assert str(view.evals[0]) == "1 at 50% of 30 steps (slot 15)"
+    assert str(view.evaluated) == "1 at 25% of 60 steps (slot 15)"
+
+
+def test_export__after_a_rollback__keeps_the_export_of_the_discarded_model(run, tmp_path) -> None:
+    export = ["export", str(run.path), "--to", str(tmp_path / "to")]
+    assert [main(words) for words in (export, ["rollback", str(run.path), "--to", "6"], export)] == [0] * 3
+    found = {path.stem: int(load_file(path)["a"][0, 0]) for path in (tmp_path / "to").iterdir()}
+    assert found == {"model-00000006": 6, "model-00000015": 15}
 
 
 def test_evaluation__that_has_worked__may_fail_twice_in_a_row(tmp_path) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import signal
 from dataclasses import dataclass
 
 from atoll.cli.arguments import command
@@ -12,6 +11,7 @@ from atoll.cli.console import warn
 from atoll.cli.run_source import run_source
 from atoll.common.bucket import is_bucket
 from atoll.common.options import argument, option
+from atoll.common.stdio import interrupted_by_signals
 from atoll.common.units import interval_s
 from atoll.errors import ConfigError, RunError
 from atoll.launcher.evaluation import Evaluator, RemoteEvaluation, follow_store
@@ -43,6 +43,7 @@ class Eval:
 
 
 @command(Eval)
+@interrupted_by_signals()
 def main(options: Eval) -> int:
     """Return 0 when the run is over."""
     first = next(iter(options.words), "")
@@ -54,7 +55,6 @@ def main(options: Eval) -> int:
     evaluator = Evaluator(words, None if options.every is None else interval_s("every", options.every), warn)
     source = run_source(first * has_run)
     os.nice(NICE)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # this ends the command too, and deletes its model
     try:
         if isinstance(source, str):
             RemoteEvaluation(source, evaluator).follow()

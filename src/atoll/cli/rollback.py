@@ -106,8 +106,9 @@ def choose(found: Sequence[Checkpoint], to: str) -> Checkpoint:
 def listing(found: Sequence[Checkpoint], evals: Sequence[EvalLine]) -> str:
     """Return a table of the checkpoints."""
     rows = [("name", "slot", "saved", "progress", "evaluation")]
+    by_slot = sorted(evals, key=lambda line: line.slot)
     for each in found:
-        earlier = [f"{line.loss:g} at slot {line.slot}" for line in evals if line.slot <= each.slot]
+        earlier = [f"{line.loss:g} at slot {line.slot}" for line in by_slot if line.slot <= each.slot]
         evaluation = f"{each.loss:g}" if each.loss is not None else earlier[-1] if earlier else "-"
         when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(each.time_s))
         rows.append((name_of(each), str(each.slot), when, f"{each.progress:.0%} of {each.length}", evaluation))

@@ -118,12 +118,13 @@ class Figures:
                 share_of_merges=learner.merged,
                 **self._metrics.pop(learner.name, {}),
             )
-        evals = [line.loss for line in self.evals[self._sent_evals :] if last or line.slot <= now.slot]
+        evals = [line for line in self.evals[self._sent_evals :] if last or line.slot <= now.slot]
         self._sent_evals += len(evals)
         self._log(
             MERGED,
             slots,
-            evaluated_loss=evals[-1] if evals else None,
+            evaluated_loss=evals[-1].loss if evals else None,
+            evaluated_slot=evals[-1].slot if evals else None,
             tokens=now.tokens,
             tokens_per_s=now.tokens_per_s,
             participation=now.participation,

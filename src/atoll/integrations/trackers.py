@@ -41,6 +41,7 @@ class WandbTracker:
         if name not in self._runs:
             run = self._start(name)
             run.define_metric("loss", step_metric="tokens")
+            run.define_metric("evaluated_loss", step_metric="evaluated_slot")
             if run.url and not self._runs:  # an offline run has no URL
                 print(f"show the figures at {run.url}", flush=True)
             self._runs[name] = run, run.step
@@ -88,7 +89,8 @@ class TensorBoardTracker:
             self._writers[name] = self._writer(str(self._folder / folder))
             # This event purges older ones.
             self._writers[name].add_event(Event(step=0, session_log={"status": "START"}))
-        writer, points = self._writers[name], [(key, value, slots) for key, value in figures.items()]
+        steps = {"evaluated_loss": int(figures.get("evaluated_slot", slots))}  # a result may arrive hours later
+        writer, points = self._writers[name], [(key, value, steps.get(key, slots)) for key, value in figures.items()]
         if "loss" in figures:
             points += [(f"loss_over_{axis}", figures["loss"], int(figures[axis])) for axis in ("steps", "tokens")]
         for tag, value, step in points:

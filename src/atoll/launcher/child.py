@@ -13,7 +13,7 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import IO
+from typing import IO, Any
 
 from atoll.common.script_state import STATE_FILE, advice_file, merged_file, read_state, stages_file, warnings_file
 from atoll.common.units import duration
@@ -58,6 +58,20 @@ KILLED_RANK = re.compile(r"traceback : Signal \d+ \((\w+)\)")
 """How torchrun reports a rank that a signal has ended."""
 FILLER = re.compile(r"To enable traceback see|error_file: <N/A>")
 """The last lines of torchrun, after the exit status of a rank."""
+
+
+def start_kept(command: Sequence[str], grace_s: float, **options: Any) -> tuple[subprocess.Popen[bytes], int]:
+    """Start a command below a keeper. Return the keeper, and a pipe whose closing ends the command's processes.
+
+    options: for `subprocess.Popen`.
+    """
+    theirs, ours = os.pipe()
+    words = [sys.executable, "-I", "-S", keeper.__file__, str(theirs), str(grace_s), *command]
+    try:
+        kept = subprocess.Popen(words, stdin=subprocess.DEVNULL, pass_fds=(theirs,), start_new_session=True, **options)
+    finally:
+        os.close(theirs)
+    return kept, ours
 
 
 @dataclass(slots=True)
@@ -110,22 +124,9 @@ class Child:
             for stale in (state, stages_file(state), advice_file(state), merged_file(state)):
                 with contextlib.suppress(OSError):
                     stale.unlink()
-        theirs, self._pipe = os.pipe()
-        watched = [sys.executable, "-I", "-S", keeper.__file__, str(theirs), str(self.grace_s), *self.command]
-        try:
-            with open_log(self.log) as log:
-                self._log_from = log.tell()
-                self._process = subprocess.Popen(
-                    watched,
-                    stdin=subprocess.DEVNULL,
-                    stdout=log,
-                    stderr=log,
-                    env=dict(self.environ),
-                    pass_fds=(theirs,),
-                    start_new_session=True,
-                )
-        finally:
-            os.close(theirs)
+        with open_log(self.log) as log:
+            self._log_from = log.tell()
+            self._process, self._pipe = start_kept(self.command, self.grace_s, stdout=log, stderr=log, env=self.environ)
 
     @property
     def code(self) -> int | None:

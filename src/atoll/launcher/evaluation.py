@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 import resource
 import shutil
 import subprocess
@@ -19,6 +20,9 @@ from tempfile import TemporaryDirectory
 from atoll.common.atomic_files import claim, is_claimed
 from atoll.common.bucket import Location, local_folder, poll_s
 from atoll.errors import ConfigError, DamagedError, NothingMergedError, OvertakenError, RunError, SyncerGoneError
+from atoll.launcher.child import start_kept
+from atoll.protocol.bulk_messages import Observed
+from atoll.protocol.config import NO_LENGTH
 from atoll.protocol.messages import Version
 from atoll.storage.checkpoints.merged_model import MergedModel, MergedReader, hash_of, write_merged
 from atoll.storage.checkpoints.reader import candidate, keep_best, read_best
@@ -33,6 +37,8 @@ POLL_S = 1.0
 REST_FACTOR = 10
 """By default, the next evaluation waits for this many times the duration of the last one."""
 FAILURES_MAX = 2
+GRACE_S = 5.0
+"""Time that an interrupted command has to clean up."""
 COPIED_BYTES_MAX = 10**9
 """In a bucket, a larger checkpoint is copied only if it is the best. The syncer replaces such ones slowly."""
 
@@ -46,11 +52,15 @@ class Evaluator:
     warn: Callable[[str], None] = print
     _failures_left: int = 0
 
-    def evaluate(self, model: MergedModel, path: Path, model_hash: str, progress: float) -> EvalLine | None:
+    def evaluate(
+        self, model: MergedModel, path: Path, model_hash: str, at: Checkpoint | Observed | None
+    ) -> EvalLine | None:
         """Run the command for one model, and print its result. None: it has failed, but it has recently worked.
 
+        at: gives the model's point in the run; None if that is only known to be the end.
         Raises ConfigError if it fails at first, for the final model, or too often in a row.
         """
+        progress, length = (at.progress, at.length) if at else (1.0, NO_LENGTH)
         print(f"evaluating the model of slot {model.slot}", flush=True)
         try:
             loss, cpu_s = self._run(path)
@@ -61,28 +71,36 @@ class Evaluator:
             self.warn(f"the model of slot {model.slot} has no result: {error}")
             return None
         self._failures_left = FAILURES_MAX
-        line = EvalLine(slot=model.slot, progress=progress, loss=loss, cpu_s=cpu_s, hash=model_hash)
-        print(f"evaluation: {line}", flush=True)
+        line = EvalLine(slot=model.slot, progress=progress, length=length, loss=loss, cpu_s=cpu_s, hash=model_hash)
+        print(f"evaluation: {line}" if at else f"evaluation: {loss:g} at the end (slot {model.slot})", flush=True)
         return line
 
     def _run(self, path: Path) -> tuple[float, float]:
         """Return the command's number and its CPU time in seconds."""
         before, name = resource.getrusage(resource.RUSAGE_CHILDREN), f"the evaluation {' '.join(self.command)!r:.200}"
-        try:
-            done = subprocess.run([*self.command, path], stdout=subprocess.PIPE, text=True, errors="replace")
-        except OSError as error:
-            raise ConfigError(f"{name} cannot be started: {error.strerror}") from error
+        status, output = _run_kept([*self.command, str(path)])
         after = resource.getrusage(resource.RUSAGE_CHILDREN)
-        if done.returncode:
-            raise ConfigError(f"{name} ended with status {done.returncode}; see its output")
-        if not math.isfinite(loss := value_in(done.stdout)):
-            raise ConfigError(f"{name} must print a finite number last, not {done.stdout[-60:].strip()!r}")
+        if status:
+            raise ConfigError(f"{name} ended with status {status}; see its output")
+        if not math.isfinite(loss := value_in(output)):
+            raise ConfigError(f"{name} must print a finite number last, not {output[-60:].strip()!r}")
         return loss, after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
     def rest_s(self, started_s: float) -> float:
         """Return the time until the next evaluation. started_s: the start of the last one, by time.monotonic()."""
         duration_s = time.monotonic() - started_s
         return REST_FACTOR * duration_s if self.every_s is None else max(0.0, self.every_s - duration_s)
+
+
+def _run_kept(command: Sequence[str]) -> tuple[int, str]:
+    """Return a command's exit status and output. However this process ends, no rank of the command keeps its GPU."""
+    process, pipe = start_kept(command, GRACE_S, stdout=subprocess.PIPE)
+    try:
+        output = process.communicate()[0]
+    finally:
+        os.close(pipe)
+        process.wait()
+    return process.returncode, output.decode(errors="replace")
 
 
 def value_in(output: str) -> float:
@@ -135,7 +153,7 @@ def evaluate_checkpoint(
         with candidate(run, checkpoint) if copies else contextlib.nullcontext(checkpoint) as saved:
             model = reader.model_at(saved)
             written = (final_model, hash_of(model)) if isinstance(final_model, Path) else write_merged(folder, model)
-            if (line := evaluator.evaluate(model, *written, saved.progress)) is not None:
+            if (line := evaluator.evaluate(model, *written, saved)) is not None:
                 with contextlib.suppress(FileNotFoundError):  # the syncer has removed the checkpoint meanwhile
                     _keep_if_best(run, replace(saved, loss=line.loss), written[0])
                 append_eval(run, line)
@@ -210,9 +228,9 @@ class RemoteEvaluation:
         wait_s = max(0.0, self._due_s - time.monotonic())
         model, over = self._reader.read(wait_s, self._is_known, at_checkpoint=bool(self._versions))
         if model is not None:
-            started_s, progress = time.monotonic(), 1.0 if over else self._reader.observe().progress
+            started_s, at = time.monotonic(), self._reader.at_download
             with _scratch() as folder:
-                self._unsent += filter(None, [self._evaluator.evaluate(model, *write_merged(folder, model), progress)])
+                self._unsent += filter(None, [self._evaluator.evaluate(model, *write_merged(folder, model), at)])
             self._versions, self._due_s = [*model.versions], time.monotonic() + self._evaluator.rest_s(started_s)
         return over
 

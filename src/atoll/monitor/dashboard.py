@@ -59,7 +59,7 @@ class Dashboard:
         follower.follow_into(view.feed, view)
         if view.run is None and must_have_begun:
             raise RunError(f"run {run} {not_begun(run / TAPE_FOLDER)}")
-        return printable({"name": name, **page_data(view, view.evals)})
+        return printable({"name": name, **page_data(view)})
 
     def saved(self) -> bytes:
         """Return the page with its metrics, as one file."""

@@ -54,7 +54,7 @@ def findings(view: RunView) -> list[Finding]:
 
 def evaluation_rise(view: RunView, run: str = "RUN") -> list[str]:
     """Return a warning if the newest evaluation is clearly above the lowest since the last rollback."""
-    evals = [line for line in view.evals if line.slot > view.rolled_back_at]
+    evals = [line for line in view.evals if all(line.slot > before for before, _ in view.rollbacks[-1:])]
     best = min(reversed(evals), key=lambda line: line.loss, default=None)
     if best is None:
         return []

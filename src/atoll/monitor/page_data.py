@@ -17,7 +17,6 @@ from atoll.monitor.run_view import ENDED, RunView
 from atoll.monitor.status import status
 from atoll.monitor.summary import fragment_ledgers, weighted_tokens
 from atoll.protocol.reasons import GOOD_ENDS
-from atoll.storage.logs.evaluations import EvalLine
 
 BINS_MAX = 160
 """Parts into which the time of a run is divided."""
@@ -28,7 +27,7 @@ ABSENT, OFFLINE, IDLE, JOINING, TRAINING, OWNER, EXCLUDED = -1, -2, -3, -4, -5, 
 CELLS = {"away": OFFLINE, "idle": IDLE, "joining": JOINING, "ready": TRAINING, YIELDED: OWNER, "excluded": EXCLUDED}
 
 
-def page_data(view: RunView, evals: Sequence[EvalLine] = ()) -> dict[str, Any]:
+def page_data(view: RunView) -> dict[str, Any]:
     """Return everything that the page shows."""
     now = status(view)
     problems = [finding.text for finding in advice(view) if now.level != "bad" or finding.kind != "good"]
@@ -47,14 +46,14 @@ def page_data(view: RunView, evals: Sequence[EvalLine] = ()) -> dict[str, Any]:
         "tokens": now.tokens,
         "tokens_s": now.tokens_per_s,
         "loss": now.loss,
-        "evaluated": evals[-1].loss if evals else None,
-        "evaluated_at": evals[-1].progress if evals else None,
+        "evaluated": now.evaluated,
+        "evaluated_at": now.evaluated_at,
         "kept": now.kept,
         "problems": [*remedies(view, now.learners), *problems],
         "learners": [_learner(view, learner, bins) for learner in now.learners],
         "seconds": bins.length_s * bins.count,
         "curve": _curve(view),
-        "evals": _evaluations(view, evals),
+        "evals": _evaluations(view),
         "speed": bins.speed(),
         "links": bins.traffic(),
         "events": _events(view),
@@ -177,9 +176,9 @@ def _curve(view: RunView) -> dict[str, list[float]]:
     }
 
 
-def _evaluations(view: RunView, evals: Sequence[EvalLine]) -> dict[str, list[float]]:
+def _evaluations(view: RunView) -> dict[str, list[float]]:
     history, found, kept = view.history, [], sorted(view.history.slots)
-    for line in evals:
+    for line in view.evals:
         row = history.slots[kept[bisect_left(kept, line.slot)]] if kept and 0 < line.slot <= kept[-1] else None
         at = bisect_left(history.loss_ns, row.settled_ns) if row is not None and row.settled_ns else 0
         if row is not None and at:

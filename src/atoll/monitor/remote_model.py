@@ -89,6 +89,8 @@ class NetworkReader:
         self.syncer = Endpoint(access_to(source))
         self._address = self.syncer.address
         self.run_id = ""
+        self.at_download: Observed | None = None
+        """The run when the newest download began. None at its end, when only the shards may still answer."""
         self._layout: Layout | None = None
         self._payload = ""
         self._shards: list[_Source] = []
@@ -205,6 +207,7 @@ class NetworkReader:
                 if is_current is not None and is_current(self.run_id, versions):
                     return None, ended
                 if all([row.version for row in head.fragments] == versions for head in heads):
+                    self.at_download = None if ended else self._observe()
                     # A shard ends a call that nobody reads, so all are read at once.
                     list(pool.map(_Source.download, self._shards, calls, [head.fragments for head in heads]))
                     slot = max(row.slot for row in heads[0].fragments)
@@ -219,7 +222,7 @@ class NetworkReader:
             return
         if ended:
             raise JoinError(f"the run at {self._address} ended before anything was merged")
-        raise NothingMergedError(f"nothing is merged yet at {self._address}: it has no version 0; try again later")
+        raise NothingMergedError(f"nothing is merged yet at {self._address}: it has no model; try again later")
 
 
 class _Source:

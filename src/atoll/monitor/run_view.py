@@ -5,9 +5,12 @@ Stores sums and a history (monitor.history) instead of lines: memory grows with 
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from typing import NamedTuple, get_args
+
+import msgspec
 
 from atoll.common.units import format_quantity
 from atoll.monitor.counters import IntervalUnion, MergeTimes, Participation, RecentLoss, SessionView, Settled
@@ -87,8 +90,8 @@ class RunView:
     evals: list[EvalLine] = field(default_factory=list)
     has_standby: bool | None = None
     """These two are not on the tape, so whoever reads the run's store sets them. None: nobody has looked."""
-    rolled_back_at: int = 0
-    """Newest slot before the last rollback."""
+    rollbacks: list[tuple[int, int]] = field(default_factory=list)
+    """For each rollback, the newest slot before it, and the slot of its checkpoint."""
     mode: str = ""
     phase: str = "waiting"
     end_reason: str = ""
@@ -234,8 +237,20 @@ class RunView:
 
     @property
     def evaluated(self) -> EvalLine | None:
-        """Newest result of `atoll eval`."""
-        return self.evals[-1] if self.evals else None
+        """Newest result of `atoll eval` that no rollback has undone, with its progress toward the present length."""
+        line = next((each for each in reversed(self.evals) if not self._is_undone(each.slot)), None)
+        if line is None or self.config is None or not any(line.length):
+            return line
+        length = self.config.length
+        return msgspec.structs.replace(line, progress=line.length.rescaled(line.progress, length), length=length)
+
+    def _is_undone(self, slot: int) -> bool:
+        """Follow the model's ancestry backward, because a rollback can itself be undone."""
+        newest = math.inf
+        for before, checkpoint in reversed(self.rollbacks):
+            if slot <= before < newest:
+                newest = checkpoint
+        return slot > newest
 
     @property
     def checkpoint_age_s(self) -> float | None:
@@ -344,7 +359,7 @@ class RunView:
         self.versions |= {index: each.version for index, each in enumerate(line.fragments)}
         self.saved = self.saved and self.saved._replace(now_ns=line.now_ns, slot=line.slot)
         if line.checkpoint is not None:
-            self.rolled_back_at = line.slot
+            self.rollbacks.append((line.slot, line.checkpoint))
 
     def _on_member(self, line: MemberLine) -> None:
         session = self._session(line.session)

@@ -14,6 +14,7 @@ from msgspec import Meta
 from atoll.common.limits import FragmentIndex, Hash, Name, PerFragment, Word
 from atoll.protocol.channel import CHUNK_BYTES_MAX
 from atoll.protocol.codec import Shape
+from atoll.protocol.config import NO_LENGTH, Length
 from atoll.protocol.messages import (
     SETTINGS_MAX,
     Addresses,
@@ -172,6 +173,8 @@ class Observed:
     slot_interval_ns: int = 0
     """Time between two slots; 0 while unknown."""
     progress: float = 0.0
+    length: Length = NO_LENGTH
+    """The present length of the run, to which the progress refers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,6 +187,7 @@ class Evaluated:
     loss: float
     cpu_s: float
     hash: Hash
+    length: Length = NO_LENGTH
 
 
 @dataclass(frozen=True, slots=True)

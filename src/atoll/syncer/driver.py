@@ -31,7 +31,7 @@ from atoll.common.stdio import EndRequests, SafeCallbacks, ending_signals
 from atoll.errors import PAUSED, DamagedError, RunError
 from atoll.network.endpoint import close_port, open_port
 from atoll.protocol import channel as wire_channel
-from atoll.protocol.config import in_force
+from atoll.protocol.config import NO_LENGTH, in_force
 from atoll.protocol.messages import Advice, Refuse, SessionId, ShardsAt, Welcome
 from atoll.protocol.reasons import ReasonCode
 from atoll.protocol.validation import one_line
@@ -163,6 +163,7 @@ class SyncerServer:
         )
         self._observers.slot_interval_ns = lambda: self._machine.slots.interval_ns if self._machine else 0
         self._observers.progress = lambda: self._machine.slots.progress.done if self._machine else 0.0
+        self._observers.length = lambda: self._machine.slots.progress.length if self._machine else NO_LENGTH
         self._reports = Reports(options.run_dir, self._run_id, options.status, self._newest_slot)
 
     # ------------------------------------------------------------ process

@@ -12,6 +12,7 @@ import msgspec
 
 from atoll.common.atomic_files import write_all
 from atoll.common.bucket import BucketPath, Location
+from atoll.protocol.config import NO_LENGTH, Length
 
 NAME = "evals.jsonl"
 LINE_BYTES_MAX = 64 * 1024
@@ -29,10 +30,11 @@ class EvalLine(msgspec.Struct, frozen=True, kw_only=True):
     hash: str = ""
     """Hash of the whole model."""
     progress: float = 0.0
-    """Progress of the run at that model, from 0 to 1."""
+    length: Length = NO_LENGTH
+    """Progress at that model, from 0 to 1, and the run's length at that time."""
 
     def __str__(self) -> str:
-        return f"{self.loss:g} at {self.progress:.0%} of the run (slot {self.slot})"
+        return f"{self.loss:g} at {self.progress:.0%} of {str(self.length) or 'the run'} (slot {self.slot})"
 
 
 def append_eval(run_dir: Location, line: EvalLine) -> None:
@@ -41,8 +43,10 @@ def append_eval(run_dir: Location, line: EvalLine) -> None:
     if isinstance(path, BucketPath):
         path.write_segment(path.stat().st_size if path.exists() else 0, data)
         return
-    with path.open("ab", buffering=0) as file:
+    with path.open("a+b", buffering=0) as file:
         stop_bytes = file.seek(0, os.SEEK_END)
+        if stop_bytes and os.pread(file.fileno(), 1, stop_bytes - 1) != b"\n":  # a crash has cut off the last line
+            data = b"\n" + data
         try:
             write_all(file.fileno(), data)
         except OSError:

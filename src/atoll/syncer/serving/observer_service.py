@@ -33,6 +33,7 @@ from atoll.protocol.bulk_messages import (
 )
 from atoll.protocol.channel import BULK, CONTROL, MIB
 from atoll.protocol.codec import encode
+from atoll.protocol.config import Length
 from atoll.protocol.messages import protocol_fault
 from atoll.syncer.persistence.bootstrap import Opened
 from atoll.syncer.serving.access import CallLimit, caller_site, reporting_faults
@@ -95,6 +96,7 @@ class Observers:
         self.slot_interval_ns: Callable[[], int] = int
         """Returns the time between two slots; 0 while unknown."""
         self.progress: Callable[[], float] = float
+        self.length: Callable[[], Length] = Length
         self._checkpoint: asyncio.Future[Mapping[int, Published] | None] | None = None
         """Receives the model of the next checkpoint, or None at the end."""
         self.shards: Callable[[], tuple[str, ...]] = tuple
@@ -200,6 +202,7 @@ class Observers:
             tuple(opened.config.to_dict().items()),
             self.slot_interval_ns(),
             self.progress(),
+            self.length(),
         )
 
     async def watch(self, data: bytes, context: Any) -> None:

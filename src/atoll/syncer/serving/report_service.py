@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import grpc
+import msgspec
 
 from atoll.common.bucket import Location
 from atoll.protocol.bulk_messages import EVALUATED, OBSERVE_QUERY
@@ -55,9 +56,7 @@ class Reports:
             result = EVALUATED.read(data)
             if result.run_id != self._run_id or result.slot > self._reached():
                 await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "this run has no such model")
-            line = EvalLine(
-                slot=result.slot, progress=result.progress, loss=result.loss, cpu_s=result.cpu_s, hash=result.hash
-            )
+            line = msgspec.convert(result, EvalLine, from_attributes=True)
             try:
                 await asyncio.to_thread(self._store, line)
             except OSError:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from atoll.method.token_units import stride_of
-from atoll.protocol.config import EPOCH_DECIMALS, EPOCHS_MAX, RunConfig
+from atoll.protocol.config import EPOCH_DECIMALS, EPOCHS_MAX, Length, RunConfig
 from atoll.protocol.messages import Progress
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.members import Member, Roster
@@ -40,6 +40,11 @@ class RunProgress:
         """Passes of the whole fleet over the data. Counted in every run, because scripts may loop over epochs."""
         self._first_slot_ns = 0
         self._electing = False
+
+    @property
+    def length(self) -> Length:
+        """The run's length, including any extension."""
+        return self._config.length
 
     @property
     def _config(self) -> RunConfig:
