@@ -35,7 +35,7 @@ LENGTHS = (1, 2, 4)
 SPEEDUP_HEAD = "Fleet | Speedup | Over 1 machine with Atoll | Data-parallel | At its best rate | Loss vs. alone | Time"
 LOSS_HEAD = "Fleet | Loss | Data-parallel | Share of its gain"
 ACCURACY_HEAD = "Accuracy in % | Site A | Site B | Synchronous, A | Synchronous, B"
-FAULT_HEAD = "The fourth site | Loss vs. the three sound ones | Named in round | Excluded"
+FAULT_HEAD = "The fourth site | Loss vs. three healthy sites | Detected in round | Excluded"
 
 
 @dataclass(frozen=True, kw_only=True)
