@@ -15,6 +15,8 @@ from tests.groups import GROUPS, group_of
 # Several processes with several threads each wait for one another.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+# With only one thread per device, JAX's collectives on CPUs deadlock once a loop runs far ahead, even without Atoll.
+os.environ.setdefault("PJRT_NPROC", "8")
 settings.register_profile("atoll", max_examples=40, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("nightly", settings.get_profile("atoll"), max_examples=1000)
 settings.load_profile("atoll")
