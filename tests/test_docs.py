@@ -109,7 +109,7 @@ def test_users_meet_only_the_listed_variables() -> None:
 COMMANDS_SHOWN = [
     (page.name, re.split("  #| > ", line)[0])
     for page in PAGES
-    for block in re.findall(r"^```\n(.*?)^```", page.read_text(), re.DOTALL | re.MULTILINE)
+    for block in re.findall(r"^```\w*\n(.*?)^```", page.read_text(), re.DOTALL | re.MULTILINE)
     for line in block.replace("\\\n", "").splitlines()
     if line.startswith("atoll ")
 ]
