@@ -1,4 +1,4 @@
-"""One example of everything that travels, and its bytes as each version of the protocol wrote them.
+"""One example of everything that travels, and its bytes as this version of the protocol first wrote them.
 
 `python -m tests.protocol.samples` writes the bytes of what has none yet. Those that are there are never written anew:
 they are what peers of that version send.
@@ -13,6 +13,7 @@ from atoll.protocol import bulk_messages, codec
 from atoll.protocol import messages as core
 from atoll.protocol.config import Length
 from atoll.protocol.file_messages import FilesGranted, FilesRequest, Piece, Source, Want
+from atoll.protocol.problems import Problem, Problems
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.tensors.layout import TensorSpec
 
@@ -70,6 +71,7 @@ EXAMPLES: tuple[Any, ...] = (
     core.FinalRound((V1, V2)),
     core.Finished((V2, V2)),
     core.Advice("learners a and b read the same batches"),
+    Problems((Problem("shard 1 is offline", "start it again", is_blocking=True),)),
     core.RowsGranted(3, (core.RowRange(128, 640), core.RowRange(9000, 10_010)), growth=(core.Growth(0, 9000, 64),)),
     FilesRequest(2, (Want(0, 2**20, 64),), (PIECE,), (PIECE,), (Source(0, bytes(range(12)), ((5, 77),), 8, 0.25),)),
     FilesGranted(2, ((PIECE,), ())),

@@ -23,6 +23,7 @@ from atoll.learner.notes import note_waste
 from atoll.learner.process.connection import Connection, run_over
 from atoll.learner.process.log_lines import (
     ConnectionLog,
+    ProblemLog,
     ProgressLog,
     TransferLog,
     pending_tokens,
@@ -112,6 +113,7 @@ class Driver:
         self._is_borrowed = bool(connection.setup.lender_pid)
         self._sizes = connection.layout.fragment_sizes
         self._connection_log, self._progress_log = ConnectionLog(self._address), ProgressLog()
+        self._problem_log = ProblemLog()
         self._empty_steps, self._active_s, self._has_merged = 0, -math.inf, False
         self._copies: set[int] = set()
         """Fragments whose copy buffers hold an anchor, until the syncer serves them again."""
@@ -286,9 +288,11 @@ class Driver:
             self._connection_log.receive(item, self._machine.progress)
             self._core.handle(item)
             message = item.message if isinstance(item, MessageReceived) else None
+            self._problem_log.receive(message)
             if isinstance(message, UpdateReady) and message.fragment in self._copies:
                 self._copies.remove(message.fragment)
                 self.client.memory.free_copy(message.fragment)
+        self._problem_log.log_due(time.monotonic())
 
     def _wait(self, deadline_s: float) -> None:
         """Block while the machine waits, and time each wait by its cause."""

@@ -13,6 +13,7 @@ from atoll.common.units import duration
 from atoll.monitor import learner_problems
 from atoll.monitor.bottlenecks import bottlenecks
 from atoll.monitor.counters import SessionView
+from atoll.monitor.problems import current_problems
 from atoll.monitor.recent import Window, window
 from atoll.monitor.run_view import ENDED, RunView
 from atoll.protocol.reasons import Reason, ReasonCode
@@ -49,7 +50,9 @@ def findings(view: RunView) -> list[Finding]:
     """Return the current findings, most severe first."""
     if view.config is None:
         return []
-    return [*(Finding("evaluation", text) for text in evaluation_rise(view)), *_overdue(view), *_fleet_findings(view)]
+    problems = [Finding("problem", str(problem)) for problem in current_problems(view)]
+    rises = [Finding("evaluation", text) for text in evaluation_rise(view)]
+    return [*problems, *rises, *_overdue(view), *_fleet_findings(view)]
 
 
 def evaluation_rise(view: RunView, run: str = "RUN") -> list[str]:

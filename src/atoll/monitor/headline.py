@@ -10,6 +10,7 @@ from atoll.monitor.diagnostics import evaluation_rise, findings
 from atoll.monitor.history import PRESENT, YIELDED
 from atoll.monitor.learner_problems import other_units
 from atoll.monitor.learner_status import LearnerStatus, takes_part
+from atoll.monitor.problems import current_problems
 from atoll.monitor.run_view import ENDED, RunView
 from atoll.protocol.reasons import GOOD_ENDS, ReasonCode
 
@@ -18,6 +19,20 @@ STORE_PROBLEMS = {"checkpoint": "a checkpoint is overdue", "silent": "these figu
 
 
 def headline(view: RunView, learners: Sequence[LearnerStatus]) -> tuple[str, str]:
+    """Return good | busy | bad, and a text: whether every learner takes part, and the worst lasting problem."""
+    level, sentence = _participation(view, learners)
+    problems = current_problems(view)
+    if not problems:
+        return level, sentence
+    worst = problems[0]
+    if worst.is_blocking:
+        return "bad", f"Waiting: {worst}."
+    if level == "good":
+        level = "busy"
+    return level, f"{sentence} Problem: {worst}."
+
+
+def _participation(view: RunView, learners: Sequence[LearnerStatus]) -> tuple[str, str]:
     """Return good | busy | bad, and whether every learner takes part, in one sentence."""
     names = [learner.name for learner in learners]
     if view.phase == "waiting":

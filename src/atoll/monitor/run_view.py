@@ -17,6 +17,7 @@ from atoll.monitor.counters import IntervalUnion, MergeTimes, Participation, Rec
 from atoll.monitor.history import History
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import LOCAL_STATE, WASTED, SessionId, Version
+from atoll.protocol.problems import Problem
 from atoll.protocol.reasons import ReasonCode
 from atoll.storage.logs.evaluations import EvalLine
 from atoll.storage.tape.records import (
@@ -31,6 +32,7 @@ from atoll.storage.tape.records import (
     NoticeLine,
     OutcomeLine,
     PhaseLine,
+    ProblemsLine,
     QuorumLine,
     Record,
     RecoveredLine,
@@ -146,6 +148,8 @@ class RunView:
     """Newest notice about a learner that does not upload version 0."""
     wasted: list[str] = field(default_factory=list)
     """Notices about learners whose work is wasted, until these learners are restarted."""
+    problems: tuple[Problem, ...] = ()
+    """The lasting problems that the syncer has published."""
     local_state: str = ""
     """The newest note about tensors that the model file lacks."""
     silent_s: float = 0.0
@@ -207,6 +211,9 @@ class RunView:
                 self._on_recovered(record)
             case ResumedLine():
                 self.syncer_restarts += 1
+                self.problems = ()
+            case ProblemsLine():
+                self.problems = record.problems
             case StartLine():
                 self._on_start(record)
             case ReopenedLine():

@@ -29,12 +29,13 @@ from atoll.errors import SAME_VERSION
 from atoll.method.translation import BATCH_RATIO_MAX
 from atoll.protocol.config import INTERVAL_MAX, LR_FACTOR_MAX, LR_SCALE_MIN, NO_LENGTH, SHARDS_MAX, Length
 from atoll.protocol.file_messages import FilesGranted, FilesRequest
+from atoll.protocol.problems import Problems
 from atoll.protocol.reasons import Reason
 from atoll.protocol.recipe import FIXED_RECIPE, Recipe
 from atoll.tensors.bits import PLAIN
 from atoll.tensors.layout import CONSTANTS_BYTES_MAX, EXTRA_LENGTH_MAX, TENSORS_MAX, TensorName, TensorSpec
 
-PROTOCOL_VERSION = 18
+PROTOCOL_VERSION = 19
 ADDRESS_LENGTH_MAX = 300
 FINGERPRINT_ROWS, FIELDS_MAX, FIELD_LENGTH_MAX = 32, 16, 40
 ROWS_MAX = 2**40
@@ -568,6 +569,7 @@ SyncerMessage = (
     | FinalRound
     | Finished
     | Advice
+    | Problems
     | Replaced
     | RowsGranted
     | FilesGranted

@@ -79,6 +79,7 @@ from atoll.protocol.messages import (
     Version,
     Welcome,
 )
+from atoll.protocol.problems import Problems
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.tensors.bits import BITS, PLAIN, wire_bytes
 from atoll.tensors.layout import Layout
@@ -324,7 +325,9 @@ class LearnerMachine:
                 self._anchor_requests[message.fragment] = message
             case Finishing() | FinalRound() | Finished():
                 self._last.receive(message)
-            case ShardsAt() | AnchorQuery() | Admitted() | Advice() | RowsGranted() | FilesGranted() | SeedProgress():
+            case Advice() | Problems() | SeedProgress():
+                pass  # The driver logs these.
+            case ShardsAt() | AnchorQuery() | Admitted() | RowsGranted() | FilesGranted():
                 pass  # the agent, the log and the sampler handle these
             case _:
                 assert_never(message)

@@ -15,6 +15,7 @@ from atoll.protocol.agent_messages import MessageReceived, StreamLost
 from atoll.protocol.agent_pipe import BulkTrouble
 from atoll.protocol.messages import Advice, Outcome, SeedProgress, Welcome
 from atoll.protocol.notice_rules import LOST_SHARE_MIN, is_power_of_two
+from atoll.protocol.problems import Problem, Problems
 from atoll.protocol.reasons import Reason, ReasonCode
 
 _log = logging.getLogger("atoll")
@@ -94,6 +95,30 @@ class ConnectionLog:
         if is_power_of_two(self._refused):
             often = "" if self._refused == 1 else f" ({self._refused} times so far)"
             _log.warning("the syncer refused work of this learner%s: %s", often, reason.with_remedy())
+
+
+REMINDER_EVERY_S = 600.0
+
+
+class ProblemLog:
+    """Logs each lasting problem of the run when it begins, and again from time to time."""
+
+    def __init__(self) -> None:
+        self._logged_s: dict[Problem, float] = {}
+
+    def receive(self, message: object) -> None:
+        """Follow a message of the syncer."""
+        if isinstance(message, Welcome):
+            self._logged_s = {}
+        elif isinstance(message, Problems):
+            self._logged_s = {problem: self._logged_s.get(problem, -math.inf) for problem in message.problems}
+
+    def log_due(self, now_s: float) -> None:
+        """Log the problems that are new, or due for a reminder. now_s: from time.monotonic()."""
+        for problem, logged_s in self._logged_s.items():
+            if now_s >= logged_s + REMINDER_EVERY_S:
+                _log.warning("%s", problem)
+                self._logged_s[problem] = now_s
 
 
 PROGRESS_EVERY_S = 60.0

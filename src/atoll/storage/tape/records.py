@@ -18,11 +18,12 @@ from atoll.method.bands import FIRST_ROWS
 from atoll.protocol.config import Length
 from atoll.protocol.file_messages import Piece
 from atoll.protocol.messages import ContributionId, RowRange, RowsRead, SessionId, Version
+from atoll.protocol.problems import Problem
 from atoll.protocol.reasons import Reason
 from atoll.storage.tape.data_state import NO_DATA, DataState, RowSource
 from atoll.tensors.bits import PLAIN
 
-TAPE_SCHEMA = 13
+TAPE_SCHEMA = 14
 VERSION_HISTORY = 64
 """Number of recent versions per fragment whose hashes are kept, so that a recovery can verify a learner's copy."""
 TIMED, ABANDONED, UNDO, BEST = "timed", "abandoned", "undo", "best"
@@ -720,6 +721,14 @@ class NoticeLine:
     """Topic for programs that react to it: SEEDING, WASTED, LOCAL_STATE or empty."""
 
 
+@dataclass(frozen=True, slots=True)
+class ProblemsLine:
+    """The run's lasting problems have changed. This list holds until the next such line, or the next syncer."""
+
+    now_ns: int
+    problems: tuple[Problem, ...]
+
+
 Record = (
     HeadLine
     | RunLine
@@ -754,4 +763,5 @@ Record = (
     | FilesReadLine
     | ClockJumpLine
     | NoticeLine
+    | ProblemsLine
 )

@@ -7,6 +7,7 @@ from itertools import count
 from atoll.method.translation import batch_ratio_of
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import RowsRead, SessionId, SyncerMessage
+from atoll.protocol.problems import Problem
 from atoll.storage.tape.committed import Committed
 from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.records import NO_FLEET, DataReadLine, NoticeLine, Record, TrafficLine
@@ -31,6 +32,7 @@ class Context:
         self.rollbacks = 0
         self.commits = 0
         """Number of commits that are not stored yet."""
+        self.problems: dict[str, Problem] = {}
         self._turns = count()
         self._actions: list[SyncerAction] = []
 
@@ -87,6 +89,16 @@ class Context:
         """Show a notice to the user and record it on the tape."""
         self.act(Notice(text))
         self.write(NoticeLine(self.now_ns, text, about))
+
+    def set_problem(self, key: str, problem: Problem | None) -> None:
+        """Show a problem in the status and at every site, until None is set for the same key.
+
+        Each change costs a line on the tape. A restarted syncer begins without problems.
+        """
+        if problem is None:
+            self.problems.pop(key, None)
+        else:
+            self.problems[key] = problem
 
     def take(self) -> list[SyncerAction]:
         actions, self._actions = self._actions, []

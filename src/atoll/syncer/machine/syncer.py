@@ -80,6 +80,7 @@ from atoll.syncer.machine.learners.fleet import Fleet
 from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.notices import show_notes, warn_of_another_base, warn_of_same_batches
 from atoll.syncer.machine.learners.outcomes import Outcomes, outcome_of
+from atoll.syncer.machine.learners.problems import ProblemPublisher
 from atoll.syncer.machine.lifecycle.checkpoints import Checkpoints
 from atoll.syncer.machine.lifecycle.early_end import EarlyEnd
 from atoll.syncer.machine.lifecycle.finish import Finish
@@ -145,6 +146,7 @@ class Syncer:
         )
         self.data = SharedData(self._ctx, self.roster)
         self._files, self._differences = FileLeases(self._ctx, self.roster), Differences(self._ctx, self.roster)
+        self._problems = ProblemPublisher(self._ctx, self.roster)
         self._timer_ns: int | None = None
 
     @property
@@ -211,6 +213,8 @@ class Syncer:
             pass
         if self.fragments.seeded and not (self.fragments.lost or self.slots.pausing or self.ended):
             self._checkpoints.advance()
+        if not self.ended:
+            self._problems.publish_changes()
         self._set_timer()
 
     def _advance_once(self) -> bool:
@@ -368,6 +372,7 @@ class Syncer:
                 progress=self.slots.progress_for(member),
             ),
         )
+        self._problems.send_to(member)
         self._seeding.resend_request(member)
         if self._recovery is not None:
             self._recovery.connected(member)

@@ -1,0 +1,35 @@
+"""Problems that last, such as a wait without a time limit.
+
+A notice is shown once. A problem stays in the status and at every site until its cause is gone.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated
+
+from msgspec import Meta
+
+PROBLEMS_MAX = 16
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """A lasting problem of the run. Its texts are for people, and no decision may depend on them."""
+
+    cause: str
+    """A short clause for the status's headline, such as "part-13.parquet cannot be decoded, and is skipped"."""
+    remedy: str
+    """The way out, such as "repair or remove the file"."""
+    is_blocking: bool = False
+    """Whether the run, or one of its sites, makes no progress until the problem is solved."""
+
+    def __str__(self) -> str:
+        return f"{self.cause}; {self.remedy}"
+
+
+@dataclass(frozen=True, slots=True)
+class Problems:
+    """All current problems of the run. Sent whenever they change, and after Welcome if there are any."""
+
+    problems: Annotated[tuple[Problem, ...], Meta(max_length=PROBLEMS_MAX)] = ()
