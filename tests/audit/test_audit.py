@@ -31,7 +31,6 @@ from tests.simulation.search import watched
 from tests.tapes import merged_slots, pids_of, tape_path
 from tests.waiting import wait_for
 
-pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parent.parent.parent
 
 
@@ -95,6 +94,7 @@ def test_it_passes_on_the_run_itself(run: Path) -> None:
     assert told["merged"] > 0
 
 
+@pytest.mark.slow
 def test_it_passes_on_a_quantized_run_with_shards(tmp_path: Path) -> None:
     directory, more = tmp_path / "run", ("--bits", "1", "--shards", "2")
     command = [sys.executable, "-m", "atoll", "run", "--learners", "3", "--steps", "48", "--run", str(directory)]
@@ -146,6 +146,7 @@ def test_a_file_that_is_none__is_one_line(copy: Path, name: str, damage: bytes |
     assert len((done.stdout + done.stderr).splitlines()) == 1
 
 
+@pytest.mark.slow
 def test_a_sharded_model(copy: Path, monkeypatch) -> None:
     monkeypatch.setattr("atoll.storage.models.model_writer.FILE_BYTES_MAX", 64)
     MergedReader(copy).export()
@@ -246,6 +247,7 @@ def test_the_tolerance_of_orthogonalization__hides_no_mistake(
         AUDIT.redo_merges(found)
 
 
+@pytest.mark.slow
 def test_it_fails_on_every_single_contribution_that_is_altered(run: Path, tmp_path: Path) -> None:
     target = tmp_path / "copy"
     shutil.copytree(run, target)
@@ -263,6 +265,7 @@ def test_it_fails_on_every_single_contribution_that_is_altered(run: Path, tmp_pa
     assert len(kept) > 20
 
 
+@pytest.mark.slow
 def test_it_checks_the_join_between_two_terms(tmp_path: Path) -> None:
     run = tmp_path / "run"
     words = [sys.executable, "-m", "atoll", "run", "--learners", "2", "--steps", "2400", "--run", str(run)]
@@ -286,6 +289,7 @@ def test_it_checks_the_join_between_two_terms(tmp_path: Path) -> None:
     assert "before its fragment is recovered" in unrecovered or "starts from version" in unrecovered
 
 
+@pytest.mark.slow
 def test_it_passes_on_a_run_that_adopts_one_model_after_an_outage(tmp_path: Path) -> None:
     run = tmp_path / "run"
     words = [sys.executable, "-m", "atoll", "run", "--learners", "2", "--steps", "4800", "--run", str(run)]
@@ -323,6 +327,7 @@ def said(directory: Path) -> str:
     return done.stdout
 
 
+@pytest.mark.slow
 def test_without_step_logs_it_says_what_it_cannot_check(copy: Path) -> None:
     assert "audit: all equal: " in said(copy)
     gone = sorted((copy / "steps").glob("l1-*.jsonl"))
@@ -355,7 +360,7 @@ def test_without_step_logs_it_checks_the_rest(copy: Path, kind: str, field: str)
     assert audit(copy) is not None
 
 
-@pytest.mark.parametrize("whole", [False, True])
+@pytest.mark.parametrize("whole", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_it_counts_every_clock_again__worlds_in_which_anything_goes_wrong(tmp_path: Path, whole: bool) -> None:
     """Seed 45, 115 and 142: the syncer stands still while a session is granted that is no member yet."""
     audited = 0

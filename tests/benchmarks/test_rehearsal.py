@@ -50,7 +50,6 @@ def test_many_shards__get_larger_fragments__within_limits(name: str, shards: int
     assert fragments_of(tensors_of(MODELS[name]), CONFIG.interval, shards) == fragments
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fragments", [12, 24])
 def test_70b__is_divided_evenly_among_64_shards(fragments: int) -> None:
     assert max(shares_of(parts_of(make_layout(tensors_of(MODELS["70B"]), fragments), 64))) < 1.1 / 64

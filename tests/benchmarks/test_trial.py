@@ -156,7 +156,6 @@ def test_private_data__of_a_weak_site_is_learned(weak: Machine) -> None:
     assert decoupled(replace(trial, settings={"weighting": "paper"}), Points()).accuracies[1] < 0.8
 
 
-@pytest.mark.slow
 def test_borrowed_machines__train_half_of_the_tokens__and_shorten_the_run() -> None:
     trial = Trial(machines=(ONE, Machine(borrowed=True)), steps=0, batches=480, lr=0.01)
     ours, parallel = decoupled(trial, Points()), data_parallel(trial, Points())

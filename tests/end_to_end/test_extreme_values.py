@@ -162,7 +162,6 @@ def test_each_lie__leaves_the_run_unharmed(start: Start, tmp_path: Path) -> None
             liar.attack([lie])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, 2])
 def test_first_learner__is_refused_or_opens_a_run_that_can_begin(tmp_path: Path, shards: int) -> None:
     hello = Hello(PROTOCOL_VERSION, "", "a", 0, "", (TensorSpec("w", (4, 4), "float32"),), length=Length(steps=24))

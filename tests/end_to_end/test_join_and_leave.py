@@ -29,8 +29,14 @@ def small_model() -> tuple[torch.nn.Module, torch.optim.Optimizer]:
     return model, torch.optim.SGD(model.parameters(), lr=0.1)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("wrap", [lambda model: model, nn.Sequential, nn.DataParallel])
+@pytest.mark.parametrize(
+    "wrap",
+    [
+        pytest.param(lambda model: model, marks=pytest.mark.slow),
+        nn.Sequential,
+        pytest.param(nn.DataParallel, marks=pytest.mark.slow),
+    ],
+)
 def test_join__one_model_twice_at_once__is_refused__in_a_wrapper_too(start: Start, wrap: type[nn.Module]) -> None:
     address = serving(start)
     model, optimizer = small_model()
@@ -144,7 +150,6 @@ def test_one_port_forwarded__the_model_comes_through_it__without_a_warning(
     assert "port" not in caplog.text
 
 
-@pytest.mark.slow
 def test_join__of_a_run_in_progress__warms_up_only_a_fresh_optimizer(start: Start) -> None:
     address, (model, _), states = serving(start), small_model(), []
 
@@ -167,7 +172,6 @@ def test_join__of_a_run_in_progress__warms_up_only_a_fresh_optimizer(start: Star
     assert learning_rates("restored", restores=True) == [0.01] * 12
 
 
-@pytest.mark.slow
 def test_join__of_a_run_that_translates__changes_adamw_once__and_refuses_sgd(start: Start) -> None:
     syncer = start("syncer", settings=SETTINGS | {"recipe_batch_tokens": 800})
     address, (model, sgd), states = f"127.0.0.1:{syncer.expect('listening')['port']}", small_model(), []

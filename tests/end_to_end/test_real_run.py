@@ -158,7 +158,6 @@ def small_model() -> tuple[torch.nn.Module, torch.optim.Optimizer]:
     return model, torch.optim.SGD(model.parameters(), lr=0.1)
 
 
-@pytest.mark.slow
 def test_refusals(start, tmp_path, monkeypatch) -> None:
     syncer = start("syncer", credentials("right"), settings={**FAST, "steps": 1000, "learners": 2, "start_wait_ns": 0})
     address = address_of(syncer)

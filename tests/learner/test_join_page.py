@@ -76,7 +76,6 @@ def test_scaler__a_step_that_it_skipped_is_reported(before: float, after: float,
     assert told[0]["tokens"] == 8
 
 
-@pytest.mark.slow
 def test_scheduler__follows_the_run(start: Start) -> None:  # noqa: F811
     served = start("syncer", settings={"interval": 4, "fragments": 2})
     space = names() | {"address": f"127.0.0.1:{served.expect('listening')['port']}", "atoll": atoll}
@@ -88,7 +87,6 @@ def test_scheduler__follows_the_run(start: Start) -> None:  # noqa: F811
     assert space["scheduler"].last_epoch == 17
 
 
-@pytest.mark.slow
 def test_step_log_dir__holds_a_line_for_each_step(start: Start, tmp_path: Path, monkeypatch) -> None:  # noqa: F811
     monkeypatch.chdir(tmp_path)
     served = start("syncer", settings={"steps": 1000, "interval": 4, "fragments": 2})
@@ -101,7 +99,6 @@ def test_step_log_dir__holds_a_line_for_each_step(start: Start, tmp_path: Path, 
     assert len(log.read_text().splitlines()) == 3
 
 
-@pytest.mark.slow
 def test_accumulation__drops_no_batch_at_the_end_of_an_epoch(start: Start) -> None:  # noqa: F811
     """3 batches per epoch, and 2 in a step."""
     served = start("syncer", settings={"interval": 4, "fragments": 2})

@@ -100,7 +100,6 @@ def address(start) -> str:  # noqa: F811
     return address_of(start("syncer", settings={"steps": 96, "interval": 16, "fragments": 4}))
 
 
-@pytest.mark.slow
 def test_step__costs_one_message_each_way__and_rounding_is_no_drift(address: str, tmp_path) -> None:
     results = train(address, lambda rank, model: [each.add_(0.01 + 1e-7 * rank) for each in model])
     for values, frames in results:
@@ -120,7 +119,6 @@ def test_replicas__pass_updates_on__so_that_the_first_machine_sends_each_once(st
     assert [each / sent[1] for each in sent] == [0, 1, 3, 0, 3, 0, 1, 0, 1, 0, 1, 0]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("victim", [2, 4, 11])
 def test_replica_that_dies_in_the_middle_of_an_update__ends_all(address: str, monkeypatch, victim: int) -> None:
     ranks: dict[int, Connections] = {}

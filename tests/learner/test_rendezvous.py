@@ -71,6 +71,5 @@ else:
 """
 
 
-@pytest.mark.slow
 def test_rank_0__admits_more_ranks_than_its_soft_limit_of_open_files(start_python) -> None:
     assert start_python("-c", MANY_RANKS).communicate(timeout=60)[0].split() == ["49"]

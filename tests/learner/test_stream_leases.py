@@ -69,8 +69,7 @@ def assert_divided(rows: Counter[int], samples: int = SAMPLES) -> None:
     assert twice <= 0.05, (covered, twice)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("lives", LIVES)
+@pytest.mark.parametrize("lives", [pytest.param(name, marks=[pytest.mark.slow] * (name != "killed")) for name in LIVES])
 def test_webdataset__one_epoch_reads_each_sample_once__and_decodes_no_other(tars: list[str], lives: str) -> None:
     decoded = []
     dataset = web(tars, lambda sample: decoded.append(1) or row_of(sample)).with_length(SAMPLES, silent=True)

@@ -80,7 +80,6 @@ def test_each_group__decays_once(run: dict) -> None:
     assert exponents(**{"steps_ms": [100] * 3} | run) == pytest.approx(DECAYS, abs=0.015)
 
 
-@pytest.mark.slow
 def test_undeclared_decay__is_multiplied(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(DecayReader, "take", lambda _: {})
     assert exponents([100] * 3)[1] > 1.5 * DECAYS[1]

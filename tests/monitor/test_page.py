@@ -11,7 +11,6 @@ import shutil
 import subprocess
 import urllib.error
 import urllib.request
-from functools import cache
 from html.parser import HTMLParser
 from itertools import pairwise
 from pathlib import Path
@@ -59,7 +58,6 @@ class Tags(HTMLParser):
         assert self.open.pop() == tag
 
 
-@cache
 def crashed(back_after_ns: int | None = 3 * S) -> World:
     """A run of three learners, of which l1 is killed."""
     made = World(seed=5, learners=equal(3), fragments=4, interval=8, steps=160)

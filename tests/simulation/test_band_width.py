@@ -37,7 +37,6 @@ class Merging(World):
         return any(line.stretch > 1 for line in self.records(TrafficLine))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("widest_s", "widths"), [(1, [128, 1024]), (2, [128, 512]), (7, [128]), (14, [128, 64])])
 def test_the_widest_bands_that_fit__are_chosen(widest_s: float, widths: list[int]) -> None:
     world = Merging(widest_s)
@@ -54,7 +53,6 @@ def test_the_cores_that_it_asks_for__are_enough() -> None:
     assert Merging(3.5, cores=cores - 1).widths()[-1] < 1024
 
 
-@pytest.mark.slow
 def test_if_one_band_takes_too_long__it_does_not_try__and_asks_for_no_cores() -> None:
     world = Merging(12, cores=64)
     assert world.widths() == [128, 512]
@@ -67,14 +65,12 @@ def test_only_when_the_narrowest_bands_are_too_slow__the_interval_grows() -> Non
     assert world.is_stretched()
 
 
-@pytest.mark.slow
 def test_a_new_syncer__continues_with_the_stored_width() -> None:
     world = Merging(2, shards=2)
     world.at(20 * S, lambda: world.syncer.die(500 * MS))
     assert len(world.widths()) == 2
 
 
-@pytest.mark.slow
 def test_a_syncer_that_slows_down__narrows_the_bands__until_it_recovers() -> None:
     world = Merging(1, steps=720)
     world.at(15 * S, lambda: setattr(world, "widest_s", 2))

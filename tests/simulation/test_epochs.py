@@ -24,7 +24,6 @@ def passes(world: World, name: str) -> float:
     return sum({line.session: line.passes for line in world.records(ReportLine) if line.session.name == name}.values())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("others", "seconds"),
     [([], 60), ([{}], 30), ([{"step_ns": 200 * MS}], 40), ([{"batches": 100}], 20), ([{"joins_at_ns": 40 * S}], 50)],
@@ -35,7 +34,6 @@ def test_shared_data__more_machines_finish_sooner(others: list[dict[str, Any]], 
     assert passes(world, "a") + passes(world, "b") == pytest.approx(3, abs=0.15)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("other", [{"batches": 2}, {"step_ns": 50 * MS}, {"joins_at_ns": 40 * S}])
 def test_private_data__an_epoch_waits_for_every_site_that_is_online(other: dict[str, Any]) -> None:
     site = replace(A, private=True)

@@ -108,7 +108,6 @@ def test_an_operator_turns_exclusion_off() -> None:
     assert "may harm the model" in [text for text in world.syncer.notices if "l3 disagrees" in text][-1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("learners", "settings"),
     [
@@ -122,7 +121,6 @@ def test_it_is_only_named__with(learners: list[LearnerSpec], settings: dict[str,
     assert not world.checkers.exclusion.ever
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("data", "names"), [("private", set()), ("uneven", {"l3"})])
 def test_a_site_that_may_read_other_text__is_not_excluded(data: str, names: set[str]) -> None:
     world = run(equal(4, **{data: True}), disagrees())
@@ -130,7 +128,6 @@ def test_a_site_that_may_read_other_text__is_not_excluded(data: str, names: set[
     assert not world.checkers.exclusion.ever
 
 
-@pytest.mark.slow
 def test_nobody_is_judged__if_the_others_do_not_agree_or_are_one_site() -> None:
     assert not named(run(equal(4), *(disagrees(f"l{i}") for i in range(3))))
     crowd = [LearnerSpec(name=f"l{i}@crowd") for i in range(5)]
@@ -159,7 +156,6 @@ def test_the_lead_is_replaced() -> None:
     assert leads[-1] in ("l0", "l1", "l2")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("apply", ["rebase", "overwrite"])
 def test_the_others_train_the_whole_budget(apply: str) -> None:
     world = run(equal(4), disagrees(), steps=0, tokens=600_000, apply=apply)

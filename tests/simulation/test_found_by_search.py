@@ -129,7 +129,6 @@ def test_far_away__no_fragment_is_passed_by_in_each_round(
     assert in_vain < 0.15 * (in_vain + merged), (in_vain, merged)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("paces_ms", "latency_ms", "slow_at_ms"), [((300, 600), 1, 4600), ((300, 600), 40, 6100), ((300,) * 3, 40, 6300)]
 )
@@ -184,8 +183,7 @@ def test_thin_link__nothing_is_tried_that_cannot_arrive_while_the_link_is_known_
     assert in_vain < 0.2 * merged, (in_vain, merged)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(1201, 1209))
+@pytest.mark.parametrize("seed", [1201, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1202, 1209))])
 def test_thin_uplink__no_fragment_misses_its_chance_for_ever_because_it_was_just_overwritten(seed: int) -> None:
     """Its update came whenever the uplink was free; a step later another fragment had taken it: never merged."""
     spec = LearnerSpec(name="l0", step_ns=100 * MS, jitter=0.02, latency_ns=MS)
@@ -209,7 +207,6 @@ def test_thin_uplink__one_contribution_that_came_too_late_does_not_cost_a_fragme
         assert max(b - a for a, b in pairwise(slots)) <= 16 * 4, (fragment, slots)
 
 
-@pytest.mark.slow
 def test_short_rounds__bytes_are_waited_for_at_most_half_a_round() -> None:
     """H = 3 and overlap 4: collecting ends after 1.5 steps, and a learner that counted on 4 was always too late."""
     thin = LearnerSpec(name="thin", up_bytes_per_s=50_000 * 2 / 0.265)

@@ -48,7 +48,6 @@ def test_syncer_that_checks_uploads_for_longer_than_half_an_interval__still_merg
     run_plan(draw(1_798_501_674))
 
 
-@pytest.mark.slow
 def test_wait_for_the_start__does_not_count_as_a_slow_first_step() -> None:
     run_plan(draw(187))
 

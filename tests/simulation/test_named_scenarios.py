@@ -79,7 +79,6 @@ def test_late_join__does_not_disturb_the_others() -> None:
     assert longest_gap_rounds(world, "late", first=55) <= 2
 
 
-@pytest.mark.slow
 def test_suspended_learner__continues_its_session() -> None:
     """It sleeps for 5 rounds, and needs up to 2 more to be merged again (R4, R10)."""
     world = run(13, equal(3), Fault(kind="sleep", learner="l1", at_ns=15 * S, for_ns=12 * S), steps=480)
@@ -164,7 +163,6 @@ def test_learner_that_can_send_but_not_receive__loses_nothing() -> None:
     assert gap_rounds(world) <= 8
 
 
-@pytest.mark.slow
 def test_shared_link__merges_both_of_its_learners() -> None:
     """The link carries f = 0.9 of their need, so the gap is at most 2 * ceil(1 / f) + 2 rounds (R4)."""
     home = Site(name="home", up_bytes_per_s=0.9 * 2 * NEED, down_bytes_per_s=0.9 * 2 * NEED)

@@ -66,7 +66,6 @@ def interrupt(world: World, kind: str, for_ns: int) -> None:
         world.syncer.die(for_ns)
 
 
-@pytest.mark.slow
 @FEW
 @given(st.sampled_from(["syncer", "store"]), st.integers(5, 60), st.integers(2, 4), st.sampled_from(Length._fields))
 @example("syncer", 30, 4, "steps")
@@ -88,7 +87,6 @@ def test_work_from_an_outage__counts_once(kind: str, at_step: int, count: int, u
     assert [each.machine.ledger.steps for each in world.sessions] == pytest.approx([360] * count, rel=0.03)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["syncer", "store"])
 @pytest.mark.parametrize("unit", Length._fields)
 def test_a_long_outage__is_reported__with_the_length_that_makes_up_for_it(kind: str, unit: str) -> None:
@@ -164,7 +162,6 @@ def test_fast_site__does_not_use_the_run_up_while_the_others_merge_without_it() 
     assert len(world.records(SlotLine)) >= world.config.slots
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("restart_s", [3, 28])
 def test_restart__does_not_make_old_work_fresh(restart_s: int) -> None:
     world = disturbed(equal(2), 400, ("cut bulk", "l1", 3, 26), ("syncer dies", "", restart_s, 1))
@@ -176,7 +173,6 @@ def test_private_site__that_returns_late_from_an_outage__keeps_its_share() -> No
     assert [*shares_of_long_work(world, "l0"), *shares_of_long_work(world, "l1")] == pytest.approx([0.5] * 8)
 
 
-@pytest.mark.slow
 @FEW
 @given(
     st.sampled_from(["crash", "hang", "syncer"]), st.integers(4, 9), st.lists(st.integers(1, 6), min_size=1, max_size=3)
@@ -196,7 +192,6 @@ def test_restart_or_hang__never_raises_the_rate(kind: str, at_s: int, slower: li
     assert max(factors(world)) <= max(factors(calm))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("who", ["learner", "syncer"])
 def test_restart__does_not_make_a_long_run_a_short_one(who: str) -> None:
     first, *late = equal(8, batches=1200, joins_at_ns=85 * S)
@@ -221,7 +216,6 @@ def test_rate__follows_recent_speeds() -> None:
     assert factors(world, from_s=16)[0] > 1.8
 
 
-@pytest.mark.slow
 @FEW
 @given(st.integers(1, 25))
 def test_late_learner__finds_the_same_run__declared_or_not(late_s: int) -> None:

@@ -57,7 +57,6 @@ def notices(world: World) -> str:
     return "\n".join(line.text for line in world.records(NoticeLine))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("batches", "others", "settings", "expected"),
     [
@@ -76,7 +75,6 @@ def test_rate_and_interval(batches: int, others: list, settings: dict, expected:
     assert changes(world_of(batches, *others, **settings))[-1] == pytest.approx(expected, abs=0.11)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("batches", "other"),
     [(1700, {"batches": 425, "rows": 16, "tokens": 4000, "step_ns": 380 * MS}), (900, {"joins_at_ns": 80 * S})],

@@ -43,7 +43,6 @@ def lost_tokens(world: FaultWorld) -> int:
     return sum(sum(line.lost) for line in world.records(SessionEndLine))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("when", ["merging", "committing", "saving", "final"])
 @pytest.mark.parametrize("kind", ["machine lost", "second syncer", "shard dies"])
 def test_values_are_lost__learners_keep_their_sessions_and_all_their_work(kind: str, when: str) -> None:
@@ -105,7 +104,6 @@ def test_pause__during_the_final_checkpoint__does_not_keep_it_from_finishing() -
     assert core._checkpoints._number < 8
 
 
-@pytest.mark.slow
 def test_slow_checkpoint__delays_no_merge__and_is_reported_as_overdue(monkeypatch: pytest.MonkeyPatch) -> None:
     world = FaultWorld(Plan(seed=1, settings={"steps": 4000, "fragments": 4, "interval": 8}, learners=THREE[:1]))
     world.run_until(lambda: world.clock.now_ns > 10 * S, limit_s=20)
@@ -117,7 +115,6 @@ def test_slow_checkpoint__delays_no_merge__and_is_reported_as_overdue(monkeypatc
     assert [each.kind for each in findings(fold(tape_of(world)))] == ["checkpoint"]
 
 
-@pytest.mark.slow
 def test_checkpoints__follow_the_write_budget__and_old_files_go() -> None:
     assert [wait_ns(8 * values, 0) / S for values in (10**6, 10**8, 10**9, 10**10)] == [2, 40, 400, 900]
     world = ran()

@@ -33,7 +33,6 @@ NEED = FRAGMENT_BYTES / 0.3
 # ---------------------------------------------------------------- equal and unequal learners
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("apply", ["rebase", "overwrite"])
 def test_equal_learners__everyone_is_in_every_slot(apply: str) -> None:
     world = World(seed=1, learners=equal(4), apply=apply)
@@ -76,8 +75,7 @@ def test_a_step_that_spans_many_slots__its_learner_still_reaches_every_fragment(
 # ---------------------------------------------------------------- pace (R2)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("quorum", [1, 2, 4, 5])
+@pytest.mark.parametrize("quorum", [1, 4, *(pytest.param(quorum, marks=pytest.mark.slow) for quorum in (2, 5))])
 def test_pace__slots_go_with_the_kth_fastest(quorum: int) -> None:
     factors = (1, 2, 3, 4, 7)
     learners = [LearnerSpec(name=f"x{k}", step_ns=100 * MS * k, jitter=0.1) for k in factors]
@@ -108,7 +106,6 @@ def test_pace__surplus_from_an_outage_is_forgotten() -> None:
         assert third - first > 0.8 * SLOT_NS, "no burst of slots"
 
 
-@pytest.mark.slow
 def test_pace__a_change_of_the_fastest_leaves_no_backlog() -> None:
     fast = LearnerSpec(name="fast", step_ns=25 * MS)
     world = World(seed=6, learners=[fast, *equal(2)], quorum=2, steps=360)
@@ -173,8 +170,7 @@ def test_link__control_cut_and_back__the_same_session_goes_on() -> None:
     assert yield_of(world) > 0.999
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("apply", ["rebase", "overwrite"])
+@pytest.mark.parametrize("apply", ["rebase", pytest.param("overwrite", marks=pytest.mark.slow)])
 def test_link__bulk_cut_for_long__participation_falls_and_the_books_hold(apply: str) -> None:
     world = World(seed=11, learners=equal(3), steps=480, apply=apply)
 
@@ -236,9 +232,8 @@ def test_thin_uplink__every_fragment_is_merged_within_the_bound(share: float) ->
     assert yield_of(world) > 0.999, "with private data, the final round waits for its last work (R22)"
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("share", [0.9, 0.4])
-@pytest.mark.parametrize("apply", ["rebase", "overwrite"])
+@pytest.mark.parametrize("share", [pytest.param(0.9, marks=pytest.mark.slow), 0.4])
+@pytest.mark.parametrize("apply", ["rebase", pytest.param("overwrite", marks=pytest.mark.slow)])
 def test_thin_downlink__no_work_is_merged_twice_and_nobody_is_stuck(share: float, apply: str) -> None:
     thin = LearnerSpec(name="thin", down_bytes_per_s=share * NEED)
     world = World(seed=16, learners=[*equal(3), thin], steps=960, apply=apply)
@@ -271,7 +266,6 @@ def test_lock_mode__a_dead_learner_does_not_stop_the_others() -> None:
     assert len(regular(world)[-1].merged) == 2
 
 
-@pytest.mark.slow
 def test_lock_mode__a_learner_comes_back() -> None:
     world = World(seed=20, learners=equal(3), mode="streaming", steps=360)
     world.at(10 * S, lambda: world.crash("l2", back_after_ns=3 * S))
@@ -347,7 +341,6 @@ def test_sigterm__the_last_work_of_the_learner_is_merged_after_it_has_left(mode:
     assert sum(end.lost) <= 0.1 * end.tokens * (mode != "decoupled"), "lock modes lose what follows their last upload"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("learners", [1, 3])
 @pytest.mark.parametrize("at_ms", range(9000, 9400, 100))
 def test_sigterm__to_all_learners__loses_no_step(learners: int, at_ms: int) -> None:

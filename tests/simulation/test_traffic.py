@@ -60,7 +60,6 @@ def upload_bits(world: World, name: str) -> set[int]:
     return {8 * m.wire_bytes // VALUES for each in late_slots(world) for m in each.merged if m.id.session.name == name}
 
 
-@pytest.mark.slow
 def test_each_learner__uploads_the_bits_that_its_link_carries() -> None:
     world = ran(line("fast"), line("a", 8), line("b", 4), line("c", 2.2), steps=240)
     assert [upload_bits(world, name) for name in ("fast", "a", "b", "c")] == [{16}, {4}, {2}, {1}]
@@ -68,7 +67,6 @@ def test_each_learner__uploads_the_bits_that_its_link_carries() -> None:
     assert not changes(world)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("down", "last"), [(8, (4, 24)), (3.5, (2, 24)), (1.8, (2, 48))])
 def test_bits_fall_first__and_only_then_the_interval_grows(down: float, last: tuple[int, int]) -> None:
     world = ran(line("a", 0, down), line("b", 0, down), steps=480)
@@ -77,7 +75,6 @@ def test_bits_fall_first__and_only_then_the_interval_grows(down: float, last: tu
     assert 3 * sum(each.stretch for each in world.records(QuorumLine)) == 480
 
 
-@pytest.mark.slow
 def test_round_trips__lengthen_the_interval() -> None:
     world = ran(*(line(name, step_ns=15 * MS, latency_ns=80 * MS) for name in "ab"))
     assert changes(world) == [(16, 48)]
@@ -98,8 +95,7 @@ def test_one_weak_link__does_not_degrade_the_others__and_is_still_merged(up: flo
     assert share(world, "weak") > 0.5 * (up / 1.3 or down / 16)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("up", "down"), [(0.7, 0), (0, 1.2)])
+@pytest.mark.parametrize(("up", "down"), [(0.7, 0), pytest.param(0, 1.2, marks=pytest.mark.slow)])
 def test_private_site__keeps_its_share_of_the_weight(up: float, down: float) -> None:
     world = ran(line("a", private=True), line("b", private=True), line("weak", up, down, private=True))
     assert changes(world)[-1][1] == 72
@@ -116,7 +112,6 @@ def test_syncer_on_a_home_line() -> None:
     assert min(share(world, name) for name in "abcd") > 0.95
 
 
-@pytest.mark.slow
 def test_link_that_drops_to_a_tenth_and_recovers__is_followed_both_ways__also_by_the_next_syncer() -> None:
     world = world_of(line("a", 8, 150), steps=1440)
 
@@ -212,7 +207,6 @@ def test_lock_modes__quantize_only_uploads() -> None:
     assert (upload_bits(world, "a"), {each.bits for each in late_slots(world)}) == ({2}, {16})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("latency_ms", "how"), [(1, "rebase"), (100, "damped"), (400, "rebase")])
 def test_rebase__is_damped_only_after_a_moderate_delay(latency_ms: int, how: str) -> None:
     applied = []
@@ -226,7 +220,6 @@ def test_rebase__is_damped_only_after_a_moderate_delay(latency_ms: int, how: str
     assert set(applied[40:60]) == {how}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("merge_ms", [900, 4000], ids=["the interval suffices", "it cannot grow enough"])
 def test_a_slow_syncer__lengthens_the_interval__but_not_the_run(merge_ms: int) -> None:
     world = ran(line("a"), line("b"), merge_ns=merge_ms * MS)

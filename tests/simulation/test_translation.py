@@ -74,7 +74,6 @@ def test_the_operator__can_correct_the_batch() -> None:
     assert ratios(world) == {6.7}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tokens", "ratio", "text"), [(0, 1, ""), (500, 1, "give each script 1/N"), (4_000_000, 128, "not rows")]
 )

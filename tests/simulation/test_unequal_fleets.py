@@ -67,7 +67,6 @@ def test_tiny_steps__do_not_spend_the_run__while_the_lead_and_the_syncer_restart
     assert 48 < training_s(world) < 58
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("straggler", [{"up_bytes_per_s": 3000}, {"step_ns": 400 * S}])
 def test_the_final_round__does_not_wait_long_for_a_straggler(straggler: dict[str, Any]) -> None:
     world = world_of(replace(STRONG, step_ns=S), LearnerSpec(name="x", **{"step_ns": S, **straggler}))
@@ -82,7 +81,6 @@ def test_equal_learners__wait_for_half_of_them() -> None:
     assert fold(tape_of(world)).participation.mean > 0.99
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["decoupled", "streaming"])
 @pytest.mark.parametrize("count", [1, 3])
 def test_budget__more_machines_finish_sooner(count: int, mode: str) -> None:
@@ -154,7 +152,6 @@ def test_budget__a_syncer_that_dies_in_the_last_slot__ends_with_that_slot() -> N
     assert (view.slots_last, view.stopped, view.progress) == (last, False, 1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("joins_at_s", [0, 2])
 @pytest.mark.parametrize("length", [{"steps": 300}, {"tokens": BUDGET}])
 def test_another_unit__takes_over_neither_weight_nor_pace_nor_budget(length: dict[str, int], joins_at_s: int) -> None:

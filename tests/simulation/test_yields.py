@@ -61,7 +61,6 @@ def test_learner_returns__before_its_last_upload_has_ended() -> None:
     assert sum(first_end(world).lost) == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("after_ms", [-500, 300])
 @pytest.mark.parametrize("fault", ["link", "syncer"])
 def test_last_upload__survives_an_outage(fault: str, after_ms: int) -> None:
@@ -76,7 +75,6 @@ def test_last_upload__survives_an_outage(fault: str, after_ms: int) -> None:
     assert len(world.records(GrantLine)) == 3, "the agent never asks for a new session"
 
 
-@pytest.mark.slow
 def test_agent_that_dies_after_the_yield__is_given_up() -> None:
     world = world_with_yield(steps=1000)
     world.at(YIELD_NS + 300 * MS, world.agents["home"].die)
