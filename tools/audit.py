@@ -628,7 +628,8 @@ def check_pace(run):
             must(
                 x["stretch"] == (stretch if x["needed"] else 1) < 2 * conf["stretch_max"], f"length of slot {x['slot']}"
             )
-            must(x["steps"] >= run_steps + x["stretch"] * run.s, f"steps of slot {x['slot']}")
+            least_steps = x["stretch"] * run.s if x["needed"] else 0  # nobody has trained for a slot without a quorum
+            must(x["steps"] >= run_steps + least_steps, f"steps of slot {x['slot']}")
             covered, run_steps = covered + (x["steps"] - run_steps) // run.s, x["steps"]
             by_steps = covered * run.s / length(run, tuned) if conf["steps"] else x["progress"]
             must(progress < 1 and progress - 1e-9 <= x["progress"] == by_steps, f"progress of slot {x['slot']}")

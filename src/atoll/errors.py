@@ -17,23 +17,8 @@ BITS_MAX = 63
 SHOWN_MAX = 60
 SCHEME = re.compile(r"[a-z][a-z0-9+.-]*://|(s3|gs|az)(:|//)", re.IGNORECASE)
 """The start of a URL. A mistyped bucket matches too, or it would silently become a local directory."""
-STORE_FAILS, STORE_WORKS = "the run's store fails", "the run's store works again"
-"""Beginnings of the syncer's warnings, by which a learner knows whether its work can be saved there."""
-FRESH_OPTIMIZER = "this start uses a fresh optimizer"
-"""Part of a warning that comes before `atoll.join`, so that only the launcher can show it."""
-CONTINUE_WITH = "if the run is lost, unset ATOLL_JOIN and continue with: "
-"""Precedes the command that starts a new run from a learner's saved model."""
-MAY_HAVE_FINISHED = "this learner has reached the end of the run, which may have finished without it"
-"""Part of a SyncerLostError after which a restart would not help."""
 DOWNLOAD_FIRST = "download the model first: atoll export URL --to DIR"
-OTHER_MODEL = "join with the model of the run"
-"""Ends the refusal of a learner whose model differs. Another start would not help."""
 SAME_VERSION = "install the same version on both"
-"""Part of the refusal of a peer with another protocol. Another start would not help."""
-PAUSED = "the run is paused"
-"""The syncer's last message to its learners, unless it was preempted."""
-CANNOT_START = "the run cannot start: "
-"""Start of the refusal of a first learner whose model does not fit the run's options. A restart would not help."""
 
 
 class AtollError(Exception):
@@ -57,7 +42,15 @@ class JoinError(AtollError):
 
 
 class SyncerGoneError(JoinError):
-    """No syncer answers at the address."""
+    """No syncer answers at the address, or one of its shards does not."""
+
+
+class RefusedError(JoinError):
+    """The run will never accept this learner: its model or its version differs, or its ticket is no longer valid."""
+
+
+class CannotStartError(RefusedError):
+    """The first learner's model does not fit the run's options, or the memory or disk of its syncer."""
 
 
 class RunOverError(JoinError, SystemExit):
@@ -82,6 +75,10 @@ class RunError(AtollError):
     def damage(self) -> str:
         """What is wrong, without the remedy."""
         return str(self)
+
+
+class RankError(RunError):
+    """Another rank of this learner has failed or ended."""
 
 
 class DamagedError(RunError):
@@ -126,10 +123,6 @@ class DataKindError(ConfigError):
 
 class OptimizerError(ConfigError):
     """Raised by `step`: the optimizer updates tensors other than those that Atoll exchanges."""
-
-
-END_ERRORS = {"syncer lost": SyncerLostError, "evicted": EvictedError, "refused": DataKindError}
-"""The error that `step` raises for each way in which a session fails."""
 
 
 # ---------------------------------------------------------------- parts of a message

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from atoll.common.script_state import STATE_FILE
+from atoll.common.script_events import EVENTS_FILE
 from tests.end_to_end.process import main
 from tests.forked import Forked
 
@@ -91,7 +91,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
     def begin(kind: str, environ: dict[str, str] | None = None, **options: Any) -> Process:
         if kind == "syncer":
             options.setdefault("run_dir", str(tmp_path / "run"))
-        state = {STATE_FILE: str(tmp_path / "logs" / "state")}  # a learner without a syncer saves its model above it
+        state = {EVENTS_FILE: str(tmp_path / "logs" / "state")}  # a learner without a syncer saves its model above it
         process = Process(kind, state | (environ or {}), **options)
         started.append(process)
         return process

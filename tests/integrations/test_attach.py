@@ -17,7 +17,8 @@ from torch.utils.data import DataLoader
 from transformers import AutoModelForCausalLM, Trainer, TrainerCallback
 
 import atoll
-from atoll.common.script_state import ATTACH, STATE_FILE
+from atoll.common.script_events import EVENTS_FILE
+from atoll.common.script_state import ATTACH
 from atoll.errors import ConfigError
 from atoll.integrations import attach as attaching
 from atoll.integrations.transformers import AtollCallback, attach
@@ -180,7 +181,7 @@ def test_stage__chooses_a_training__across_the_processes_of_a_shell_script(finis
 @IGNORE_TIPS
 def test_stage__lets_a_warm_up_train_by_itself(attached, steps, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv(ATTACH, "2")
-    monkeypatch.setenv(STATE_FILE, str(tmp_path / "a.state"))
+    monkeypatch.setenv(EVENTS_FILE, str(tmp_path / "a.events"))
     module, trainer = Module(), lightning.Trainer(default_root_dir=tmp_path, **QUIET)
     for trainer.fit_loop.max_epochs in (1, 3):
         trainer.fit(module, DataLoader(DATA, BATCH), DataLoader(DATA, 100))

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from atoll.cli.main import main
-from atoll.common import script_state
+from atoll.common import script_events, script_state
 from atoll.integrations.hook import sitecustomize
 from atoll.launcher.child import Child
 from atoll.launcher.environment import hooked_path
@@ -32,7 +32,7 @@ while True:
 
 def python(code: str, folder: Path, *, hooked: bool = True, **environ: str) -> subprocess.CompletedProcess[str]:
     environ |= {"PYTHONPATH": hooked_path(environ) if hooked else environ.get("PYTHONPATH", "")}
-    environ |= {"ATOLL_ATTACH": "1", "ATOLL_STATE_FILE": str(folder / "l1.state")}
+    environ |= {"ATOLL_ATTACH": "1", "ATOLL_EVENTS_FILE": str(folder / "l1.events")}
     return subprocess.run([sys.executable, "-c", code], env=environ, cwd=folder, capture_output=True, text=True)
 
 
@@ -41,7 +41,7 @@ def line_with(process: subprocess.Popen[str], words: str) -> str:
 
 
 def test_the_hook__uses_the_launchers_variables() -> None:
-    assert (sitecustomize.ATTACH, sitecustomize.STATE_FILE) == (script_state.ATTACH, script_state.STATE_FILE)
+    assert (sitecustomize.ATTACH, sitecustomize.EVENTS_FILE) == (script_state.ATTACH, script_events.EVENTS_FILE)
 
 
 def test_the_hook__imports_nothing__and_leaves_the_path_alone(tmp_path: Path) -> None:
@@ -63,7 +63,7 @@ def test_a_library_is_patched_when_it_is_imported__and_keeps_its_loader(tmp_path
     (package / "base_optimizer.py").write_text("class BaseOptimizer:\n    def __init__(self, rate): pass")
     code = "import keras.src.optimizers.base_optimizer as m; m.BaseOptimizer(rate=1); print(type(m.__loader__))"
     assert "SourceFileLoader" in python(code, tmp_path).stdout
-    assert script_state.advice_file(tmp_path / "l1.state").read_text().startswith("Keras is not supported")
+    assert script_events.EventReader(tmp_path / "l1.events").read().advice.startswith("Keras is not supported")
 
 
 def test_a_trainer_in_an_environment_without_atoll__says_so(tmp_path: Path) -> None:

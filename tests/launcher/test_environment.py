@@ -1,16 +1,13 @@
 """How a machine is divided among its learners."""
 
-import os
-import time
 from pathlib import Path
 
 import pytest
 
-from atoll.launcher.child import Backoff, Child, Script
+from atoll.launcher.child import Backoff, Child
 from atoll.launcher.environment import gpus_of, learner_environment, share_of, sharing_notice, spare_gpus
 from atoll.launcher.preflight import shard_ports
 from atoll.launcher.processes import Processes
-from atoll.protocol.messages import protocol_fault
 
 
 @pytest.mark.slow
@@ -57,33 +54,6 @@ def test_learners__that_share_gpus_are_warned() -> None:
     assert own["XLA_PYTHON_CLIENT_PREALLOCATE"] == "false"
 
 
-@pytest.mark.parametrize(
-    ("error", "has_worked", "restarts"),
-    [
-        ("atoll.errors.JoinError: the syncer at a:1 refused: the run cannot start: memory=1 MiB", False, 0),
-        ("TypeError: no", True, 2),  # a single bad batch may cause this
-        ("TypeError: no", False, 0),
-        ("[rank1]: NameError: no", False, 0),
-        ("atoll.errors.JoinError: the syncer at a:1 refused: another model", False, 2),
-        ("torch.OutOfMemoryError: CUDA out of memory", True, 2),
-        ("torch.distributed.elastic.multiprocessing.api.SignalException: got signal: 15", False, 10),
-        ("atoll.errors.JoinError: no syncer answers", False, 10),
-        ("atoll.errors.JoinError: the syncer at a:1 answers, but its shard at a:2 does not", False, 10),
-        (f"atoll.errors.JoinError: the syncer at a:1 refused: {protocol_fault(1)}", False, 0),
-        ("  traceback : Signal 9 (SIGKILL) received by PID 7", False, 2),
-    ],
-)
-def test_restart__of_what_cannot_work__is_given_up(tmp_path, error: str, has_worked: bool, restarts: int) -> None:
-    """restarts: of ten that would be needed; each time it lives for a minute."""
-    child = Child(name="l1", command=["sh", "-c", f"echo '{error}'; exit 1"], log=tmp_path / "log", environ=os.environ)
-    child.start()
-    assert child.wait(time.monotonic() + 10)
-    child.started_s -= 60
-    script = Script(child=child, state_file=tmp_path / "state", trained=has_worked)
-    assert sum(script.restart_delay_s() is not None for _ in range(10)) == restarts
-    assert ("Signal 9" in error) == (child.how_it_ended() == "a rank was killed by SIGKILL")
-
-
 def test_backoff__grows_and_gives_up_after_three_failures_in_a_row() -> None:
     backoff = Backoff()
     assert [backoff.after(worked=each) for each in (0, 0, 1, 0, 0, 0)] == [0.5, 1.0, 0.5, 0.5, 1.0, None]
@@ -92,7 +62,7 @@ def test_backoff__grows_and_gives_up_after_three_failures_in_a_row() -> None:
 
 def test_error_of_several_ranks__is_that_of_the_first_to_fail(tmp_path) -> None:
     (tmp_path / "log").write_text(
-        "[rank3]: torch.OutOfMemoryError: full\n[rank0]: atoll.errors.RunError: rank 3 ended\n"
+        "[rank3]: torch.OutOfMemoryError: full\n[rank0]: atoll.errors.RankError: rank 3 ended\n"
     )
     assert Child(name="a", command=[], log=tmp_path / "log", environ={}).last_error() == "torch.OutOfMemoryError: full"
 

@@ -15,14 +15,15 @@ import pytest
 
 from atoll.cli import reclaim
 from atoll.cli.main import main
-from atoll.common.script_state import TRAINED
+from atoll.common.script_events import Joining, Trained, append_event
 from atoll.errors import ConfigError, SyncerGoneError
-from atoll.launcher.child import Child, Script
+from atoll.launcher.child import Child
 from atoll.launcher.idle import lender, probes
 from atoll.launcher.idle.lender import IdleOptions, Lender, probe_for
 from atoll.launcher.idle.policy import WAIT_MAX_S, IdlePolicy, LoadJudge, Seen, Usage, hours_of
 from atoll.launcher.idle.probes import CommandProbe, GpuProbe, ProbeError
 from atoll.launcher.idle.reclaim import RECLAIM_FILE, borrowing_processes, reclaim_file
+from atoll.launcher.script import Script
 from tests.waiting import wait_for
 
 GB = 10**9
@@ -178,7 +179,7 @@ def lend(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[.
 
     def make(test: str, problem: tuple[str, float] = ("", 0.0), **options: object) -> tuple[Lender, list[str]]:
         watch, lines = SimpleNamespace(online=not problem[0], over=False, problem=lambda: problem), []
-        scripts = [Script(child=child, state_file=tmp_path / "a.state")]
+        scripts = [Script(child=child)]
         return Lender(
             IdleOptions(idle_after=0, **options), scripts, CommandProbe(test, 1), watch, 1, lines.append
         ), lines
@@ -223,20 +224,20 @@ def test_outside_the_hours__the_machine_is_busy(lend, monkeypatch) -> None:
     assert "lent only from" in lines[0]
 
 
-@pytest.mark.parametrize(("state", "crashes"), [(TRAINED, 0), ("", 4)])
-def test_yield_after_training__ends_a_series_of_crashes(tmp_path: Path, monkeypatch, state: str, crashes: int) -> None:
+@pytest.mark.parametrize(("event", "crashes"), [(Trained(), 0), (Joining(), 4)])
+def test_yield_after_training__ends_a_series_of_crashes(tmp_path: Path, monkeypatch, event, crashes: int) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr(lender, "PROBE_EVERY_S", 0)
     child, busy = Child(name="a", command=["sleep", "100"], log=tmp_path / "a.log", environ=os.environ), [""]
-    script = Script(child=child, state_file=tmp_path / "a.state")
+    script = Script(child=child)
     watch = SimpleNamespace(online=True, over=False, problem=lambda: ("", 0.0))
     machine = Lender(IdleOptions(idle_after=0), [script], SimpleNamespace(busy=lambda: busy), watch, 1, print)
     machine.look()
-    script.state_file.write_text(state)
-    child.backoff.failures, busy[0] = 4, "the owner is back"
+    append_event(child.events.path, event)
+    script.failures, busy[0] = 4, "the owner is back"
     machine.look()
     wait_for(lambda: not child.running, "its exit")
-    assert child.backoff.failures == crashes
+    assert script.failures == crashes
 
 
 def test_reclaim__names_a_learner_that_stays__whatever_its_xdg_state_home(tmp_path: Path, monkeypatch, capsys) -> None:

@@ -11,6 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from atoll.cli.main import main
+from atoll.common.script_events import Ending, StartRecord
 from atoll.errors import ConfigError
 from atoll.launcher.nodes import links, node
 from atoll.launcher.nodes.attempts import Attempts, NodeState, Verdict
@@ -126,8 +127,8 @@ def test_two_nodes_of_one_rank__start_nothing() -> None:
     ("verdict", "grace_s"),
     [
         (Verdict(end="lost"), 3),
-        (Verdict(end="failed", cause="RuntimeError"), 10),
-        (Verdict(end="failed", cause="atoll.errors.SyncerLostError"), 70),
+        (Verdict(end="failed", ending=Ending.FAILED), 10),
+        (Verdict(end="failed", ending=Ending.SYNCER_ABSENT), 70),
         (Verdict(end="leaving"), 70),
     ],
 )
@@ -138,7 +139,11 @@ def test_script__is_killed_after_its_grace__and_a_node_that_cannot_kill_it_leave
     monkeypatch.setattr(node, "time", Mock(monotonic=clock))
     monkeypatch.setattr(node, "meet", lambda _: link)
     child = Mock(environ={"ATOLL_JOIN": "a:1"}, code=None, running=True, grace_s=60)
-    own = node.Node(Site(2, "a", 1, 1), Mock(child=child, done=False), print)
+    own = node.Node(
+        Site(2, "a", 1, 1),
+        Mock(child=child, done=False, record=StartRecord(), decision=None, has_succeeded=False),
+        print,
+    )
     own.look()
     assert own.begin()
     link.exchange.return_value = verdict

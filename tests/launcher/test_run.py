@@ -15,8 +15,9 @@ from typing import Any
 import pytest
 
 from atoll.cli.main import main
-from atoll.launcher.child import JOIN_SLOW_S, Child
-from atoll.launcher.local_run import LocalRun, Script
+from atoll.launcher.child import Child
+from atoll.launcher.local_run import LocalRun
+from atoll.launcher.script import JOIN_SLOW_S, Script
 from atoll.monitor.reader import fold_run
 from atoll.protocol.ticket import read_ticket
 from tests.launcher.looking import FAST, SCRIPT, merges, pid_of, sessions
@@ -111,9 +112,7 @@ def test_a_script_that_never_joins__is_told_how_to(start_atoll, tmp_path: Path) 
 def test_a_script_that_ends_without_joining__leaves_the_others_alone(tmp_path: Path) -> None:
     said: list[str] = []
     scripts = [
-        Script(
-            child=Child(name=name, command=words, log=tmp_path / name, environ=os.environ), state_file=tmp_path / "no"
-        )
+        Script(child=Child(name=name, command=words, log=tmp_path / name, environ=os.environ))
         for name, words in (("l1", ["true"]), ("l2", ["sleep", "99"]))
     ]
     run = LocalRun(run_dir=tmp_path, scripts=scripts, shutdown_timeout_s=1.0, show=said.append)
@@ -140,7 +139,7 @@ def test_a_script_that_has_not_joined_after_ten_minutes__is_named(tmp_path: Path
     sleeping = Child(name="l1", command=["sleep", "99"], log=tmp_path / "l1.log", environ=os.environ)
     run = LocalRun(
         run_dir=tmp_path / "run",
-        scripts=[Script(child=sleeping, state_file=tmp_path / "l1")],
+        scripts=[Script(child=sleeping)],
         shutdown_timeout_s=1.0,
         show=said.append,
     )

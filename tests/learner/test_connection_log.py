@@ -7,11 +7,10 @@ from typing import Any
 
 import pytest
 
-from atoll.common.script_state import STATE_FILE, warnings_file
-from atoll.errors import PAUSED
+from atoll.common.script_events import EVENTS_FILE, EventReader
 from atoll.learner.process.log_lines import ConnectionLog, ProgressLog
 from atoll.protocol.agent_messages import MessageReceived, StreamLost
-from atoll.protocol.messages import Advice, Welcome
+from atoll.protocol.messages import Advice, AdviceKind, Welcome
 
 GONE = StreamLost("connection refused")
 OTHER_RUN = StreamLost("it is of another run", "run")
@@ -31,7 +30,7 @@ def told(caplog: pytest.LogCaptureFixture, items: list[Any], *, joined: bool = T
 @pytest.mark.parametrize(("items", "words"), [
     ([GONE, GONE, GONE, BACK], [AWAY, IS_BACK]),
     ([GONE, OTHER_RUN, OTHER_RUN, GONE, BACK], [AWAY, REFUSED, AWAY, IS_BACK]),
-    ([MessageReceived(Advice(PAUSED), 0), GONE, GONE, BACK, GONE], [PAUSED, IS_BACK, AWAY]),
+    ([MessageReceived(Advice("", AdviceKind.PAUSED), 0), GONE, GONE, BACK, GONE], ["is paused", IS_BACK, AWAY]),
     ([NO_AGENT, BACK], [REACHED]),
     ([NO_AGENT, GONE, GONE, BACK], [AWAY, IS_BACK]),
     ([GONE, NO_AGENT, GONE, BACK], [AWAY, AWAY, IS_BACK]),
@@ -47,12 +46,12 @@ def test_before_join_has_returned__its_answer_says_it_all(caplog) -> None:
 
 
 def test_progress__reaches_the_launcher_at_once__and_then_for_a_new_percent_after_a_minute(tmp_path, monkeypatch):
-    monkeypatch.setenv(STATE_FILE, str(tmp_path / "l1.state"))
+    monkeypatch.setenv(EVENTS_FILE, str(tmp_path / "l1.events"))
     log = ProgressLog()
     for progress, now_s in (0.0, 0), (0.02, 59), (0.03, 60), (0.039, 500), (1.0, 600):
         log.update(progress, 600, 2.0, now_s, is_offline=False)
     log.update(0.5, 600, None, 700, is_offline=True)
-    lines = warnings_file(tmp_path / "l1.state").read_text().splitlines()
+    lines = [message.text for message in EventReader(tmp_path / "l1.events").take_messages()]
     assert lines[:2] == [
         "the run is 0% complete | loss 2.000",
         "the run is 3% complete | loss 2.000 | 20 tokens/s here",

@@ -206,7 +206,7 @@ def test_without_a_syncer__the_end_of_the_run_is_an_error_that_says_so() -> None
     assert only(actions, End) == [], "a standby may still take over, and would need this learner's values"
     [end] = only(hand.step(), End)
     assert not end.ok
-    assert end.kind == "syncer lost"
+    assert (end.kind, end.is_at_end) == ("syncer lost", True)
     assert "has reached the end of the run" in end.reason
     assert "may have finished without it; 600 steps that this learner trained meanwhile are not merged" in end.reason
 

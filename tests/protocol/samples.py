@@ -90,6 +90,7 @@ EXAMPLES: tuple[Any, ...] = (
     bulk_messages.Observed("run-1", "bf16", 2, HASH, TENSORS, "relu", (), (("interval", 30),), 10**9),
     bulk_messages.Evaluated("run-1", 12, 0.5, 2.25, 3.0, HASH),
     bulk_messages.WatchQuery(10, "run-1"),
+    bulk_messages.ConfirmStop(SESSION),
     bulk_messages.Watched(over=True),
     bulk_messages.FetchQuery("run-1", (HASH, ""), 10**9),
     bulk_messages.FetchPart(

@@ -126,3 +126,20 @@ def test_agents_that_never_finish__are_limited_in_number_and_time(monkeypatch: p
     world.run_until(lambda: world.clock.now_ns > 9 * S, limit_s=10)
     assert len(world.syncer.core.roster.uploaders()) == 2
     world.run_until(lambda: not world.syncer.core.roster.uploaders(), limit_s=70)
+
+
+@pytest.mark.parametrize("fragments", [2, 8, 24])
+@pytest.mark.parametrize("job_steps", [29, 58, 77])
+def test_a_chain_of_jobs__trains_as_much_as_one_long_job(job_steps: int, fragments: int) -> None:
+    spec = LearnerSpec(name="a")
+    world = World(seed=3, learners=[spec], steps=240, interval=24, fragments=fragments, stretch_max=1)
+    for job in range(230 // job_steps):
+        world.run_until(lambda job=job: len(world.sessions) > job, limit_s=600)
+        world.run_until(lambda: world.sessions[-1].machine.ledger.steps == job_steps - 1, limit_s=600)
+        world.sessions[-1].terminate()
+        world.run_until(lambda job=job: len(world.records(SessionEndLine)) > job, limit_s=600)
+        world.join(spec)
+    world.run()
+    ends = world.records(SessionEndLine)
+    assert sum(end.steps for end in ends) == pytest.approx(240, abs=world.config.slot_steps / 2 + 2)
+    assert not any(any(end.lost) for end in ends)

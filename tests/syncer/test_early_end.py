@@ -7,7 +7,7 @@ import pytest
 from atoll.protocol.messages import Leave, Timings
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import ClosedLine, QuorumLine, SessionEndLine, SlotLine
-from atoll.syncer.machine.events import Notice, Paused, PauseRequested, RunOver, StreamClosed
+from atoll.syncer.machine.events import Notice, Paused, PauseRequested, RunOver, StopConfirmed, StreamClosed
 from atoll.syncer.machine.lifecycle.early_end import JOIN_WAIT_NS, PAUSE_MAX_NS
 from tests.syncer.helpers import MS, Bench
 
@@ -83,6 +83,18 @@ def test_scripts_ended__the_run_ends_within_seconds__and_says_which_model_its_fi
     assert any("which may not be the best" in each.text for each in bench.actions if isinstance(each, Notice))
 
 
+@pytest.mark.parametrize(
+    ("how", "age", "ends"), [(ReasonCode.STOPPING, 0, 1), (ReasonCode.STOPPING, 1, 0), (ReasonCode.FAILED, 0, 0)]
+)
+def test_a_launcher__confirms_only_the_early_stop_of_the_newest_session(how: ReasonCode, age: int, ends: int) -> None:
+    bench = running("a")
+    leave(bench, "a", how)
+    [end] = bench.written(SessionEndLine)
+    bench.feed(StopConfirmed(end.session._replace(generation=end.session.generation - age)))
+    bench.pass_ns(JOIN_WAIT_NS)
+    assert count(bench, RunOver) == ends
+
+
 def test_scripts_ended__a_learner_that_joins_keeps_the_run_alive() -> None:
     bench = running("a")
     leave(bench, "a", ReasonCode.LEFT)
@@ -92,7 +104,9 @@ def test_scripts_ended__a_learner_that_joins_keeps_the_run_alive() -> None:
     assert not count(bench, RunOver)
 
 
-@pytest.mark.parametrize("how", [ReasonCode.INTERRUPTED, ReasonCode.FAILED, None])
+@pytest.mark.parametrize(
+    "how", [ReasonCode.INTERRUPTED, ReasonCode.FAILED, ReasonCode.JOB_ENDED, ReasonCode.STOPPING, None]
+)
 def test_a_learner_that_did_not_end_by_itself__is_waited_for_without_limit(how: ReasonCode | None) -> None:
     bench = running("a", "b")
     leave(bench, "a", ReasonCode.LEFT)

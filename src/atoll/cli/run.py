@@ -72,7 +72,8 @@ class Run(RunOptions, IdleOptions, Shown):
         atoll run --learners 2 -- torchrun --nproc-per-node 4 train.py
 
     Ctrl-C saves the model and pauses the run; the same command with --run DIR continues it. Exit status 0 means that
-    the run is over and no script has failed. If ATOLL_JOIN is set, the learners join that run instead of starting one.
+    the run is over, or that this job has ended as planned. If ATOLL_JOIN is set, the learners join that run instead of
+    starting one.
     """
 
     script: tuple[str, ...] = argument("A Python script or any other command, with its own options.", ())
@@ -146,7 +147,7 @@ class Run(RunOptions, IdleOptions, Shown):
 
 @arguments.command(Run, usual=USUAL, allow_interspersed_args=False)
 def main(options: Run) -> int:
-    """Return 0 when the run is over, 1 if a script has failed, and 128 plus the signal's number if one paused it."""
+    """Return 0 at the end of the run or the job, 1 if a script has failed, and 128 plus the number of a signal."""
     if not options.script:
         raise ConfigError("the script is missing; give it last, such as: atoll run --learners 2 train.py")
     check_idle_options(options)
@@ -320,7 +321,7 @@ def start_run(options: Run, learners: int, run_dir: Location, command: Sequence[
     finally:
         os.close(claim)
     try:
-        code = report(run_dir, console, code, {script.child.name for script in run.scripts})
+        code = report(run_dir, console, code, run)
         model = final_model_of(run_dir) if run.failures else None
     except BlockingIOError as error:  # credentials can expire while scripts evaluate and save
         if run.syncer is None or run.syncer.code != EXIT_OVER:
@@ -413,21 +414,23 @@ def show_evaluation(run_dir: Location, console: Console, line: EvalLine) -> None
         console.warn(text)
 
 
-def report(run_dir: Location, console: Console, code: int, ended: set[str]) -> int:
-    """Print the summary of the run, and how to continue it if it is not over. ended: learners of this machine."""
+def report(run_dir: Location, console: Console, code: int, run: LocalRun) -> int:
+    """Print the summary of the run, and how to continue it if it is not over. Returns the exit status."""
     from atoll.cli.run_end import close_run, closing_lines
 
     if console.view.run is None:
         return code
     if console.view.phase == "over":
         code = EXIT_OVER  # a signal came too late to pause it
-    term = ended_term(run_dir) if code else None
-    if code and term is None:
+    is_paused = run.is_paused and console.view.phase != "over"
+    ended = {script.child.name for script in run.scripts}
+    term = ended_term(run_dir) if is_paused else None
+    if is_paused and term is None:
         console.show(f"the run continues with another syncer; to pause it:  atoll stop {run_dir} --pause")
         return code
-    summary = close_run(run_dir, console.view, end="paused" if code else "finished")
+    summary = close_run(run_dir, console.view, end="paused" if is_paused else "finished")
     console.closing(closing_lines(run_dir, summary, console.view), summary)
-    if code:
+    if is_paused:
         console.show(f"the run is paused; the same command with --run {run_dir} continues it")
         if term is not None and term.offered:
             console.show(OFFERED)

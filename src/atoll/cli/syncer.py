@@ -26,6 +26,7 @@ from atoll.monitor.overview import keep_overview
 from atoll.monitor.reader import fold_run
 from atoll.protocol.channel import addresses_in, format_address, is_loopback, is_url, parse_address, websocket_port
 from atoll.protocol.config import Length, Method, in_force, settings_of
+from atoll.protocol.problems import Problem
 from atoll.protocol.ticket import JOIN, TICKET_FILE, Ticket
 from atoll.protocol.ticket import OVER as TICKET_OVER
 from atoll.protocol.ticket import is_over as is_ticket_over
@@ -236,6 +237,9 @@ def syncer_options_of(
             how = f"atoll shard --address {address} --run {options.run}"
             console.announce(f"waiting for {options.shards} shards; start each in another terminal:  {how}")
 
+    def on_store_problem(problem: Problem | None) -> None:
+        console.view.store_problem = problem
+
     def on_record(record: Record) -> None:
         if isinstance(record, NoticeLine):  # on_notice prints it
             console.view.feed(record)
@@ -271,6 +275,7 @@ def syncer_options_of(
         bytes_s=None if options.rate_limit is None else quantity(options.rate_limit, "rate", "rate_limit"),
         on_listening=on_listening,
         on_record=on_record,
+        on_store_problem=on_store_problem,
         on_notice=console.warn,
         status=status,
     )

@@ -11,7 +11,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from atoll.common.script_state import ATTACH, OVER, STATE_FILE, own_folder, read_state, stages_file
+from atoll.common.script_events import StageDone, own_record, report_event
+from atoll.common.script_state import ATTACH, own_folder
 from atoll.errors import ConfigError
 
 HELPERS_DEEP = 3
@@ -35,7 +36,7 @@ def attaches(parts: Iterable[Any]) -> bool:
     """
     if not is_wanted() or any(map(calls_join, parts)):
         return False
-    if os.getpid() in _trained_in or read_state(Path(os.environ.get(STATE_FILE, ""))) == OVER:
+    if os.getpid() in _trained_in or own_record().is_run_over:
         raise ConfigError(
             "the command trains a second time, but a run has only one stage; give each stage its own `atoll run`, or "
             f"start a new run with `--stage N` to share only the N-th training (this is number {stages_done() + 2})"
@@ -45,7 +46,7 @@ def attaches(parts: Iterable[Any]) -> bool:
 
 def stages_done() -> int:
     """Return how often the command has trained without joining, in any of its processes."""
-    return len(read_state(stages_file(Path(os.environ[STATE_FILE])))) if STATE_FILE in os.environ else 0
+    return own_record().stages_done
 
 
 def early_stage() -> int:
@@ -56,8 +57,7 @@ def early_stage() -> int:
 
 def end_early_stage(stage: int) -> None:
     """Record that this stage is done. All ranks may do so at once."""
-    with stages_file(Path(os.environ[STATE_FILE])).open("ab") as file:
-        file.truncate(stage)
+    report_event(StageDone(stage))
 
 
 def has_trained() -> None:

@@ -117,10 +117,12 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         checkpoint[RUN_MARK] = self.learner.settings.run_id if self.learner else expected_run(self._arguments)
 
     def on_load_checkpoint(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
-        """Refuse to resume a checkpoint of another run."""
+        """Refuse to resume a checkpoint of another run, and let `max_time` limit each job."""
         if trainer.state.fn == "fit" and not self._early_stage:
             self._resumed_run = checkpoint.get(RUN_MARK, "none")
             check_checkpoint(trainer.ckpt_path, str(self._resumed_run), expected_run(self._arguments))
+            for timer in _timers(trainer):  # With the last job's time, the next one would stop before its first step.
+                checkpoint.get("callbacks", {}).pop(timer.state_key, None)
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
         """Join the run. The module then holds the run's parameters."""
@@ -253,7 +255,10 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
         for callback in () if self._is_running else trainer.checkpoint_callbacks:
             _save_at_the_end(trainer, callback)
         self._patches.close()
-        self.learner.close()
+        if _is_out_of_time(trainer):
+            self.learner.leave()
+        else:
+            self.learner.close()
         if self._is_attached:
             has_trained()
 
@@ -312,6 +317,18 @@ def _separate_outputs(trainer: Any, name: str) -> None:
 def _is_a(part: Any, *names: str) -> bool:
     """Test a class by its name, which is the same in both of Lightning's packages."""
     return any(kind.__name__ in names for kind in type(part).__mro__)
+
+
+def _timers(trainer: Any) -> list[Any]:
+    """Return the callbacks that enforce `max_time`."""
+    timers = [callback for callback in trainer.callbacks if _is_a(callback, "Timer")]
+    return [timer for timer in timers if timer.time_remaining() is not None]
+
+
+def _is_out_of_time(trainer: Any) -> bool:
+    """Return whether `max_time` has ended the training. As in Lightning, the clock of rank 0 decides."""
+    remaining_s = [timer.time_remaining() for timer in _timers(trainer)]
+    return bool(remaining_s) and trainer.strategy.broadcast(min(remaining_s) <= 0)
 
 
 def _save_at_the_end(trainer: Any, callback: Any) -> None:

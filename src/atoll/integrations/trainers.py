@@ -18,8 +18,8 @@ import torch
 from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
-from atoll.common.script_state import STATE_FILE, report_warning
-from atoll.errors import FRESH_OPTIMIZER, AtollError, ConfigError, DivergedError
+from atoll.common.script_events import EVENTS_FILE, NOT_ON_THE_TAPE, report_warning
+from atoll.errors import AtollError, ConfigError, DivergedError
 from atoll.learner.process.default_name import NAME_LENGTH_MAX, process_name
 from atoll.learner.pytorch.checks.arguments import has_peft_adapter
 from atoll.learner.pytorch.parallel import zero
@@ -144,7 +144,7 @@ def resumable(checkpoint: Any) -> Any:
         return checkpoint
     _log.addFilter(report_warning)  # `atoll.join` has not done so yet
     reason = "an earlier start failed soon after resuming" if failed else "some ranks cannot see"
-    _log.warning("%s %s, so %s", reason, checkpoint, FRESH_OPTIMIZER)
+    _log.warning("%s %s, so this start uses a fresh optimizer", reason, checkpoint, extra=NOT_ON_THE_TAPE)
     return None
 
 
@@ -159,7 +159,7 @@ def highest(*numbers: int) -> list[int]:
 
 def _failure_mark(checkpoint: Any) -> Path:
     """Return a local file that no script mistakes for a checkpoint."""
-    beside = os.environ.get(STATE_FILE, "") if "://" in str(checkpoint) else checkpoint
+    beside = os.environ.get(EVENTS_FILE, "") if "://" in str(checkpoint) else checkpoint
     return Path(beside).parent / f".atoll-failed-{zlib.crc32(os.fsencode(os.path.abspath(checkpoint))):08x}"
 
 

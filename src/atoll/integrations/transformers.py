@@ -20,7 +20,7 @@ from transformers import __version__ as transformers_version
 from transformers.trainer_utils import get_last_checkpoint
 
 import atoll
-from atoll.common.script_state import own_folder, read_state
+from atoll.common.script_state import own_folder
 from atoll.errors import ConfigError
 from atoll.integrations.attach import (
     attaches,
@@ -368,7 +368,10 @@ def _saved_ns(checkpoint: Path) -> int:
 
 
 def _run_of(checkpoint: str | Path) -> str:
-    return read_state(Path(checkpoint, RUN_MARK))
+    try:
+        return Path(checkpoint, RUN_MARK).read_text()
+    except OSError:
+        return ""
 
 
 def _check_version() -> None:

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
-import math
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -15,49 +12,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any
 
-from atoll.common.script_state import STATE_FILE, advice_file, merged_file, read_state, stages_file, warnings_file
-from atoll.common.units import duration
-from atoll.errors import CANNOT_START, OTHER_MODEL, SAME_VERSION
-from atoll.launcher import keeper
-from atoll.launcher.environment import has_lost_the_hook
+from atoll.common.script_events import EventReader, events_file_of
+from atoll.launcher import crash_log, keeper
 
-LOG_TAIL_BYTES = 262_144
-"""Enough for the tracebacks of eight ranks."""
-EXIT_PYTHON = 1
-"""Exit status of Python after a traceback, and of `torchrun`."""
 FROM_OUTSIDE = (signal.SIGKILL, signal.SIGTERM, signal.SIGHUP, signal.SIGINT)
 """Any other fatal signal, such as SIGSEGV, is the command's own crash."""
-JOIN_SLOW_S = 600.0
-"""Seconds after which a notice says that a script has not joined, if there is no sign that it trains."""
-ADVICE_AFTER_S = 5.0
-"""Seconds that a script has to join after an optimizer step. It may only be warming up."""
-HOOKLESS_S = 20.0
-SILENT_NOTICE_S = 300.0
-ADD_JOIN = (
-    "Atoll attaches to torchtitan, Megatron, MaxText, Hugging Face's Trainer and Lightning; any other script must call "
-    "atoll.join"
-)
-KEEP_PATH = "its command replaces PYTHONPATH, so Atoll cannot attach to a Trainer; use PYTHONPATH=$PYTHONPATH:DIR"
-ERROR = re.compile(r"atoll: (.+)|(?:\[rank\d+\]: )?([\w.]*(?:Error|Exception): .+)")
-"""A line that explains an end: one of Atoll's, or the last one of a traceback."""
-WRONG_SCRIPT = re.compile(
-    r"(atoll\.errors\.Config|Syntax|Indentation|Name|Attribute|Type|Import|ModuleNotFound)Error: "
-)
-"""Matches the last line of a traceback for errors that a restart cannot fix."""
-LOCKED_OUT = re.compile(
-    rf"atoll\.errors\.((DataKind|Optimizer)Error: |(Evicted|Join)Error: .*(ticket: the ticket of site |{CANNOT_START}))"
-)
-"""Last line of a traceback if the run refuses this learner for good, even after it has trained."""
-EXCUSED = re.compile(
-    r"killed by SIG(TERM|HUP)|SignalException: |JoinError: (no syncer answers|.* but its shard)|SyncerLostError"
-)
-"""Ends by preemption or an absent syncer or shard. SIGKILL is not one, because running out of memory looks alike."""
-ECHO = re.compile(r"subprocess\.CalledProcessError|RunError: rank \d+ |Connection (closed|reset) by peer")
-"""Errors that only repeat the failure of a child process or of another rank, without its cause."""
-KILLED_RANK = re.compile(r"traceback : Signal \d+ \((\w+)\)")
-"""How torchrun reports a rank that a signal has ended."""
-FILLER = re.compile(r"To enable traceback see|error_file: <N/A>")
-"""The last lines of torchrun, after the exit status of a rank."""
 
 
 def start_kept(command: Sequence[str], grace_s: float, **options: Any) -> tuple[subprocess.Popen[bytes], int]:
@@ -86,12 +45,16 @@ class Backoff:
     delay_max_s: float = 60.0
     failures: int = 0
 
-    def after(self, *, worked: bool, excused: bool = False) -> float | None:
-        """Return the seconds until the next start, or None to give up. excused: the end was not the process's fault."""
-        self.failures = 0 if worked else self.failures + (not excused)
+    def after(self, *, worked: bool) -> float | None:
+        """Count an end. Returns the seconds until the next start, or None to give up."""
+        self.failures = 0 if worked else self.failures + 1
         if self.failures_max is not None and self.failures >= self.failures_max:
             return None
-        return min(self.delay_max_s, self.first_delay_s * 2.0 ** max(0, min(self.failures - 1, 16)))
+        return self.delay_s(self.failures)
+
+    def delay_s(self, failures: int) -> float:
+        """Return the seconds until the next start, after this many failures in a row."""
+        return min(self.delay_max_s, self.first_delay_s * 2.0 ** max(0, min(failures - 1, 16)))
 
 
 @dataclass(slots=True, kw_only=True)
@@ -112,18 +75,18 @@ class Child:
     """Closes with the launcher, however it ends."""
     killed_for: str = ""
     """Why the launcher has killed this start, or is about to."""
-    _warnings_bytes: int = 0
+    events: EventReader = field(init=False)
     _log_from: int = 0
     """Where the log of this start begins."""
+
+    def __post_init__(self) -> None:
+        self.events = EventReader(events_file_of(self.log))
+        self.events.clear()
 
     def start(self) -> None:
         """Start the command with an empty stdin and its output in the log. Ctrl-C reaches only the launcher."""
         self.restart_at_s, self.started_s, self.killed_for = None, time.monotonic(), ""
-        if STATE_FILE in self.environ:
-            state = Path(self.environ[STATE_FILE])
-            for stale in (state, stages_file(state), advice_file(state), merged_file(state)):
-                with contextlib.suppress(OSError):
-                    stale.unlink()
+        self.events.clear()
         with open_log(self.log) as log:
             self._log_from = log.tell()
             self._process, self._pipe = start_kept(self.command, self.grace_s, stdout=log, stderr=log, env=self.environ)
@@ -193,30 +156,22 @@ class Child:
             return False
         return not self.running
 
-    def new_warnings(self) -> list[str]:
-        """Return the warnings of Atoll in this command since the last call."""
+    @property
+    def log_bytes(self) -> int:
+        """Size of its log."""
         try:
-            with warnings_file(self.log).open("rb") as file:
-                file.seek(self._warnings_bytes)
-                lines = [line for line in file.readlines(LOG_TAIL_BYTES) if line.endswith(b"\n")]
+            return self.log.stat().st_size
         except OSError:
-            return []
-        self._warnings_bytes += sum(map(len, lines))
-        return [line.decode(errors="replace").rstrip() for line in lines]
+            return 0
+
+    def output(self, start_bytes: int = 0, stop_bytes: int | None = None) -> list[str]:
+        """Return the last lines of this start, or those between two offsets of its log."""
+        stop_bytes = self.log_bytes if stop_bytes is None else stop_bytes
+        return crash_log.read_tail(self.log, max(self._log_from, start_bytes), stop_bytes)
 
     def last_error(self) -> str:
         """Return the last line since its start that explains an error, or else the last line with a word."""
-        try:
-            with self.log.open("rb") as log:
-                log.seek(max(self._log_from, log.seek(0, os.SEEK_END) - LOG_TAIL_BYTES))
-                lines = log.read().decode(errors="replace").splitlines()
-        except OSError:
-            return ""
-        errors = (ERROR.match(line) for line in lines if not line.startswith("atoll: joined "))
-        explained = [found[1] or found[2] for found in errors if found]
-        explained = [line for line in explained if not ECHO.search(line)] or explained
-        words = [line.strip() for line in lines if any(map(str.isalnum, line)) and not FILLER.search(line)]
-        return (explained or words or [""])[-1]
+        return crash_log.last_error(self.output())
 
     def how_it_ended(self) -> str:
         """Return "exit status 1: last line of its log", or "killed by SIGKILL"."""
@@ -225,79 +180,9 @@ class Child:
             return self.killed_for or f"killed by {signal_name(code - 128)}"
         error = self.last_error()
         own = f"exit status {code}: {error}" if error else f"exit status {code}"
-        if killed := KILLED_RANK.search(error):
+        if killed := crash_log.KILLED_RANK.search(error):
             own = f"a rank was killed by {killed[1]}"
         return f"{self.killed_for}; here, {own}" if self.killed_for else own
-
-
-@dataclass(slots=True, kw_only=True)
-class Script:
-    """A learner's script."""
-
-    child: Child
-    state_file: Path
-    hang_timeout_s: float = math.inf
-    crash: str = ""
-    """How the previous start ended, if by an error of its own."""
-    done: bool = False
-    warned: bool = False
-    trained: bool = False
-    """Whether it has made a step since the launcher started it."""
-    _advised_s: float = 0.0
-    _is_hookless: bool = False
-    _fruitless_s: float = 0.0
-    """Time of the starts since the last one with a merge. Even with an excuse, they must not be billed forever."""
-    _activity: object = None
-    _active_s: float = 0.0
-    _silence_reported: bool = False
-
-    @property
-    def state(self) -> str:
-        return read_state(self.state_file)
-
-    @property
-    def advice(self) -> str:
-        """How this script could join."""
-        return read_state(advice_file(self.state_file)) or (KEEP_PATH if self._is_hookless else ADD_JOIN)
-
-    def restart_delay_s(self, *, excused: bool = False) -> float | None:
-        """Like `Child.restart_delay_s`, but a start has worked only if it brought a merge, however long it took."""
-        child = self.child
-        error = child.last_error() if child.code == EXIT_PYTHON else ""
-        is_refused = LOCKED_OUT.match(error) or OTHER_MODEL in error or SAME_VERSION in error
-        if is_refused or (WRONG_SCRIPT.match(error) and not self.trained):
-            return None
-        worked, excused = merged_file(self.state_file).exists(), excused or bool(EXCUSED.search(child.how_it_ended()))
-        self._fruitless_s = 0.0 if worked else self._fruitless_s + time.monotonic() - child.started_s
-        self.crash = "" if excused or child.was_killed else child.how_it_ended()
-        return child.backoff.after(worked=worked, excused=excused and self._fruitless_s < self.hang_timeout_s)
-
-    def watch_silence(self) -> str:
-        """Kill the script after `hang_timeout_s` without a step or any output. Returns a warning well before."""
-        limit_s = self.hang_timeout_s
-        now_s, activity = time.monotonic(), (self.child.started_s, *map(changed_ns, (self.child.log, self.state_file)))
-        if activity != self._activity:
-            self._activity, self._active_s, self._silence_reported = activity, now_s, False
-        silence = f"no step and no output for {duration(now_s - self._active_s)}"
-        if now_s >= self._active_s + limit_s:
-            self.child.killed_for = f"it hung, with {silence}; if it was working, raise --hang-timeout"
-            self.child.kill()
-        elif now_s >= self._active_s + min(SILENT_NOTICE_S, limit_s / 2) and not self._silence_reported:
-            self._silence_reported = True
-            return f"has had {silence}; it will be killed after {duration(limit_s)} of silence (--hang-timeout)"
-        return ""
-
-    def why_unjoined(self) -> str:
-        """Return a sentence if this running script should have joined by now. Call this while it has not."""
-        now_s, has_stepped = time.monotonic(), advice_file(self.state_file).exists()
-        self._advised_s = (self._advised_s or now_s) * has_stepped
-        if has_stepped:
-            waited = now_s > self._advised_s + ADVICE_AFTER_S
-            return f"is training but has not joined the run, so its work is not merged; {self.advice}" if waited else ""
-        self._is_hookless = self._is_hookless or any(map(has_lost_the_hook, keeper.descendants(self.child.keeper_pid)))
-        if (lived_s := now_s - self.child.started_s) < (HOOKLESS_S if self._is_hookless else JOIN_SLOW_S):
-            return ""
-        return f"has run for {duration(lived_s)} without joining; {self.advice}"
 
 
 def changed_ns(path: Path) -> int:

@@ -10,7 +10,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from atoll.common.script_state import merged_file
+from atoll.common.script_events import Merged, append_event, events_file_of
 from atoll.launcher.keeper import descendants
 from atoll.launcher.process_registry import SYNCER, registered
 
@@ -64,8 +64,8 @@ class Faults:
             pids = [pid for pid in pids if is_agent(pid)]
         for_s = self._chance.uniform(0.1, 1) * kind.most_s
         if kind.target == "learner":
-            with contextlib.suppress(OSError):  # the launcher must not count this start as the script's failure
-                merged_file(self._run_dir / "logs" / f"{name}.state").touch()
+            # The launcher must not count this start as the script's failure.
+            append_event(events_file_of(self._run_dir / "logs" / f"{name}.log"), Merged())
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGSTOP if for_s else signal.SIGKILL)

@@ -19,16 +19,20 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-from atoll.common.script_state import OVER, TRAINED
+from atoll.common.script_events import Ending
 from atoll.common.stdio import EndRequests, ending_signals
 from atoll.common.thread_pool import in_background
-from atoll.errors import CANNOT_START, CONTINUE_WITH, FRESH_OPTIMIZER, MAY_HAVE_FINISHED, RunError
+from atoll.errors import AtollError, RunError
 from atoll.launcher import keeper
-from atoll.launcher.child import Child, Script, changed_ns
+from atoll.launcher.child import Child, changed_ns
 from atoll.launcher.idle.lender import Lender
 from atoll.launcher.nodes.node import Node
 from atoll.launcher.nodes.site import site_of
 from atoll.launcher.process_registry import LAUNCHER, LISTENING_FILE, register
+from atoll.launcher.restart_policy import Action
+from atoll.launcher.script import Script
+from atoll.protocol.messages import SessionId
+from atoll.protocol.ticket import JOIN, source_of
 from atoll.storage.directory.run_directory import TAPE_FOLDER, gone_text
 from atoll.storage.directory.terms import mark_pause
 
@@ -42,7 +46,7 @@ SYNCER_TRIES = 3
 LAST_FIGURES_S = 30.0
 """Seconds that the tracker has to send its last metrics."""
 WAITING_S = 30.0
-"""A run whose learners have all left has ended by then."""
+"""Seconds after which the launcher says that it waits for the syncer to start, or for the run to end."""
 EXIT_OVER, EXIT_FAILED, EXIT_WRONG, EXIT_SIGNAL = 0, 1, 2, 128
 
 
@@ -99,6 +103,7 @@ class LocalRun:
     hang_timeout_s: float = math.inf
     failures: dict[str, str] = field(default_factory=dict)
     """A sentence about each process that has failed for good, by name."""
+    is_paused: bool = False
     signals: Signals = field(default_factory=Signals)
     _strangers: frozenset[int] = field(default_factory=lambda: frozenset(keeper.descendants(os.getpid())))
     """Children that this process had before: a shell that started others may have become this process by `exec`."""
@@ -151,7 +156,11 @@ class LocalRun:
 
     def _await_syncer(self, syncer: Child, before_ns: int) -> None:
         """Wait until the syncer listens. Raises RunError if it cannot. before_ns: when the run's last one did."""
+        notice_at_s = time.monotonic() + WAITING_S
         while changed_ns(self.run_dir / LISTENING_FILE) == before_ns and not self.signals.count:
+            if time.monotonic() >= notice_at_s:
+                notice_at_s = math.inf
+                self.show(f"the syncer has not started yet; check the run's store and {syncer.log}, or press Ctrl-C")
             if not syncer.running:
                 said = syncer.last_error() if (syncer.code or 0) < EXIT_SIGNAL else ""
                 raise RunError(said or f"the syncer did not start ({syncer.how_it_ended()}); see {syncer.log}")
@@ -198,12 +207,13 @@ class LocalRun:
 
     def _show_warnings(self) -> None:
         """Show the learners' warnings, unless the tape brings them: at the syncer's site, until the run is over."""
-        for text in self.syncer.new_warnings() if self.syncer is not None else ():
-            self.show(text)
+        if self.syncer is not None:
+            for message in self.syncer.events.take_messages():
+                self.show(message.text)
         for script in self.scripts:
-            for text in script.child.new_warnings():
-                if self.syncer is None or script.state == OVER or CONTINUE_WITH in text or FRESH_OPTIMIZER in text:
-                    self.show(f"{script.child.name}: {text}")
+            for message in script.child.events.take_messages():
+                if self.syncer is None or message.is_local or script.record.is_run_over:
+                    self.show(f"{script.child.name}: {message.text}")
 
     def _watch_silence(self) -> None:
         for script in () if self._gone else self.scripts:
@@ -219,13 +229,16 @@ class LocalRun:
         was_gone, self._gone = self._gone, not self.run_dir.exists()
         if not self._gone:
             register(self.run_dir, {LAUNCHER: os.getpid()} | {child.name: child.pid for child in self._children})
-            self._warn_of_unjoined()  # this needs the state files in run_dir
+            self._warn_of_unjoined()  # this needs the events in run_dir
         elif not was_gone:
             self.show(f"{gone_text(self.run_dir)}; the run continues when it comes back")
 
     def _warn_of_unjoined(self) -> None:
         for script in self.scripts:
-            if script.child.running and not script.state and not script.warned and (why := script.why_unjoined()):
+            if not script.child.running or script.record.has_joined or script.warned:
+                continue
+            why = script.why_unjoined()
+            if why is not None:
                 script.warned = True
                 self.show(f"{script.child.name} {why}")
 
@@ -249,7 +262,8 @@ class LocalRun:
     def _wait_after_the_run(self) -> int:
         """Let scripts evaluate and save for as long as they need, and record those that have failed."""
         self._wait([script.child for script in self.scripts], time.monotonic() + self.shutdown_timeout_s)
-        late = [script for script in self.scripts if script.child.running and script.state not in (TRAINED, OVER)]
+        running = [script for script in self.scripts if script.child.running]
+        late = [script for script in running if not script.record.has_trained and not script.record.is_run_over]
         for script in late:
             self.show(f"the run ended before {script.child.name} could join, so it saves no model")
             if script.crash:
@@ -260,7 +274,7 @@ class LocalRun:
             self.show(f"the run is over; waiting for the end of {', '.join(names)} (Ctrl-C ends them)")
         self._wait(ending, math.inf)
         # A learner that was killed during the run is a fault that the run has survived.
-        killed = [s.child for s in self.scripts if s.state != OVER and s.child.was_killed]
+        killed = [s.child for s in self.scripts if not s.record.is_run_over and s.child.was_killed]
         for child in ending:
             if child.code != EXIT_OVER and child not in killed:
                 self._record_failure(child)
@@ -272,33 +286,33 @@ class LocalRun:
 
     def _end_if_run_cannot_start(self, child: Child) -> None:
         """Pause and raise RunError if this process reported that the run cannot start, as with too little memory."""
-        if not child.running and child.code and (cause := child.last_error().partition(CANNOT_START)[2]):
+        ended = child.events.read().ended
+        if not child.running and ended is not None and ended.ending is Ending.CANNOT_START:
             self._pause(EXIT_WRONG)
-            raise RunError(CANNOT_START + cause)
+            raise RunError(ended.error_text)
 
-    def _restart(self, child: Child, script: Script | None = None) -> bool:
-        """Restart a command that died, after a growing delay. Returns False if it is given up."""
+    def _restart(self, child: Child) -> bool:
+        """Restart one of Atoll's own commands that died, after a growing delay. Returns False if it is given up."""
         if child.running or child.code == EXIT_OVER:
             return True
-        node = None if script is None else self._node
         if child.due:
-            if node is None or node.begin():
-                child.start()
+            child.start()
         elif child.restart_at_s is None:
             self._end_orphans()
-            how, _, command = child.how_it_ended().partition(f"; {CONTINUE_WITH}")
-            if command:
-                self.show(f"{child.name} has saved its model; {CONTINUE_WITH} {command}")
-            delay_s = (
-                script.restart_delay_s(excused=bool(node and node.is_excused)) if script else child.restart_delay_s()
-            )
-            # A syncer elsewhere may have exited for good. One on this machine is restarted, and needs its learners.
-            if delay_s is None or (self.syncer is None and MAY_HAVE_FINISHED in how):
-                self.show(f"{child.name} failed ({how}) and is not restarted anymore; see {child.log}")
+            delay_s = child.restart_delay_s()
+            if delay_s is None:
+                self._show_given_up(child, child.how_it_ended())
                 return False
-            child.restart_at_s = time.monotonic() + delay_s
-            self.show(f"{child.name} ended ({how}); restarting it{f' in {delay_s:.0f} s' if delay_s >= 1 else ''}")
+            self._schedule_restart(child, child.how_it_ended(), delay_s)
         return True
+
+    def _schedule_restart(self, child: Child, how: str, delay_s: float) -> None:
+        child.restart_at_s = time.monotonic() + delay_s
+        when = f" in {delay_s:.0f} s" if delay_s >= 1 else ""
+        self.show(f"{child.name} ended ({how}); restarting it{when}")
+
+    def _show_given_up(self, child: Child, how: str) -> None:
+        self.show(f"{child.name} failed ({how}) and is not restarted anymore; see {child.log}")
 
     def _end_orphans(self) -> None:
         """End the processes that a killed keeper left behind, which are now children of this process."""
@@ -324,16 +338,52 @@ class LocalRun:
         if script.done:
             return
         if child.running:
-            was_trained, script.trained = script.trained, script.trained or script.state == TRAINED
-            if script.trained and not was_trained and self._node is not None:
-                self.show(f"{child.name} has joined the run; `atoll status` shows how it is doing")
-        elif child.code == EXIT_OVER:
-            script.done = True
-            if not script.state and len(self.scripts) > 1:
-                self.show(f"the script of {child.name} ended without joining the run")
-        elif script.state == OVER or not self._restart(child, script):
-            script.done = True
-            self._record_failure(child)
+            self._follow_training(script)
+        elif child.restart_at_s is None:
+            self._handle_exit(script)
+        elif child.due and (self._node is None or self._node.begin()):
+            script.start()
+
+    def _follow_training(self, script: Script) -> None:
+        script.follow_steps()
+        if script.record.has_trained and not script.trained:
+            script.trained = True
+            if self._node is not None:
+                self.show(f"{script.child.name} has joined the run; `atoll status` shows how it is doing")
+
+    def _handle_exit(self, script: Script) -> None:
+        """Carry out the decision of launcher/restart_policy.py."""
+        child = script.child
+        self._end_orphans()
+        self._show_warnings()
+        has_lost_a_node = self._node is not None and self._node.is_excused
+        decision = script.judge_exit(has_local_syncer=self.syncer is not None, has_lost_a_node=has_lost_a_node)
+        script.done = decision.action is not Action.RESTART
+        match decision.action:
+            case Action.RESTART:
+                self._schedule_restart(child, script.how_it_ended(), child.backoff.delay_s(decision.failures))
+            case Action.GIVE_UP:
+                if decision.ending is not Ending.RUN_OVER:
+                    self._show_given_up(child, script.how_it_ended())
+                self._record_failure(child, script.how_it_ended())
+            case Action.STOP_RUN:
+                self._confirm_stop(script)
+            case Action.LEAVE:
+                if not script.record.has_joined and len(self.scripts) > 1:
+                    self.show(f"the script of {child.name} ended without joining the run")
+
+    def _confirm_stop(self, script: Script) -> None:
+        """Report to the syncer that a script has stopped early on purpose. Only its exit status could prove that."""
+        from atoll.monitor.remote_model import NetworkReader  # gRPC is slow to import, and rarely needed here.
+
+        ended = script.record.ended
+        if ended is None or ended.session is None:
+            return
+        try:
+            syncer = NetworkReader(source_of(script.child.environ.get(JOIN)))
+            syncer.confirm_stop(SessionId(*ended.session))
+        except AtollError as error:
+            self.show(f"the early stop of {script.child.name} cannot be reported ({error}); use `atoll stop RUN`")
 
     def _look_after_node(self) -> None:
         if self._node is not None and (why := self._node.look()):
@@ -347,35 +397,43 @@ class LocalRun:
         if self.lender is not None and self.lender.run_is_over:
             self.show("the run is over")
             return EXIT_OVER
-        joined = [script for script in self.scripts if script.state]
-        if self.scripts and not joined and self.scripts[0].child.code == EXIT_OVER:
+        has_joined = any(script.record.has_joined for script in self.scripts)
+        if self.scripts and not has_joined and self.scripts[0].has_succeeded:
             if (self.run_dir / TAPE_FOLDER).exists():  # learners elsewhere may have joined
                 self._pause(EXIT_WRONG)
             first = self.scripts[0]
             raise RunError(f"the script of {first.child.name} ended without joining the run; {first.advice}")
-        over = any(script.state == OVER for script in self.scripts)
-        if not over and any(script.child.code != EXIT_OVER for script in self.scripts):
+        endings = {script.record.ending for script in self.scripts}
+        is_over = Ending.RUN_OVER in endings
+        if not is_over and not all(script.has_succeeded for script in self.scripts):
             self.show("no learner is left")
             for script in self.scripts:
                 self._end_if_run_cannot_start(script.child)
             return self._pause(EXIT_FAILED)
+        if not is_over and Ending.PLANNED in endings:
+            self.show("this job has ended before the run, which waits for the next job; `atoll stop RUN` ends it")
+            return self._pause(EXIT_OVER)
         if self.syncer is not None:  # the syncer ends the run, unless other learners join
             self._tell_of_waiting()
             return None
-        self.show("the run is over" if over else "all scripts have ended, but the run is not over")
-        return EXIT_OVER if over else EXIT_FAILED
+        self.show("the run is over" if is_over else "training has stopped early; the run ends once all sites have")
+        return EXIT_OVER
 
     def _tell_of_waiting(self) -> None:
-        """Print once that the run is still waiting. The syncer takes a script's `os._exit` for a lost connection."""
+        """Print once that the run is still waiting."""
         self._all_ended_s = self._all_ended_s or time.monotonic()
         if time.monotonic() > self._all_ended_s + WAITING_S:
             self._all_ended_s = math.inf
-            self.show("all scripts here have ended, but the run waits for other learners; Ctrl-C pauses it")
+            self.show(
+                "all scripts here have ended, but the run waits for other learners; Ctrl-C pauses it, and "
+                "`atoll stop RUN` ends it"
+            )
 
     # ------------------------------------------------------------ the end
 
     def _pause(self, code: int) -> int:
         """End the processes in order: learners upload their last work, then the syncer writes the model."""
+        self.is_paused = True
         if self.syncer is not None:
             self.show("pausing: learners upload their work, then the syncer writes the model; Ctrl-C skips this")
         elif self.signals.count:
@@ -386,7 +444,7 @@ class LocalRun:
         until_s = time.monotonic() + max(self.shutdown_timeout_s, self.pause_timeout_s * has_time)
         self._wait_while(lambda: any(script.child.running for script in self.scripts) or _has_uploaders(), until_s)
         if self.syncer is not None:
-            if has_time:
+            if has_time and code != EXIT_OVER:  # After a planned exit, as after SIGTERM, a standby may take over.
                 mark_pause(self.run_dir)
             was_running = self.syncer.running
             self.syncer.signal(signal.SIGTERM)

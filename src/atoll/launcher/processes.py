@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields
 
 from atoll.common.bucket import Location, local_folder
-from atoll.common.script_state import ATTACH, STATE_FILE, warnings_file
-from atoll.launcher.child import Backoff, Child, Script
+from atoll.common.script_events import EVENTS_FILE, events_file_of
+from atoll.common.script_state import ATTACH
+from atoll.launcher.child import Backoff, Child
 from atoll.launcher.environment import hooked_path, learner_environment, spare_gpus, with_own_output
 from atoll.launcher.options import RunOptions
 from atoll.launcher.preflight import free_port
 from atoll.launcher.process_registry import SYNCER, TRACKER
+from atoll.launcher.script import Script
 from atoll.protocol.channel import format_address
 
 SYNCER_GRACE_S = 10.0
@@ -32,16 +33,14 @@ class Processes:
         """Return a command that is restarted as often as it dies."""
         backoff = Backoff(failures_max=None, first_delay_s=first_delay_s, delay_max_s=10.0)
         log = local_folder(self.run_dir) / "logs" / f"{name}.log"
-        return Child(name=name, command=command, log=log, environ=self.environ, grace_s=SYNCER_GRACE_S, backoff=backoff)
+        environ = {**self.environ, EVENTS_FILE: str(events_file_of(log))}
+        return Child(name=name, command=command, log=log, environ=environ, grace_s=SYNCER_GRACE_S, backoff=backoff)
 
     def syncer(self, options: RunOptions, learners: int) -> Child:
         """Return the syncer, which continues an existing run. learners: 0 keeps the run's number of learners."""
         first = ("--min-ready", str(learners)) if learners else ()
         words = ("--run", str(self.run_dir), *first, "--quiet", *forwarded(options))
-        child = self._child(SYNCER, atoll_command("syncer", *words), first_delay_s=0.05)
-        warnings_file(child.log).unlink(missing_ok=True)
-        child.environ = {**child.environ, STATE_FILE: os.path.abspath(child.log.with_suffix(".state"))}
-        return child
+        return self._child(SYNCER, atoll_command("syncer", *words), first_delay_s=0.05)
 
     def shards(self, address: str, host: str, ports: Sequence[int]) -> list[Child]:
         """Return one shard for each port of `host`. address: of the syncer, which may not have started yet."""
@@ -73,23 +72,19 @@ class Processes:
         """Return one script for each learner. environ: further variables for them."""
         logs, scripts = local_folder(self.run_dir) / "logs", []
         for index, name in enumerate(names):
-            state_file = logs / f"{name}.state"
-            for stale in (state_file, warnings_file(state_file)):
-                stale.unlink(missing_ok=True)
+            log = logs / f"{name}.log"
             own = {
                 "ATOLL_NAME": name,
                 "ATOLL_SHUTDOWN_TIMEOUT": f"{shutdown_timeout_s:g}",
-                STATE_FILE: os.path.abspath(state_file),
+                EVENTS_FILE: str(events_file_of(log)),
                 "PYTHONPATH": hooked_path(self.environ),
             }
             all_of_it = learner_environment(self.environ, index, len(names)) | own | dict(environ or {})
             if len(names) > 1:  # each learner's torchrun would take port 29500
                 all_of_it["PET_MASTER_PORT"] = str(free_port("127.0.0.1"))
             words = with_own_output(command, name) if all_of_it.get(ATTACH) else command
-            child = Child(
-                name=name, command=words, log=logs / f"{name}.log", environ=all_of_it, grace_s=shutdown_timeout_s
-            )
-            scripts.append(Script(child=child, state_file=state_file))
+            child = Child(name=name, command=words, log=log, environ=all_of_it, grace_s=shutdown_timeout_s)
+            scripts.append(Script(child=child))
         return scripts
 
 

@@ -9,23 +9,35 @@ import os
 import sys
 import weakref
 import zlib
+from collections.abc import Iterator
 from types import TracebackType
 from typing import Any, Self
 
-from atoll.common.script_state import TRAINED, report_state
-from atoll.errors import END_ERRORS, ConfigError, DivergedError, FinishedError, RunError
+from atoll.common.script_events import Ended, Ending, Trained, has_launcher, report_end, report_event
+from atoll.errors import ConfigError, DivergedError, FinishedError, RunError, SyncerLostError
 from atoll.learner.backend import ModelBackend
-from atoll.learner.driver import Rank
-from atoll.learner.machine.events import End
+from atoll.learner.driver import Driver, Rank
+from atoll.learner.endings import (
+    SESSION_ERRORS,
+    ending_of_error,
+    ending_of_session,
+    is_clean_exit,
+    reason_of_error,
+    reason_of_stop,
+)
+from atoll.learner.machine.events import End, EndKind
 from atoll.learner.notes import with_notes
+from atoll.learner.process.loop_watch import LoopExit, LoopWatch
 from atoll.learner.process.signals import EXIT_TERMINATED
 from atoll.learner.step_values import StepValues
 from atoll.method.translation import UNTRANSLATED, Translation
 from atoll.method.weight_decay import NO_DECAY, StepDecay
 from atoll.protocol.agent_pipe import AgentCost
 from atoll.protocol.config import Length
+from atoll.protocol.reasons import NO_REASON, Reason, ReasonCode
 
 SEED_MAX = 2**31
+SWALLOWED = "an exception ended the training loop, and the script caught it; to stop early on purpose, use `break`"
 _learners: weakref.WeakSet[BaseLearner] = weakref.WeakSet()
 
 
@@ -44,6 +56,9 @@ class BaseLearner:
         rank: The result of `join_run` for this backend.
     """
 
+    _holds_model = True
+    """Whether the backend can read the model between two steps."""
+
     def __init__(self, backend: ModelBackend, rank: Rank) -> None:
         self.name = rank.status.session.name
         """Name of this learner in the run."""
@@ -60,6 +75,11 @@ class BaseLearner:
         self._pid = os.getpid()
         self._end_reason = self._failure = ""
         self._finished = False
+        self._loop = LoopWatch()
+        self._error: BaseException | None = None
+        """An exception that Atoll has raised or passed on since the last step. The script may have swallowed it."""
+        self._error_before_join = sys.exception()
+        """A script that tries again may do all its training inside an `except` block."""
         self._read_translation = UNTRANSLATED
         """The newest `translation` that was read."""
         rank.data.seed, rank.data.epochs = lambda: self.data_seed, lambda: self.length.epochs
@@ -126,11 +146,14 @@ class BaseLearner:
         """Record a batch that counts with the next `exchange`. The arguments are those of `atoll.Learner.step`."""
         self._check_running()
         first = not self.steps
-        self._values.add_batch(tokens, loss, metrics, first=first)
-        if first:
-            self._check_epochs()
-            report_state(TRAINED)
-            self._rank.data.declare()
+        with self.record_errors():
+            self._values.add_batch(tokens, loss, metrics, first=first)
+            if first:
+                self._check_epochs()
+                self._loop.find_training_function()
+                report_event(Trained())
+                self._rank.data.declare()
+        self._error = None
 
     def exchange(
         self, tokens: Any, loss: Any = None, skipped: bool = False, metrics: Any = None, decay: StepDecay = NO_DECAY
@@ -150,17 +173,51 @@ class BaseLearner:
                 raise
             finally:
                 rank.timers.end()
-        return end is None or self._finish(end)
+        if end is None:
+            return True
+        self._finish(end)
+        return False
+
+    @contextlib.contextmanager
+    def record_errors(self) -> Iterator[None]:
+        """Let an exception of this block fail the learner even if the script catches it, unless a step follows."""
+        try:
+            yield
+        except Exception as error:
+            self._error = error
+            raise
+
+    def hand_over(self) -> None:
+        """Upload the unmerged work and leave, so that the run waits for the next job. Does nothing after the end."""
+        if not self._is_open:
+            return
+        self._detach()
+        try:
+            end = self._rank.hand_over()
+        except BaseException as error:
+            self._fail(error)
+            raise
+        self._finish(end)
 
     def close(self, error: BaseException | None = None) -> None:
-        """Leave before the run is over; does nothing afterward. Unmerged work is lost, and a warning says how much.
+        """Stop training before the run is over; does nothing afterward. Unmerged work is lost.
+
+        Without an error, this is early stopping: the run ends once all its learners have stopped.
 
         Args:
-            error: The exception that ended the training loop, if one did. Its type goes on the run's tape.
+            error: The exception that ended the training loop. Default: the one that is being handled, if any. After an
+                error, the run waits for this learner. `sys.exit(0)` is no error, but the planned end of a job.
         """
-        if self.running and os.getpid() == self._pid:
-            self._end_reason = "closed" if error is None else type(error).__name__
-            self.agent_cost = self._rank.close(error)
+        if not self._is_open:
+            return
+        error = error or sys.exception()
+        failure = self._failure_behind(error)
+        if failure is not None:
+            self._close_after_error(failure)
+        elif is_clean_exit(error):
+            self._end_job(can_upload=self._holds_model)
+        else:
+            self._stop_early(is_certain=True)
 
     def __enter__(self) -> Self:
         return self
@@ -193,17 +250,85 @@ class BaseLearner:
         if not isinstance(error, DivergedError):
             self._failure = f"{type(error).__name__}: {error}".splitlines()[0][:200]
         with contextlib.suppress(Exception):
-            self.close(error)
+            self._close_after_error(error)
 
-    def _finish(self, end: End) -> bool:
-        self.close()
-        self._end_reason = end.reason or end.kind
-        if end.kind == "terminated":
+    # ------------------------------------------------------------ ways to end
+
+    @property
+    def _is_open(self) -> bool:
+        return self.running and os.getpid() == self._pid
+
+    def _failure_behind(self, error: BaseException | None) -> BaseException | None:
+        """Return the error that has ended training, also if the script has replaced it by a clean exit."""
+        if error is not None and is_clean_exit(error):
+            error = error.__context__
+        if error is None or error is self._error_before_join or is_clean_exit(error):
+            return self._error
+        return error
+
+    def _close_at_exit(self) -> None:
+        """End a learner that its script has not closed."""
+        if not self._is_open:
+            return
+        error = getattr(sys, "last_value", self._error)  # Python sets last_value for an exception that nobody caught.
+        if error is not None:
+            self._close_after_error(error)
+            return
+        match self._loop.how_it_ended():
+            case LoopExit.ERROR_SWALLOWED:
+                self._close_after_error(RunError(SWALLOWED))
+            case LoopExit.EXITED:
+                # A rank that exits with an error must not wait for the others, and its status is unknown here.
+                is_only_rank = isinstance(self._rank, Driver)
+                self._end_job(can_upload=self._holds_model and is_only_rank)
+            case LoopExit.RETURNED_THEN_EXITED:
+                self._stop_early(is_certain=False)
+            case LoopExit.RETURNED:
+                self._stop_early(is_certain=True)
+
+    def _close_after_error(self, error: BaseException) -> None:
+        report_end(ending_of_error(error), error)
+        self._release(type(error).__name__, reason_of_error(error))
+
+    def _end_job(self, *, can_upload: bool) -> None:
+        if can_upload:
+            self.hand_over()
+            return
+        report_end(Ending.PLANNED)
+        self._release("closed", Reason(ReasonCode.JOB_ENDED))
+
+    def _stop_early(self, *, is_certain: bool) -> None:
+        """Leave without an error. If there is a launcher, it confirms the stop once the script has succeeded."""
+        if self._rank.termination.deadline_ns is None:
+            report_event(Ended(Ending.STOPPED, session=self._rank.status.session))
+        else:
+            report_end(Ending.PREEMPTED)
+        is_certain = is_certain and self.steps > 0 and not has_launcher()
+        self._release("closed", reason_of_stop(is_certain=is_certain))
+
+    def _finish(self, end: End) -> None:
+        """Close the learner after its session has ended, and raise the error of a bad end."""
+        error = None if end.ok else SESSION_ERRORS[end.kind](end.reason)
+        ending = ending_of_session(end)
+        report_end(ending, error)
+        self._release(end.reason or end.kind, NO_REASON)
+        if end.kind is EndKind.TERMINATED:
             raise SystemExit(EXIT_TERMINATED)
-        if not end.ok:
-            raise END_ERRORS[end.kind](end.reason)
-        self._finished = True
-        return False
+        if end.rescue is not None:
+            raise SyncerLostError(f"{end.reason}; {end.rescue}")
+        if error is not None:
+            raise error
+        self._finished = ending is Ending.RUN_OVER
+
+    def _release(self, end_reason: str, reason: Reason) -> None:
+        self._detach()
+        self._loop.close()
+        self._error = None
+        self._end_reason = end_reason
+        self.agent_cost = self._rank.close(reason)
+
+    def _detach(self) -> None:
+        """Remove a framework's hooks from the script's objects. May be called repeatedly."""
 
 
 @functools.cache
@@ -212,7 +337,6 @@ def _close_all_at_exit() -> None:
 
     def close() -> None:
         for learner in running_learners():
-            # Python sets last_value if an exception, such as Ctrl-C, ended the script.
-            learner.close(getattr(sys, "last_value", None))
+            learner._close_at_exit()
 
     atexit.register(close)

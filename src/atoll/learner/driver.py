@@ -5,19 +5,18 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-import sys
 import time
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, NamedTuple, Protocol
 
-from atoll.common.script_state import OVER, report_activity, report_state
+from atoll.common.script_events import NOT_ON_THE_TAPE, ActivityReporter, report_line
 from atoll.common.state_machine import Wake
-from atoll.errors import STORE_FAILS, DivergedError, JoinError, OptimizerError, RunError
+from atoll.errors import DivergedError, JoinError, RefusedError, RunError, SyncerGoneError
 from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.core import LearnerCore, ToAgent
 from atoll.learner.data.leases import LeasedData, Leases
-from atoll.learner.machine.events import CaptureSeed, End, Interrupted, ShutdownRequested
+from atoll.learner.machine.events import CaptureSeed, End, EndKind, Interrupted, ShutdownRequested
 from atoll.learner.machine.learner import LearnerMachine
 from atoll.learner.notes import note_waste
 from atoll.learner.process.connection import Connection, run_over
@@ -36,10 +35,9 @@ from atoll.learner.step_timers import Timers
 from atoll.method.weight_decay import StepDecay
 from atoll.protocol.agent_messages import AnchorOffered, InboxFreed, MessageReceived
 from atoll.protocol.agent_pipe import AgentCost
-from atoll.protocol.config import NO_LENGTH, Length, RunConfig, rest_of
+from atoll.protocol.config import LAST_UPLOAD_NS, NO_LENGTH, Length, RunConfig, rest_of
 from atoll.protocol.messages import Report, SeedProgress, SessionId, Timings, UpdateReady
 from atoll.protocol.reasons import Reason, ReasonCode
-from atoll.protocol.validation import one_line
 from atoll.storage.logs.step_log import SessionLogs
 from atoll.tensors.bits import CHAIN_MAX
 
@@ -49,6 +47,11 @@ SHARD_NOTICE_S = 12.0
 """Seconds without a connection to a shard before the learner logs that."""
 EMPTY_STEPS_MAX = 32
 ACTIVITY_EVERY_S = 0.5
+RECONNECT_WAIT_S = 60.0
+"""Seconds that a planned exit waits for a syncer that is offline. A restart or a takeover takes less."""
+NEAR_THE_END = 0.8
+FINISH_WAIT_S = 2.0
+"""Seconds that a planned exit waits beyond the progress NEAR_THE_END, in case its last step has completed the run."""
 
 
 class Status(NamedTuple):
@@ -73,6 +76,7 @@ class Rank(Protocol):
     settings: RunConfig
     timers: Timers
     interrupt: DeferredInterrupt
+    termination: Termination
     executor: ActionExecutor
     report_hooks: list[Callable[[Report], Report]]
 
@@ -87,8 +91,11 @@ class Rank(Protocol):
     def step(self, tokens: int, loss: float | None, skipped: bool, decay: StepDecay) -> End | None:
         """Handle an optimizer step. Returns why the learner has ended, if it has."""
 
-    def close(self, error: BaseException | None) -> AgentCost | None:
-        """Leave the run and release everything. Returns the CPU time of this process's agent, if it had one."""
+    def hand_over(self) -> End:
+        """End the session between two steps, and wait until its unmerged work is uploaded. All ranks call this."""
+
+    def close(self, reason: Reason) -> AgentCost | None:
+        """Release everything, and leave for this reason unless the session has ended. Returns the agent's CPU time."""
 
 
 class Driver:
@@ -114,6 +121,7 @@ class Driver:
         self._sizes = connection.layout.fragment_sizes
         self._connection_log, self._progress_log = ConnectionLog(self._address), ProgressLog()
         self._problem_log = ProblemLog()
+        self._activity = ActivityReporter()
         self._empty_steps, self._active_s, self._has_merged = 0, -math.inf, False
         self._copies: set[int] = set()
         """Fragments whose copy buffers hold an anchor, until the syncer serves them again."""
@@ -150,8 +158,10 @@ class Driver:
         self.client.flush()  # the report that makes the learner ready must not wait for the first step
         if (end := self._machine.ended) is not None:
             self.client.finish()
-            if end.kind == "terminated":
+            if end.kind is EndKind.TERMINATED:
                 raise SystemExit(EXIT_TERMINATED)
+            if end.kind is EndKind.LOCKED_OUT:
+                raise RefusedError(end.reason)
             raise run_over(self._address, end.reason) if end.ok else JoinError(end.reason)
         self._connection_log.joined = True
 
@@ -168,25 +178,56 @@ class Driver:
             is_offline = self._connection_log.is_offline
             self._progress_log.update(self._machine.progress, tokens, loss, time.monotonic(), is_offline=is_offline)
         end = self._machine.ended
-        if end is not None and end.kind == "syncer lost":
-            return replace(end, reason="; ".join(filter(None, (end.reason, self._rescue()))))
-        if end is not None and end.kind == "terminated":
+        return None if end is None else self._save_last_work(end)
+
+    def hand_over(self) -> End:
+        self._wait_for_news(RECONNECT_WAIT_S, lambda: self._connection_log.is_offline)
+        self._wait_for_news(FINISH_WAIT_S, lambda: self._machine.progress >= NEAR_THE_END)
+        deadline_ns = self.termination.deadline_ns or self.now_ns() + LAST_UPLOAD_NS
+        self._core.handle(ShutdownRequested(deadline_ns, is_planned=True))
+        self._wait(math.inf)
+        assert self._machine.ended is not None
+        return self._save_last_work(self._machine.ended)
+
+    def _wait_for_news(self, limit_s: float, is_worth_waiting: Callable[[], bool]) -> None:
+        """Handle the syncer's messages for up to `limit_s`, unless SIGTERM has left no time for that."""
+        self._feed(self.client.poll())
+        until_s = time.monotonic() + limit_s
+        while is_worth_waiting() and time.monotonic() < until_s and self.termination.deadline_ns is None:
+            self._feed(self.client.wait(WAKE_S))
+
+    def _save_last_work(self, end: End) -> End:
+        """Wait for the agent's last upload, or save the model on this machine if the run may be lost."""
+        if end.kind is EndKind.SYNCER_LOST:
+            sentence = self._rescue()
+            if sentence:
+                report_line(sentence, is_local=True)
+                return replace(end, rescue=sentence)
+        elif end.kind is EndKind.TERMINATED:
             if not self._is_borrowed:
                 self._rescue_and_log()
-            # The upload must end before the other ranks are released, because their exit may kill the job.
-            limit_s = SHUTDOWN_TIMEOUT_S if self._connection_log.store_fails else math.inf  # then no merge will come
-            self.client.wait_for_end(min(limit_s, self.termination.left_s or 0.0))
+            self._wait_for_upload(self.termination.left_s or 0.0)
+        elif end.kind is EndKind.LEFT:
+            self._rescue_and_log(script_ended=True)
+            if not self._connection_log.is_offline:
+                _log.warning("the job ends at %.0f%% of the run; uploading its last work", 100 * self._machine.progress)
+            self._wait_for_upload(LAST_UPLOAD_NS / 1e9)
         return end
 
-    def close(self, error: BaseException | None) -> AgentCost | None:
+    def _wait_for_upload(self, limit_s: float) -> None:
+        """The upload must end before the other ranks are released, because their exit may kill the job."""
+        if self._connection_log.store_fails:  # No merge will come.
+            limit_s = min(limit_s, SHUTDOWN_TIMEOUT_S)
+        self.client.wait_for_end(limit_s)
+
+    def close(self, reason: Reason) -> AgentCost | None:
         self._report_activity()
-        if (end := self._machine.ended) is None:
-            self._leave(error)
-        elif end.kind == "run over":
-            report_state(OVER)
+        end = self._machine.ended
+        if end is None:
+            self._leave(reason)
+        elif end.kind is EndKind.RUN_OVER:
             _log.warning("%s while this learner was disconnected; its last work is not merged", end.reason)
-        elif end.kind == "finished":
-            report_state(OVER)
+        elif end.kind is EndKind.FINISHED:
             warn_at_the_end(self._name, self._sizes, self._machine.ledger)
         self.executor.drop_copies()
         self.client.finish()
@@ -194,15 +235,15 @@ class Driver:
         self.termination.close()
         return self.client.cost
 
-    def _leave(self, error: BaseException | None) -> None:
-        terminated = self.termination.deadline_ns is not None
-        code = ReasonCode.YIELDED if self._is_borrowed else ReasonCode.INTERRUPTED
-        reason = Reason(code) if terminated else _leave_reason(error)
+    def _leave(self, reason: Reason) -> None:
+        if self.termination.deadline_ns is not None:
+            reason = Reason(ReasonCode.YIELDED if self._is_borrowed else ReasonCode.INTERRUPTED)
         warn_of_leaving(self._name, self._sizes, self._machine.ledger, self._machine.progress, reason.code)
         with contextlib.suppress(RunError):
             self._core.handle(Interrupted(reason))
-        if reason.code in (ReasonCode.LEFT, ReasonCode.INTERRUPTED):
-            self._rescue_and_log(script_ended=reason.code == ReasonCode.LEFT)
+        script_ended = reason.code in (ReasonCode.LEFT, ReasonCode.STOPPING, ReasonCode.JOB_ENDED)
+        if script_ended or reason.code is ReasonCode.INTERRUPTED:
+            self._rescue_and_log(script_ended=script_ended)
 
     def _rescue(self, *, script_ended: bool = False) -> str:
         """Save the model if the run may be lost. Returns a sentence about it; empty if there is no need."""
@@ -216,8 +257,8 @@ class Driver:
 
     def _rescue_and_log(self, *, script_ended: bool = False) -> None:
         if sentence := self._rescue(script_ended=script_ended):
-            cause = STORE_FAILS if self._connection_log.store_fails else "the syncer is offline"
-            _log.warning("learner %s ends while %s; %s", self._name, cause, sentence)
+            cause = "the run's store fails" if self._connection_log.store_fails else "the syncer is offline"
+            _log.warning("learner %s ends while %s; %s", self._name, cause, sentence, extra=NOT_ON_THE_TAPE)
 
     # ------------------------------------------------------------ called by the core
 
@@ -277,7 +318,7 @@ class Driver:
     def _report_activity(self) -> None:
         self._active_s = time.monotonic()
         self._has_merged = any(fragment.merged for fragment in self._machine.ledger.fragments)
-        report_activity(merged=self._has_merged)
+        self._activity.report(was_merged=self._has_merged)
         trouble = self.client.bulk_trouble
         self._connection_log.shard_trouble(trouble if trouble and trouble.lasted_s >= SHARD_NOTICE_S else None)
 
@@ -332,7 +373,7 @@ class Driver:
             raise JoinError(self._connection_log.eviction)
         trouble = self.client.bulk_trouble
         if trouble is not None and timed_out:
-            raise JoinError(
+            raise SyncerGoneError(
                 f"the syncer at {self._address} answers, but its shard at {trouble.target} does not; every shard "
                 f"needs an open port of its own. {trouble.reason}"
             )
@@ -341,17 +382,3 @@ class Driver:
                 f"no first parameters arrived from {self._address} in time; check the learner that uploads them, or "
                 "raise timeout_s"
             )
-
-
-def _leave_reason(error: BaseException | None) -> Reason:
-    """Return why a learner leaves early, given the exception that ends its script."""
-    # In a notebook, the user may join again much later, so the run must wait.
-    if isinstance(error, KeyboardInterrupt) or (error is None and hasattr(sys, "ps1")):
-        return Reason(ReasonCode.INTERRUPTED)
-    if error is None:
-        return Reason(ReasonCode.LEFT)
-    if isinstance(error, OptimizerError):
-        return Reason(ReasonCode.FAILED, one_line(str(error)))
-    if isinstance(error, DivergedError):
-        return Reason(ReasonCode.DIVERGED, one_line(str(error)))
-    return Reason(ReasonCode.FAILED, type(error).__name__)

@@ -15,15 +15,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from atoll.common.limits import NAME_PATTERN
-from atoll.common.script_state import (
-    ATTACH,
-    DATA_WEIGHT,
-    JOINED,
-    PRIVATE_DATA,
-    lender_pid,
-    report_state,
-    report_warning,
-)
+from atoll.common.script_events import Joining, report_event, report_warning
+from atoll.common.script_state import ATTACH, DATA_WEIGHT, PRIVATE_DATA, lender_pid
 from atoll.common.stdio import open_missing
 from atoll.common.units import format_quantity
 from atoll.errors import ConfigError, JoinError, check_assertions
@@ -127,7 +120,7 @@ def prepare_process() -> None:
             'script below `if __name__ == "__main__":`'
         )
     open_missing()  # a daemon may have closed the standard streams, and the agent's pipe would get their numbers
-    report_state(JOINED)
+    report_event(Joining())
     os.environ.pop(ATTACH, None)  # other trainers of this process and of its children must not join too
     forget_notes()
     _log.addFilter(report_warning)

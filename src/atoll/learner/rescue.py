@@ -13,8 +13,8 @@ from pathlib import Path
 import numpy as np
 
 from atoll.common.bucket import Location
-from atoll.common.script_state import STATE_FILE
-from atoll.errors import CONTINUE_WITH, AtollError
+from atoll.common.script_events import own_events_file
+from atoll.errors import AtollError
 from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.machine.events import CopyOut
 from atoll.learner.model_fragments import copy_of
@@ -40,7 +40,8 @@ def rescue(connection: Connection, executor: ActionExecutor, session: SessionId,
             failure = failure or f"its model could not be saved in {folder}: {error}"
         else:
             options = f"--init {shlex.quote(str(saved))} {rest}"
-            return f"its model is saved; {CONTINUE_WITH}atoll run {options} {command_of(sys.orig_argv[1:])}"
+            command = f"atoll run {options} {command_of(sys.orig_argv[1:])}"
+            return f"its model is saved; if the run is lost, unset ATOLL_JOIN and continue with: {command}"
     return failure
 
 
@@ -51,8 +52,9 @@ def command_of(argv: list[str]) -> str:
 
 def _folders() -> Iterator[Path]:
     """Yield the places to try: the directory of `atoll run`, the working directory, and that for temporary files."""
-    if state_file := os.environ.get(STATE_FILE):
-        yield Path(state_file).parent.parent
+    events_file = own_events_file()
+    if events_file is not None:
+        yield events_file.parent.parent
     yield Path(os.path.abspath(os.curdir))
     yield Path(tempfile.gettempdir())
 

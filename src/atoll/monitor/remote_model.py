@@ -28,6 +28,7 @@ from atoll.protocol import channel as wire_channel
 from atoll.protocol.bulk_messages import (
     FETCH_PART,
     OBSERVED,
+    ConfirmStop,
     Evaluated,
     FetchHeader,
     FetchPart,
@@ -38,7 +39,7 @@ from atoll.protocol.bulk_messages import (
 )
 from atoll.protocol.codec import encode
 from atoll.protocol.config import PAYLOADS
-from atoll.protocol.messages import PROTOCOL_VERSION
+from atoll.protocol.messages import PROTOCOL_VERSION, SessionId
 from atoll.protocol.ticket import access_to
 from atoll.protocol.validation import WireError
 from atoll.storage.checkpoints.merged_model import MergedModel
@@ -119,6 +120,11 @@ class NetworkReader:
         """Return what is trained, with the settings of the run. Raises the same errors as `read`."""
         with self._explained():
             return self._observe()
+
+    def confirm_stop(self, session: SessionId) -> None:
+        """Report that a script has stopped early on purpose. Raises the same errors as `read`."""
+        with self._explained():
+            self._ask("ConfirmStop", ConfirmStop(session))
 
     def status(self) -> bytes:
         """Return the run's status as JSON. Raises the same errors as `read`."""

@@ -150,6 +150,8 @@ class RunView:
     """Notices about learners whose work is wasted, until these learners are restarted."""
     problems: tuple[Problem, ...] = ()
     """The lasting problems that the syncer has published."""
+    store_problem: Problem | None = None
+    """A failure of the store, which only the syncer's own view can have."""
     local_state: str = ""
     """The newest note about tensors that the model file lacks."""
     silent_s: float = 0.0

@@ -191,6 +191,13 @@ class Evaluated:
 
 
 @dataclass(frozen=True, slots=True)
+class ConfirmStop:
+    """ConfirmStop: the script of this session has exited with status 0 after its early stop."""
+
+    session: SessionId
+
+
+@dataclass(frozen=True, slots=True)
 class WatchQuery:
     """Watch: is the run over? For a machine that waits to join."""
 
@@ -248,4 +255,5 @@ OPEN_TRANSFER, REQUEST, ANSWER = Shape(OpenTransfer), Shape(Request), Shape(Answ
 OBSERVE_QUERY, OBSERVED = Shape(ObserveQuery), Shape(Observed)
 EVALUATED = Shape(Evaluated)
 WATCH_QUERY, WATCHED = Shape(WatchQuery), Shape(Watched)
+CONFIRM_STOP = Shape(ConfirmStop)
 FETCH_QUERY, FETCH_PART = Shape(FetchQuery), Shape(FetchPart)

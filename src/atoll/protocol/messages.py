@@ -10,6 +10,7 @@ contribution is identified by its `ContributionId` and described by its `Announc
 from __future__ import annotations
 
 from dataclasses import dataclass
+from enum import StrEnum
 from typing import Annotated, Literal, NamedTuple
 
 from msgspec import Meta
@@ -396,7 +397,7 @@ class Refuse:
     """The learner may not join, or not stay. The stream ends.
 
     kind: run | protocol | layout | name | token | settings | finished | replaced (a newer session has its name) |
-    length (neither the run nor the script has one) |
+    length (neither the run nor the script has one) | start (the first model does not fit the run's options) |
     evicted (this session was ended; a new one may be requested) | data (its kind of data is not the run's) |
     ticket (its site is locked out, or its name belongs to another site).
     """
@@ -527,11 +528,21 @@ class Finished:
     versions: PerFragment[Version]
 
 
+class AdviceKind(StrEnum):
+    """warning | paused (on request, so the stream ends next) | store_fails | store_works"""
+
+    WARNING = "warning"
+    PAUSED = "paused"
+    STORE_FAILS = "store_fails"
+    STORE_WORKS = "store_works"
+
+
 @dataclass(frozen=True, slots=True)
 class Advice:
     """A warning for the user about a problem that wastes the receiver's work."""
 
     text: str
+    kind: AdviceKind = AdviceKind.WARNING
 
 
 @dataclass(frozen=True, slots=True)

@@ -90,6 +90,9 @@ class ReasonCode(StrEnum):
     FINISHED = "finished", "finished"
     RUN_OVER = "run_over", "the run is over"
     LEFT = "left", "its script ended before the run"
+    STOPPING = "stopping", "its script stopped training"
+    """Counts as LEFT once the launcher has confirmed that the script has succeeded."""
+    JOB_ENDED = "job_ended", "its job ended"
     INTERRUPTED = "interrupted", "interrupted"
     YIELDED = "yielded", "its owner has the machine"
     FAILED = "failed", "its script failed"
@@ -141,7 +144,7 @@ REFUSALS = frozenset(
 """Reasons for which the contribution itself is at fault. With any other reason, it counts as missed."""
 GOOD_ENDS = frozenset({ReasonCode.FINISHED, ReasonCode.RUN_OVER})
 """Ends of a session that stayed to the end of the run."""
-HANDOVERS = frozenset({ReasonCode.INTERRUPTED, ReasonCode.YIELDED})
+HANDOVERS = frozenset({ReasonCode.INTERRUPTED, ReasonCode.YIELDED, ReasonCode.JOB_ENDED})
 """Reasons for leaving after which the agent may still upload the learner's last work."""
 
 

@@ -25,14 +25,14 @@ import grpc
 
 from atoll.common.open_files_limit import raise_limit
 from atoll.common.priority import yield_to_training
-from atoll.common.script_state import report_line
+from atoll.common.script_events import report_line
 from atoll.common.state_machine import SetTimer, Wake
 from atoll.common.stdio import EndRequests, SafeCallbacks, ending_signals
-from atoll.errors import PAUSED, DamagedError, RunError
+from atoll.errors import DamagedError, RunError
 from atoll.network.endpoint import close_port, open_port
 from atoll.protocol import channel as wire_channel
 from atoll.protocol.config import NO_LENGTH, in_force
-from atoll.protocol.messages import Advice, Refuse, SessionId, ShardsAt, Welcome
+from atoll.protocol.messages import Advice, AdviceKind, Refuse, SessionId, ShardsAt, Welcome
 from atoll.protocol.reasons import ReasonCode
 from atoll.protocol.validation import one_line
 from atoll.storage.checkpoints.reader import CheckpointReader
@@ -82,6 +82,7 @@ from atoll.syncer.serving.gateway import Gateway
 from atoll.syncer.serving.observer_service import Observers
 from atoll.syncer.serving.remote_shards import RemoteShards, joined_by
 from atoll.syncer.serving.report_service import Reports
+from atoll.syncer.serving.stop_service import stop_handlers
 from atoll.syncer.serving.tape_quota import TapeQuota
 from atoll.syncer.serving.throttled_log import ThrottledLog
 from atoll.syncer.serving.ticket_watch import TicketWatch
@@ -215,7 +216,7 @@ class SyncerServer:
         self._fence = partial(terms.check_term, rundir.path, self.term)
         tape = Tape(rundir.tape, self.term.number, self.term.holder, self._bootstrap.past, fence=self._fence)
         interval_s = FLUSH_INTERVAL_S if isinstance(rundir.path, Path) else BUCKET_INTERVAL_S
-        self._tape_writer = TapeWriter(tape, MergeThread(self._reserve, self._fail), self._warn_everyone, interval_s)
+        self._tape_writer = TapeWriter(tape, MergeThread(self._reserve, self._fail), self._warn_of_store, interval_s)
 
     def _end_term(self) -> None:
         """Close the tape. After a pause or the end, release the run first, or a standby would take it over."""
@@ -259,6 +260,7 @@ class SyncerServer:
                 self._control.handlers(),
                 self._observers.control_handlers(),
                 self._reports.handlers(),
+                stop_handlers(self.dispatch),
                 *self._open_shards(),
             )
         )
@@ -481,7 +483,7 @@ class SyncerServer:
                 self._spawn(self._run_over())
             case Paused():
                 if self._pause_asked:
-                    self._advise_everyone(PAUSED)
+                    self._advise_everyone(Advice("the run is paused", AdviceKind.PAUSED))
                 self._spawn(self._exit(self._exit_status))
             case RollBack():
                 self._spawn(self._roll_back(action.checkpoint))
@@ -511,15 +513,17 @@ class SyncerServer:
         if self._machine is not None:
             self._write(NoticeLine(self._now_ns(), text))
 
-    def _warn_everyone(self, text: str) -> None:
-        """Reach this console, the launcher's and the learners' without the tape."""
-        self._show(text)
-        report_line(text)
-        self._advise_everyone(text)
+    def _warn_of_store(self, advice: Advice) -> None:
+        """Reach this console, the launcher's, the learners' and the status without the tape."""
+        self._show(advice.text)
+        report_line(advice.text)
+        self._advise_everyone(advice)
+        if self._options.on_store_problem is not None:
+            self._options.on_store_problem(self._tape_writer.problem)
 
-    def _advise_everyone(self, text: str) -> None:
+    def _advise_everyone(self, advice: Advice) -> None:
         for stream in filter(None, map(self._control.streams.get, self._sessions)):
-            stream.send(Advice(one_line(text)))
+            stream.send(Advice(one_line(advice.text), advice.kind))
 
     def _show(self, text: str) -> None:
         self._callbacks(self._options.on_notice or _to_stderr, text)

@@ -10,6 +10,7 @@ from pathlib import Path
 from atoll.common.bucket import Location
 from atoll.common.thread_pool import THREADS_MAX
 from atoll.protocol.config import LEARNERS_MAX, Length, RunConfig, between
+from atoll.protocol.problems import Problem
 from atoll.storage.tape.records import Record
 from atoll.syncer.serving.credentials import Credentials
 
@@ -83,6 +84,8 @@ class SyncerOptions:
     """Called once the ports are open."""
     on_record: Callable[[Record], None] | None = None
     """Called with each tape record in the event loop, so it must return quickly."""
+    on_store_problem: Callable[[Problem | None], None] | None = None
+    """Called when the store begins to fail, and with None when it works again."""
     on_notice: Callable[[str], None] | None = None
     """Called with each message for the user, which otherwise goes to stderr."""
     status: Callable[[], Awaitable[bytes]] | None = None

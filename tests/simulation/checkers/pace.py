@@ -62,6 +62,7 @@ class Pace:
         slot_steps = world.config.interval // world.config.fragments
         self._last = -(-world.asked_steps // slot_steps) or world.config.slots
         """N: steps are rounded up to whole slots (R1, R22)."""
+        self._length_slots = self._last
         self._stopped = False
         self._quorum_wait = _Mean(world.config.average_rate)
         self._sync = _Mean(world.config.average_rate)
@@ -94,7 +95,9 @@ class Pace:
             case PhaseLine():
                 self._moved(record)
             case SettingsLine() if record.progress is not None:
-                self._last = in_force(self._config, record.changes).slots
+                self._length_slots = in_force(self._config, record.changes).slots
+                self._last = self._length_slots
+                self._keep_slots_for_the_rest(record.slot - 1, record.progress)
 
     @property
     def _is_restarting(self) -> bool:
@@ -142,6 +145,13 @@ class Pace:
         shadow.reach(record)
         if record.progress >= 1:
             self._last = number
+        elif not record.needed:
+            self._keep_slots_for_the_rest(number, record.progress)
+
+    def _keep_slots_for_the_rest(self, reached: int, progress: float) -> None:
+        """Slots without a quorum come on top of the run's length (R31)."""
+        if self._config.steps:
+            self._last = max(self._last, reached + round((1 - progress) * self._length_slots))
 
     def _grace(self, record: QuorumLine) -> None:
         """Eq. 3, strictly below one step."""

@@ -363,7 +363,9 @@ class Shadow:
                 current.progress_at_ns = self._world.clock.now_ns
                 current.kept_back_ns = current.progress_at_ns - current.announced_ns
             return
-        last = announce.slot > self._world.syncer.core.slots.last
+        slots = self._world.syncer.core.slots
+        may_add_slots = member.uploading and slots.reached < slots.last
+        last = announce.slot > slots.last and not may_add_slots
         assert announce.final or not last, f"{session} named slot {announce.slot} as a regular one (R22)"
         assert last or member.state in TRAINING or member.uploading, f"{session} takes part and is {member.state} (R3)"
         newest = self._world.syncer.core.fragments.version(announce.fragment)

@@ -9,8 +9,10 @@ loaded.
 import os
 import sys
 
-ATTACH, STATE_FILE, OWN_GPUS = "ATOLL_ATTACH", "ATOLL_STATE_FILE", "ATOLL_OWN_GPUS"
-"""Environment variables of common/script_state.py."""
+ATTACH = "ATOLL_ATTACH"
+OWN_GPUS = "ATOLL_OWN_GPUS"
+EVENTS_FILE = "ATOLL_EVENTS_FILE"
+"""Environment variables of common/script_state.py and common/script_events.py."""
 JOIN_LINE = "learner = atoll.join(model, optimizer, epochs=N, steps_per_epoch=len(loader))  # or steps=N"
 TRAINERS = {"transformers": "transformers", "lightning": "lightning", "pytorch_lightning": "lightning"}
 """The integration of each package that has a Trainer."""
@@ -71,11 +73,11 @@ def after_call(owner, name, then):
 
 def advise(text):
     """Leave a sentence that the launcher shows unless this learner joins soon."""
+    import json
+
     try:
-        if os.path.exists(os.environ[STATE_FILE]):  # it has joined
-            return
-        with open(os.path.splitext(os.environ[STATE_FILE])[0] + ".advice", "w", errors="replace") as file:
-            file.write(text)
+        with open(os.environ[EVENTS_FILE], "a") as file:
+            file.write(json.dumps({"type": "TrainsAlone", "advice": text}) + "\n")
     except (KeyError, OSError):
         return
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -12,14 +13,15 @@ from typing import Any
 import jax
 import numpy as np
 from flax import nnx
+from maxtext.common import checkpointing, data_loader
 from maxtext.input_pipeline import data_processing_utils, input_pipeline_interface
 from maxtext.layers.moe import MoEBiasVar
 from maxtext.optimizers.optimizers import get_adamw_mask
-from maxtext.utils import train_utils
+from maxtext.utils import exceptions, train_utils
 
 import atoll.jax
 from atoll.common.script_state import own_folder
-from atoll.errors import ConfigError
+from atoll.errors import ConfigError, DataError
 from atoll.integrations.maxtext import REQUIREMENT
 from atoll.integrations.maxtext.data import SharedBatches
 from atoll.integrations.maxtext.optimizer import Control, controlled_adamw
@@ -89,7 +91,17 @@ def _set_up(set_up: Callable[..., Any], config: Any, *args: Any, **kwargs: Any) 
         train_utils, "create_training_optimizer", lambda create, *a, **k: (create(*a, **k)[0], controlled_adamw(config))
     )
     wrap(train_utils, "prepare_before_run_start", _join)
+    data_loader.loader_exception_guard = _raise_data_errors
     return set_up(config, *args, **kwargs)
+
+
+@contextlib.contextmanager
+def _raise_data_errors(config: Any) -> Iterator[None]:
+    """Replace MaxText's guard, which turns every error of its loader into a successful end."""
+    try:
+        yield
+    except StopIteration:
+        raise DataError("MaxText ran out of data before the end of the run; raise num_epoch") from None
 
 
 def _join(prepare: Callable[..., None], config: Any, state: Any, schedule: Any, *args: Any, **kwargs: Any) -> None:
@@ -125,6 +137,16 @@ class Attached:
         self._learner._rank.report_hooks.append(lambda report: replace(report, lr=self._control.lr))
         counters["metric_logger_instance"].learning_rate_schedule = lambda _: self._control.lr
         device["p_train_step"], limits["steps"] = partial(self._step, device["p_train_step"]), counters["step"] + 1
+        self._state = state
+        wrap(checkpointing, "_handle_post_checkpoint_preemption", self._leave_if_preempted)
+
+    def _leave_if_preempted(self, check: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """MaxText stops for a preemption in the same way as for its target loss, which would end the run."""
+        try:
+            check(*args, **kwargs)
+        except exceptions.StopTraining:
+            self._learner.leave(_params_of(self._state))
+            raise
 
     def _step(self, train_step: Callable[..., Any], state: Any, *batch: Any) -> tuple[Any, Any]:
         learner, limits = self._learner, self._limits
@@ -136,6 +158,7 @@ class Attached:
         step = scalars["learning/total_weights"], scalars["learning/lm_loss"]
         params = learner.step(_params_of(state), *step, decay=jax.tree.map(lambda each: each * decay, self._decays))
         _assign(_params_of(state), params)
+        self._state = state
         evaluates = not learner.running and limits["eval_interval"] > 0
         limits["steps"] = self._counters["step"] + 1 + (learner.running or evaluates)
         if evaluates:

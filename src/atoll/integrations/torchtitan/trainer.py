@@ -15,7 +15,7 @@ from torchtitan.trainer import Trainer
 
 import atoll
 from atoll.common.script_state import own_folder
-from atoll.errors import ConfigError
+from atoll.errors import ConfigError, DataError
 from atoll.integrations.attach import attaches, has_trained
 from atoll.integrations.program import Program, expected_run, name_tracker_runs, shares_data, wrap
 from atoll.integrations.torchtitan.data import shared_loader
@@ -89,6 +89,8 @@ class Attached:
     def _train(self, train: Callable[[], None]) -> None:
         with self._cleanup:
             train()
+            if self._learner.running:  # torchtitan only logs this, and reports success.
+                raise DataError("torchtitan ran out of data before the end of the run; let its data set repeat")
         has_trained()
 
     def _resume_and_join(self, load: Callable[[], bool]) -> bool:

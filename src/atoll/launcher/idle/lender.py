@@ -10,13 +10,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from atoll.common.options import advanced, option
-from atoll.common.script_state import LENDER, OVER, TRAINED
+from atoll.common.script_events import StartRecord
+from atoll.common.script_state import LENDER
 from atoll.errors import ConfigError, SyncerGoneError
-from atoll.launcher.child import Script
 from atoll.launcher.environment import CUDA, gpus_of, share_of
 from atoll.launcher.idle.policy import IdlePolicy, Seen, hours_of
 from atoll.launcher.idle.probes import CommandProbe, GpuProbe, LoadProbe, Probe, ProbeError
 from atoll.launcher.idle.reclaim import RECLAIM_FILE, reclaim_file
+from atoll.launcher.script import Script
 from atoll.protocol.config import SECOND_NS, SYNCER_WAIT_NS
 
 if TYPE_CHECKING:  # the module imports gRPC, which `atoll run --help` does not need
@@ -111,7 +112,7 @@ class Lender:
     @property
     def run_is_over(self) -> bool:
         """Whether the syncer or a script has reported the end of the run."""
-        return self._watch.over or any(script.state == OVER for script in self._scripts if script.done)
+        return self._watch.over or any(script.record.is_run_over for script in self._scripts if script.done)
 
     def look(self) -> list[Script]:
         """Start and stop scripts. Returns those to restart if they fail. Raises JoinError if waiting is pointless."""
@@ -126,23 +127,26 @@ class Lender:
     def _steer(self, script: Script, policy: IdlePolicy, busy: str) -> bool:
         """Carry out one decision. Returns whether the script is supervised as on any other machine."""
         child = script.child
-        state = "" if policy.state == "waiting" else script.state
-        if not child.running and (state == OVER or self.run_is_over):
-            script.done = state != OVER or not child.code  # the launcher records a failure after the run
-            return not script.done
-        if self._watch.over and state not in (TRAINED, OVER):  # the script would try to join for a minute
-            busy = "the run is over"
-        trained, online = state == TRAINED, self._watch.online
+        record = StartRecord() if policy.state == "waiting" else script.record
+        if not child.running and record.is_run_over:
+            return True  # The launcher records a failure after the run.
+        if not child.running and self.run_is_over:
+            script.done = True
+            return False
+        if self._watch.over and not record.has_trained and not record.is_run_over:
+            busy = "the run is over"  # The script would try to join for a minute.
+        trained = record.has_trained and not record.is_run_over
+        online = self._watch.online
         seen = Seen(now_s=time.monotonic(), busy=busy, running=child.running, trained=trained, online=online)
         action, text = policy.decide(seen)
         if text:
             self._show(f"{child.name} {text}")
         if action == "start":
-            child.start()
+            script.start()
         elif action == "stop":
             child.signal(signal.SIGTERM)
             if trained:
-                child.backoff.failures = 0  # earlier crashes are no longer failures in a row
+                script.failures = 0  # earlier crashes are no longer failures in a row
         elif action == "kill":
             child.kill()
         return action == "supervise"

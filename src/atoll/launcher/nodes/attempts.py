@@ -13,6 +13,8 @@ from typing import Literal
 
 import msgspec
 
+from atoll.common.script_events import Ending
+
 NAMED_MAX = 16
 
 
@@ -26,6 +28,8 @@ class NodeState(msgspec.Struct, frozen=True):
     cause: str = ""
     """How its command has failed in that attempt; empty if it has not."""
     has_trained: bool = False
+    ending: Ending | None = None
+    """The kind of that failure."""
 
 
 class Verdict(msgspec.Struct, frozen=True):
@@ -38,6 +42,8 @@ class Verdict(msgspec.Struct, frozen=True):
     cause: str = ""
     waiting: str = ""
     """What the next attempt waits for."""
+    ending: Ending | None = None
+    """The kind of failure, if a node has failed."""
 
 
 class Attempts:
@@ -75,7 +81,7 @@ class Attempts:
             elif state.phase in ("leaving", "done"):
                 yield Verdict(end=state.phase, cause=f"{state.name} is {state.phase}")
             elif state.attempt == self._verdict.attempt and state.cause:
-                yield Verdict(end="failed", cause=f"{state.name} has failed: {state.cause}")
+                yield Verdict(end="failed", cause=f"{state.name} has failed: {state.cause}", ending=state.ending)
 
     def _missing(self, states: Sequence[NodeState]) -> str:
         names = Counter(each.name for each in states)

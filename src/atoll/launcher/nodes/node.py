@@ -9,13 +9,13 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from atoll.common.script_state import OVER
 from atoll.common.units import duration
 from atoll.errors import JoinError
-from atoll.launcher.child import EXCUSED, Script
 from atoll.launcher.nodes.attempts import NodeState, Verdict
 from atoll.launcher.nodes.links import Head, Member, meet
 from atoll.launcher.nodes.site import Site
+from atoll.launcher.restart_policy import EXCUSED
+from atoll.launcher.script import Script
 from atoll.protocol.ticket import JOIN, access_to, is_over, is_path, source_of
 
 GRACE_S, LOST_GRACE_S = 10.0, 3.0
@@ -68,9 +68,9 @@ class Node:
     def _observed(self, *, leaving: bool) -> NodeState:
         script, child = self._script, self._script.child
         state = replace(self._state, has_trained=script.trained)
-        if child.code and not state.cause:
-            state = replace(state, cause=child.how_it_ended()[:CAUSE_LENGTH_MAX])
-        if script.state == OVER or child.code == 0:
+        if script.decision is not None and not script.has_succeeded and not state.cause:
+            state = replace(state, cause=script.how_it_ended()[:CAUSE_LENGTH_MAX], ending=script.decision.ending)
+        if script.record.is_run_over or script.has_succeeded:
             return replace(state, phase="done")
         if script.done or leaving:
             return replace(state, phase="gave up" if script.done and not self._is_stuck else "leaving")
@@ -101,9 +101,13 @@ class Node:
     @property
     def _grace_s(self) -> float:
         verdict = self._verdict
-        if verdict.end == "leaving" or EXCUSED.search(verdict.cause):  # the ranks know, and may be saving their work
+        if verdict.end == "leaving" or verdict.ending in EXCUSED:  # the ranks know, and may be saving their work
             return GRACE_S + self._script.child.grace_s
-        return 0.0 if verdict.attempt else LOST_GRACE_S if verdict.end == "lost" else GRACE_S
+        if verdict.attempt:
+            return 0.0  # The other nodes have already restarted.
+        if verdict.end == "lost":
+            return LOST_GRACE_S
+        return GRACE_S
 
     def _wait(self) -> str:
         waited_s, waiting = time.monotonic() - self._busy_s, self._verdict.waiting

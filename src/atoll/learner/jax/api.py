@@ -15,6 +15,7 @@ from safetensors import SafetensorError
 from atoll.errors import DOWNLOAD_FIRST, ConfigError, LayoutError, RunError, check_local
 from atoll.learner.api import BaseLearner
 from atoll.learner.driver import Rank
+from atoll.learner.endings import report_failed_join
 from atoll.learner.jax.backend import JaxBackend
 from atoll.learner.jax.background_copies import BackgroundCopies
 from atoll.learner.jax.process_model import join_together
@@ -34,6 +35,8 @@ PLAIN_PLATFORM = "cpu"
 
 class Learner(BaseLearner):
     """A JAX learner. As a context manager, it leaves the run at the end of the block."""
+
+    _holds_model = False
 
     def __init__(self, backend: JaxBackend, rank: Rank) -> None:
         super().__init__(backend, rank)
@@ -105,7 +108,20 @@ class Learner(BaseLearner):
             params = self._backend.release()
         return params
 
+    def leave(self, params: Any) -> None:
+        """End this job as planned: upload the unmerged work, and let the run wait for the next job.
 
+        Args:
+            params: The parameters that the last `step` returned. All processes must call this.
+        """
+        self._backend.hold(params)
+        try:
+            self.hand_over()
+        finally:
+            self._backend.release()
+
+
+@report_failed_join()
 def join(
     params: Params,
     address: str | None = None,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from enum import StrEnum
 
 from atoll.common.state_machine import Wake
 from atoll.method.weight_decay import StepDecay
@@ -62,12 +63,14 @@ class Interrupted:
 
 @dataclass(frozen=True, slots=True)
 class ShutdownRequested:
-    """SIGTERM: the process will be killed. Hand the remaining work over to the agent at the next boundary."""
+    """The process will exit, as after SIGTERM. Hand the remaining work over to the agent at the next boundary."""
 
     deadline_ns: int
     """Time at which it is killed."""
     yielding: bool = False
     """The owner needs this borrowed machine, so the process exits without waiting for the upload."""
+    is_planned: bool = False
+    """The script itself ends its job. It makes no further step, so this is a boundary."""
 
 
 LearnerEvent = (
@@ -161,17 +164,35 @@ class SendMessage:
     message: LearnerMessage
 
 
+class EndKind(StrEnum):
+    """Why a session has ended."""
+
+    FINISHED = "finished"
+    RUN_OVER = "run over"
+    """The run ended while this learner was disconnected."""
+    LEFT = "left"
+    TERMINATED = "terminated"
+    """The learner has received SIGTERM."""
+    EVICTED = "evicted"
+    """A newer session has its name."""
+    LOCKED_OUT = "locked out"
+    """Its site's ticket is no longer valid."""
+    REFUSED = "refused"
+    """Its kind of data is not the run's."""
+    SYNCER_LOST = "syncer lost"
+
+
 @dataclass(frozen=True, slots=True)
 class End:
-    """The learner's part is over. If `ok` is False, `reason` is an error for the user.
-
-    kind: finished | left | terminated (by SIGTERM) | run over (while this learner was disconnected) | evicted (a newer
-    session has its name) | syncer lost.
-    """
+    """The learner's part is over. If `ok` is False, `reason` is an error for the user."""
 
     ok: bool
     reason: str
-    kind: str
+    kind: EndKind
+    is_at_end: bool = False
+    """Whether a learner that has lost its syncer had trained to the end of the run."""
+    rescue: str | None = None
+    """A sentence about the model that such a learner has saved. The driver adds it."""
 
 
 ModelAction = Capture | CaptureSeed | CopyOut | ApplyUpdate | Revert

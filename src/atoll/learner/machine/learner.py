@@ -15,7 +15,6 @@ from typing import assert_never
 import numpy as np
 
 from atoll.common.state_machine import Average, Table, Wake
-from atoll.errors import MAY_HAVE_FINISHED
 from atoll.learner.machine.capture import CapturePlanner
 from atoll.learner.machine.events import (
     AgentRestarted,
@@ -23,6 +22,7 @@ from atoll.learner.machine.events import (
     CaptureSeed,
     CopyOut,
     End,
+    EndKind,
     Interrupted,
     LearnerAction,
     LearnerEvent,
@@ -36,7 +36,7 @@ from atoll.learner.machine.fragment_state import LearnerFragment
 from atoll.learner.machine.incoming import IncomingUpdates
 from atoll.learner.machine.ledger import LearnerLedger
 from atoll.learner.machine.link import LinkEstimate
-from atoll.learner.machine.offline import OfflineProgress
+from atoll.learner.machine.offline import MAY_HAVE_FINISHED, OfflineProgress
 from atoll.learner.machine.outgoing import OutgoingContributions
 from atoll.learner.machine.shutdown import Shutdown
 from atoll.learner.machine.slot_forecast import Forecast
@@ -220,7 +220,7 @@ class LearnerMachine:
         """Return whether it must save the model if it ends now, because the run may be lost (R28)."""
         if self._offline.connected or not self.trained:
             return False
-        gave_up = self.ended is not None and self.ended.kind == "syncer lost"
+        gave_up = self.ended is not None and self.ended.kind is EndKind.SYNCER_LOST
         return gave_up or script_ended or self._offline.is_overdue(now_ns)
 
     @property
@@ -299,6 +299,7 @@ class LearnerMachine:
                 self._on_interrupted(event)
             case ShutdownRequested():
                 self._shutdown.request = event
+                self._at_boundary = self._at_boundary or event.is_planned
             case _:
                 assert_never(event)
 
@@ -317,7 +318,7 @@ class LearnerMachine:
             case Refuse():
                 self._on_refuse(message)
             case Replaced():
-                self._end(False, message.reason, "evicted")
+                self._end(False, message.reason, EndKind.EVICTED)
             case SeedRequest():
                 if self.state == "joining":
                     self._actions.append(CaptureSeed())
@@ -360,13 +361,17 @@ class LearnerMachine:
     def _on_refuse(self, message: Refuse) -> None:
         """End the session. The agent forwards only refusals that end it."""
         if message.kind == "finished":
-            self._end(True, message.message, "run over")
+            self._end(True, message.message, EndKind.RUN_OVER)
+        elif message.kind == "data":
+            self._end(False, message.message, EndKind.REFUSED)
+        elif message.kind == "ticket":
+            self._end(False, message.message, EndKind.LOCKED_OUT)
         else:
-            self._end(False, message.message, "refused" if message.kind == "data" else "evicted")
+            self._end(False, message.message, EndKind.EVICTED)
 
     def _on_interrupted(self, event: Interrupted) -> None:
         self._leave(event.reason)
-        self._end(True, str(event.reason), "left")
+        self._end(True, str(event.reason), EndKind.LEFT)
 
     # ------------------------------------------------------------ the boundary
 
@@ -415,7 +420,7 @@ class LearnerMachine:
         reason = self._offline.gave_up(self._now_ns)
         if reason:
             unmerged = f"{self._own_steps} steps that this learner trained meanwhile are not merged"
-            self._end(False, f"{reason}; {unmerged}", "syncer lost")
+            self._end(False, f"{reason}; {unmerged}", EndKind.SYNCER_LOST, is_at_end=self.progress == 1)
 
     def _step_uncounted(self) -> None:
         """Handle a step made while rejoining. It does not count, because the run's parameters will overwrite it."""
@@ -509,6 +514,8 @@ class LearnerMachine:
     def _shut_down(self, request: ShutdownRequested) -> None:
         """Hand the unmerged work over to the agent, unless it cannot be merged anymore, and end."""
         reason = Reason(ReasonCode.YIELDED if request.yielding else ReasonCode.INTERRUPTED)
+        if request.is_planned:
+            reason = Reason(ReasonCode.JOB_ENDED)
         can_upload = request.yielding or (self._offline.connected and self._now_ns < request.deadline_ns)
         if self.state != "training" or not can_upload or (self._is_needed() and not self._shutdown.begun):
             self._leave(reason)
@@ -520,7 +527,10 @@ class LearnerMachine:
             self._actions.append(Handover(leave, unsettled, captures, self._out.seq, deadline_ns))
         else:
             return
-        self._end(True, "terminated by SIGTERM", "terminated")
+        if request.is_planned:
+            self._end(True, str(reason), EndKind.LEFT)
+        else:
+            self._end(True, "terminated by SIGTERM", EndKind.TERMINATED)
 
     def _may_finish(self) -> bool:
         """Whether the last slot has closed and, in the synchronous modes, every capture is `overlap` steps old."""
@@ -544,11 +554,11 @@ class LearnerMachine:
     def _finish(self) -> None:
         if self._offline.gave_up(self._now_ns):
             reason = f"the syncer went offline, and {MAY_HAVE_FINISHED}; its last steps may not be merged"
-            self._end(False, reason, "syncer lost")
+            self._end(False, reason, EndKind.SYNCER_LOST, is_at_end=True)
             return
         if self._last.advance(self._now_ns):
             self._leave(Reason(ReasonCode.FINISHED))
-            self._end(True, "finished", "finished")
+            self._end(True, "finished", EndKind.FINISHED)
 
     def _leave(self, reason: Reason) -> None:
         for ledger in self.ledger.fragments:
@@ -556,7 +566,7 @@ class LearnerMachine:
         self.ledger.check()
         self._actions.append(SendMessage(Leave(reason, self.ledger.counters(), Timings())))
 
-    def _end(self, ok: bool, reason: str, kind: str) -> None:
-        self.state = LEARNER.move(self.state, "finished" if kind == "finished" else "ended")
-        self.ended = End(ok, reason, kind)
+    def _end(self, ok: bool, reason: str, kind: EndKind, *, is_at_end: bool = False) -> None:
+        self.state = LEARNER.move(self.state, "finished" if kind is EndKind.FINISHED else "ended")
+        self.ended = End(ok, reason, kind, is_at_end)
         self._actions.append(self.ended)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from math import nextafter
 
-from atoll.errors import MAY_HAVE_FINISHED
 from atoll.protocol.config import EPOCH_DECIMALS, SYNCER_WAIT_NS, Length, RunConfig
 from atoll.protocol.messages import NO_PROGRESS, Progress
 
+MAY_HAVE_FINISHED = "this learner has reached the end of the run, which may have finished without it"
 DECIMALS = 14
 """Rounding removes the error of floating-point sums, so that the last step reaches exactly 1."""
 

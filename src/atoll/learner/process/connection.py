@@ -6,8 +6,16 @@ import logging
 import time
 from typing import Any, NamedTuple
 
-from atoll.common.script_state import OVER, report_state
-from atoll.errors import ConfigError, JoinError, RunOverError
+from atoll.common.script_events import Ending, report_end
+from atoll.errors import (
+    AtollError,
+    CannotStartError,
+    ConfigError,
+    JoinError,
+    RefusedError,
+    RunOverError,
+    SyncerGoneError,
+)
 from atoll.learner.process.agent_client import AgentClient
 from atoll.learner.step_timers import Timers
 from atoll.protocol.agent_messages import MessageReceived, StreamLost
@@ -53,7 +61,7 @@ def connect(setup: Setup, deadline_s: float, timers: Timers) -> Connection:
 
 def run_over(address: str, reason: str) -> RunOverError:
     """Log that nothing is left to do, and return the error that ends the script without a word."""
-    report_state(OVER)
+    report_end(Ending.RUN_OVER)
     error = RunOverError(f"nothing is left to do{f' at {address}' if address else ''}: {reason}")
     _log.warning("%s", error)
     return error
@@ -71,13 +79,25 @@ def _welcomed(client: AgentClient, setup: Setup, deadline_s: float) -> list[Any]
             if isinstance(item, StreamLost):
                 reason = item.reason or reason
             elif isinstance(item, MessageReceived) and isinstance(item.message, Refuse):
-                if item.message.kind == "finished":
-                    raise run_over(setup.address, item.message.message)
-                if item.message.kind == "length":
-                    raise ConfigError(item.message.message)
-                if item.message.kind in ("token", "ticket"):
-                    raise JoinError(f"cannot join the run at {setup.address}. {item.message.message}")
-                raise JoinError(f"the syncer at {setup.address} refused: {item.message.message}")
+                raise _error_of(item.message, setup.address)
             elif isinstance(item, MessageReceived) and isinstance(item.message, Welcome):
                 return items[index:]
-    raise JoinError(f"no syncer answers at {setup.address}. {reason}")
+    raise SyncerGoneError(f"no syncer answers at {setup.address}. {reason}")
+
+
+def _error_of(refusal: Refuse, address: str) -> AtollError:
+    """Return the error for a refusal. Its type says whether another start could succeed."""
+    match refusal.kind:
+        case "finished":
+            return run_over(address, refusal.message)
+        case "length":
+            return ConfigError(refusal.message)
+        case "start":
+            return CannotStartError(refusal.message)
+        case "ticket":
+            return RefusedError(f"cannot join the run at {address}. {refusal.message}")
+        case "token":
+            return JoinError(f"cannot join the run at {address}. {refusal.message}")
+        case "layout" | "protocol":
+            return RefusedError(f"the syncer at {address} refused: {refusal.message}")
+    return JoinError(f"the syncer at {address} refused: {refusal.message}")

@@ -7,13 +7,12 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-from atoll.common.script_state import report_line
+from atoll.common.script_events import report_line
 from atoll.common.units import format_quantity
-from atoll.errors import PAUSED, STORE_FAILS, STORE_WORKS
 from atoll.learner.machine.ledger import LearnerLedger
 from atoll.protocol.agent_messages import MessageReceived, StreamLost
 from atoll.protocol.agent_pipe import BulkTrouble
-from atoll.protocol.messages import Advice, Outcome, SeedProgress, Welcome
+from atoll.protocol.messages import Advice, AdviceKind, Outcome, SeedProgress, Welcome
 from atoll.protocol.notice_rules import LOST_SHARE_MIN, is_power_of_two
 from atoll.protocol.problems import Problem, Problems
 from atoll.protocol.reasons import Reason, ReasonCode
@@ -52,17 +51,22 @@ class ConnectionLog:
                 what = "is reached again" if self._away.of_agent else "is back"
                 _log.warning("the syncer at %s %s", self._address, what)
             self._away, self.store_fails, self._is_paused = None, False, False
-        elif isinstance(item, MessageReceived) and item.message == Advice(PAUSED):
-            self._is_paused = True
         elif isinstance(item, MessageReceived) and isinstance(item.message, Advice):
-            _log.warning("%s", text := item.message.text)
-            self.store_fails = text.startswith(STORE_FAILS) or (self.store_fails and not text.startswith(STORE_WORKS))
+            self._advised(item.message)
         elif (
             isinstance(item, MessageReceived)
             and isinstance(item.message, Outcome)
             and item.message.outcome == "refused"
         ):
             self._refusal(item.message.reason)
+
+    def _advised(self, advice: Advice) -> None:
+        if advice.kind is AdviceKind.PAUSED:
+            self._is_paused = True
+            return
+        _log.warning("%s", advice.text)
+        if advice.kind is not AdviceKind.WARNING:
+            self.store_fails = advice.kind is AdviceKind.STORE_FAILS
 
     def shard_trouble(self, trouble: BulkTrouble | None) -> None:
         """Log once that uploads fail although the syncer answers. trouble: None while they work."""
@@ -78,7 +82,7 @@ class ConnectionLog:
         if not self.joined or known or item.of_agent:
             return
         if self._is_paused and not item.refusal:
-            _log.warning("%s; training continues offline, and its steps are merged when the run resumes", PAUSED)
+            _log.warning("the run is paused; training continues offline, and its steps are merged when the run resumes")
             return
         what = "refuses this learner" if item.refusal else "does not answer"
         _log.warning(
@@ -198,6 +202,11 @@ def warn_of_leaving(
     if not ledger.tokens or reason == ReasonCode.DIVERGED:  # divergence raises an error, which says enough
         return
     pending = pending_tokens(sizes, ledger)
+    remedy = ""
+    if reason in (ReasonCode.LEFT, ReasonCode.STOPPING):
+        remedy = "; to take part to the end, go over the data again until step() is False"
+    elif reason is ReasonCode.JOB_ENDED:
+        remedy = "; to upload them, end the job with learner.leave()"
     _log.warning(
         "learner %s leaves at %.0f%% of the run: of its %s tokens the last %s are not merged yet; complete uploads "
         "are still merged, the rest is lost%s",
@@ -205,7 +214,7 @@ def warn_of_leaving(
         100 * progress,
         f"{ledger.tokens:,}",
         f"{pending:,.0f}",
-        "" if reason != ReasonCode.LEFT else "; to take part to the end, go over the data again until step() is False",
+        remedy,
     )
 
 

@@ -91,11 +91,12 @@ class Learner(BaseLearner):
         """
         if self._surplus:
             return self._undo_step()
-        self._local.diagnostics.after_batch(is_divided=self._rank.data.is_divided)
-        if not self._optimizer_steps.ends_step(skipped=skipped):
-            self.accumulate(tokens, loss, metrics)
-            return True
-        self._local.diagnostics.after_optimizer_step(self.steps)
+        with self.record_errors():
+            self._local.diagnostics.after_batch(is_divided=self._rank.data.is_divided)
+            if not self._optimizer_steps.ends_step(skipped=skipped):
+                self.accumulate(tokens, loss, metrics)
+                return True
+            self._local.diagnostics.after_optimizer_step(self.steps)
         if (copies := self._local.backend.gpu_copies) is not None:
             copies.stepped()
         running = self.exchange(tokens, loss, skipped, metrics, self._decay.take(self._rates.step_decay_factor))
@@ -197,7 +198,7 @@ class Learner(BaseLearner):
             loader, shared=shared, by_epoch=self._by_epoch, verify=verify, accumulation=accumulation
         )
         switches = data.rows.loader
-        with contextlib.closing(batches):
+        with self.record_errors(), contextlib.closing(batches):
             for count, batch in enumerate(batches, 1):
                 yield batch
                 if self._by_epoch and count == length and calls == self._optimizer_steps.batches:
@@ -237,18 +238,19 @@ class Learner(BaseLearner):
         """Load the result of `state_dict`. Call on all ranks. The state of another run is skipped, with a warning."""
         self._state.load_state_dict(state)
 
-    def close(self, error: BaseException | None = None) -> None:
-        """Leave before the run is over, which ends all ranks. Unmerged work is lost, and a warning says how much.
+    def leave(self) -> None:
+        """End this job as planned: upload the unmerged work, and let the run wait for the next job.
 
-        Args:
-            error: The exception that ended the training loop, if one did. Its type goes on the run's tape.
+        Call this on all ranks after the same step, for example before a queue's time limit.
         """
+        self.hand_over()
+
+    def _detach(self) -> None:
         self._local.diagnostics.close()
         self._rates.close()
         self._undone.close()
         self._data_order.close_files()
         self._decay.close()
-        super().close(error)
 
     def shares_parameters(self, model: nn.Module) -> bool:
         """Return whether this learner trains a parameter that `model` has too."""

@@ -16,6 +16,7 @@ from atoll.errors import ConfigError
 from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.api import running_learners
 from atoll.learner.driver import Rank
+from atoll.learner.endings import report_failed_join
 from atoll.learner.join import JoinArguments, prepare, prepare_process, start_driver
 from atoll.learner.options import DEFAULTS, JoinOptions
 from atoll.learner.process.connection import Connection
@@ -64,6 +65,7 @@ def _without_garbage_collection() -> Iterator[None]:
             gc.enable()
 
 
+@report_failed_join()
 def join(
     model: nn.Module | Any,
     optimizer: Optimizers,

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import math
+import selectors
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from atoll.common.script_state import OVER, report_activity, report_state
-from atoll.errors import RunError
+from atoll.common.script_events import ActivityReporter
+from atoll.errors import RankError, RunError
 from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.data.leases import Answers, FollowerData
 from atoll.learner.driver import ACTIVITY_EVERY_S, Status
@@ -18,10 +19,13 @@ from atoll.learner.machine.events import End
 from atoll.learner.process.signals import DeferredInterrupt, Termination
 from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.messages import (
+    LEAVE_WAIT_S,
+    LEFT_ALONE,
     RESTART_RANKS,
     Failed,
     FirstLeases,
     Introduction,
+    Leaving,
     LinkLostError,
     NextStep,
     Over,
@@ -37,6 +41,7 @@ from atoll.learner.step_timers import Timers
 from atoll.method.weight_decay import StepDecay
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Report, SessionId
+from atoll.protocol.reasons import Reason
 from atoll.protocol.shared_memory import SharedMemory, plan_of
 from atoll.tensors.layout import make_layout
 
@@ -46,10 +51,11 @@ class Follower:
 
     def __init__(self, create: Callable[[], RankModel], arguments: JoinArguments, connections: Connections) -> None:
         [self._link], self._connections = connections.links, connections
-        self.timers, self.interrupt, self._termination = Timers(), DeferredInterrupt(), Termination()
+        self.timers, self.interrupt, self.termination = Timers(), DeferredInterrupt(), Termination()
         self.report_hooks: list[Callable[[Report], Report]] = []
         """Never called, because only rank 0 reports to the syncer."""
         self._active_s = -math.inf
+        self._activity = ActivityReporter()
         with contextlib.ExitStack() as self._resources, self._sharing_errors():
             self._resources.callback(connections.close)
             self.local, prepared = create(), prepare((), arguments, leads=False)
@@ -62,7 +68,7 @@ class Follower:
             self._follow("parameters")
             self._executor.sampler.joined()
             self._resources = self._resources.pop_all()
-        self._termination.watch()
+        self.termination.watch()
 
     def _attach(self, role: Role) -> None:
         [message], descriptor = self._link.receive_with_descriptor()
@@ -88,15 +94,26 @@ class Follower:
             self.data.stepped()
             finite, progress = math.isfinite(loss or 0.0), self._executor.progress()
             feeds = self.data.feeds.news(self.data.steps, time.monotonic())
-            loss, left_s = loss if finite else None, self._termination.left_s
+            loss, left_s = loss if finite else None, self.termination.left_s
             self._send(Stepped(tokens, loss, finite, skipped, progress, left_s, feeds, dict(decay)))
             return self._follow("ranks")
 
-    def close(self, error: BaseException | None) -> None:
+    def hand_over(self) -> End:
+        with self._sharing_errors():
+            self._send(Leaving())
+            with selectors.DefaultSelector() as selector:
+                selector.register(self._link.sock, selectors.EVENT_READ)
+                if not selector.select(LEAVE_WAIT_S):
+                    raise RunError(LEFT_ALONE)
+            end = self._follow("shutdown")
+        assert end is not None
+        return end
+
+    def close(self, reason: Reason) -> None:
         self._executor.drop_copies()
         self._connections.close()  # before the memory from which it serves
         self._resources.close()
-        self._termination.close()
+        self.termination.close()
 
     def _follow(self, cause: str) -> End | None:
         """Carry out orders until the next step may be trained, or the learner has ended."""
@@ -115,9 +132,7 @@ class Follower:
                     return None
                 case Over():
                     self.status = last.status
-                    if last.kind in ("finished", "run over"):
-                        report_state(OVER)
-                    return End(last.ok, last.reason, last.kind)
+                    return last.end
                 case ReportProgress():
                     self._send(self._executor.progress())
 
@@ -125,7 +140,7 @@ class Follower:
         """Report to this node's launcher, which may not be that of rank 0."""
         if time.monotonic() >= self._active_s + ACTIVITY_EVERY_S:
             self._active_s = time.monotonic()
-            report_activity(merged=self.status.has_merged)
+            self._activity.report(was_merged=self.status.has_merged)
 
     def _first_leases(self) -> tuple[Answers, int]:
         with self._sharing_errors():
@@ -150,7 +165,7 @@ class Follower:
         try:
             yield
         except LinkLostError as error:
-            raise RunError(f"rank 0 of this learner ended; {RESTART_RANKS}") from error
+            raise RankError(f"rank 0 of this learner ended; {RESTART_RANKS}") from error
         except Exception as error:
             self._send(Failed.of(error))
             raise

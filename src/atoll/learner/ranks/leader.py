@@ -13,7 +13,7 @@ import selectors
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from atoll.errors import RunError
+from atoll.errors import RankError, RunError
 from atoll.learner.action_executor import DONE, ActionExecutor, PendingCopy
 from atoll.learner.driver import Driver, Status
 from atoll.learner.join import JoinArguments, prepare, start_driver
@@ -21,11 +21,14 @@ from atoll.learner.machine.events import Captured, CaptureSeed, CopyOut, End, Mo
 from atoll.learner.process.connection import Connection
 from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.messages import (
+    LEAVE_WAIT_S,
+    LEFT_ALONE,
     RESTART_RANKS,
     Begin,
     EndCopies,
     Failed,
     FirstLeases,
+    Leaving,
     LinkLostError,
     NextStep,
     Over,
@@ -45,6 +48,7 @@ from atoll.learner.step_timers import Timers
 from atoll.learner.step_values import mean_loss
 from atoll.method.weight_decay import StepDecay
 from atoll.protocol.agent_pipe import AgentCost
+from atoll.protocol.reasons import Reason
 
 
 class RankGroup:
@@ -71,11 +75,17 @@ class RankGroup:
             with contextlib.suppress(LinkLostError):
                 link.send_frame(frame_of(own))
 
-    def answers(self) -> list[Any]:
-        """Return one answer per rank, in order. Raises the error of a rank that failed, RunError if one is gone."""
+    def answers(self, timeout_s: float | None = None) -> list[Any]:
+        """Return one answer per rank, in order.
+
+        Raises the error of a rank that failed, RankError if one is gone, and TimeoutError after `timeout_s` of silence.
+        """
         found: dict[int, Any] = {}
         while len(found) < len(self._links):
-            for key, _ in self._selector.select():
+            readable = self._selector.select(timeout_s)
+            if not readable and timeout_s is not None:
+                raise TimeoutError
+            for key, _ in readable:
                 found[key.data] = _answer(self._links[key.data - 1], key.data)
         return [found[rank] for rank in sorted(found)]
 
@@ -88,7 +98,7 @@ def _answer(link: RankSocket, rank: int) -> Any:
     try:
         [answer] = link.receive()
     except LinkLostError as error:
-        raise RunError(f"rank {rank} of this learner ended; {RESTART_RANKS}") from error
+        raise RankError(f"rank {rank} of this learner ended; {RESTART_RANKS}") from error
     if isinstance(answer, Failed):
         raise answer.error(f"rank {rank}")
     return answer
@@ -111,7 +121,7 @@ class GroupExecutor(ActionExecutor):
     def do(self, action: ModelAction) -> None:
         super().do(action)
         if isinstance(action, CaptureSeed | CopyOut):  # the agent reads the result at once
-            self._synchronize()
+            self.synchronize()
 
     @property
     def ready(self) -> int:
@@ -124,7 +134,7 @@ class GroupExecutor(ActionExecutor):
             self._orders.append(EndCopies(count))
             self._ready -= count
         if self._ready < 0:
-            self._synchronize()
+            self.synchronize()
         events = super().end(count)
         for event in events:
             if isinstance(event, Captured):
@@ -148,7 +158,8 @@ class GroupExecutor(ActionExecutor):
             self._replicas.add(rank, report.samples)
         self._ready = min(report.ready for report in reports)
 
-    def _synchronize(self) -> None:
+    def synchronize(self) -> None:
+        """Send the collected orders, and wait until all ranks have carried them out."""
         self.send_orders(ReportProgress())
         with self._timers.timed("ranks"):
             others = self._group.answers()
@@ -175,6 +186,7 @@ class Leader:
         driver = self._driver
         self.settings, self.timers, self.interrupt = driver.settings, driver.timers, driver.interrupt
         self.executor, self.data, self.report_hooks = driver.executor, driver.data, driver.report_hooks
+        self.termination = driver.termination
         self.data.ranks, self.data.has_one_process = roles[0].data_ranks, False
         self.data.send_first = lambda leases, identity: group.send(FirstLeases(leases, identity))
         self._executor.own.sampler.joined()
@@ -203,16 +215,31 @@ class Leader:
             self._release(end)
         return end
 
-    def close(self, error: BaseException | None) -> AgentCost | None:
+    def hand_over(self) -> End:
+        with self._sharing_errors():
+            try:
+                answers = self._group.answers(LEAVE_WAIT_S)
+            except TimeoutError:
+                raise RunError(LEFT_ALONE) from None
+            if not all(isinstance(answer, Leaving) for answer in answers):
+                raise RunError(LEFT_ALONE)
+            self._executor.synchronize()
+            end = self._driver.hand_over()
+            self._release(end)
+        return end
+
+    def close(self, reason: Reason) -> AgentCost | None:
         # The other ranks no longer take orders, so this one can save the model only if it holds all of it.
         self._driver.rescuer = self._executor.own if self.local.share.uploads_all else None
         with contextlib.closing(self._group), contextlib.closing(self._connections):
-            return self._driver.close(error)
+            return self._driver.close(reason)
 
     def _receive_steps(self, skipped: bool) -> list[Stepped]:
         with self.timers.timed("ranks"):
             steps: list[Stepped] = self._group.answers()
         for step in steps:
+            if not isinstance(step, Stepped):
+                raise RunError(LEFT_ALONE)
             if step.shutdown_timeout_s is not None:
                 self._driver.termination.request(step.shutdown_timeout_s)
             if step.skipped != skipped:
@@ -229,7 +256,7 @@ class Leader:
         if end is None:
             self._executor.send_orders(NextStep(self.status, self._driver.data.take_answers()))
         else:
-            self._executor.send_orders(Over(end.ok, end.kind, end.reason, self.status))
+            self._executor.send_orders(Over(end, self.status))
 
     @contextlib.contextmanager
     def _sharing_errors(self) -> Iterator[None]:

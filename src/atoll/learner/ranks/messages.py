@@ -19,10 +19,10 @@ import msgspec
 
 from atoll import errors
 from atoll.common.site_sockets import keep_alive
-from atoll.errors import AtollError, RunError
+from atoll.errors import AtollError, RankError
 from atoll.learner.data.leases import NO_ANSWERS, Answers
 from atoll.learner.driver import Status
-from atoll.learner.machine.events import ApplyUpdate, Capture, CaptureSeed, CopyOut, Revert
+from atoll.learner.machine.events import ApplyUpdate, Capture, CaptureSeed, CopyOut, End, Revert
 from atoll.learner.machine.shared_files import FeedState
 from atoll.learner.ranks.routes import Route
 from atoll.learner.ranks.union import Holding, Role
@@ -31,6 +31,9 @@ from atoll.protocol.validation import WireError
 
 ORDER_BYTES_MAX = 128 * 1024 * 1024
 RESTART_RANKS = "restart all of the learner's ranks (`atoll run` does this automatically)"
+LEAVE_WAIT_S = 120.0
+"""Seconds that a leaving rank waits for the others. They may be saving, or stuck in a collective without it."""
+LEFT_ALONE = "only some ranks of this learner have ended its job; let all ranks leave after the same step"
 _LENGTH = struct.Struct("<I")
 
 
@@ -73,12 +76,14 @@ class FirstLeases(RankMessage, frozen=True):
 
 
 class Over(RankMessage, frozen=True):
-    """The learner has ended. Fields as in learner.machine.events.End."""
+    """The learner has ended."""
 
-    ok: bool
-    kind: str
-    reason: str
+    end: End
     status: Status
+
+
+class Leaving(RankMessage, frozen=True):
+    """A rank ends its job as planned, and makes no further step."""
 
 
 class Failed(RankMessage, frozen=True):
@@ -100,7 +105,7 @@ class Failed(RankMessage, frozen=True):
     def error(self, who: str) -> AtollError:
         """Return the exception to raise. who: where it happened."""
         kind = self.NAMES.get(self.kind)
-        return RunError(f"{who} of this learner failed ({self.text})") if kind is None else kind(self.text)
+        return RankError(f"{who} of this learner failed ({self.text})") if kind is None else kind(self.text)
 
 
 class RankHello(RankMessage, frozen=True):
@@ -179,6 +184,7 @@ _KINDS = Kinds(
     NextStep,
     FirstLeases,
     Over,
+    Leaving,
     Failed,
     RankHello,
     Stepped,

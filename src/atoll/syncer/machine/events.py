@@ -198,6 +198,13 @@ class SiteLockedOut:
 
 
 @dataclass(frozen=True, slots=True)
+class StopConfirmed:
+    """A launcher has confirmed that the script of this session has stopped early on purpose."""
+
+    session: SessionId
+
+
+@dataclass(frozen=True, slots=True)
 class StopRequested:
     """`atoll stop`: end the run early but cleanly, with the slot in progress as the last."""
 
@@ -241,6 +248,7 @@ SyncerEvent = (
     | ShardBack
     | Wake
     | SiteLockedOut
+    | StopConfirmed
     | StopRequested
     | PauseRequested
     | SettingsRequested

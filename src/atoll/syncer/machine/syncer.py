@@ -63,6 +63,7 @@ from atoll.syncer.machine.events import (
     ShardLost,
     SiteLockedOut,
     Started,
+    StopConfirmed,
     StopRequested,
     StreamClosed,
     StreamOpened,
@@ -188,6 +189,8 @@ class Syncer:
                 self._screening.follow_settings()
             case SiteLockedOut():
                 self._lock_out(event)
+            case StopConfirmed():
+                self.roster.confirm_stop(event.session)
             case StopRequested():
                 self.finish.stop()
             case PauseRequested():
@@ -533,6 +536,8 @@ class Syncer:
         if not self._receive(member, message.counters, leaving=True):
             return
         member.timings = message.timings
+        if message.uploading and self.roster.ready() == [member]:
+            self.slots.progress.keep_last_steps(member)
         if message.uploading and (member.uploading or self._may_upload(member)):
             self.roster.end(member, message.reason, uploading=True)
         else:

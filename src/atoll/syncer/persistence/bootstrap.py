@@ -13,7 +13,7 @@ from pathlib import Path
 
 from atoll.common.bucket import Location
 from atoll.common.version import __version__
-from atoll.errors import CANNOT_START, AtollError, ConfigError, RunError
+from atoll.errors import AtollError, ConfigError, RunError
 from atoll.method.bands import matrices_of
 from atoll.protocol.config import STRETCH_MAX, Length, RunConfig, downloads_max_of
 from atoll.protocol.messages import Hello, Refuse
@@ -163,7 +163,7 @@ class Bootstrap:
         except BlockingIOError:
             raise
         except (AtollError, OSError) as error:
-            return Refuse("layout", f"{CANNOT_START}{error}")
+            return Refuse("start", f"the run cannot start: {error}")
         return Opened(config, layout, self._warnings(config, layout, length))
 
     def _warnings(self, config: RunConfig, layout: Layout, asked: Length) -> tuple[str, ...]:

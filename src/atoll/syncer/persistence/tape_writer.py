@@ -12,7 +12,9 @@ from collections import deque
 from collections.abc import Callable
 
 from atoll.common.bucket import MAYBE_EXPIRED
-from atoll.errors import STORE_FAILS, STORE_WORKS, RunError
+from atoll.errors import RunError
+from atoll.protocol.messages import Advice, AdviceKind
+from atoll.protocol.problems import Problem
 from atoll.storage.tape.files import Tape, encode_line
 from atoll.storage.tape.records import Record
 from atoll.syncer.open_files import reason_of
@@ -27,7 +29,7 @@ class TapeWriter:
     """Writes lines in order, and stores them in a thread. show: warns of the store, without using it."""
 
     def __init__(
-        self, tape: Tape, thread: MergeThread, show: Callable[[str], None], interval_s: float = FLUSH_INTERVAL_S
+        self, tape: Tape, thread: MergeThread, show: Callable[[Advice], None], interval_s: float = FLUSH_INTERVAL_S
     ) -> None:
         """interval_s: longest time for which a line that nobody waits for stays unstored."""
         self._interval_s = interval_s
@@ -41,6 +43,8 @@ class TapeWriter:
         self._has_error = False
         self._wanted = asyncio.Event()
         self._failing_since_s: float | None = None
+        self.problem: Problem | None = None
+        """The failure of the store, while it lasts. Unlike other problems, it cannot go on the tape."""
 
     def write(self, record: Record, *, sync: bool = False) -> None:
         """Append a line. sync: let `when_safe` wait for it."""
@@ -111,10 +115,12 @@ class TapeWriter:
     def _fail(self, reason: str) -> None:
         if self._failing_since_s is None:
             self._failing_since_s = time.monotonic()
-            text = f"{STORE_FAILS} ({reason}); learners keep training, but nothing is merged or saved"
+            cause = f"the run's store fails ({reason}); learners keep training, but nothing is merged or saved"
+            remedy = "merging resumes once you have repaired the store"
             if MAYBE_EXPIRED in reason:
-                text += ". On the syncer's machine only, press Ctrl-C, renew the credentials, and repeat the command"
-            self._show(text)
+                remedy = "on the syncer's machine only, press Ctrl-C, renew the credentials, and repeat the command"
+            self.problem = Problem(cause, remedy, is_blocking=True)
+            self._show(Advice(str(self.problem), AdviceKind.STORE_FAILS))
 
     async def _flush(self) -> bool:
         stall = asyncio.get_running_loop().call_later(STALL_S, self._fail, f"no answer for {STALL_S:.0f} s")
@@ -129,7 +135,8 @@ class TapeWriter:
         finally:
             stall.cancel()
         if self._failing_since_s is not None:
-            self._show(f"{STORE_WORKS} after {self.failing_s:.0f} s")
+            self.problem = None
+            self._show(Advice(f"the run's store works again after {self.failing_s:.0f} s", AdviceKind.STORE_WORKS))
         self._stored, self._failing_since_s, self._has_error = count, None, False
         for waiting in (self._held, self._commits):
             while waiting and waiting[0][0] <= count:
@@ -142,4 +149,4 @@ class TapeWriter:
         try:
             self.tape.close()
         except OSError as error:
-            self._show(f"the tape cannot be synced: {reason_of(error)}")
+            self._show(Advice(f"the tape cannot be synced: {reason_of(error)}"))

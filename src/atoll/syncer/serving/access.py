@@ -22,7 +22,7 @@ from atoll.storage.directory.site_tickets import EXPIRED, REVOKED, VALID, SiteTi
 
 OBSERVERS_CALLS = ("Observe", "Fetch", "Measure", "Status", "Follow")
 """The calls that a read-only ticket allows."""
-LIMITED_CALLS = (*OBSERVERS_CALLS, "Watch", "Evaluated")
+LIMITED_CALLS = (*OBSERVERS_CALLS, "Watch", "Evaluated", "ConfirmStop")
 LINGER_S = 60.0
 """Seconds for which a learner may transfer bytes after its control stream ended: it may notice that late."""
 LINGERING_MAX = 8192

@@ -23,9 +23,10 @@ import grpc
 from atoll.common.bucket import Location
 from atoll.common.open_files_limit import raise_limit
 from atoll.common.priority import yield_to_training
+from atoll.common.script_events import Ending, report_end
 from atoll.common.stdio import SafeCallbacks, ending_signals
 from atoll.common.version import __version__
-from atoll.errors import CANNOT_START, FencedError, RunError, SyncerGoneError
+from atoll.errors import CannotStartError, FencedError, RunError, SyncerGoneError
 from atoll.network.endpoint import Endpoint, close_port, open_port
 from atoll.network.route import HopError
 from atoll.protocol import channel as wire_channel
@@ -335,8 +336,10 @@ class _Stay:
         layout = make_layout(welcome.tensors, config.fragments, welcome.extra)
         try:
             check_memory(config, layout, shard=welcome.shard)
-        except RunError as error:  # the prefix keeps `atoll run` from restarting this shard
-            raise RunError(f"{CANNOT_START}{error}") from None
+        except RunError as error:
+            refusal = CannotStartError(f"the run cannot start: {error}")
+            report_end(Ending.CANNOT_START, refusal)
+            raise refusal from None
         rundir = self._files.lock(welcome.run_id, welcome.shard, welcome.term)
         served = self._served = ShardHost(
             welcome.run_id,

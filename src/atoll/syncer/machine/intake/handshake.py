@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from atoll.errors import OTHER_MODEL
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Hello, Refuse, SessionId, protocol_fault
 from atoll.protocol.model_settings import conflict
@@ -10,6 +9,7 @@ from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.lifecycle.finish import Finish
 from atoll.tensors.layout import Layout, fingerprint, first_difference
 
+OTHER_MODEL = "join with the model of the run, or start a new run if its first learner was wrong"
 OTHER_NAME = "choose another name, or after a crash wait for this one with JoinOptions(name_wait_s=60)"
 
 

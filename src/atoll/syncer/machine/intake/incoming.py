@@ -99,7 +99,9 @@ class IncomingContributions:
         if not weight_is_valid(message):
             return Reason(ReasonCode.INVALID_WEIGHT, f"{message.c_tokens} tokens in {message.c_steps} steps")
         slots = self._slots
-        if message.slot > slots.last:
+        # While nobody trains, slots for handed-over work come on top of the run's length.
+        may_add_slots = member.uploading and slots.reached < slots.last
+        if message.slot > slots.last and not may_add_slots:
             slot = slots.live.get(message.slot)
             if slot is None or slot.state != "final" or not message.final:
                 return Reason(ReasonCode.RUN_ENDING)

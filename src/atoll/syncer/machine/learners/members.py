@@ -315,11 +315,17 @@ class Roster:
 
     @property
     def scripts_ended(self) -> bool:
-        """Whether every learner has left because its script ended by itself, so that none is expected back.
+        """Whether every learner has stopped early on purpose, so that none is expected back.
 
         A restarted syncer does not remember how earlier sessions ended.
         """
         return not self._current and bool(self._ended) and set(self._ended.values()) == {ReasonCode.LEFT}
+
+    def confirm_stop(self, session: SessionId) -> None:
+        """Stop expecting a learner back, if this is its newest session, and that has ended without an error."""
+        is_newest = self.newest_generation(session.name) == session.generation
+        if is_newest and self._ended.get(session.name) is ReasonCode.STOPPING:
+            self._ended[session.name] = ReasonCode.LEFT
 
     def longest_away(self) -> Member:
         """Return the disconnected member with the oldest sign of life."""

@@ -237,7 +237,8 @@ class SlotEngine:
         self.live[number] = slot
         self.reached = number
         self._first_clock_ns = None
-        unmerged_slots = self.progress.reach(needed, self._step_ns()) - slot.stretch
+        trained_slots = self.progress.reach(needed, self._step_ns())
+        unmerged_slots = trained_slots - slot.stretch if needed else 0
         slot.progress = self.progress.done
         if unmerged_slots >= slot.stretch * self._config.fragments:
             self.merging.backlog.begin(number, unmerged_slots * self._config.slot_steps)
@@ -245,6 +246,8 @@ class SlotEngine:
             self.progress.report_outage(unmerged_slots * self._config.slot_steps, self._closed_progress)
         if self.progress.done >= 1:
             self.last = number
+        elif not needed:  # A slot without steps must not use up the run's slots.
+            self.last = max(self.last, self._config.slot_limit(number, self.progress.done, self.progress.length))
         self._ctx.write(
             QuorumLine(
                 now_ns,

@@ -38,6 +38,8 @@ class RunProgress:
         """From 0 to 1. Decreases only when the run is extended."""
         self.epochs = 0.0
         """Passes of the whole fleet over the data. Counted in every run, because scripts may loop over epochs."""
+        self._last_steps = 0
+        """Steps that learners made between their last slot and their exit, and that the clock does not include yet."""
         self._first_slot_ns = 0
         self._electing = False
 
@@ -89,6 +91,24 @@ class RunProgress:
         member.catching_up &= self._ctx.now_ns < member.returned_ns + self._config.heartbeat_interval_ns
         member.clock = rules.clock_after(member.clock, new_steps, run_steps=0 if member.catching_up else self.steps)
 
+    def keep_last_steps(self, member: Member) -> None:
+        """Note the steps of the last learner that trains, as it hands over its work. They will reach no quorum."""
+        unreported_steps = (member.account.received.steps - member.reported_steps) // member.stride
+        self._last_steps += max(0, member.clock - self.steps) + unreported_steps
+
+    def _count_last_steps(self) -> int:
+        """Return the length of a slot without a quorum, which is mostly 0.
+
+        A handover takes up to two rounds of such slots. If they counted as training, each job of a chain would shorten
+        the run. The last slot is left to the next job, which then saves the final model.
+        """
+        if self._config.locked:
+            return 1
+        slots = round(self._last_steps / self._config.slot_steps)
+        slots = min(slots, self._slots_left - 1)
+        self._last_steps -= slots * self._config.slot_steps
+        return slots
+
     def votes(self, members: Iterable[Member]) -> list[int]:
         """Return the clocks of those members that have trained enough for the open slot, in ascending order (R3)."""
         due = self.steps + self.stretch * self._config.slot_steps
@@ -109,7 +129,7 @@ class RunProgress:
         needed: size of the quorum; 0 in a pause. step_ns: duration of one step of the run, times the stretch.
         """
         config, votes = self._config, self.votes(self._roster.ready())
-        slots = self.stretch if needed else 1
+        slots = self.stretch if needed else self._count_last_steps()
         if 0 < needed <= len(votes) and not config.locked:
             slots = min((votes[-needed] - self.steps) // config.slot_steps, self._slots_left)
         self.steps += slots * config.slot_steps

@@ -1,0 +1,262 @@
+"""The events that a command reports to `atoll run`, above all how it has ended.
+
+Every rank appends JSON lines to one file, which the launcher removes before each start. The launcher decides by the
+types of these events, and only shows their texts.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+from dataclasses import dataclass
+from enum import Enum
+from pathlib import Path
+
+import msgspec
+
+EVENTS_FILE = "ATOLL_EVENTS_FILE"
+"""Environment variable with the path of the file."""
+NOT_ON_THE_TAPE = {"is_local": True}
+"""Pass this as `extra` of a logged warning that the syncer cannot repeat, so that the launcher always shows it."""
+
+
+class Ending(Enum):
+    """Why a learner has ended."""
+
+    RUN_OVER = "run over"
+    STOPPED = "stopped"
+    """The script has stopped training on purpose, as with early stopping."""
+    PLANNED = "planned"
+    """This job is done, as at its time limit, and another one will continue the run."""
+    PREEMPTED = "preempted"
+    SYNCER_ABSENT = "syncer absent"
+    SYNCER_ABSENT_AT_END = "syncer absent at end"
+    """The learner has trained to the end without its syncer, so the run may be over."""
+    FAILED = "failed"
+    MISTAKE = "mistake"
+    """A wrong option, a missing module, or another error that is usually in the script itself."""
+    REFUSED = "refused"
+    """The run will never accept this learner, for example because its model differs."""
+    CANNOT_START = "cannot start"
+    """The model does not fit the run's options, or the syncer's machine."""
+
+    @property
+    def is_voluntary(self) -> bool:
+        return self in (Ending.STOPPED, Ending.PLANNED)
+
+
+class Event(msgspec.Struct, frozen=True, tag=True):
+    """One line of the file."""
+
+
+class Joining(Event, frozen=True):
+    """The script has called `atoll.join`."""
+
+
+class Trained(Event, frozen=True):
+    """The learner has made its first step."""
+
+
+class Merged(Event, frozen=True):
+    """The syncer has merged work of this learner."""
+
+
+class Ended(Event, frozen=True):
+    """The learner has ended, or could not join."""
+
+    ending: Ending
+    error_type: str | None = None
+    error_text: str | None = None
+    session: tuple[str, int] | None = None
+    """After an early stop, the learner's name and generation."""
+
+
+class TrainsAlone(Event, frozen=True):
+    """An optimizer has stepped, perhaps outside the run. integrations/hook writes this line without importing Atoll."""
+
+    advice: str
+    """How the script could join."""
+
+
+class StageDone(Event, frozen=True):
+    """The command has completed a training that comes before the one of `--stage`."""
+
+    stage: int
+
+
+class Message(Event, frozen=True):
+    """A line for the launcher's console."""
+
+    text: str
+    is_local: bool = False
+    """Whether to show it even beside the syncer, whose tape has the run's other warnings."""
+
+
+_DECODER = msgspec.json.Decoder(Joining | Trained | Merged | Ended | TrainsAlone | StageDone | Message)
+
+
+@dataclass(slots=True)
+class StartRecord:
+    """The events of one start of a command, summed up over its ranks."""
+
+    has_joined: bool = False
+    has_trained: bool = False
+    was_merged: bool = False
+    ended: Ended | None = None
+    advice: str | None = None
+    stages_done: int = 0
+
+    @property
+    def ending(self) -> Ending | None:
+        return None if self.ended is None else self.ended.ending
+
+    @property
+    def is_run_over(self) -> bool:
+        return self.ending is Ending.RUN_OVER
+
+    def add(self, event: Event) -> None:
+        """Update the record with the next event."""
+        match event:
+            case Joining():
+                self.has_joined = True
+                if not self.is_run_over:
+                    self.ended = None  # A script may try again, for example with a smaller batch.
+            case Trained():
+                self.has_trained = True
+            case Merged():
+                self.was_merged = True
+            case Ended():
+                # The first rank's error is the cause of the later ones.
+                if self.ending is None or self.ending.is_voluntary:
+                    self.ended = event
+            case TrainsAlone():
+                self.advice = event.advice
+            case StageDone():
+                self.stages_done = max(self.stages_done, event.stage)
+
+
+class EventReader:
+    """Follows the events of one command."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._read_bytes = 0
+        self._record = StartRecord()
+        self._messages: list[Message] = []
+
+    def read(self) -> StartRecord:
+        """Return the record of the current start, including its newest events."""
+        for line in self._new_lines():
+            try:
+                event = _DECODER.decode(line)
+            except (msgspec.DecodeError, UnicodeDecodeError):
+                continue  # A full disk can tear a line.
+            self._record.add(event)
+            if isinstance(event, Message):
+                self._messages.append(event)
+        return self._record
+
+    def take_messages(self) -> list[Message]:
+        """Return the messages since the last call."""
+        self.read()
+        messages = self._messages
+        self._messages = []
+        return messages
+
+    def clear(self) -> None:
+        """Forget the previous start."""
+        with contextlib.suppress(OSError):
+            self.path.unlink()
+        self._read_bytes = 0
+        self._record = StartRecord()
+
+    def _new_lines(self) -> list[bytes]:
+        try:
+            with self.path.open("rb") as file:
+                file.seek(self._read_bytes)
+                lines = [line for line in file if line.endswith(b"\n")]
+        except OSError:
+            return []
+        self._read_bytes += sum(map(len, lines))
+        return lines
+
+
+def events_file_of(log: Path) -> Path:
+    """Return the events' file of the command that has this log."""
+    return log.with_suffix(".events").absolute()
+
+
+def own_events_file() -> Path | None:
+    """Return the file for this process's events; None unless `atoll run` has started it."""
+    path = os.environ.get(EVENTS_FILE)
+    return Path(path) if path else None
+
+
+def has_launcher() -> bool:
+    """Return whether `atoll run` has started this process."""
+    return own_events_file() is not None
+
+
+def own_record() -> StartRecord:
+    """Return what all processes of this command have reported since its start."""
+    path = own_events_file()
+    return StartRecord() if path is None else EventReader(path).read()
+
+
+def append_event(path: Path, event: Event) -> None:
+    """Append an event with a single write, so that the lines of several ranks do not mix."""
+    with contextlib.suppress(OSError), path.open("ab", buffering=0) as file:
+        file.write(msgspec.json.encode(event) + b"\n")
+
+
+def report_event(event: Event) -> None:
+    """Send an event to the launcher, if there is one."""
+    path = own_events_file()
+    if path is not None:
+        append_event(path, event)
+
+
+def report_end(ending: Ending, error: BaseException | None = None) -> None:
+    """Send the launcher the reason why this process stops training."""
+    if error is None:
+        report_event(Ended(ending))
+        return
+    kind = type(error)
+    error_type = f"{kind.__module__}.{kind.__name__}".removeprefix("builtins.")
+    report_event(Ended(ending, error_type, _one_line(str(error))))
+
+
+def report_line(text: str, *, is_local: bool = False) -> None:
+    """Send a line to the launcher's console."""
+    report_event(Message(_one_line(text), is_local))
+
+
+def report_warning(record: logging.LogRecord) -> bool:
+    """Pass a warning on to the launcher. As a log filter, this leaves the user's handlers alone."""
+    if record.levelno >= logging.WARNING:
+        report_line(record.getMessage(), is_local=getattr(record, "is_local", False))
+    return True
+
+
+class ActivityReporter:
+    """Shows the launcher that a learner does not hang, and when its first work is merged."""
+
+    def __init__(self) -> None:
+        self._was_merged = False
+
+    def report(self, *, was_merged: bool) -> None:
+        """Touch the file. Its time of change is the sign of life, so it does not grow with each step."""
+        path = own_events_file()
+        if path is None:
+            return
+        with contextlib.suppress(OSError):
+            os.utime(path)
+        if was_merged and not self._was_merged:
+            self._was_merged = True
+            report_event(Merged())
+
+
+def _one_line(text: str) -> str:
+    """Join the lines of a text, and replace bytes that JSON cannot hold, as in some file names."""
+    return " ".join(text.split()).encode(errors="replace").decode()

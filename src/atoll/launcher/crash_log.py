@@ -1,0 +1,72 @@
+"""Reads a command's output for crashes that it could not report, such as a syntax error or a killed rank."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from itertools import pairwise
+from pathlib import Path
+
+from atoll.common.script_events import Ending
+
+TAIL_BYTES = 262_144
+"""Enough for the tracebacks of eight ranks."""
+EXCEPTION = re.compile(r"(?:\[rank\d+\]: )?(?P<line>(?P<type>[\w.]*(?:Error|Exception)): .+)")
+"""The last line of a traceback."""
+MISTAKES = {
+    "atoll.errors.ConfigError", "SyntaxError", "IndentationError", "NameError", "AttributeError", "TypeError",
+    "ImportError", "ModuleNotFoundError",
+}  # fmt: skip
+ECHO = re.compile(r"subprocess\.CalledProcessError|atoll\.errors\.RankError|Connection (closed|reset) by peer")
+"""Errors that only repeat the failure of a child process or of another rank, without its cause."""
+KILLED_RANK = re.compile(r"traceback : Signal \d+ \((\w+)\)")
+"""How torchrun reports a rank that a signal has ended."""
+FILLER = re.compile(r"To enable traceback see|error_file: <N/A>")
+"""The last lines of torchrun, after the exit status of a rank."""
+
+
+def read_tail(log: Path, start_bytes: int, stop_bytes: int) -> list[str]:
+    """Return the last lines between two offsets of a log."""
+    start_bytes = max(start_bytes, stop_bytes - TAIL_BYTES)
+    try:
+        with log.open("rb") as file:
+            file.seek(start_bytes)
+            return file.read(max(0, stop_bytes - start_bytes)).decode(errors="replace").splitlines()
+    except OSError:
+        return []
+
+
+def last_error(lines: Sequence[str]) -> str:
+    """Return the line that best explains a failure to a person, or else the last line with a word."""
+    errors = []
+    for line in lines:
+        exception = EXCEPTION.match(line)
+        if exception is not None:
+            errors.append(exception["line"])
+        elif line.startswith("atoll: ") and not line.startswith("atoll: joined "):
+            errors.append(line.removeprefix("atoll: "))
+    causes = [line for line in errors if not ECHO.search(line)]
+    worded = [line.strip() for line in lines if any(map(str.isalnum, line)) and not FILLER.search(line)]
+    return (causes or errors or worded or [""])[-1]
+
+
+def ending_of_crash(lines: Sequence[str]) -> Ending:
+    """Classify a crash by the type of its last exception, or else by the signal that has killed a rank."""
+    exceptions = (EXCEPTION.match(line) for line in lines if not ECHO.search(line))
+    types = [exception["type"] for exception in exceptions if exception is not None]
+    if not types:
+        signals = KILLED_RANK.findall("\n".join(lines))
+        is_preempted = bool(signals) and signals[-1] in ("SIGTERM", "SIGHUP")
+        return Ending.PREEMPTED if is_preempted else Ending.FAILED
+    if types[-1].endswith(".SignalException"):  # torchrun itself was terminated.
+        return Ending.PREEMPTED
+    return Ending.MISTAKE if types[-1] in MISTAKES else Ending.FAILED
+
+
+def has_traceback(lines: Sequence[str]) -> bool:
+    """Return whether a script has printed a traceback. Those of destructors and background threads do not count."""
+    for before, line in pairwise(["", *lines]):
+        is_harmless = "Exception ignored" in before or "Exception in thread" in before
+        if "Traceback (most recent call last)" in line and not is_harmless:
+            return True
+    return False

@@ -1,0 +1,105 @@
+"""Decides what follows the end of a script: a restart, giving up, or leaving. Pure.
+
+Exit status 0 proves little, because programs and shell pipelines swallow errors. A script has ended well only if its
+learner has reported that too (common/script_events.py).
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import NamedTuple
+
+from atoll.common.script_events import Ending
+
+FAILURES_MAX = 3
+"""Starts in a row without a merge after which a script is given up."""
+EXCUSED = (Ending.PREEMPTED, Ending.SYNCER_ABSENT, Ending.SYNCER_ABSENT_AT_END)
+"""Endings that are not the script's fault. SIGKILL is none of them, because running out of memory looks the same."""
+
+
+class Action(Enum):
+    """What the launcher does about a script that has ended."""
+
+    RESTART = auto()
+    GIVE_UP = auto()
+    """Report a failure. The run waits for this learner, unless it is over."""
+    LEAVE = auto()
+    """Report success. The run waits for the next job, unless it is over."""
+    STOP_RUN = auto()
+    """Report success, and confirm the early stop to the syncer. The run ends once all its learners have stopped."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ScriptExit:
+    """The facts about one end of a script."""
+
+    status: int
+    reported: Ending | None = None
+    """How its learner has ended, by its own report."""
+    observed: Ending | None = None
+    """The fault that a signal, a traceback or a lost node points to."""
+    has_joined: bool = True
+    has_trained: bool = True
+    """Whether it has made a step, in this start or an earlier one."""
+    was_merged: bool = False
+    earlier_failures: int = 0
+    """Starts in a row that have brought no merge."""
+    may_be_excused: bool = True
+    """False once starts without a merge have taken so long that even preemptions count."""
+    has_local_syncer: bool = False
+
+
+class Decision(NamedTuple):
+    """The action, the ending that calls for it, and the new number of failures in a row."""
+
+    action: Action
+    ending: Ending
+    failures: int = 0
+
+
+def decide(facts: ScriptExit) -> Decision:
+    """Return what to do after a script has ended."""
+    ending = _true_ending(facts)
+    match ending:
+        case Ending.RUN_OVER if facts.status != 0:
+            return Decision(Action.GIVE_UP, ending)
+        case Ending.RUN_OVER | Ending.PLANNED:
+            return Decision(Action.LEAVE, ending)
+        case Ending.STOPPED:
+            return Decision(Action.STOP_RUN, ending)
+        case Ending.REFUSED | Ending.CANNOT_START:
+            return Decision(Action.GIVE_UP, ending)
+        case Ending.MISTAKE if not facts.has_trained:  # Later, a single bad batch may cause the same errors.
+            return Decision(Action.GIVE_UP, ending)
+        case Ending.SYNCER_ABSENT_AT_END if not facts.has_local_syncer:  # A local one comes back, and needs learners.
+            return Decision(Action.GIVE_UP, ending)
+    failures = _count_failures(facts, ending)
+    if failures >= FAILURES_MAX:
+        return Decision(Action.GIVE_UP, ending, failures)
+    return Decision(Action.RESTART, ending, failures)
+
+
+def _true_ending(facts: ScriptExit) -> Ending:
+    """Combine the learner's report with what the launcher has seen."""
+    if facts.status == 0 and not facts.has_joined:
+        return Ending.PLANNED  # The launcher explains how to join.
+    if facts.reported is None or facts.reported is Ending.FAILED:
+        return facts.observed or Ending.FAILED
+    if not facts.reported.is_voluntary:
+        return facts.reported
+    if facts.status != 0:
+        return facts.observed or Ending.FAILED
+    if facts.reported is Ending.PLANNED:
+        return Ending.PLANNED
+    if not facts.has_trained:
+        return Ending.MISTAKE
+    return facts.observed or Ending.STOPPED
+
+
+def _count_failures(facts: ScriptExit, ending: Ending) -> int:
+    if facts.was_merged:
+        return 0
+    if ending in EXCUSED and facts.may_be_excused:
+        return facts.earlier_failures
+    return facts.earlier_failures + 1

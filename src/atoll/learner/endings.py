@@ -1,0 +1,88 @@
+"""Classifies how a learner ends, for the launcher and for the syncer."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Iterator
+
+from atoll import errors
+from atoll.common.script_events import Ending, report_end
+from atoll.learner.machine.events import End, EndKind
+from atoll.learner.process.signals import EXIT_TERMINATED
+from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.protocol.validation import one_line
+
+ERROR_ENDINGS: dict[type[BaseException], Ending] = {
+    errors.RunOverError: Ending.RUN_OVER,
+    errors.CannotStartError: Ending.CANNOT_START,
+    errors.RefusedError: Ending.REFUSED,
+    errors.OptimizerError: Ending.REFUSED,
+    errors.DataKindError: Ending.REFUSED,
+    errors.SyncerGoneError: Ending.SYNCER_ABSENT,
+    errors.ConfigError: Ending.MISTAKE,
+}
+SESSION_ENDINGS = {
+    EndKind.FINISHED: Ending.RUN_OVER,
+    EndKind.RUN_OVER: Ending.RUN_OVER,
+    EndKind.LEFT: Ending.PLANNED,
+    EndKind.TERMINATED: Ending.PREEMPTED,
+    EndKind.EVICTED: Ending.FAILED,
+    EndKind.LOCKED_OUT: Ending.REFUSED,
+    EndKind.REFUSED: Ending.REFUSED,
+    EndKind.SYNCER_LOST: Ending.SYNCER_ABSENT,
+}
+SESSION_ERRORS = {
+    EndKind.EVICTED: errors.EvictedError,
+    EndKind.LOCKED_OUT: errors.EvictedError,
+    EndKind.REFUSED: errors.DataKindError,
+    EndKind.SYNCER_LOST: errors.SyncerLostError,
+}
+"""The error that `step` raises for each way in which a session fails."""
+
+
+def ending_of_error(error: BaseException) -> Ending:
+    """Return the ending of a learner whose `join` or training loop has raised this exception."""
+    if isinstance(error, SystemExit) and error.code == EXIT_TERMINATED:
+        return Ending.PREEMPTED
+    return ERROR_ENDINGS.get(type(error), Ending.FAILED)
+
+
+def ending_of_session(end: End) -> Ending:
+    """Return the ending of a learner whose state machine has ended."""
+    if end.kind is EndKind.SYNCER_LOST and end.is_at_end:
+        return Ending.SYNCER_ABSENT_AT_END
+    return SESSION_ENDINGS[end.kind]
+
+
+def is_clean_exit(error: BaseException | None) -> bool:
+    """Return whether an exception is `sys.exit(0)`."""
+    return isinstance(error, SystemExit) and not error.code
+
+
+def reason_of_error(error: BaseException) -> Reason:
+    """Return the reason for the tape. Of a foreign exception it has only the type, because the text may be private."""
+    if isinstance(error, KeyboardInterrupt):
+        return Reason(ReasonCode.INTERRUPTED)
+    if isinstance(error, errors.OptimizerError):
+        return Reason(ReasonCode.FAILED, one_line(str(error)))
+    if isinstance(error, errors.DivergedError):
+        return Reason(ReasonCode.DIVERGED, one_line(str(error)))
+    return Reason(ReasonCode.FAILED, type(error).__name__)
+
+
+def reason_of_stop(*, is_certain: bool) -> Reason:
+    """Return the reason for the tape after a script has stopped training without an error."""
+    if hasattr(sys, "ps1"):  # In a notebook, the user may join again much later, so the run must wait.
+        return Reason(ReasonCode.INTERRUPTED)
+    return Reason(ReasonCode.LEFT if is_certain else ReasonCode.STOPPING)
+
+
+@contextlib.contextmanager
+def report_failed_join() -> Iterator[None]:
+    """Send an exception of this block to the launcher, because the script may swallow it."""
+    try:
+        yield
+    except BaseException as error:
+        report_end(ending_of_error(error), error)
+        raise

@@ -1,0 +1,80 @@
+"""How a script's end affects its run, with real processes: only early stopping ends it before its last slot (R31)."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from atoll.monitor.reader import fold_run
+from atoll.protocol.reasons import ReasonCode
+from atoll.storage.tape.files import read_tape
+from atoll.storage.tape.records import SessionEndLine
+from tests.launcher.looking import FAST
+from tests.tapes import audit
+from tests.waiting import wait_for
+
+SCRIPT = str(Path(__file__).parents[1] / "scripts/endings.py")
+RUN = ("--run", "run", "--listen", "127.0.0.1:0", *FAST)
+
+
+def session_ends(run: Path) -> list[SessionEndLine]:
+    records = (entry.record for entry in read_tape(run / "tape"))
+    return [record for record in records if isinstance(record, SessionEndLine)]
+
+
+@pytest.mark.parametrize(
+    "way", ["exit 1", "close and exit 1", "caught by the caller", "caught from Atoll", "caught and printed", "vanish"]
+)
+def test_an_error__restarts_the_script__even_if_it_is_swallowed(start_atoll, tmp_path: Path, way: str) -> None:
+    process = start_atoll("run", *RUN, "--steps", "40", SCRIPT, way)
+    out = process.communicate()[0]
+    assert process.returncode == 0, out
+    assert "restarting it" in out
+    assert session_ends(tmp_path / "run")[0].reason.code != ReasonCode.LEFT, "a slow restart would come too late"
+    assert fold_run(tmp_path / "run").progress == 1
+
+
+@pytest.mark.parametrize("way", ["break", "return 0"])
+def test_early_stopping__ends_the_run(start_atoll, tmp_path: Path, way: str) -> None:
+    process = start_atoll("run", *RUN, "--steps", "400", SCRIPT, way)
+    out = process.communicate()[0]
+    assert process.returncode == 0, out
+    view = fold_run(tmp_path / "run")
+    assert (view.phase, view.stopped) == ("over", True)
+
+
+def test_a_chain_of_jobs__loses_no_work__and_trains_the_whole_length(start_atoll, tmp_path: Path) -> None:
+    run = tmp_path / "run"
+    for way in ("leave", "exit 0", "exit 0 in with", "complete"):
+        (tmp_path / "started-l1").unlink(missing_ok=True)
+        process = start_atoll("run", *RUN, "--steps", "60", "--keep-contributions", SCRIPT, way)
+        out = process.communicate()[0]
+        assert process.returncode == 0, out
+        assert fold_run(run).phase == ("over" if way == "complete" else "paused"), out
+    assert [sum(end.lost) for end in session_ends(run)] == [0, 0, 0, 0]
+    assert fold_run(run).steps >= 60
+    audit(run)
+
+
+def test_without_a_launcher__only_a_certain_stop_counts(start_atoll, start_python, tmp_path: Path) -> None:
+    expected = {
+        "exit 1": ReasonCode.JOB_ENDED,
+        "return 1": ReasonCode.STOPPING,
+        "caught by the caller": ReasonCode.FAILED,
+        "caught and closed": ReasonCode.FAILED,
+        "break": ReasonCode.LEFT,
+        "close": ReasonCode.LEFT,
+    }
+    run = tmp_path / "run"
+    syncer = start_atoll("syncer", *RUN, "--steps", "4000")
+    wait_for((run / "ticket").exists, "the ticket", of=syncer)
+    for way in expected:
+        start_python(SCRIPT, way, ATOLL_JOIN=str(run), ATOLL_NAME=way.replace(" ", "-")).communicate()
+
+    def reasons() -> dict[str, ReasonCode]:
+        history = fold_run(run).history
+        return {way: history.reason_of(way.replace(" ", "-")).code for way in expected}
+
+    wait_for(lambda: len(fold_run(run).sessions) == len(expected) and not fold_run(run).ready(), "all ends", of=syncer)
+    assert reasons() == expected

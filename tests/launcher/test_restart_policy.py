@@ -1,0 +1,150 @@
+"""What follows the end of a script: the decision as a table, and the facts that it rests on."""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from atoll.common import script_events
+from atoll.common.script_events import Ended, Ending, EventReader, Joining, append_event
+from atoll.launcher.child import Child
+from atoll.launcher.crash_log import has_traceback
+from atoll.launcher.restart_policy import Action, ScriptExit, decide
+from atoll.launcher.script import LastOutput, Script
+from atoll.learner.endings import ending_of_error
+from atoll.learner.process.connection import _error_of
+from atoll.protocol.messages import Refuse
+
+TABLE = [
+    # exit status, the learner's report, other facts, action
+    (0, Ending.RUN_OVER, {}, Action.LEAVE),
+    (1, Ending.RUN_OVER, {}, Action.GIVE_UP),
+    (0, Ending.PLANNED, {}, Action.LEAVE),
+    (1, Ending.PLANNED, {}, Action.RESTART),
+    (0, Ending.STOPPED, {}, Action.STOP_RUN),
+    (1, Ending.STOPPED, {}, Action.RESTART),
+    (0, Ending.STOPPED, {"observed": Ending.FAILED}, Action.RESTART),
+    (0, Ending.STOPPED, {"has_trained": False}, Action.GIVE_UP),
+    (0, Ending.FAILED, {}, Action.RESTART),
+    (0, Ending.PREEMPTED, {}, Action.RESTART),
+    (0, None, {}, Action.RESTART),
+    (0, None, {"has_joined": False}, Action.LEAVE),
+    (0, Ending.REFUSED, {}, Action.GIVE_UP),
+    (1, Ending.REFUSED, {"was_merged": True}, Action.GIVE_UP),
+    (1, Ending.CANNOT_START, {}, Action.GIVE_UP),
+    (1, Ending.MISTAKE, {"has_trained": False}, Action.GIVE_UP),
+    (1, Ending.MISTAKE, {}, Action.RESTART),
+    (1, None, {"observed": Ending.MISTAKE, "has_trained": False}, Action.GIVE_UP),
+    (1, Ending.FAILED, {"earlier_failures": 1}, Action.RESTART),
+    (1, Ending.FAILED, {"earlier_failures": 2}, Action.GIVE_UP),
+    (1, Ending.FAILED, {"earlier_failures": 2, "was_merged": True}, Action.RESTART),
+    (1, Ending.FAILED, {"earlier_failures": 2, "observed": Ending.PREEMPTED}, Action.RESTART),
+    (143, Ending.PREEMPTED, {"earlier_failures": 2}, Action.RESTART),
+    (143, Ending.PREEMPTED, {"earlier_failures": 2, "may_be_excused": False}, Action.GIVE_UP),
+    (1, Ending.SYNCER_ABSENT, {"earlier_failures": 2}, Action.RESTART),
+    (1, Ending.SYNCER_ABSENT_AT_END, {}, Action.GIVE_UP),
+    (1, Ending.SYNCER_ABSENT_AT_END, {"has_local_syncer": True}, Action.RESTART),
+]
+
+
+@pytest.mark.parametrize(("status", "reported", "facts", "action"), TABLE)
+def test_decision(status: int, reported: Ending | None, facts: dict, action: Action) -> None:
+    assert decide(ScriptExit(status=status, reported=reported, **facts)).action is action
+
+
+@given(
+    st.builds(
+        ScriptExit,
+        status=st.sampled_from([0, 1, 137]),
+        reported=st.none() | st.sampled_from(Ending),
+        observed=st.sampled_from([None, Ending.FAILED, Ending.MISTAKE, Ending.PREEMPTED]),
+        has_trained=st.booleans(),
+    )
+)
+def test_success__needs_both_status_0_and_a_good_report(facts: ScriptExit) -> None:
+    if decide(facts).action in (Action.LEAVE, Action.STOP_RUN):
+        assert facts.status == 0
+        assert facts.reported in (Ending.RUN_OVER, Ending.PLANNED, Ending.STOPPED)
+
+
+def crashed_script(folder: Path, output: str, *, has_trained: bool = False) -> Script:
+    child = Child(name="l1", command=["sh", "-c", f"echo '{output}'; exit 1"], log=folder / "log", environ=os.environ)
+    script = Script(child=child, trained=has_trained)
+    script.start()
+    assert child.wait(time.monotonic() + 10)
+    return script
+
+
+def restarts_of_ten(script: Script) -> int:
+    return sum(script.judge_exit(has_local_syncer=False).action is Action.RESTART for _ in range(10))
+
+
+@pytest.mark.parametrize(
+    ("output", "has_trained", "restarts"),
+    [
+        ("TypeError: no", True, 2),
+        ("TypeError: no", False, 0),
+        ("[rank1]: NameError: no", False, 0),
+        ("torch.OutOfMemoryError: CUDA out of memory", True, 2),
+        ("torch.distributed.elastic.multiprocessing.api.SignalException: got signal: 15", False, 10),
+        ("  traceback : Signal 9 (SIGKILL) received by PID 7", False, 2),
+        ("  traceback : Signal 15 (SIGTERM) received by PID 7", False, 10),
+        ("ValueError: install the same version on both; join with the model of the run", False, 2),
+    ],
+)
+def test_a_foreign_crash__is_judged_by_its_type(tmp_path: Path, output: str, has_trained: bool, restarts: int) -> None:
+    script = crashed_script(tmp_path, output, has_trained=has_trained)
+    assert restarts_of_ten(script) == restarts
+    assert ("Signal 9" in output) == (script.how_it_ended() == "a rank was killed by SIGKILL")
+
+
+@pytest.mark.parametrize(
+    ("kind", "restarts"), [("start", 0), ("layout", 0), ("protocol", 0), ("ticket", 0), ("name", 2)]
+)
+def test_a_refusal__is_judged_by_its_kind__whatever_its_words(tmp_path: Path, kind: str, restarts: int) -> None:
+    script = crashed_script(tmp_path, "")
+    error = _error_of(Refuse(kind, "no"), "a:1")
+    append_event(script.child.events.path, Ended(ending_of_error(error)))
+    assert restarts_of_ten(script) == restarts
+
+
+@pytest.mark.parametrize(
+    ("events", "ending"),
+    [
+        ([Ended(Ending.STOPPED), Ended(Ending.FAILED), Ended(Ending.STOPPED)], Ending.FAILED),
+        ([Ended(Ending.FAILED), Ended(Ending.PREEMPTED)], Ending.FAILED),
+        ([Ended(Ending.FAILED), Joining(), Ended(Ending.RUN_OVER), Joining()], Ending.RUN_OVER),
+    ],
+)
+def test_the_ending_of_several_ranks_and_attempts(tmp_path: Path, events: list, ending: Ending) -> None:
+    path = tmp_path / "events"
+    path.write_bytes(b'{"type": "End\xff\n')
+    for event in events:
+        append_event(path, event)
+    assert EventReader(path).read().ending is ending
+
+
+def test_an_error_with_an_undecodable_file_name__is_reported(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv(script_events.EVENTS_FILE, str(tmp_path / "events"))
+    script_events.report_end(Ending.FAILED, OSError("bad \udcff\nname"))
+    assert script_events.own_record().ended == Ended(Ending.FAILED, "OSError", "bad ? name")
+
+
+def test_only_a_traceback_between_the_last_step_and_the_end__counts_as_a_swallowed_error() -> None:
+    output = LastOutput()
+    for log_bytes, stepped_ns, has_ended in [
+        (10, 1, False),
+        (20, 2, False),
+        (30, 2, False),
+        (40, 3, True),
+        (50, 3, True),
+    ]:
+        output.update(log_bytes, stepped_ns, has_ended=has_ended)
+    assert (output.start_bytes, output.stop_bytes) == (10, 40)
+    assert has_traceback(["Traceback (most recent call last):"])
+    assert not has_traceback(["Exception ignored in: <function __del__>", "Traceback (most recent call last):"])
