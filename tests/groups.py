@@ -7,6 +7,7 @@ GROUPS = {
     "clusters": ("clusters/", "launcher/test_bucket.py", "launcher/test_failing_store.py"),
     "programs": ("integrations/test_torchtitan.py", "integrations/test_accelerate.py", "integrations/test_restarts.py"),
     "contract": ("integrations/test_contract.py",),
+    "jobs": ("integrations/test_jobs.py",),
     "large": ("integrations/test_large_programs.py",),
     "trainers": ("integrations/",),
     "devices": ("devices/", "cases/", "examples/"),

@@ -248,8 +248,8 @@ class Run:
         must([x["i"] for x in self.lines] == list(range(len(self.lines))), "lines of the tape are missing")
         self.run, self.set = self.lines[0], self.lines[0]["settings"]
         must(
-            self.run["kind"] == "runline" and self.heads[-1]["schema"] == 13,
-            "the tape does not begin a run, in schema 13",
+            self.run["kind"] == "runline" and self.heads[-1]["schema"] == 14,
+            "the tape does not begin a run, in schema 14",
         )
         self.P, self.s = self.set["fragments"], self.set["interval"] // self.set["fragments"]
         self.trained = self.run["fragment_sizes"]

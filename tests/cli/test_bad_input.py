@@ -11,9 +11,6 @@ from pathlib import Path
 import pytest
 
 from atoll.cli.main import main
-from atoll.cli.syncer import SyncerCommand, console_for, syncer_options_of
-from atoll.syncer.options import SyncerOptions
-from atoll.syncer.persistence.bootstrap import Bootstrap
 
 
 @pytest.fixture
@@ -117,15 +114,6 @@ def test_syncer__a_continued_run_keeps_its_settings(here, capsys):
         told = refused(capsys, "syncer", "--run", "run", option, value)
         assert f"{option[2:]}={value} differs from" in told
     assert "outer_lr=nan" in refused(capsys, "syncer", "--run", "run", "--outer-lr", "nan")
-
-
-def test_syncer__before_any_learner_joined__keeps_the_recipes_batch_of_the_last_one(here) -> None:
-    def options_of(**given: str) -> SyncerOptions:
-        command = SyncerCommand(run=here / "run", listen="127.0.0.1:0", **given)
-        return syncer_options_of(command, console_for(command), None, print)
-
-    Bootstrap(options_of(recipe_batch_tokens="4M")).open_directory()
-    assert options_of().config.recipe_batch_tokens == 4_000_000
 
 
 def test_unknown_commands(capsys):

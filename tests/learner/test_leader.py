@@ -23,9 +23,11 @@ from atoll.learner.ranks.follower import Follower
 from atoll.learner.ranks.leader import Leader
 from atoll.learner.ranks.messages import RankSocket
 from atoll.learner.ranks.rendezvous import Connections
+from atoll.protocol.reasons import Reason, ReasonCode
 from tests.end_to_end.conftest import start  # noqa: F401  (a fixture)
 from tests.end_to_end.test_real_run import address_of
 from tests.tapes import tape_lines
+from tests.waiting import wait_for
 
 RANKS, MACHINE_RANKS = 12, 2
 Change = Callable[[int, nn.ParameterList], Any]
@@ -61,6 +63,7 @@ def train(
     change: Change,
     weight: Callable[[], torch.Tensor] = lambda: torch.zeros(64),
     connections: dict[int, Connections] | None = None,
+    leaves: Callable[[int, int], bool] = lambda rank, steps: False,
 ) -> list[Any]:
     """Train to the end of the run. Returns for each rank its error, or its model and the frames that each step sent."""
     gathered, barrier = [b""] * RANKS, threading.Barrier(RANKS)
@@ -85,10 +88,12 @@ def train(
                 before = Traffic.frames[link]
                 end = rank.step(1, 1.0, False, {})
                 frames.append(Traffic.frames[link] - before)
+                if leaves(number, len(frames)):
+                    end = rank.hand_over()
         except (ConfigError, RunError) as error:
             return error
         finally:
-            rank.close(None)
+            rank.close(Reason(ReasonCode.LEFT))
         return torch.stack([torch.empty(each.shape).copy_(each) for each in model]), frames
 
     with ThreadPoolExecutor(RANKS) as pool:
@@ -106,6 +111,24 @@ def test_step__costs_one_message_each_way__and_rounding_is_no_drift(address: str
         assert set(frames[:-1]) == {1}
         assert torch.equal(values, results[0][0])
     assert sum(bool(line["merged"]) for line in tape_lines(tmp_path / "run", "slotline")) >= 4
+
+
+def add_a_little(rank: int, model: nn.ParameterList) -> None:
+    for weight in model:
+        weight.add_(0.01)
+
+
+def test_ranks_that_leave_together__upload_all_their_work(address: str, tmp_path) -> None:
+    train(address, add_a_little, leaves=lambda rank, steps: steps == 7)
+    wait_for(lambda: tape_lines(tmp_path / "run", "sessionendline"), "the last merge")
+    [end] = tape_lines(tmp_path / "run", "sessionendline")
+    assert (end["reason"][0], end["steps"], end["lost"]) == ("job_ended", 7, [0] * 4)
+
+
+@pytest.mark.parametrize("leaver", [0, 5])
+def test_a_rank_that_leaves_alone__ends_all_with_an_error(address: str, leaver: int) -> None:
+    results = train(address, add_a_little, leaves=lambda rank, steps: rank == leaver)
+    assert all("only some ranks" in str(result) for result in results)
 
 
 @pytest.mark.parametrize("bits", [16, 4])

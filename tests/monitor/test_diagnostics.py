@@ -21,6 +21,7 @@ from atoll.storage.tape.records import (
     GrantLine,
     NoticeLine,
     OutcomeLine,
+    ProblemsLine,
     Record,
     ReportLine,
     SeedLine,
@@ -212,7 +213,9 @@ def before_version_0(lines: list[Record]) -> list[Record]:
 
 def test_status__says_who_is_to_hand_in_version_0(tape: list[Record]) -> None:
     waiting = before_version_0(tape)
-    assert status(fold(waiting[:1])).headline == "Waiting for the model's first parameters: no learner is online."
+    assert status(fold(waiting[:1])).headline == (
+        "Waiting for the model's first parameters: no learner is online. Start a learner with the run's ticket."
+    )
     first = next(i for i, line in enumerate(waiting) if isinstance(line, GrantLine))
     assert status(fold(waiting[: first + 1])).headline == "Waiting for the model's first parameters from l0."
     assert status(fold(waiting)).headline == "Waiting for the model's first parameters from one of l0, l1, l2."
@@ -233,7 +236,8 @@ def test_status__of_a_seeder_that_hands_nothing_in_says_what_the_syncer_says(tap
             actions += core.handle(Received(stream, Heartbeat(0, False)), now_ns=second * S)
     lines = [action.record for action in actions if isinstance(action, Write)]
     notice = next(line for line in lines if isinstance(line, NoticeLine))
-    assert status(fold([*before_version_0(tape), notice])).headline == f"Waiting: {notice.text}."
+    problems = next(line for line in lines if isinstance(line, ProblemsLine))
+    assert status(fold([*before_version_0(tape), problems])).headline == f"Waiting: {notice.text}."
 
 
 def test_a_tape_that_does_not_grow__is_told_while_learners_are_ready(tape: list[Record], tmp_path: Path) -> None:

@@ -150,7 +150,7 @@ def test_wasted_work__is_said_until_the_learner_is_restarted() -> None:
     half = len(lines) // 2
     lines = [
         *lines[:half],
-        NoticeLine(lines[half].now_ns, "learners l0 and l2 differ in their frozen parameters", WASTED),
+        NoticeLine(lines[half].now_ns, "learners l0 and l2 differ in their frozen parameters", WASTED, ("l0", "l2")),
     ]
     data = page_data(fold(lines))
     assert (data["level"], data["verdict"]) == ("busy", "All 3 learners take part, but some work is wasted.")
@@ -249,7 +249,9 @@ def test_status__of_a_run_whose_syncer_was_killed__says_so_and_does_not_wait(
         assert main(["status", str(run_dir), *follow]) == 0
         said = " ".join(capsys.readouterr().out.split())
         assert "the syncer was killed, or its machine failed; `atoll export RUN" in said
-    assert saved(run_dir)[0]["verdict"] == "The run was interrupted. All 3 learners took part."
+    assert saved(run_dir)[0]["verdict"] == (
+        "The run was interrupted. All 3 learners took part. To continue the run, repeat its command with --run RUN."
+    )
 
 
 @pytest.mark.parametrize("command", ["dashboard", "status"])

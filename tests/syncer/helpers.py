@@ -6,6 +6,7 @@ from typing import Any
 
 from atoll.common.state_machine import Wake
 from atoll.protocol.config import RunConfig
+from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS
 from atoll.protocol.messages import (
     PROTOCOL_VERSION,
     Announce,
@@ -52,6 +53,7 @@ class Bench:
 
     def __init__(self, *, auto: bool = True, fragments: int = 2, interval: int = 4, steps: int = 40, **kw: Any) -> None:
         kw.setdefault("learners", 1)
+        has_init = kw.pop("has_init", True)
         limits = {name: kw.pop(name) for name in ("learners_max", "memory_bytes", "shards", "join") if name in kw}
         self.shards = limits.get("shards", 1)
         self.config = RunConfig(run_id="r", steps=steps, fragments=fragments, interval=interval, **kw)
@@ -63,7 +65,7 @@ class Bench:
         self.sessions: dict[str, SessionId] = {}
         self.sent: dict[int, list[Any]] = {}
         self.actions: list[Any] = []
-        self.feed(Started(1, has_init=True))
+        self.feed(Started(1, has_init=has_init))
 
     def answer(self, event: Any) -> None:
         """Every shard says the same."""
@@ -105,6 +107,8 @@ class Bench:
             kw.get("generation", 0),
             kw.get("fingerprint", self.layout.fingerprint),
             kw.get("tensors", self.layout.tensors()),
+            kw.get("extra", ""),
+            weights=kw.get("weights", UNKNOWN_WEIGHTS),
         )
         self.feed(StreamOpened(stream, hello))
         answer = self.sent[stream][0]

@@ -356,6 +356,7 @@ class AgentDriver:
             bytes_s=setup.bytes_s,
             length=setup.length,
             recipe=setup.recipe,
+            weights=setup.weights,
             resume_only=self._machine is not None and self._machine.leaving,
         )
 

@@ -156,6 +156,6 @@ def remember(run_dir: Location, console: Console, init: Path | None) -> int:
         lines = entry.i + (not isinstance(entry.record, HeadLine))
         if entry.record is not None:
             console.view.feed(entry.record)
-    if init is not None and console.view.run is not None:
+    if init is not None and console.view.seeded:
         warn(f"the run continues with its own model; --init {init} is only for its start")
     return lines

@@ -23,7 +23,7 @@ from atoll.common.cores import usable_cores
 from atoll.common.memory_limits import GIB, free_memory, gib
 from atoll.common.options import argument, option
 from atoll.common.version import __version__
-from atoll.errors import AtollError, JoinError, is_installed
+from atoll.errors import EXIT_NO_GPU, AtollError, JoinError, is_installed
 from atoll.launcher.environment import NO_PREALLOCATION, THREADS, gpus_of
 from atoll.monitor.remote_model import NetworkReader, layout_of
 from atoll.network.speed_test import measure_speed
@@ -135,10 +135,10 @@ def _framework(topic: str, *, thorough: bool = False) -> Check:
     except subprocess.TimeoutExpired:
         return Check(topic, f"the self-check did not end in {timeout_s} s; check the GPU's driver", ok=False)
     text = "; ".join(child.stdout.splitlines())
-    if child.returncode:
+    if child.returncode not in (0, EXIT_NO_GPU):
         reason = (child.stderr.strip() or f"exit status {child.returncode}").splitlines()[-1]
         return Check(topic, f"{text} FAILED ({reason}); please paste this output into a bug report", ok=False)
-    if "no GPU" in text and (gpus := gpus_of(os.environ).names):
+    if child.returncode == EXIT_NO_GPU and (gpus := gpus_of(os.environ).names):
         return Check(topic, f"{text}. This machine has {len(gpus)}; install a build for your GPU's driver", ok=False)
     return Check(topic, text)
 

@@ -24,6 +24,7 @@ from atoll.common.units import count
 from atoll.errors import ConfigError, is_installed
 from atoll.integrations.trackers import check_tracker
 from atoll.launcher.environment import gpus_of, sharing_notice
+from atoll.launcher.first_options import store_options, with_stored_options
 from atoll.launcher.idle.lender import IdleOptions, Lender, borrowed_environment, check_idle_options, probe_for
 from atoll.launcher.local_run import EXIT_FAILED, EXIT_OVER, LocalRun
 from atoll.launcher.nodes.site import site_of
@@ -79,10 +80,6 @@ class Run(RunOptions, IdleOptions, Shown):
     script: tuple[str, ...] = argument("A Python script or any other command, with its own options.", ())
     learners: int | None = option(
         "Number of learners on this machine. Each runs the whole command. With --when-idle, the default is one per GPU."
-    )
-    min_ready: int | None = advanced(
-        "Total number of learners expected across all machines. Atoll adapts short runs to this number. "
-        "Training begins when all are ready, or after 30 seconds if some have not connected. Default: --learners."
     )
     run: Location | None = option(
         "Directory or bucket URL (s3://BUCKET/PATH) of the run. If it holds a run already, that run continues. "
@@ -223,7 +220,8 @@ def default_run_dir(command: Sequence[str]) -> Path:
 def join_run(options: Run, learners: int, run_dir: Location, command: Sequence[str]) -> int:
     """Start learners for a run whose syncer is elsewhere, and restart them if they fail."""
     elsewhere = list(forwarded(replace(options, hang_timeout=RunOptions.hang_timeout)))
-    elsewhere += [f"--{name}" for name in ("track", "min-ready") if getattr(options, name.replace("-", "_"))]
+    if options.track:
+        elsewhere.append("--track")
     if options.eval:
         raise ConfigError("--eval applies only on the machine that starts the run; here, use: atoll eval -- COMMAND")
     if elsewhere:
@@ -257,6 +255,8 @@ def join_run(options: Run, learners: int, run_dir: Location, command: Sequence[s
 
 def start_run(options: Run, learners: int, run_dir: Location, command: Sequence[str]) -> int:
     """Start a run, or continue the one in `run_dir`, with a syncer and learners."""
+    if owner_of(run_dir) is not None:
+        options = with_stored_options(options, run_dir)
     settings_of(options, learners=options.min_ready or learners)
     options.recipe_settings()
     evaluation = evaluation_of(options.eval)
@@ -289,6 +289,9 @@ def start_run(options: Run, learners: int, run_dir: Location, command: Sequence[
             options = replace(options, steps=None, tokens=None, epochs=None)
         open_rundir(run_dir, run_id or new_run_id())
         created = run_id is None
+        store_options(options, run_dir)
+        if console.view.run is None:
+            options = replace(options, min_ready=options.min_ready or learners)
         # Learners start together with the syncer, which takes a few seconds. So the ticket must be there before.
         credentials, address = access_of(options, run_dir, host, port)
         ticket = write_ticket(run_dir, str(owner_of(run_dir)), address, credentials)
@@ -393,7 +396,7 @@ def local_run(
 
     return LocalRun(
         run_dir=local_folder(run_dir),
-        syncer=processes.syncer(options, options.min_ready or (0 if console.view.run else learners)),
+        syncer=processes.syncer(options),
         scripts=processes.scripts(command, names, options.pause_timeout_s, joined | options.script_variables()),
         others=shards + ([processes.evaluation(evaluation, learners)] if evaluation else []),
         tracker=processes.tracker(options.track) if options.track else None,

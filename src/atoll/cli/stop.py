@@ -12,19 +12,24 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from atoll.cli import arguments
+from atoll.cli.console import warn
 from atoll.common.bucket import Location, local_folder, poll_s
 from atoll.common.options import argument, option
+from atoll.common.thread_pool import in_background
 from atoll.errors import RunError
 from atoll.launcher.preflight import is_over
 from atoll.launcher.process_registry import LAUNCHER, registered
+from atoll.monitor.reader import fold_run
+from atoll.monitor.status import status
 from atoll.storage.directory.operator_requests import answered, ask_to_stop
-from atoll.storage.directory.run_directory import TAPE_FOLDER, read_settings
+from atoll.storage.directory.run_directory import TAPE_FOLDER, layout_file, read_settings
 from atoll.storage.directory.terms import mark_pause
 from atoll.storage.models.final_model import final_model_of
-from atoll.storage.tape.files import is_closed
+from atoll.storage.tape.files import is_closed, is_written
 from atoll.syncer.persistence.takeover import is_running, keep_paused
 
 POLL_S = 0.1
+EXPLAIN_EVERY_S = 60.0
 EXIT_FAILED = 1
 
 
@@ -56,13 +61,20 @@ def main(options: Stop) -> int:
         pause(run)
         print(f"the run in {run} is paused; the command that started it continues it, with --run {run}")
         return 0
-    ask_to_stop(run)
+    request_stop(run)
     if running:
         print(f"stopping the run in {run}; learners upload their remaining work", flush=True)
         wait_while(run, lambda: runs_here(run) or is_running(run))
     else:
         end_without_learners(run)
     return report_end(run)
+
+
+def request_stop(run: Location, *, pause: bool = False) -> None:
+    """Ask the syncer to end or pause the run, after any pending request that it can still answer."""
+    if not layout_file(run).exists() or not (runs_here(run) or is_written(run / TAPE_FOLDER)):
+        answered(run)
+    wait_while(run, lambda: not ask_to_stop(run, pause=pause))
 
 
 def pause(run: Location) -> None:
@@ -74,7 +86,7 @@ def pause(run: Location) -> None:
             os.kill(launcher.pid, signal.SIGTERM)
         wait_while(run, lambda: launcher.alive)
     if not (is_closed(run / TAPE_FOLDER) and keep_paused(run)):
-        ask_to_stop(run, pause=True)
+        request_stop(run, pause=True)
         wait_while(run, lambda: not keep_paused(run))
         answered(run)  # a syncer that has died must not leave the request to the next one
     wait_while(run, lambda: runs_here(run))
@@ -83,7 +95,11 @@ def pause(run: Location) -> None:
 def end_without_learners(run: Location) -> None:
     """Start the syncer of a paused run once more; it finds the request, writes the final model and ends."""
     command = [sys.executable, "-m", "atoll", "syncer", "--run", str(run), "--listen", "127.0.0.1:0", "--quiet"]
-    done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
+    syncer = in_background(
+        lambda: subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
+    )
+    wait_while(run, lambda: not syncer.done())
+    done = syncer.result()
     if done.returncode:
         answered(run)
         raise RunError((done.stdout.splitlines() or [f"the syncer ended with status {done.returncode}"])[-1])
@@ -95,8 +111,13 @@ def runs_here(run: Location) -> bool:
 
 
 def wait_while(run: Location, condition: Callable[[], bool]) -> None:
-    """Poll the run's store until the condition is false."""
+    """Poll the run's store until the condition is false. A long wait shows the run's headline, which has the cause."""
+    explain_at_s = time.monotonic() + EXPLAIN_EVERY_S
     while condition():
+        if time.monotonic() >= explain_at_s:
+            explain_at_s = time.monotonic() + EXPLAIN_EVERY_S
+            with contextlib.suppress(RunError, OSError):
+                warn(f"not done yet, and Ctrl-C ends only this wait. {status(fold_run(run)).headline}")
         time.sleep(poll_s(run, POLL_S))
 
 

@@ -17,9 +17,11 @@ from atoll.common.bucket import Location, is_unreachable, local_folder
 from atoll.common.limits import COUNT_MAX
 from atoll.common.options import advanced, option, required
 from atoll.common.priority import yield_to_training
+from atoll.common.script_events import has_launcher
 from atoll.common.units import quantity
 from atoll.errors import AtollError, ConfigError, FencedError, NothingMergedError
-from atoll.launcher.options import USUAL, RunOptions
+from atoll.launcher.first_options import store_options, with_stored_options
+from atoll.launcher.options import MIN_READY_HELP, USUAL, RunOptions
 from atoll.launcher.preflight import check_port, check_run_dir, is_over, where_to_listen
 from atoll.launcher.process_registry import read_listening, register_syncer, report_listening, unregister_syncer
 from atoll.monitor.overview import keep_overview
@@ -70,19 +72,19 @@ class SyncerCommand(RunOptions, Shown):
     rate_limit: str | None = advanced(
         'Bandwidth limit of uploads and downloads together, such as "1 Gbit/s". With --shards, each shard has its own.'
     )
-    min_ready: int = option(
-        "Training begins when this many learners are ready, or after 30 seconds if some have not connected.", 1
-    )
+    min_ready: int | None = option(f"{MIN_READY_HELP} Default: 1.")
 
 
 @command(SyncerCommand, usual=USUAL)
 def main(options: SyncerCommand) -> int:
     """Return 0 when the run is over, and 128 plus the signal's number if one paused it."""
-    if options.min_ready < 1:
+    if options.min_ready is not None and options.min_ready < 1:
         raise ConfigError(f"min_ready={options.min_ready} must be at least 1")
     run, begun = options.run, owner_of(options.run) is not None
     if begun:
         check_settings(options)
+        if not options.standby:
+            options = with_stored_options(options, run)
     elif not options.standby:
         check_run_dir(run)
     longer = greater_length(options, run) if begun else None
@@ -220,12 +222,16 @@ def syncer_options_of(
     """Convert the command line to options of the syncer. Raises ConfigError if no model could work with them."""
     from atoll.monitor.remote_status import public_status
 
-    settings = settings_of(options, learners=options.min_ready, counted_as="min_ready") | options.length()._asdict()
+    settings = (
+        settings_of(options, learners=options.min_ready or 1, counted_as="min_ready") | options.length()._asdict()
+    )
     settings |= {"hang_timeout_ns": int(1e9 * options.hang_timeout_s)} | options.recipe_settings()
     host, port = where_to_listen(options.run, options.listen)
     credentials, address = access_of(options, options.run, host, port)
 
     def on_listening(where: Listening) -> None:
+        if not has_launcher():  # `atoll run` has stored the options as the user gave them.
+            store_options(options, options.run)
         ticket = write_ticket(options.run, where.run_id, address, credentials)
         report_listening(options.run, replace(where, address=given_address(options, options.run)))
         register_syncer(options.run)
@@ -256,8 +262,7 @@ def syncer_options_of(
 
     run_id = owner_of(options.run)
     if run_id is not None:
-        stored_tokens = read_settings(options.run).get("recipe_batch_tokens")
-        settings |= {"run_id": run_id, "recipe_batch_tokens": stored_tokens or settings["recipe_batch_tokens"]}
+        settings["run_id"] = run_id
     return SyncerOptions(
         run_dir=options.run,
         resume=after_term is not None,

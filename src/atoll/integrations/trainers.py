@@ -20,6 +20,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from atoll.common.script_events import EVENTS_FILE, NOT_ON_THE_TAPE, report_warning
 from atoll.errors import AtollError, ConfigError, DivergedError
+from atoll.learner.initial_weights import declare_missing_weights
 from atoll.learner.process.default_name import NAME_LENGTH_MAX, process_name
 from atoll.learner.pytorch.checks.arguments import has_peft_adapter
 from atoll.learner.pytorch.parallel import zero
@@ -142,6 +143,7 @@ def resumable(checkpoint: Any) -> Any:
     failed, most, negative_least = highest(bool(checkpoint) and has_failed(checkpoint), name, -name)
     if not checkpoint or (not failed and most == -negative_least):
         return checkpoint
+    declare_missing_weights(checkpoint, "repair it, and make it visible to all ranks")
     _log.addFilter(report_warning)  # `atoll.join` has not done so yet
     reason = "an earlier start failed soon after resuming" if failed else "some ranks cannot see"
     _log.warning("%s %s, so this start uses a fresh optimizer", reason, checkpoint, extra=NOT_ON_THE_TAPE)

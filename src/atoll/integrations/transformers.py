@@ -51,6 +51,7 @@ from atoll.integrations.trainers import (
     resumable,
 )
 from atoll.learner.data.streams import batch_count
+from atoll.learner.initial_weights import declare_missing_weights
 from atoll.protocol.recipe import TINY_LR
 
 _log = logging.getLogger("atoll")
@@ -149,6 +150,10 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
             check_checkpoint(wanted, _run_of(wanted), run)
             if not has_failed(wanted):
                 return str(wanted)
+            declare_missing_weights(wanted, "repair it")
+        plain_checkpoint = max(folder.parent.glob("checkpoint-[0-9]*"), key=_saved_ns, default=None)
+        if wanted is True and plain_checkpoint is not None:  # Without Atoll, the Trainer would continue from it.
+            declare_missing_weights(plain_checkpoint, "load it as the model, and turn off resuming or move it")
         found = sorted(folder.glob("checkpoint-[0-9]*"), key=_saved_ns, reverse=True)
         own = [each for each in found if (_run_of(each) == run if run else wanted)]
         if wanted and found and not own:

@@ -11,6 +11,7 @@ from atoll.common.script_events import Ending
 
 TAIL_BYTES = 262_144
 """Enough for the tracebacks of eight ranks."""
+ERROR_LENGTH_MAX = 2000
 EXCEPTION = re.compile(r"(?:\[rank\d+\]: )?(?P<line>(?P<type>[\w.]*(?:Error|Exception)): .+)")
 """The last line of a traceback."""
 MISTAKES = {
@@ -47,7 +48,7 @@ def last_error(lines: Sequence[str]) -> str:
             errors.append(line.removeprefix("atoll: "))
     causes = [line for line in errors if not ECHO.search(line)]
     worded = [line.strip() for line in lines if any(map(str.isalnum, line)) and not FILLER.search(line)]
-    return (causes or errors or worded or [""])[-1]
+    return (causes or errors or worded or [""])[-1][:ERROR_LENGTH_MAX]
 
 
 def ending_of_crash(lines: Sequence[str]) -> Ending:

@@ -36,10 +36,9 @@ class Processes:
         environ = {**self.environ, EVENTS_FILE: str(events_file_of(log))}
         return Child(name=name, command=command, log=log, environ=environ, grace_s=SYNCER_GRACE_S, backoff=backoff)
 
-    def syncer(self, options: RunOptions, learners: int) -> Child:
-        """Return the syncer, which continues an existing run. learners: 0 keeps the run's number of learners."""
-        first = ("--min-ready", str(learners)) if learners else ()
-        words = ("--run", str(self.run_dir), *first, "--quiet", *forwarded(options))
+    def syncer(self, options: RunOptions) -> Child:
+        """Return the syncer, which continues an existing run."""
+        words = ("--run", str(self.run_dir), "--quiet", *forwarded(options))
         return self._child(SYNCER, atoll_command("syncer", *words), first_delay_s=0.05)
 
     def shards(self, address: str, host: str, ports: Sequence[int]) -> list[Child]:

@@ -25,6 +25,7 @@ from atoll.learner.api import running_learners
 from atoll.learner.backend import ModelBackend
 from atoll.learner.data.leases import DataChoice, data_choice_of
 from atoll.learner.driver import Driver
+from atoll.learner.initial_weights import take_declared_weights
 from atoll.learner.model_fragments import FastCopies, ModelFragments
 from atoll.learner.notes import forget_notes, note
 from atoll.learner.options import DEFAULTS, JoinOptions, check_waits
@@ -159,6 +160,7 @@ def prepare(
         bytes_s=options.bytes_s,
         length=arguments.length,
         recipe=recipe._replace(steps_per_epoch=arguments.steps_per_epoch or 0, private=not data_choice.shared),
+        weights=take_declared_weights(),
         source=source if is_ticket(source) else "",
         lender_pid=lender_pid(),
     )

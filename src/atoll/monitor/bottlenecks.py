@@ -50,7 +50,7 @@ def bottlenecks(view: RunView) -> list[Bottleneck]:
             continue
         slots = sum(row.closed_ns > since_ns for row in recent.rows)
         parts = [part for row, part in merged[name] if row.closed_ns > since_ns]
-        refused = session.last_outcome.startswith("refused")  # a refusal is reported with its own reason
+        refused = session.was_last_refused  # a refusal is reported with its own reason
         if 2 * slots >= length and len(parts) < MERGED_LEAST * slots and not refused:
             cause, evidence = _cause(view, name, session, parts, recent)
             seen = f"{name} took part in only {len(parts) / slots:.0%} of the last {slots} merges"

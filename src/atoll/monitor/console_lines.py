@@ -107,8 +107,7 @@ class ConsoleLines:
             self._limited,
             (line.bits, line.stretch) if line.bits_reason or line.stretch_reason else None,
         )
-        limit = "the syncer" if line.stretch_reason.startswith("the syncer") else "the links"
-        return [] if self._limited == before else [f"adapted to {limit}: {self.view.exchange}"]
+        return [] if self._limited == before else [f"adapted the exchange: {self.view.exchange}"]
 
     def _member(self, record: MemberLine) -> list[str]:
         out = self._member_line(record)
@@ -170,4 +169,5 @@ class ConsoleLines:
             parts.append(f"each in {fmean(shares):.0%} of the merges")
         if view.progress < 1 and (remaining_s := left_s(view)) is not None:
             parts.append(f"{duration(remaining_s)} left")
+        parts += [problem.cause for problem in view.problems[:1]]
         return " | ".join(parts)

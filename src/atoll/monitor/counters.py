@@ -58,6 +58,7 @@ class SessionView:
     """Newest closed slot when it became ready."""
     last_outcome: str = ""
     """Outcome of its newest contribution: merged, or the reason why not."""
+    was_last_refused: bool = False
     refused: int = 0
     refused_tokens: int = 0
     """Refused tokens, summed over fragments."""
@@ -76,7 +77,8 @@ class SessionView:
     def outcome(self, outcome: str, fragment: int, c_tokens: int, reason: Reason) -> None:
         """Count a contribution that was not merged."""
         self.last_outcome = f"{outcome}: {reason}"
-        if outcome == "refused":
+        self.was_last_refused = outcome == "refused"
+        if self.was_last_refused:
             self.refused += 1
             self.refused_tokens += c_tokens
             self.last_refusal = reason
@@ -90,6 +92,7 @@ class SessionView:
         """Count a merged contribution."""
         self.merged[fragment] += c_tokens
         self.last_merged, self.last_outcome = max(self.last_merged, slot), "merged"
+        self.was_last_refused = False
         self.missed_fragments.clear()
 
     def pace(self, span_ns: int, steps: int, tokens: int) -> None:

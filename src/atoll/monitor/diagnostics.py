@@ -140,7 +140,7 @@ def _unmerged(view: RunView) -> Iterator[Finding]:
     for name, session in ready_sessions(view):
         rounds = unmerged_slots(view, session) / view.fragments
         # A refusal is reported elsewhere.
-        if rounds >= UNMERGED_ROUNDS and not session.last_outcome.startswith("refused"):
+        if rounds >= UNMERGED_ROUNDS and not session.was_last_refused:
             yield Finding("unmerged", f"{name} has not been merged for {rounds:.0f} rounds; {reason_of(view, name)}")
 
 

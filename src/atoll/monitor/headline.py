@@ -11,16 +11,22 @@ from atoll.monitor.history import PRESENT, YIELDED
 from atoll.monitor.learner_problems import other_units
 from atoll.monitor.learner_status import LearnerStatus, takes_part
 from atoll.monitor.problems import current_problems
-from atoll.monitor.run_view import ENDED, RunView
+from atoll.monitor.run_view import BROKEN_OFF, ENDED, PAUSED, RunView
 from atoll.protocol.reasons import GOOD_ENDS, ReasonCode
 
 NAMED_MAX = 3
-STORE_PROBLEMS = {"checkpoint": "a checkpoint is overdue", "silent": "these figures are outdated"}
+STORE_PROBLEMS = {
+    "checkpoint": "a checkpoint is overdue",
+    "silent": "these figures are outdated; check whether the run's store is full or unreachable",
+}
 
 
 def headline(view: RunView, learners: Sequence[LearnerStatus]) -> tuple[str, str]:
     """Return good | busy | bad, and a text: whether every learner takes part, and the worst lasting problem."""
     level, sentence = _participation(view, learners)
+    way_out = _way_out(view)
+    if way_out is not None:
+        sentence = f"{sentence} {way_out}"
     problems = current_problems(view)
     if not problems:
         return level, sentence
@@ -32,13 +38,36 @@ def headline(view: RunView, learners: Sequence[LearnerStatus]) -> tuple[str, str
     return level, f"{sentence} Problem: {worst}."
 
 
+def _way_out(view: RunView) -> str | None:
+    """Return how to end a wait for a syncer or for learners, which has no time limit."""
+    if view.phase in (PAUSED, BROKEN_OFF):
+        return "To continue the run, repeat its command with --run RUN."
+    if view.phase == "waiting" and not view.seeded and not _joining_names(view):
+        return "Start a learner with the run's ticket."
+    if view.phase != "running" or view.ready():
+        return None
+    states = {session.state for session in view.sessions.values()}
+    if "excluded" in states:
+        return "Start another site, or use `atoll set RUN exclusion=off`."
+    if states & set(PRESENT):
+        return "If this lasts, check the sites' logs."
+    return "The run waits: start a learner, or end it with `atoll stop RUN`."
+
+
+def _joining_names(view: RunView) -> list[str]:
+    """Return the learners that wait for version 0."""
+    gone = {key for key, session in view.sessions.items() if session.state not in PRESENT}
+    return sorted(name for name, _ in view.granted - gone)
+
+
 def _participation(view: RunView, learners: Sequence[LearnerStatus]) -> tuple[str, str]:
     """Return good | busy | bad, and whether every learner takes part, in one sentence."""
     names = [learner.name for learner in learners]
     if view.phase == "waiting":
         return "busy", _waiting(view)
     if not view.by_learner or view.config is None:
-        return "busy", "No work has been merged yet."
+        gone = [f"; {learner.name} {_why(learner)}" for learner in learners if learner.state in ("away", "ended")]
+        return "busy", f"No work has been merged yet{''.join(gone[:NAMED_MAX])}."
     if view.phase in ENDED:
         never = [name for name in names if not (view.by_learner.get(name) and view.by_learner[name].mean)]
         early = [name for name in names if _left_early(view, name)]
@@ -73,8 +102,6 @@ def _qualified(view: RunView, level: str, sentence: str) -> tuple[str, str]:
         problem = f"the work of {_named(faulty)} differs from that of the other sites"
     elif evaluation_rise(view):
         problem = "the held-out loss has risen"
-    elif view.shards_away and view.phase not in ENDED:
-        level, problem = "bad", f"nothing is merged while shard {min(view.shards_away)} is offline"
     elif view.wasted:
         problem = "some work is wasted"
     elif stale := [each.kind for each in findings(view) if each.kind in STORE_PROBLEMS]:
@@ -100,10 +127,7 @@ def _waiting(view: RunView) -> str:
     if view.seeded:
         missing = view.config.learners - len(view.ready())
         return f"Waiting for {count(missing, 'more learner')}." if missing > 0 else "The run is about to begin."
-    if view.seeding_notice:
-        return f"Waiting: {view.seeding_notice}."
-    over = {key for key, session in view.sessions.items() if session.state not in PRESENT}
-    names = sorted(name for name, _ in view.granted - over)
+    names = _joining_names(view)
     source = f" from {'one of ' * (len(names) > 1)}{_named(names)}" if names else ": no learner is online"
     return f"Waiting for the model's first parameters{source}."
 

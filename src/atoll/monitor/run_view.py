@@ -22,7 +22,6 @@ from atoll.protocol.reasons import ReasonCode
 from atoll.storage.logs.evaluations import EvalLine
 from atoll.storage.tape.records import (
     NO_FLEET,
-    SEEDING,
     CheckpointLine,
     ClosedLine,
     FleetLine,
@@ -144,10 +143,8 @@ class RunView:
     last_settled: Settled | None = None
     notices: int = 0
     syncer_restarts: int = 0
-    seeding_notice: str = ""
-    """Newest notice about a learner that does not upload version 0."""
-    wasted: list[str] = field(default_factory=list)
-    """Notices about learners whose work is wasted, until these learners are restarted."""
+    wasted: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    """Notices about wasted work, each with its learners, until one of these is restarted."""
     problems: tuple[Problem, ...] = ()
     """The lasting problems that the syncer has published."""
     store_problem: Problem | None = None
@@ -395,7 +392,7 @@ class RunView:
             self._on_outcome(outcome)
 
     def _on_grant(self, line: GrantLine) -> None:
-        self.wasted = [text for text in self.wasted if line.session.name not in text.split()]
+        self.wasted = {text: names for text, names in self.wasted.items() if line.session.name not in names}
         if not self.seeded:
             self.granted.add(line.session)
 
@@ -513,8 +510,9 @@ class RunView:
 
     def _on_notice(self, line: NoticeLine) -> None:
         self.notices += 1
-        self.seeding_notice = line.text if line.about == SEEDING else self.seeding_notice
-        if line.about == WASTED and line.text not in self.wasted:
-            self.wasted = [*self.wasted[1 - WASTED_MAX :], line.text]
+        if line.about == WASTED:
+            self.wasted[line.text] = line.learners
+            if len(self.wasted) > WASTED_MAX:
+                del self.wasted[next(iter(self.wasted))]
         self.local_state = line.text.partition(": ")[2] if line.about == LOCAL_STATE else self.local_state
         self.history.notice(line)

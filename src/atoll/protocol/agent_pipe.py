@@ -29,6 +29,7 @@ from atoll.protocol.agent_messages import (
 )
 from atoll.protocol.codec import Kinds, Shape, encode
 from atoll.protocol.config import NO_LENGTH, Length
+from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS, InitialWeights
 from atoll.protocol.messages import LearnerMessage, SyncerMessage
 from atoll.protocol.recipe import FIXED_RECIPE, Recipe
 from atoll.protocol.validation import WireError
@@ -63,6 +64,7 @@ class Setup:
     bytes_s: float = 0.0
     length: Length = NO_LENGTH
     recipe: Recipe = FIXED_RECIPE
+    weights: InitialWeights = UNKNOWN_WEIGHTS
     """See Hello."""
     source: str = field(default="", repr=False)
     """The join ticket, if the learner has one (protocol.ticket). A secret."""

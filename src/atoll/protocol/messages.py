@@ -30,6 +30,7 @@ from atoll.errors import SAME_VERSION
 from atoll.method.translation import BATCH_RATIO_MAX
 from atoll.protocol.config import INTERVAL_MAX, LR_FACTOR_MAX, LR_SCALE_MIN, NO_LENGTH, SHARDS_MAX, Length
 from atoll.protocol.file_messages import FilesGranted, FilesRequest
+from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS, InitialWeights
 from atoll.protocol.problems import Problems
 from atoll.protocol.reasons import Reason
 from atoll.protocol.recipe import FIXED_RECIPE, Recipe
@@ -233,6 +234,8 @@ class Hello:
     """The learner has exited, so a new session would be of no use."""
     recipe: Recipe = FIXED_RECIPE
     """The parts of the script's recipe that a new run may adapt."""
+    weights: InitialWeights = UNKNOWN_WEIGHTS
+    """The origin of its own weights. A learner with missing ones is never asked for version 0."""
 
 
 @dataclass(frozen=True, slots=True)

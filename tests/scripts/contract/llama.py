@@ -1,5 +1,6 @@
 """The contract's recipe for the programs that train a model of Hugging Face: llama.py trainer|lightning|accelerate."""
 
+import contextlib
 import os
 import sys
 from pathlib import Path
@@ -76,7 +77,8 @@ def with_lightning(model):
         "outputs", save_last=True, every_n_train_steps=witness.SAVE_EVERY, enable_version_counter=False
     )
     quiet = {"logger": False, "enable_progress_bar": False, "num_sanity_val_steps": 0}
-    trainer = lightning.Trainer(max_steps=witness.STEPS, val_check_interval=77, callbacks=[saving], **quiet)
+    length = {"max_steps": witness.STEPS, "max_time": os.environ.get("MAX_TIME")}
+    trainer = lightning.Trainer(**length, val_check_interval=77, callbacks=[saving], **quiet)
     trainer.fit(
         Module(), DataLoader(Rows(), witness.BATCH_ROWS, shuffle=True), DataLoader(Rows(4), 4), ckpt_path="last"
     )
@@ -105,4 +107,5 @@ def with_accelerate(model):
 
 
 witness.watch_torch()
-globals()[f"with_{sys.argv[1]}"](llama())
+with contextlib.suppress(witness.FaultError):
+    globals()[f"with_{sys.argv[1]}"](llama())

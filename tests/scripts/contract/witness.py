@@ -23,6 +23,18 @@ TOKENIZER, THETA = os.environ.get("TOKENIZER", "tokenizer"), int(os.environ.get(
 steps, stepped_s = 0, 0.0
 
 
+class FaultError(Exception):
+    """An error that the script or the program swallows."""
+
+
+def is_due(event):
+    """Return True once, after five steps of a start, if the test has created the file of this name."""
+    if steps < 5 or not Path(event).exists():
+        return False
+    Path(event).unlink()
+    return True
+
+
 def text_of(file, line):
     return " ".join(map(str, [file, line, *range(ROW_TOKENS - 3)]))
 
@@ -35,6 +47,10 @@ def write(kind, **values):
 
 def trained_on(ids, loss, tokens=None):
     """Call this on one of the ranks that share a batch. ids: its tokens, without padding."""
+    if is_due("fail"):
+        raise FaultError("no data")
+    if is_due("exit"):
+        raise SystemExit(0)
     rows = [row[1:3] for row in ids.reshape(-1, ROW_TOKENS).tolist()]
     write("batch", rows=rows, tokens=tokens or ROW_TOKENS * len(rows), loss=float(loss))
 

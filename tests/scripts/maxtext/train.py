@@ -91,6 +91,7 @@ def evaluate(step, state, batch):
 
 def watch():
     from maxtext.common import checkpointing
+    from maxtext.input_pipeline import multihost_dataloading
     from maxtext.utils import train_utils
 
     save = checkpointing.save_checkpoint
@@ -99,6 +100,15 @@ def watch():
     train_utils.jit_train_step = lambda *args, **kwargs: Watched(jit_train(*args, **kwargs), train)
     train_utils.jit_eval_step = lambda *args, **kwargs: Watched(jit_eval(*args, **kwargs), evaluate)
     witness.watch_reports()
+    checkpointing.reached_preemption = lambda *_: witness.is_due("preempt")
+    form_array = multihost_dataloading._form_global_array
+
+    def form_array_or_fail(*args, **kwargs):
+        if witness.is_due("fail-loader"):
+            raise witness.FaultError("no data")
+        return form_array(*args, **kwargs)
+
+    multihost_dataloading._form_global_array = form_array_or_fail
 
 
 if sys.argv[1:] == ["prepare"]:

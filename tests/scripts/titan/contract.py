@@ -6,6 +6,7 @@ from functools import partial
 
 import witness
 from torchtitan.components.checkpointer import CheckpointManager
+from torchtitan.components.data.loader import DataloaderExhaustedError
 from torchtitan.components.data.sources import IndexedJsonlSource
 from torchtitan.components.validator import Validator
 from torchtitan.training_engine import TrainingEngine
@@ -45,6 +46,8 @@ def split():
 
 
 def train(engine, compute=TrainingEngine.forward_backward, **step):
+    if witness.is_due("fail-loader"):
+        raise DataloaderExhaustedError
     result, [[batch]] = compute(engine, **step), step["microbatch_groups"]
     witness.trained_on(batch.input[~batch.padding_mask], result.loss.item() * engine.parallelism_context.world_size)
     return result

@@ -12,6 +12,7 @@ from typing import Any
 
 import jax
 import numpy as np
+from etils import epath
 from flax import nnx
 from maxtext.common import checkpointing, data_loader
 from maxtext.input_pipeline import data_processing_utils, input_pipeline_interface
@@ -35,6 +36,7 @@ from atoll.integrations.program import (
     shares_data,
     wrap,
 )
+from atoll.learner.initial_weights import declare_loaded_weights, declare_missing_weights, declare_random_weights
 from atoll.method.inner_lr import warmup_factor
 from atoll.protocol.model_settings import HINT
 
@@ -81,6 +83,7 @@ def _set_up(set_up: Callable[..., Any], config: Any, *args: Any, **kwargs: Any) 
     refuse("MaxText", _untested_modes(config))
     name, values = os.environ["ATOLL_NAME"], config.get_keys()
     name_tracker_runs(name)
+    _declare_weights(config)
     values["checkpoint_dir"] = config.checkpoint_dir and checkpoint_folder(config.checkpoint_dir, name)
     values["wandb_run_name"] = config.wandb_run_name and own_name(config.wandb_run_name, name)
     values |= {key: values[key] and own_folder(values[key], name) for key in ("tensorboard_dir", "metrics_dir")}
@@ -93,6 +96,22 @@ def _set_up(set_up: Callable[..., Any], config: Any, *args: Any, **kwargs: Any) 
     wrap(train_utils, "prepare_before_run_start", _join)
     data_loader.loader_exception_guard = _raise_data_errors
     return set_up(config, *args, **kwargs)
+
+
+def _declare_weights(config: Any) -> None:
+    """Call this while `checkpoint_dir` is the folder from which MaxText would continue without Atoll."""
+    if config.load_parameters_path:  # MaxText itself fails if it is missing.
+        declare_loaded_weights(config.load_parameters_path)
+        return
+    folder = epath.Path(config.checkpoint_dir or "")
+    steps = []
+    if config.enable_checkpointing and folder.exists():
+        steps = [int(path.name) for path in folder.iterdir() if path.name.isdecimal() and (path / "items").exists()]
+    if steps:
+        remedy = "set load_parameters_path to it; to train from random weights, use another run_name"
+        declare_missing_weights(folder / str(max(steps)) / "items", remedy)
+    else:
+        declare_random_weights()
 
 
 @contextlib.contextmanager

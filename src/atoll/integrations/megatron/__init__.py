@@ -12,6 +12,7 @@ INTERFACE = {
     "megatron.training.training:pretrain": "cfg_container train_valid_test_dataset_provider model_type",
     "megatron.training.training:get_canonical_lr_for_logging": "param_groups",
     "megatron.training.training:build_pretraining_data_loader": "dataset consumed_samples",
+    "megatron.training.checkpointing:checkpoint_exists": "checkpoints_path",
     "megatron.training.callbacks:Callback.on_data_init_start": "context",
     "megatron.training.callbacks:normalize_callbacks": "callbacks",
     "megatron.core.optimizer:MegatronOptimizer.quantize_and_sync_model_params_from_main_params": "",

@@ -18,6 +18,7 @@ from megatron.core.rerun_state_machine import RerunDataIterator
 from megatron.core.utils import unwrap_model
 from megatron.training import get_args, get_tokenizer, training
 from megatron.training.callbacks import Callback, normalize_callbacks
+from megatron.training.checkpointing import checkpoint_exists
 
 import atoll
 from atoll.common.script_state import own_folder
@@ -35,6 +36,7 @@ from atoll.integrations.program import (
     wrap,
 )
 from atoll.integrations.trainers import blaming, learner_name, resumable
+from atoll.learner.initial_weights import declare_loaded_weights, declare_missing_weights, declare_random_weights
 from atoll.learner.pytorch.parallel.parallelism import place_in
 from atoll.protocol.model_settings import HINT
 
@@ -55,8 +57,6 @@ UNTESTED = """
     overlap_param_gather_with_optimizer_step step_batch_size_schedule phase_transition_iterations iterations_to_skip
     train_full_dataset moe_use_upcycling dynamic_context_parallel sequence_packing_scheduler non_persistent_ckpt_type
 """
-TENSOR_RANKS = 8
-"""The vocabulary is padded as for this much tensor parallelism, so that sites with less have the same shapes."""
 
 
 def patch_pretrain() -> None:
@@ -92,6 +92,28 @@ def _untested_modes(config: Any, arguments: dict[str, Any]) -> dict[str, object]
     }
 
 
+def _declare_weights(saving: Any) -> None:
+    """Megatron starts from random weights if `--load` has no checkpoint. That is usual only if it is `--save` too."""
+    if checkpoint_exists(saving.load):
+        declare_loaded_weights(saving.load)
+    elif saving.pretrained_checkpoint:  # Megatron itself fails if this one is missing.
+        declare_loaded_weights(saving.pretrained_checkpoint)
+    elif saving.load and (saving.finetune or Path(saving.load).resolve() != Path(saving.save or "").resolve()):
+        declare_missing_weights(saving.load, "correct --load; to train from random weights, omit --load")
+    else:
+        declare_random_weights()
+
+
+def _pad_vocabulary_alike(model: Any) -> None:
+    """Pad the vocabulary as Megatron does without tensor parallelism, so that all sites have the same shapes.
+
+    More padding would harm a checkpoint: its new rows would be zero, and take probability from the real tokens.
+    """
+    tensor_ranks = model.transformer.tensor_model_parallel_size
+    multiple = math.lcm(model.make_vocab_size_divisible_by, tensor_ranks)
+    model.make_vocab_size_divisible_by = multiple // tensor_ranks  # Megatron multiplies it by the ranks.
+
+
 def _separate_step_counts(optimizer: Any) -> None:
     """Megatron resumes PyTorch's Adam with one count for all parameters, which each of them would then increase."""
     for state in optimizer.state.values():
@@ -110,9 +132,9 @@ class Attached(Callback):  # type: ignore[misc]
         self._exit: SystemExit | None = None
         self._readers: list[bool] = []
         """Whether each of this rank's chunks of the model reads batches."""
+        _declare_weights(config.checkpoint)
         self._separate_outputs(learner_name(None))
-        tensor_ranks = config.model.transformer.tensor_model_parallel_size
-        config.model.make_vocab_size_divisible_by *= math.lcm(TENSOR_RANKS, tensor_ranks) // tensor_ranks
+        _pad_vocabulary_alike(config.model)
         config.scheduler.override_opt_param_scheduler = not config.scheduler.use_checkpoint_opt_param_scheduler
         if config.data.dataloader.dataloader_type in (None, "single") and not config.validation.full_validation:
             wrap(training, "build_pretraining_data_loader", endless_loader)

@@ -26,6 +26,7 @@ from atoll.integrations.trainers import (
     learner_name,
     resumable,
 )
+from atoll.learner.initial_weights import declare_loaded_weights, declare_missing_weights, declare_random_weights
 from atoll.learner.pytorch.optim.optimizers import with_hooks
 from atoll.learner.pytorch.optim.undone_state import ROLLBACKS
 from atoll.learner.pytorch.parallel.parallelism import place_in
@@ -42,8 +43,10 @@ def patch_trainer() -> None:
             return
         if config.optim.enable_cuda_graph:
             raise ConfigError("optim.enable_cuda_graph=True hides the weight decay from Atoll; set it to False")
+        plain_folder = config.checkpointer and os.path.join(config.dump_folder, config.checkpointer.folder)
         _separate_outputs(config, learner_name(None))
         create(trainer, config)
+        _declare_weights(trainer, plain_folder)
         Attached(trainer)
 
     Trainer.__init__ = create_learner
@@ -56,6 +59,23 @@ def _separate_outputs(config: Any, name: str) -> None:
     if (saving := config.checkpointer) is not None:
         is_elsewhere = os.path.isabs(saving.folder) or "://" in saving.folder
         saving.folder = os.path.join(saving.folder, name if is_elsewhere else "", expected_run({}))
+
+
+def _declare_weights(trainer: Any, plain_folder: str | None) -> None:
+    """plain_folder: where torchtitan would look for a checkpoint to continue without Atoll; None without saving."""
+    saving = trainer.config.checkpointer
+    if saving is None:
+        declare_random_weights()
+        return
+    if saving.initial_load_path or saving.initial_load_in_hf:  # torchtitan itself fails if these are missing.
+        declare_loaded_weights(saving.initial_load_path or trainer.config.hf_assets_path)
+        return
+    step = trainer.engine.checkpointer._find_load_step(plain_folder)
+    if step > 0:
+        remedy = "set checkpointer.initial_load_path to it; to train from random weights, use another dump_folder"
+        declare_missing_weights(f"{plain_folder}/step-{step}", remedy)
+    else:
+        declare_random_weights()
 
 
 def _recipe_name() -> str:

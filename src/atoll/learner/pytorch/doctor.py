@@ -11,15 +11,17 @@ from importlib.util import find_spec
 import numpy as np
 import torch
 
+from atoll.errors import EXIT_NO_GPU
 from atoll.learner.pytorch.copy_path import large_check, self_check
 from atoll.learner.pytorch.gpu.streams import CUDA, Accelerator, accelerator_of
 
 LARGE_VALUES, TRANSFER_BYTES = 100_000_000, 2**28
 
 
-def main(*, thorough: bool = False) -> None:
+def main(*, thorough: bool = False) -> int:
     print(f"version {torch.__version__}", flush=True)
-    for device, description in list(_devices(every=thorough)) or [(torch.device("cpu"), "no GPU")]:
+    devices = list(_devices(every=thorough))
+    for device, description in devices or [(torch.device("cpu"), "no GPU")]:
         accelerator = accelerator_of({device})
         print(f"{description}: ", end="", flush=True)
         for payload in ("bf16", "fp32"):
@@ -28,6 +30,7 @@ def main(*, thorough: bool = False) -> None:
             large_check(device, accelerator, LARGE_VALUES)
             print("" if accelerator is None else _rates(accelerator), end="")
         print(f"{'plain' if accelerator is None else 'plain and background'} copies passed the self-check", flush=True)
+    return 0 if devices else EXIT_NO_GPU
 
 
 def _rates(accelerator: Accelerator) -> str:
@@ -58,4 +61,4 @@ def _devices(*, every: bool) -> Iterator[tuple[torch.device, str]]:
 
 
 if __name__ == "__main__":
-    main(thorough="--thorough" in sys.argv)
+    sys.exit(main(thorough="--thorough" in sys.argv))

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import secrets
-import time
 
 import msgspec
 
@@ -18,7 +17,6 @@ from atoll.errors import RunError
 
 REQUEST_FILE = "request.json"
 REQUEST_BYTES_MAX = 4096
-POLL_S = 0.1
 
 
 class Request(msgspec.Struct, frozen=True):
@@ -43,14 +41,13 @@ def ask(run_dir: Location, changes: dict[str, int | float]) -> Request:
     return request
 
 
-def ask_to_stop(run_dir: Location, *, pause: bool = False) -> None:
-    """Request the end of the run or a pause, once no other request is pending. Several such requests count as one."""
+def ask_to_stop(run_dir: Location, *, pause: bool = False) -> bool:
+    """Request the end of the run or a pause. Returns False while a request of another kind is pending."""
     request = Request(secrets.token_hex(8), stop=not pause, pause=pause)
-    while not write_first(run_dir / REQUEST_FILE, msgspec.json.encode(request) + b"\n"):
-        pending = asked(run_dir)
-        if pending is not None and (pending.stop or (pause and pending.pause)):
-            return
-        time.sleep(POLL_S)
+    if write_first(run_dir / REQUEST_FILE, msgspec.json.encode(request) + b"\n"):
+        return True
+    pending = asked(run_dir)
+    return pending is not None and (pending.stop or (pause and pending.pause))
 
 
 def ask_to_note(run_dir: Location, text: str) -> None:

@@ -1,6 +1,7 @@
 """Creates and reads a run's store: a directory, or a prefix in a bucket.
 
 run.toml             resolved settings
+options.json         the options of its first start (launcher/first_options.py)
 layout.json          the tensors of the model: names, shapes, dtypes (the split into fragments follows from them)
 tape/                every decision (storage/tape/files.py)
 terms/               which syncer holds the run (storage/directory/terms.py)
@@ -41,6 +42,7 @@ Value = str | int | float | bool | tuple[str, ...]
 SETTINGS_BYTES_MAX = 1024 * 1024
 LAYOUT_BYTES_MAX = 256 * 1024 * 1024
 LAYOUT_SCHEMA = 1
+OPTIONS_FILE = "options.json"
 SITES_FOLDER = "sites"
 KEY_FILE = "key.pem"
 """Key of the syncer's certificate. Only its owner can read it."""
@@ -153,7 +155,7 @@ def _claim(path: Location, settings: Mapping[str, Value]) -> None:
 RUN_FILES = (
     "run.toml", "layout.json", TAPE_FOLDER, "listening.json", "processes.json", TICKET_FILE, KEY_FILE,
     "request.json", "evals.jsonl", SHARDS_FOLDER, CONTRIBUTIONS_FOLDER, TERMS_FOLDER, "steps", "logs",
-    "model", SUMMARY_FILE, EVALUATED_FOLDER, SITES_FOLDER, CHECKPOINTS_FOLDER,
+    "model", SUMMARY_FILE, EVALUATED_FOLDER, SITES_FOLDER, CHECKPOINTS_FOLDER, OPTIONS_FILE,
 )  # fmt: skip
 """Everything that a run creates in its directory."""
 

@@ -31,8 +31,6 @@ TIMED, ABANDONED, UNDO, BEST = "timed", "abandoned", "undo", "best"
 
 
 NORM_HISTORY = 64
-SEEDING = "seeding"
-"""Notice topic: a learner does not upload version 0."""
 
 
 class TapeFile(NamedTuple):
@@ -165,6 +163,8 @@ class FleetLine:
     """shared | private | weighted (private, with data weights)"""
     excluded: tuple[str, ...] = ()
     """Names of the learners whose work is not merged, whether they are online or not."""
+    random_seeder: str | None = None
+    """The learner that has supplied version 0, if its weights are known to be random."""
 
     @property
     def private(self) -> bool:
@@ -718,7 +718,9 @@ class NoticeLine:
     now_ns: int
     text: str
     about: str = ""
-    """Topic for programs that react to it: SEEDING, WASTED, LOCAL_STATE or empty."""
+    """Topic for programs that react to it: WASTED, LOCAL_STATE or empty."""
+    learners: tuple[str, ...] = ()
+    """The learners whose restart may solve the problem."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -85,10 +85,10 @@ class Context:
         if stream is not None:
             self.act(Send(stream, message))
 
-    def notice(self, text: str, about: str = "") -> None:
+    def notice(self, text: str, about: str = "", learners: tuple[str, ...] = ()) -> None:
         """Show a notice to the user and record it on the tape."""
         self.act(Notice(text))
-        self.write(NoticeLine(self.now_ns, text, about))
+        self.write(NoticeLine(self.now_ns, text, about, learners))
 
     def set_problem(self, key: str, problem: Problem | None) -> None:
         """Show a problem in the status and at every site, until None is set for the same key.

@@ -19,6 +19,7 @@ from atoll.protocol.messages import (
     Counters,
     Declare,
     Heartbeat,
+    Hello,
     Leave,
     Refuse,
     Replaced,
@@ -350,15 +351,18 @@ class Syncer:
             self._end_session(oldest, Reason(ReasonCode.NO_PLACE))
         member = self.roster.grant(name, event.stream, self.slots.reached, self.slots.progress.steps)
         self._ctx.write(GrantLine(self._ctx.now_ns, member.session), sync=True)
-        self._welcome(member, resumed=False)
+        self._welcome(member, event.hello, resumed=False)
 
     def _resume(self, member: Member, event: StreamOpened) -> None:
         if member.stream is not None:
             self._ctx.act(CloseStream(member.stream))
         self.roster.attach(member, event.stream)
-        self._welcome(member, resumed=True)
+        self._welcome(member, event.hello, resumed=True)
 
-    def _welcome(self, member: Member, *, resumed: bool) -> None:
+    def _welcome(self, member: Member, hello: Hello, *, resumed: bool) -> None:
+        member.weights = hello.weights
+        member.model_settings = hello.extra
+        self._seeding.check_for_unused_checkpoint(member)
         self._ctx.send(
             member.stream,
             Welcome(

@@ -114,9 +114,6 @@ class Bootstrap:
             self.past = past_of(self.rundir.tape, (self.resumed or self._options).config.norm_steps_max)
         if not self.past.lines and self.resumed is not None:
             self._begin_again(path)
-        if self.resumed is None and (tokens := self._options.config.recipe_batch_tokens):
-            # A syncer that replaces this one before a learner joins must not silently drop the translation.
-            self.rundir.write_settings({"run_id": self.run_id, "recipe_batch_tokens": tokens})
         if self.resumed is None and self.past.standing.committed.model():
             raise RunError(f"{layout_file(path)} is lost, so the run's model cannot be read; restore it from a copy")
         standing = self.past.standing.record()

@@ -60,4 +60,16 @@ class Handshake:
             return Refuse("name", f"the name {hello.name!r} is in use by a live learner; {OTHER_NAME}")
         if member is None and len(self._roster.present()) >= self.learners_max:
             return Refuse("settings", f"the syncer already has {self.learners_max} learners, its limit")
+        return self._conflict_with_others(hello)
+
+    def _conflict_with_others(self, hello: Hello) -> Refuse | None:
+        """Compare the settings that the run's first learner lacked, such as a tokenizer, with those of the others."""
+        if hello.extra == self._layout.extra:
+            return None
+        for member in self._roster.present():
+            if member.model_settings is None or member.session.name == hello.name:
+                continue
+            difference = conflict(member.model_settings, hello.extra)
+            if difference:
+                return Refuse("layout", f"{difference}; correct this learner, or learner {member.session.name}")
         return None

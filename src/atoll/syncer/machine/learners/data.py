@@ -160,7 +160,7 @@ class SharedData:
             fault = f"{ours} has other data than {theirs} in {difference}; {SAME_DATA}"
             if message.strict and member.founder and _difference(_exact(message.fingerprint), known.fingerprint):
                 return fault
-            self._ctx.notice(fault, WASTED)
+            self._ctx.notice(fault, WASTED, (member.session.name, other.session.name))
             for each in (member, other):  # either may be the wrong one
                 self._ctx.send(each.stream, Advice(fault))
         elif known.order != message.order:

@@ -20,6 +20,7 @@ from atoll.common.state_machine import Average, Table
 from atoll.method.token_units import token_worth
 from atoll.method.weighting import Work
 from atoll.protocol.config import LAST_UPLOAD_NS, LEARNERS_MAX, SECOND_NS, RunConfig
+from atoll.protocol.initial_weights import UNKNOWN_WEIGHTS, InitialWeights
 from atoll.protocol.messages import NO_LINK, Counters, LinkSpeed, Outcome, RowsRequest, SessionId, Timings
 from atoll.protocol.notice_rules import LOST_SHARE_MIN
 from atoll.protocol.reasons import HANDOVERS, NO_REASON, Reason, ReasonCode
@@ -88,6 +89,9 @@ class Member:
     state: str = MEMBER.initial
     adopted: bool = False
     """True once it has reported with its first parameters."""
+    weights: InitialWeights = UNKNOWN_WEIGHTS
+    model_settings: str | None = None
+    """These two are from its Hello."""
     first_slot: int = 0
     """Newest slot with a quorum when the learner joined, or when the syncer restarted."""
     last_work: dict[int, tuple[int, Work | None]] = field(default_factory=dict)

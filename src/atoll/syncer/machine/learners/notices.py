@@ -17,10 +17,10 @@ def show_notes(ctx: Context, member: Member, notes: Sequence[tuple[str, str]], s
     for about, text in notes[member.notes :]:
         if about == GREETING and member.session.generation < term * 2**32:  # an earlier syncer has shown it
             continue
-        key = text.partition(";")[0] if about == GREETING else text  # the rest names the learner's own folder
+        key = about if about == GREETING else text  # Each greeting names the learner's own folder
         if about == WASTED or (key not in shown and len(shown) < SHOWN_MAX):
             shown.update(() if about == WASTED else (key,))
-            ctx.notice(f"learner {member.session.name} reports: {text}", about)
+            ctx.notice(f"learner {member.session.name} reports: {text}", about, (member.session.name,))
     member.notes = max(member.notes, len(notes))
 
 
@@ -34,7 +34,7 @@ def warn_of_another_base(ctx: Context, roster: Roster, member: Member) -> None:
                 f"learners {names} differ in their frozen parameters, so what one trains does not fit the other; load "
                 "the same pretrained model, and give new layers the same seed"
             )
-            ctx.notice(text, WASTED)
+            ctx.notice(text, WASTED, (member.session.name, other.session.name))
             for each in (member, other):
                 ctx.send(each.stream, Advice(text))
 
@@ -50,7 +50,7 @@ def warn_of_same_batches(ctx: Context, member: Member, checksum: int, seen: dict
             f"learner {name} trains on the same batches as {other}, which wastes its work; seed your data with "
             "learner.data_seed after atoll.join, or read your files through atoll.files"
         )
-        ctx.notice(text, WASTED)
+        ctx.notice(text, WASTED, (name, seen[checksum]))
         ctx.send(member.stream, Advice(text))
     elif len(seen) < NAMES_MAX:
         seen[checksum] = name

@@ -28,7 +28,7 @@ class ProblemPublisher:
         self._published = dict(current)
         message = self._message()
         self._ctx.write(ProblemsLine(self._ctx.now_ns, message.problems))
-        for member in self._roster.present():
+        for member in self._roster:
             self._ctx.send(member.stream, message)
 
     def send_to(self, member: Member) -> None:

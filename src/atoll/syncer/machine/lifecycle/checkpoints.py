@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from atoll.protocol.config import SECOND_NS
-from atoll.protocol.notice_rules import is_power_of_two
+from atoll.protocol.problems import Problem
 from atoll.storage.tape.data_ledger import DataLedger
 from atoll.storage.tape.records import UNDO, Checkpoint, CheckpointLine, FragmentVersion, SeedLine, checkpoint_name
 from atoll.syncer.machine.context import Context
@@ -66,7 +66,9 @@ class Checkpoints:
         """Source of version 0, while that is being saved."""
         self._answers: dict[int, Saved] = {}
         self._committing = False
-        self._failures = self._retry_ns = 0
+        self._retry_ns = 0
+        self._is_demanded = False
+        """Whether the pause or the end of the run waits for a checkpoint."""
         self._started_ns: int | None = None
         self._due_ns: int | None = None
         self._values = sum(fragment.size for fragment in ctx.layout.fragments)
@@ -109,6 +111,7 @@ class Checkpoints:
         """
         if self._is_current(full=True):
             return True
+        self._is_demanded = True
         model, full = self._ctx.committed.model(), not hurry or self._is_current(full=False)
         saving = self._saving
         if self._may_begin and (saving is None or saving.fragments != model or saving.full > full):
@@ -163,7 +166,9 @@ class Checkpoints:
         parts = [answer for _, answer in sorted(self._answers.items())]
         hashes, size_bytes = tuple(part.hashes for part in parts), sum(part.size_bytes for part in parts)
         new = replace(self._saving, hashes=hashes, size_bytes=size_bytes, time_s=event.time_s)
-        self._saving, self._committing, self._failures = None, True, 0
+        self._saving = None
+        self._committing = True
+        self._ctx.set_problem("checkpoint", None)
         if self._ctx.committed.model():
             self._ctx.commit(CheckpointLine(self._ctx.now_ns, new, self._replaced_by(new), self._wait_ns(new)))
         else:
@@ -182,9 +187,12 @@ class Checkpoints:
         if self._saving is None or event.name != self._saving.name:
             return
         self._saving, self._retry_ns = None, self._ctx.now_ns + RETRY_NS
-        self._failures += 1
-        if is_power_of_two(self._failures):
-            self._ctx.notice(f"a checkpoint could not be saved ({event.reason}); the syncer keeps trying")
+        is_blocking = self._is_demanded or not self._ctx.committed.model()
+        remedy = "the syncer keeps trying, so free space in the run's store, or repair it"
+        problem = Problem(f"a checkpoint could not be saved ({event.reason})", remedy, is_blocking)
+        shown = self._ctx.problems.get("checkpoint")
+        if shown is None or shown.is_blocking != is_blocking:  # The reason may name another file at each attempt.
+            self._ctx.set_problem("checkpoint", problem)
         needed = [each for each in self.usable() if each.full][-1:] + self.usable()[-1:]
         spare = [each for each in self._ctx.committed.checkpoints if each not in needed]
         if event.no_space and spare and needed:

@@ -3,14 +3,19 @@
 The learner that is asked, the *seeder*, must move bytes within the liveness timeout, or the time to copy its model.
 This limit doubles after each failed attempt, or two slow learners that are asked in turn could keep each other from
 finishing.
+
+A learner that has loaded a checkpoint is asked first. One that should have, but has not, is never asked.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
+from atoll.protocol.initial_weights import WeightsOrigin
 from atoll.protocol.messages import SeedProgress, SeedRequest, SessionId, Version
-from atoll.storage.tape.records import SEEDING, FragmentVersion
+from atoll.protocol.problems import Problem
+from atoll.storage.tape.records import FragmentVersion
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import DropValues, ExpectValues, ValuesArrived
 from atoll.syncer.machine.learners.members import Member, Roster
@@ -62,20 +67,58 @@ class Seeding:
         if self._shards.away or self._ctx.commits:
             return
         if self._complete:
+            self._ctx.set_problem("stalled seeder", None)
             source = "file" if self._seeder is None else self._seeder.name
             self._checkpoints.seed(source, tuple(each for _, each in sorted(self._arrived.items())))
         elif not self.from_file:
             self._follow_seeder()
         elif self._turn is None:
+            self._record_origin(None)
             self._expect()
 
     def _follow_seeder(self) -> None:
         current = self._roster.by_session(self._seeder) if self._seeder is not None else None
-        present = self._roster.present()
-        if current is None or not current.present:
-            self._ask(present)
+        candidates = self._candidates()
+        self._ctx.set_problem("missing weights", None if candidates else self._missing_weights())
+        if current is None or all(member is not current for member in candidates):
+            self._ask(candidates)
         elif self._ctx.now_ns >= self._deadline_ns:
-            self._stalled(current, [member for member in present if member is not current])
+            self._stalled(current, [member for member in candidates if member is not current])
+
+    def _candidates(self) -> list[Member]:
+        """Return the learners whose weights may become version 0."""
+        present = self._roster.present()
+        loaded = [member for member in present if member.weights.origin is WeightsOrigin.LOADED]
+        return loaded or [member for member in present if member.weights.origin is not WeightsOrigin.MISSING]
+
+    def _missing_weights(self) -> Problem | None:
+        """Explain why none of the learners that are online is asked."""
+        present = self._roster.present()
+        if not present:
+            return None
+        name = present[0].session.name
+        weights = present[0].weights
+        cause = f"the run has no model, because learner {name} has not loaded the checkpoint {weights.checkpoint}"
+        return Problem(cause, f"start a site that has loaded it, or {weights.remedy}", is_blocking=True)
+
+    def check_for_unused_checkpoint(self, member: Member) -> None:
+        """Report a learner that brings a checkpoint after the run has begun with another's random weights."""
+        seeder = self._ctx.fleet.random_seeder
+        is_decided = self._complete or bool(self._ctx.committed.model())
+        if is_decided and seeder is not None and member.weights.origin is WeightsOrigin.LOADED:
+            cause = (
+                f"the run began with the random weights of learner {seeder}, so the checkpoint "
+                f"{member.weights.checkpoint} of learner {member.session.name} is not used"
+            )
+            remedy = "to continue from that checkpoint, start a new run, and let that learner join first"
+            self._ctx.set_problem("unused checkpoint", Problem(cause, remedy))
+
+    def _record_origin(self, seeder: Member | None) -> None:
+        is_random = seeder is not None and seeder.weights.origin is WeightsOrigin.RANDOM
+        name = seeder.session.name if seeder is not None and is_random else None
+        if name != self._ctx.fleet.random_seeder:
+            self._ctx.fleet = replace(self._ctx.fleet, now_ns=self._ctx.now_ns, random_seeder=name)
+            self._ctx.write(self._ctx.fleet)
 
     def _stalled(self, current: Member, others: list[Member]) -> None:
         """Ask the next learner in turn, because the current one is connected but sends nothing."""
@@ -84,18 +127,21 @@ class Seeding:
         self._moved_ns = self._ctx.now_ns
         self._stalls += 1
         if not others:
-            self._ctx.notice(f"{text}; no other learner is connected", SEEDING)
+            remedy = "no other learner can supply them, so check its log and its link, or start another"
+            self._ctx.set_problem("stalled seeder", Problem(text, remedy, is_blocking=True))
             return
         later = [member for member in others if member.session > current.session]
         chosen = (later or others)[0]
-        self._ctx.notice(f"{text}; asking {chosen.session.name} instead", SEEDING)
         self._ask([chosen])
+        problem = Problem(text, f"asking {chosen.session.name} instead", is_blocking=True)
+        self._ctx.set_problem("stalled seeder", problem)
 
     def _ask(self, candidates: list[Member]) -> None:
         """Ask the first candidate, and discard what another one had uploaded."""
         self.drop()
         for member in candidates[:1]:
             self._seeder, self._moved_ns = member.session, self._ctx.now_ns
+            self._record_origin(member)
             self._expect()
             self.resend_request(member)
 
@@ -105,6 +151,7 @@ class Seeding:
             self._ctx.act(DropValues(fragment))
         self._seeder = self._turn = None
         self._arrived.clear()
+        self._ctx.set_problem("stalled seeder", None)
 
     def _expect(self) -> None:
         self._turn, self._parts = self._ctx.next_turn(), [{} for _ in range(self._ctx.config.fragments)]
@@ -121,6 +168,7 @@ class Seeding:
         if session != self._seeder:
             return
         self._moved_ns = self._ctx.now_ns
+        self._ctx.set_problem("stalled seeder", None)
         if self._moved_ns >= self._progress_ns + PROGRESS_NS:
             self._progress_ns = self._moved_ns
             for member in self._roster.present():

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from math import hypot
 
+from atoll.protocol.problems import Problem
 from atoll.storage.tape.records import ShardLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.events import MergeDone
@@ -45,11 +46,13 @@ class Shards:
             self._since_ns = self._ctx.now_ns
         self.away.add(shard)
         self._ctx.write(ShardLine(self._ctx.now_ns, shard, False))
-        self._ctx.notice(f"shard {shard} is offline; merging pauses until it is back, learners keep training")
+        remedy = "merging pauses until it is back, learners keep training; restart it with `atoll shard`"
+        self._ctx.set_problem(f"shard {shard}", Problem(f"shard {shard} is offline", remedy, is_blocking=True))
 
     def back(self, shard: int) -> None:
         """Record that a shard is online."""
         self.away.discard(shard)
+        self._ctx.set_problem(f"shard {shard}", None)
         self._ctx.write(ShardLine(self._ctx.now_ns, shard, True))
         gap_ns = self._ctx.now_ns - self._since_ns
         self._ctx.notice(f"shard {shard} is back after {gap_ns / 1e9:.1f} s")

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from atoll.protocol.messages import AnchorRequest, Anchors, ContributionId, SeedProgress, SessionId
+from atoll.protocol.problems import Problem
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.tape.records import Checkpoint, FragmentVersion, OutcomeLine, RecoveredLine
 from atoll.syncer.machine.context import Context
@@ -103,6 +104,7 @@ class Recovery:
 
     def end(self) -> None:
         """Extend the finish by the time in which nobody could upload or download."""
+        self._ctx.set_problem("recovery", None)
         self._finish.clock_jumped(self._ctx.now_ns - self._finish_from_ns)
 
     # ------------------------------------------------------------ the checkpoint
@@ -192,13 +194,20 @@ class Recovery:
             self._send_progress(SeedProgress(names[0], 0, offline=True))
         if not self._waits and self._holders.has_passed(1, self._began_ns):
             self._waits = True
-            text = "waiting for a learner that holds the newest model" + f" ({', '.join(names)})" * bool(names)
-            if self._base is not None:
-                wait_s = ALL_ABSENT_TIMEOUTS * self._ctx.config.liveness_timeout_ns / 1e9
-                text += (
-                    f"; if none is back {wait_s:.0f} s after another joins, the run returns to slot {self._base.slot}"
-                )
-            self._ctx.notice(text)
+            self._ctx.set_problem("recovery", self._describe_wait(names))
+
+    def _describe_wait(self, names: list[str]) -> Problem:
+        cause = "the syncer needs a learner that holds the newest model"
+        if names:
+            cause += f" ({', '.join(names)})"
+        if self._base is None:
+            remedy = "reconnect one, or restore the run's checkpoints/ from a copy"
+        else:
+            wait_s = ALL_ABSENT_TIMEOUTS * self._ctx.config.liveness_timeout_ns / 1e9
+            remedy = (
+                f"reconnect one, or start any learner: {wait_s:.0f} s later, the run returns to slot {self._base.slot}"
+            )
+        return Problem(cause, remedy, is_blocking=True)
 
     def _roll_back(self) -> None:
         assert self._base is not None

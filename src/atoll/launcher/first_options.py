@@ -1,0 +1,76 @@
+"""Keeps a run's options from its first start.
+
+run.toml is complete only once the first learner has brought its model. A syncer that is restarted before that, with
+nothing but `--run`, must still begin the same run.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import fields, replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+import msgspec
+
+from atoll.common.atomic_files import write_atomic
+from atoll.common.bucket import Location
+from atoll.common.limits import COUNT_MAX
+from atoll.errors import RunError
+from atoll.launcher.options import RunOptions
+from atoll.protocol.config import Length
+from atoll.storage.directory.run_directory import OPTIONS_FILE, TAPE_FOLDER, layout_file
+from atoll.storage.tape.files import past_of
+
+Options = TypeVar("Options", bound=RunOptions)
+OF_THE_MACHINE = ("memory", "shard_threads", "listen", "address", "metrics")
+"""Options that are not kept here, because a run may continue on another machine."""
+DEFAULTS = {field.name: field.default for field in fields(RunOptions) if field.name not in OF_THE_MACHINE}
+STILL_NEEDED = ("init", "keep_contributions", "hang_timeout")
+"""Options that run.toml does not replace."""
+
+
+def store_options(options: RunOptions, run: Location) -> None:
+    """Store the options of a run that no learner has joined yet."""
+    if _has_begun(run):
+        return
+    values = _given_options(options)
+    if options.init is not None:
+        values["init"] = str(options.init.absolute())
+    write_atomic(run / OPTIONS_FILE, json.dumps(values).encode() + b"\n")
+
+
+def with_stored_options(options: Options, run: Location) -> Options:
+    """Return the options, with those of earlier starts wherever none is given. Raises RunError for a damaged file."""
+    stored = _read_options(run)
+    if _has_begun(run):
+        stored = {name: value for name, value in stored.items() if name in STILL_NEEDED}
+    if any(options.length()):  # A new length may have another unit.
+        stored = {name: value for name, value in stored.items() if name not in Length._fields}
+    if "init" in stored and _has_model(run):
+        del stored["init"]
+    return replace(options, **(stored | _given_options(options)))
+
+
+def _given_options(options: RunOptions) -> dict[str, Any]:
+    return {name: getattr(options, name) for name, default in DEFAULTS.items() if getattr(options, name) != default}
+
+
+def _has_begun(run: Location) -> bool:
+    return layout_file(run).exists()
+
+
+def _has_model(run: Location) -> bool:
+    past = past_of(run / TAPE_FOLDER, COUNT_MAX, until_damage=True)
+    return bool(past.standing.committed.model())
+
+
+def _read_options(run: Location) -> dict[str, Any]:
+    file = run / OPTIONS_FILE
+    try:
+        stored = msgspec.convert(json.loads(file.read_bytes()), RunOptions, dec_hook=lambda _, text: Path(text))
+    except FileNotFoundError:
+        return {}
+    except (ValueError, msgspec.ValidationError) as error:
+        raise RunError(f"{file} cannot be read ({error}); delete it, and repeat all options of the run") from error
+    return _given_options(stored)

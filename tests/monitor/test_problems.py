@@ -1,0 +1,101 @@
+"""A wait without a time limit shows its cause and a way out, in the headline and at the sites, until it is over."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from atoll.cli.stop import request_stop
+from atoll.learner.process.log_lines import REMINDER_EVERY_S, ProblemLog
+from atoll.monitor.run_view import RunView
+from atoll.monitor.status import status
+from atoll.protocol.messages import Leave, Timings
+from atoll.protocol.problems import Problem, Problems
+from atoll.protocol.reasons import Reason, ReasonCode
+from atoll.storage.directory.operator_requests import ask_to_note, asked
+from atoll.storage.tape.records import Record, RunLine
+from atoll.syncer.machine.events import Saved, SaveFailed, ShardBack, ShardLost, StopRequested
+from atoll.syncer.machine.lifecycle.checkpoints import RETRY_NS
+from tests.syncer.helpers import Bench, S
+
+
+def after_one_merge(shards: int = 1) -> Bench:
+    bench = Bench(grace_factor=0.0, shards=shards, join=lambda fragment, hashes: hashes[0])
+    bench.join("a")
+    bench.arrive("a", bench.announce("a", 1, 1, steps=2))
+    bench.report("a", 2)
+    return bench
+
+
+def headline_of(bench: Bench) -> str:
+    view = RunView()
+    view.feed(RunLine(0, "", bench.config.to_dict(), "", bench.layout.fragment_sizes, {}, ()))
+    for record in bench.written(Record):
+        view.feed(record)
+    return status(view).headline
+
+
+def problem_at(bench: Bench, site: str) -> str:
+    """Return the problem that a site has received, which must be the headline's."""
+    [problem] = bench.told(site, Problems)[-1].problems
+    assert headline_of(bench) == f"Waiting: {problem}."
+    return str(problem)
+
+
+def test_an_offline_shard__is_shown_to_a_late_site_too() -> None:
+    bench = after_one_merge(shards=2)
+    bench.feed(ShardLost(1))
+    bench.hello("late")
+    assert problem_at(bench, "a") == problem_at(bench, "late")
+    assert "`atoll shard`" in problem_at(bench, "a")
+    bench.feed(ShardBack(1))
+    assert "shard" not in headline_of(bench)
+
+
+def test_a_model_that_nobody_holds() -> None:
+    bench = after_one_merge(shards=2)
+    bench.feed(ShardLost(1))
+    bench.feed(ShardBack(1))
+    bench.pass_ns(6 * S)
+    assert "holds the newest model (a); reconnect one, or start any learner" in problem_at(bench, "a")
+
+
+def test_a_final_checkpoint_that_cannot_be_saved(monkeypatch: pytest.MonkeyPatch) -> None:
+    bench = after_one_merge()
+
+    def fail_to_save(event: object) -> None:
+        bench.feed(SaveFailed(event.name, "disk full", False) if isinstance(event, Saved) else event)
+
+    monkeypatch.setattr(bench, "answer", fail_to_save)
+    bench.feed(StopRequested())
+    bench.pass_ns(100 * S)
+    assert "(disk full); the syncer keeps trying, so free space" in problem_at(bench, "a")
+    monkeypatch.undo()
+    bench.pass_ns(RETRY_NS)
+    assert "disk full" not in headline_of(bench)
+
+
+@pytest.mark.parametrize("reason", [ReasonCode.FAILED, ReasonCode.JOB_ENDED, ReasonCode.STOPPING])
+def test_a_run_without_learners(reason: ReasonCode) -> None:
+    bench = after_one_merge()
+    bench.say("a", Leave(Reason(reason), bench.counters(2), Timings()))
+    assert headline_of(bench).endswith(
+        f"({reason.sentence}). The run waits: start a learner, or end it with `atoll stop RUN`."
+    )
+
+
+def test_a_site__logs_a_problem_at_once__and_repeats_it_until_it_is_over(caplog: pytest.LogCaptureFixture) -> None:
+    log = ProblemLog()
+    for now_s in (0, 1, REMINDER_EVERY_S):
+        log.receive(Problems((Problem("cause", "remedy"),)))
+        log.log_due(now_s)
+    log.receive(Problems())
+    log.log_due(9 * REMINDER_EVERY_S)
+    assert caplog.messages == ["cause; remedy"] * 2
+
+
+def test_stop__does_not_wait_for_a_request_that_no_syncer_will_answer(tmp_path: Path) -> None:
+    ask_to_note(tmp_path, "left behind")
+    request_stop(tmp_path)
+    assert asked(tmp_path).stop
