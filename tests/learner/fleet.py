@@ -14,9 +14,10 @@ from atoll.learner.data.leases import Answers, FollowerData, LeasedData
 from atoll.learner.pytorch.data.order import DataOrder
 from atoll.protocol.agent_messages import MessageReceived
 from atoll.protocol.file_messages import FilesGranted
-from atoll.protocol.messages import Leave, Timings
+from atoll.protocol.messages import Leave, RowsGranted, Timings
+from atoll.protocol.problems import Problem
 from atoll.protocol.reasons import Reason, ReasonCode
-from atoll.storage.tape.records import NoticeLine
+from atoll.storage.tape.records import NoticeLine, ProblemsLine
 from tests.syncer.helpers import Bench
 
 
@@ -53,9 +54,12 @@ class Site:
             sent = self.fleet.bench.sent[self.fleet.bench.streams[self.name]]
             before = len(sent)
             self.fleet.bench.say(self.name, item.message)
-            self._inbox += [each for each in sent[before:] if isinstance(each, FilesGranted)]
+            self._inbox += [each for each in sent[before:] if isinstance(each, FilesGranted | RowsGranted)]
 
-    def _wait(self, _: float) -> list[MessageReceived]:
+    def _wait(self, timeout_s: float) -> list[MessageReceived]:
+        has_lease = any(isinstance(answer, RowsGranted) or any(answer.leases) for answer in self._inbox)
+        if not has_lease and isinstance(leases.time, SimpleNamespace):
+            leases.time.s += timeout_s
         self.fleet.waits += self.leader.steps > 0
         inbox, self._inbox = self._inbox, []
         return [MessageReceived(message, 0) for message in inbox]
@@ -67,16 +71,22 @@ class Site:
             self.leader.granted(answer)
         self._inbox = []
         with contextlib.ExitStack() as holds:
-            for each in self._followers:
+            for rank, each in enumerate(self._followers, 1):
                 holds.enter_context(each.feeds.held())
                 each.stepped()
-                self.leader.files.update(each.feeds.news(each.steps, leases.time.monotonic()))
+                self.leader.files.update(each.feeds.news(each.steps, leases.time.monotonic()), rank)
             self.leader.stepped()
             answers = self.leader.take_answers()
             for each in self._followers:
                 each.follow(answers)
         self.fleet.passes += self.leader.take_passes()
         return batches
+
+    def poll(self) -> None:
+        """Do what a learner does while it waits for its data."""
+        self.leader.poll()
+        for item in self._wait(0):
+            self.leader.granted(item.message)
 
     def rows(self, steps: int = 1) -> list[int]:
         """Return the rows of some steps."""
@@ -107,6 +117,12 @@ class Fleet:
     @property
     def notices(self) -> list[str]:
         return [line.text for line in self.bench.written(NoticeLine)]
+
+    @property
+    def problems(self) -> list[Problem]:
+        """The lasting problems that the status shows."""
+        lines = self.bench.written(ProblemsLine)
+        return list(lines[-1].problems) if lines else []
 
     def train(self, make: Callable[[], Any], lives: list[tuple[int, int, float]], **site: int) -> Counter[int]:
         """Return how often each row was trained on. lives: start, duration of a step, and death of each session."""

@@ -3,11 +3,7 @@
 from __future__ import annotations
 
 import itertools
-import random
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from types import SimpleNamespace
-from typing import Any
 
 import numpy as np
 import pytest
@@ -16,78 +12,15 @@ from hypothesis import strategies as st
 
 import atoll
 from atoll.errors import ConfigError
-from atoll.learner.data import file_stream, leases
-from atoll.learner.data.file_stream import Inputs
-from atoll.learner.data.sources import Chunk, FileSource, Slice, names_of
+from atoll.learner.data import file_stream
+from atoll.learner.data.sources import Slice, names_of
 from atoll.learner.machine.shared_rows import NEW_SESSION
 from atoll.protocol.file_messages import PARTS
+from tests.learner.corpus import STEP_S, Corpus, repeats, site_of, train
 from tests.learner.fleet import Fleet, Site
 from tests.syncer.test_resume import back, restarted
 
-STEP_S = 2.0
 READ_TWICE = pytest.mark.xfail(reason="readers that share a file all read the whole of it", strict=True)
-
-
-@pytest.fixture(autouse=True)
-def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
-    now = SimpleNamespace(s=1.0, monotonic=lambda: now.s, monotonic_ns=lambda: int(now.s * 1e9))
-    monkeypatch.setattr(leases, "time", now)
-    return now
-
-
-class Corpus(FileSource):
-    """Files of about `size` samples. It counts those that are read, whether they are kept or not."""
-
-    shuffles = True
-
-    def __init__(self, name: str, files: Sequence[int], size: int, weight: float = 1.0) -> None:
-        self.labels, self.weight, self._size = [f"{name}/{file}" for file in files], weight, size
-        self.name, self.read = name, 0
-
-    def length(self, file: int) -> int:
-        return round(self._size * random.Random(self.labels[file]).uniform(0.8, 1.2))
-
-    def chunks(self, part: Slice) -> Iterator[Chunk]:
-        end, size = 0, self.length(part.file)
-        for index in np.flatnonzero(part.holds(np.arange(size))).tolist():
-            self.read, end = self.read + index + 1 - end, index + 1
-            yield Chunk(end, 1, (self.name, self.labels[part.file], index))
-        self.read += size - end
-        yield Chunk(size)
-
-    def checksum(self, file: int) -> int:
-        return self.length(file)
-
-
-class Mix:
-    """One rank's loader. A batch is a list of (source, file, index)."""
-
-    workers, prefetched = 1, 0
-
-    def __init__(self, sources: list[Corpus], rank: int, ranks: int, batch: int) -> None:
-        self.sources, self.rank, self.ranks, self._batch = sources, rank, ranks, batch
-
-    def batches(self, inputs: Inputs, seed: int) -> Iterator[list[Any]]:
-        chance, samples = random.Random(seed), [inputs.samples(index) for index in range(len(self.sources))]
-        while True:
-            yield list(map(next, chance.choices(samples, [each.weight for each in self.sources], k=self._batch)))
-
-
-def site_of(fleet: Fleet, sources: list[Corpus], ranks: int = 1, batch: int = 8) -> Site:
-    numbers = iter(range(ranks))
-    return Site(fleet, lambda: Mix(sources, next(numbers), ranks, batch), ranks)
-
-
-def train(sites: list[Site], steps: int, clock: SimpleNamespace) -> list[Any]:
-    samples = []
-    for _ in range(steps):
-        clock.s += STEP_S
-        samples += (sample for site in sites for batch in site.step() for sample in batch)
-    return samples
-
-
-def repeats(samples: list[Any]) -> float:
-    return 1 - len(set(samples)) / len(samples)
 
 
 @pytest.mark.parametrize(("count", "ranks"), [(2, 4), pytest.param(8, 64, marks=pytest.mark.slow)])

@@ -12,7 +12,7 @@ from typing import Any, get_args
 from atoll.protocol import bulk_messages, codec
 from atoll.protocol import messages as core
 from atoll.protocol.config import Length
-from atoll.protocol.file_messages import FilesGranted, FilesRequest, Piece, Source, Want
+from atoll.protocol.file_messages import FilesGranted, FilesRequest, Piece, Source, UnreadableFile, Want
 from atoll.protocol.problems import Problem, Problems
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.tensors.layout import TensorSpec
@@ -73,7 +73,14 @@ EXAMPLES: tuple[Any, ...] = (
     core.Advice("learners a and b read the same batches"),
     Problems((Problem("shard 1 is offline", "start it again", is_blocking=True),)),
     core.RowsGranted(3, (core.RowRange(128, 640), core.RowRange(9000, 10_010)), growth=(core.Growth(0, 9000, 64),)),
-    FilesRequest(2, (Want(0, 2**20, 64),), (PIECE,), (PIECE,), (Source(0, bytes(range(12)), ((5, 77),), 8, 0.25),)),
+    FilesRequest(
+        2,
+        (Want(0, 2**20, 64),),
+        (PIECE,),
+        (PIECE,),
+        (Source(0, bytes(range(12)), ((5, 77),), 8, 0.25),),
+        (UnreadableFile(0, 5, "web/13.tar", "ReadError: empty file", is_damaged=True),),
+    ),
     FilesGranted(2, ((PIECE,), ())),
     core.Replaced("a newer session has this name"),
     bulk_messages.OpenTransfer("run-1", SESSION),

@@ -14,7 +14,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from atoll.common.script_events import Ended, Ending, Trained, has_launcher, report_end, report_event
-from atoll.errors import ConfigError, DivergedError, FinishedError, RunError, SyncerLostError
+from atoll.errors import AtollError, ConfigError, DivergedError, FinishedError, RunError, SyncerLostError
 from atoll.learner.backend import ModelBackend
 from atoll.learner.driver import Driver, Rank
 from atoll.learner.endings import (
@@ -287,6 +287,8 @@ class BaseLearner:
                 self._stop_early(is_certain=True)
 
     def _close_after_error(self, error: BaseException) -> None:
+        if isinstance(error, Exception) and not isinstance(error, AtollError):
+            self._rank.data.log_open_file()
         report_end(ending_of_error(error), error)
         self._release(type(error).__name__, reason_of_error(error))
 

@@ -16,7 +16,7 @@ from atoll.errors import DivergedError, JoinError, RefusedError, RunError, Synce
 from atoll.learner.action_executor import ActionExecutor
 from atoll.learner.core import LearnerCore, ToAgent
 from atoll.learner.data.leases import LeasedData, Leases
-from atoll.learner.machine.events import CaptureSeed, End, EndKind, Interrupted, ShutdownRequested
+from atoll.learner.machine.events import CaptureSeed, DataChecked, End, EndKind, Interrupted, ShutdownRequested
 from atoll.learner.machine.learner import LearnerMachine
 from atoll.learner.notes import note_waste
 from atoll.learner.process.connection import Connection, run_over
@@ -115,6 +115,8 @@ class Driver:
         """Copies the model for `rescue`; None if that is impossible."""
         self.interrupt, self.termination = DeferredInterrupt(), Termination()
         self.data = LeasedData(self.settings.run_id, self.client)
+        self.check_ranks: Callable[[], None] | None = None
+        """Called again and again during a wait for data, if the learner has other ranks."""
         self._connection, self._logs = connection, logs
         self._name, self._address = connection.setup.name, connection.setup.address
         self._is_borrowed = bool(connection.setup.lender_pid)
@@ -173,6 +175,8 @@ class Driver:
             self._warn_of_empty_steps()
         if tokens and not skipped and not self._machine.over and self._machine.waiting is None:
             self._count_step(tokens, loss or 0.0, decay)
+            if self.data.files.must_wait:
+                self._core.handle(DataChecked(must_wait=True))
             self._wait(math.inf)
             self.client.flush()
             is_offline = self._connection_log.is_offline
@@ -348,7 +352,9 @@ class Driver:
             transfers.update(cause, self._machine.loaded, memory.progress_bytes, time.monotonic())
             if cause == "parameters":
                 self._check_joining(timed_out=time.monotonic() >= deadline_s + transfers.busy_s)
-            memory.waiting = True
+            elif cause == "data":
+                self._check_data()
+            memory.waiting = cause != "data"  # Without data it counts as idle, so that no slot waits for it.
             with self.timers.timed(cause):
                 items = self.client.wait(WAKE_S)
             for item in items:
@@ -361,6 +367,13 @@ class Driver:
             if self.interrupt.noted:
                 break
         memory.waiting = False
+
+    def _check_data(self) -> None:
+        """End a wait for unreadable files if they work again, here or at another site."""
+        self.data.poll()
+        if self.check_ranks is not None:
+            self.check_ranks()
+        self._core.handle(DataChecked(self.data.files.must_wait))
 
     def _check_termination(self) -> None:
         """Pass SIGTERM on to the machine."""

@@ -7,6 +7,7 @@ hold secrets. A *reader* is a process that reads: a rank, or a worker of its loa
 from __future__ import annotations
 
 from dataclasses import dataclass
+from enum import IntEnum
 from typing import Annotated, NamedTuple
 
 from msgspec import Meta
@@ -22,6 +23,9 @@ PIECES_MAX, LEASE_PIECES_MAX = 2**17, 1024
 """Pieces that one session may hold, and pieces of one lease."""
 READ = 2**40
 """The offset of a piece that is read to its end."""
+UNREADABLE_MAX = 4096
+"""Unreadable files that a learner lists. That is more than a run may skip."""
+FILE_TEXT_MAX = 160
 
 Part = Annotated[int, Meta(le=PARTS)]
 Probes = Annotated[tuple[tuple[Count, Count], ...], Meta(max_length=PROBES_MAX)]
@@ -47,12 +51,23 @@ Pieces = Annotated[tuple[Piece, ...], Meta(max_length=PIECES_MAX)]
 Lease = Annotated[tuple[Piece, ...], Meta(max_length=LEASE_PIECES_MAX)]
 
 
+class Access(IntEnum):
+    """How a reader gets a part of a file."""
+
+    WHOLE = 0
+    """It cannot, because the script reads the file itself."""
+    SEQUENTIAL = 1
+    """It reads the whole file, and drops the other parts."""
+    RANDOM = 2
+    """It reads only its part."""
+
+
 class Source(NamedTuple):
-    """[key, names, probes, readers, weight, shuffles, splits]: a source as one learner has it.
+    """[key, names, probes, readers, weight, shuffles, access, width]: a source as one learner has it.
 
     key: the learner's number for it. names: the hashes of its files' names, in their order.
     probes: name and checksum of the first sample of a few files, because two sources may use the same names.
-    weight: its share of a mix. splits: whether a part of a file can be read.
+    weight: its share of a mix. width: files that a reader reads at once.
     """
 
     key: Count
@@ -61,22 +76,47 @@ class Source(NamedTuple):
     readers: Annotated[int, Meta(ge=1, le=PIECES_MAX)] = 1
     weight: float = 1.0
     shuffles: bool = False
-    splits: bool = True
+    access: Access = Access.SEQUENTIAL
+    width: Count = 1
+
+    @property
+    def files(self) -> int:
+        """Number of its files."""
+        return len(self.names) // NAME_BYTES
 
 
 class Want(NamedTuple):
-    """[key, wanted, least, piece_max, file_samples, epochs]: asks for one reader's next lease. Sizes are in parts.
+    """[key, lead_parts, file_samples, epochs, is_trial]: asks for one reader's next lease. The syncer sizes it.
 
-    file_samples: samples in a file; 0 if that is unknown. epochs: passes over the source after which the run ends;
-    0 if it does not end with the data.
+    lead_parts: data that the reader uses while a request is on its way. file_samples: samples in a file. Both are 0
+    while unknown. epochs: passes over the source after which the run ends; 0 if it does not end with the data.
+    is_trial: asks for a short lease, from which the reader measures its files.
     """
 
     key: Count
-    wanted: Count
-    least: Count = 0
-    piece_max: Annotated[int, Meta(ge=1, le=PARTS)] = PARTS
+    lead_parts: Count = 0
     file_samples: Count = 0
     epochs: Count = 0
+    is_trial: bool = False
+
+
+class UnreadableFile(NamedTuple):
+    """[key, file, label, error, is_damaged]: a file on which a learner has failed (R49).
+
+    key: that of its source. file: the hash of its name. label: its name for people. error: why the second try failed;
+    None until then. is_damaged: the cause is the file itself, not the network or the permissions.
+    """
+
+    key: Count
+    file: Count
+    label: Annotated[str, Meta(max_length=FILE_TEXT_MAX)]
+    error: Annotated[str, Meta(max_length=FILE_TEXT_MAX)] | None = None
+    is_damaged: bool = False
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether a second try has failed too."""
+        return self.error is not None
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +132,11 @@ class FilesRequest:
     """Pieces that the learner will not read on."""
     sources: Annotated[tuple[Source, ...], Meta(max_length=SOURCES_MAX)] = ()
     """All sources that the learner reads; empty if the syncer already has them."""
+    unreadable: Annotated[tuple[UnreadableFile, ...], Meta(max_length=UNREADABLE_MAX)] | None = None
+    """All files that the learner cannot read; None if the syncer already has this list."""
+    samples: Count = 0
+    unleased_samples: Count = 0
+    """Samples that its readers have read in all, and without a lease."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +149,10 @@ class FilesGranted:
     """The syncer has restarted. Repeat the request with `sources`; if it had no wants, send them with the next one."""
     fault: str = ""
     """Why this learner cannot share the run's data."""
+    must_wait: bool = False
+    """The learner must not train, because of unreadable files that the run may not skip."""
+    skipped_passes: float = 0.0
+    """Skipped share of an epoch that has just ended. The learner counts it as read, so that no repeats replace it."""
 
 
 def names_in(names: bytes) -> list[int]:

@@ -15,9 +15,10 @@ from megatron.core.datasets.gpt_dataset import GPTDataset
 from megatron.training.datasets.data_samplers import build_pretraining_data_loader
 from torch.utils.data import ChainDataset, DataLoader
 
-from atoll.errors import ConfigError
+from atoll.errors import ConfigError, DataError
 from atoll.learner.data.file_stream import can_lease
 from atoll.learner.data.permutation import rows_at
+from atoll.learner.data.read_errors import public_error
 from atoll.learner.data.sources import FileSource, IndexedSource
 from atoll.learner.pytorch.data.stream_files import LoaderFiles
 from atoll.learner.pytorch.parallel.parallelism import Place
@@ -37,7 +38,7 @@ class TokenFiles(IndexedSource):
         self._files: list[tuple[Any, range]] = []
         self.labels: list[str] = []
         for dataset in datasets:
-            dataset[0]  # it may load its indices only now
+            _load_sample(dataset, 0)  # it may load its indices only now
             samples, tokens = len(dataset), int(dataset._get_num_tokens_per_epoch())
             dataset.shuffle_index = range(samples)
             count = max(math.ceil(tokens / FILE_TOKENS), min(SMALL_FILES_MAX, math.ceil(tokens / SMALL_FILE_TOKENS)))
@@ -51,11 +52,22 @@ class TokenFiles(IndexedSource):
     def read(self, file: int, indices: np.ndarray) -> Iterable[Any]:
         dataset, samples = self._files[file]
         rows = rows_at(0, len(samples), len(samples), "")[indices].tolist()
-        return (partial(dataset.__getitem__, samples[row]) for row in rows)  # a sample has a mask of length squared
+        return (partial(_load_sample, dataset, samples[row]) for row in rows)  # it has a mask of length squared
 
     def checksum(self, file: int) -> int:
         dataset, _ = self._files[file]
         return zlib.crc32(np.asarray(dataset.dataset.get(dataset.indices[0]), dtype=np.int64).tobytes())
+
+
+def _load_sample(dataset: Any, index: int) -> Any:
+    """Raise DataError for a damaged data set. Each stretch has documents from all over it, so none can be skipped."""
+    try:
+        return dataset[index]
+    except (OSError, ValueError, IndexError) as error:
+        raise DataError(
+            f"cannot read {dataset.dataset_path}.bin ({public_error(error)}); repair it and its .idx file, or remove "
+            "it from the data paths"
+        ) from error
 
 
 class Blend:

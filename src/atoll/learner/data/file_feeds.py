@@ -58,7 +58,7 @@ class FileFeeds:
                 feed.is_held = False
 
     def news(self, steps: int, now_s: float) -> list[FeedState]:
-        """Return the state of the feeds that have begun a pass or want a lease, and from time to time of all."""
+        """Return the state of the feeds that have begun a pass, want a lease or have failed, and at times of all."""
         if not self.feeds:
             return []
         if is_due := now_s >= self._due_s:
@@ -71,8 +71,9 @@ class FileFeeds:
             if steps - own.first_step > own.lead_steps:  # the first steps fill the loader's buffers
                 # One output may be a whole lease, as a table. If it counted, each lease would be longer than the last.
                 own.burst_outputs = max(own.burst_outputs, own.outputs - outputs - 1)
-            if is_due or own.counts_epochs or before != own.reported:
-                found.append(_state(name, own, steps - own.first_step, with_offsets=is_due or before != own.reported))
+            has_news = before != own.reported or own.feed.failures > own.feed.taken_failures
+            if is_due or own.counts_epochs or has_news:
+                found.append(_state(name, own, steps - own.first_step, with_offsets=is_due or has_news))
         return found
 
     def install(self, assignments: Iterable[Assignment]) -> None:
@@ -93,4 +94,16 @@ def _state(name: FeedId, own: OwnFeed, steps: int, *, with_offsets: bool) -> Fee
     lead_files = feed.outputs * leads / feed.file_outputs if feed.file_outputs and steps else 0.0
     offsets = tuple(feed.offsets[: own.pieces.get(started, 0)]) if with_offsets else ()
     own.read_files.append(feed.read_files)
-    return FeedState(name, started, wanted, offsets, own.read_files[0], round(feed.file_samples), lead_files)
+    failures = feed.take_failures()  # Last, so that no pass counts as finished before its failures are known.
+    return FeedState(
+        name,
+        started,
+        wanted,
+        offsets,
+        read_files=own.read_files[0],
+        file_samples=round(feed.file_samples),
+        lead_files=lead_files,
+        samples=int(feed.samples),
+        unleased_samples=int(feed.unleased_samples),
+        failures=failures,
+    )

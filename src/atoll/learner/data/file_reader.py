@@ -2,24 +2,30 @@
 
 Shuffle buffers hold samples that are read, but not trained on. They run empty at the end of each pass, and only then is
 it certain that a lease is finished. Within a pass, the offsets lag behind the reading by the size of these buffers.
+
+If a file cannot be read, its piece ends there, and the reader reports that and goes on (R49).
 """
 
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 import random
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
 
-from atoll.errors import ConfigError
+from atoll.errors import AtollError, ConfigError
 from atoll.learner.data.feed import Feed
+from atoll.learner.data.read_errors import public_error, public_label, unreadable_source
 from atoll.learner.data.sources import Chunk, FileSource, Raw, Slice
-from atoll.protocol.file_messages import PARTS, READ
+from atoll.learner.machine.shared_files import ReadFailure
+from atoll.protocol.file_messages import PARTS, READ, Access
 
+_log = logging.getLogger("atoll")
 LEAD_SAMPLES_MIN, LEAD_SAMPLES_MAX = 64, 2**14
 UNLEASED_SAMPLES_MIN, UNLEASED_SAMPLES_MAX = 32, 2**14
 """Size of a pass without a lease. It doubles while the syncer stays away, because each pass fills the buffers anew."""
@@ -29,6 +35,9 @@ UNFINISHED_SHARE_MAX = 0.95
 SURPLUS_SHARE = 0.25
 """Weight of leases beyond the run's last epoch. They must not end the run while others still read that epoch."""
 BARREN_EPOCHS_MAX = 4
+FAILED_FILES_MAX = 64
+"""Files that may fail without an output between them. A learner that cannot make a batch cannot wait at a step."""
+NAMED_FILES_MAX = 8
 
 
 class FileReader:
@@ -52,9 +61,17 @@ class FileReader:
         self._ends = self._end_samples = 0
         self._done_files = self._done_outputs = self._counted_files = self._barren_files = 0.0
         self._worth = 1.0
+        self._opened: list[Slice] = []
+        """The pieces of this lease that the stages have begun to read."""
+        self._failed_at: dict[int, int] = {}
+        """The offsets at which some of them have failed, by their index."""
+        self._failed_in_a_row: set[int] = set()
+        self._avoided: set[int] = set()
+        """Files that have failed, and are not read without a lease."""
+        self._random_part = Slice(0)
 
     def samples(self, wait_for_lease: Callable[[Feed], None]) -> Iterator[Any]:
-        """Yield the source's outputs. Raises ConfigError if it has none."""
+        """Yield the source's outputs. Raises ConfigError if it has none, and DataError if no file can be read."""
         feed, unleased, misses = self.feed, self._unleased_chunks(), 0
         self._lock = threading.Lock()  # a library may read the pieces in threads
         while True:
@@ -76,7 +93,47 @@ class FileReader:
             self._buffered, before = max(self._buffered, self._samples - before), self._samples
             feed.samples, self._barren_files = before, 0.0
             feed.outputs += 1
+            self._failed_in_a_row.clear()
             yield output
+
+    # ------------------------------------------------------------ unreadable files
+
+    def _chunks(self, index: int, part: Slice) -> Iterator[Chunk]:
+        """Yield the chunks of a piece. If reading fails, they end early, without the chunk that marks the end."""
+        offset = part.offset
+        try:
+            for chunk in self.source.chunks(part):
+                offset = chunk.end
+                yield chunk
+        except AtollError:
+            raise
+        except Exception as error:
+            self._fail(index, part._replace(offset=offset), error)
+
+    def _fail(self, index: int, rest: Slice, error: Exception) -> None:
+        """Report the rest of a piece as unreadable. Raises DataError if no other file works either."""
+        label = self.source.labels[rest.file]
+        with self._lock:
+            self._failed_in_a_row.add(rest.file)
+            is_hopeless = len(self._failed_in_a_row) >= min(len(self.source.labels), FAILED_FILES_MAX)
+            if is_hopeless or not self.feed.has_room_for_failure:
+                raise unreadable_source(label, error) from error
+            _log.warning("cannot read %s (%s); it will be tried again", public_label(label), public_error(error))
+            self._failed_at[index] = rest.offset
+            self._avoided.add(rest.file)
+            self._barren_files = 0.0
+            self.feed.put_failure(ReadFailure(int(self.feed.started), index, rest.file, rest.offset))
+            self.feed.wanted = self.feed.started
+
+    def _blame(self, error: Exception, parts: Iterable[Slice]) -> int:
+        """Return the file that a later stage could not decode. Any other error is raised, with the open files."""
+        file = self.source.file_to_blame(error)
+        if file is not None:
+            return file
+        if not isinstance(error, AtollError):
+            labels = [public_label(self.source.labels[part.file]) for part in parts]
+            error.add_note(f"The loader was reading {', '.join(labels[-NAMED_FILES_MAX:])}")
+        raise error
 
     # ------------------------------------------------------------ with a lease
 
@@ -84,7 +141,7 @@ class FileReader:
         feed, first, files, count = self.feed, self._samples, sum(part.share for part in parts), 0
         self._open_pieces, self._want_at_pieces = len(parts), len(parts) // 2
         self._barren_files += files
-        for count, output in enumerate(self._outputs([partial(self._raw, *each) for each in enumerate(parts)]), 1):
+        for count, output in enumerate(self._leased_outputs(parts), 1):
             safe = self._publish_offsets()
             if feed.file_outputs:
                 done = max((safe - first) / feed.file_samples, EARLY_SHARE * min(files, count / feed.file_outputs))
@@ -92,15 +149,49 @@ class FileReader:
             yield output
         self._unsafe.clear()
         feed.wanted = feed.started
-        files = sum(part.share * max(0.0, 1 - part.offset / max(1.0, feed.file_samples)) for part in parts)
+        files = sum(self._read_share(index, part) for index, part in enumerate(parts))
         self._done_files, self._done_outputs = self._done_files + files, self._done_outputs + count
         feed.file_outputs = self._done_outputs / self._done_files if self._done_files and feed.file_samples else 0.0
         feed.read_files = self._counted_files = self._counted_files + self._worth * files
 
+    def _leased_outputs(self, parts: list[Slice]) -> Iterator[Any]:
+        """Yield the outputs of a lease. If a stage cannot decode one file, begin the stages again for the others."""
+        self._opened = []
+        self._failed_at = {}
+        rests = dict(enumerate(parts))
+        while rests:
+            try:
+                yield from self._outputs([partial(self._raw, index, rest) for index, rest in rests.items()])
+                return
+            except Exception as error:
+                file = self._blame(error, self._opened)
+                if all(rest.file != file for rest in rests.values()):
+                    raise
+                rests = self._rests_without(file, rests, error)
+
+    def _rests_without(self, file: int, parts: dict[int, Slice], error: Exception) -> dict[int, Slice]:
+        """Report the pieces of one file, and return the unread rests of the others. The buffers are lost."""
+        self._unsafe.clear()
+        rests = {}
+        for index, part in parts.items():
+            rest = part._replace(offset=max(part.offset, self.feed.offsets[index]))
+            if rest.file == file:
+                self._fail(index, rest, error)
+            elif rest.offset != READ and index not in self._failed_at:
+                rests[index] = rest
+        return rests
+
+    def _read_share(self, index: int, part: Slice) -> float:
+        """Estimate how much of a file the finished pass has read for this piece."""
+        length = max(1.0, self.feed.file_samples)
+        end = min(length, self._failed_at.get(index, length))
+        return part.share * max(0.0, end - part.offset) / length
+
     def _raw(self, index: int, part: Slice) -> Iterator[Any]:
         """Yield the items of a piece. It is read a few steps ahead, so that its end is known early."""
         ahead, samples = deque[Chunk](), 0
-        for chunk in self.source.chunks(part):
+        self._opened.append(part)
+        for chunk in self._chunks(index, part):
             if not chunk.samples:
                 self._ended(chunk.end)
                 break
@@ -111,7 +202,9 @@ class FileReader:
                 yield self._entered(index, ahead.popleft())
         while ahead:
             chunk = ahead.popleft()
-            yield self._entered(index, chunk if ahead else chunk._replace(end=READ))
+            if not ahead and index not in self._failed_at:
+                chunk = chunk._replace(end=READ)
+            yield self._entered(index, chunk)
 
     def _entered(self, index: int, chunk: Chunk) -> Any:
         with self._lock:
@@ -141,27 +234,44 @@ class FileReader:
     def _unleased_pass(self, chunks: Iterator[Chunk], misses: int) -> Iterator[Any]:
         """Read any samples for a short while. misses: such passes in a row before this one."""
         feed, size = self.feed, min(UNLEASED_SAMPLES_MIN << min(misses, 32), UNLEASED_SAMPLES_MAX)
-        feed.wanted, stop = feed.started, self._samples + (size if self.source.splits else 1)
+        feed.wanted, stop = feed.started, self._samples + (1 if self.source.access is Access.WHOLE else size)
 
         def raw() -> Iterator[Any]:
             while self._samples < stop and (chunk := next(chunks)).samples:
                 self._samples += chunk.samples
+                feed.unleased_samples += chunk.samples
                 yield chunk.item
 
-        for output in self._outputs([raw]):
-            if misses > 1 and feed.file_outputs:  # the learner is offline, and the run's epochs must go on
-                feed.read_files = self._counted_files = self._counted_files + self._worth / feed.file_outputs
-            yield output
+        try:
+            for output in self._outputs([raw]):
+                if misses > 1 and feed.file_outputs:  # the learner is offline, and the run's epochs must go on
+                    feed.read_files = self._counted_files = self._counted_files + self._worth / feed.file_outputs
+                yield output
+        except Exception as error:
+            file = self._blame(error, [self._random_part])
+            self._fail(0, Slice(file), error)
 
     def _unleased_chunks(self) -> Iterator[Chunk]:
         """Yield the chunks of random pieces, and an empty one after a piece that has none."""
-        chance, files = random.Random(self._seed), len(self.source.labels)
-        shares = min(PARTS, math.ceil(self._readers / files)) if self.source.splits else 1
+        chance = random.Random(self._seed)
         while True:
-            share, found = chance.randrange(shares), False
-            part = Slice(chance.randrange(files), share * PARTS // shares, (share + 1) * PARTS // shares)
+            part = self._random_part = self._choose_part(chance)
             self._barren_files += part.share
-            for chunk in self.source.chunks(part):
+            found = False
+            for chunk in self._chunks(0, part):
+                if part.file in self._avoided:
+                    break
                 if chunk.samples or not found:
                     found = True
                     yield chunk
+
+    def _choose_part(self, chance: random.Random) -> Slice:
+        files = len(self.source.labels)
+        if len(self._avoided) == files:  # Some may have been repaired.
+            self._avoided.clear()
+        shares = 1 if self.source.access is Access.WHOLE else min(PARTS, math.ceil(self._readers / files))
+        share = chance.randrange(shares)
+        file = chance.randrange(files)
+        while file in self._avoided:
+            file = chance.randrange(files)
+        return Slice(file, share * PARTS // shares, (share + 1) * PARTS // shares)

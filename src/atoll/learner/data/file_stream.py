@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import threading
@@ -15,9 +16,10 @@ from atoll.learner.data.feed import Feed
 from atoll.learner.data.file_feeds import LEAD_STEPS, OwnFeed
 from atoll.learner.data.file_reader import FileReader
 from atoll.learner.data.leases import Leases, newest_reader
+from atoll.learner.data.read_errors import public_label, unreadable_source
 from atoll.learner.data.sources import Chunk, FileSource, Slice, names_of
 from atoll.learner.machine.shared_files import FeedId
-from atoll.protocol.file_messages import FILES_MAX, PIECES_MAX, PROBES_MAX, SOURCES_MAX, Source, joined_names
+from atoll.protocol.file_messages import FILES_MAX, PIECES_MAX, PROBES_MAX, SOURCES_MAX, Access, Source, joined_names
 
 Item = TypeVar("Item")
 PROBE_BYTES = 4096
@@ -97,22 +99,23 @@ class LeasedStream:
         self.batches = self._leased()
 
     def _leased(self) -> Generator[Any, None, None]:
-        """Begin again in each session, because the leases of the last one have gone to others or are rolled back."""
+        """Yield batches, and begin again with new leases whenever `Leases.restarts` changes."""
         reader = self._reader
         while True:
-            session, keys = reader.sessions, [next(reader.keys) for _ in self.names]
+            restarts = reader.restarts
+            keys = [next(reader.keys) for _ in self.names]
             try:
-                yield from self._batches(self._open(keys), session)
+                yield from self._batches(self._open(keys), restarts)
             finally:
                 reader.close_files(keys)
 
-    def _batches(self, readers: list[list[FileReader]], session: int) -> Iterator[Any]:
+    def _batches(self, readers: list[list[FileReader]], restarts: int) -> Iterator[Any]:
         inputs = Inputs(readers, self._reader.wait_for_lease)
-        for count, batch in enumerate(self._files.batches(inputs, self._seed_of(session)), 1):
+        for count, batch in enumerate(self._files.batches(inputs, self._seed_of(restarts)), 1):
             self._reader.own_stream_batches = self._estimated_length(readers[self._main], count)
             self.length = self._given_length or self._reader.stream_batches
             yield batch
-            if self._reader.sessions != session:
+            if self._reader.restarts != restarts:
                 return
         raise ConfigError("the loader has ended although its files are repeated; remove any limit on its length")
 
@@ -136,7 +139,8 @@ class LeasedStream:
         indices = {name: file for file, name in enumerate(self.names[index])}
         epochs, readers = self._epochs if index == self._main else lambda: 0, files.ranks * files.workers
         if self._reader.files is not None:
-            self._reader.files.open(_described(key, source, indices, readers), source.width, epochs)
+            self._reader.files.open(_described(key, source, indices, readers), epochs)
+            self._reader.unreadable.open(key, source, self.names[index])
         feeds = [self._new_feed(key, worker, indices, counts_epochs=bool(epochs())) for worker in range(files.workers)]
         return [FileReader(source, feed, self._seed_of(key, worker), readers) for worker, feed in enumerate(feeds)]
 
@@ -150,17 +154,36 @@ class LeasedStream:
 
 
 def _described(key: int, source: FileSource, indices: dict[int, int], readers: int) -> Source:
-    """Probe the first file and those with the lowest hashes, because these are likely to stay if the list changes."""
+    names = joined_names(list(indices))
+    probes = _probe(source, indices)
+    return Source(key, names, probes, readers, source.weight, source.shuffles, source.access, source.width)
+
+
+def _probe(source: FileSource, indices: dict[int, int]) -> tuple[tuple[int, int], ...]:
+    """Probe the first file and those with the lowest hashes, because these are likely to stay if the list changes.
+
+    Raises:
+        DataError: None of them can be read. By its names alone, the source might be mistaken for another.
+    """
     first = min(indices, key=lambda name: source.labels[indices[name]])
-    checksums = {name: source.checksum(indices[name]) for name in sorted({first, *sorted(indices)[: PROBES_MAX - 1]})}
-    probes = tuple((name, checksum) for name, checksum in checksums.items() if checksum is not None)
-    return Source(key, joined_names(list(indices)), probes, readers, source.weight, source.shuffles, source.splits)
+    names = sorted({first, *sorted(indices)[: PROBES_MAX - 1]})
+    checksums = {}
+    for name in names:
+        try:
+            checksums[name] = source.checksum(indices[name])
+        except Exception as error:  # The reader that leases this file reports it.
+            if name == names[-1] and not checksums:
+                raise unreadable_source(source.labels[indices[name]], error) from error
+    return tuple((name, checksum) for name, checksum in checksums.items() if checksum is not None)
 
 
 class _Paths(FileSource):
     """The `Files` of a list whose items the script reads by itself."""
 
-    shuffles, splits, workers, prefetched = True, False, 1, 0
+    shuffles = True
+    access = Access.WHOLE
+    workers = 1
+    prefetched = 0
 
     def __init__(self, paths: Sequence[Any], rank: int, ranks: int) -> None:
         self._paths, self.rank, self.ranks = paths, rank, ranks
@@ -194,7 +217,11 @@ def files(paths: Sequence[Item]) -> Iterator[Item]:
     if not 1 <= len(paths) <= FILES_MAX:
         raise ConfigError(f"atoll.files has {len(paths):,} files; give it 1 to {FILES_MAX:,}, or use atoll.Sampler")
     reader = newest_reader()
-    yield from leased_batches(_Paths(paths, reader.rank, reader.ranks))
+    with contextlib.closing(leased_batches(_Paths(paths, reader.rank, reader.ranks))) as leased:
+        for path in leased:
+            if isinstance(path, str | os.PathLike):
+                reader.script_file = public_label(str(path))
+            yield path
 
 
 def leased_batches(files: Files) -> Generator[Any, None, None]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import logging
 import numbers
 import os
 import time
@@ -13,6 +14,7 @@ from typing import Any, NamedTuple, cast
 from atoll.errors import ConfigError
 from atoll.learner.data.feed import Feed
 from atoll.learner.data.file_feeds import FileFeeds
+from atoll.learner.data.unreadable_files import UnreadableFiles
 from atoll.learner.machine.shared_files import Assignment, SharedFiles
 from atoll.learner.machine.shared_rows import NEW_SESSION, SharedRows
 from atoll.learner.process.agent_client import AgentClient
@@ -20,6 +22,7 @@ from atoll.protocol.agent_messages import FromLearner, MessageReceived
 from atoll.protocol.file_messages import FilesGranted
 from atoll.protocol.messages import DATA_WEIGHT_MAX, DATA_WEIGHT_MIN, RowsGranted
 
+_log = logging.getLogger("atoll")
 FIRST_ROWS_S = 20.0
 """Longest wait of the first batch for its rows."""
 NEXT_LEASE_S = 1.0
@@ -61,6 +64,7 @@ class Answers(NamedTuple):
     files: tuple[Assignment, ...] = ()
     fault: str = ""
     stream_batches: int = 0
+    must_restart: bool = False
 
 
 NO_ANSWERS = Answers()
@@ -80,8 +84,11 @@ class Leases:
         self.feeds, self.keys = FileFeeds(), itertools.count()
         self.own_stream_batches = self.stream_batches = 0
         """Batches in a pass over the files, as this rank and as rank 0 estimate it. Schedules must use the second."""
-        self.sessions = 0
-        """Number of times that the session was replaced."""
+        self.restarts = 0
+        """Number of times that the streams had to drop their leases: in a new session, or to bring ranks into step."""
+        self.unreadable = UnreadableFiles()
+        self.script_file: str | None = None
+        """The newest file from `atoll.files`. The script reads it, so Atoll cannot see whether that fails."""
         self.seed: Callable[[], int] = int
         self.epochs: Callable[[], float] = float
         """These return the learner's seed, and the length of the run in epochs or 0."""
@@ -152,6 +159,16 @@ class Leases:
         if self.files is not None:
             for key in keys:
                 self.files.close(key)
+                self.unreadable.close(key)
+
+    def log_open_file(self) -> None:
+        """Name the file that the script was reading when it failed."""
+        if self.script_file is not None:
+            _log.warning(
+                "the script failed while it had %s from atoll.files; if that file is damaged, repair it or remove it "
+                "from the list at every site",
+                self.script_file,
+            )
 
     def declare(self) -> None:
         """Set the kind of data, at the first step. A private loader beside a shared one does not count."""
@@ -162,7 +179,8 @@ class Leases:
         """Process an answer from the syncer."""
         if isinstance(answer, RowsGranted):
             self.rows.granted(answer)
-            self.sessions += answer == NEW_SESSION
+            if answer == NEW_SESSION:
+                self.restarts += 1
         elif self.files is not None:
             self.files.granted(answer)
 
@@ -194,6 +212,8 @@ class FollowerData(Leases):
             self.granted(answer)
         self.feeds.install(answers.files)
         self.stream_batches = answers.stream_batches
+        if answers.must_restart:
+            self.restarts += 1
 
     def wait_for_rows(self) -> None:
         answers, rows = self._receive()
@@ -230,18 +250,33 @@ class LeasedData(Leases):
             self.rows.stepped(self.drawn, time.monotonic_ns())
         self.stream_batches = self.own_stream_batches
         self._serve_feeds()
-        self._ask()
+        self.poll()
 
     def _serve_feeds(self, keys: Sequence[int] | None = None) -> None:
         if not self.feeds.feeds:
             return
         with self.feeds.held():
-            self.files.update(self.feeds.news(self.steps, time.monotonic()))
+            self.files.update(self.feeds.news(self.steps, time.monotonic()), rank=0)
             self.feeds.install(assignments := self.files.assign(keys))
+        self._handle_failures()
         if self.send_first is not None:
             self._answers = self._answers._replace(files=(*self._answers.files, *assignments))
 
-    def _ask(self) -> None:
+    def _handle_failures(self) -> None:
+        """List the files on which readers have failed (R49)."""
+        are_out_of_step = False
+        for feed, ranks in self.files.take_failures().items():
+            for failure in itertools.chain(*ranks):
+                self.unreadable.add(feed.key, failure.file)
+            are_out_of_step |= any(failures != ranks[0] for failures in ranks)
+        if are_out_of_step:  # Ranks that share their batches would read different samples from now on.
+            self.restarts += 1
+            self._answers = self._answers._replace(must_restart=True)
+
+    def poll(self) -> None:
+        """Try unreadable files again, and send the requests that are due."""
+        self.unreadable.poll(time.monotonic())
+        self.files.unreadable = self.unreadable.listed
         for shared in (self.rows, self.files):
             if (request := shared.request(time.monotonic_ns())) is not None:
                 self._client.send(FromLearner(request))
@@ -284,7 +319,7 @@ class LeasedData(Leases):
         others: list[Any] = []
         give_up_s = time.monotonic() + timeout_s
         while condition() and time.monotonic() < give_up_s:
-            self._ask()
+            self.poll()
             for item in self._client.wait(WAKE_S):
                 if isinstance(item, MessageReceived) and isinstance(item.message, RowsGranted | FilesGranted):
                     self.granted(item.message)

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from atoll.protocol.file_messages import NAME_BYTES, PARTS
+from atoll.protocol.file_messages import NAME_BYTES, PARTS, Access
 
 GOLDEN = (math.sqrt(5) - 1) / 2
 Raw = Callable[[], Iterator[Any]]
@@ -62,8 +62,7 @@ class FileSource:
     """Whether its files may be read in any order."""
     is_mixed = False
     """Whether each of its files holds samples from all over the source."""
-    splits = True
-    """False: a file is one sample."""
+    access = Access.SEQUENTIAL
 
     def chunks(self, part: Slice) -> Iterator[Chunk]:
         """Yield the samples that a slice holds. End with a chunk without samples, whose `end` is the file's length."""
@@ -77,9 +76,20 @@ class FileSource:
         """Return a checksum of a file's first sample; None if there is none."""
         return None
 
+    def verify(self, file: int) -> None:
+        """Read a whole file, and raise the error that a reader would get."""
+        for _ in self.chunks(Slice(file)):
+            pass
+
+    def file_to_blame(self, error: Exception) -> int | None:
+        """Return the file that `process` could not decode; None if its error may be a bug in the script."""
+        return None
+
 
 class IndexedSource(FileSource):
     """Files with random access, of which a reader reads only the samples that it keeps."""
+
+    access = Access.RANDOM
 
     def length(self, file: int) -> int:
         """Return the number of samples in a file."""

@@ -41,6 +41,13 @@ class UpdateApplied:
 
 
 @dataclass(frozen=True, slots=True)
+class DataChecked:
+    """The learner must wait for unreadable files from this boundary on, or may train again (R49)."""
+
+    must_wait: bool
+
+
+@dataclass(frozen=True, slots=True)
 class Stepped:
     """One training step is done: the boundary at which the learner decides."""
 
@@ -74,7 +81,8 @@ class ShutdownRequested:
 
 
 LearnerEvent = (
-    MessageReceived
+    DataChecked
+    | MessageReceived
     | StreamLost
     | AgentRestarted
     | UpdateArrived

@@ -21,6 +21,7 @@ from atoll.learner.machine.events import (
     Captured,
     CaptureSeed,
     CopyOut,
+    DataChecked,
     End,
     EndKind,
     Interrupted,
@@ -158,13 +159,14 @@ class LearnerMachine:
         """Whether the training thread is at a boundary, rather than in the middle of a step."""
         self._last = FinalRoundState(config, self.fragments, self._out, self._actions.append)
         self._shutdown = Shutdown(config, self.fragments, self._out)
+        self._lacks_data = False
         self.ended: End | None = None
 
     # ------------------------------------------------------------ what the driver may ask
 
     @property
     def waiting(self) -> str | None:
-        """Why the training thread must wait now: parameters | start | lock | finish | shutdown. None: it may train.
+        """Why training must wait now: parameters | start | lock | data | finish | shutdown. None: it may go on.
 
         The machine waits for nothing else, so a slow link or syncer does not stall decoupled training (R9).
         """
@@ -178,6 +180,8 @@ class LearnerMachine:
             return "start"
         if self.state == "training" and self._lock_due():
             return "lock"
+        if self.state == "training" and self._lacks_data:
+            return "data"
         return None
 
     @property
@@ -261,7 +265,7 @@ class LearnerMachine:
         self._now_ns = now_ns
         if self.state != "over":
             self._dispatch(event)
-            if isinstance(event, Stepped):
+            if isinstance(event, Stepped | DataChecked):
                 self._at_boundary = True
             self._offline.look(self.ledger.steps, now_ns)
             if self.state != "over" and self._at_boundary and self.waiting is not None:
@@ -297,6 +301,8 @@ class LearnerMachine:
                 self._send_again()
             case Interrupted():
                 self._on_interrupted(event)
+            case DataChecked():
+                self._lacks_data = event.must_wait
             case ShutdownRequested():
                 self._shutdown.request = event
                 self._at_boundary = self._at_boundary or event.is_planned
@@ -502,6 +508,8 @@ class LearnerMachine:
         elif self._may_finish():
             self._enter_finish()
             self._finish()
+        elif self._lacks_data:
+            self._check_offline()
 
     def _stays_for_the_run(self, request: ShutdownRequested) -> bool:
         """Whether the learner uses the time left after SIGTERM to take part in the final round."""

@@ -8,7 +8,6 @@ from typing import NamedTuple
 
 from atoll.learner.machine.shared_rows import REPEAT_NS
 from atoll.protocol.file_messages import (
-    NAME_BYTES,
     PARTS,
     READ,
     FilesGranted,
@@ -16,19 +15,9 @@ from atoll.protocol.file_messages import (
     Piece,
     PieceKey,
     Source,
+    UnreadableFile,
     Want,
 )
-
-LEASES_MIN = 32
-"""Leases per reader and epoch in a small source. More cost more reading, and fewer leave none for late joiners."""
-FIRST_LEASES = 384
-"""The same for the first lease, if the run counts epochs. It shows how many samples a file has."""
-LEASE_LEADS_MAX = 256
-"""Longest lease of small files, as a multiple of the lead."""
-WIDTH_SITES = 8
-"""A reader gets as many files as its source reads at once if there are enough for this many such learners."""
-PIECES_MIXED = 4
-"""Files in a lease that is smaller than that."""
 
 
 class FeedId(NamedTuple):
@@ -38,10 +27,23 @@ class FeedId(NamedTuple):
     reader: int
 
 
+class ReadFailure(NamedTuple):
+    """A reader has failed on the file with this index, after `offset` samples.
+
+    number: that of its pass. piece: the index in the lease of this pass, if it has one.
+    """
+
+    number: int
+    piece: int
+    file: int
+    offset: int
+
+
 class FeedState(NamedTuple):
     """What a rank reports about a feed; learner/data/feed.py explains the fields.
 
     lead_files: the data that the reader uses while a request is on its way; 0 if that is unknown.
+    failures: those since its last report.
     """
 
     feed: FeedId
@@ -51,6 +53,9 @@ class FeedState(NamedTuple):
     read_files: float = 0.0
     file_samples: int = 0
     lead_files: float = 0.0
+    samples: int = 0
+    unleased_samples: int = 0
+    failures: tuple[ReadFailure, ...] = ()
 
 
 class Assignment(NamedTuple):
@@ -65,20 +70,17 @@ class Assignment(NamedTuple):
 @dataclass(slots=True)
 class _Feed:
     state: FeedState
-    leases: dict[int, tuple[Piece, ...]] = field(default_factory=dict)
-    """Unfinished leases by their pass."""
+    leases: dict[int, dict[int, Piece]] = field(default_factory=dict)
+    """Unfinished leases by their pass, with each piece by its index."""
     is_asking: bool = False
     read_files: float = 0.0
+    failures: dict[int, list[ReadFailure]] = field(default_factory=dict)
+    """For each rank that has this feed: its failures since the last step boundary."""
 
 
 class _Stream(NamedTuple):
     source: Source
-    width: int
     epochs: Callable[[], int]
-
-    @property
-    def files(self) -> int:
-        return len(self.source.names) // NAME_BYTES
 
 
 class SharedFiles:
@@ -99,26 +101,38 @@ class SharedFiles:
         self._number = self._repeat_ns = 0
         self._introduces = False
         self._passes = 0.0
+        self.unreadable: tuple[UnreadableFile, ...] = ()
+        """The files that this learner cannot read. The next request reports any change."""
+        self._reported_unreadable = self.unreadable
+        self._failed: set[FeedId] = set()
+        self._is_told_to_wait = False
 
-    def open(self, source: Source, width: int, epochs: Callable[[], int]) -> None:
+    @property
+    def must_wait(self) -> bool:
+        """Whether the learner must not train, because of unreadable files (R49)."""
+        return self._is_told_to_wait and bool(self.unreadable)
+
+    def open(self, source: Source, epochs: Callable[[], int]) -> None:
         """Ask for the first leases of a source.
 
-        width: files that it reads at once. epochs: returns the passes over it after which the run ends, or 0.
+        epochs: returns the passes over it after which the run ends, or 0.
         """
-        self._streams[source.key] = stream = _Stream(source, width, epochs)
+        self._streams[source.key] = _Stream(source, epochs)
         self._introduces = True
         feeds = [FeedId(source.key, reader) for reader in range(source.readers)]
         self._feeds |= {feed: _Feed(FeedState(feed), is_asking=True) for feed in feeds}
-        usual = _want(stream, FeedState(feeds[0]))
-        first = usual._replace(wanted=min(PARTS, stream.files * PARTS // (FIRST_LEASES * source.readers)))
-        self._wants += [(feed, want) for want in ([first, usual] if epochs() else [usual]) for feed in feeds]
+        want = Want(source.key, epochs=epochs())
+        if want.epochs:
+            self._wants += [(feed, want._replace(is_trial=True)) for feed in feeds]
+        self._wants += [(feed, want) for feed in feeds]
 
     def close(self, key: int) -> None:
         """Return the unread pieces of a source."""
         if (stream := self._streams.pop(key, None)) is None:
             return
         for reader in range(stream.source.readers):
-            self._returned += (each for lease in self._feeds.pop(FeedId(key, reader)).leases.values() for each in lease)
+            for lease in self._feeds.pop(FeedId(key, reader)).leases.values():
+                self._returned += lease.values()
         self._wants, self._introduces = [each for each in self._wants if each[0].key != key], True
 
     def is_waiting(self, key: int) -> bool:
@@ -133,30 +147,55 @@ class SharedFiles:
 
     # ------------------------------------------------------------ readers
 
-    def update(self, states: Iterable[FeedState]) -> None:
+    def update(self, states: Iterable[FeedState], rank: int) -> None:
         """Process the news of a rank."""
         main = max(self._streams, key=lambda key: self._streams[key].source.weight, default=None)
         for state in states:
-            if (feed := self._feeds.get(state.feed)) is None or state.started < feed.state.started:
+            feed = self._feeds.get(state.feed)
+            if feed is None:
+                continue
+            feed.failures.setdefault(rank, []).extend(state.failures)
+            for failure in state.failures:
+                self._return_piece(feed, failure)
+            if state.started < feed.state.started:
                 continue
             stream, new_files = self._streams[state.feed.key], max(0.0, state.read_files - feed.read_files)
-            self._passes += new_files / stream.files * (state.feed.key == main)
+            self._passes += new_files / stream.source.files * (state.feed.key == main)
             feed.state, feed.read_files = state, feed.read_files + new_files
             self._mark(feed)
             if state.wanted == state.started >= max(feed.leases, default=1) and not feed.is_asking:
                 feed.is_asking = True
-                self._wants.append((state.feed, _want(stream, state)))
+                want = Want(state.feed.key, round(state.lead_files * PARTS), state.file_samples, stream.epochs())
+                self._wants.append((state.feed, want))
+
+    def _return_piece(self, feed: _Feed, failure: ReadFailure) -> None:
+        """Return the rest of a piece on which a reader has failed, so that another site can try it."""
+        self._failed.add(feed.state.feed)
+        piece = feed.leases.get(failure.number, {}).pop(failure.piece, None)
+        if piece is not None:
+            self._read[piece[:4]] = piece._replace(offset=failure.offset)
+            self._returned.append(piece)
+
+    def take_failures(self) -> dict[FeedId, list[list[ReadFailure]]]:
+        """Return the feeds with new failures. Each has one list for every rank that shares the feed."""
+        found = {}
+        for name in sorted(self._failed):
+            if name in self._feeds:
+                feed = self._feeds[name]
+                found[name] = [sorted(failures) for failures in feed.failures.values()]
+                feed.failures = {rank: [] for rank in feed.failures}
+        self._failed.clear()
+        return found
 
     def _mark(self, feed: _Feed) -> None:
         started, offsets = feed.state.started, feed.state.offsets
         for number in [number for number in feed.leases if number < started]:
-            self._read |= {piece[:4]: piece._replace(offset=READ) for piece in feed.leases.pop(number)}
-        if offsets and started in feed.leases:
-            pieces = list(feed.leases[started])
-            for index, (piece, offset) in enumerate(zip(pieces, offsets, strict=False)):
-                if offset > piece.offset:
-                    self._read[piece[:4]] = pieces[index] = piece._replace(offset=offset)
-            feed.leases[started] = tuple(pieces)
+            self._read |= {piece[:4]: piece._replace(offset=READ) for piece in feed.leases.pop(number).values()}
+        pieces = feed.leases.get(started, {})
+        for index, offset in enumerate(offsets):
+            piece = pieces.get(index)
+            if piece is not None and offset > piece.offset:
+                self._read[piece[:4]] = pieces[index] = piece._replace(offset=offset)
 
     def assign(self, keys: Container[int] | None = None) -> list[Assignment]:
         """Give the granted leases of these sources, or of all, to their readers. All of them must be held."""
@@ -168,7 +207,8 @@ class SharedFiles:
                 self._granted.append((name, pieces))
             elif pieces:
                 number, epochs = max([feed.state.started, *feed.leases]) + 1, self._streams[name.key].epochs()
-                feed.leases[number], feed.is_asking = pieces, False
+                feed.leases[number] = dict(enumerate(pieces))
+                feed.is_asking = False
                 found.append(Assignment(name, number, pieces, 0 < epochs <= pieces[0].epoch))
                 self.is_surplus = found[-1].is_surplus if epochs else self.is_surplus
             else:
@@ -182,18 +222,31 @@ class SharedFiles:
         if self.fault or (self._asked is not None and now_ns < self._repeat_ns):
             return None
         if self._asked is None:
-            if not (self._wants or self._read or self._returned):
+            has_news = self._wants or self._read or self._returned or self.unreadable != self._reported_unreadable
+            is_poll_due = self.must_wait and now_ns >= self._repeat_ns  # Another site may have read the files.
+            if not has_news and not is_poll_due:
                 return None
-            wants, read = tuple(want for _, want in self._wants), tuple(self._read.values())
-            sources = self._sources() if self._introduces else ()
-            request = FilesRequest(self._number + 1, wants, read, tuple(self._returned), sources)
-            self._asked = request, [feed for feed, _ in self._wants]
+            self._asked = self._next_request(), [feed for feed, _ in self._wants]
+            self._reported_unreadable = self.unreadable
             self._wants, self._read, self._returned, self._introduces = [], {}, [], False
         self._repeat_ns = now_ns + REPEAT_NS
         return self._asked[0]
 
-    def _sources(self) -> tuple[Source, ...]:
-        return tuple(stream.source for stream in self._streams.values())
+    def _next_request(self) -> FilesRequest:
+        request = FilesRequest(
+            self._number + 1,
+            wants=tuple(want for _, want in self._wants),
+            read=tuple(self._read.values()),
+            returned=tuple(self._returned),
+            unreadable=None if self.unreadable == self._reported_unreadable else self.unreadable,
+            samples=sum(feed.state.samples for feed in self._feeds.values()),
+            unleased_samples=sum(feed.state.unleased_samples for feed in self._feeds.values()),
+        )
+        return self._with_sources(request) if self._introduces else request
+
+    def _with_sources(self, request: FilesRequest) -> FilesRequest:
+        sources = tuple(stream.source for stream in self._streams.values())
+        return replace(request, sources=sources, unreadable=self.unreadable)
 
     def granted(self, message: FilesGranted) -> None:
         """Process an answer."""
@@ -203,22 +256,11 @@ class SharedFiles:
         self._introduces |= message.needs_sources
         if message.needs_sources and request.wants:
             kept = [(feed, want) for feed, want in zip(feeds, request.wants, strict=True) if feed in self._feeds]
-            request = replace(request, wants=tuple(want for _, want in kept), sources=self._sources())
+            request = self._with_sources(replace(request, wants=tuple(want for _, want in kept)))
             self._asked, self._repeat_ns = (request, [feed for feed, _ in kept]), 0
             return
         self._number, self._asked, self.fault = message.number, None, message.fault
         self._granted += zip(feeds, message.leases, strict=False)
-
-
-def _want(stream: _Stream, state: FeedState) -> Want:
-    """Size a reader's next lease. The syncer makes it smaller if little of the epoch is left."""
-    own_files, lead, piece_max = stream.files / stream.source.readers, state.lead_files, PARTS
-    if epochs := stream.epochs():  # progress depends on finished leases, so they must be short
-        files = 1 if LEASES_MIN / 2 <= own_files < LEASES_MIN else own_files / LEASES_MIN
-        if stream.width > 1 and files < (pieces := min(PIECES_MIXED, stream.files)):
-            piece_max = min(PARTS, round(max(files, 2 * lead) * PARTS / pieces) + 1)
-    else:
-        least = max(min(stream.width, own_files / WIDTH_SITES), 1 if own_files >= 2 else own_files / 4)
-        files = max(least, min(own_files / LEASES_MIN, LEASE_LEADS_MAX * lead))
-    sizes = round(max(files, 2 * lead) * PARTS), round(lead * PARTS)
-    return Want(stream.source.key, *sizes, piece_max, state.file_samples, epochs)
+        self._passes += message.skipped_passes
+        if not message.needs_sources:  # A restarted syncer lacks the list of unreadable files too.
+            self._is_told_to_wait = message.must_wait

@@ -31,6 +31,7 @@ from atoll.learner.ranks.messages import (
     Over,
     ReportProgress,
     Stepped,
+    StillWaiting,
 )
 from atoll.learner.ranks.model import RankModel
 from atoll.learner.ranks.rank_executor import RankExecutor
@@ -133,6 +134,9 @@ class Follower:
                 case Over():
                     self.status = last.status
                     return last.end
+                case StillWaiting():
+                    self._report_activity()
+                    self._send(StillWaiting(self._termination.left_s))
                 case ReportProgress():
                     self._send(self._executor.progress())
 

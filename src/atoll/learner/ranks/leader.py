@@ -36,6 +36,7 @@ from atoll.learner.ranks.messages import (
     RankSocket,
     ReportProgress,
     Stepped,
+    StillWaiting,
     frame_of,
 )
 from atoll.learner.ranks.model import RankModel
@@ -189,6 +190,7 @@ class Leader:
         self.termination = driver.termination
         self.data.ranks, self.data.has_one_process = roles[0].data_ranks, False
         self.data.send_first = lambda leases, identity: group.send(FirstLeases(leases, identity))
+        driver.check_ranks = self._check_ranks
         self._executor.own.sampler.joined()
 
     def _attach(self, connection: Connection, timers: Timers) -> GroupExecutor:
@@ -247,9 +249,17 @@ class Leader:
                     "skipped= differs between the ranks of this learner, and so do their models now; pass the "
                     "scaler's result after averaging the gradients"
                 )
-        self.data.files.update(state for step in steps for state in step.feeds)
+        for rank, step in enumerate(steps, 1):
+            self.data.files.update(step.feeds, rank)
         self._executor.receive([step.progress for step in steps])
         return steps
+
+    def _check_ranks(self) -> None:
+        """Keep other nodes from counting a long wait as a hang, and notice a rank that has ended or must end."""
+        self._group.send(StillWaiting())
+        for answer in self._group.answers():
+            if answer.shutdown_timeout_s is not None:
+                self._driver.termination.request(answer.shutdown_timeout_s)
 
     def _release(self, end: End | None) -> None:
         """Let all ranks carry out their orders, and then train their next step or end."""

@@ -60,6 +60,12 @@ class ReportProgress(RankMessage, frozen=True):
     """Rank 0 waits for the orders before this one. Answered with `Progress`."""
 
 
+class StillWaiting(RankMessage, frozen=True):
+    """The learner waits for its data, and does not hang. Each rank answers in kind, with its time after SIGTERM."""
+
+    shutdown_timeout_s: float | None = None
+
+
 class NextStep(RankMessage, frozen=True):
     """The boundary is over: train the next step."""
 
@@ -193,6 +199,7 @@ _KINDS = Kinds(
     Route,
     Progress,
     ReportProgress,
+    StillWaiting,
     PutBlocks,
     GetBlocks,
 )

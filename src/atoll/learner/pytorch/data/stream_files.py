@@ -12,6 +12,7 @@ import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Protocol
+from urllib.parse import urlparse
 
 import numpy as np
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
@@ -31,6 +32,7 @@ HUB_STAGES = re.compile(
     r"RebatchedArrow|SelectColumns|Mapped|Filtered|Formatted|InterleavedShards|BufferShuffled|(Randomly)?Cycling"
 )
 """Stages of a Hugging Face stream that work on any part of it. Others, such as `skip`, need all of it."""
+DOWNLOAD_BYTES = 2**20
 CHUNK_ROWS = 16
 """Tables are cut into chunks of this size, because an offset can only lie between two."""
 
@@ -69,9 +71,39 @@ class WebSource(FileSource):
     def checksum(self, file: int) -> int | None:
         return next(map(sample_checksum, self._file(file)), None)
 
+    def verify(self, file: int) -> None:
+        decoders = list(filter(_is_decoder, self._later))[:1]
+        try:
+            for _ in copy_with(self._dataset, pipeline=[partial(self._file, file), *decoders]):
+                pass
+        except Exception:
+            _download(self.labels[file])  # A broken download looks like a truncated file, until its command ends.
+            raise
+
+    def file_to_blame(self, error: Exception) -> int | None:
+        url = getattr(error, "url", None)
+        if type(error).__name__ == "DecodingError" and url in self._urls and any(map(_is_decoder, self._later)):
+            return int(self._urls.index(url))
+        return None
+
     def samples(self, inputs: Callable[[int], Iterator[Any]], seed: int) -> Iterator[Any]:
         """Return the samples of the data set, given those of each source."""
         return inputs(0)
+
+
+def _is_decoder(stage: Any) -> bool:
+    """Return whether a stage is WebDataset's own `decode`."""
+    return _name(stage) == "_decode" or "Decoder" in map(_name, getattr(stage, "args", ()))
+
+
+def _download(url: str) -> None:
+    """Read the bytes of a WebDataset's remote file. Raises OSError if the command that fetches them fails."""
+    from webdataset import gopen
+
+    if urlparse(url).scheme:
+        with gopen(url) as stream:
+            while stream.read(DOWNLOAD_BYTES):
+                pass
 
 
 class HubSource(FileSource):

@@ -1,27 +1,30 @@
-"""Chooses the pieces of a lease (R48).
-
-A reader gets whole files, because it must read all of a file to keep a part of it. Files are divided only when too few
-are left for all readers. Otherwise some readers would repeat data while others still have much of the epoch.
-"""
+"""Chooses the pieces of a lease (R48). `lease_size.py` decides how large it is."""
 
 from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 
-from atoll.protocol.file_messages import PARTS, Piece, Source, Want, lease_pieces_max, names_in
+from atoll.protocol.file_messages import PARTS, Access, Piece, Source, UnreadableFile, Want, lease_pieces_max, names_in
 from atoll.storage.tape.file_ledger import FileLedger, Position
+from atoll.syncer.machine.learners.lease_size import Supply, lease_files, preferred_files
 
 NEARLY = 0.75
 """A lease or a piece with this share of its size counts as complete. The rest would cost the reading of a file."""
 CANDIDATES_MAX = 16
 """Free pieces among which a lease looks for another file."""
-SMALLEST_SHARE = 1 / 8
-"""Smallest lease, as a share of a file or of a reader's part of the source."""
-LAST_EPOCH_SHARE, LAST_EPOCH_SMALLEST_SHARE = 1 / 8, 1 / 256
-"""If the run ends with the data, leases shrink sooner and further, because a slow reader would delay its end."""
+PIECES_MIXED = 4
+"""Files from which a short lease takes its parts, if its source reads several at once."""
+SKIPPED_SHARE_MAX = 0.01
+
+
+def may_skip(unreadable: Collection[UnreadableFile], files: int) -> bool:
+    """Return whether an epoch may omit these files of a source with this many files (R49)."""
+    limit = max(1, SKIPPED_SHARE_MAX * files)
+    has_other_files = len(unreadable) < files
+    return len(unreadable) <= limit and has_other_files and all(file.is_damaged for file in unreadable)
 
 
 class OwnFiles:
@@ -36,13 +39,35 @@ class OwnFiles:
         self.mask = int(marks, 2)
         self._queue: list[int] = []
         self._epoch = -1
+        self.unreadable: dict[int, UnreadableFile] = {}
+        self.readable_mask = self.mask
+        self.file_samples = 0
+        """Samples in a file, according to its newest request; 0 while that is unknown."""
+
+    def set_unreadable(self, files: Iterable[UnreadableFile]) -> None:
+        """Replace the list of files that the learner cannot read."""
+        self.unreadable = {file.file: file for file in files if file.key == self.source.key and file.file in self.bits}
+        self.readable_mask = self.mask & ~sum(1 << self.bits[name] for name in self.unreadable)
+        self._epoch = -1  # The queue must be built again.
+
+    def can_read(self, name: int) -> bool:
+        """Return whether the learner has this file, and has not failed on it."""
+        return name in self.bits and name not in self.unreadable
+
+    def is_stuck(self, position: Position) -> bool:
+        """Return whether only unreadable files are left for it, which the epoch may not omit."""
+        if may_skip(self.unreadable.values(), len(self.names)):
+            return False
+        has_untaken = self.readable_mask & ~position.taken
+        return not has_untaken and not any(self.can_read(piece.file) for piece in position.free.values())
 
     def untaken(self, position: Position, salt: int) -> int | None:
         """Return the name of its next file that nobody has taken in this epoch."""
         if self._epoch != position.epoch:
             factor = (salt + position.epoch + 1) * 0x9E3779B97F4A7C15 % 2**64 | 1
             order = sorted(self.names, key=lambda name: name * factor % 2**64) if self.source.shuffles else self.names
-            self._epoch, self._queue = position.epoch, order[::-1]
+            self._epoch = position.epoch
+            self._queue = [name for name in reversed(order) if name not in self.unreadable]
         while self._queue and position.taken >> self.bits[self._queue[-1]] & 1:
             self._queue.pop()
         return self._queue[-1] if self._queue else None
@@ -71,11 +96,10 @@ class Offer:
     ) -> None:
         position = ledger.position(own.number)
         self.position = replace(
-            position, free={key: each for key, each in position.free.items() if each.file in own.bits}
+            position, free={key: each for key, each in position.free.items() if own.can_read(each.file)}
         )
         self._held, self._own, self._others, self._readers, self._salt = held, own, others, readers, salt
-        self._level: float | None = None
-        self._held_parts: float | None = None
+        self._supply: Supply | None = None
 
     @property
     def is_exhausted(self) -> bool:
@@ -88,10 +112,10 @@ class Offer:
         files: set[int] = set()
         size = parts = 0
         while len(pieces) < min(pieces_max, lease_pieces_max(len(self._own.names))) and parts <= NEARLY * size:
-            if self.is_exhausted and (parts > want.least or not self._begin_epoch()):
+            if self.is_exhausted and (parts > want.lead_parts or not self._begin_epoch()):
                 break
-            size = size or self._size(want)
-            piece = self._cut(self._next(files), min(size - parts, want.piece_max))
+            size = size or max(1, round(PARTS * lease_files(self._own.source, want, self._supply_for(want))))
+            piece = self._cut(self._next(files), min(size - parts, _piece_parts_max(self._own.source, want)))
             self.position.take(piece, self._own.bits[piece.file])
             pieces.append(piece)
             files.add(piece.file)
@@ -99,11 +123,12 @@ class Offer:
         return tuple(pieces)
 
     def _begin_epoch(self) -> bool:
-        """Begin the next epoch, unless another learner has unread files that this one lacks."""
-        if any(other.mask & ~self.position.taken for other in self._others):
+        """Begin the next epoch, unless this one has files left that the learner lacks, or may not skip."""
+        lacking = ~self._own.mask & ~self.position.taken
+        if any(other.readable_mask & lacking for other in self._others) or self._own.is_stuck(self.position):
             return False
         self.position.begin(self.position.epoch + 1)
-        self._level = None
+        self._supply = None
         return True
 
     def _candidates(self) -> Iterator[Piece]:
@@ -117,31 +142,28 @@ class Offer:
 
     def _cut(self, piece: Piece, parts: int) -> Piece:
         is_small = parts >= NEARLY * (piece.stop - piece.start)
-        return piece if is_small or not self._own.source.splits else piece._replace(stop=piece.start + parts)
+        if is_small or self._own.source.access is Access.WHOLE:
+            return piece
+        return piece._replace(stop=piece.start + parts)
 
-    def _size(self, want: Want) -> int:
-        """Return the parts of a lease: at most an equal share of what the fleet has yet to read of this epoch."""
-        if self._level is None:
-            self._level = self._unread(want.file_samples) / self._readers
-        share = len(self._own.names) * PARTS / self._readers
-        if not want.epochs:  # half a share evens out the sizes of files, but is not worth dividing one
-            undivided = min(self._level, PARTS) if want.wanted >= PARTS else 0
-            size = max(self._level / 2, undivided, SMALLEST_SHARE * min(PARTS, share))
-        else:
-            is_surplus = self.position.epoch >= want.epochs
-            size = max(0 if is_surplus else LAST_EPOCH_SHARE * self._level, LAST_EPOCH_SMALLEST_SHARE * share)
-        size = max(1, want.least, min(want.wanted, size))
-        return round(size / PARTS) * PARTS if size > PARTS else round(size)
-
-    def _unread(self, file_samples: int) -> float:
-        """Estimate the parts of this epoch that are free, or leased and not read yet."""
-        own, position = self._own, self.position
-        if self._held_parts is None:
-            self._held_parts = _parts(self._held, file_samples)
-        untaken = (own.mask & ~position.taken).bit_count() * PARTS
-        return untaken + _parts(position.free.values(), file_samples) + self._held_parts
+    def _supply_for(self, want: Want) -> Supply:
+        """Estimate the rest of the epoch once, so that all readers of this request get equal leases."""
+        if self._supply is None:
+            untaken = (self._own.readable_mask & ~self.position.taken).bit_count()
+            unleased = untaken + unread_files(self.position.free.values(), want.file_samples)
+            unread = unleased + unread_files(self._held, want.file_samples)
+            self._supply = Supply(self.position.epoch, self._readers, unleased, unread)
+        return self._supply
 
 
-def _parts(pieces: Iterable[Piece], file_samples: int) -> float:
-    """Return the parts of some pieces, without the share before their offsets."""
-    return sum((each.stop - each.start) * max(0.0, 1 - each.offset / (file_samples or math.inf)) for each in pieces)
+def _piece_parts_max(source: Source, want: Want) -> int:
+    """The short leases of a run by epochs must still give a reader several files to interleave."""
+    if not want.epochs or want.is_trial or source.width <= 1:
+        return PARTS
+    return round(PARTS * preferred_files(source, want) / min(PIECES_MIXED, source.files)) + 1
+
+
+def unread_files(pieces: Iterable[Piece], file_samples: int) -> float:
+    """Estimate the size of some pieces in files, without the share before their offsets."""
+    length = file_samples or math.inf
+    return sum((piece.stop - piece.start) / PARTS * max(0.0, 1 - piece.offset / length) for piece in pieces)

@@ -22,6 +22,7 @@ from atoll.protocol.file_messages import (
 from atoll.storage.tape.records import FilesLine, FileSourceLine, FilesReadLine
 from atoll.syncer.machine.context import Context
 from atoll.syncer.machine.learners.file_offers import Offer, OwnFiles
+from atoll.syncer.machine.learners.file_watch import FileWatch
 from atoll.syncer.machine.learners.members import Member, Roster
 
 CATALOG_FILES_MAX, CATALOG_SOURCES_MAX = 2 * FILES_MAX, 2 * SOURCES_MAX
@@ -42,6 +43,7 @@ class FileLeases:
         self._ctx, self._roster = ctx, roster
         self._reported: set[tuple[int, int]] = set()
         """Each source and list of files that the user knows of."""
+        self._watch = FileWatch(ctx, roster)
 
     def requested(self, member: Member, message: FilesRequest) -> str:
         """Record a learner's offsets, and lease pieces to it. Returns an error message for an invalid request."""
@@ -52,8 +54,12 @@ class FileLeases:
         if message.sources and (fault := self._meet(member, message)):
             ctx.notice(fault)
             ctx.send(member.stream, FilesGranted(message.number, fault=fault))
-        elif held and message.number == number:
-            ctx.send(member.stream, FilesGranted(number, held.granted))
+            return ""
+        if message.unreadable is not None:
+            for own in member.files.values():
+                own.set_unreadable(message.unreadable)
+        if held and message.number == number:
+            ctx.send(member.stream, FilesGranted(number, held.granted, must_wait=self._watch.review(member, message)))
         elif any(want.key not in member.files for want in message.wants):
             ctx.send(member.stream, FilesGranted(message.number, needs_sources=True))
         else:
@@ -65,10 +71,15 @@ class FileLeases:
         if message.read or message.returned:
             ctx.write(FilesReadLine(ctx.now_ns, member.session, message.read, message.returned))
         leases = tuple(self._leases(member, message.wants))
+        skipped_passes = self._watch.skipped_passes(member, message.wants, leases)
         ctx.write(FilesLine(ctx.now_ns, member.session, message.number, leases), sync=bool(leases))
         if self._roster.is_excluded(member):
             free_files(ctx, member)
-        ctx.send(member.stream, FilesGranted(message.number, leases, needs_sources=not member.files))
+        must_wait = self._watch.review(member, message)
+        answer = FilesGranted(
+            message.number, leases, needs_sources=not member.files, must_wait=must_wait, skipped_passes=skipped_passes
+        )
+        ctx.send(member.stream, answer)
 
     def _leases(self, member: Member, wants: Sequence[Want]) -> Iterator[tuple[Piece, ...]]:
         offers: dict[int, Offer] = {}
@@ -78,6 +89,7 @@ class FileLeases:
         room = PIECES_MAX - len(self._ctx.data.files.pieces_of(member.session))
         for index, want in enumerate(wants):
             own = member.files[want.key]
+            own.file_samples = want.file_samples or own.file_samples
             if own.number not in offers:
                 offers[own.number] = self._offer(member, own, held[own.number])
             yield (lease := offers[own.number].lease(want, -(-room // (len(wants) - index))))

@@ -1,0 +1,125 @@
+"""Tries the files on which a learner's readers have failed again and again, until they work (R49).
+
+This runs on the first rank, in a thread, because it reads each file up to its damage.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from typing import NamedTuple
+
+from atoll.learner.data.read_errors import is_damage, public_error, public_label
+from atoll.learner.data.sources import FileSource
+from atoll.protocol.file_messages import UNREADABLE_MAX, UnreadableFile
+
+_log = logging.getLogger("atoll")
+PAUSE_S_MIN, PAUSE_S_MAX = 5.0, 300.0
+PAUSE_FACTOR = 20
+"""The pause after a round of tries, as a multiple of its duration."""
+
+
+class _File(NamedTuple):
+    source: FileSource
+    number: int
+
+    @property
+    def label(self) -> str:
+        return public_label(self.source.labels[self.number])
+
+
+class _Fault(NamedTuple):
+    error: str
+    is_damaged: bool
+
+
+class UnreadableFiles:
+    """The files that this learner cannot read. They stay listed when a stream begins again."""
+
+    def __init__(self) -> None:
+        self.listed: tuple[UnreadableFile, ...] = ()
+        """Those of the open sources, as the syncer receives them."""
+        self._sources: dict[int, FileSource] = {}
+        self._names: dict[int, Sequence[int]] = {}
+        self._faults: dict[_File, _Fault | None] = {}
+        """None until a file's second try."""
+        self._round: Future[dict[_File, _Fault | None]] | None = None
+        self._round_began_s = 0.0
+        self._due_s = 0.0
+
+    def open(self, key: int, source: FileSource, names: Sequence[int]) -> None:
+        """Follow a source. names: the hashes of its files' names."""
+        self._sources[key] = source
+        self._names[key] = names
+        self._list()
+
+    def close(self, key: int) -> None:
+        """Stop following a source."""
+        self._sources.pop(key, None)
+        self._names.pop(key, None)
+        self._list()
+
+    def add(self, key: int, file: int) -> None:
+        """Record that a reader has failed on the file with this index."""
+        if key in self._sources:
+            self._faults.setdefault(_File(self._sources[key], file), None)
+            self._list()
+
+    def poll(self, now_s: float) -> None:
+        """Collect the results of a round of tries, and begin the next round when it is due."""
+        if self._round is not None and self._round.done():
+            self._record(self._round.result())
+            self._round = None
+            pause_s = PAUSE_S_MIN + PAUSE_FACTOR * (now_s - self._round_began_s)
+            self._due_s = now_s + min(pause_s, PAUSE_S_MAX)
+        if self._round is not None or not self.listed:
+            return
+        files = [file for file in self._faults if file.source in self._sources.values()]
+        if now_s < self._due_s:
+            files = [file for file in files if self._faults[file] is None]
+        if files:
+            self._begin_round(files, now_s)
+
+    def _begin_round(self, files: list[_File], now_s: float) -> None:
+        results = Future[dict[_File, _Fault | None]]()
+        self._round = results
+        self._round_began_s = now_s
+        run_in_background(lambda: results.set_result({file: _find_fault(file) for file in files}))
+
+    def _record(self, results: dict[_File, _Fault | None]) -> None:
+        for file, fault in results.items():
+            known = self._faults[file]
+            if fault is None:
+                _log.warning("%s can be read again", file.label)
+                del self._faults[file]
+            elif known is None or known.is_damaged != fault.is_damaged:  # A text may differ each time.
+                self._faults[file] = fault
+        self._list()
+
+    def _list(self) -> None:
+        keys = {source: key for key, source in self._sources.items()}
+        listed = []
+        for file, fault in self._faults.items():
+            key = keys.get(file.source)
+            if key is None:
+                continue
+            entry = UnreadableFile(key, self._names[key][file.number], file.label)
+            if fault is not None:
+                entry = entry._replace(error=fault.error, is_damaged=fault.is_damaged)
+            listed.append(entry)
+        self.listed = tuple(listed[:UNREADABLE_MAX])
+
+
+def _find_fault(file: _File) -> _Fault | None:
+    try:
+        file.source.verify(file.number)
+    except Exception as error:
+        return _Fault(public_error(error), is_damage(error))
+    return None
+
+
+def run_in_background(work: Callable[[], None]) -> None:
+    """Use a daemon thread, because a read that hangs must not keep the process alive."""
+    threading.Thread(target=work, name="atoll-retry-files", daemon=True).start()

@@ -1,0 +1,101 @@
+"""Decides which unreadable files the run skips or waits for, and describes data that repeats early (R49).
+
+Each learner lists the files that it cannot read, and gets no lease of them. Their unread pieces stay free for the other
+sites. The syncer stores nothing about such files: learners list them again after its restart.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from atoll.protocol.file_messages import Access, FilesRequest, Piece, UnreadableFile
+from atoll.protocol.problems import Problem
+from atoll.syncer.machine.learners.file_offers import OwnFiles, may_skip, unread_files
+
+NAMED_FILES_MAX = 3
+UNREAD_SHARE_MIN = 0.1
+"""Repeats count as early while this share of the first epoch is unread. The last leases never end at the same time."""
+UNLEASED_SHARE_MIN = 0.01
+UNLEASED_SAMPLES_MIN = 1000
+REPAIR = "repair the data, which the sites keep trying, or remove it from their lists of files and restart them"
+RESTORE_ACCESS = "check the network and the permissions, because such a file is never skipped; the sites keep trying it"
+
+
+def unreadable_everywhere(holders: Sequence[OwnFiles]) -> list[UnreadableFile]:
+    """Return the files of a source that have failed twice at each site that has them."""
+    found = []
+    for name in sorted({name for own in holders for name in own.unreadable}):
+        having = [own for own in holders if name in own.bits]
+        reports = [own.unreadable[name] for own in having if name in own.unreadable]
+        if len(reports) == len(having) and all(report.is_confirmed for report in reports):
+            # A copy that one site cannot reach may be intact.
+            found.append(min(reports, key=lambda report: report.is_damaged))
+    return found
+
+
+def source_problem(unreadable: Sequence[UnreadableFile], files: int) -> Problem | None:
+    """Describe the files that no site can read. files: the size of their source."""
+    if not unreadable:
+        return None
+    if may_skip(unreadable, files):
+        return Problem(f"the run skips {_listed(unreadable)}, which no site can decode", REPAIR)
+    unreachable = [file for file in unreadable if not file.is_damaged]
+    if unreachable:
+        return Problem(f"no site can read {_listed(unreachable)}", RESTORE_ACCESS, is_blocking=True)
+    cause = f"{len(unreadable):,} of {files:,} files cannot be decoded, too many to skip: {_listed(unreadable)}"
+    return Problem(cause, f"check the code that reads them, or {REPAIR}", is_blocking=True)
+
+
+def site_problem(name: str, unreadable: Sequence[UnreadableFile], *, is_waiting: bool) -> Problem | None:
+    """Describe the files that one site cannot read, but others may."""
+    if not unreadable:
+        return None
+    outcome = "and has no other files left" if is_waiting else "which is left to the other sites"
+    cause = f"learner {name} cannot read {_listed(unreadable)}, {outcome}"
+    return Problem(cause, "repair its copy or its access to the data, which it keeps trying", is_blocking=is_waiting)
+
+
+def _listed(files: Sequence[UnreadableFile]) -> str:
+    first, *others = files[:NAMED_FILES_MAX]
+    text = ", ".join([f"{first.label} ({first.error})", *(file.label for file in others)])
+    if len(files) > NAMED_FILES_MAX:
+        return f"{text} and {len(files) - NAMED_FILES_MAX:,} more"
+    return text
+
+
+def early_repeats(held: Mapping[OwnFiles, Sequence[Piece]]) -> Problem | None:
+    """Describe a source whose second epoch has begun too early.
+
+    held: each learner's pieces of the source, oldest first. Its readers are at the oldest ones.
+    """
+    source = next(iter(held)).source
+    first_epoch = [piece for pieces in held.values() for piece in pieces if piece.epoch == 0]
+    unread_share = unread_files(first_epoch, max(own.file_samples for own in held)) / source.files
+    open_pieces = [piece for own, pieces in held.items() for piece in pieces[: own.source.readers]]
+    repeating = [piece for piece in open_pieces if piece.epoch > 0]
+    if not repeating or unread_share < UNREAD_SHARE_MIN:
+        return None
+    readers = sum(own.source.readers for own in held)
+    why = "its files cannot be divided" if source.access is Access.WHOLE else "the rest is leased to other readers"
+    return Problem(
+        f"about {_rough_percent(len(repeating) / len(open_pieces))} of the samples from a source of {source.files:,} "
+        f"files are repeats although it is not used up, because {why}",
+        f"give it ten files for each of the {readers:,} readers, or use fewer loader workers",
+    )
+
+
+def unleased_repeats(name: str, request: FilesRequest) -> Problem | None:
+    """Describe a learner that has read many random samples, because it had no lease."""
+    share = request.unleased_samples / max(1, request.samples)
+    if request.unleased_samples < UNLEASED_SAMPLES_MIN or share < UNLEASED_SHARE_MIN:
+        return None
+    return Problem(
+        f"about {_rough_percent(share)} of the samples of learner {name} may repeat, because it read random ones "
+        "while it had no lease",
+        "if this share does not fall, check its link to the syncer, and that all sites have the same files",
+    )
+
+
+def _rough_percent(share: float) -> str:
+    """Keep one digit, because every site logs each change of a problem."""
+    return f"{float(f'{100 * share:.1g}'):g}%"

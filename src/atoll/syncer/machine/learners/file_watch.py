@@ -1,0 +1,102 @@
+"""Keeps the run's problems with its files up to date, whenever a learner reports on them (R49)."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+
+from atoll.protocol.file_messages import FilesRequest, Piece, UnreadableFile, Want
+from atoll.protocol.problems import Problem
+from atoll.syncer.machine.context import Context
+from atoll.syncer.machine.learners.file_offers import OwnFiles, unread_files
+from atoll.syncer.machine.learners.file_problems import (
+    early_repeats,
+    site_problem,
+    source_problem,
+    unleased_repeats,
+    unreadable_everywhere,
+)
+from atoll.syncer.machine.learners.members import Member, Roster
+
+Holders = dict[OwnFiles, Member]
+"""The online learners that read one source."""
+
+
+class FileWatch:
+    """Publishes unreadable files and early repeats. They stay in the status after the last learner has left."""
+
+    def __init__(self, ctx: Context, roster: Roster) -> None:
+        self._ctx = ctx
+        self._roster = roster
+        self._keys: set[str] = set()
+        self._unleased: dict[str, Problem | None] = {}
+
+    def review(self, member: Member, request: FilesRequest) -> bool:
+        """Update the problems after a learner's request. Returns whether that learner must wait."""
+        self._unleased[member.session.name] = unleased_repeats(member.session.name, request)
+        self._unleased = {name: problem for name, problem in self._unleased.items() if self._roster.by_name(name)}
+        problems: dict[str, Problem | None] = {}
+        own_problems = []
+        held = self._held_pieces()
+        for source, holders in self._sources().items():
+            everywhere = unreadable_everywhere(list(holders))
+            common = source_problem(everywhere, max(own.source.files for own in holders))
+            if common is not None:  # The console shows each key once, and must show a wait that follows a skip.
+                problems[f"unreadable {source} {common.is_blocking}"] = common
+            for own, holder in holders.items():
+                local = self._site_problem(holder, own, everywhere)
+                problems[f"unreadable {source} at {holder.session.name}"] = local
+                if holder is member:
+                    own_problems += [common, local]
+            problems[f"repeats {source}"] = early_repeats({own: held[own] for own in holders})
+        problems |= {f"unleased {name}": problem for name, problem in self._unleased.items()}
+        self._publish(problems)
+        return any(problem.is_blocking for problem in own_problems if problem is not None)
+
+    def skipped_passes(self, member: Member, wants: Sequence[Want], leases: Sequence[Sequence[Piece]]) -> float:
+        """Return the skipped share of an epoch that these leases end. Call this before they are in the ledger."""
+        for want, lease in zip(wants, leases, strict=True):
+            own = member.files[want.key]
+            position = self._ctx.data.files.position(own.number)
+            if want.epochs and own.unreadable and any(piece.epoch > position.epoch for piece in lease):
+                everywhere = unreadable_everywhere(list(self._sources()[own.number]))
+                names = {file.file for file in everywhere} & own.bits.keys()
+                untaken = [name for name in names if not position.taken >> own.bits[name] & 1]
+                free = [
+                    piece for piece in position.free.values() if piece.file in names and piece.epoch == position.epoch
+                ]
+                return (len(untaken) + unread_files(free, own.file_samples)) / own.source.files
+        return 0.0
+
+    def _sources(self) -> defaultdict[int, Holders]:
+        sources = defaultdict[int, Holders](dict)
+        for member in self._roster.present():
+            for own in member.files.values():
+                sources[own.number][own] = member
+        return sources
+
+    def _site_problem(self, member: Member, own: OwnFiles, everywhere: list[UnreadableFile]) -> Problem | None:
+        common_names = {file.file for file in everywhere}
+        files = [file for file in own.unreadable.values() if file.is_confirmed and file.file not in common_names]
+        is_stuck = own.is_stuck(self._ctx.data.files.position(own.number))
+        return site_problem(member.session.name, files, is_waiting=is_stuck)
+
+    def _held_pieces(self) -> defaultdict[OwnFiles, list[Piece]]:
+        """Return the leased pieces of those sources that are beyond their first epoch."""
+        ledger = self._ctx.data.files
+        held = defaultdict[OwnFiles, list[Piece]](list)
+        for member in self._roster.present():
+            repeating = {own.number: own for own in member.files.values() if ledger.position(own.number).epoch > 0}
+            if not repeating:
+                continue
+            for piece in ledger.pieces_of(member.session):
+                if piece.source in repeating:
+                    held[repeating[piece.source]].append(piece)
+        return held
+
+    def _publish(self, problems: dict[str, Problem | None]) -> None:
+        for key in self._keys - problems.keys():
+            self._ctx.set_problem(key, None)
+        for key, problem in problems.items():
+            self._ctx.set_problem(key, problem)
+        self._keys = set(problems)

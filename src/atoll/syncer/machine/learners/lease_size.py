@@ -1,0 +1,86 @@
+"""Decides how much of a source one reader gets at once (R48). All sizes here are in files.
+
+A lease cannot be taken back. If leases are too large, a late or fast site finds nothing left, and begins the next epoch
+while this one is mostly unread. If they are too small, readers share files, and each reads all of a file to keep its
+part. So leases shrink with the rest of the epoch, and they shrink sooner where a part costs no extra reading.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from atoll.protocol.file_messages import PARTS, Access, Source, Want
+
+LEADS_MIN, LEADS_MAX = 2, 256
+"""Length of a lease, as a multiple of the data that its reader uses while a request is on its way."""
+LEARNER_SHARE_MAX = 1 / 4
+"""Share of a source that one learner's readers lease at once. More sites may be on their way."""
+WIDE_LEARNER_SHARE = 1 / 8
+"""The same, for leases that hold several files so that the reader can interleave them."""
+USUAL_LEARNER_SHARE = 1 / 32
+TRIAL_LEARNER_SHARE = 1 / 384
+"""The same, for the short first lease that shows how many samples a file has."""
+FEW_FILES_PER_READER = 2
+"""With no more files than this, a whole file for each reader would be half of the source or more."""
+
+
+class Taper(NamedTuple):
+    """How leases shrink. Both fields are shares of what each reader would get if all got the same."""
+
+    of_unleased: float
+    smallest_of_source: float
+
+
+COARSE = Taper(of_unleased=1 / 2, smallest_of_source=1 / 8)
+FINE = Taper(of_unleased=1 / 8, smallest_of_source=1 / 256)
+
+
+class Supply(NamedTuple):
+    """The current epoch of a source. readers: those of the whole fleet. unread_files: includes the unleased ones."""
+
+    epoch: int
+    readers: int
+    unleased_files: float
+    unread_files: float
+
+
+def lease_files(source: Source, want: Want, supply: Supply) -> float:
+    """Return the size of a reader's next lease."""
+    files = min(preferred_files(source, want), _fair_files(source, want, supply))
+    files = max(files, want.lead_parts / PARTS)  # A shorter lease would end before the next one arrives.
+    if files > 1:
+        return round(files)
+    return files
+
+
+def preferred_files(source: Source, want: Want) -> float:
+    """Return the size that suits a reader while much of the epoch is left."""
+    own_files = source.files / source.readers
+    lead_files = want.lead_parts / PARTS
+    usual = USUAL_LEARNER_SHARE * own_files
+    if want.is_trial:
+        return min(1, TRIAL_LEARNER_SHARE * own_files)
+    if want.epochs:  # Progress depends on finished leases, so they stay short even if that divides files.
+        if 1 / 2 <= usual < 1:
+            usual = 1
+        return max(usual, LEADS_MIN * lead_files)
+    one_file = min(1, LEARNER_SHARE_MAX * own_files)
+    interleaved_files = min(source.width, WIDE_LEARNER_SHARE * own_files)
+    small_files = min(usual, LEADS_MAX * lead_files)
+    return max(one_file, interleaved_files, small_files, LEADS_MIN * lead_files)
+
+
+def _fair_files(source: Source, want: Want, supply: Supply) -> float:
+    """Return the largest size that leaves enough for the other readers, and for sites that have yet to join."""
+    files_per_reader = source.files / supply.readers
+    unleased_per_reader = supply.unleased_files / supply.readers
+    if 0 < want.epochs <= supply.epoch:  # This only keeps the reader busy until the others finish the last epoch.
+        return FINE.smallest_of_source * files_per_reader
+    if want.epochs or source.access is Access.RANDOM:
+        return max(FINE.of_unleased * unleased_per_reader, FINE.smallest_of_source * files_per_reader)
+    files = max(COARSE.of_unleased * unleased_per_reader, COARSE.smallest_of_source * min(1, files_per_reader))
+    if files_per_reader <= FEW_FILES_PER_READER:
+        return files
+    # With more files, dividing one is worth the extra reading only so that all readers end the epoch together.
+    undivided = min(1, supply.unread_files / supply.readers)
+    return max(files, undivided)
