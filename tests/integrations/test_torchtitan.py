@@ -167,6 +167,16 @@ def test_other_data__is_divided__and_keeps_its_weights(titan, tmp_path: Path, re
 
 
 @pytest.mark.slow
+def test_a_damaged_file__is_named_and_skipped(titan, tmp_path: Path) -> None:
+    for path in (tmp_path / "data").iterdir():
+        path.write_text("\n".join(path.read_text().splitlines()[:12]))
+    for name in ("05.jsonl", "15.jsonl"):
+        if name in STREAMED:
+            (tmp_path / "data" / name).write_text('{"text": "1 2"}\n{"te\0\0')
+    assert "the run skips data/" in output_of(titan("mixed"))
+
+
+@pytest.mark.slow
 @pytest.mark.alone
 def test_two_sites__roll_back__skip_data__lower_the_rate__and_anneal(titan, start_atoll, tmp_path: Path) -> None:
     process = titan("mixed", "--learners", "2", steps=160)

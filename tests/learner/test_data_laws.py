@@ -8,17 +8,21 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 from torch.utils.data import DataLoader
 
+from atoll.errors import ConfigError
 from atoll.protocol.file_messages import Access
 from tests.learner.corpus import STEP_S, Corpus, IndexedCorpus, repeats, site_of, train
 from tests.learner.fleet import Fleet, Site
 
 BATCH = 8
 FLEETS = settings(
-    max_examples=max(10, settings().max_examples // 10), suppress_health_check=[HealthCheck.function_scoped_fixture]
+    max_examples=settings().max_examples // 5,
+    derandomize=True,
+    phases=[Phase.generate],  # Shrinking a whole fleet takes minutes.
+    suppress_health_check=[HealthCheck.function_scoped_fixture],
 )
 
 
@@ -161,7 +165,7 @@ def test_files_that_cannot_be_divided__are_a_problem__with_the_share_and_the_cau
 
 def test_samples_without_a_lease__are_a_problem__with_their_share(clock) -> None:
     fleet = Fleet()
-    site = site_of(fleet, [Corpus("web", range(100), 400)], 2)
+    site = site_of(fleet, [Corpus("web", range(100), 100)], 2)
     train([site], 200, clock)
     assert fleet.problems == []
     site.is_online = False
@@ -182,3 +186,16 @@ def test_law__rows__do_not_repeat_until_nine_tenths_are_read(clock, plans) -> No
 
     _, samples = follow_plans(plans, join, Site.rows, rows, 0.9, clock)
     assert repeats(samples) < 0.01
+
+
+def test_wrong_data_at_the_first_site__is_noticed__and_corrected_by_a_restart(clock) -> None:
+    fleet = Fleet(2)
+    right = Corpus("right", range(12), 400)
+    first = site_of(fleet, [Corpus("wrong", range(8), 400)])
+    train([first], 100, clock)
+    with pytest.raises(ConfigError, match="s1 streams 12 files, but learner s0 streams 8"):
+        site_of(fleet, [right]).step()
+    for site in fleet.sites:
+        site.kill()
+    samples = train([site_of(fleet, [right])], right.samples // BATCH, clock)
+    assert repeats(samples) == 0

@@ -190,9 +190,12 @@ def test_if_no_file_works__the_error_names_one(steps_before, error, remedy, cloc
         [site.step() for _ in range(50)]
 
 
-@pytest.mark.parametrize("damaged_ranks", [(0, 1), (0,), (1,)])
-@pytest.mark.parametrize(("offset", "unequal_steps_max"), [(100, 0), (0, 1)])
+@pytest.mark.parametrize(
+    ("damaged_ranks", "offset", "unequal_steps_max"),
+    [((0, 1), 0, 0), ((0, 1), 100, 0), ((0,), 100, 0), ((0,), 0, 1), ((1,), 100, 1), ((1,), 0, 2)],
+)
 def test_ranks_that_share_batches__stay_in_step(damaged_ranks, offset, unequal_steps_max, clock) -> None:
+    """If their copies differ, a try that fails at its first sample is noticed only after that step."""
     copies = iter(Damaged({3: offset} if rank in damaged_ranks else {}) for rank in range(2))
     fleet = Fleet()
     site = Site(fleet, lambda: Mix([next(copies)], 0, 1, 8), peers=2)
@@ -201,7 +204,9 @@ def test_ranks_that_share_batches__stay_in_step(damaged_ranks, offset, unequal_s
         clock.s += STEP_S
         first, second = site.step()
         unequal_steps += first != second
-    assert unequal_steps <= (0 if len(damaged_ranks) == 2 else unequal_steps_max)
+        if site.leader.files.must_wait:
+            break
+    assert unequal_steps <= unequal_steps_max
     assert "web/3" in fleet.problems[0].cause
 
 
@@ -283,9 +288,21 @@ def test_real_files(kind: str, workers: int, damage: str, folder: Path, clock) -
     assert f"part-{BAD}.{kind}" in fleet.problems[0].cause
 
 
+def test_a_damaged_header__does_not_pass_for_the_end_of_a_tar_file(folder: Path) -> None:
+    source = WebSource.of(dataset_in(folder, "tar"))
+    path = folder / "part-0.tar"
+    with tarfile.open(path) as archive:
+        offset = archive.getmembers()[ROWS // 2].offset
+    with path.open("r+b") as file:
+        file.seek(offset)
+        file.write(b"\xff" * 200)
+    with pytest.raises(tarfile.ReadError, match="header"):
+        source.verify(0)
+
+
 def test_an_error_in_a_stage_of_the_script__is_raised__with_the_open_file(folder: Path, clock) -> None:
     dataset = dataset_in(folder, "tar").map(lambda sample: sample["typo"])
-    with pytest.raises(KeyError, match=r"was reading .*part-0\.tar"):
+    with pytest.raises(KeyError, match=r"was reading .*part-\d\.tar"):
         Site(Fleet(), lambda: DataLoader(dataset, 2)).step()
 
 

@@ -267,7 +267,7 @@ class LeasedData(Leases):
         are_out_of_step = False
         for feed, ranks in self.files.take_failures().items():
             for failure in itertools.chain(*ranks):
-                self.unreadable.add(feed.key, failure.file)
+                self.unreadable.add(feed.key, failure, time.monotonic())
             are_out_of_step |= any(failures != ranks[0] for failures in ranks)
         if are_out_of_step:  # Ranks that share their batches would read different samples from now on.
             self.restarts += 1

@@ -13,12 +13,15 @@ from typing import NamedTuple
 
 from atoll.learner.data.read_errors import is_damage, public_error, public_label
 from atoll.learner.data.sources import FileSource
+from atoll.learner.machine.shared_files import ReadFailure
 from atoll.protocol.file_messages import UNREADABLE_MAX, UnreadableFile
 
 _log = logging.getLogger("atoll")
 PAUSE_S_MIN, PAUSE_S_MAX = 5.0, 300.0
 PAUSE_FACTOR = 20
 """The pause after a round of tries, as a multiple of its duration."""
+RELAPSE_PAUSE_S_MIN, RELAPSE_PAUSE_S_MAX = 60.0, 3600.0
+"""The pause for a file that works here, but fails in a reader at the same sample again. It doubles each time."""
 
 
 class _File(NamedTuple):
@@ -33,6 +36,12 @@ class _File(NamedTuple):
 class _Fault(NamedTuple):
     error: str
     is_damaged: bool
+    retry_at_s: float = 0.0
+
+
+class _LastFailure(NamedTuple):
+    offset: int
+    next_pause_s: float = RELAPSE_PAUSE_S_MIN
 
 
 class UnreadableFiles:
@@ -45,6 +54,7 @@ class UnreadableFiles:
         self._names: dict[int, Sequence[int]] = {}
         self._faults: dict[_File, _Fault | None] = {}
         """None until a file's second try."""
+        self._last_failures: dict[_File, _LastFailure] = {}
         self._round: Future[dict[_File, _Fault | None]] | None = None
         self._round_began_s = 0.0
         self._due_s = 0.0
@@ -61,11 +71,20 @@ class UnreadableFiles:
         self._names.pop(key, None)
         self._list()
 
-    def add(self, key: int, file: int) -> None:
-        """Record that a reader has failed on the file with this index."""
-        if key in self._sources:
-            self._faults.setdefault(_File(self._sources[key], file), None)
-            self._list()
+    def add(self, key: int, failure: ReadFailure, now_s: float) -> None:
+        """Record that a reader has failed on a file of an open source."""
+        file = _File(self._sources[key], failure.file)
+        if file in self._faults:
+            return
+        last = self._last_failures.get(file)
+        if last is None or last.offset != failure.offset:
+            self._faults[file] = None
+            self._last_failures[file] = _LastFailure(failure.offset)
+        else:  # Another node may have its own copy, which only its readers can try.
+            error = "it works on the first rank, but fails in another process, whose log has the error"
+            self._faults[file] = _Fault(error, is_damaged=False, retry_at_s=now_s + last.next_pause_s)
+            self._last_failures[file] = last._replace(next_pause_s=min(2 * last.next_pause_s, RELAPSE_PAUSE_S_MAX))
+        self._list()
 
     def poll(self, now_s: float) -> None:
         """Collect the results of a round of tries, and begin the next round when it is due."""
@@ -76,11 +95,15 @@ class UnreadableFiles:
             self._due_s = now_s + min(pause_s, PAUSE_S_MAX)
         if self._round is not None or not self.listed:
             return
-        files = [file for file in self._faults if file.source in self._sources.values()]
-        if now_s < self._due_s:
-            files = [file for file in files if self._faults[file] is None]
+        files = [file for file in self._faults if self._is_due(file, now_s)]
         if files:
             self._begin_round(files, now_s)
+
+    def _is_due(self, file: _File, now_s: float) -> bool:
+        fault = self._faults[file]
+        if fault is not None and now_s < max(self._due_s, fault.retry_at_s):
+            return False
+        return file.source in self._sources.values()
 
     def _begin_round(self, files: list[_File], now_s: float) -> None:
         results = Future[dict[_File, _Fault | None]]()
@@ -94,7 +117,9 @@ class UnreadableFiles:
             if fault is None:
                 _log.warning("%s can be read again", file.label)
                 del self._faults[file]
-            elif known is None or known.is_damaged != fault.is_damaged:  # A text may differ each time.
+                continue
+            self._last_failures.pop(file, None)
+            if known is None or known.is_damaged != fault.is_damaged:  # A text may differ each time.
                 self._faults[file] = fault
         self._list()
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import os
 import re
+import tarfile
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
@@ -42,7 +43,8 @@ class WebSource(FileSource):
 
     def __init__(self, dataset: Any, first: int, stop: int) -> None:
         """The stages from `first` to below `stop` turn URLs into samples."""
-        self._dataset, self._stages = dataset, dataset.pipeline[first:stop]
+        self._dataset = dataset
+        self._stages = list(_with_end_check(dataset.pipeline[first:stop]))
         self._later = [each for each in dataset.pipeline[stop:] if _name(each) != "check_empty"]
         self._urls = sorted(dataset.pipeline[0].urls) if web_shuffles(dataset) else dataset.pipeline[0].urls
         self.labels, self.shuffles = list(map(_label, self._urls)), web_shuffles(dataset)
@@ -89,6 +91,26 @@ class WebSource(FileSource):
     def samples(self, inputs: Callable[[int], Iterator[Any]], seed: int) -> Iterator[Any]:
         """Return the samples of the data set, given those of each source."""
         return inputs(0)
+
+
+def _with_end_check(stages: list[Any]) -> Iterator[Any]:
+    """Add `_check_tar_ends`, unless the script has its own handler for errors."""
+    for stage in stages:
+        if (
+            _name(stage) == "tar_file_expander"
+            and _name(getattr(stage, "kw", {}).get("handler")) == "reraise_exception"
+        ):
+            yield _check_tar_ends
+        yield stage
+
+
+def _check_tar_ends(files: Iterable[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+    """Raise an error if much follows a file's last sample. Python takes a damaged header for the end of the archive."""
+    for file in files:
+        yield file
+        rest = file["stream"].read(tarfile.RECORDSIZE)
+        if len(rest.strip(b"\0")) > 2 * tarfile.BLOCKSIZE:
+            raise tarfile.ReadError("a header is damaged, or the archive ends before the file does")
 
 
 def _is_decoder(stage: Any) -> bool:
