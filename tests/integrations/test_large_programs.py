@@ -79,6 +79,30 @@ def test_maxtext__with_several_devices_per_host__and_parquet_files(split: str, t
         assert len(set(rows)) > 0.9 * len(rows)
 
 
+@pytest.mark.slow
+def test_maxtext__skips_a_damaged_parquet_file(tmp_path: Path) -> None:
+    with Lab("maxtext", tmp_path, steps=30) as lab:
+        (tmp_path / "data/01.parquet").write_bytes(b"PAR1")
+        parquet = pytest.importorskip("pyarrow.parquet")
+        intact = tmp_path / "data/02.parquet"
+        parquet.write_table(parquet.read_table(intact).slice(0, 20), intact)  # so that the run needs the other file
+        lab.set_pace(0.05)
+        files = "grain_train_files=data/0[12].parquet grain_eval_files=data/00.parquet"
+        syncer = lab.syncer()
+        lab.finish(*lab.site("a", "grain_file_type=parquet", *files.split()), syncer)
+        assert "the run skips data/01.parquet" in lab.output_of(syncer)
+
+
+@pytest.mark.slow
+def test_megatron__names_a_truncated_data_set(tmp_path: Path) -> None:
+    with Lab("megatron", tmp_path, steps=200) as lab:
+        path = min(tmp_path.rglob("*.bin"))
+        os.truncate(path, path.stat().st_size // 4)
+        lab.syncer()
+        [site] = lab.site("a")
+        lab.wait_for(lambda: f"{path.name} (ValueError" in lab.output_of(site), "the error", site)
+
+
 @pytest.mark.parametrize("degree", [pytest.param(name, marks=heavy) for name in ("tensor", "pipeline", "expert")])
 def test_torchtitan__on_a_newer_pytorch__ends_with_the_merged_model(degree: str, tmp_path: Path, monkeypatch) -> None:
     if not (newer := PREFIX / "newer-torch").exists():

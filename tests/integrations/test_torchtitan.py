@@ -170,10 +170,8 @@ def test_other_data__is_divided__and_keeps_its_weights(titan, tmp_path: Path, re
 def test_a_damaged_file__is_named_and_skipped(titan, tmp_path: Path) -> None:
     for path in (tmp_path / "data").iterdir():
         path.write_text("\n".join(path.read_text().splitlines()[:12]))
-    for name in ("05.jsonl", "15.jsonl"):
-        if name in STREAMED:
-            (tmp_path / "data" / name).write_text('{"text": "1 2"}\n{"te\0\0')
-    assert "the run skips data/" in output_of(titan("mixed"))
+    (tmp_path / "data/05.jsonl").write_text('{"text": "1 2"}\n{"te\0\0')
+    assert "the run skips data/05.jsonl" in output_of(titan("mixed"))
 
 
 @pytest.mark.slow

@@ -103,7 +103,7 @@ class SharedFiles:
         self._passes = 0.0
         self.unreadable: tuple[UnreadableFile, ...] = ()
         """The files that this learner cannot read. The next request reports any change."""
-        self._reported_unreadable = self.unreadable
+        self._reported_unreadable: tuple[UnreadableFile, ...] = ()
         self._failed: set[FeedId] = set()
         self._is_told_to_wait = False
 
@@ -258,6 +258,7 @@ class SharedFiles:
             kept = [(feed, want) for feed, want in zip(feeds, request.wants, strict=True) if feed in self._feeds]
             request = self._with_sources(replace(request, wants=tuple(want for _, want in kept)))
             self._asked, self._repeat_ns = (request, [feed for feed, _ in kept]), 0
+            self._reported_unreadable = self.unreadable
             return
         self._number, self._asked, self.fault = message.number, None, message.fault
         self._granted += zip(feeds, message.leases, strict=False)

@@ -136,7 +136,7 @@ class Follower:
                     return last.end
                 case StillWaiting():
                     self._report_activity()
-                    self._send(StillWaiting(self._termination.left_s))
+                    self._send(StillWaiting(self.termination.left_s))
                 case ReportProgress():
                     self._send(self._executor.progress())
 
