@@ -12,6 +12,7 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 from torch.utils.data import DataLoader
 
+import atoll
 from atoll.errors import ConfigError
 from atoll.protocol.file_messages import Access
 from tests.learner.corpus import STEP_S, Corpus, IndexedCorpus, repeats, site_of, train
@@ -199,3 +200,12 @@ def test_wrong_data_at_the_first_site__is_noticed__and_corrected_by_a_restart(cl
         site.kill()
     samples = train([site_of(fleet, [right])], right.samples // BATCH, clock)
     assert repeats(samples) == 0
+
+
+def test_atoll_files__with_more_sites_than_files__reports_its_repeats(clock) -> None:
+    fleet = Fleet(4)
+    for _ in range(4):
+        site = Site(fleet, list)
+        site.loops = [atoll.files(["0.bin", "1.bin"])]
+        site.step()
+    assert "cannot be divided" in fleet.problems[0].cause

@@ -17,10 +17,12 @@ from atoll.learner.machine.shared_files import ReadFailure
 from atoll.protocol.file_messages import UNREADABLE_MAX, UnreadableFile
 
 _log = logging.getLogger("atoll")
-PAUSE_S_MIN, PAUSE_S_MAX = 5.0, 300.0
+PAUSE_S_MIN = 5.0
+PAUSE_S_MAX = 300.0
 PAUSE_FACTOR = 20
 """The pause after a round of tries, as a multiple of its duration."""
-RELAPSE_PAUSE_S_MIN, RELAPSE_PAUSE_S_MAX = 60.0, 3600.0
+RELAPSE_PAUSE_S_MIN = 60.0
+RELAPSE_PAUSE_S_MAX = 3600.0
 """The pause for a file that works here, but fails in a reader at the same sample again. It doubles each time."""
 
 

@@ -11,7 +11,8 @@ from typing import NamedTuple
 
 from atoll.protocol.file_messages import PARTS, Access, Source, Want
 
-LEADS_MIN, LEADS_MAX = 2, 256
+LEADS_MIN = 2
+LEADS_MAX = 256
 """Length of a lease, as a multiple of the data that its reader uses while a request is on its way."""
 LEARNER_SHARE_MAX = 1 / 4
 """Share of a source that one learner's readers lease at once. More sites may be on their way."""
