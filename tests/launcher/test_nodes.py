@@ -13,10 +13,11 @@ import pytest
 from atoll.cli.main import main
 from atoll.common.script_events import Ending, StartRecord
 from atoll.errors import ConfigError
-from atoll.launcher.nodes import links, node
+from atoll.launcher.nodes import node
 from atoll.launcher.nodes.attempts import Attempts, NodeState, Verdict
 from atoll.launcher.nodes.links import Head, Member, meet
 from atoll.launcher.nodes.site import Site, site_of
+from atoll.protocol.site_link import handshake
 from tests.ports import free_port
 from tests.waiting import wait_for
 
@@ -183,10 +184,11 @@ def test_stranger__changes_nothing__and_is_dropped(pair, monkeypatch, junk: byte
     head, member, site = pair
     wait_for(lambda: exchange(head, member)[1].attempt, "the start")
     before = exchange(head, member)
-    monkeypatch.setattr(links, "STRANGER_S", 0.2)
+    monkeypatch.setattr(handshake, "HANDSHAKE_S", 0.2)
     with socket.create_connection((site.host, site.port)) as stranger:
         stranger.sendall(junk)
-        wait_for(lambda: exchange(head, member) == before and len(head._links) == 1, "its end")
+        wait_for(lambda: exchange(head, member) == before and not head._acceptor._pending, "its end")
+        assert len(head._links) == 1
 
 
 def test_first_node__whose_port_is_taken__says_what_to_change(pair) -> None:

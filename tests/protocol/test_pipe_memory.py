@@ -9,7 +9,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from atoll.protocol import agent_pipe
 from atoll.protocol.agent_messages import (
     FromLearner,
     Handover,
@@ -20,10 +19,15 @@ from atoll.protocol.agent_messages import (
     UpdateArrived,
     UploadDone,
 )
-from atoll.protocol.agent_pipe import AgentCost, Frames, Pipe, PipeError, Setup, decode_frame, encode_frame
+from atoll.protocol.agent_pipe import AgentCost, Pipe, Setup, decode_item, encode_item
 from atoll.protocol.messages import Announce, Counters, Leave, Merged, Pace, Report, Timings, Version, Welcome
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.shared_memory import PAGE_BYTES, SharedMemory, create_file, make_plan
+from atoll.protocol.site_link import frames
+from atoll.protocol.site_link.frames import (
+    LinkLostError,
+    add_header,
+)
 from atoll.tensors.layout import TensorSpec
 
 ITEMS = [
@@ -45,40 +49,45 @@ ITEMS = [
 
 @given(st.lists(st.sampled_from(ITEMS), max_size=8), st.data())
 def test_frames__cut_anywhere__come_out_whole(items, data) -> None:
-    stream = b"".join(map(encode_frame, items))
+    stream = b"".join(add_header(encode_item(item)) for item in items)
     cuts = sorted(data.draw(st.lists(st.integers(0, len(stream)), max_size=5)))
-    frames = Frames()
+    ours, theirs = socket.socketpair()
+    pipe = Pipe(ours)
     out = []
-    for start, stop in zip([0, *cuts], [*cuts, len(stream)], strict=True):
-        out += frames.feed(stream[start:stop])
+    with ours, theirs:
+        for start, stop in zip([0, *cuts], [*cuts, len(stream)], strict=True):
+            theirs.sendall(stream[start:stop])
+            out += pipe.receive()
     assert out == items
 
 
 @given(st.binary(max_size=60))
 def test_frame__of_garbage__is_a_pipe_error(data: bytes) -> None:
-    with pytest.raises(PipeError):
-        decode_frame(data)
+    with pytest.raises(LinkLostError):
+        decode_item(data)
 
 
 PLACES = 4
 
 
 def test_frames__longer_than_allowed__are_refused_before_memory_is_taken() -> None:
-    with pytest.raises(PipeError, match="at most"):
-        Frames().feed(b"\xff\xff\xff\xff")
+    ours, theirs = socket.socketpair()
+    theirs.sendall(b"\xff\xff\xff\xff")
+    with ours, theirs, pytest.raises(LinkLostError, match="at most"):
+        Pipe(ours).receive()
 
 
 def test_pipe__whose_other_end_reads_nothing__never_blocks_and_is_bounded(monkeypatch) -> None:
     ours, theirs = socket.socketpair()
     with ours, theirs:
         end = Pipe(ours)
-        monkeypatch.setattr(agent_pipe, "BACKLOG_BYTES_MAX", 1_000_000)
+        monkeypatch.setattr(frames, "BACKLOG_BYTES_MAX", 1_000_000)
 
         def flood() -> None:
             for _ in range(100_000):
                 end.send(StreamLost("x" * 100))
 
-        with pytest.raises(PipeError, match="hangs"):
+        with pytest.raises(LinkLostError, match="hangs"):
             flood()
 
 
@@ -89,7 +98,7 @@ def test_pipe__whose_other_end_is_closed__says_so() -> None:
         Pipe(theirs).send(InboxFreed(1))
         theirs.close()
         assert end.receive() == [InboxFreed(1)]
-        with pytest.raises(PipeError, match="ended"):
+        with pytest.raises(LinkLostError, match="ended"):
             end.receive()
 
 

@@ -45,7 +45,7 @@ from atoll.network.route import HopError
 from atoll.protocol import channel as wire_channel
 from atoll.protocol import codec
 from atoll.protocol.agent_messages import Handover
-from atoll.protocol.agent_pipe import AgentCost, BulkTrouble, Pipe, PipeError, Setup
+from atoll.protocol.agent_pipe import AgentCost, BulkTrouble, Pipe, Setup
 from atoll.protocol.bulk_messages import OpenTransfer
 from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import (
@@ -59,6 +59,9 @@ from atoll.protocol.messages import (
     Welcome,
 )
 from atoll.protocol.shared_memory import SharedMemory, plan_of
+from atoll.protocol.site_link.frames import (
+    LinkLostError,
+)
 from atoll.protocol.ticket import Access, access_to
 from atoll.protocol.validation import WireError, one_line
 from atoll.tensors.layout import make_layout
@@ -203,7 +206,7 @@ class AgentDriver:
             for item in items:
                 self._on_frame(item)
             self._pipe.flush()
-        except PipeError:
+        except LinkLostError:
             self._learner_gone()
 
     def _learner_gone(self) -> None:
@@ -238,7 +241,7 @@ class AgentDriver:
             return
         try:
             self._pipe.send(event)
-        except PipeError:
+        except LinkLostError:
             os._exit(0)
         if self._pipe.sending:
             self._loop.add_writer(self._pipe.sock, self._flush_pipe)
@@ -246,7 +249,7 @@ class AgentDriver:
     def _flush_pipe(self) -> None:
         try:
             self._pipe.flush()
-        except PipeError:
+        except LinkLostError:
             self._learner_gone()
         if not self._pipe.sending:
             self._loop.remove_writer(self._pipe.sock)

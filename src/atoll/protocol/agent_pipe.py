@@ -1,19 +1,10 @@
-"""The socket between a learner and its agent.
-
-`MessageReceived` and `FromLearner` only wrap a message. Their kind is the message's class name behind a mark, so that
-every body has one type. at_ns: of MessageReceived, otherwise 0. Uses neither torch nor gRPC.
-"""
+"""The socket between a learner and its agent. Uses neither torch nor gRPC."""
 
 from __future__ import annotations
 
-import socket
-import struct
 from dataclasses import dataclass, field
 from typing import Any, get_args
 
-import msgspec
-
-from atoll.errors import AtollError
 from atoll.protocol.agent_messages import (
     AgentHistory,
     AnchorOffered,
@@ -27,21 +18,17 @@ from atoll.protocol.agent_messages import (
     UpdateArrived,
     UploadDone,
 )
-from atoll.protocol.codec import Kinds, Shape, encode
+from atoll.protocol.codec import Kinds
 from atoll.protocol.config import NO_LENGTH, Length
 from atoll.protocol.messages import LearnerMessage, SyncerMessage
 from atoll.protocol.recipe import FIXED_RECIPE, Recipe
-from atoll.protocol.validation import WireError
+from atoll.protocol.site_link.frames import (
+    FrameSocket,
+    LinkLostError,
+    decode_body,
+    encode_body,
+)
 from atoll.tensors.layout import TensorSpec
-
-FRAME_BYTES_MAX = 64 * 1024 * 1024
-BACKLOG_BYTES_MAX = 64 * 1024 * 1024
-RECEIVE_BYTES = 256 * 1024
-_LENGTH = struct.Struct("<I")
-
-
-class PipeError(AtollError):
-    """The other process ended, or sent something invalid."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,121 +81,59 @@ class BulkTrouble:
     lasted_s: float
 
 
-_HEARD, _FROM_LEARNER = "<", ">"
-_FRAME = Shape(tuple[str, msgspec.Raw, int])
-_BODIES = Kinds(
+@dataclass(frozen=True, slots=True)
+class _Received:
+    """Precedes the message of a `MessageReceived` in its frame. The codec cannot decode a field of several types."""
+
+    at_ns: int
+
+
+@dataclass(frozen=True, slots=True)
+class _ForSyncer:
+    """Precedes the message of a `FromLearner` in its frame."""
+
+
+_KINDS = Kinds(
     *(StreamLost, UpdateArrived, UploadDone, Handover, SeedOffered, AnchorOffered, InboxFreed, SessionBegun),
-    *(Setup, AgentCost, BulkTrouble),
+    *(Setup, AgentCost, BulkTrouble, _Received, _ForSyncer),
     *get_args(SyncerMessage),
     *get_args(LearnerMessage),
 )
 
 
-def encode_frame(item: Any) -> bytes:
-    """Return a frame with its length."""
-    frame: tuple[str, Any, int]
+def encode_item(item: Any) -> bytes:
+    """Return the body of an item's frame."""
     if isinstance(item, MessageReceived):
-        frame = (_HEARD + type(item.message).__name__, item.message, item.at_ns)
-    elif isinstance(item, FromLearner):
-        frame = (_FROM_LEARNER + type(item.message).__name__, item.message, 0)
-    else:
-        frame = (type(item).__name__, item, 0)
-    data = encode(frame)
-    assert len(data) <= FRAME_BYTES_MAX
-    return _LENGTH.pack(len(data)) + data
+        return encode_body([_Received(item.at_ns), item.message])
+    if isinstance(item, FromLearner):
+        return encode_body([_ForSyncer(), item.message])
+    return encode_body([item])
 
 
-def decode_frame(data: bytes | bytearray | memoryview, kinds: Kinds = _BODIES) -> Any:
-    """Return the item of one frame without its length. Raises PipeError if it is invalid."""
-    try:
-        kind, raw, at_ns = _FRAME.decode(data)
-        body = kinds.shape(kind.lstrip("<>")).decode(raw)
-    except WireError as error:
-        raise PipeError(f"a frame of {len(data)} bytes cannot be read: {error}") from error
-    if kind[0] == _HEARD:
-        return MessageReceived(body, at_ns)
-    return FromLearner(body) if kind[0] == _FROM_LEARNER else body
+def decode_item(body: bytes) -> Any:
+    """Return the item of a frame. Raises LinkLostError if it is invalid."""
+    match decode_body(body, _KINDS):
+        case [_Received(at_ns), message]:
+            return MessageReceived(message, at_ns)
+        case [_ForSyncer(), message]:
+            return FromLearner(message)
+        case [item]:
+            return item
+    raise LinkLostError("a frame does not hold exactly one item")
 
 
-class Frames:
-    """Splits a stream of bytes into items."""
-
-    def __init__(self, kinds: Kinds = _BODIES) -> None:
-        self._kinds, self._buffer = kinds, bytearray()
-
-    def feed(self, data: bytes) -> list[Any]:
-        """Return the items that are complete now, in order."""
-        self._buffer += data
-        items = []
-        start = 0
-        while len(self._buffer) - start >= _LENGTH.size:
-            (size,) = _LENGTH.unpack_from(self._buffer, start)
-            if size > FRAME_BYTES_MAX:
-                raise PipeError(f"a frame of {size} bytes is announced; at most {FRAME_BYTES_MAX} are allowed")
-            stop = start + _LENGTH.size + size
-            if len(self._buffer) < stop:
-                break
-            items.append(decode_frame(bytes(self._buffer[start + _LENGTH.size : stop]), self._kinds))
-            start = stop
-        del self._buffer[:start]
-        return items
-
-
-class Pipe:
-    """One end of the socket pair. Never blocks; what the other side does not accept yet is kept, up to a limit."""
-
-    def __init__(self, sock: socket.socket, kinds: Kinds = _BODIES) -> None:
-        sock.setblocking(False)
-        self.sock = sock
-        self._frames = Frames(kinds)
-        self._backlog = bytearray()
-
-    @property
-    def sending(self) -> bool:
-        """Whether data is waiting to be sent. Call `flush` when the socket is writable."""
-        return bool(self._backlog)
+class Pipe(FrameSocket):
+    """One end of the socket pair. Its methods never block, and raise LinkLostError if the other side is gone."""
 
     def send(self, item: Any) -> None:
-        """Send an item. Raises PipeError if the other side is gone or accepts nothing."""
+        """Send an item."""
         self.put(item)
         self.flush()
 
     def put(self, item: Any) -> None:
         """Send an item at the next `flush`, so that several wake up the other side once."""
-        frame = encode_frame(item)
-        if len(self._backlog) + len(frame) > BACKLOG_BYTES_MAX:
-            raise PipeError(f"the other process took nothing for {len(self._backlog)} bytes; it hangs")
-        self._backlog += frame
-
-    def flush(self) -> None:
-        """Write what can be written now."""
-        while self._backlog:
-            try:
-                sent = self.sock.send(self._backlog)
-            except (BlockingIOError, InterruptedError):
-                return
-            except OSError as error:
-                raise PipeError(f"the other process is gone: {error}") from error
-            del self._backlog[:sent]
+        self.put_body(encode_item(item))
 
     def receive(self) -> list[Any]:
-        """Return received items. Raises PipeError at the end of the stream."""
-        items: list[Any] = []
-        while True:
-            try:
-                data = self.sock.recv(RECEIVE_BYTES)
-            except (BlockingIOError, InterruptedError):
-                return items
-            except OSError as error:
-                raise PipeError(f"the other process is gone: {error}") from error
-            if not data:
-                if items:
-                    return items
-                raise PipeError("the other process ended")
-            items += self._frames.feed(data)
-            if len(data) < RECEIVE_BYTES:
-                return items
-
-    def close(self) -> None:
-        """Close the socket. The other side sees the end of the stream."""
-        self.sock.close()
+        """Return the items that have arrived."""
+        return [decode_item(body) for body in self.receive_bodies()]

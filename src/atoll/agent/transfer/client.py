@@ -11,7 +11,25 @@ import time
 from collections.abc import Callable
 
 from atoll.agent.machine.events import DownloadEnded, StartDownload, StartUpload, StopUpload, UploadEnded, UploadSent
-from atoll.agent.transfer.messages import PULSE_S, Answer, Begin, LoopPipe, Order
+from atoll.agent.transfer.messages import (
+    PULSE_S,
+    Answer,
+    Begin,
+    BeginSession,
+    Call,
+    CancelUpload,
+    Connect,
+    Detach,
+    Download,
+    Downloaded,
+    DownloadRequested,
+    ForgetPartial,
+    LoopPipe,
+    Pulse,
+    Result,
+    Upload,
+    Uploaded,
+)
 from atoll.common.python_process import python_command
 from atoll.errors import RunError
 from atoll.network.endpoint import Endpoint
@@ -35,11 +53,11 @@ class TransferProcess:
     def __init__(
         self, begin: Begin, memory: SharedMemory, send: Callable[[UploadSent], None], fail: Callable[[RunError], None]
     ) -> None:
-        self._shard = begin.shards[0]
         self._send, self._fail, self._loop = send, fail, asyncio.get_running_loop()
-        self.newest, self._heard_s = Answer(0, {}), time.monotonic()
+        self.newest = Pulse(0, {})
+        self._heard_s = time.monotonic()
         self._numbers = itertools.count(1)
-        self._calls: dict[int, tuple[asyncio.Future[Answer], Callable[[], None]]] = {}
+        self._calls: dict[int, tuple[asyncio.Future[Result], Callable[[], None]]] = {}
         ours, theirs = socket.socketpair()
         with theirs:
             descriptors = theirs.fileno(), memory.fd
@@ -52,31 +70,40 @@ class TransferProcess:
     def responds(self) -> bool:
         return time.monotonic() < self._heard_s + SILENT_S
 
-    def call(self, order: Order, requested: Callable[[], None] = lambda: None) -> asyncio.Future[Answer]:
-        """Send an order, and return its answer. That never comes if the process dies."""
-        order.call, future = next(self._numbers), self._loop.create_future()
+    def next_call(self) -> int:
+        """Return a number for a new call."""
+        return next(self._numbers)
+
+    def call(self, order: Call, requested: Callable[[], None] = lambda: None) -> asyncio.Future[Result]:
+        """Send an order, and return its result. That never comes if the process dies."""
+        future = self._loop.create_future()
         self._calls[order.call] = future, requested
         self.pipe.send(order)
         return future
 
-    def call_now(self, order: Order) -> None:
+    def call_now(self, order: Call) -> None:
         """Block the agent until an order is carried out, so that nothing can overtake it."""
         self.pipe.block_until(self.call(order).done)
 
     def detach(self) -> None:
         """Let the process outlive the learner, as its agent does."""
-        self.call_now(Order(self._shard, detach=True))
+        self.call_now(Detach(self.next_call()))
 
-    def _receive(self, item: Answer | UploadSent) -> None:
+    def _receive(self, answer: Answer) -> None:
         # Callbacks come later, because `call_now` runs in the middle of the state machine's actions.
-        if isinstance(item, UploadSent):
-            self._loop.call_soon(self._send, item)
-            return
-        self.newest, self._heard_s = item, time.monotonic()
-        if item.requested and item.call in self._calls:
-            self._loop.call_soon(self._calls[item.call][1])
-        elif item.call in self._calls:
-            self._calls.pop(item.call)[0].set_result(item)
+        match answer:
+            case Pulse():
+                self.newest = answer
+                self._heard_s = time.monotonic()
+            case UploadSent():
+                self._loop.call_soon(self._send, answer)
+            case DownloadRequested(call):
+                if call in self._calls:
+                    _, requested = self._calls[call]
+                    self._loop.call_soon(requested)
+            case _:
+                future, _ = self._calls.pop(answer.call)
+                future.set_result(answer)
 
     def _lost(self) -> None:
         self._fail(RunError(f"its transfer process {self._process.pid} has ended"))
@@ -93,23 +120,24 @@ class RemoteLink:
         return self._process.newest.unreachable.get(self._shard, "")
 
     def connect(self, endpoint: Endpoint | None, opening: bytes) -> None:
-        self._process.pipe.send(Order(self._shard, connect=(None if endpoint is None else endpoint.access, opening)))
+        access = None if endpoint is None else endpoint.access
+        self._process.pipe.send(Connect(self._shard, access, opening))
 
     def begin_session(self) -> None:
-        self._process.pipe.send(Order(self._shard, begin_session=True))
+        self._process.pipe.send(BeginSession(self._shard))
 
     async def upload(self, action: StartUpload) -> UploadEnded:
-        ended = (await self._process.call(Order(self._shard, upload=action))).upload
-        assert ended is not None
-        return ended
+        result = await self._process.call(Upload(self._process.next_call(), self._shard, action))
+        assert isinstance(result, Uploaded)
+        return result.ended
 
     def stop_upload(self, action: StopUpload) -> None:
-        self._process.call_now(Order(self._shard, stop_upload=action))
+        self._process.call_now(CancelUpload(self._process.next_call(), self._shard, action))
 
     async def download(self, action: StartDownload, requested: Callable[[], None]) -> DownloadEnded:
-        ended = (await self._process.call(Order(self._shard, download=action), requested)).download
-        assert ended is not None
-        return ended
+        result = await self._process.call(Download(self._process.next_call(), self._shard, action), requested)
+        assert isinstance(result, Downloaded)
+        return result.ended
 
     def forget_partial(self, inbox: int) -> None:
-        self._process.pipe.send(Order(self._shard, forget_partial=inbox))
+        self._process.pipe.send(ForgetPartial(self._shard, inbox))

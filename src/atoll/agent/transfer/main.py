@@ -9,7 +9,26 @@ import sys
 from typing import Any
 
 from atoll.agent.shard_link import LocalLink, local_links
-from atoll.agent.transfer.messages import PULSE_S, Answer, Begin, LoopPipe, Order
+from atoll.agent.transfer.messages import (
+    PULSE_S,
+    Begin,
+    BeginSession,
+    Call,
+    CancelUpload,
+    Connect,
+    Detach,
+    Done,
+    Download,
+    Downloaded,
+    DownloadRequested,
+    ForgetPartial,
+    LoopPipe,
+    Order,
+    Pulse,
+    Result,
+    Upload,
+    Uploaded,
+)
 from atoll.common.allocator import tune_allocator
 from atoll.common.python_process import cpu_ns, die_with_parent, mark_as_uploader
 from atoll.network.endpoint import Endpoint
@@ -37,32 +56,43 @@ class _Worker:
 
     async def _pulse(self) -> None:
         while True:
-            self._answer()
+            self._send_pulse()
             await asyncio.sleep(PULSE_S)
 
     async def _carry_out(self, order: Order) -> None:
-        link, results = self._links[order.shard], dict[str, Any]()
-        if order.upload is not None:
-            results["upload"] = await link.upload(order.upload)
-        elif order.download is not None:
-            results["download"] = await link.download(order.download, lambda: self._answer(order.call, requested=True))
-        elif order.connect is not None:
-            access, opening = order.connect
-            link.connect(None if access is None else Endpoint(access), opening)
-        elif order.stop_upload is not None:
-            link.stop_upload(order.stop_upload)
-        elif order.forget_partial is not None:
-            link.forget_partial(order.forget_partial)
-        elif order.begin_session:
-            link.begin_session()
-        elif order.detach:
-            mark_as_uploader()
-        if order.call:
-            self._answer(order.call, **results)
+        match order:
+            case Connect(shard, access, opening):
+                endpoint = None if access is None else Endpoint(access)
+                self._links[shard].connect(endpoint, opening)
+            case BeginSession(shard):
+                self._links[shard].begin_session()
+            case ForgetPartial(shard, inbox):
+                self._links[shard].forget_partial(inbox)
+            case _:
+                result = await self._call(order)
+                self._send_pulse()
+                self._pipe.send(result)
 
-    def _answer(self, call: int = 0, **results: Any) -> None:
+    async def _call(self, order: Call) -> Result:
+        match order:
+            case Upload(call, shard):
+                upload = await self._links[shard].upload(order.action)
+                return Uploaded(call, upload)
+            case Download(call, shard):
+                download = await self._links[shard].download(
+                    order.action, lambda: self._pipe.send(DownloadRequested(call))
+                )
+                return Downloaded(call, download)
+            case CancelUpload(call, shard):
+                self._links[shard].stop_upload(order.action)
+                return Done(call)
+            case Detach(call):
+                mark_as_uploader()
+                return Done(call)
+
+    def _send_pulse(self) -> None:
         unreachable = {shard: link.unreachable for shard, link in self._links.items() if link.unreachable}
-        self._pipe.send(Answer(cpu_ns(), unreachable, call, **results))
+        self._pipe.send(Pulse(cpu_ns(), unreachable))
 
 
 async def _main(socket_fd: int, memory_fd: int, agent_pid: int) -> None:

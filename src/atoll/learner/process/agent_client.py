@@ -25,8 +25,11 @@ from atoll.errors import JoinError, RunError
 from atoll.learner.machine.events import AgentRestarted
 from atoll.learner.process.default_name import release_name
 from atoll.protocol.agent_messages import AgentHistory, StreamLost
-from atoll.protocol.agent_pipe import AgentCost, BulkTrouble, Pipe, PipeError, Setup
+from atoll.protocol.agent_pipe import AgentCost, BulkTrouble, Pipe, Setup
 from atoll.protocol.shared_memory import SharedMemory, create_file
+from atoll.protocol.site_link.frames import (
+    LinkLostError,
+)
 
 _log = logging.getLogger("atoll")
 EXIT_WAIT_S = 5.0
@@ -102,7 +105,7 @@ class AgentClient:
         if self.pipe is not None:
             try:
                 self.pipe.flush()
-            except PipeError as error:
+            except LinkLostError as error:
                 self._lost(str(error))
 
     def poll(self) -> list[Any]:
@@ -112,7 +115,7 @@ class AgentClient:
             try:
                 items = self._filter_status(self.pipe.receive())
                 self._check_heartbeat()
-            except PipeError as error:
+            except LinkLostError as error:
                 self._lost(str(error))
         items += self._waiting_items
         self._waiting_items = []
@@ -147,7 +150,7 @@ class AgentClient:
         if self.pipe is not None:
             try:
                 self.pipe.put(item)
-            except PipeError as error:
+            except LinkLostError as error:
                 self._lost(str(error))
 
     def _filter_status(self, items: list[Any]) -> list[Any]:
@@ -162,18 +165,18 @@ class AgentClient:
 
     def _check_heartbeat(self) -> None:
         if self._hung.seen(self.memory.heartbeats, time.monotonic()):
-            raise PipeError(f"it has sent no heartbeat for {self._hung.limit_s:.0f} s")
+            raise LinkLostError(f"it has sent no heartbeat for {self._hung.limit_s:.0f} s")
 
     def _restart_if_hung(self) -> None:
         try:
             self._check_heartbeat()
-        except PipeError as error:
+        except LinkLostError as error:
             self._lost(str(error))
 
     def _lost(self, reason: str) -> None:
         """Abandon this agent, keep its last messages, and schedule a replacement."""
         assert self.pipe is not None
-        with contextlib.suppress(PipeError):
+        with contextlib.suppress(LinkLostError):
             while message := self.pipe.receive():
                 self._waiting_items += self._filter_status(message)
         self.pipe.close()
@@ -209,7 +212,7 @@ class AgentClient:
         self.restarts += 1
         try:
             self._start(replace(self._setup, past=self._get_state()))
-        except (OSError, PipeError) as error:
+        except (OSError, LinkLostError) as error:
             self.pipe = None
             self._restart_wait_s = min(max(2 * self._restart_wait_s, RESTART_FIRST_S), RESTART_LAST_S)
             self._restart_at_s = time.monotonic() + self._restart_wait_s

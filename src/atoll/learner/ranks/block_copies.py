@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import cache
 from typing import Any, Protocol
 
@@ -16,8 +17,13 @@ from atoll.learner.backend import ModelBackend
 from atoll.learner.machine.events import CopyOut
 from atoll.learner.model_fragments import FastCopies, LocalBuffers, ModelFragments
 from atoll.learner.ranks.blocks import Share
-from atoll.learner.ranks.messages import RESTART_RANKS, LinkLostError
+from atoll.learner.ranks.messages import IF_IT_HANGS, LONG_WAIT_S, RESTART_RANKS
+from atoll.protocol.site_link.frames import (
+    LinkLostError,
+)
 from atoll.tensors.layout import Fragment
+
+_log = logging.getLogger("atoll")
 
 
 class BlockMemory(Protocol):
@@ -44,6 +50,13 @@ class TransferEvent:
 
     def synchronize(self) -> None:
         """Wait for the transfer. Raises RunError if a rank on its way is gone."""
+        if not wait([self._future], LONG_WAIT_S).done:
+            _log.warning(
+                "a copy of the model within this site has taken %.0f s so far; check its devices, and that "
+                "NCCL_SOCKET_IFNAME names a fast network; %s",
+                LONG_WAIT_S,
+                IF_IT_HANGS,
+            )
         try:
             self._future.result()
         except LinkLostError as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 import selectors
 import time
@@ -19,14 +20,15 @@ from atoll.learner.machine.events import End
 from atoll.learner.process.signals import DeferredInterrupt, Termination
 from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.messages import (
+    IF_IT_HANGS,
     LEAVE_WAIT_S,
     LEFT_ALONE,
+    LONG_WAIT_S,
     RESTART_RANKS,
     Failed,
     FirstLeases,
     Introduction,
     Leaving,
-    LinkLostError,
     NextStep,
     Over,
     ReportProgress,
@@ -43,7 +45,12 @@ from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Report, SessionId
 from atoll.protocol.reasons import Reason
 from atoll.protocol.shared_memory import SharedMemory, plan_of
+from atoll.protocol.site_link.frames import (
+    LinkLostError,
+)
 from atoll.tensors.layout import make_layout
+
+_log = logging.getLogger("atoll")
 
 
 class Follower:
@@ -60,7 +67,7 @@ class Follower:
             self._resources.callback(connections.close)
             self.local, prepared = create(), prepare((), arguments, leads=False)
             self._send(Introduction(self.local.holding, common_options(prepared, arguments)))
-            role, *route = map(self._expect, self._link.receive())
+            role, *route = map(self._expect, self._receive())
             connections.open_route(*route)
             self._attach(role)
             self.data = FollowerData(self.settings.run_id, role.data_rank, role.data_ranks, self._first_leases)
@@ -71,6 +78,7 @@ class Follower:
         self.termination.watch()
 
     def _attach(self, role: Role) -> None:
+        self._log_long_wait()
         [message], descriptor = self._link.receive_with_descriptor()
         begin = self._expect(message)
         self.status = Status(SessionId(begin.name, begin.generation), 0)
@@ -119,7 +127,7 @@ class Follower:
         """Carry out orders until the next step may be trained, or the learner has ended."""
         while True:
             with self.timers.timed(cause):
-                *orders, last = self._link.receive()
+                *orders, last = self._receive()
             for order in orders:
                 self._executor.execute(order)
             # FirstLeases comes if only rank 0 reads data, and forwards its batches.
@@ -144,9 +152,17 @@ class Follower:
 
     def _first_leases(self) -> tuple[Answers, int]:
         with self._sharing_errors():
-            order = self._expect(*self._link.receive())
+            order = self._expect(*self._receive())
         assert isinstance(order, FirstLeases)
         return order.leases, order.identity
+
+    def _receive(self) -> list[Any]:
+        self._log_long_wait()
+        return self._link.receive()
+
+    def _log_long_wait(self) -> None:
+        if self._connections.is_first_follower_here and not self._link.wait_readable(LONG_WAIT_S):
+            _log.warning("this rank has waited %.0f s for rank 0; see that rank's output; %s", LONG_WAIT_S, IF_IT_HANGS)
 
     def _send(self, message: Any) -> None:
         """Send a message. If rank 0 is gone, the next receive finds its error or its end."""

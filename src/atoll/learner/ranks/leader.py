@@ -8,9 +8,10 @@ a learner that waits anyway, at its start and its end, exchanges more.
 from __future__ import annotations
 
 import contextlib
+import logging
 import math
 import selectors
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from typing import Any
 
 from atoll.errors import RankError, RunError
@@ -21,15 +22,16 @@ from atoll.learner.machine.events import Captured, CaptureSeed, CopyOut, End, Mo
 from atoll.learner.process.connection import Connection
 from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.messages import (
+    IF_IT_HANGS,
     LEAVE_WAIT_S,
     LEFT_ALONE,
+    LONG_WAIT_S,
     RESTART_RANKS,
     Begin,
     EndCopies,
     Failed,
     FirstLeases,
     Leaving,
-    LinkLostError,
     NextStep,
     Over,
     Progress,
@@ -49,6 +51,11 @@ from atoll.learner.step_values import mean_loss
 from atoll.method.weight_decay import StepDecay
 from atoll.protocol.agent_pipe import AgentCost
 from atoll.protocol.reasons import Reason
+from atoll.protocol.site_link.frames import (
+    LinkLostError,
+)
+
+_log = logging.getLogger("atoll")
 
 
 class RankGroup:
@@ -82,12 +89,26 @@ class RankGroup:
         """
         found: dict[int, Any] = {}
         while len(found) < len(self._links):
-            readable = self._selector.select(timeout_s)
-            if not readable and timeout_s is not None:
-                raise TimeoutError
+            readable = self._selector.select(LONG_WAIT_S if timeout_s is None else timeout_s)
+            if not readable:
+                if timeout_s is not None:
+                    raise TimeoutError
+                self._log_wait(found)
+                readable = self._selector.select()
             for key, _ in readable:
                 found[key.data] = _answer(self._links[key.data - 1], key.data)
         return [found[rank] for rank in sorted(found)]
+
+    def _log_wait(self, answered: Container[int]) -> None:
+        missing = [rank for rank in range(1, len(self._links) + 1) if rank not in answered]
+        others = f" and {len(missing) - 1} more" if len(missing) > 1 else ""
+        _log.warning(
+            "rank 0 has waited %.0f s for rank %d%s; every rank must call join, and learner.step equally often; %s",
+            LONG_WAIT_S,
+            missing[0],
+            others,
+            IF_IT_HANGS,
+        )
 
     def close(self) -> None:
         """Stop watching the links."""

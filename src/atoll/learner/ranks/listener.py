@@ -2,26 +2,32 @@
 
 from __future__ import annotations
 
-import hmac
+import contextlib
 import os
 import secrets
-import selectors
 import shutil
 import socket
 import tempfile
 import time
 from collections.abc import Sequence
-from ipaddress import ip_address
 
 import msgspec
 
-from atoll.common.site_sockets import BACKLOG, listen_everywhere
 from atoll.errors import JoinError
-from atoll.learner.ranks.messages import LinkLostError, RankHello, RankSocket
+from atoll.learner.ranks.messages import RankSocket
+from atoll.protocol.site_link.addresses import own_address
+from atoll.protocol.site_link.frames import (
+    LinkLostError,
+)
+from atoll.protocol.site_link.handshake import (
+    Acceptor,
+    CallerHandshake,
+)
+from atoll.protocol.site_link.sockets import BACKLOG, listen_everywhere
 
 WAIT_S = 60.0
-FIRST_WORD_S = 5.0
-FIRST_WORD_BYTES = 1024
+POLL_S = 0.005
+FAR_REMEDY = "open ports between the machines of this learner, or choose their network with NCCL_SOCKET_IFNAME"
 PATH_MAX = 100
 """Maximum length of a Unix socket's path; the system allows about 107 bytes."""
 
@@ -40,7 +46,7 @@ class Listener:
 
     def __init__(self) -> None:
         self.key = Key(secret=secrets.token_hex())
-        self._socks: list[socket.socket] = []
+        self._acceptors: list[Acceptor] = []
 
     def open_locally(self) -> None:
         """Listen for ranks on this machine."""
@@ -49,79 +55,62 @@ class Listener:
             os.rmdir(folder)
             folder = tempfile.mkdtemp(prefix="atoll-", dir="/tmp")
         self.key = msgspec.structs.replace(self.key, path=f"{folder}/door")
-        self._socks.append(sock := socket.socket(socket.AF_UNIX))
+        sock = socket.socket(socket.AF_UNIX)
+        self._acceptors.append(Acceptor(sock))
         sock.bind(self.key.path)
         sock.listen(BACKLOG)
 
-    def open_to_all(self, master: str) -> None:
-        """Listen for other machines. master: as for `own_address`."""
-        self._socks.append(sock := listen_everywhere(0))
-        self.key = msgspec.structs.replace(self.key, host=own_address(master), port=sock.getsockname()[1])
+    def open_to_all(self, master: str | None) -> None:
+        """Listen for other machines. master: the address of the job's first one. Raises JoinError."""
+        try:
+            host = own_address(master, os.environ)
+        except OSError as error:
+            raise JoinError(
+                f"this machine's address cannot be found from {master or socket.gethostname()!r} ({error}); set "
+                "MASTER_ADDR to the address of the learner's first machine"
+            ) from error
+        sock = listen_everywhere(0)
+        self._acceptors.append(Acceptor(sock))
+        self.key = msgspec.structs.replace(self.key, host=host, port=sock.getsockname()[1])
 
     def admit(self, ranks: Sequence[int]) -> list[RankSocket]:
         """Return links to these ranks. Raises JoinError if one does not connect."""
         links: dict[int, RankSocket] = {}
-        deadline = time.monotonic() + WAIT_S
-        with selectors.DefaultSelector() as selector:
-            for sock in self._socks:
-                selector.register(sock, selectors.EVENT_READ)
-            while missing := [rank for rank in ranks if rank not in links]:
-                ready = selector.select(max(0.0, deadline - time.monotonic()))
-                if not ready:
-                    raise JoinError(f"rank {missing[0]} of this learner did not connect; is it running?")
-                for key, _ in ready:
-                    assert isinstance(key.fileobj, socket.socket)
-                    self._receive(key.fileobj.accept()[0], links)
+        missing = set(ranks)
+        deadline_s = time.monotonic() + WAIT_S
+        while missing:
+            if time.monotonic() > deadline_s:
+                raise JoinError(f"rank {min(missing)} of this learner did not connect; is it running?")
+            time.sleep(POLL_S)
+            for acceptor in self._acceptors:
+                for session in acceptor.poll(self.key.secret.encode(), len(ranks)):
+                    links[session.caller_number] = RankSocket(session.sock)
+                    missing.discard(session.caller_number)
         return [links[rank] for rank in ranks]
-
-    def _receive(self, sock: socket.socket, links: dict[int, RankSocket]) -> None:
-        """Accept one connection. Peers without the secret are rejected."""
-        link = RankSocket(sock)
-        sock.settimeout(FIRST_WORD_S)
-        try:
-            here = next(iter(link.receive(FIRST_WORD_BYTES)), None)
-        except LinkLostError:
-            here = None
-        if isinstance(here, RankHello) and hmac.compare_digest(here.secret.encode(), self.key.secret.encode()):
-            sock.settimeout(None)
-            links[here.rank] = link
-        else:
-            link.close()
 
     def close(self) -> None:
         """Stop listening. May be called repeatedly."""
-        while self._socks:
-            self._socks.pop().close()
+        while self._acceptors:
+            self._acceptors.pop().close()
         if self.key.path:
             shutil.rmtree(os.path.dirname(self.key.path), ignore_errors=True)
 
 
-def own_address(master: str) -> str:
-    """Return an address of this machine that the job's other machines can reach, found by the route to `master`."""
-    if not master:
-        return socket.gethostbyname(socket.gethostname())
-    family, kind, _, _, target = socket.getaddrinfo(master, 9, type=socket.SOCK_DGRAM)[0]
-    with socket.socket(family, kind) as probe:
-        probe.connect(target)  # connecting a UDP socket sends nothing
-        source = str(probe.getsockname()[0])
-    # Debian resolves a machine's own name to a loopback address.
-    return master if source == target[0] or ip_address(source).is_loopback else source
-
-
 def connect(key: Key, rank: int, other: int, *, far: bool) -> RankSocket:
-    """Connect this rank to the `other` one, whose key this is. far: over TCP."""
-    where = f"{key.host}:{key.port}" if far else key.path
+    """Connect this rank to the `other` one, whose key this is. far: over TCP. Raises JoinError."""
     try:
-        if far:
-            sock = socket.create_connection((key.host, key.port), WAIT_S)
-        else:
-            sock = socket.socket(socket.AF_UNIX)
-            sock.connect(key.path)
-    except OSError as error:
-        hint = "open ports between the machines of this learner" if far else "ranks on one machine must share /tmp"
-        raise JoinError(
-            f"rank {rank} cannot reach rank {other} at {where} ({error.strerror or error}); {hint}"
-        ) from error
-    link = RankSocket(sock)
-    link.send(RankHello(rank, key.secret))
-    return link
+        with contextlib.ExitStack() as on_failure:
+            if far:
+                sock = on_failure.enter_context(socket.create_connection((key.host, key.port), WAIT_S))
+            else:
+                sock = on_failure.enter_context(socket.socket(socket.AF_UNIX))
+                sock.connect(key.path)
+            handshake = CallerHandshake(sock, rank)
+            while handshake.poll(key.secret.encode(), WAIT_S) is None:
+                time.sleep(POLL_S)
+            on_failure.pop_all()
+    except (OSError, LinkLostError) as error:
+        where = f"{key.host}:{key.port}" if far else key.path
+        remedy = FAR_REMEDY if far else "ranks on one machine must share /tmp"
+        raise JoinError(f"rank {rank} cannot reach rank {other} at {where} ({error}); {remedy}") from error
+    return RankSocket(sock)

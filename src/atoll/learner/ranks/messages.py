@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import os
+import select
 import socket
-import struct
 import weakref
 from collections.abc import Sequence
 from functools import cache
@@ -18,7 +18,6 @@ from typing import Any, ClassVar, NamedTuple
 import msgspec
 
 from atoll import errors
-from atoll.common.site_sockets import keep_alive
 from atoll.errors import AtollError, RankError
 from atoll.learner.data.leases import NO_ANSWERS, Answers
 from atoll.learner.driver import Status
@@ -26,15 +25,26 @@ from atoll.learner.machine.events import ApplyUpdate, Capture, CaptureSeed, Copy
 from atoll.learner.machine.shared_files import FeedState
 from atoll.learner.ranks.routes import Route
 from atoll.learner.ranks.union import Holding, Role
-from atoll.protocol.codec import Kinds, Shape, encode
-from atoll.protocol.validation import WireError
+from atoll.protocol.codec import Kinds
+from atoll.protocol.site_link.frames import (
+    HEADER,
+    LinkLostError,
+    add_header,
+    decode_body,
+    encode_body,
+    read_header,
+)
+from atoll.protocol.site_link.sockets import keep_alive, tolerate_slow_reader
 
-ORDER_BYTES_MAX = 128 * 1024 * 1024
+WINDOW_BYTES = 16 * 1024
+"""A frame of this size fits into the receive buffer of a rank that is not reading."""
+LONG_WAIT_S = 60.0
+"""A wait for another rank is logged after this time. Only once, because output postpones --hang-timeout."""
 RESTART_RANKS = "restart all of the learner's ranks (`atoll run` does this automatically)"
 LEAVE_WAIT_S = 120.0
 """Seconds that a leaving rank waits for the others. They may be saving, or stuck in a collective without it."""
 LEFT_ALONE = "only some ranks of this learner have ended its job; let all ranks leave after the same step"
-_LENGTH = struct.Struct("<I")
+IF_IT_HANGS = "if it hangs, restart all ranks (`atoll run` does so after --hang-timeout)"
 
 
 class RankMessage(msgspec.Struct, frozen=True):
@@ -108,14 +118,6 @@ class Failed(RankMessage, frozen=True):
         return RankError(f"{who} of this learner failed ({self.text})") if kind is None else kind(self.text)
 
 
-class RankHello(RankMessage, frozen=True):
-    """First message of a rank."""
-
-    rank: int
-    secret: str
-    """Secret that the listening rank distributed through a collective."""
-
-
 class Introduction(RankMessage, frozen=True):
     """What a rank holds, and its arguments of `join` that must agree. Answered with its `Role` and `Route`."""
 
@@ -160,11 +162,19 @@ class Stepped(RankMessage, frozen=True):
 
 
 class PutBlocks(RankMessage, frozen=True):
-    """The rank's blocks of a contribution follow. Answered with the same message once they are in the upload buffer."""
+    """Request to send the rank's blocks of a contribution."""
 
     fragment: int
     copy: str = ""
     """Format of the blocks if they are for the copy buffer instead."""
+
+
+class ReadyForBlocks(RankMessage, frozen=True):
+    """First answer to `PutBlocks`: the blocks may follow now."""
+
+
+class BlocksStored(RankMessage, frozen=True):
+    """Second answer to `PutBlocks`: the blocks are in the agent's memory."""
 
 
 class GetBlocks(RankMessage, frozen=True):
@@ -186,7 +196,6 @@ _KINDS = Kinds(
     Over,
     Leaving,
     Failed,
-    RankHello,
     Stepped,
     Introduction,
     Role,
@@ -194,21 +203,16 @@ _KINDS = Kinds(
     Progress,
     ReportProgress,
     PutBlocks,
+    ReadyForBlocks,
+    BlocksStored,
     GetBlocks,
 )
-_FRAME = Shape(list[tuple[str, msgspec.Raw]])
 _links: weakref.WeakSet[RankSocket] = weakref.WeakSet()
-
-
-class LinkLostError(AtollError):
-    """The other rank is gone."""
 
 
 def frame_of(messages: Sequence[Any]) -> bytes:
     """Encode messages that travel together, preceded by their length."""
-    body = encode([(type(message).__name__, message) for message in messages])
-    assert len(body) <= ORDER_BYTES_MAX
-    return _LENGTH.pack(len(body)) + body
+    return add_header(encode_body(messages))
 
 
 class RankSocket:
@@ -216,9 +220,9 @@ class RankSocket:
 
     def __init__(self, sock: socket.socket) -> None:
         sock.setblocking(True)
-        if sock.family != socket.AF_UNIX:
-            keep_alive(sock)
+        keep_alive(sock)
         self.sock = sock
+        self._tolerates_slow_reader = False
         _links.add(self)
         _close_all_in_children()
 
@@ -229,9 +233,12 @@ class RankSocket:
     def send_frame(self, frame: bytes, descriptors: tuple[int, ...] = ()) -> None:
         """Send the result of `frame_of`. The descriptors reach only a rank on this machine."""
         try:
+            if len(frame) > WINDOW_BYTES:  # The other rank may be saving a checkpoint, and not read for minutes.
+                tolerate_slow_reader(self.sock)
+                self._tolerates_slow_reader = True
             if descriptors and self.sock.family == socket.AF_UNIX:
-                socket.send_fds(self.sock, [frame[: _LENGTH.size]], descriptors)
-                frame = frame[_LENGTH.size :]
+                socket.send_fds(self.sock, [frame[: HEADER.size]], descriptors)
+                frame = frame[HEADER.size :]
             self.sock.sendall(frame)
         except OSError as error:
             raise LinkLostError(str(error)) from error
@@ -255,27 +262,34 @@ class RankSocket:
                 raise LinkLostError("it ended")
             view = view[count:]
 
-    def receive(self, most_bytes: int = ORDER_BYTES_MAX) -> list[Any]:
+    def wait_readable(self, timeout_s: float) -> bool:
+        """Return whether a frame, or the end of the link, arrives within this time."""
+        if self.sock.fileno() < 0:
+            return True
+        poll = select.poll()
+        poll.register(self.sock, select.POLLIN)
+        return bool(poll.poll(1000 * timeout_s))
+
+    def receive(self) -> list[Any]:
         """Return the messages of the next frame."""
-        return self._body(self._read(_LENGTH.size), most_bytes)
+        return self._body(self._read(HEADER.size))
 
     def receive_with_descriptor(self) -> tuple[list[Any], int]:
         """Return the messages of the next frame and the descriptor that came with it; -1: none."""
         try:
-            length, descriptors, _, _ = socket.recv_fds(self.sock, _LENGTH.size, 1)
+            length, descriptors, _, _ = socket.recv_fds(self.sock, HEADER.size, 1)
         except OSError as error:
             raise LinkLostError(str(error)) from error
-        order = self._body(length + self._read(_LENGTH.size - len(length)))
+        order = self._body(length + self._read(HEADER.size - len(length)))
         return order, descriptors[0] if descriptors else -1
 
-    def _body(self, length: bytes, most_bytes: int = ORDER_BYTES_MAX) -> list[Any]:
-        (size,) = _LENGTH.unpack(length)
-        if size > most_bytes:
-            raise LinkLostError(f"an order of {size} bytes was announced")
-        try:
-            return [_KINDS.shape(kind).decode(body) for kind, body in _FRAME.decode(self._read(size))]
-        except WireError as error:
-            raise LinkLostError(str(error)) from error
+    def _body(self, header: bytes) -> list[Any]:
+        body = self._read(read_header(header))
+        if self._tolerates_slow_reader:
+            self._tolerates_slow_reader = False
+            with contextlib.suppress(OSError):  # The next call notices a closed link.
+                keep_alive(self.sock)
+        return decode_body(body, _KINDS)
 
     def _read(self, size: int) -> bytes:
         try:

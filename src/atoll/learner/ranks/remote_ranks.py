@@ -16,7 +16,10 @@ import numpy as np
 
 from atoll.learner.model_fragments import Buffers
 from atoll.learner.ranks.blocks import Blocks, Share
-from atoll.learner.ranks.messages import GetBlocks, LinkLostError, PutBlocks, RankSocket
+from atoll.learner.ranks.messages import BlocksStored, GetBlocks, PutBlocks, RankSocket, ReadyForBlocks
+from atoll.protocol.site_link.frames import (
+    LinkLostError,
+)
 
 _log = logging.getLogger("atoll")
 SERVER_THREADS = 4
@@ -33,8 +36,14 @@ class RemoteBlocks:
 
     def write(self, fragment: int, own: np.ndarray, copy: str = "") -> None:
         self._source.send(PutBlocks(fragment, copy))
+        # The source serves its links in turn, and a link whose bytes are not read for long would count as lost.
+        self._expect(ReadyForBlocks())
         self._source.send_bytes(own.data)
-        self._source.receive()
+        self._expect(BlocksStored())
+
+    def _expect(self, answer: ReadyForBlocks | BlocksStored) -> None:
+        if self._source.receive() != [answer]:
+            raise LinkLostError("it sent an unexpected answer")
 
     def read(self, fragment: int, inbox: int | None, payload: str, own: np.ndarray) -> None:
         try:
@@ -94,9 +103,10 @@ def _answer(link: RankSocket, share: Share, blocks: Blocks, payload: str) -> Non
     code = (asked.copy or payload) if isinstance(asked, PutBlocks) else asked.payload
     own = np.empty(share.own.fragments[asked.fragment].payload_bytes(code), dtype=np.uint8)
     if isinstance(asked, PutBlocks):
+        link.send(ReadyForBlocks())
         link.receive_into(own.data)
         blocks.write(asked.fragment, own, asked.copy)
-        link.send(asked)
+        link.send(BlocksStored())
     else:
         blocks.read(asked.fragment, asked.inbox, asked.payload, own)
         link.send_bytes(own.data)

@@ -5,6 +5,7 @@ A collective of the framework carries their addresses. Everything else travels o
 
 from __future__ import annotations
 
+import logging
 import os
 import platform
 from collections.abc import Callable, Sequence
@@ -24,6 +25,7 @@ from atoll.learner.ranks.remote_ranks import RemoteBlocks, serve
 from atoll.learner.ranks.routes import Route
 from atoll.tensors.layout import Layout
 
+_log = logging.getLogger("atoll")
 AllGather = Callable[[bytes], list[bytes]]
 """Returns the bytes of all ranks, in order. All pass the same number of bytes."""
 INFO_BYTES = 4096
@@ -90,6 +92,8 @@ class Connections:
         try:
             self._infos = self._meet(all_gather, machine or host_id())
             self.machines = [info.host for info in self._infos]
+            self.is_first_follower_here = self.machines[rank] not in self.machines[1:rank]
+            """Whether this rank logs the waits of its machine, so that not every rank does."""
             self.links = self._connect_to_leader()
             """The leader's links to all others in order, or another rank's link to the leader."""
         except BaseException:
@@ -104,7 +108,11 @@ class Connections:
         if all(info.host == machine for info in infos):
             return infos
         if self._rank == 0:
-            self._listener.open_to_all(os.environ.get("MASTER_ADDR") or os.environ.get("JAX_COORDINATOR_IP", ""))
+            self._listener.open_to_all(os.environ.get("MASTER_ADDR") or os.environ.get("JAX_COORDINATOR_IP") or None)
+            _log.warning(
+                "this site's machines exchange the model over the network of %s; NCCL_SOCKET_IFNAME selects it",
+                self._listener.key.host,
+            )
         first = _gather(all_gather, RankInfo(machine, self._listener.key))[0]
         if self._rank:
             self._listener.open_to_all(first.key.host)

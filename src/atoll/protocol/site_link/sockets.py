@@ -10,10 +10,18 @@ KEEP_ALIVE = {"TCP_NODELAY": 1, "TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEE
 
 def keep_alive(sock: socket.socket) -> None:
     """Make a connection fail 30 s after its other machine has vanished."""
+    if sock.family == socket.AF_UNIX:
+        return
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in KEEP_ALIVE.items():
         if hasattr(socket, name):  # some systems lack some of these options
             sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+
+def tolerate_slow_reader(sock: socket.socket) -> None:
+    """Suspend the limit on unsent data until the next `keep_alive`. It also ends links whose reader is only busy."""
+    if sock.family != socket.AF_UNIX and hasattr(socket, "TCP_USER_TIMEOUT"):
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
 
 
 def listen_everywhere(port: int) -> socket.socket:
