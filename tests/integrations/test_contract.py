@@ -3,6 +3,7 @@
 1. Site a has one process. Site b is split differently, and has twice the batch.
 2. A site with another tokenizer and one with another RoPE try to join, while b is killed and returns.
 3. The run is rolled back, with half the learning rate. a returns with its disk, and c joins without one.
+4. a saves a checkpoint, is killed, and returns.
 """
 
 from __future__ import annotations
@@ -57,7 +58,9 @@ def story(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
         slot = checkpoints_of(lab.folder / "run")[1].slot
         lab.finish(lab.atoll("rollback", "run", "--to", str(slot), "--lr-scale", "0.5"))
         syncer, sites = lab.syncer(*SYNCER.split()), [*lab.site("a"), *lab.site("c")]
-        _train(story, {"a": (1, 1), "c": (0, 1)}, syncer, *sites)
+        _train(story, {"a": (1, 2 * witness.SAVE_EVERY + 5), "c": (0, 1)}, syncer, *sites)
+        os.kill(lab.events("adam", "a.0")[-1]["pid"], signal.SIGKILL)
+        _train(story, {"a": (2, 1)}, syncer, *sites)
         lab.set_pace(PACE_S)
         lab.finish(*sites, syncer)
         yield story
@@ -133,6 +136,11 @@ def test_after_a_rollback__an_old_optimizer_begins_again_like_that_of_an_empty_d
         adam, report = (story.starts(kind, site)[start][2] for kind in ("adam", "report"))
         usual_lr = witness.LR * LR_FACTOR / 2 * (1 - report["progress"])
         assert (adam["count"], adam["lr"]) == (2, pytest.approx(0.3 * usual_lr, rel=0.1))
+
+
+def test_a_site_that_is_killed_after_a_rollback__resumes_its_newer_optimizer(story: Story) -> None:
+    _, before_the_kill, after_the_kill = story.starts("adam", "a")
+    assert witness.SAVE_EVERY <= after_the_kill[0]["count"] <= len(before_the_kill)
 
 
 def test_the_last_checkpoint_and_validation__have_the_merged_model(story: Story) -> None:

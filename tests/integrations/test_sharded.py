@@ -52,6 +52,15 @@ def test_lightnings_ddp_and_fsdp2(tmp_path: Path) -> None:
         torch.testing.assert_close({name: saved[name] for name in merged}, merged, rtol=0.01, atol=1e-3)
 
 
+@pytest.mark.parametrize("program", ["trainer", "lightning", "accelerate"])
+def test_distributed_checkpoints__keep_the_count_of_rollbacks(program: str, base: Path, tmp_path: Path) -> None:
+    script = Path(sharded.__file__).with_name("sharded_resume.py")
+    command = [sys.executable, "-m", "atoll", *RUN, "--", *TORCHRUN, script, program]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True)
+    assert done.returncode == 0, (tmp_path / "run/logs/l1.log").read_text()
+    assert (tmp_path / "loaded").read_text() == "1"
+
+
 @pytest.mark.parametrize("mode", ["DDP", "FSDP2"])
 def test_trial_runs_of_the_doctor__on_two_ranks(mode: str, tmp_path: Path, monkeypatch) -> None:
     force = "from tests.scripts.sharded import force_fsdp_onto_gloo; force_fsdp_onto_gloo()"

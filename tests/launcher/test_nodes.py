@@ -75,6 +75,24 @@ def test_the_hosts_of_jax__are_found_by_the_variables_of_maxtext() -> None:
     assert [site_of(["python", "t.py"], each) for each in (nodes | coordinator, nodes)] == [Site(3, "h", 3222, 1), None]
 
 
+@pytest.mark.parametrize(
+    ("variables", "site"),
+    [
+        ({}, Site(2, "a.pod", 9482, 1)),
+        ({"TPU_PROCESS_ADDRESSES": "x:8471,y:8471,z:8471"}, Site(3, "x", 9482, 1)),
+        (
+            {"MEGASCALE_NUM_SLICES": "3", "MEGASCALE_SLICE_ID": "2", "MEGASCALE_COORDINATOR_ADDRESS": "first:8080"},
+            Site(6, "first", 9482, 5),
+        ),
+        ({"TPU_WORKER_HOSTNAMES": "localhost", "TPU_WORKER_ID": "0"}, None),
+        ({"TPU_PROCESS_BOUNDS": "1,1,1"}, None),
+    ],
+)
+def test_the_hosts_of_a_tpu_pod__are_found_by_its_own_variables(variables: dict[str, str], site: Site | None) -> None:
+    pod = {"TPU_WORKER_HOSTNAMES": "a.pod,b.pod", "TPU_WORKER_ID": "1"}
+    assert site_of(["python", "t.py"], pod | variables) == site
+
+
 def idle(*ranks: int) -> dict[int, NodeState]:
     return {rank: NodeState(f"node {rank}") for rank in ranks}
 

@@ -11,7 +11,7 @@ import torch
 import atoll
 from atoll.cli.main import main
 from atoll.cli.rollback import checkpoints_of
-from atoll.learner.pytorch.optim.undone_state import UndoneState
+from atoll.learner.pytorch.optim.undone_state import UndoneState, expect_rollbacks
 from tests.end_to_end.conftest import Start, start  # noqa: F401  (a fixture)
 from tests.ports import free_port
 from tests.tapes import merged_slots
@@ -55,6 +55,34 @@ def test_checkpoints_from_before_and_after_a_rollback__have_the_same_keys() -> N
         undone.check()
         keys.append(set(optimizer.state_dict()["param_groups"][0]))
     assert keys[0] == keys[1]
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is")
+@pytest.mark.parametrize(
+    ("saved_rollbacks", "is_prepared", "warning"),
+    [(1, True, None), (0, True, "is from before"), (None, True, "may be from"), (1, False, "after atoll.join")],
+)
+def test_distributed_checkpoint__loaded_before_join(tmp_path, caplog, saved_rollbacks, is_prepared, warning) -> None:
+    from torch.distributed import checkpoint
+    from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict, set_optimizer_state_dict
+
+    model = torch.nn.Linear(2, 2, bias=False)
+    saved = torch.optim.Adam(model.parameters())
+    if saved_rollbacks is not None:
+        UndoneState([saved], lambda: saved_rollbacks, pytest.fail).check()
+    stepped(saved, torch.ones(2, 2))
+    model.zero_grad()
+    checkpoint.save(get_optimizer_state_dict(model, saved), checkpoint_id=tmp_path)
+
+    resumed = torch.optim.Adam(model.parameters())
+    if is_prepared:
+        expect_rollbacks([resumed], tmp_path)
+    state = get_optimizer_state_dict(model, resumed)
+    checkpoint.load(state, checkpoint_id=tmp_path)
+    set_optimizer_state_dict(model, resumed, state)
+    UndoneState([resumed], lambda: 1, lambda: None).check()
+    assert resumed.state[model.weight]["exp_avg"].any() == (warning is None)
+    assert warning is None or warning in caplog.text
 
 
 def test_unknown_state__is_left_alone__with_a_remedy(caplog) -> None:

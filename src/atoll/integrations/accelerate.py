@@ -33,6 +33,7 @@ from atoll.integrations.trainers import (
 from atoll.learner.data.streams import batch_count
 from atoll.learner.pytorch.data.replay import replace_iter
 from atoll.learner.pytorch.data.stream_files import copy_with
+from atoll.learner.pytorch.optim.undone_state import expect_rollbacks
 
 
 def run_epochs(accelerator: Any, args: Any = None, *, loader: Any = None, **arguments: Any) -> Iterator[int]:
@@ -139,6 +140,7 @@ def _load_state(accelerator: Any, input_dir: Any = None, *args: Any, **kwargs: A
     is_own = os.environ.get("ATOLL_NAME") in Path(input_dir or "").parts
     accelerator.atoll_resumed = is_own and resumable(input_dir)
     if accelerator.atoll_resumed or not is_own:
+        expect_rollbacks(accelerator._optimizers, input_dir or Path(accelerator.project_dir or "", "checkpoints"))
         with blaming(accelerator.atoll_resumed):
             _load_any_state(accelerator, input_dir, *args, **kwargs)
 

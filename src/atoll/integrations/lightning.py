@@ -44,6 +44,7 @@ from atoll.learner.data.streams import batch_count
 from atoll.learner.notes import note
 from atoll.learner.process.default_name import process_name
 from atoll.learner.pytorch.data.order import reorder
+from atoll.learner.pytorch.optim.undone_state import expect_rollbacks
 
 ROUNDING = 1e-6
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
@@ -110,7 +111,10 @@ class AtollCallback(*_callback_classes()):  # type: ignore[misc]
     def _resume(self, trainer: Any, resume: Callable[..., None], path: Any = None, *args: Any, **kwargs: Any) -> None:
         """Skip a checkpoint with which an earlier start has failed."""
         del trainer._checkpoint_connector.resume_start
-        resume(resumable(path), *args, **kwargs)
+        checkpoint = resumable(path)
+        if checkpoint:
+            expect_rollbacks(trainer.optimizers, checkpoint)
+        resume(checkpoint, *args, **kwargs)
 
     def on_save_checkpoint(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
         """Mark the checkpoint as this run's."""

@@ -51,6 +51,7 @@ from atoll.integrations.trainers import (
     resumable,
 )
 from atoll.learner.data.streams import batch_count
+from atoll.learner.pytorch.optim.undone_state import expect_rollbacks
 from atoll.protocol.recipe import TINY_LR
 
 _log = logging.getLogger("atoll")
@@ -108,8 +109,14 @@ class AtollCallback(TrainerCallback):  # type: ignore[misc]
         wrap(trainer, "set_initial_training_values", self._remove_limits)
         wrap(trainer, "get_batch_samples", self._get_batch_samples)
         wrap(trainer, "training_step", self._training_step)
+        wrap(trainer, "_load_optimizer_and_scheduler", self._load_optimizer)
         wrap(trainer, "save_model", self._save_model)
         wrap(trainer, "_get_learning_rate", lambda get: get() * getattr(self.learner, "lr_factor", 1))
+
+    def _load_optimizer(self, load: Callable[..., None], checkpoint: str | None) -> None:
+        if checkpoint:
+            expect_rollbacks([self._trainer.optimizer], checkpoint)
+        load(checkpoint)
 
     def _save_model(self, save: Callable[..., Any], output_dir: Any = None, *args: Any, **kwargs: Any) -> None:
         """Let learners take turns in a folder that the script names itself, and show where the final model is."""

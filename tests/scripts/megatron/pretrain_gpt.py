@@ -5,6 +5,7 @@
 
 import os
 import sys
+import weakref
 from functools import partial
 
 import on_cpu  # noqa: F401
@@ -40,6 +41,8 @@ RECIPE = f"""
 
 
 NOISE = torch.randint(1000, (2, witness.SEQUENCE_TOKENS + 1), generator=torch.Generator().manual_seed(0))
+DEVICE_BATCHES_MAX = 8
+device_tokens = weakref.WeakValueDictionary()
 
 
 def prepare():
@@ -60,12 +63,23 @@ def datasets(sizes, vp_stage=None):
 datasets.is_distributed = True
 
 
+def move_to_device(batch):
+    """Replace the entries in place, as Megatron's script does. Whoever keeps the batch then keeps memory of the GPU."""
+    assert id(batch["tokens"]) not in device_tokens, "another stage has already changed this batch"
+    for key, value in batch.items():
+        if isinstance(value, torch.Tensor):
+            batch[key] = value.clone()
+    device_tokens[id(batch["tokens"])] = batch["tokens"]
+    assert len(device_tokens) <= DEVICE_BATCHES_MAX, "used batches stay on the device"
+    return batch
+
+
 def batch_of(iterator, model):
     """As in Megatron's script, the first and the last stage read, on the first rank of tensor parallelism."""
     if not (model.pre_process or model.post_process):
         return {"tokens": None, "labels": None, "loss_mask": None, "position_ids": None}
     group = ranks.get_tensor_model_parallel_group()
-    batch = [next(iterator) if group.rank() == 0 else None]
+    batch = [move_to_device(next(iterator)) if group.rank() == 0 else None]
     torch.distributed.broadcast_object_list(batch, group=group, group_src=0, device=torch.device("cpu"))
     return batch[0]
 

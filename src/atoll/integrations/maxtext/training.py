@@ -127,7 +127,7 @@ class Attached:
             title="MaxText" * (jax.process_index() == 0),
             folder=config.checkpoint_dir or "",
         )
-        self._learner, params = program.join(atoll.jax.join, _params_of(state := device["state"]))
+        self._learner, params = program.join(atoll.jax.join, _params_of(state := device["state"]), donate=True)
         _assign(_params_of(state), params)
         self._metrics: dict[str, Any] = {}
         self._decays = _decay_mask(config, params)

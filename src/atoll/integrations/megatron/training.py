@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
-import itertools
 import math
 import signal
 from collections.abc import Callable
@@ -24,6 +23,7 @@ from atoll.common.script_state import own_folder
 from atoll.integrations.attach import attaches, has_trained
 from atoll.integrations.megatron.data import endless_loader, shared_loader
 from atoll.integrations.megatron.shards import declare_shards
+from atoll.integrations.megatron.stages import share_batches
 from atoll.integrations.program import (
     Program,
     checkpoint_folder,
@@ -198,7 +198,7 @@ class Attached(Callback):  # type: ignore[misc]
 
     def _iterators(self, batches: Any) -> Any:
         """With a virtual pipeline, each chunk that reads has its own iterator over the same batches."""
-        copies = list(itertools.tee(batches, sum(self._readers)))
+        copies = share_batches(iter(batches), sum(self._readers))
         iterators = [RerunDataIterator(copies.pop()) if reads else None for reads in self._readers]
         return iterators if iterators[1:] else iterators[0]
 

@@ -26,8 +26,7 @@ from atoll.integrations.trainers import (
     learner_name,
     resumable,
 )
-from atoll.learner.pytorch.optim.optimizers import with_hooks
-from atoll.learner.pytorch.optim.undone_state import ROLLBACKS
+from atoll.learner.pytorch.optim.undone_state import expect_rollbacks
 from atoll.learner.pytorch.parallel.parallelism import place_in
 from atoll.protocol.model_settings import HINT, VALUE_LENGTH_MAX
 
@@ -129,18 +128,13 @@ class Attached:
         step = checkpointer._find_load_step()
         self._resumed = resumable(os.path.join(checkpointer.folder, f"step-{step}") if step >= 0 else None)
         if self._resumed:
-            self._expect_rollbacks()
+            expect_rollbacks(list(self._engine.optim.optimizers), self._resumed)
             with blaming(self._resumed):
                 return load()
         with patch.object(checkpointer, "_find_load_step", lambda: -1):  # frozen weights still need their initial load
             loaded = load()
         self._engine.num_completed_steps = max(self._engine.num_completed_steps, *highest(step))  # the next is newest
         return loaded
-
-    def _expect_rollbacks(self) -> None:
-        """torchtitan loads only the keys that the optimizers already have, and it does so before `join`."""
-        for group in (group for each in with_hooks(list(self._engine.optim.optimizers)) for group in each.param_groups):
-            group[ROLLBACKS] = 0
 
     def _microbatches(self, generate: Callable[[Any], Iterator[Any]], _: Any) -> Iterator[Any]:
         return generate(self._cleanup.enter_context(contextlib.closing(self._learner.batches(self._loader))))

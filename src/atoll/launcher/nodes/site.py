@@ -7,6 +7,9 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from atoll.common.jax_hosts import find_jax_hosts
+
+DEFAULT_PORT = 29500
 PORT_SHIFT = 1000
 """Distance of the head's port from torchrun's. The ports next to that often belong to other jobs."""
 REMOTE_STARTERS = frozenset({"srun", "mpirun", "mpiexec", "ssh", "pdsh"})
@@ -27,13 +30,6 @@ OPTION_NAMES = {
     "rdzv_endpoint": ("rdzv_endpoint",),
 }
 """Options of torchrun, each with its name in `accelerate launch`."""
-JAX_VARIABLES = {
-    "nnodes": "NNODES",
-    "node_rank": "NODE_RANK",
-    "master_addr": "JAX_COORDINATOR_IP",
-    "master_port": "JAX_COORDINATOR_PORT",
-}
-"""JAX has no launcher. These are the variables that MaxText reads."""
 
 
 class Site(NamedTuple):
@@ -52,16 +48,29 @@ def site_of(command: Sequence[str], environ: Mapping[str, str]) -> Site | None:
     if REMOTE_STARTERS & set(map(os.path.basename, text.split())):
         return None
     found = {name: environ.get(f"PET_{name.upper()}", "") for name in OPTION_NAMES} | _options_in(text)
-    if JAX_VARIABLES["master_addr"] in environ and not found["nnodes"]:
-        found |= {name: environ.get(variable, "") for name, variable in JAX_VARIABLES.items()}
+    if not found["nnodes"]:
+        return _jax_site(environ)
     backend, host = found["rdzv_backend"] or "static", found["master_addr"] or "127.0.0.1" * ("accelerate" not in text)
     nodes = re.fullmatch(r"(\d+)(:\1)?", found["nnodes"])
-    place = ADDRESS.fullmatch(found["rdzv_endpoint"] or f"[{host}]:{found['master_port'] or 29500}")
+    place = ADDRESS.fullmatch(found["rdzv_endpoint"] or f"[{host}]:{found['master_port'] or DEFAULT_PORT}")
     if nodes is None or int(nodes[1]) < 2 or place is None or backend not in ("static", "c10d"):
         return None
     port = int(place[2] or 29400)
     node_rank = int(found["node_rank"]) if found["node_rank"].isdecimal() and backend == "static" else None
-    return Site(int(nodes[1]), place[1], port + (PORT_SHIFT if port + PORT_SHIFT < 2**16 else -PORT_SHIFT), node_rank)
+    return Site(int(nodes[1]), place[1], _head_port(port), node_rank)
+
+
+def _jax_site(environ: Mapping[str, str]) -> Site | None:
+    hosts = find_jax_hosts(environ)
+    if hosts is None or hosts.nodes < 2:
+        return None
+    return Site(hosts.nodes, hosts.coordinator, _head_port(hosts.port or DEFAULT_PORT), hosts.node_rank)
+
+
+def _head_port(master_port: int) -> int:
+    if master_port + PORT_SHIFT < 2**16:
+        return master_port + PORT_SHIFT
+    return master_port - PORT_SHIFT
 
 
 def _options_in(text: str) -> dict[str, str]:

@@ -132,6 +132,7 @@ def join(
     shared: bool = True,
     data_weight: float | None = None,
     stack_axes: Mapping[str, int] | None = None,
+    donate: bool = False,
     timeout_s: float = 60.0,
     options: JoinOptions = DEFAULTS,
 ) -> tuple[Learner, Params]:
@@ -144,6 +145,8 @@ def join(
             are exchanged; other leaves stay local.
         stack_axes: The axis along which arrays stack their layers, by patterns of their names, such as
             `{"decoder.layers.*": 1}`. The run and its model file have that axis first.
+        donate: Let `join` and `step` update the arrays of `params` in place, like `donate_argnums` of `jax.jit`. Use
+            only the arrays that they return. Otherwise an update copies each array that it touches.
 
     Returns:
         The learner, and the run's parameters with the structure, dtypes and shardings of `params`.
@@ -155,7 +158,7 @@ def join(
     """
     arguments = JoinArguments(address, name, shared, data_weight, timeout_s, options, length_of(steps, tokens))
     check_framework(params, *jax.tree.leaves(params)[:1])
-    backend = JaxBackend(params, options.buffers, stack_axes)
+    backend = JaxBackend(params, options.buffers, stack_axes, donate=donate)
     local = backend.local_names + omitted_statistics(params, backend.specs())
     learner = Learner(backend, _start(backend, arguments))
     remedy = "to include them, pass nnx.state(model) to join, or all variables in Flax Linen"

@@ -16,7 +16,7 @@ import numpy as np
 
 from atoll.errors import ConfigError, LayoutError
 from atoll.learner.backend import DeviceScalar, ModelBackend
-from atoll.learner.jax.shards import ShardRows, layers_first, region_of, sample
+from atoll.learner.jax.shards import ShardRows, layers_first, region_of, sample, write_shard
 from atoll.learner.jax.stacks import stack_axes_of
 from atoll.learner.jax.statistics import kinds_of
 from atoll.learner.options import shares_buffer
@@ -25,9 +25,12 @@ from atoll.tensors.layout import PARAMETER, Fragment, RowSlice, TensorSpec
 
 
 class JaxBackend(ModelBackend):
-    """Holds the pytree `params` during `join` and `step`. Never changes or donates the script's arrays."""
+    """Holds the pytree `params` during `join` and `step`. donate: updates reuse the memory of its arrays."""
 
-    def __init__(self, params: Any, buffers: str | tuple[str, ...] = "average", stack_axes: Any = None) -> None:
+    def __init__(
+        self, params: Any, buffers: str | tuple[str, ...] = "average", stack_axes: Any = None, *, donate: bool = False
+    ) -> None:
+        self._donate = donate
         paths, self._structure = jax.tree_util.tree_flatten_with_path(params)
         self._places: dict[str, _Place] = {}
         self._specs: list[TensorSpec] = []
@@ -124,14 +127,31 @@ class JaxBackend(ModelBackend):
 
     def write(self, part: Fragment, values: np.ndarray, keep: float = 0.0) -> None:
         """keep: share of the old values that is added to the new ones."""
-        written: dict[str, dict[Any, Any]] = defaultdict(dict)
+        slices: dict[str, list[ShardRows]] = defaultdict(list)
         with jax.set_mesh(None):
             for spec, start, stop in part.offsets():
-                old, new = self._shards(place := self._places[spec.name]), written[place.spec.name]
-                for rows in self._rows(spec, values[start:stop]):
-                    new[rows.device] = rows.written(new.get(rows.device, old[rows.device]), keep)
-            for name, new in written.items():
-                self._flat()[self._places[name].position] = _with_shards(self._array(self._places[name]), new)
+                slices[self._places[spec.name].spec.name] += self._rows(spec, values[start:stop])
+            for name, array_slices in slices.items():
+                self._write_array(self._places[name], array_slices, keep)
+
+    def _write_array(self, place: _Place, slices: list[ShardRows], keep: float) -> None:
+        """Replace one array, with at most one call per device."""
+        old = self._array(place)
+        leaves = self._flat()
+        donate = self._donate and sum(leaf is old for leaf in leaves) == 1  # A tied leaf still needs the array.
+        shards = []
+        for device, data in self._shards(place).items():
+            device_slices = [rows for rows in slices if rows.device == device]
+            if device_slices:
+                shards.append(write_shard(data, device_slices, keep, donate=donate))
+            elif donate:
+                shards.append(data)
+            else:
+                shards.append(jax.device_put(data, may_alias=False))  # The script may donate either array.
+        if old.committed:
+            leaves[place.position] = jax.make_array_from_single_device_arrays(old.shape, old.sharding, shards)
+        else:
+            leaves[place.position] = shards[0]
 
     def sample(self, key: str, count: int) -> Any:
         """Return up to `count` values of a block, as an array that is on its way to the host."""
@@ -203,15 +223,6 @@ class _Place(NamedTuple):
     """Of its array among the leaves."""
     axis: int
     region: Region
-
-
-def _with_shards(old: Any, new: dict[Any, Any]) -> Any:
-    """Return an array with new shards on these devices. It copies the others, because the script may donate it."""
-    shards = [
-        new[each.device] if each.device in new else jax.device_put(each.data, may_alias=False)
-        for each in old.addressable_shards
-    ]
-    return jax.make_array_from_single_device_arrays(old.shape, old.sharding, shards) if old.committed else shards[0]
 
 
 def _is_trainable(leaf: Any) -> bool:

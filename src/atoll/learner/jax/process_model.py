@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 
 import jax
 import numpy as np
 from jax.experimental import multihost_utils
 
+from atoll.common.jax_hosts import find_jax_hosts
 from atoll.learner.action_executor import PendingCopy
 from atoll.learner.driver import Rank
 from atoll.learner.jax.backend import JaxBackend
 from atoll.learner.jax.background_copies import BackgroundCopies
 from atoll.learner.join import JoinArguments, prepare_process
 from atoll.learner.machine.events import ModelAction
+from atoll.learner.notes import note
 from atoll.learner.ranks.block_copies import BlockFragments
 from atoll.learner.ranks.blocks import Blocks, Share
 from atoll.learner.ranks.follower import Follower
@@ -61,6 +64,11 @@ def join_together(backend: JaxBackend, arguments: JoinArguments) -> Rank:
     """Join as one learner. Call it in all processes."""
     prepare_process()
     connections = Connections(rank := jax.process_index(), _all_gather)
+    if rank == 0 and len(set(connections.machines)) > 1 and find_jax_hosts(os.environ) is None:
+        note(
+            "Atoll cannot restart this site's hosts together; unless your scheduler does, set JAX_COORDINATOR_IP, "
+            "JAX_COORDINATOR_PORT, NNODES and NODE_RANK for `atoll run` on each host (docs/guide/jax.md)"
+        )
     return (Follower if rank else Leader)(lambda: ProcessModel(backend), arguments, connections)
 
 

@@ -5,6 +5,7 @@ Shapes and rows are those of the run, whose tensors have their layers first. `ax
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
@@ -43,18 +44,22 @@ class ShardRows(NamedTuple):
     def read(self, data: Any) -> Any:
         """Return a copy of these rows that is on its way to the host. The next step may donate `data`."""
         count = len(self.host) if self.host.ndim else 0
-        rows = _read_rows(data, self._put(data, np.int32(self.first_row)), count, self.axis)
+        rows = _read_rows(data, _put_beside(data, np.int32(self.first_row)), count, self.axis)
         rows.copy_to_host_async()
         return rows
 
-    def written(self, data: Any, keep: float) -> Any:
-        """Return a copy of the shard in which these rows are `host + keep * rows`."""
-        arguments = np.array(self.host), np.float32(keep), np.int32(self.first_row)
-        with jax.default_device(self.device):
-            return _write_rows(data, *(self._put(data, each) for each in arguments), self.axis)
 
-    def _put(self, data: Any, values: Any) -> Any:
-        return jax.device_put(values, self.device if data.committed else None)
+def write_shard(data: Any, slices: Sequence[ShardRows], keep: float, *, donate: bool) -> Any:
+    """Return the shard with `host + keep * rows` in these slices. donate: reuse its memory, which deletes `data`."""
+    updates = [(_put_beside(data, np.array(rows.host)), _put_beside(data, np.int32(rows.first_row))) for rows in slices]
+    write = _write_in_place if donate else _write_to_copy
+    with jax.default_device(slices[0].device):
+        return write(data, updates, _put_beside(data, np.float32(keep)), slices[0].axis)
+
+
+def _put_beside(data: Any, values: Any) -> Any:
+    [device] = data.devices()
+    return jax.device_put(values, device if data.committed else None)
 
 
 # The first row and `keep` are arguments, so each shape is compiled once, during `join`.
@@ -65,7 +70,16 @@ def _read_rows(data: Any, start: Any, count: int, axis: int) -> Any:
     return jnp.moveaxis(jax.lax.dynamic_slice_in_dim(data, start, count, axis), axis, 0)
 
 
-@partial(jax.jit, static_argnums=4)
+def _write_slices(data: Any, updates: list[tuple[Any, Any]], keep: Any, axis: int) -> Any:
+    for rows, start in updates:
+        data = _write_rows(data, rows, keep, start, axis)
+    return data
+
+
+_write_to_copy = jax.jit(_write_slices, static_argnums=3)
+_write_in_place = jax.jit(_write_slices, static_argnums=3, donate_argnums=0)
+
+
 def _write_rows(data: Any, rows: Any, keep: Any, start: Any, axis: int) -> Any:
     rows = jnp.moveaxis(rows, 0, axis) if axis else rows
     old = jax.lax.dynamic_slice_in_dim(data, start, rows.shape[axis], axis) if data.ndim else data

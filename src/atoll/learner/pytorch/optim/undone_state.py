@@ -7,7 +7,9 @@ resumed state is recognized just like that of a learner that kept training.
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any
 
 from torch import Tensor
@@ -20,6 +22,20 @@ ROLLBACKS = "atoll_rollbacks"
 """Key in a parameter group. It is there from the start, because distributed checkpoints need the same keys."""
 MOMENTS = frozenset({"exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer", "square_avg", "step"})
 """State that starts at zero. It is zeroed in place, because CUDA graphs and ZeRO keep references to it."""
+
+
+def expect_rollbacks(optimizers: Sequence[Any], checkpoint: str | os.PathLike[str]) -> None:
+    """Prepare optimizers to load a checkpoint before `atoll.join`.
+
+    A distributed checkpoint loads only the keys that an optimizer already has. Without the number of rollbacks, every
+    resumed state would count as older than the run's first rollback.
+    """
+    indexes = list(Path(checkpoint).rglob(".metadata"))
+    if indexes and not any(ROLLBACKS.encode() in index.read_bytes() for index in indexes):
+        return  # It was saved outside a run, and asking for a missing key would be an error.
+    for optimizer in with_hooks(optimizers):
+        for group in optimizer.param_groups:
+            group.setdefault(ROLLBACKS, 0)
 
 
 class UndoneState:
@@ -36,6 +52,7 @@ class UndoneState:
 
     def _check(self, optimizer: Any) -> None:
         rollbacks = self._rollbacks()
+        has_count = any(ROLLBACKS in group for group in optimizer.param_groups)
         seen = max((group.get(ROLLBACKS, 0) for group in optimizer.param_groups), default=0)
         for group in optimizer.param_groups:
             group[ROLLBACKS] = rollbacks
@@ -45,7 +62,7 @@ class UndoneState:
         if not all(map(_can_reset, states)):
             note(f"Atoll cannot reset the state of {name} after the rollback; restart this site without its checkpoint")
         elif states:
-            _log.warning("the state of %s is from before the rollback, so it is reset and warms up again", name)
+            _report_reset(name, has_count=has_count)
             for state in states:
                 state.update({key: _zeroed(state[key]) for key in MOMENTS & state.keys()})
             for group in (group for group in optimizer.param_groups if "step" in group):  # as in FusedAdam
@@ -55,6 +72,16 @@ class UndoneState:
     def close(self) -> None:
         for hook in self._hooks:
             hook.remove()
+
+
+def _report_reset(name: str, *, has_count: bool) -> None:
+    if has_count:
+        _log.warning("the state of %s is from before the rollback, so it is reset and warms up again", name)
+    else:
+        note(
+            f"the state of {name} may be from before the rollback, so it is reset; to keep newer state at a restart, "
+            "load a distributed checkpoint after atoll.join"
+        )
 
 
 def _can_reset(state: dict[str, Any]) -> bool:
