@@ -12,6 +12,7 @@ from typing import Any, get_args
 from atoll.protocol import bulk_messages, codec
 from atoll.protocol import messages as core
 from atoll.protocol.config import Length
+from atoll.protocol.eval_faults import EvalFault, FaultKind
 from atoll.protocol.file_messages import FilesGranted, FilesRequest, Piece, Source, Want
 from atoll.protocol.problems import Problem, Problems
 from atoll.protocol.reasons import Reason, ReasonCode
@@ -89,6 +90,7 @@ EXAMPLES: tuple[Any, ...] = (
     bulk_messages.ObserveQuery(4),
     bulk_messages.Observed("run-1", "bf16", 2, HASH, TENSORS, "relu", (), (("interval", 30),), 10**9),
     bulk_messages.Evaluated("run-1", 12, 0.5, 2.25, 3.0, HASH),
+    bulk_messages.EvaluationFailed("run-1", EvalFault(12, FaultKind.FAILED, 1, 300)),
     bulk_messages.WatchQuery(10, "run-1"),
     bulk_messages.ConfirmStop(SESSION),
     bulk_messages.Watched(over=True),

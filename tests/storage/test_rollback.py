@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import os
 import shutil
@@ -14,7 +13,6 @@ from safetensors.numpy import load_file
 
 from atoll.cli.main import main
 from atoll.cli.rollback import checkpoints_of
-from atoll.errors import ConfigError
 from atoll.launcher import evaluation
 from atoll.monitor.diagnostics import evaluation_rise
 from atoll.monitor.run_view import RunView
@@ -169,6 +167,7 @@ def test_best_model__is_kept_as_a_file_and_as_a_checkpoint(tmp_path) -> None:
     ("losses", "rolled_back_at", "warns"),
     [
         ([9, 3, 4], 0, True),
+        ([50_000, 3, 4], 0, True),
         ([9, 3, 3.2], 0, False),
         ([0.8, 0.0, 0.02], 0, False),
         ([-0.1, -0.9, -0.5], 0, True),
@@ -206,19 +205,6 @@ def test_export__after_a_rollback__keeps_the_export_of_the_discarded_model(run, 
     assert [main(words) for words in (export, ["rollback", str(run.path), "--to", "6"], export)] == [0] * 3
     found = {path.stem: int(load_file(path)["a"][0, 0]) for path in (tmp_path / "to").iterdir()}
     assert found == {"model-00000006": 6, "model-00000015": 15}
-
-
-def test_evaluation__that_has_worked__may_fail_twice_in_a_row(tmp_path) -> None:
-    run, warnings = Run(tmp_path / "run"), []
-    run.train(1, 6)
-    run.save()
-    run.tape.close()
-    reader, evaluator = MergedReader(run.path), evaluation.Evaluator([], warn=warnings.append)
-    for script, raises in (("exit 1", True), ("echo 1", False), ("echo nan", False), ("exit 1", False), ("echo", True)):
-        evaluator.command = ["sh", "-c", script]
-        with pytest.raises(ConfigError) if raises else contextlib.nullcontext():
-            evaluation.evaluate_checkpoint(run.path, reader, reader.checkpoints()[-1], evaluator, final=False)
-    assert (len(warnings), [line.loss for line in read_evals(run.path)]) == (2, [1])
 
 
 def test_evaluations_on_two_machines__keep_each_others_checkpoint(tmp_path, monkeypatch) -> None:

@@ -14,6 +14,7 @@
 trap 'scontrol requeue "$SLURM_JOB_ID"' USR1
 trap : TERM   # Slurm signals the nodes too. If this shell exited at once, they would be killed before their upload
 export ATOLL_JOIN=${RUN:?} ATOLL_NAME=l$SLURM_ARRAY_TASK_ID
+# If host names belong to a management network, export NCCL_SOCKET_IFNAME too. Atoll then uses that interface.
 [ "$SLURM_NNODES" = 1 ] && MASTER_ADDR=127.0.0.1
 export MASTER_ADDR=${MASTER_ADDR:-$(scontrol show hostnames | head -n 1)} MASTER_PORT=$((20000 + SLURM_JOB_ID % 1000))
 srun --ntasks-per-node=1 --cpus-per-task="$SLURM_CPUS_ON_NODE" bash -c '

@@ -14,8 +14,10 @@ from atoll.common.options import argument, option
 from atoll.common.stdio import interrupted_by_signals
 from atoll.common.units import interval_s
 from atoll.errors import ConfigError, RunError
-from atoll.launcher.evaluation import Evaluator, RemoteEvaluation, follow_store
+from atoll.launcher.evaluation import RemoteEvaluation, StoreEvaluation, reset_evaluations
+from atoll.launcher.evaluator import Evaluator, TimeLimit
 from atoll.protocol.ticket import is_ticket
+from atoll.storage.directory.run_directory import read_settings
 
 NICE = 10
 EXAMPLE = "atoll eval runs/first -- python evaluate.py"
@@ -40,29 +42,53 @@ class Eval:
     every: str | None = option(
         "Time between two evaluations, such as 10m or 2h. Default: wait ten times as long as the last one took."
     )
+    timeout: str | None = option(
+        "End a command that takes longer than this. Default: 1h at first, then ten times its longest duration but at "
+        "least 5m, and twice as long after each timeout."
+    )
+    keep_going: bool = option("Continue with the next model even if the command has never worked.", False)
+    reset: bool = option("Only discard all results so far and delete the best model, as after a wrong command.", False)
 
 
 @command(Eval)
 @interrupted_by_signals()
 def main(options: Eval) -> int:
     """Return 0 when the run is over."""
+    if options.reset:
+        return reset(options.words)
     first = next(iter(options.words), "")
     has_run = os.path.isfile(os.path.join(first, "run.toml")) or is_bucket(first) or is_ticket(first)
     if not (words := options.words[has_run:]):
         raise ConfigError(f"the command is missing; give it last, such as: {EXAMPLE}")
     if shutil.which(words[0]) is None:
         raise ConfigError(f"{words[0]!r} is {'not' if has_run else 'neither a run nor'} a command; use: {EXAMPLE}")
-    evaluator = Evaluator(words, None if options.every is None else interval_s("every", options.every), warn)
+    every_s = None if options.every is None else interval_s("every", options.every)
+    timeout_s = None if options.timeout is None else interval_s("timeout", options.timeout)
+    evaluator = Evaluator(words, every_s, warn, TimeLimit(timeout_s), options.keep_going)
     source = run_source(first * has_run)
     os.nice(NICE)
     try:
         if isinstance(source, str):
             RemoteEvaluation(source, evaluator).follow()
         else:
-            follow_store(source, evaluator)
+            StoreEvaluation(source, evaluator).follow()
     except OSError as error:
         raise RunError(
             f"the model or its result cannot be stored ({error}); fix that, and repeat the command"
         ) from error
     print("the run is over")
+    return 0
+
+
+def reset(words: tuple[str, ...]) -> int:
+    """Discard a run's evaluations. A ticket does not allow that."""
+    run = run_source(words[0]) if len(words) == 1 else None
+    if run is None or isinstance(run, str):
+        raise ConfigError("--reset takes the run's directory or bucket, and no command: atoll eval runs/first --reset")
+    read_settings(run)  # This raises an error unless it is a run.
+    try:
+        reset_evaluations(run)
+    except OSError as error:
+        raise RunError(f"the results cannot be discarded ({error}); fix that, and repeat the command") from error
+    print("all results and the best model are discarded; the next result starts a new curve")
     return 0

@@ -26,8 +26,10 @@ from atoll.common.bucket import Location, poll_s
 from atoll.common.options import argument, option, required
 from atoll.common.stdio import interrupted_by_signals
 from atoll.common.units import interval_s, quantity
+from atoll.common.wait_notice import WaitNotice
 from atoll.errors import ConfigError, NothingMergedError, OvertakenError, RunError, SyncerGoneError
-from atoll.storage.checkpoints.merged_model import MergedModel, MergedReader, merged_name, newest_written, write_merged
+from atoll.monitor.model_waits import explain_wait
+from atoll.storage.checkpoints.merged_model import MergedModel, MergedReader, newest_written, unused_name, write_merged
 from atoll.storage.directory.run_directory import TAPE_FOLDER
 from atoll.storage.models.final_model import final_model_of, saved_versions
 
@@ -184,7 +186,7 @@ def export_pretrained(options: Export, like: str, every_s: float | None) -> int:
     pretrained = Pretrained(like, options.to, int(quantity(options.shard_size, "size", "shard_size")))
 
     def write(model: MergedModel) -> Path:
-        folder = options.to if every_s is None else options.to / merged_name(model.slot)
+        folder = options.to if every_s is None else options.to / unused_name(options.to, model)
         return pretrained.write(model, folder)
 
     if every_s is None and options.source and (file := saved_model(options.source)):
@@ -251,7 +253,8 @@ class Follower:
 
     def run(self, every_s: float | None) -> int:
         """Save one model, or continue until the run is over."""
-        wait_s, warned = 0.0, False
+        wait_s = 0.0
+        notice = WaitNotice(warn)
         while True:
             remove_asides(self._to)
             over = broken_off = False
@@ -260,18 +263,19 @@ class Follower:
                 over, broken_off = reading.over, reading.broken_off
                 self._save_newer(reading, quiet=every_s is not None)
                 wait_s = every_s or 0.0
+                notice.clear()
             except (NothingMergedError, OvertakenError) as error:
                 if every_s is None:
                     raise RunError(f"{error}, or use --every") from error
                 wait_s = min(every_s, SOON_S)
-                if not warned:
-                    warn(f"{error}; waiting")
-                warned = True
+                notice.show(explain_wait(error))
             except OSError as error:
                 reason, remedy = self._explain(error)
                 if every_s is None or over:
                     raise RunError(reason + remedy) from error
                 wait_s = every_s
+                if isinstance(error, BlockingIOError):
+                    reason += "; check your access to its store"
                 warn(f"{reason}; trying again in {every_s:g} s")
             if over and not broken_off:
                 print("the run is over", flush=True)

@@ -65,8 +65,6 @@ class Pretrained:
             (ordinary := Path(scratch) / "ordinary").touch()
             for weights in aside.rglob("*.safetensors"):  # safetensors ignores the umask, and locks out other users
                 shutil.copymode(ordinary, weights)
-            if (folder / "config.json").exists():  # a late merge has changed the model of a slot that we wrote
-                shutil.rmtree(folder)
             return aside.rename(folder)
 
 

@@ -45,7 +45,7 @@ from atoll.storage.directory.run_directory import (
     read_settings,
     remove_run,
 )
-from atoll.storage.logs.evaluations import EvalLine, EvalLog
+from atoll.storage.logs.evaluations import EvalLog
 from atoll.storage.models.final_model import final_model_of
 from atoll.storage.models.initial_model import check_model_file
 from atoll.storage.tape.files import TapeReader, tape_files
@@ -382,14 +382,15 @@ def local_run(
     names = [f"l{number + 1}" for number in range(learners)]
     joined = {JOIN: str(ticket), "ATOLL_STEP_LOGS": os.path.abspath(local_folder(run_dir) / "steps")}
 
-    console.view.evals = (evals := EvalLog(run_dir)).read()
+    evals = EvalLog(run_dir)
+    console.view.read_evals(evals)
 
     def follow() -> None:
         for entry in tape.entries():
             if entry.record is not None:
                 console.record(entry.record)
-        for line in evals.read()[len(console.view.evals) :] if evaluation else ():
-            show_evaluation(run_dir, console, line)
+        if evaluation or console.view.eval_fault is not None:
+            show_evaluations(run_dir, console, evals)
 
     return LocalRun(
         run_dir=local_folder(run_dir),
@@ -405,11 +406,19 @@ def local_run(
     )
 
 
-def show_evaluation(run_dir: Location, console: Console, line: EvalLine) -> None:
-    """Print a result of `--eval`, and warn if it is the first that has clearly risen."""
-    view, warned = console.view, evaluation_rise(console.view)
-    view.evals.append(line)
-    console.show(f"evaluation: {line}")
+def show_evaluations(run_dir: Location, console: Console, log: EvalLog) -> None:
+    """Print the new results and faults of `--eval`, and warn of the first result that has clearly risen."""
+    view = console.view
+    shown_results = view.evals
+    shown_fault = view.eval_fault
+    warned = evaluation_rise(view)
+    view.read_evals(log)
+    if view.eval_fault is not None and (shown_fault is None or shown_fault.kind != view.eval_fault.kind):
+        console.warn(str(view.eval_fault.as_problem()))
+    if view.evals == shown_results:
+        return
+    for line in sorted(set(view.evals) - set(shown_results), key=lambda line: line.slot):
+        console.show(f"evaluation: {line}")
     for text in () if warned else evaluation_rise(view, str(run_dir)):
         console.warn(text)
 

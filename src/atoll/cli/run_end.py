@@ -18,7 +18,7 @@ from atoll.monitor.summary import summarise
 from atoll.monitor.summary_file import write_summary
 from atoll.protocol.model_settings import HINT, RECIPE, parse_settings
 from atoll.storage.directory.run_directory import TAPE_FOLDER, read_layout
-from atoll.storage.logs.evaluations import read_evals
+from atoll.storage.logs.evaluations import EvalLog
 from atoll.storage.models.final_model import final_model_of
 from atoll.storage.models.model_writer import find_model
 from atoll.storage.models.weight_files import BEST_FILE
@@ -31,7 +31,9 @@ UNMERGED = "not merged"
 def close_run(run_dir: Location, view: RunView, *, end: str) -> dict[str, Any]:
     """Write and return summary.json. The view need not hold all slots. `end` is "finished" or "paused"."""
     whole = view if view.run is None else _whole_view(run_dir)
-    view.evals = whole.evals = read_evals(run_dir)
+    evals = EvalLog(run_dir)
+    view.read_evals(evals)
+    whole.read_evals(evals)
     summary = summarise(whole, extra={"exit": end})
     write_summary(run_dir, summary, warn)
     return summary
@@ -48,7 +50,7 @@ def _whole_view(run_dir: Location) -> RunView:
 def refresh_summary(run_dir: Location) -> None:
     """Write summary.json after a change to a run without a syncer."""
     whole = _whole_view(run_dir)
-    whole.evals = read_evals(run_dir)
+    whole.read_evals(EvalLog(run_dir))
     write_summary(run_dir, summarise(whole, extra={"exit": "paused"}), warn)
 
 

@@ -251,8 +251,11 @@ def syncer_options_of(
     async def status() -> bytes:
         with suppress(OSError):  # the status then has older evaluations
             view = console.view
-            view.evals, view.has_standby = await asyncio.to_thread(lambda: (evals.read(), has_standby(options.run)))
-        return public_status(console.view)
+            await asyncio.to_thread(view.read_evals, evals)
+            view.has_standby = await asyncio.to_thread(has_standby, options.run)
+        answer = public_status(console.view)
+        console.view.eval_fault = None  # Only these calls refresh it, so the console would show a stale one.
+        return answer
 
     run_id = owner_of(options.run)
     if run_id is not None:

@@ -9,12 +9,15 @@ from contextlib import closing
 from dataclasses import dataclass
 
 from atoll.cli.arguments import command
+from atoll.cli.console import warn
 from atoll.common.bucket import Location, local_folder
 from atoll.common.options import argument, required
 from atoll.common.priority import yield_to_training
+from atoll.common.wait_notice import WaitNotice
 from atoll.errors import RunError
 from atoll.integrations.trackers import TRACKERS, Tracker, check_tracker
 from atoll.launcher.process_registry import LAUNCHER, TRACKER, registered
+from atoll.monitor.model_waits import NO_MODEL_YET
 from atoll.monitor.reader import Follower, not_begun
 from atoll.monitor.run_view import ENDED, RunView
 from atoll.monitor.status import status
@@ -59,6 +62,7 @@ def main(options: Track) -> int:
 def follow(run_dir: Location, follower: Follower, tracker: Tracker, stop: threading.Event) -> None:
     """Send the metrics of a run until it and all its processes on this machine have ended, or until `stop` is set."""
     figures, ended = Figures(tracker), False
+    notice = WaitNotice(warn)
     while not ended:
         ended = stop.is_set()  # this check comes before the read, so that nothing is missed
         running = {name for name, process in registered(run_dir).items() if process.alive}
@@ -67,11 +71,21 @@ def follow(run_dir: Location, follower: Follower, tracker: Tracker, stop: thread
         # The syncer may be restarted, and the evaluation outlives it. The launcher waits for this process.
         ended |= figures.view.phase in ENDED and running <= {LAUNCHER, TRACKER}
         if not ended:
+            _explain_wait(notice, figures.view, running - {LAUNCHER, TRACKER})
             stop.wait(POLL_S)
     if figures.view.run is None:
         raise RunError(f"run {run_dir} {not_begun(run_dir / TAPE_FOLDER)}")
     figures.evals = follower.evals.read()
     figures.send(last=True)
+
+
+def _explain_wait(notice: WaitNotice, view: RunView, running: set[str]) -> None:
+    if view.phase in ENDED:
+        notice.show(f"the syncer has ended; waiting for {', '.join(sorted(running))} (Ctrl-C ends the tracking)", "end")
+    elif not view.seeded:
+        notice.show(NO_MODEL_YET)
+    else:
+        notice.clear()
 
 
 class Figures:
@@ -81,7 +95,8 @@ class Figures:
         self.view = RunView(live=True)
         self.evals: list[EvalLine] = []
         self._tracker = tracker
-        self._sent_slots = self._sent_evals = 0
+        self._sent_slots = 0
+        self._sent_evals: set[EvalLine] = set()
         self._sent: dict[str, tuple[int, int, float]] = {}
         """Steps, tokens and sum of losses of each learner when its metrics were last sent."""
         self._metrics: defaultdict[str, dict[str, float]] = defaultdict(dict)
@@ -118,8 +133,8 @@ class Figures:
                 share_of_merges=learner.merged,
                 **self._metrics.pop(learner.name, {}),
             )
-        evals = [line for line in self.evals[self._sent_evals :] if last or line.slot <= now.slot]
-        self._sent_evals += len(evals)
+        evals = [line for line in self.evals if (last or line.slot <= now.slot) and line not in self._sent_evals]
+        self._sent_evals.update(evals)
         self._log(
             MERGED,
             slots,

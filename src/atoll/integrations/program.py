@@ -2,7 +2,7 @@
 
     data         Sites read different data, follow the run's schedule and length, and report true tokens and loss.
     identity     A site is refused if it differs in its tokenizer, or in a setting that gives the weights a meaning.
-    restarts     A killed site resumes its optimizer, and one with an empty disk joins.
+    restarts     A killed site resumes its optimizer, also after a rollback, and one with an empty disk joins.
     the end      The program's last checkpoint and last validation use the merged model.
     optimizer    Weight decay, the translated recipe and rollbacks work.
 

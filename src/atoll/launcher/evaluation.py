@@ -1,134 +1,153 @@
-"""`atoll eval`: evaluates a run's checkpoints with a command of the user's. Nothing in the run waits for it.
-
-The command gets a model's file, or a large model's folder, as its last argument and prints a number as its last word.
-"""
+"""`atoll eval`: evaluates a run's checkpoints with a command of the user's. Nothing in the run waits for it."""
 
 from __future__ import annotations
 
 import contextlib
-import math
-import os
-import resource
 import shutil
-import subprocess
 import time
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+import msgspec
+
 from atoll.common.atomic_files import claim, is_claimed
 from atoll.common.bucket import Location, local_folder, poll_s
-from atoll.errors import ConfigError, DamagedError, NothingMergedError, OvertakenError, RunError, SyncerGoneError
-from atoll.launcher.child import start_kept
+from atoll.common.wait_notice import WaitNotice
+from atoll.errors import (
+    DamagedError,
+    JoinError,
+    NothingMergedError,
+    OvertakenError,
+    RunError,
+    SyncerGoneError,
+)
+from atoll.launcher.evaluator import Evaluator, RecordFault, Score
+from atoll.monitor.model_waits import NO_MODEL_YET, NO_SYNCER, explain_wait
 from atoll.protocol.bulk_messages import Observed
-from atoll.protocol.config import NO_LENGTH
+from atoll.protocol.eval_faults import EvalFault, FaultKind
 from atoll.protocol.messages import Version
 from atoll.storage.checkpoints.merged_model import MergedModel, MergedReader, hash_of, write_merged
-from atoll.storage.checkpoints.reader import candidate, keep_best, read_best
+from atoll.storage.checkpoints.reader import candidate, keep_best, read_best, remove_best
 from atoll.storage.directory.run_directory import EVALUATED_FOLDER
-from atoll.storage.logs.evaluations import EvalLine, append_eval
+from atoll.storage.logs.evaluations import EvalLine, ResetLine, append_eval, read_evals
 from atoll.storage.models.final_model import final_model_of
-from atoll.storage.models.model_writer import copy_model
+from atoll.storage.models.model_writer import copy_model, remove_model
 from atoll.storage.models.weight_files import BEST_FILE
 from atoll.storage.tape.records import BEST, Checkpoint
 
 POLL_S = 1.0
-REST_FACTOR = 10
-"""By default, the next evaluation waits for this many times the duration of the last one."""
-FAILURES_MAX = 2
-GRACE_S = 5.0
-"""Time that an interrupted command has to clean up."""
 COPIED_BYTES_MAX = 10**9
 """In a bucket, a larger checkpoint is copied only if it is the best. The syncer replaces such ones slowly."""
 
 
-@dataclass
-class Evaluator:
-    """The user's command. every_s: time from one start to the next. warn: prints a line to stderr."""
-
-    command: Sequence[str]
-    every_s: float | None = None
-    warn: Callable[[str], None] = print
-    _failures_left: int = 0
-
-    def evaluate(
-        self, model: MergedModel, path: Path, model_hash: str, at: Checkpoint | Observed | None
-    ) -> EvalLine | None:
-        """Run the command for one model, and print its result. None: it has failed, but it has recently worked.
-
-        at: gives the model's point in the run; None if that is only known to be the end.
-        Raises ConfigError if it fails at first, for the final model, or too often in a row.
-        """
-        progress, length = (at.progress, at.length) if at else (1.0, NO_LENGTH)
-        print(f"evaluating the model of slot {model.slot}", flush=True)
-        try:
-            loss, cpu_s = self._run(path)
-        except ConfigError as error:
-            if not self._failures_left or progress >= 1:
-                raise
-            self._failures_left -= 1
-            self.warn(f"the model of slot {model.slot} has no result: {error}")
-            return None
-        self._failures_left = FAILURES_MAX
-        line = EvalLine(slot=model.slot, progress=progress, length=length, loss=loss, cpu_s=cpu_s, hash=model_hash)
-        print(f"evaluation: {line}" if at else f"evaluation: {loss:g} at the end (slot {model.slot})", flush=True)
+def _announce(score: Score, slot: int, model_hash: str, at: Checkpoint | Observed | None) -> EvalLine:
+    """Print a result, and return its line. at: the model's point in the run; None if it is only known to be the end."""
+    line = EvalLine(slot=slot, loss=score.loss, cpu_s=score.cpu_s, hash=model_hash, progress=1.0)
+    if at is None:
+        print(f"evaluation: {score.loss:g} at the end (slot {slot})", flush=True)
         return line
-
-    def _run(self, path: Path) -> tuple[float, float]:
-        """Return the command's number and its CPU time in seconds."""
-        before, name = resource.getrusage(resource.RUSAGE_CHILDREN), f"the evaluation {' '.join(self.command)!r:.200}"
-        status, output = _run_kept([*self.command, str(path)])
-        after = resource.getrusage(resource.RUSAGE_CHILDREN)
-        if status:
-            raise ConfigError(f"{name} ended with status {status}; see its output")
-        if not math.isfinite(loss := value_in(output)):
-            raise ConfigError(f"{name} must print a finite number last, not {output[-60:].strip()!r}")
-        return loss, after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
-
-    def rest_s(self, started_s: float) -> float:
-        """Return the time until the next evaluation. started_s: the start of the last one, by time.monotonic()."""
-        duration_s = time.monotonic() - started_s
-        return REST_FACTOR * duration_s if self.every_s is None else max(0.0, self.every_s - duration_s)
+    line = msgspec.structs.replace(line, progress=at.progress, length=at.length)
+    print(f"evaluation: {line}", flush=True)
+    return line
 
 
-def _run_kept(command: Sequence[str]) -> tuple[int, str]:
-    """Return a command's exit status and output. However this process ends, no rank of the command keeps its GPU."""
-    process, pipe = start_kept(command, GRACE_S, stdout=subprocess.PIPE)
+@contextlib.contextmanager
+def _recording_storage_errors(slot: int, record_fault: RecordFault) -> Iterator[None]:
+    """Show in the status that a full or unwritable disk ends the evaluation."""
     try:
-        output = process.communicate()[0]
-    finally:
-        os.close(pipe)
-        process.wait()
-    return process.returncode, output.decode(errors="replace")
-
-
-def value_in(output: str) -> float:
-    """Return the last word of the command's output as a number; NaN if it is none."""
-    words = output.split()
-    try:
-        return float(words[-1]) if words else math.nan
-    except ValueError:
-        return math.nan
+        yield
+    except (BlockingIOError, FileNotFoundError):
+        raise  # These two are retried.
+    except OSError:
+        record_fault(EvalFault(slot, FaultKind.STORAGE, has_exited=True))
+        raise
 
 
 # ------------------------------------------------------------ with the run's store
 
 
-def follow_store(run: Location, evaluator: Evaluator) -> None:
-    """Evaluate the newest checkpoint again and again, and the final model at the end."""
-    reader, due_s, ended, evaluated = MergedReader(run), 0.0, False, ""
-    with _own_folder(run):
-        while not ended:
-            with contextlib.suppress(BlockingIOError):  # the syncer reports what is wrong with the store
-                is_final, started_s = reader.ended, time.monotonic()
-                with contextlib.suppress(NothingMergedError, FileNotFoundError):  # the syncer may remove a checkpoint
-                    newest = reader.checkpoints()[-1]
-                    if newest.name != evaluated and (is_final or (newest.slot and started_s >= due_s)):
-                        evaluate_checkpoint(run, reader, newest, evaluator, final=is_final)
-                        evaluated, due_s = newest.name, time.monotonic() + evaluator.rest_s(started_s)
-                ended = is_final
-            time.sleep(0.0 if ended else poll_s(run, POLL_S))
+class StoreEvaluation:
+    """Evaluates the newest checkpoint again and again, and the final model at the end."""
+
+    def __init__(self, run: Location, evaluator: Evaluator) -> None:
+        self._run = run
+        self._evaluator = evaluator
+        self._reader = MergedReader(run)
+        self._notice = WaitNotice(evaluator.warn)
+        self._evaluated_name: str | None = None
+        self._due_s = 0.0
+
+    def follow(self) -> None:
+        """Evaluate until the run is over."""
+        with _own_folder(self._run):
+            self._show_best()
+            while not self._poll():
+                time.sleep(poll_s(self._run, POLL_S))
+
+    def _show_best(self) -> None:
+        with contextlib.suppress(BlockingIOError):  # `_poll` reports a store that fails.
+            best = min(read_evals(self._run), key=lambda line: line.loss, default=None)
+            if best is not None:
+                remedy = f"if your command now measures something else, use `atoll eval {self._run} --reset`"
+                print(f"the best result so far is {best}; {remedy}", flush=True)
+
+    def _poll(self) -> bool:
+        """Return whether the run is over."""
+        try:
+            is_stopped = self._reader.over
+            is_final = is_stopped and self._reader.ended
+            has_model = self._evaluate_if_due(is_final=is_final)
+        except BlockingIOError as error:
+            self._notice.show(explain_wait(error), BlockingIOError)
+            return False
+        if is_final:
+            return True
+        if not has_model:
+            self._notice.show(NO_MODEL_YET)
+        elif is_stopped:
+            self._notice.show(NO_SYNCER)
+        else:
+            self._notice.clear()
+        return False
+
+    def _evaluate_if_due(self, *, is_final: bool) -> bool:
+        """Return whether the run has a model."""
+        try:
+            newest = self._reader.checkpoints()[-1]
+        except (NothingMergedError, FileNotFoundError):
+            return False
+        started_s = time.monotonic()
+        is_due = is_final or (newest.slot > 0 and started_s >= self._due_s)
+        if is_due and newest.name != self._evaluated_name:
+            self._evaluate(newest, is_final=is_final)
+            self._evaluated_name = newest.name
+            self._due_s = time.monotonic() + self._evaluator.rest_s(started_s)
+        return True
+
+    def _evaluate(self, checkpoint: Checkpoint, *, is_final: bool) -> None:
+        try:
+            with _recording_storage_errors(checkpoint.slot, partial(append_eval, self._run)):
+                evaluate_checkpoint(self._run, self._reader, checkpoint, self._evaluator, final=is_final)
+        except FileNotFoundError:
+            _skip_unreadable(self._run, self._reader, checkpoint, self._evaluator)
+
+
+def _skip_unreadable(run: Location, reader: MergedReader, checkpoint: Checkpoint, evaluator: Evaluator) -> None:
+    if checkpoint not in reader.checkpoints():
+        return  # The syncer has just replaced it.
+    fault = EvalFault(checkpoint.slot, FaultKind.UNREADABLE)
+    evaluator.warn(str(fault.as_problem()))
+    append_eval(run, fault)
+
+
+def reset_evaluations(run: Location) -> None:
+    """Discard all results so far, and the best model that they have chosen. Raises OSError."""
+    append_eval(run, ResetLine(time.time()))
+    remove_best(run)
+    remove_model(run / "model" / BEST_FILE)
 
 
 @contextlib.contextmanager
@@ -153,12 +172,16 @@ def evaluate_checkpoint(
         with candidate(run, checkpoint) if copies else contextlib.nullcontext(checkpoint) as saved:
             model = reader.model_at(saved)
             written = (final_model, hash_of(model)) if isinstance(final_model, Path) else write_merged(folder, model)
-            if (line := evaluator.evaluate(model, *written, saved)) is not None:
+            path, model_hash = written
+            score = evaluator.evaluate(model.slot, path, partial(append_eval, run), is_final=final)
+            if score is not None:
+                line = _announce(score, model.slot, model_hash, saved)
                 with contextlib.suppress(FileNotFoundError):  # the syncer has removed the checkpoint meanwhile
-                    _keep_if_best(run, replace(saved, loss=line.loss), written[0])
+                    _keep_if_best(run, replace(saved, loss=line.loss), path)
                 append_eval(run, line)
     except DamagedError as error:
         evaluator.warn(f"the checkpoint of slot {checkpoint.slot} is skipped: {error.damage}")
+        _skip_unreadable(run, reader, checkpoint, evaluator)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
 
@@ -196,26 +219,26 @@ class RemoteEvaluation:
 
         self._evaluator = evaluator
         self._reader, self._watch = NetworkReader(source, Path.cwd()), RunWatch(source, joins=False)
-        self._unsent: list[EvalLine] = []
+        self._unsent: list[EvalLine | EvalFault] = []
         self._versions: list[Version] = []
+        self._slot = 0
         self._due_s = 0.0
         self._may_report = True
 
     def follow(self) -> None:
         """Evaluate until the run is over. Raises JoinError if the syncer refuses, or has never answered."""
-        problem = ""
+        notice = WaitNotice(self._evaluator.warn)
         while True:
             try:
                 if self._evaluate_next():
                     break
-                problem = ""
+                notice.clear()
             except (NothingMergedError, OvertakenError, SyncerGoneError) as error:
                 if not self._reader.run_id:
                     raise
                 if self._watch.over:
                     break
-                if not problem:
-                    self._evaluator.warn(f"{(problem := str(error)).partition('; ')[0]}; waiting")
+                notice.show(explain_wait(error), type(error))
                 time.sleep(POLL_S)
         if self._may_report:
             for line in self._unsent:
@@ -226,13 +249,29 @@ class RemoteEvaluation:
         """Return whether that was the final model."""
         self._report()
         wait_s = max(0.0, self._due_s - time.monotonic())
-        model, over = self._reader.read(wait_s, self._is_known, at_checkpoint=bool(self._versions))
-        if model is not None:
-            started_s, at = time.monotonic(), self._reader.at_download
-            with _scratch() as folder:
-                self._unsent += filter(None, [self._evaluator.evaluate(model, *write_merged(folder, model), at)])
-            self._versions, self._due_s = [*model.versions], time.monotonic() + self._evaluator.rest_s(started_s)
+        if self._versions:
+            print("waiting for a later checkpoint; `atoll status` shows whether the run makes progress", flush=True)
+        with _recording_storage_errors(self._slot, self._record_fault):
+            model, over = self._reader.read(wait_s, self._is_known, at_checkpoint=bool(self._versions))
+            if model is not None:
+                self._evaluate(model, is_final=over)
         return over
+
+    def _evaluate(self, model: MergedModel, *, is_final: bool) -> None:
+        started_s = time.monotonic()
+        self._slot = model.slot
+        with _scratch() as folder:
+            written = write_merged(folder, model)
+            score = self._evaluator.evaluate(model.slot, written.path, self._record_fault, is_final=is_final)
+        if score is not None:
+            self._unsent.append(_announce(score, model.slot, written.hash, self._reader.at_download))
+        self._versions = list(model.versions)
+        self._due_s = time.monotonic() + self._evaluator.rest_s(started_s)
+
+    def _record_fault(self, fault: EvalFault) -> None:
+        self._unsent.append(fault)
+        with contextlib.suppress(JoinError):  # `_evaluate_next` tries again, and handles the error.
+            self._report()
 
     def _is_known(self, _: str, versions: list[Version]) -> bool:
         if not any(each.n for each in versions):  # nothing is merged yet

@@ -52,7 +52,7 @@ class Processes:
 
     def evaluation(self, command: Sequence[str], learners: int) -> Child:
         """Return the process that runs the user's evaluation, away from the GPUs of this many learners."""
-        child = self._child("eval", atoll_command("eval", str(self.run_dir), "--", *command))
+        child = self._child("eval", atoll_command("eval", str(self.run_dir), "--keep-going", "--", *command))
         child.environ = {**child.environ, **spare_gpus(self.environ, learners)}
         return child
 

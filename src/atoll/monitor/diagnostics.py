@@ -29,8 +29,12 @@ SLOTS_LEAST = 8
 SILENT_S = 10.0
 SILENT_REPORTS = 4
 """Number of missing reports of the slowest learner that count as silence."""
-RISE_OF_BEST, RISE_OF_FIRST = 0.2, 0.05
-"""A clear rise of the evaluation exceeds these shares of its lowest number and of its first one."""
+RISE_OF_BEST = 0.2
+"""A clear rise of the evaluation exceeds this share of its lowest number."""
+NOISE_SHARE = 0.05
+NOISE_MAX = 0.05
+NOISE_RESULTS = 10
+"""Near zero, it must also exceed the noise: a share of the largest recent result, capped in case that one is wrong."""
 OVERDUE_S = 60.0
 """A checkpoint is overdue this long after twice its planned wait, if two rounds were merged since the last one."""
 PAST = "left"
@@ -61,12 +65,15 @@ def evaluation_rise(view: RunView, run: str = "RUN") -> list[str]:
     best = min(reversed(evals), key=lambda line: line.loss, default=None)
     if best is None:
         return []
-    if evals[-1].loss - best.loss <= max(RISE_OF_BEST * abs(best.loss), RISE_OF_FIRST * abs(view.evals[0].loss)):
+    largest = max(abs(line.loss) for line in evals[-NOISE_RESULTS:])
+    noise = min(NOISE_SHARE * largest, NOISE_MAX)
+    if evals[-1].loss - best.loss <= max(RISE_OF_BEST * abs(best.loss), noise):
         return []
     pause = "" if view.phase in ENDED else "pause the run and "
     return [
         f"the evaluation rose from {best} to {evals[-1]}; to return to the best "
-        f"stored model, {pause}use `atoll rollback {run} --to best`"
+        f"stored model, {pause}use `atoll rollback {run} --to best`; if the earlier result is wrong, use "
+        f"`atoll eval {run} --reset`"
     ]
 
 

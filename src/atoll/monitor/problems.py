@@ -9,6 +9,8 @@ from atoll.protocol.problems import Problem
 def current_problems(view: RunView) -> list[Problem]:
     """Return the run's problems, blocking ones first."""
     problems = list(view.problems)
+    if view.eval_fault is not None:
+        problems.append(view.eval_fault.as_problem())
     if view.phase in ENDED:
         problems = [problem for problem in problems if not problem.is_blocking]
     return sorted(problems, key=lambda problem: not problem.is_blocking)

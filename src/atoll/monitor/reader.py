@@ -63,7 +63,8 @@ class Follower:
             if count % CHECKED_EVERY == 0 and time.monotonic() > stop_s:
                 self._unread = unread
                 return False
-        view.evals, view.has_standby = self.evals.read(), has_standby(self._path.parent)
+        view.read_evals(self.evals)
+        view.has_standby = has_standby(self._path.parent)
         if not written:
             view.break_off(paused=is_closed(self._path))
         with contextlib.suppress(OSError):

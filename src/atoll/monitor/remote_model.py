@@ -30,15 +30,18 @@ from atoll.protocol.bulk_messages import (
     OBSERVED,
     ConfirmStop,
     Evaluated,
+    EvaluationFailed,
     FetchHeader,
     FetchPart,
     FetchQuery,
     Observed,
     ObserveQuery,
     PublishedFragment,
+    RestoredModel,
 )
 from atoll.protocol.codec import encode
 from atoll.protocol.config import PAYLOADS
+from atoll.protocol.eval_faults import EvalFault
 from atoll.protocol.messages import PROTOCOL_VERSION, SessionId
 from atoll.protocol.ticket import access_to
 from atoll.protocol.validation import WireError
@@ -93,6 +96,7 @@ class NetworkReader:
         self.at_download: Observed | None = None
         """The run when the newest download began. None at its end, when only the shards may still answer."""
         self._layout: Layout | None = None
+        self._restored: RestoredModel | None = None
         self._payload = ""
         self._shards: list[_Source] = []
 
@@ -131,15 +135,19 @@ class NetworkReader:
         with self._explained():
             return self._ask("Status", ObserveQuery(PROTOCOL_VERSION))
 
-    def report(self, line: EvalLine) -> bool:
+    def report(self, outcome: EvalLine | EvalFault) -> bool:
         """Store an evaluation in the run; return False if the ticket is read-only. Raises the same errors as `read`."""
         with self._explained():
             try:
-                self._ask("Evaluated", Evaluated(self.run_id, **msgspec.structs.asdict(line)))
+                if isinstance(outcome, EvalFault):
+                    self._ask("EvaluationFailed", EvaluationFailed(self.run_id, outcome))
+                else:
+                    self._ask("Evaluated", Evaluated(self.run_id, **msgspec.structs.asdict(outcome)))
             except grpc.RpcError as error:
-                if "is read-only" in (error.details() or ""):
-                    return False
-                raise
+                if error.code() is not grpc.StatusCode.PERMISSION_DENIED:
+                    raise
+                self._observe()  # This fails too if the ticket is revoked rather than read-only.
+                return False
         return True
 
     @contextlib.contextmanager
@@ -169,6 +177,7 @@ class NetworkReader:
     def _observe(self) -> Observed:
         observed = OBSERVED.read(self._ask("Observe", ObserveQuery(PROTOCOL_VERSION)))
         self.run_id = observed.run_id
+        self._restored = observed.restored
         return observed
 
     def _open_shards(self, observed: Observed) -> None:
@@ -216,11 +225,16 @@ class NetworkReader:
                     self.at_download = None if ended else self._observe()
                     # A shard ends a call that nobody reads, so all are read at once.
                     list(pool.map(_Source.download, self._shards, calls, [head.fragments for head in heads]))
-                    slot = max(row.slot for row in heads[0].fragments)
+                    slot = self._slot_of(heads[0].fragments)
                     read = partial(_joined, self._layout, self._payload, self._shards)
                     return MergedModel(self.run_id, slot, tuple(versions), self._layout, self._payload, read), ended
             wait_s, at_checkpoint = 0.0, False
         raise OvertakenError(f"the run at {self._address} merges faster than its shards can be read; try again")
+
+    def _slot_of(self, fragments: Sequence[PublishedFragment]) -> int:
+        if self._restored is not None and self._restored.versions == tuple(row.version for row in fragments):
+            return self._restored.slot
+        return max(row.slot for row in fragments)
 
     def _check(self, heads: Sequence[FetchHeader], ended: bool) -> None:
         """Raise an error if a shard has no version 0: NothingMergedError, or JoinError at the end of the run."""

@@ -16,10 +16,11 @@ from atoll.common.units import format_quantity
 from atoll.monitor.counters import IntervalUnion, MergeTimes, Participation, RecentLoss, SessionView, Settled
 from atoll.monitor.history import History
 from atoll.protocol.config import RunConfig
+from atoll.protocol.eval_faults import EvalFault
 from atoll.protocol.messages import LOCAL_STATE, WASTED, SessionId, Version
 from atoll.protocol.problems import Problem
 from atoll.protocol.reasons import ReasonCode
-from atoll.storage.logs.evaluations import EvalLine
+from atoll.storage.logs.evaluations import EvalLine, EvalLog
 from atoll.storage.tape.records import (
     NO_FLEET,
     SEEDING,
@@ -90,8 +91,9 @@ class RunView:
     config: RunConfig | None = None
     run_id: str = ""
     evals: list[EvalLine] = field(default_factory=list)
+    eval_fault: EvalFault | None = None
     has_standby: bool | None = None
-    """These two are not on the tape, so whoever reads the run's store sets them. None: nobody has looked."""
+    """These three are not on the tape, so whoever reads the run's store sets them. None: nobody has looked."""
     rollbacks: list[tuple[int, int]] = field(default_factory=list)
     """For each rollback, the newest slot before it, and the slot of its checkpoint."""
     mode: str = ""
@@ -241,6 +243,11 @@ class RunView:
         """Undo `break_off`, because a syncer has continued the run."""
         if self.phase in (PAUSED, BROKEN_OFF):
             self.phase, self.end_reason = self._before_break
+
+    def read_evals(self, log: EvalLog) -> None:
+        """Update the results and the fault of `atoll eval`. Raises OSError."""
+        self.evals = log.read()
+        self.eval_fault = log.fault
 
     # ------------------------------------------------------------ sums
 

@@ -15,6 +15,7 @@ from atoll.common.limits import FragmentIndex, Hash, Name, PerFragment, Word
 from atoll.protocol.channel import CHUNK_BYTES_MAX
 from atoll.protocol.codec import Shape
 from atoll.protocol.config import NO_LENGTH, Length
+from atoll.protocol.eval_faults import EvalFault
 from atoll.protocol.messages import (
     SETTINGS_MAX,
     Addresses,
@@ -157,6 +158,14 @@ class ObserveQuery:
 
 
 @dataclass(frozen=True, slots=True)
+class RestoredModel:
+    """The model to which the run last went back. Its fragments carry the slots of the discarded model."""
+
+    versions: PerFragment[Version]
+    slot: int
+
+
+@dataclass(frozen=True, slots=True)
 class Observed:
     """Answer of Observe. tensors empty: no learner has joined yet."""
 
@@ -175,6 +184,7 @@ class Observed:
     progress: float = 0.0
     length: Length = NO_LENGTH
     """The present length of the run, to which the progress refers."""
+    restored: RestoredModel | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,6 +205,14 @@ class ConfirmStop:
     """ConfirmStop: the script of this session has exited with status 0 after its early stop."""
 
     session: SessionId
+
+
+@dataclass(frozen=True, slots=True)
+class EvaluationFailed:
+    """EvaluationFailed: show this fault of `atoll eval` in the status."""
+
+    run_id: Name
+    fault: EvalFault
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,3 +275,4 @@ EVALUATED = Shape(Evaluated)
 WATCH_QUERY, WATCHED = Shape(WatchQuery), Shape(Watched)
 CONFIRM_STOP = Shape(ConfirmStop)
 FETCH_QUERY, FETCH_PART = Shape(FetchQuery), Shape(FetchPart)
+EVALUATION_FAILED = Shape(EvaluationFailed)

@@ -31,6 +31,7 @@ from atoll.common.stdio import EndRequests, SafeCallbacks, ending_signals
 from atoll.errors import DamagedError, RunError
 from atoll.network.endpoint import close_port, open_port
 from atoll.protocol import channel as wire_channel
+from atoll.protocol.bulk_messages import RestoredModel
 from atoll.protocol.config import NO_LENGTH, in_force
 from atoll.protocol.messages import Advice, AdviceKind, Refuse, SessionId, ShardsAt, Welcome
 from atoll.protocol.reasons import ReasonCode
@@ -165,6 +166,7 @@ class SyncerServer:
         self._observers.slot_interval_ns = lambda: self._machine.slots.interval_ns if self._machine else 0
         self._observers.progress = lambda: self._machine.slots.progress.done if self._machine else 0.0
         self._observers.length = lambda: self._machine.slots.progress.length if self._machine else NO_LENGTH
+        self._observers.restored = self._restored_model
         self._reports = Reports(options.run_dir, self._run_id, options.status, self._newest_slot)
 
     # ------------------------------------------------------------ process
@@ -428,6 +430,12 @@ class SyncerServer:
 
     def _newest_slot(self) -> int:
         return max((each.slot for each in self._tape_writer.tape.stored.committed.model()), default=-1)
+
+    def _restored_model(self) -> RestoredModel | None:
+        checkpoint = self._tape_writer.tape.stored.committed.restored()
+        if checkpoint is None:
+            return None
+        return RestoredModel(tuple(row.version for row in checkpoint.fragments), checkpoint.slot)
 
     def _now_ns(self) -> int:
         """Return the time of the run's clock, which never goes back, not even after a restart."""

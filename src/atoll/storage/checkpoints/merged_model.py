@@ -9,7 +9,7 @@ dtype. A model read here and one downloaded from the syncer therefore have the s
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple, TypeVar
@@ -166,6 +166,35 @@ def merged_name(slot: int) -> str:
     return f"{FILE_PREFIX}{slot:08d}"
 
 
+def unused_name(directory: Path, model: MergedModel) -> str:
+    """Return a name under which a model replaces no other one. A recovery can give a slot older values."""
+    name = merged_name(model.slot)
+    number = 1
+    while any(_holds_another_model(directory / f"{name}{suffix}", model) for suffix in (FILE_SUFFIX, "")):
+        number += 1
+        name = f"{merged_name(model.slot)}_{number}"
+    return name
+
+
+def _holds_another_model(path: Path, model: MergedModel) -> bool:
+    if not path.exists():
+        return False
+    try:
+        with open_weights(path) as weights:
+            metadata = weights.metadata
+    except (OSError, SafetensorError):
+        return (path / "config.json").exists()  # Unless `--like` has written it, it is damaged or incomplete.
+    if "versions" not in metadata:
+        return True
+    saved_versions = [Version(*version) for version in json.loads(metadata["versions"])]
+    return not _only_adds_merges(saved_versions, model.versions) and metadata.get("hash") != hash_of(model)
+
+
+def _only_adds_merges(saved: Sequence[Version], new: Sequence[Version]) -> bool:
+    """Whether the new model is the saved one, completed by late merges of earlier slots."""
+    return all(old.term == now.term and old.n <= now.n for old, now in zip(saved, new, strict=False))
+
+
 def write_merged(directory: Path, model: MergedModel) -> Written:
     """Write `model-<slot>.safetensors`, or the folder `model-<slot>`, holding one fragment at a time."""
     layout, hashes = model.layout, []
@@ -175,7 +204,8 @@ def write_merged(directory: Path, model: MergedModel) -> Written:
         "versions": json.dumps(model.versions),
         "aliases": json.dumps({spec.name: spec.aliases for spec in layout.tensors() if spec.aliases}),
     }
-    with writing_model(directory / f"{merged_name(model.slot)}{FILE_SUFFIX}", layout, metadata, fp32=False) as writer:
+    file = directory / f"{unused_name(directory, model)}{FILE_SUFFIX}"
+    with writing_model(file, layout, metadata, fp32=False) as writer:
         for fragment in layout.fragments:
             data = model.read_payload(fragment.index)
             hashes.append(_identity(data, fragment, model.payload))

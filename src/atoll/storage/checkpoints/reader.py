@@ -122,3 +122,12 @@ def candidate(run: Location, checkpoint: Checkpoint) -> Iterator[Checkpoint]:
 def keep_best(run: Location, checkpoint: Checkpoint) -> None:
     """Make a `candidate` the best checkpoint. Raises OSError."""
     write_atomic(run / CHECKPOINTS_FOLDER / BEST_MANIFEST, msgspec.json.encode(checkpoint))
+
+
+def remove_best(run: Location) -> None:
+    """Delete the best checkpoint, if there is one. Raises OSError."""
+    best = read_best(run)
+    (run / CHECKPOINTS_FOLDER / BEST_MANIFEST).unlink(missing_ok=True)
+    for folder in (run / CHECKPOINTS_FOLDER).glob(f"{BEST}-*"):
+        if best is not None and folder.name == best.name:
+            remove_tree(folder)

@@ -5,6 +5,7 @@ An evaluator beside the run appends whole lines and never changes them. Readers 
 
 from __future__ import annotations
 
+import bisect
 import contextlib
 import os
 
@@ -13,6 +14,7 @@ import msgspec
 from atoll.common.atomic_files import write_all
 from atoll.common.bucket import BucketPath, Location
 from atoll.protocol.config import NO_LENGTH, Length
+from atoll.protocol.eval_faults import EvalFault
 
 NAME = "evals.jsonl"
 LINE_BYTES_MAX = 64 * 1024
@@ -37,9 +39,23 @@ class EvalLine(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.loss:g} at {self.progress:.0%} of {str(self.length) or 'the run'} (slot {self.slot})"
 
 
-def append_eval(run_dir: Location, line: EvalLine) -> None:
+class FaultLine(msgspec.Struct, frozen=True):
+    """An evaluation without a result."""
+
+    fault: EvalFault
+
+
+class ResetLine(msgspec.Struct, frozen=True):
+    """All earlier lines are void."""
+
+    reset_at_s: float
+
+
+def append_eval(run_dir: Location, outcome: EvalLine | EvalFault | ResetLine) -> None:
     """Append one line. On OSError, nothing of it remains in the file."""
-    path, data = run_dir / NAME, msgspec.json.encode(line) + b"\n"
+    line = FaultLine(outcome) if isinstance(outcome, EvalFault) else outcome
+    path = run_dir / NAME
+    data = msgspec.json.encode(line) + b"\n"
     if isinstance(path, BucketPath):
         path.write_segment(path.stat().st_size if path.exists() else 0, data)
         return
@@ -61,17 +77,36 @@ class EvalLog:
     def __init__(self, run_dir: Location) -> None:
         self._path, self._offset_bytes = run_dir / NAME, 0
         self._lines: list[EvalLine] = []
+        self.fault: EvalFault | None = None
+        """The newest fault as of the last `read`, unless a result has followed it."""
 
     def read(self) -> list[EvalLine]:
-        """Return all whole lines, without those that are damaged: no run may depend on its evaluations."""
+        """Return the results in the order of their slots. Damaged lines are skipped: no run may depend on this file."""
         if self._path.exists() and self._path.stat().st_size > self._offset_bytes:
             with self._path.open("rb") as file:
                 file.seek(self._offset_bytes)
                 while (line := file.readline(LINE_BYTES_MAX)).endswith(b"\n"):
                     self._offset_bytes += len(line)
-                    with contextlib.suppress(msgspec.DecodeError):
-                        self._lines.append(msgspec.json.decode(line, type=EvalLine))
+                    self._feed(line)
         return list(self._lines)
+
+    def _feed(self, data: bytes) -> None:
+        match _decode_line(data):
+            case EvalLine() as line:
+                bisect.insort(self._lines, line, key=lambda result: result.slot)
+                self.fault = None
+            case FaultLine(fault):
+                self.fault = fault
+            case ResetLine():
+                self._lines.clear()
+                self.fault = None
+
+
+def _decode_line(data: bytes) -> object:
+    for kind in (EvalLine, FaultLine, ResetLine):
+        with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError):
+            return msgspec.json.decode(data, type=kind)
+    return None
 
 
 def read_evals(run_dir: Location) -> list[EvalLine]:

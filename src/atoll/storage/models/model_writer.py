@@ -102,6 +102,13 @@ def copy_model(source: Path, file: Location) -> None:
         remove_tree(_folder_of(file))
 
 
+def remove_model(file: Location) -> None:
+    """Delete the model `file`, whether it is one file or a folder."""
+    assert file.name != FILE, "its folder holds other models too"
+    file.unlink(missing_ok=True)
+    remove_tree(_folder_of(file))
+
+
 def find_model(file: Location) -> Location | None:
     """Return the file or folder that holds the model `file`; None if there is no complete one."""
     if file.exists():

@@ -107,6 +107,13 @@ class Committed:
         """Return the checkpoints that lead to the newest versions, oldest first."""
         return [each for each in self.checkpoints if each.kind == TIMED]
 
+    def restored(self) -> Checkpoint | None:
+        """Return the checkpoint to which the run last went back. Its rows have the slots of the discarded model."""
+        for checkpoint in reversed(self.ancestors()):
+            if checkpoint.slot < max(row.slot for row in checkpoint.fragments):
+                return checkpoint
+        return None
+
     def merges_since(self, checkpoint: Checkpoint) -> int:
         """Return the number of merges that one of the `ancestors` lacks."""
         return sum(now.merges - then.merges for now, then in zip(self.model(), checkpoint.fragments, strict=True))

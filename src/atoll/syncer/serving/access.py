@@ -22,7 +22,7 @@ from atoll.storage.directory.site_tickets import EXPIRED, REVOKED, VALID, SiteTi
 
 OBSERVERS_CALLS = ("Observe", "Fetch", "Measure", "Status", "Follow")
 """The calls that a read-only ticket allows."""
-LIMITED_CALLS = (*OBSERVERS_CALLS, "Watch", "Evaluated", "ConfirmStop")
+LIMITED_CALLS = (*OBSERVERS_CALLS, "Watch", "Evaluated", "EvaluationFailed", "ConfirmStop")
 LINGER_S = 60.0
 """Seconds for which a learner may transfer bytes after its control stream ended: it may notice that late."""
 LINGERING_MAX = 8192
@@ -137,7 +137,7 @@ class AccessControl(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         return serve
 
     def _refusing(self, method: str, code: grpc.StatusCode, text: str) -> Any:
-        caller = "an observer" if method in (*OBSERVERS_CALLS, "Evaluated") else "a learner"
+        caller = "an observer" if method in (*OBSERVERS_CALLS, "Evaluated", "EvaluationFailed") else "a learner"
 
         async def refuse(_: Any, context: Any) -> None:
             peer = context.peer()

@@ -29,6 +29,7 @@ from atoll.protocol.bulk_messages import (
     FetchPart,
     Observed,
     PublishedFragment,
+    RestoredModel,
     Watched,
 )
 from atoll.protocol.channel import BULK, CONTROL, MIB
@@ -97,6 +98,7 @@ class Observers:
         """Returns the time between two slots; 0 while unknown."""
         self.progress: Callable[[], float] = float
         self.length: Callable[[], Length] = Length
+        self.restored: Callable[[], RestoredModel | None] = lambda: None
         self._checkpoint: asyncio.Future[Mapping[int, Published] | None] | None = None
         """Receives the model of the next checkpoint, or None at the end."""
         self.shards: Callable[[], tuple[str, ...]] = tuple
@@ -203,6 +205,7 @@ class Observers:
             self.slot_interval_ns(),
             self.progress(),
             self.length(),
+            self.restored(),
         )
 
     async def watch(self, data: bytes, context: Any) -> None:

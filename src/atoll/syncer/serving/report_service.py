@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -10,19 +11,22 @@ import grpc
 import msgspec
 
 from atoll.common.bucket import Location
-from atoll.protocol.bulk_messages import EVALUATED, OBSERVE_QUERY
+from atoll.protocol.bulk_messages import EVALUATED, EVALUATION_FAILED, OBSERVE_QUERY
 from atoll.protocol.channel import CONTROL
+from atoll.protocol.eval_faults import EvalFault
 from atoll.protocol.messages import protocol_fault
 from atoll.storage.logs.evaluations import EvalLine, EvalLog, append_eval
 from atoll.syncer.serving.access import CallLimit
 
 CALLS_MAX = 8
+SLOT_LINES_MAX = 16
+"""Bounds what a hostile site can write to the store."""
 CALL_S = 0.5
 """Least time between two calls of one kind, so that no site can keep the syncer busy or fill its store."""
 
 
 class Reports:
-    """Handles Status and Evaluated. status: returns it as JSON. reached: returns the newest slot."""
+    """Handles their calls. status: returns the status as JSON. reached: returns the newest slot."""
 
     def __init__(
         self, run: Location, run_id: str, status: Callable[[], Awaitable[bytes]] | None, reached: Callable[[], int]
@@ -31,10 +35,11 @@ class Reports:
         self._calls, self._evals = CallLimit(CALLS_MAX, "open calls"), EvalLog(run)
         self._reading, self._writing = asyncio.Lock(), asyncio.Lock()
         self._newest, self._newest_until_s = b"", 0.0
+        self._lines_by_slot = Counter[int]()
 
     def handlers(self) -> grpc.GenericRpcHandler:
-        """Return the handlers of both calls."""
-        calls = {"Status": self.status, "Evaluated": self.evaluated}
+        """Return the handlers of all calls."""
+        calls = {"Status": self.status, "Evaluated": self.evaluated, "EvaluationFailed": self.evaluation_failed}
         return grpc.method_handlers_generic_handler(
             CONTROL, {name: grpc.unary_unary_rpc_method_handler(call) for name, call in calls.items()}
         )
@@ -54,17 +59,36 @@ class Reports:
         """Store the result of an evaluation."""
         async with self._calls.admitted(context), self._writing:
             result = EVALUATED.read(data)
-            if result.run_id != self._run_id or result.slot > self._reached():
-                await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "this run has no such model")
-            line = msgspec.convert(result, EvalLine, from_attributes=True)
-            try:
-                await asyncio.to_thread(self._store, line)
-            except OSError:
-                await context.abort(grpc.StatusCode.UNAVAILABLE, "the run's store fails")
-            await asyncio.sleep(CALL_S)
+            await self._record(result.run_id, msgspec.convert(result, EvalLine, from_attributes=True), context)
         return b""
 
-    def _store(self, line: EvalLine) -> None:
-        """Store at most one result per slot. A caller repeats one if the answer was lost, and a hostile one floods."""
-        if all(each.slot < line.slot for each in self._evals.read()[-1:]):
-            append_eval(self._run, line)
+    async def evaluation_failed(self, data: bytes, context: Any) -> bytes:
+        """Store why an evaluation has no result."""
+        async with self._calls.admitted(context), self._writing:
+            report = EVALUATION_FAILED.read(data)
+            await self._record(report.run_id, report.fault, context)
+        return b""
+
+    async def _record(self, run_id: str, outcome: EvalLine | EvalFault, context: Any) -> None:
+        if run_id != self._run_id or outcome.slot > self._reached():
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "this run has no such model")
+        if self._lines_by_slot[outcome.slot] >= SLOT_LINES_MAX:
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "this model was evaluated too often")
+        try:
+            await asyncio.to_thread(self._store, outcome)
+        except OSError:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, "the run's store fails")
+        await asyncio.sleep(CALL_S)
+
+    def _store(self, outcome: EvalLine | EvalFault) -> None:
+        if not self._is_stored(outcome):  # A caller repeats its report if the answer was lost.
+            append_eval(self._run, outcome)
+            self._lines_by_slot[outcome.slot] += 1
+
+    def _is_stored(self, outcome: EvalLine | EvalFault) -> bool:
+        results = self._evals.read()
+        if isinstance(outcome, EvalFault):
+            return outcome == self._evals.fault
+        if self._evals.fault is not None:
+            return False  # Only a new line clears the fault.
+        return any(line.slot == outcome.slot and line.loss == outcome.loss for line in results)

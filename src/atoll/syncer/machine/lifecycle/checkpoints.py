@@ -136,7 +136,9 @@ class Checkpoints:
     # ------------------------------------------------------------ how
 
     def _begin(self, fragments: tuple[FragmentVersion, ...], *, full: bool) -> None:
-        ctx, progress, slot = self._ctx, self._slots.progress, max(each.slot for each in fragments)
+        ctx = self._ctx
+        progress = self._slots.progress
+        slot = self._slot_of(fragments)
         self._number += 1
         self._answers = {}
         self._saving = Checkpoint(
@@ -152,6 +154,12 @@ class Checkpoints:
             data=DataLedger(ctx.data.state()).release(),
         )
         ctx.act(Save(self._saving.name, full, ctx.config.fragment_of(slot + 1)))
+
+    def _slot_of(self, fragments: tuple[FragmentVersion, ...]) -> int:
+        restored = self._ctx.committed.restored()
+        if restored is not None and restored.fragments == fragments:
+            return restored.slot
+        return max(row.slot for row in fragments)
 
     def saved(self, event: Saved, shard: int = 0) -> None:
         """Record that a shard has stored its files. Once all have, commit the checkpoint."""
