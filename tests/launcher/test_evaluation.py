@@ -108,6 +108,7 @@ def test_reset__discards_the_best_model_of_a_wrong_command(store: Path) -> None:
 def test_evaluation__explains_each_wait_once(run: Run, monkeypatch) -> None:  # noqa: F811
     warnings = []
     run.file(15).unlink()
+    monkeypatch.setattr(MergedReader, "over", True)
     evaluation = StoreEvaluation(run.path, Evaluator(["true"], warn=warnings.append))
     evaluation._poll()
     evaluation._poll()
