@@ -14,9 +14,7 @@ from atoll.learner.pytorch.backend import TorchBackend
 from atoll.learner.ranks.block_copies import BlockFragments, TransferEvent
 from atoll.learner.ranks.blocks import Blocks, Share
 from atoll.learner.ranks.regions import Block, Region
-from atoll.protocol.site_link.frames import (
-    LinkLostError,
-)
+from atoll.protocol.site_link.frames import LinkLostError
 from atoll.tensors.layout import TensorSpec, make_layout
 from tests.reference.codec import decode, encode
 from tests.reference.tensor_models import Wire

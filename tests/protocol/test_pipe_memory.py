@@ -24,10 +24,7 @@ from atoll.protocol.messages import Announce, Counters, Leave, Merged, Pace, Rep
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.protocol.shared_memory import PAGE_BYTES, SharedMemory, create_file, make_plan
 from atoll.protocol.site_link import frames
-from atoll.protocol.site_link.frames import (
-    LinkLostError,
-    add_header,
-)
+from atoll.protocol.site_link.frames import LinkLostError, add_header
 from atoll.tensors.layout import TensorSpec
 
 ITEMS = [

@@ -59,9 +59,7 @@ from atoll.protocol.messages import (
     Welcome,
 )
 from atoll.protocol.shared_memory import SharedMemory, plan_of
-from atoll.protocol.site_link.frames import (
-    LinkLostError,
-)
+from atoll.protocol.site_link.frames import LinkLostError
 from atoll.protocol.ticket import Access, access_to
 from atoll.protocol.validation import WireError, one_line
 from atoll.tensors.layout import make_layout

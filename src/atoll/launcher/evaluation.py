@@ -16,14 +16,7 @@ import msgspec
 from atoll.common.atomic_files import claim, is_claimed
 from atoll.common.bucket import Location, local_folder, poll_s
 from atoll.common.wait_notice import WaitNotice
-from atoll.errors import (
-    DamagedError,
-    JoinError,
-    NothingMergedError,
-    OvertakenError,
-    RunError,
-    SyncerGoneError,
-)
+from atoll.errors import DamagedError, JoinError, NothingMergedError, OvertakenError, RunError, SyncerGoneError
 from atoll.launcher.evaluator import Evaluator, RecordFault, Score
 from atoll.monitor.model_waits import NO_MODEL_YET, NO_SYNCER, explain_wait
 from atoll.protocol.bulk_messages import Observed

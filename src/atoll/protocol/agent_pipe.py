@@ -22,12 +22,7 @@ from atoll.protocol.codec import Kinds
 from atoll.protocol.config import NO_LENGTH, Length
 from atoll.protocol.messages import LearnerMessage, SyncerMessage
 from atoll.protocol.recipe import FIXED_RECIPE, Recipe
-from atoll.protocol.site_link.frames import (
-    FrameSocket,
-    LinkLostError,
-    decode_body,
-    encode_body,
-)
+from atoll.protocol.site_link.frames import FrameSocket, LinkLostError, decode_body, encode_body
 from atoll.tensors.layout import TensorSpec
 
 

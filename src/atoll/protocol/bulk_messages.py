@@ -16,14 +16,7 @@ from atoll.protocol.channel import CHUNK_BYTES_MAX
 from atoll.protocol.codec import Shape
 from atoll.protocol.config import NO_LENGTH, Length
 from atoll.protocol.eval_faults import EvalFault
-from atoll.protocol.messages import (
-    SETTINGS_MAX,
-    Addresses,
-    Merged,
-    SessionId,
-    Setting,
-    Version,
-)
+from atoll.protocol.messages import SETTINGS_MAX, Addresses, Merged, SessionId, Setting, Version
 from atoll.tensors.layout import EXTRA_LENGTH_MAX, TENSORS_MAX, TensorSpec
 
 INTERVALS_MAX = 4096

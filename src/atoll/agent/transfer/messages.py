@@ -12,12 +12,7 @@ import msgspec
 
 from atoll.agent.machine.events import DownloadEnded, StartDownload, StartUpload, StopUpload, UploadEnded, UploadSent
 from atoll.protocol.codec import Kinds
-from atoll.protocol.site_link.frames import (
-    FrameSocket,
-    LinkLostError,
-    decode_body,
-    encode_body,
-)
+from atoll.protocol.site_link.frames import FrameSocket, LinkLostError, decode_body, encode_body
 from atoll.protocol.ticket import Access
 from atoll.tensors.layout import TensorSpec
 

@@ -20,12 +20,7 @@ from atoll.integrations.attach import attaches, has_trained
 from atoll.integrations.program import Program, expected_run, name_tracker_runs, shares_data, wrap
 from atoll.integrations.torchtitan.data import shared_loader
 from atoll.integrations.torchtitan.settings import settings_of
-from atoll.integrations.trainers import (
-    blaming,
-    highest,
-    learner_name,
-    resumable,
-)
+from atoll.integrations.trainers import blaming, highest, learner_name, resumable
 from atoll.learner.pytorch.optim.undone_state import expect_rollbacks
 from atoll.learner.pytorch.parallel.parallelism import place_in
 from atoll.protocol.model_settings import HINT, VALUE_LENGTH_MAX

@@ -17,12 +17,7 @@ from atoll.launcher.nodes.attempts import Attempts, NodeState, Verdict
 from atoll.launcher.nodes.site import Site
 from atoll.protocol.codec import Kinds
 from atoll.protocol.site_link.addresses import is_own_host
-from atoll.protocol.site_link.frames import (
-    FrameSocket,
-    LinkLostError,
-    decode_body,
-    encode_body,
-)
+from atoll.protocol.site_link.frames import FrameSocket, LinkLostError, decode_body, encode_body
 from atoll.protocol.site_link.handshake import (
     SIGNATURE_BYTES,
     STRANGERS_MAX,

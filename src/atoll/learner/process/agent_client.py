@@ -27,9 +27,7 @@ from atoll.learner.process.default_name import release_name
 from atoll.protocol.agent_messages import AgentHistory, StreamLost
 from atoll.protocol.agent_pipe import AgentCost, BulkTrouble, Pipe, Setup
 from atoll.protocol.shared_memory import SharedMemory, create_file
-from atoll.protocol.site_link.frames import (
-    LinkLostError,
-)
+from atoll.protocol.site_link.frames import LinkLostError
 
 _log = logging.getLogger("atoll")
 EXIT_WAIT_S = 5.0

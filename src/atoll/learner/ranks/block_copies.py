@@ -18,9 +18,7 @@ from atoll.learner.machine.events import CopyOut
 from atoll.learner.model_fragments import FastCopies, LocalBuffers, ModelFragments
 from atoll.learner.ranks.blocks import Share
 from atoll.learner.ranks.messages import IF_IT_HANGS, LONG_WAIT_S, RESTART_RANKS
-from atoll.protocol.site_link.frames import (
-    LinkLostError,
-)
+from atoll.protocol.site_link.frames import LinkLostError
 from atoll.tensors.layout import Fragment
 
 _log = logging.getLogger("atoll")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-import selectors
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -45,9 +44,7 @@ from atoll.protocol.config import RunConfig
 from atoll.protocol.messages import Report, SessionId
 from atoll.protocol.reasons import Reason
 from atoll.protocol.shared_memory import SharedMemory, plan_of
-from atoll.protocol.site_link.frames import (
-    LinkLostError,
-)
+from atoll.protocol.site_link.frames import LinkLostError
 from atoll.tensors.layout import make_layout
 
 _log = logging.getLogger("atoll")
@@ -109,10 +106,8 @@ class Follower:
     def hand_over(self) -> End:
         with self._sharing_errors():
             self._send(Leaving())
-            with selectors.DefaultSelector() as selector:
-                selector.register(self._link.sock, selectors.EVENT_READ)
-                if not selector.select(LEAVE_WAIT_S):
-                    raise RunError(LEFT_ALONE)
+            if not self._link.wait_readable(LEAVE_WAIT_S):
+                raise RunError(LEFT_ALONE)
             end = self._follow("shutdown")
         assert end is not None
         return end

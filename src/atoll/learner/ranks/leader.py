@@ -51,9 +51,7 @@ from atoll.learner.step_values import mean_loss
 from atoll.method.weight_decay import StepDecay
 from atoll.protocol.agent_pipe import AgentCost
 from atoll.protocol.reasons import Reason
-from atoll.protocol.site_link.frames import (
-    LinkLostError,
-)
+from atoll.protocol.site_link.frames import LinkLostError
 
 _log = logging.getLogger("atoll")
 

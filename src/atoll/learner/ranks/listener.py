@@ -16,13 +16,8 @@ import msgspec
 from atoll.errors import JoinError
 from atoll.learner.ranks.messages import RankSocket
 from atoll.protocol.site_link.addresses import own_address
-from atoll.protocol.site_link.frames import (
-    LinkLostError,
-)
-from atoll.protocol.site_link.handshake import (
-    Acceptor,
-    CallerHandshake,
-)
+from atoll.protocol.site_link.frames import LinkLostError
+from atoll.protocol.site_link.handshake import Acceptor, CallerHandshake
 from atoll.protocol.site_link.sockets import BACKLOG, listen_everywhere
 
 WAIT_S = 60.0

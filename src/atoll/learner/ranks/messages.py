@@ -26,14 +26,7 @@ from atoll.learner.machine.shared_files import FeedState
 from atoll.learner.ranks.routes import Route
 from atoll.learner.ranks.union import Holding, Role
 from atoll.protocol.codec import Kinds
-from atoll.protocol.site_link.frames import (
-    HEADER,
-    LinkLostError,
-    add_header,
-    decode_body,
-    encode_body,
-    read_header,
-)
+from atoll.protocol.site_link.frames import HEADER, LinkLostError, add_header, decode_body, encode_body, read_header
 from atoll.protocol.site_link.sockets import keep_alive, tolerate_slow_reader
 
 WINDOW_BYTES = 16 * 1024

@@ -17,9 +17,7 @@ import numpy as np
 from atoll.learner.model_fragments import Buffers
 from atoll.learner.ranks.blocks import Blocks, Share
 from atoll.learner.ranks.messages import BlocksStored, GetBlocks, PutBlocks, RankSocket, ReadyForBlocks
-from atoll.protocol.site_link.frames import (
-    LinkLostError,
-)
+from atoll.protocol.site_link.frames import LinkLostError
 
 _log = logging.getLogger("atoll")
 SERVER_THREADS = 4
