@@ -23,6 +23,7 @@ from atoll.learner.ranks.follower import Follower
 from atoll.learner.ranks.leader import Leader
 from atoll.learner.ranks.messages import RankSocket
 from atoll.learner.ranks.rendezvous import Connections
+from atoll.protocol.reasons import Reason, ReasonCode
 from tests.end_to_end.conftest import start  # noqa: F401  (a fixture)
 from tests.end_to_end.test_real_run import address_of
 from tests.tapes import tape_lines
@@ -88,7 +89,7 @@ def train(
         except (ConfigError, RunError) as error:
             return error
         finally:
-            rank.close(None)
+            rank.close(Reason(ReasonCode.LEFT))
         return torch.stack([torch.empty(each.shape).copy_(each) for each in model]), frames
 
     with ThreadPoolExecutor(RANKS) as pool:

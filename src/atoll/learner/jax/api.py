@@ -114,6 +114,7 @@ class Learner(BaseLearner):
         Args:
             params: The parameters that the last `step` returned. All processes must call this.
         """
+        self._backend.donate = False  # The script may still save these arrays.
         self._backend.hold(params)
         try:
             self.hand_over()

@@ -30,7 +30,7 @@ class JaxBackend(ModelBackend):
     def __init__(
         self, params: Any, buffers: str | tuple[str, ...] = "average", stack_axes: Any = None, *, donate: bool = False
     ) -> None:
-        self._donate = donate
+        self.donate = donate
         paths, self._structure = jax.tree_util.tree_flatten_with_path(params)
         self._places: dict[str, _Place] = {}
         self._specs: list[TensorSpec] = []
@@ -138,7 +138,7 @@ class JaxBackend(ModelBackend):
         """Replace one array, with at most one call per device."""
         old = self._array(place)
         leaves = self._flat()
-        donate = self._donate and sum(leaf is old for leaf in leaves) == 1  # A tied leaf still needs the array.
+        donate = self.donate and sum(leaf is old for leaf in leaves) == 1  # A tied leaf still needs the array.
         shards = []
         for device, data in self._shards(place).items():
             device_slices = [rows for rows in slices if rows.device == device]
