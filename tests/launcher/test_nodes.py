@@ -13,10 +13,11 @@ import pytest
 from atoll.cli.main import main
 from atoll.common.script_events import Ending, StartRecord
 from atoll.errors import ConfigError
-from atoll.launcher.nodes import links, node
+from atoll.launcher.nodes import node
 from atoll.launcher.nodes.attempts import Attempts, NodeState, Verdict
 from atoll.launcher.nodes.links import Head, Member, meet
 from atoll.launcher.nodes.site import Site, site_of
+from atoll.protocol.site_link import handshake
 from tests.ports import free_port
 from tests.waiting import wait_for
 
@@ -72,6 +73,24 @@ def test_torchrun_behind_a_shell_script__is_found_by_its_variables() -> None:
 def test_the_hosts_of_jax__are_found_by_the_variables_of_maxtext() -> None:
     nodes, coordinator = {"NNODES": "3", "NODE_RANK": "1"}, {"JAX_COORDINATOR_IP": "h", "JAX_COORDINATOR_PORT": "2222"}
     assert [site_of(["python", "t.py"], each) for each in (nodes | coordinator, nodes)] == [Site(3, "h", 3222, 1), None]
+
+
+@pytest.mark.parametrize(
+    ("variables", "site"),
+    [
+        ({}, Site(2, "a.pod", 9482, 1)),
+        ({"TPU_PROCESS_ADDRESSES": "x:8471,y:8471,z:8471"}, Site(3, "x", 9482, 1)),
+        (
+            {"MEGASCALE_NUM_SLICES": "3", "MEGASCALE_SLICE_ID": "2", "MEGASCALE_COORDINATOR_ADDRESS": "first:8080"},
+            Site(6, "first", 9482, 5),
+        ),
+        ({"TPU_WORKER_HOSTNAMES": "localhost", "TPU_WORKER_ID": "0"}, None),
+        ({"TPU_PROCESS_BOUNDS": "1,1,1"}, None),
+    ],
+)
+def test_the_hosts_of_a_tpu_pod__are_found_by_its_own_variables(variables: dict[str, str], site: Site | None) -> None:
+    pod = {"TPU_WORKER_HOSTNAMES": "a.pod,b.pod", "TPU_WORKER_ID": "1"}
+    assert site_of(["python", "t.py"], pod | variables) == site
 
 
 def idle(*ranks: int) -> dict[int, NodeState]:
@@ -183,10 +202,11 @@ def test_stranger__changes_nothing__and_is_dropped(pair, monkeypatch, junk: byte
     head, member, site = pair
     wait_for(lambda: exchange(head, member)[1].attempt, "the start")
     before = exchange(head, member)
-    monkeypatch.setattr(links, "STRANGER_S", 0.2)
+    monkeypatch.setattr(handshake, "HANDSHAKE_S", 0.2)
     with socket.create_connection((site.host, site.port)) as stranger:
         stranger.sendall(junk)
-        wait_for(lambda: exchange(head, member) == before and len(head._links) == 1, "its end")
+        wait_for(lambda: exchange(head, member) == before and not head._acceptor._pending, "its end")
+        assert len(head._links) == 1
 
 
 def test_first_node__whose_port_is_taken__says_what_to_change(pair) -> None:
