@@ -23,6 +23,8 @@ settings.load_profile("atoll")
 
 TESTS = Path(__file__).parent
 LONG = (
+    "integrations/test_contract.py",
+    "launcher/test_endings.py",
     "integrations/test_slow_sites.py",
     "devices/test_trainer.py",
     "wan/test_internet.py",

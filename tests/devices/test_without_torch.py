@@ -124,8 +124,7 @@ def test_two_jax_learners__one_is_killed__and_pytorch_is_refused(install, tmp_pa
     assert float(loss) < 3, "it begins at 4"
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("plain_on", ["cpu", "none"], ids=["plain", "background"])
+@pytest.mark.parametrize("plain_on", [pytest.param("cpu", marks=pytest.mark.slow), "none"], ids=["plain", "background"])
 def test_jax__with_donated_sharded_and_stacked_arrays__never_recompiles(start, start_python, plain_on) -> None:  # noqa: F811
     settings = {"steps": 240, "interval": 24, "fragments": 3, "batch_tokens": 1, "recipe_batch_tokens": 8}
     address = address_of(start("syncer", settings=settings))

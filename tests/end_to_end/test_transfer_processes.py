@@ -34,12 +34,14 @@ def test_only_a_large_model_on_several_shards__starts_processes(values, shards, 
     assert list(map(list, shards_by_process(values, shards, cores))) == expected
 
 
-@pytest.mark.slow
 @pytest.mark.alone
 @pytest.mark.skipif(usable_cores() < 2, reason="one core gets no transfer processes")
-@pytest.mark.parametrize("bits", [16, 4])
+@pytest.mark.parametrize(
+    ("bits", "all_faults"),
+    [(16, False), pytest.param(16, True, marks=pytest.mark.slow), pytest.param(4, True, marks=pytest.mark.slow)],
+)
 def test_transfer_processes__share_the_bytes__and_their_death_loses_nothing(
-    start, tmp_path, monkeypatch, bits: int
+    start, tmp_path, monkeypatch, bits: int, all_faults: bool
 ) -> None:
     """With plain averaging, the model of a single learner must end as the sum of its steps."""
     monkeypatch.setitem(KEEP, "damped", 1.0)  # the method would halve the work that was done beside a late update
@@ -72,10 +74,13 @@ def test_transfer_processes__share_the_bytes__and_their_death_loses_nothing(
             assert all(not each.is_running() or each.status() == psutil.STATUS_ZOMBIE for each in children)
 
         after(lambda _, child: child.kill())
-        after(lambda _, child: child.suspend())
-        after(lambda agent, _: agent.kill())
+        if all_faults:
+            after(lambda _, child: child.suspend())
+            after(lambda agent, _: agent.kill())
         own, first, second = client.memory._numbers[3:6]
-        assert (own, first) == (0, pytest.approx(second, rel=0.2))
+        assert (own, min(first, second) > 0) == (0, True)
+        if all_faults:  # A short run moves too few fragments for equal shares.
+            assert first == pytest.approx(second, rel=0.2)
         ask_to_stop(tmp_path / "run")
         train_until(lambda: False)
     assert len(tape_lines(tmp_path / "run", "grantline")) == 1

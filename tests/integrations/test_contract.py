@@ -21,7 +21,8 @@ from atoll.cli.rollback import checkpoints_of
 from tests.integrations.programs import PROGRAMS, Lab
 from tests.scripts.contract import witness
 
-pytestmark = [pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.alone, pytest.mark.timeout(1200)]
+CASES = [name if name == "accelerate" else pytest.param(name, marks=pytest.mark.slow) for name in PROGRAMS]
 STEPS, WAITING_PACE_S, PACE_S = 400, 1.5, 0.02
 SYNCER = "--interval 8 --fragments 2 --quorum 1 --min-ready 2 --batch-tokens 64 --recipe-batch-tokens 512"
 LR_FACTOR, DECAY_FACTOR = 0.5, 2
@@ -39,7 +40,7 @@ class Story(NamedTuple):
         return [[each for each in events if each["pid"] == pid] for pid in dict.fromkeys(e["pid"] for e in events)]
 
 
-@pytest.fixture(scope="module", params=PROGRAMS)
+@pytest.fixture(scope="module", params=CASES)
 def story(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Story]:
     with Lab(request.param, tmp_path_factory.mktemp(request.param), STEPS) as lab:
         story = Story(lab, {}, [])

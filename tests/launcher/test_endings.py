@@ -63,6 +63,7 @@ def test_without_a_launcher__only_a_certain_stop_counts(start_atoll, start_pytho
         "return 1": ReasonCode.STOPPING,
         "caught by the caller": ReasonCode.FAILED,
         "caught and closed": ReasonCode.FAILED,
+        "caught from the data": ReasonCode.FAILED,
         "break": ReasonCode.LEFT,
         "close": ReasonCode.LEFT,
     }

@@ -75,7 +75,6 @@ def exponents(steps_ms: list[int], fault: Callable[[World], None] = lambda _: No
         pytest.param({"fault": lambda world: world.agents["l1"].learner.terminate()}, id="preemption"),
     ],
 )
-@pytest.mark.slow
 def test_each_group__decays_once(run: dict) -> None:
     assert exponents(**{"steps_ms": [100] * 3} | run) == pytest.approx(DECAYS, abs=0.015)
 

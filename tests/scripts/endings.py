@@ -12,6 +12,7 @@ from pathlib import Path
 
 import numpy as np
 
+import atoll
 from atoll.learner.api import BaseLearner
 from atoll.learner.backend import ModelBackend
 from atoll.learner.join import JoinArguments, join_run
@@ -75,6 +76,9 @@ def main(way):
         case "caught from Atoll":
             with contextlib.suppress(Exception):
                 learner.exchange(tokens=-1)
+        case "caught from the data":
+            with contextlib.suppress(Exception):
+                next(iter(atoll.files(["missing.txt"], open)))
         case "caught and printed" | "caught and closed":
             try:
                 raise OSError("no data")

@@ -12,6 +12,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from typing import Any, Protocol, TypeVar, runtime_checkable
 
 from atoll.errors import ConfigError
+from atoll.learner.api import running_learners
 from atoll.learner.data.feed import Feed
 from atoll.learner.data.file_feeds import LEAD_STEPS, OwnFeed
 from atoll.learner.data.file_reader import FileReader
@@ -227,4 +228,7 @@ def files(paths: Sequence[Item]) -> Iterator[Item]:
 def leased_batches(files: Files) -> Generator[Any, None, None]:
     """Yield the batches of the learner that joined last, without end."""
     reader = newest_reader()
-    yield from LeasedStream(files, files, 0, reader.seed(), reader, reader.epochs).batches
+    with contextlib.ExitStack() as stack:
+        for learner in running_learners():
+            stack.enter_context(learner.record_errors())
+        yield from LeasedStream(files, files, 0, reader.seed(), reader, reader.epochs).batches
