@@ -64,6 +64,7 @@ def test_without_a_launcher__only_a_certain_stop_counts(start_atoll, start_pytho
         "caught by the caller": ReasonCode.FAILED,
         "caught and closed": ReasonCode.FAILED,
         "caught from the data": ReasonCode.FAILED,
+        "exit 0 after SIGTERM": ReasonCode.INTERRUPTED,
         "break": ReasonCode.LEFT,
         "close": ReasonCode.LEFT,
     }

@@ -42,6 +42,8 @@ def test_the_initial_model__is_kept_until_the_run_has_one__whatever_the_working_
     store_options(RunOptions(init=Path("base"), steps=9), tmp_path)
     layout_file(tmp_path).touch()
     assert with_stored_options(RunOptions(), tmp_path) == RunOptions(init=Path.cwd() / "base")
+    store_options(RunOptions(init=tmp_path / "right"), tmp_path)
+    assert with_stored_options(RunOptions(), tmp_path).init == tmp_path / "right"
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"steps": "many"}', '{"init": 1}'])

@@ -133,6 +133,15 @@ def test_one_percent_of_a_source__may_be_skipped(damaged: int, waits: bool, cloc
     assert site.leader.files.must_wait == waits
 
 
+def test_sites_that_fail_on_different_files__read_them_for_each_other__epoch_after_epoch(clock) -> None:
+    fleet = Fleet(2)
+    halves = (range(0, FILES, 2), range(1, FILES, 2))
+    sites = [site_of(fleet, [Damaged(dict.fromkeys(half, 50), PermissionError)]) for half in halves]
+    samples = train(sites, 2 * EPOCH_STEPS, clock)
+    assert len(set(samples)) == FILES * SIZE
+    assert len(samples) > 3 * FILES * SIZE
+
+
 def test_a_repair_at_one_site__ends_the_wait_of_all(clock) -> None:
     copies = [Damaged({3: 0, 4: 0}) for _ in range(2)]
     fleet = Fleet(2)

@@ -5,6 +5,7 @@ It uses numpy, which starts much faster than a framework.
 
 import contextlib
 import os
+import signal
 import sys
 import time
 import traceback
@@ -12,9 +13,9 @@ from pathlib import Path
 
 import numpy as np
 
-import atoll
 from atoll.learner.api import BaseLearner
 from atoll.learner.backend import ModelBackend
+from atoll.learner.data.file_stream import leased_batches
 from atoll.learner.join import JoinArguments, join_run
 from atoll.tensors.layout import TensorSpec
 
@@ -78,12 +79,15 @@ def main(way):
                 learner.exchange(tokens=-1)
         case "caught from the data":
             with contextlib.suppress(Exception):
-                next(iter(atoll.files(["missing.txt"], open)))
+                next(leased_batches(None))  # Any error of a loader passes through here.
         case "caught and printed" | "caught and closed":
             try:
                 raise OSError("no data")
             except OSError:
                 traceback.print_exc() if way == "caught and printed" else learner.close()
+        case "exit 0 after SIGTERM":
+            signal.raise_signal(signal.SIGTERM)
+            sys.exit(0)
         case "vanish":
             os._exit(0)
     return 0

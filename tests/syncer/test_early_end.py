@@ -95,6 +95,15 @@ def test_a_launcher__confirms_only_the_early_stop_of_the_newest_session(how: Rea
     assert count(bench, RunOver) == ends
 
 
+def test_early_stopping__ends_a_chain_of_jobs_with_different_names() -> None:
+    bench = running("a")
+    leave(bench, "a", ReasonCode.JOB_ENDED)
+    bench.join("b")
+    leave(bench, "b", ReasonCode.LEFT)
+    bench.pass_ns(JOIN_WAIT_NS)
+    assert count(bench, RunOver) == 1
+
+
 def test_scripts_ended__a_learner_that_joins_keeps_the_run_alive() -> None:
     bench = running("a")
     leave(bench, "a", ReasonCode.LEFT)

@@ -26,13 +26,13 @@ Options = TypeVar("Options", bound=RunOptions)
 OF_THE_MACHINE = ("memory", "shard_threads", "listen", "address", "metrics")
 """Options that are not kept here, because a run may continue on another machine."""
 DEFAULTS = {field.name: field.default for field in fields(RunOptions) if field.name not in OF_THE_MACHINE}
-STILL_NEEDED = ("init", "keep_contributions", "hang_timeout")
+STILL_NEEDED = ("init", "keep_contributions")
 """Options that run.toml does not replace."""
 
 
 def store_options(options: RunOptions, run: Location) -> None:
-    """Store the options of a run that no learner has joined yet."""
-    if _has_begun(run):
+    """Store the options of a run that no learner has joined yet, or that gets its `--init` only now."""
+    if _has_begun(run) and options.init is None:
         return
     values = _given_options(options)
     if options.init is not None:

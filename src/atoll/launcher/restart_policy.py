@@ -82,7 +82,7 @@ def decide(facts: ScriptExit) -> Decision:
 
 def _true_ending(facts: ScriptExit) -> Ending:
     """Combine the learner's report with what the launcher has seen."""
-    if facts.status == 0 and not facts.has_joined:
+    if facts.status == 0 and not facts.has_joined and not facts.has_trained:
         return Ending.PLANNED  # The launcher explains how to join.
     if facts.reported is None or facts.reported is Ending.FAILED:
         return facts.observed or Ending.FAILED

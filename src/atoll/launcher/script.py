@@ -156,7 +156,8 @@ class Script:
             return "exit status 0 after SIGTERM"
         if not record.has_trained:
             return "exit status 0 before its first step; check that its loop gets batches, and calls learner.step"
-        return f"exit status 0 after {crash_log.last_error(self._output_after_training())}"
+        error = crash_log.last_error(self._output_after_training())
+        return f"exit status 0 after {error}; if it had stopped early on purpose, call learner.close() before that"
 
     def watch_silence(self) -> str | None:
         """Kill the script after `hang_timeout_s` without a step or any output. Returns a warning well before."""

@@ -293,11 +293,14 @@ class BaseLearner:
         self._release(type(error).__name__, reason_of_error(error))
 
     def _end_job(self, *, can_upload: bool) -> None:
-        if can_upload:
+        if self._rank.termination.deadline_ns is not None:  # A handler of SIGTERM may exit in the middle of a step.
+            report_end(Ending.PREEMPTED)
+            self._release("closed", Reason(ReasonCode.INTERRUPTED))
+        elif can_upload:
             self.hand_over()
-            return
-        report_end(Ending.PLANNED)
-        self._release("closed", Reason(ReasonCode.JOB_ENDED))
+        else:
+            report_end(Ending.PLANNED)
+            self._release("closed", Reason(ReasonCode.JOB_ENDED))
 
     def _stop_early(self, *, is_certain: bool) -> None:
         """Leave without an error. If there is a launcher, it confirms the stop once the script has succeeded."""

@@ -58,8 +58,14 @@ class OwnFiles:
         """Return whether only unreadable files are left for it, which the epoch may not omit."""
         if may_skip(self.unreadable.values(), len(self.names)):
             return False
+        if self.readable_mask and not self._has_unreadable_left(position):
+            return False  # Other sites have taken those files.
         has_untaken = self.readable_mask & ~position.taken
         return not has_untaken and not any(self.can_read(piece.file) for piece in position.free.values())
+
+    def _has_unreadable_left(self, position: Position) -> bool:
+        has_untaken = self.mask & ~self.readable_mask & ~position.taken
+        return bool(has_untaken) or any(piece.file in self.unreadable for piece in position.free.values())
 
     def untaken(self, position: Position, salt: int) -> int | None:
         """Return the name of its next file that nobody has taken in this epoch."""

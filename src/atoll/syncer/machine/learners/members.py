@@ -365,6 +365,7 @@ class Roster:
     def grant(self, name: str, stream: int, slot: int, clock: int) -> Member:
         """Start a session under a free name. Its generation, term * 2^32 + n, is unique across syncers (R13)."""
         assert name not in self._current
+        self._stop_expecting(name)
         self._granted += 1
         session = SessionId(name, (self.term << GENERATION_SHIFT) + self._granted)
         now_ns = self._ctx.now_ns
@@ -382,7 +383,6 @@ class Roster:
         )
         self._current[name] = member
         self._newest[name] = session.generation
-        self._ended.pop(name, None)
         self._newest.move_to_end(name)
         if len(self._newest) > NAMES_MAX:
             self._ended.pop(self._newest.popitem(last=False)[0], None)
@@ -390,6 +390,13 @@ class Roster:
         self._by_stream[stream] = member
         self._watch(member)
         return member
+
+    def _stop_expecting(self, name: str) -> None:
+        """Record that a learner is back. The next job of a chain may have a new name, because it is on another host."""
+        jobs = [other for other, reason in self._ended.items() if reason is ReasonCode.JOB_ENDED]
+        if name not in self._newest and jobs:
+            name = jobs[0]
+        self._ended.pop(name, None)
 
     def restore(
         self, previous: KnownSession, merged: Mapping[int, MergedWork], outcomes: dict[int, Outcome], slot: int
