@@ -12,7 +12,8 @@ import torch
 from accelerate.state import AcceleratorState, GradientState
 from safetensors.torch import load_file
 
-from atoll.errors import ConfigError
+import atoll
+from atoll.errors import ConfigError, JoinError
 from atoll.integrations.accelerate import run_epochs
 from tests.scripts import no_trainer
 from tests.scripts.no_trainer import ACCUMULATION, BATCH, LR, prepare, train
@@ -70,8 +71,21 @@ def test_a_killed_learner__resumes__and_saves_the_merged_model(start_atoll, tmp_
 
 def test_a_half_written_checkpoint__fails_only_one_start(run, steps, tmp_path: Path) -> None:
     run()
+    _, model, optimizer, *_ = prepare(8)
+    atoll.join(model, optimizer, steps=8).close()  # The start that wrote the checkpoint gave the run its model.
     (tmp_path / "a/step_20").mkdir(parents=True)
     with pytest.raises(FileNotFoundError):
         train(args := Namespace(max_train_steps=8, output_dir=tmp_path / "a", kill_at=0))
     train(args)
     assert steps
+
+
+def test_a_start_that_skips_its_checkpoint__does_not_supply_the_first_model(run, tmp_path: Path, caplog) -> None:
+    run()
+    (tmp_path / "a/step_20").mkdir(parents=True)
+    args = Namespace(max_train_steps=8, output_dir=tmp_path / "a", kill_at=0)
+    with pytest.raises(FileNotFoundError):
+        train(args)
+    with pytest.raises(JoinError, match="no first parameters"):
+        train(args, timeout_s=15)
+    assert "has not loaded the checkpoint" in caplog.text

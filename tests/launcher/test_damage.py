@@ -71,12 +71,12 @@ def test_store_vanishes__the_site_shows_the_outage_and_a_command_that_continues(
     syncer.kill()
     shutil.rmtree(run)
     assert any("does not answer" in line for line in site.stdout)
-    line = next(line for line in site.stdout if "has saved its model" in line)
+    line = next(line for line in site.stdout if "its model is saved" in line)
     assert "which may have finished without it" in (verdict := site.stdout.readline())
     assert "is not restarted" in verdict
     assert site.wait(60) == 1
     assert len(list((tmp_path / "site").glob("*.safetensors"))) == 1
-    *words, placeholder = shlex.split(line.partition("continue with:  atoll ")[2])
+    *words, placeholder = shlex.split(line.partition("continue with: atoll ")[2])
     assert placeholder == "YOUR_COMMAND"
     again = start_atoll(*words, str(SCRIPT))
     assert "the model starts with the weights of --init" in again.communicate(timeout=120)[0]

@@ -148,7 +148,9 @@ def test_console_and_status__explain_the_traffic() -> None:
     world, console = ran(line("a", 0, 1.8), steps=480), ConsoleLines(intervals=False)
     run = RunLine(0, "", world.config.to_dict(), "", world.layout.fragment_sizes, {}, ())
     lines = [text for record in (run, *world.syncer.tape) for text in console.feed(record)]
-    assert any("links: 2-bit downloads (a has a downlink of 0.3 Mbit/s), interval 48 (a has" in text for text in lines)
+    assert any(
+        "exchange: 2-bit downloads (a has a downlink of 0.3 Mbit/s), interval 48 (a has" in text for text in lines
+    )
     now = status(console.view)
     assert now.upload_bits == 16
     assert now.slot == now.slots < 100

@@ -349,7 +349,10 @@ class Driver:
             if self.executor.pending:
                 self._core.end_copies(self.executor.pending)
                 continue
-            transfers.update(cause, self._machine.loaded, memory.progress_bytes, time.monotonic())
+            is_blocked = self._problem_log.is_blocked
+            transfers.update(
+                cause, self._machine.loaded, memory.progress_bytes, time.monotonic(), is_explained=is_blocked
+            )
             if cause == "parameters":
                 self._check_joining(timed_out=time.monotonic() >= deadline_s + transfers.busy_s)
             elif cause == "data":

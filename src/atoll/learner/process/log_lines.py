@@ -110,6 +110,11 @@ class ProblemLog:
     def __init__(self) -> None:
         self._logged_s: dict[Problem, float] = {}
 
+    @property
+    def is_blocked(self) -> bool:
+        """Whether a problem explains why the run makes no progress."""
+        return any(problem.is_blocking for problem in self._logged_s)
+
     def receive(self, message: object) -> None:
         """Follow a message of the syncer."""
         if isinstance(message, Welcome):
@@ -171,11 +176,11 @@ class TransferLog:
     def seed_moved(self, seed: SeedProgress, now_s: float) -> None:
         self._seed, self._moved_s = (self._seed or seed) if seed.preparing else seed, now_s
 
-    def update(self, cause: str, loaded: int, moved_bytes: int, now_s: float) -> None:
+    def update(self, cause: str, loaded: int, moved_bytes: int, now_s: float, *, is_explained: bool = False) -> None:
         """Log a line if one is due. loaded: the number of fragments that the wait has brought."""
         if moved_bytes > self._moved_bytes:
             self._moved_bytes, self._moved_s = moved_bytes, now_s
-        if cause not in WAITS or self._moved_s < self._logged_s + EVERY_S:
+        if cause not in WAITS or is_explained or self._moved_s < self._logged_s + EVERY_S:
             return
         if self._seed is None or loaded:
             size = format_quantity(moved_bytes - self._first_bytes, "size")
