@@ -263,8 +263,8 @@ def test_commands__what_is_no_run(command: str, what: str, tmp_path: Path, capsy
         "missing": "does not exist; give the directory of a run",
         "a file": "is a file; give the directory of a run",
         "no run": "holds no run: run.toml is missing",
-        "empty": "has not begun, because no learner has joined yet; try again later",
-        "dead": "never began: its syncer ended before a learner joined; start another run",
+        "empty": "has not begun, because no learner has joined yet; start one with its ticket",
+        "dead": "never began: its syncer ended before a learner joined; repeat the command that started it",
         "damaged": "is damaged at byte",
         "gap": "lines are missing; restore the file from a copy",
     }

@@ -4,6 +4,7 @@ It uses numpy, which starts much faster than a framework.
 """
 
 import contextlib
+import gc
 import os
 import signal
 import sys
@@ -98,5 +99,6 @@ way = "complete" if started.exists() else sys.argv[1]
 started.touch()
 with contextlib.suppress(OSError):
     status = main(way)
+    gc.collect()  # The script holds no reference to its learner anymore.
     if way.startswith("return"):
         sys.exit(status)

@@ -84,5 +84,5 @@ def fold_run(run_dir: Location) -> RunView:
 def not_begun(tape: Location) -> str:
     """Describe a run whose tape has no lines."""
     if is_written(tape):
-        return "has not begun, because no learner has joined yet; try again later"
-    return "never began: its syncer ended before a learner joined; start another run"
+        return "has not begun, because no learner has joined yet; start one with its ticket"
+    return "never began: its syncer ended before a learner joined; repeat the command that started it"
