@@ -16,7 +16,7 @@ SYNCER = ("--interval", "8", "--fragments", "2")
 
 
 def session_ends(lab: Lab, count: int) -> list[dict]:
-    lab.wait_for(lambda: len(tape_lines(lab.folder / "run", "sessionendline")) == count, "the last merges")
+    lab.wait_for(lambda: len(tape_lines(lab.folder / "run", "sessionendline")) >= count, "the last merges")
     return tape_lines(lab.folder / "run", "sessionendline")
 
 

@@ -11,6 +11,7 @@ from unittest.mock import patch
 
 import torch
 from torchtitan.components.checkpointer import DATALOADER
+from torchtitan.components.data.loader import DataloaderExhaustedError
 from torchtitan.trainer import Trainer
 
 import atoll
@@ -72,6 +73,14 @@ def _declare_weights(trainer: Any, plain_folder: str | None) -> None:
         declare_random_weights()
 
 
+def _raise_data_errors(train_step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """torchtitan only logs the end of its data, and reports success."""
+    try:
+        return train_step(*args, **kwargs)
+    except DataloaderExhaustedError:
+        raise DataError("torchtitan ran out of data before the end of the run; let its data set repeat") from None
+
+
 def _recipe_name() -> str:
     """Return the value of `atoll export --like` for this job."""
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
@@ -91,6 +100,7 @@ class Attached:
         self._resumed: str | None = None
         self._cleanup = contextlib.ExitStack()
         wrap(trainer, "train", self._train)
+        wrap(trainer, "train_step", _raise_data_errors)
         wrap(trainer, "microbatch_generator", self._microbatches)
         wrap(trainer, "should_continue_training", lambda _: self._learner.running)
         wrap(engine, "load_checkpoint", self._resume_and_join)
@@ -103,8 +113,7 @@ class Attached:
     def _train(self, train: Callable[[], None]) -> None:
         with self._cleanup:
             train()
-            if self._learner.running:  # torchtitan only logs this, and reports success.
-                raise DataError("torchtitan ran out of data before the end of the run; let its data set repeat")
+            self._learner.leave()  # If the run is not over, torchtitan has caught a `sys.exit(0)`.
         has_trained()
 
     def _resume_and_join(self, load: Callable[[], bool]) -> bool:
