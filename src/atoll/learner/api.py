@@ -7,7 +7,6 @@ import contextlib
 import functools
 import os
 import sys
-import weakref
 import zlib
 from collections.abc import Iterator
 from types import TracebackType
@@ -38,9 +37,8 @@ from atoll.protocol.reasons import NO_REASON, Reason, ReasonCode
 
 SEED_MAX = 2**31
 SWALLOWED = "an exception ended the training loop, and the script caught it; to stop early on purpose, use `break`"
-_learners: weakref.WeakSet[BaseLearner] = weakref.WeakSet()
-_unreported: set[BaseLearner] = set()
-"""Learners whose end a launcher expects. The exit hook must find them, even if the script has dropped them."""
+_learners: set[BaseLearner] = set()
+"""The open learners. The exit hook must find them, even if the script has dropped them."""
 
 
 def running_learners() -> list[BaseLearner]:
@@ -87,8 +85,6 @@ class BaseLearner:
         rank.data.seed, rank.data.epochs = lambda: self.data_seed, lambda: self.length.epochs
         rank.report_hooks += [self._values.add_to, with_notes]
         _learners.add(self)
-        if has_launcher():
-            _unreported.add(self)
         _close_all_at_exit()
 
     @property
@@ -332,7 +328,7 @@ class BaseLearner:
     def _release(self, end_reason: str, reason: Reason) -> None:
         self._detach()
         self._loop.close()
-        _unreported.discard(self)
+        _learners.discard(self)
         self._error = None
         self._end_reason = end_reason
         self.agent_cost = self._rank.close(reason)
