@@ -14,6 +14,7 @@ from atoll.integrations import transformers
 from atoll.integrations.lightning import AtollCallback
 from atoll.integrations.trainers import has_failed, mark_failure
 from atoll.launcher.environment import with_own_output
+from atoll.learner.initial_weights import take_declared_weights
 from tests.integrations.test_attach import RUN
 from tests.integrations.test_lightning import BATCH, DATA, IGNORE_TIPS, QUIET, Module
 from tests.scripts.tiny_gpt2 import trainer_of
@@ -96,6 +97,30 @@ def test_lightning__finds_its_last_checkpoint__and_skips_it_after_a_failure(run,
     for error in (KeyError, TimeoutError, TimeoutError):
         fit(error)
     assert resumed == [False, True, False, True]
+
+
+def resume_with_lightning(folder: Path) -> None:
+    (folder / "last.ckpt").touch()
+    saving = lightning.pytorch.callbacks.ModelCheckpoint(folder, save_last=True)
+    trainer = lightning.Trainer(max_epochs=1, callbacks=[AtollCallback(name="a"), saving], **QUIET)
+    trainer.fit(Module(), *[DataLoader(DATA, BATCH)] * 2, ckpt_path="last")
+
+
+def resume_with_the_trainer(folder: Path) -> None:
+    (folder / "checkpoint-10").mkdir()
+    trainer_of(folder, transformers.AtollCallback(name="a")).train(resume_from_checkpoint=True)
+
+
+@IGNORE_TIPS
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.parametrize("resume", [resume_with_lightning, resume_with_the_trainer])
+def test_a_job_that_would_have_resumed_without_atoll__does_not_offer_random_weights(resume, tmp_path, monkeypatch):
+    def join(*args: object, **kwargs: object) -> None:
+        raise JoinError(take_declared_weights().origin.name)
+
+    monkeypatch.setattr("atoll.join", join)
+    with pytest.raises(JoinError, match="MISSING"):
+        resume(tmp_path)
 
 
 def test_the_arguments_of_swift__are_beside_the_learners_checkpoints(tmp_path: Path) -> None:

@@ -41,6 +41,7 @@ from atoll.integrations.trainers import (
     tokenizer_in,
 )
 from atoll.learner.data.streams import batch_count
+from atoll.learner.initial_weights import declare_missing_weights
 from atoll.learner.notes import note
 from atoll.learner.process.default_name import process_name
 from atoll.learner.pytorch.data.order import reorder
@@ -309,6 +310,7 @@ def _separate_outputs(trainer: Any, name: str) -> None:
                 settings[key] = own_name(settings[key], name)
     for callback in trainer.checkpoint_callbacks:
         if getattr(callback, "dirpath", None) and not early_stage():  # ckpt_path="last" is resolved before any hook
+            _watch_for_hidden_checkpoint(trainer, callback)
             callback.dirpath = own_folder(callback.dirpath, name)
     for callback in trainer.callbacks:
         if hasattr(callback, "config_filename"):  # LightningCLI would refuse to start a learner for the second time
@@ -316,6 +318,22 @@ def _separate_outputs(trainer: Any, name: str) -> None:
             if not _is_a(trainer.logger, *FOLDER_LOGGERS):
                 stem, suffix = os.path.splitext(callback.config_filename)
                 callback.config_filename = own_name(stem, name) + suffix
+
+
+def _watch_for_hidden_checkpoint(trainer: Any, callback: Any) -> None:
+    """Notice if `ckpt_path="last"` would have resumed from the script's folder, which the learner's own replaces."""
+    if not _is_a(callback, "ModelCheckpoint"):
+        return
+    hidden = max(callback._find_last_checkpoints(trainer), default=None)
+    if hidden is not None:
+        wrap(trainer._checkpoint_connector, "_select_ckpt_path", partial(_select_checkpoint, hidden))
+
+
+def _select_checkpoint(hidden: str, select: Callable[..., Any], stage: str, wanted: Any, **kwargs: Any) -> Any:
+    found = select(stage, wanted, **kwargs)
+    if stage == "fit" and wanted == "last" and found is None:
+        declare_missing_weights(hidden, "load it as the model, and turn off resuming or move it")
+    return found
 
 
 def _is_a(part: Any, *names: str) -> bool:
