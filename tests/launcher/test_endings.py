@@ -52,6 +52,7 @@ def test_a_chain_of_jobs__loses_no_work__and_trains_the_whole_length(start_atoll
         out = process.communicate()[0]
         assert process.returncode == 0, out
         assert fold_run(run).phase == ("over" if way == "complete" else "paused"), out
+        assert "SIGTERM" not in out, "nobody has sent one"
     assert [sum(end.lost) for end in session_ends(run)] == [0, 0, 0, 0]
     assert fold_run(run).steps >= 60
     audit(run)

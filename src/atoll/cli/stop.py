@@ -23,7 +23,7 @@ from atoll.monitor.reader import fold_run
 from atoll.monitor.status import status
 from atoll.storage.directory.operator_requests import answered, ask_to_stop
 from atoll.storage.directory.run_directory import TAPE_FOLDER, layout_file, read_settings
-from atoll.storage.directory.terms import mark_pause
+from atoll.storage.directory.terms import PauseCause, announce_pause
 from atoll.storage.models.final_model import final_model_of
 from atoll.storage.tape.files import is_closed, is_written
 from atoll.syncer.persistence.takeover import is_running, keep_paused
@@ -81,7 +81,7 @@ def pause(run: Location) -> None:
     """Pause the run, and wait until its processes have ended. A launcher first lets its learners upload their work."""
     launcher = registered(run).get(LAUNCHER)
     if launcher is not None and launcher.alive:
-        mark_pause(run)
+        announce_pause(run, PauseCause.REQUESTED)
         with contextlib.suppress(ProcessLookupError):
             os.kill(launcher.pid, signal.SIGTERM)
         wait_while(run, lambda: launcher.alive)

@@ -34,7 +34,7 @@ from atoll.launcher.script import Script
 from atoll.protocol.messages import SessionId
 from atoll.protocol.ticket import JOIN, source_of
 from atoll.storage.directory.run_directory import TAPE_FOLDER, gone_text
-from atoll.storage.directory.terms import mark_pause
+from atoll.storage.directory.terms import PauseCause, announce_pause
 
 POLL_S = 0.1
 POLL_EMPTY_S = 0.25
@@ -444,8 +444,8 @@ class LocalRun:
         until_s = time.monotonic() + max(self.shutdown_timeout_s, self.pause_timeout_s * has_time)
         self._wait_while(lambda: any(script.child.running for script in self.scripts) or _has_uploaders(), until_s)
         if self.syncer is not None:
-            if has_time and code != EXIT_OVER:  # After a planned exit, as after SIGTERM, a standby may take over.
-                mark_pause(self.run_dir)
+            if has_time:
+                announce_pause(self.run_dir, PauseCause.JOB_ENDED if code == EXIT_OVER else PauseCause.REQUESTED)
             was_running = self.syncer.running
             self.syncer.signal(signal.SIGTERM)
             self._wait([self.syncer], math.inf)  # writing a large model takes a while

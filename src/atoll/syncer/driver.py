@@ -179,8 +179,7 @@ class SyncerServer:
         self._opening = asyncio.Lock()
         self._model_path = ""
         self._tasks: set[asyncio.Task[Any]] = set()
-        with suppress(OSError):
-            terms.pause_mark(self._options.run_dir).unlink()
+        terms.forget_pause(self._options.run_dir)
         # Our handlers are installed before the first await, because asyncio's own would cancel the current task.
         self._handle_signals()
         # The ports open first: a port in use must not leave a directory behind that looks like a run.
@@ -226,7 +225,8 @@ class SyncerServer:
         try:
             if self._done.done() and not self._done.exception() and self._done.result() != AGAIN:
                 self._fence()
-                preempted = self._done.result() == 128 + signal.SIGTERM and not terms.pause_mark(run).exists()
+                is_requested = terms.announced_pause(run) is terms.PauseCause.REQUESTED
+                preempted = self._done.result() == 128 + signal.SIGTERM and not is_requested
                 if (request := operator_requests.asked(run)) is not None and request.pause:
                     operator_requests.answered(run)
                     self._pause_asked = True
@@ -309,8 +309,11 @@ class SyncerServer:
             return
         if self._signals.count > 1:
             os._exit(128 + number)
-        self._pause_asked |= number != signal.SIGTERM or terms.pause_mark(self._options.run_dir).exists()
-        self._pause(number, "as requested" if self._pause_asked else "SIGTERM")
+        cause = terms.PauseCause.REQUESTED
+        if number == signal.SIGTERM and not self._pause_asked:
+            cause = terms.announced_pause(self._options.run_dir)
+        self._pause_asked = cause is terms.PauseCause.REQUESTED
+        self._pause(number, cause.value)
 
     def _pause(self, number: int, cause: str) -> None:
         """Begin to pause the run. number: the signal to report in the exit status."""

@@ -12,6 +12,7 @@ import re
 import secrets
 import socket
 import time
+from enum import Enum
 from pathlib import Path
 
 import msgspec
@@ -119,12 +120,34 @@ def has_standby(run: Location) -> bool:
         return False
 
 
-def pause_mark(run: Location) -> Path:
-    """Return the local file whose presence makes the syncer's next SIGTERM a pause instead of a preemption."""
-    return local_folder(run) / "logs" / "pausing"
+class PauseCause(Enum):
+    """Why a syncer receives SIGTERM. The values are for its console."""
+
+    REQUESTED = "as requested"
+    """A person has paused the run, so no standby may take it over."""
+    JOB_ENDED = "this site's job has ended"
+    PREEMPTED = "SIGTERM"
 
 
-def mark_pause(run: Location) -> None:
-    """Keep standbys from taking over after the SIGTERM that follows."""
+def announce_pause(run: Location, cause: PauseCause) -> None:
+    """Record the cause of the SIGTERM that this machine's syncer is about to receive."""
     with contextlib.suppress(OSError):
-        pause_mark(run).touch()
+        _pause_file(run).write_text(cause.name)
+
+
+def announced_pause(run: Location) -> PauseCause:
+    """Return the cause of a SIGTERM. Without an announcement, it is a preemption."""
+    try:
+        return PauseCause[_pause_file(run).read_text()]
+    except (OSError, KeyError):
+        return PauseCause.PREEMPTED
+
+
+def forget_pause(run: Location) -> None:
+    """Remove the announcement that an earlier syncer received."""
+    with contextlib.suppress(OSError):
+        _pause_file(run).unlink()
+
+
+def _pause_file(run: Location) -> Path:
+    return local_folder(run) / "logs" / "pausing"

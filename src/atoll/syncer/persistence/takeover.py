@@ -35,7 +35,7 @@ BEAT_S = 2.5
 """Time between two heartbeats of a syncer."""
 POLL_S = 0.1
 LAST_SYNCER_S = 20.0
-OFFERED = "after SIGTERM, a standby that is waiting takes the run over"
+OFFERED = "if a standby is waiting, it takes the run over"
 RACES, RACERS = 3, 4
 
 
