@@ -20,6 +20,7 @@ from atoll.launcher.nodes.site import Site
 from atoll.learner.ranks import leader, remote_ranks
 from atoll.learner.ranks.listener import Key, Listener, connect
 from atoll.learner.ranks.messages import Failed, RankSocket
+from atoll.protocol.shared_memory import SharedMemory, create_file
 from atoll.protocol.site_link.sockets import KEEP_ALIVE
 from tests.waiting import wait_for
 
@@ -103,10 +104,14 @@ def test_rank_0__names_the_rank_that_it_waits_for(tcp_pair, pool, monkeypatch, c
     client, server = tcp_pair
     monkeypatch.setattr(leader, "LONG_WAIT_S", 0.01)
     with contextlib.closing(leader.RankGroup([server])) as group:
+        memory = group.memory = SharedMemory(create_file())
         answers = pool.submit(group.answers)
         wait_for(lambda: "for rank 1; every rank must call" in caplog.text, "the warning")
+        wait_for(lambda: memory.awaited_rank == 1, "the rank for the agent's heartbeats")
         client.send(leader.ReportProgress())
         answers.result()
+    assert memory.awaited_rank is None
+    memory.release()
     assert len(caplog.records) == 1, "further output would postpone --hang-timeout"
 
 

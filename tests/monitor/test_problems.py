@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -10,12 +11,12 @@ from atoll.cli.stop import request_stop
 from atoll.learner.process.log_lines import REMINDER_EVERY_S, ProblemLog
 from atoll.monitor.run_view import RunView
 from atoll.monitor.status import status
-from atoll.protocol.messages import Leave, Timings
+from atoll.protocol.messages import Heartbeat, Leave, Timings
 from atoll.protocol.problems import Problem, Problems
 from atoll.protocol.reasons import Reason, ReasonCode
 from atoll.storage.directory.operator_requests import ask_to_note, asked
 from atoll.storage.tape.records import Record, RunLine
-from atoll.syncer.machine.events import Saved, SaveFailed, ShardBack, ShardLost, StopRequested
+from atoll.syncer.machine.events import Saved, SaveFailed, ShardBack, ShardLost, StopRequested, StreamClosed
 from atoll.syncer.machine.lifecycle.checkpoints import RETRY_NS
 from tests.syncer.helpers import Bench, S
 
@@ -83,6 +84,23 @@ def test_a_run_without_learners(reason: ReasonCode) -> None:
     assert headline_of(bench).endswith(
         f"({reason.sentence}). The run waits: start a learner, or end it with `atoll stop RUN`."
     )
+
+
+@pytest.mark.parametrize(
+    "end_wait",
+    [
+        lambda bench: bench.beat("a", 2),
+        lambda bench: bench.report("a", 3),
+        lambda bench: bench.feed(StreamClosed(bench.streams["a"])),
+    ],
+    ids=["the rank answers", "the site trains", "the site dies"],
+)
+def test_ranks_that_wait_for_each_other(end_wait: Callable[[Bench], object]) -> None:
+    bench = after_one_merge()
+    bench.say("a", Heartbeat(2, waiting=False, awaited_rank=3))
+    assert "Problem: a waits for its rank 3; check that rank's log" in headline_of(bench)
+    end_wait(bench)
+    assert "rank" not in headline_of(bench)
 
 
 def test_a_site__logs_a_problem_at_once__and_repeats_it_until_it_is_over(caplog: pytest.LogCaptureFixture) -> None:

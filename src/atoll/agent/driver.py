@@ -394,7 +394,7 @@ class AgentDriver:
     def _heartbeat(self) -> None:
         self._loop.call_later(self._heartbeat_interval_s, self._heartbeat)
         memory = self._memory
-        self.dispatch(HeartbeatDue(memory.steps, memory.waiting, memory.progress_bytes))
+        self.dispatch(HeartbeatDue(memory.steps, memory.waiting, memory.progress_bytes, memory.awaited_rank))
 
     def _send(self, message: LearnerMessage) -> None:
         connection = self._connection

@@ -274,6 +274,8 @@ class Heartbeat:
     """The training thread is waiting for the run. The learner stays ready although it makes no steps."""
     progress_bytes: int = 0
     """Bulk bytes moved in this session. Progress counts as a sign of life."""
+    awaited_rank: Count | None = None
+    """The rank for which the learner's rank 0 has been waiting for a long time, if any."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,6 @@
 """The memory that a learner and its agent share: upload buffers and inboxes.
 
-    page 0            int64: own steps (training process), waiting flag (training process), heartbeats (agent),
+    page 0            int64: own steps, waiting flag and awaited rank (training process), heartbeats (agent),
                       bulk bytes moved (one each for the agent and its transfer processes)
     upload buffers    one per fragment: the contribution that is unsettled, or the fragment of version 0
     inboxes           each as large as the largest fragment: updates that arrived and wait for a step boundary
@@ -29,7 +29,7 @@ from atoll.tensors.layout import Layout
 
 PAGE_BYTES = 4096
 TRANSFER_PROCESSES_MAX = 32
-_STEPS, _WAITING, _BEATS, _PROGRESS = 0, 1, 2, 3
+_STEPS, _WAITING, _AWAITED_RANK, _BEATS, _PROGRESS = range(5)
 
 
 def _aligned(size_bytes: int) -> int:
@@ -209,6 +209,15 @@ class SharedMemory:
     @waiting.setter
     def waiting(self, value: bool) -> None:
         self._numbers[_WAITING] = int(value)
+
+    @property
+    def awaited_rank(self) -> int | None:
+        """The rank for which rank 0 has been waiting for a long time, if any."""
+        return self._numbers[_AWAITED_RANK] or None
+
+    @awaited_rank.setter
+    def awaited_rank(self, rank: int | None) -> None:
+        self._numbers[_AWAITED_RANK] = rank or 0  # Rank 0 never waits for itself.
 
     @property
     def progress_bytes(self) -> int:

@@ -357,7 +357,7 @@ class Agent:
         self._spoken = False
         if self._connected and (quiet or event.waiting):
             steps = 0 if self._between_sessions else event.steps
-            self._actions.append(ToSyncer(Heartbeat(steps, event.waiting, event.progress_bytes)))
+            self._actions.append(ToSyncer(Heartbeat(steps, event.waiting, event.progress_bytes, event.awaited_rank)))
 
     def _on_from_syncer(self, event: FromSyncer) -> None:
         message = event.message

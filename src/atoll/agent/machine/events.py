@@ -108,6 +108,7 @@ class HeartbeatDue:
     steps: int
     waiting: bool
     progress_bytes: int
+    awaited_rank: int | None = None
 
 
 AgentEvent = (

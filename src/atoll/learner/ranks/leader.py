@@ -52,6 +52,7 @@ from atoll.learner.step_values import mean_loss
 from atoll.method.weight_decay import StepDecay
 from atoll.protocol.agent_pipe import AgentCost
 from atoll.protocol.reasons import Reason
+from atoll.protocol.shared_memory import SharedMemory
 from atoll.protocol.site_link.frames import LinkLostError
 
 _log = logging.getLogger("atoll")
@@ -61,6 +62,8 @@ class RankGroup:
     """Links from the leader to the other ranks of its learner."""
 
     def __init__(self, links: Sequence[RankSocket]) -> None:
+        self.memory: SharedMemory | None = None
+        """Set once the learner has an agent, which reports long waits to the syncer."""
         self._links = links
         self._selector = selectors.DefaultSelector()
         for rank, link in enumerate(self._links, 1):
@@ -92,13 +95,13 @@ class RankGroup:
             if not readable:
                 if timeout_s is not None:
                     raise TimeoutError
-                self._log_wait(found)
-                readable = self._selector.select()
+                readable = self._explain_and_wait(found)
             for key, _ in readable:
                 found[key.data] = _answer(self._links[key.data - 1], key.data)
         return [found[rank] for rank in sorted(found)]
 
-    def _log_wait(self, answered: Container[int]) -> None:
+    def _explain_and_wait(self, answered: Container[int]) -> list[tuple[selectors.SelectorKey, int]]:
+        """Name a missing rank in the log and in the run's status, until some rank answers."""
         missing = [rank for rank in range(1, len(self._links) + 1) if rank not in answered]
         others = f" and {len(missing) - 1} more" if len(missing) > 1 else ""
         _log.warning(
@@ -108,6 +111,13 @@ class RankGroup:
             others,
             IF_IT_HANGS,
         )
+        if self.memory is None:
+            return self._selector.select()
+        self.memory.awaited_rank = missing[0]
+        try:
+            return self._selector.select()
+        finally:
+            self.memory.awaited_rank = None
 
     def close(self) -> None:
         """Stop watching the links."""
@@ -218,6 +228,7 @@ class Leader:
         memory, constants = connection.client.memory, dict(welcome.constants)
         begin = Begin(connection.setup.name, welcome.generation, dict(welcome.settings), constants)
         self._group.send(begin, descriptors=(memory.fd,))
+        self._group.memory = memory
         self.local.attach(Share(layout, self._roles[0].blocks), settings, memory, constants, leads=True)
         self._connections.serve(layout, settings.payload, memory)
         self._executor = GroupExecutor(self._group, RankExecutor(self.local, timers), timers)

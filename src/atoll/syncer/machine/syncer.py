@@ -83,6 +83,7 @@ from atoll.syncer.machine.learners.members import Member, Roster
 from atoll.syncer.machine.learners.notices import show_notes, warn_of_another_base, warn_of_same_batches
 from atoll.syncer.machine.learners.outcomes import Outcomes, outcome_of
 from atoll.syncer.machine.learners.problems import ProblemPublisher
+from atoll.syncer.machine.learners.rank_waits import RankWaits
 from atoll.syncer.machine.lifecycle.checkpoints import Checkpoints
 from atoll.syncer.machine.lifecycle.early_end import EarlyEnd
 from atoll.syncer.machine.lifecycle.finish import Finish
@@ -148,6 +149,7 @@ class Syncer:
         )
         self.data = SharedData(self._ctx, self.roster)
         self._files, self._differences = FileLeases(self._ctx, self.roster), Differences(self._ctx, self.roster)
+        self._rank_waits = RankWaits(self._ctx)
         self._problems = ProblemPublisher(self._ctx, self.roster)
         self._timer_ns: int | None = None
 
@@ -218,6 +220,7 @@ class Syncer:
         if self.fragments.seeded and not (self.fragments.lost or self.slots.pausing or self.ended):
             self._checkpoints.advance()
         if not self.ended:
+            self._rank_waits.advance()
             self._problems.publish_changes()
         self._set_timer()
 
@@ -430,6 +433,7 @@ class Syncer:
         match message:
             case Heartbeat():
                 self.roster.advance(member, message.steps, message.waiting)
+                self._rank_waits.receive(member, message)
                 self._seeding.reassure(member, has_model=self.fragments.seeded and not self.fragments.lost)
             case Report():
                 self._on_report(member, message)
